@@ -29,20 +29,20 @@ from torchbft.attacks.protocol.byzantine_peer import peer_builder
 from torchbft.bench import audit_calibration as calibration
 from torchbft.bench.audit_trials import SoloMember, audit
 from torchbft.primitives.runspec import Audit
-from torchbft.protocols.round.assignment import sample_indices
-from torchbft.protocols.round.audit.events import AuditorFlagged, AuditOutcome
-from torchbft.protocols.round.audit.interface import AuditTask, Duty
-from torchbft.protocols.round.audit.queries import suspended
-from torchbft.protocols.round.audit.summary import draw_chance
+from torchbft.protocols.round.features.audit.events import AuditorFlagged, AuditOutcome
+from torchbft.protocols.round.features.audit.interface import AuditTask, Duty
+from torchbft.protocols.round.features.audit.queries import suspended
+from torchbft.protocols.round.features.audit.summary import draw_chance
+from torchbft.protocols.round.ledger.assignment import sample_indices
 from torchbft.pytorch.audit.member import MemberAudits
 from torchbft.pytorch.audit.replica import run_to_end
 from torchbft.pytorch.audit.trial import trial_subject
 from torchbft.pytorch.data import Feed
 from torchbft.pytorch.links.base import RoundStart
-from torchbft.pytorch.local_round import LocalRound, initial_state
+from torchbft.pytorch.round.local_round import LocalRound, initial_state
 from torchbft.pytorch.task import TaskStep, build_model
 from torchbft.pytorch.tasks import get_task
-from torchbft.sim.round.audits import AuditHarness, audited_run
+from torchbft.sim.round.features.audit import AuditHarness, audited_run
 
 MODELS = {"mlp": "digits", "cnn": "fashion_mnist", "gpt": "kjv"}
 BATCH_SIZE, RATE, DEFAULTS = 32, 0.05, Audit(rate=1.0)

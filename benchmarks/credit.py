@@ -36,29 +36,29 @@ from torchbft import attacks
 from torchbft.attacks.adversary import Adversary
 from torchbft.attacks.protocol.byzantine_peer import peer_builder
 from torchbft.bench.baselines import simulate
-from torchbft.node.credit import ScoreRequest
+from torchbft.node.features.credit import ScoreRequest
 from torchbft.node.model_store import ledger_fields
 from torchbft.primitives.effects import Effect
 from torchbft.primitives.ids import PeerId
 from torchbft.primitives.incentives import Stake
 from torchbft.primitives.runspec import Data, RunSpec, Training
 from torchbft.primitives.wire import encode
-from torchbft.protocols.credit.events import PlaceChanged
-from torchbft.protocols.credit.interface import Scored, ScoreUpdates
-from torchbft.protocols.credit.scores import decode_scores
-from torchbft.protocols.credit.summary import summarize_accounts
-from torchbft.protocols.round import interface as rounds
-from torchbft.protocols.round.assignment import sample_indices
-from torchbft.protocols.round.events import RoundDecided
-from torchbft.protocols.round.state import PayloadRef
+from torchbft.protocols.round.features.credit.events import PlaceChanged
+from torchbft.protocols.round.features.credit.interface import Scored, ScoreUpdates
+from torchbft.protocols.round.features.credit.scores import decode_scores
+from torchbft.protocols.round.features.credit.summary import summarize_accounts
+from torchbft.protocols.round.ledger.assignment import sample_indices
+from torchbft.protocols.round.ledger.events import RoundDecided
+from torchbft.protocols.round.ledger.state import PayloadRef
+from torchbft.protocols.round.roles import interface as rounds
 from torchbft.pytorch.data import Feed, MapStyle, own_positions, private_seed, round_samples
 from torchbft.pytorch.links.base import RoundOutcome, RoundStart
-from torchbft.pytorch.local_round import LocalRound, initial_state
-from torchbft.pytorch.partition import dirichlet_shards
+from torchbft.pytorch.loading.partition import dirichlet_shards
+from torchbft.pytorch.round.local_round import LocalRound, initial_state
 from torchbft.pytorch.scoring import UpdateScorer, scoring_batches, task_loss
 from torchbft.pytorch.task import Task, TaskStep, build_model, evaluate
 from torchbft.pytorch.tasks.digits import Digits
-from torchbft.sim.round.credit import CreditHarness
+from torchbft.sim.round.features.credit import CreditHarness
 from torchbft.sim.round.harness import simulated_run
 from torchbft.tensors.advance import advance
 from torchbft.tensors.pipeline import UpdatePipeline

@@ -44,7 +44,7 @@ from torchbft.bench.rl import simulate_rl
 from torchbft.cli.finetuning import LORA_DEFAULTS
 from torchbft.cli.rl import DEMO_SIZES
 from torchbft.primitives.runspec import LATEST_VERSION
-from torchbft.pytorch.partition import dirichlet_shards
+from torchbft.pytorch.loading.partition import dirichlet_shards
 from torchbft.pytorch.solo import local_run
 from torchbft.pytorch.tasks import get_task
 from torchbft.pytorch.tasks.fashion_mnist import FashionMNIST

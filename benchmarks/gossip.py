@@ -39,7 +39,7 @@ from torchbft.protocols.gossip.messages import Announcement
 from torchbft.protocols.gossip.mixing import mixing_weight
 from torchbft.protocols.gossip.replica import Replica
 from torchbft.protocols.gossip.topology import Topology, build_topology
-from torchbft.pytorch.partition import dirichlet_shards
+from torchbft.pytorch.loading.partition import dirichlet_shards
 from torchbft.pytorch.tasks import get_task
 from torchbft.sim.gossip.harness import GossipWorld
 from torchbft.tensors.compression import get_codec

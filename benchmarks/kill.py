@@ -51,7 +51,7 @@ from torchbft.primitives.ids import PeerId
 from torchbft.primitives.runspec import EngineName
 from torchbft.protocols.cometbft.messages import decode_record
 from torchbft.protocols.pbft.messages import Proposal, Timeout, Vote, decode_vote_record
-from torchbft.protocols.round.messages import parse
+from torchbft.protocols.round.ledger.messages import parse
 from torchbft.report.run_view import load_run_view
 from torchbft.storage.wal import read_log
 from torchbft.verify.findings import Verdict

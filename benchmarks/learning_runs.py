@@ -24,7 +24,7 @@ from torchbft.attacks.gradient.known import StatefulRule
 from torchbft.attacks.gradient.view import VectorAttack, VectorView
 from torchbft.primitives.ids import PeerId
 from torchbft.pytorch.links.base import RoundOutcome, RoundStart
-from torchbft.pytorch.local_round import LocalRound, initial_state
+from torchbft.pytorch.round.local_round import LocalRound, initial_state
 from torchbft.pytorch.solo import local_run
 from torchbft.tensors.advance import LedgerFields, advance
 from torchbft.tensors.compression.reader import PayloadReader

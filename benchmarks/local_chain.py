@@ -17,7 +17,7 @@ from torchbft.primitives.chain_settings import Chain
 from torchbft.primitives.incentives import Stake
 from torchbft.primitives.keys import SigningKey
 from torchbft.primitives.runspec import LATEST_VERSION, RunSpec, new_member
-from torchbft.protocols.credit.bridge import Position, Settlement, Signer
+from torchbft.protocols.round.features.credit.bridge import Position, Settlement, Signer
 
 CHAIN_ID = 31337
 TOOLS = Path(__file__).resolve().parents[1] / ".tools"

@@ -31,9 +31,9 @@ from torchbft.primitives.ids import PeerId
 from torchbft.protocols.cometbft.messages import decode_record
 from torchbft.protocols.pbft.messages import decode_finalized
 from torchbft.protocols.peer import create_peer
-from torchbft.protocols.round.application import RoundApplication
-from torchbft.protocols.round.interface import Finished, LedgerAdvanced, SubmitTx
-from torchbft.protocols.round.messages import parse
+from torchbft.protocols.round.ledger.application import RoundApplication
+from torchbft.protocols.round.ledger.messages import parse
+from torchbft.protocols.round.roles.interface import Finished, LedgerAdvanced, SubmitTx
 from torchbft.storage.wal import read_log
 
 Blocks = Sequence[Sequence[bytes]]

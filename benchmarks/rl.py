@@ -37,14 +37,14 @@ from torchbft.primitives import wire
 from torchbft.primitives.digests import sha256
 from torchbft.primitives.rl import Rl
 from torchbft.primitives.runspec import Outer, RunSpec
-from torchbft.protocols.round.rollouts.events import TicketOutcome
-from torchbft.protocols.round.rollouts.records import Order, Policy, Ticket
+from torchbft.protocols.round.features.rollouts.events import TicketOutcome
+from torchbft.protocols.round.features.rollouts.records import Order, Policy, Ticket
 from torchbft.pytorch.rl.batches import Rollouts
 from torchbft.pytorch.rl.sampling import complete
 from torchbft.pytorch.solo import local_run
 from torchbft.pytorch.task import build_model, evaluate, load_task
 from torchbft.pytorch.tasks.rl import Arithmetic
-from torchbft.sim.round.rollouts import RolloutHarness, rollout_run
+from torchbft.sim.round.features.rollouts import RolloutHarness, rollout_run
 
 LEARNERS, EVALUATIONS = 4, 10
 FORGERIES = (

@@ -19,8 +19,8 @@ from msgspec.structs import replace
 
 from torchbft import robust
 from torchbft.primitives.ids import PeerId
-from torchbft.protocols.round.interface import FetchPayload
-from torchbft.pytorch.runnable import LARGE_RUN_RULE
+from torchbft.protocols.round.roles.interface import FetchPayload
+from torchbft.runfile.runnable import LARGE_RUN_RULE
 from torchbft.sim.round.adversaries import ATTACKERS, MALFORMED
 from torchbft.sim.round.harness import RoundHarness, SimulatedTrainer, simulated_run
 from torchbft.sim.runtime.network import Network, NetworkConditions

@@ -35,8 +35,8 @@ from torchbft.primitives.ids import PeerId
 from torchbft.primitives.runspec import Data, Task, Timing, dump_run
 from torchbft.primitives.telemetry import RoundEnded, read_trace
 from torchbft.pytorch.links.ipc import ProcessLink
-from torchbft.pytorch.runnable import LARGE_RUN_RULE
 from torchbft.pytorch.session import Swarm
+from torchbft.runfile.runnable import LARGE_RUN_RULE
 from torchbft.verify.run import verify
 
 MEMBERS, VALIDATORS, STEPS, PORT = 4, 3, 100, 7700

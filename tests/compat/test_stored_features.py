@@ -29,8 +29,8 @@ from stored_runs import resume
 from torchbft.cli.doctor import run_checks
 from torchbft.cli.main import main
 from torchbft.primitives.runspec import dump_run, load_run, parse_run
-from torchbft.primitives.weaknesses import known_weaknesses
 from torchbft.pytorch.task import exact_version
+from torchbft.runfile.weaknesses import known_weaknesses
 from torchbft.tensors.state import AgreedState
 from torchbft.verify.run import verify
 

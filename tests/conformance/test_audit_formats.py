@@ -6,11 +6,17 @@ import io
 import torch
 
 from torchbft.primitives.wire import encode
-from torchbft.protocols.round import messages as m
-from torchbft.protocols.round.assignment import Slice
-from torchbft.protocols.round.audit import commitments
-from torchbft.protocols.round.audit.records import AuditSettings, AuditState, Case, Claim, Standing
-from torchbft.protocols.round.audit.selection import drawn_member
+from torchbft.protocols.round.features.audit import commitments
+from torchbft.protocols.round.features.audit.records import (
+    AuditSettings,
+    AuditState,
+    Case,
+    Claim,
+    Standing,
+)
+from torchbft.protocols.round.features.audit.selection import drawn_member
+from torchbft.protocols.round.ledger import messages as m
+from torchbft.protocols.round.ledger.assignment import Slice
 from torchbft.pytorch.audit import snapshots
 from torchbft.pytorch.audit.bundle import BundleWriter
 from torchbft.pytorch.audit.evidence import EvidenceHeader

@@ -5,8 +5,8 @@ import hashlib
 import pytest
 
 from torchbft.primitives.wire import encode
-from torchbft.protocols.round import messages as m
-from torchbft.protocols.round.rollouts import records as r
+from torchbft.protocols.round.features.rollouts import records as r
+from torchbft.protocols.round.ledger import messages as m
 from torchbft.pytorch.rl.sampling import gumbel_noise
 
 A, B = bytes([1]) * 32, bytes([2]) * 32

@@ -15,7 +15,7 @@ from torchbft.cometbft.abci.server import parse_request
 from torchbft.cometbft.framing import DelimitedDecoder, encode_delimited
 from torchbft.cometbft.proto import abci_pb2 as pb
 from torchbft.primitives.errors import DecodeError, TorchbftError
-from torchbft.protocols.round.application import RoundApplication
+from torchbft.protocols.round.ledger.application import RoundApplication
 
 WORLD = World(4)
 READIES = [WORLD.ready(name) for name in WORLD.names]

@@ -11,7 +11,7 @@ from torch import nn
 
 from checks import raises
 from torchbft.primitives.errors import DecodeError
-from torchbft.pytorch.local_round import initial_state
+from torchbft.pytorch.round.local_round import initial_state
 from torchbft.pytorch.solo import local_run
 from torchbft.tensors.advance import LedgerFields, advance
 from torchbft.tensors.compression import wire

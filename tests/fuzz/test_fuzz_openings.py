@@ -7,7 +7,7 @@ from hypothesis import strategies as st
 
 from audit_tasks import Plain
 from forged_openings import EDITS, SETTINGS, Forger, bundle, empty_tensor, forger
-from torchbft.protocols.round.audit.interface import Duty
+from torchbft.protocols.round.features.audit.interface import Duty
 from torchbft.pytorch.audit.bundle import read_sections
 
 seeded = settings(max_examples=30, derandomize=True, database=None)

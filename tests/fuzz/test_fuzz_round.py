@@ -14,14 +14,14 @@ from torchbft.primitives.evidence import Evidence
 from torchbft.primitives.ids import PeerId
 from torchbft.primitives.runspec import Timing
 from torchbft.primitives.wire import encode
-from torchbft.protocols.round import interface as io
-from torchbft.protocols.round import messages as m
-from torchbft.protocols.round.application import RoundApplication, is_proposal_complete
-from torchbft.protocols.round.machine import RoundMachine
-from torchbft.protocols.round.outcomes import check_bad_opening, check_malformed
-from torchbft.protocols.round.state import decode_state
-from torchbft.protocols.round.transition import apply_block
-from torchbft.protocols.round.validation import check_equivocation, tx_error
+from torchbft.protocols.round.ledger import messages as m
+from torchbft.protocols.round.ledger.application import RoundApplication, is_proposal_complete
+from torchbft.protocols.round.ledger.outcomes import check_bad_opening, check_malformed
+from torchbft.protocols.round.ledger.state import decode_state
+from torchbft.protocols.round.ledger.transition import apply_block
+from torchbft.protocols.round.ledger.validation import check_equivocation, tx_error
+from torchbft.protocols.round.roles import interface as io
+from torchbft.protocols.round.roles.machine import RoundMachine
 
 WORLD = World(4, rounds=9, version=2).start()
 WORLD.play_round(0)

@@ -19,7 +19,7 @@ from torchbft.node import launch
 from torchbft.primitives.errors import TorchbftError
 from torchbft.primitives.runspec import load_run
 from torchbft.pytorch.links.ipc import ProcessLink
-from torchbft.pytorch.local_round import LocalRound
+from torchbft.pytorch.round.local_round import LocalRound
 from torchbft.pytorch.session import Swarm
 
 pytestmark = [pytest.mark.integration, pytest.mark.xdist_group("swarms")]

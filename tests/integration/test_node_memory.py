@@ -19,7 +19,7 @@ import torch
 from torchbft.node.model_store import ModelStore
 from torchbft.storage.payloads import PayloadStore
 from torchbft.pytorch.solo import local_run
-from torchbft.pytorch.local_round import initial_state
+from torchbft.pytorch.round.local_round import initial_state
 from torchbft.tensors.advance import LedgerFields
 from torchbft.tensors.pipeline import UpdatePipeline
 from torchbft.tensors.update import Update

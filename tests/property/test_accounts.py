@@ -15,15 +15,15 @@ from torchbft.attacks.protocol.byzantine_peer import peer_builder
 from torchbft.primitives.effects import Broadcast
 from torchbft.primitives.evidence import Evidence, Fault
 from torchbft.primitives.wire import WIRE_VERSION, decode, encode
-from torchbft.protocols.credit import accounts
-from torchbft.protocols.credit.bridge import ChainEvent, stake_state
-from torchbft.protocols.credit.events import RoundRated
-from torchbft.protocols.credit.interface import Scored
-from torchbft.protocols.credit.scores import MAX_SCORE, rate_updates
-from torchbft.protocols.credit.staking import update_stake
 from torchbft.protocols.peer import BlockCommitted, create_application
-from torchbft.protocols.round import messages as m
-from torchbft.sim.round.credit import CreditHarness, application_of, books_violations
+from torchbft.protocols.round.features.credit import accounts
+from torchbft.protocols.round.features.credit.bridge import ChainEvent, stake_state
+from torchbft.protocols.round.features.credit.events import RoundRated
+from torchbft.protocols.round.features.credit.interface import Scored
+from torchbft.protocols.round.features.credit.scores import MAX_SCORE, rate_updates
+from torchbft.protocols.round.features.credit.staking import update_stake
+from torchbft.protocols.round.ledger import messages as m
+from torchbft.sim.round.features.credit import CreditHarness, application_of, books_violations
 from torchbft.sim.round.harness import identity_of
 
 KEYS = st.sampled_from([bytes([index]) * 32 for index in range(4)])

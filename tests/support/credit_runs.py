@@ -10,9 +10,9 @@ from msgspec.structs import replace
 from torchbft.primitives.chain_settings import Chain
 from torchbft.primitives.incentives import Credit, Stake
 from torchbft.primitives.runspec import LATEST_VERSION, RunSpec
-from torchbft.protocols.credit.rows import AccountRow
-from torchbft.protocols.credit.summary import summarize_accounts
-from torchbft.sim.round.credit import CreditHarness
+from torchbft.protocols.round.features.credit.rows import AccountRow
+from torchbft.protocols.round.features.credit.summary import summarize_accounts
+from torchbft.sim.round.features.credit import CreditHarness
 from torchbft.sim.round.harness import simulated_run
 
 NAMES = ("a", "b", "c", "d")

@@ -24,8 +24,8 @@ from torchbft.cometbft.rpc.client import RpcError, SubmitResult
 from torchbft.primitives.runspec import RunSpec
 from torchbft.primitives.wire import encode
 from torchbft.protocols.peer import CommitBlock
-from torchbft.protocols.round.application import RoundApplication
-from torchbft.protocols.round.state import GenesisConfig
+from torchbft.protocols.round.ledger.application import RoundApplication
+from torchbft.protocols.round.ledger.state import GenesisConfig
 
 MAX_BLOCK = 1 << 20
 CONNECTIONS = ("consensus", "mempool", "query", "snapshot")

@@ -14,8 +14,8 @@ from audit_tasks import Normed, Plain, tiny_run
 from torchbft.bench.audit_trials import SoloMember
 from torchbft.primitives import wire
 from torchbft.primitives.digests import payload_root
-from torchbft.protocols.round.audit import commitments
-from torchbft.protocols.round.audit.interface import AuditTask, Duty
+from torchbft.protocols.round.features.audit import commitments
+from torchbft.protocols.round.features.audit.interface import AuditTask, Duty
 from torchbft.pytorch.audit import snapshots
 from torchbft.pytorch.audit.bundle import BundleWriter, read_sections, read_snapshot
 from torchbft.pytorch.audit.member import MemberAudits

@@ -20,9 +20,9 @@ from torchbft.primitives.ids import PeerId
 from torchbft.primitives.runspec import Ledger, Timing
 from torchbft.protocols.pbft.messages import decode_finalized
 from torchbft.protocols.peer import LEDGER, ROUND, TRANSACTION, BlockCommitted
-from torchbft.protocols.round import events as ev
-from torchbft.protocols.round import interface as io
-from torchbft.protocols.round import messages as m
+from torchbft.protocols.round.ledger import events as ev
+from torchbft.protocols.round.ledger import messages as m
+from torchbft.protocols.round.roles import interface as io
 from torchbft.sim.round.adversaries import ATTACKERS
 from torchbft.sim.round.harness import RoundHarness, SimulatedTrainer, key_of, simulated_run
 from torchbft.sim.runtime.network import NetworkConditions

@@ -9,10 +9,10 @@ from __future__ import annotations
 from torchbft.primitives.keys import SigningKey
 from torchbft.primitives.runspec import VOTED_DOMAIN, voted_body
 from torchbft.primitives.wire import WIRE_VERSION, encode
-from torchbft.protocols.round import messages as m
-from torchbft.protocols.round.changes import Admit, Change, Rotate
-from torchbft.protocols.round.messages import SIGN_DOMAIN, PayloadStatus, sign
-from torchbft.protocols.round.state import (
+from torchbft.protocols.round.ledger import messages as m
+from torchbft.protocols.round.ledger.changes import Admit, Change, Rotate
+from torchbft.protocols.round.ledger.messages import SIGN_DOMAIN, PayloadStatus, sign
+from torchbft.protocols.round.ledger.state import (
     GenesisConfig,
     LedgerState,
     MemberConfig,
@@ -20,7 +20,7 @@ from torchbft.protocols.round.state import (
     genesis_state,
     next_round_members,
 )
-from torchbft.protocols.round.transition import AppliedBlock, apply_block
+from torchbft.protocols.round.ledger.transition import AppliedBlock, apply_block
 
 RUN = b"r" * 32
 

@@ -40,8 +40,8 @@ from torchbft.primitives.telemetry import (
 from torchbft.primitives.wire import encode
 from torchbft.protocols.pbft.messages import decode_finalized
 from torchbft.protocols.peer import PbftPeer, create_application
-from torchbft.protocols.round import interface
-from torchbft.protocols.round.state import RoundPhase as LedgerPhase
+from torchbft.protocols.round.ledger.state import RoundPhase as LedgerPhase
+from torchbft.protocols.round.roles import interface
 from torchbft.sim.cometbft_chain import ChainBuilder
 from torchbft.sim.runtime.cluster import Cluster, Records
 from torchbft.sim.runtime.network import Network, NetworkConditions

@@ -15,10 +15,10 @@ from torchbft.protocols.pbft.certificates import Validator, ValidatorSet
 from torchbft.protocols.pbft.machine import PbftMachine
 from torchbft.protocols.pbft.messages import Transaction
 from torchbft.protocols.pbft.state import Finalized, PbftConfig
-from torchbft.protocols.round.application import RoundApplication
-from torchbft.protocols.round.messages import PayloadStatus
-from torchbft.protocols.round.queries import committed_authors
-from torchbft.protocols.round.state import LedgerState, RoundPhase
+from torchbft.protocols.round.ledger.application import RoundApplication
+from torchbft.protocols.round.ledger.messages import PayloadStatus
+from torchbft.protocols.round.ledger.queries import committed_authors
+from torchbft.protocols.round.ledger.state import LedgerState, RoundPhase
 
 MAX_STEPS = 80
 """A run of four rounds takes about 20."""

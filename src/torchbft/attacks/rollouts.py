@@ -18,7 +18,7 @@ from torchbft.attacks.cheats.training import Cheat
 from torchbft.attacks.declaration import Kind
 from torchbft.primitives.digests import sha256
 from torchbft.primitives.wire import encode
-from torchbft.protocols.round.rollouts.records import Finding, Order, RolloutBatch
+from torchbft.protocols.round.features.rollouts.records import Finding, Order, RolloutBatch
 from torchbft.tensors.layout import StateLayout
 from torchbft.tensors.update import Update
 

@@ -16,17 +16,17 @@ from torchbft.primitives.digests import payload_root
 from torchbft.primitives.ids import PeerId
 from torchbft.primitives.runspec import RunSpec
 from torchbft.primitives.wire import Wire
-from torchbft.protocols.round.assignment import sample_indices
-from torchbft.protocols.round.audit.interface import AuditResult, AuditTask, Duty
-from torchbft.protocols.round.audit.records import AuditSettings, Claim
-from torchbft.protocols.round.audit.selection import LINKS_KEPT
+from torchbft.protocols.round.features.audit.interface import AuditResult, AuditTask, Duty
+from torchbft.protocols.round.features.audit.records import AuditSettings, Claim
+from torchbft.protocols.round.features.audit.selection import LINKS_KEPT
+from torchbft.protocols.round.ledger.assignment import sample_indices
 from torchbft.pytorch.audit.member import MemberAudits
 from torchbft.pytorch.audit.replica import run_to_end
 from torchbft.pytorch.audit.trial import trial_subject
 from torchbft.pytorch.data import Feed
 from torchbft.pytorch.hooks import hooked_step
 from torchbft.pytorch.links.base import RoundOutcome, RoundStart, TrainerHook
-from torchbft.pytorch.local_round import initial_state
+from torchbft.pytorch.round.local_round import initial_state
 from torchbft.pytorch.task import Task, TaskStep, build_model
 from torchbft.storage.audit_files import AuditFiles
 from torchbft.tensors import aggregation

@@ -22,7 +22,7 @@ from torchbft.primitives.ids import PeerId
 from torchbft.primitives.runspec import NEW_OUTER, Outer, RunSpec
 from torchbft.pytorch.data import Feed, MapStyle, own_positions, private_seed, round_samples
 from torchbft.pytorch.links.base import RoundOutcome, RoundStart, TrainerHook
-from torchbft.pytorch.local_round import LocalRound, initial_state
+from torchbft.pytorch.round.local_round import LocalRound, initial_state
 from torchbft.pytorch.solo import Slices
 from torchbft.pytorch.task import Task, TaskStep, build_model, evaluate
 from torchbft.tensors.advance import LedgerFields, advance, integer_median

@@ -20,14 +20,14 @@ from torchbft.primitives.digests import sha256
 from torchbft.primitives.errors import DecodeError
 from torchbft.primitives.ids import PeerId
 from torchbft.primitives.runspec import RunSpec
-from torchbft.protocols.round.rollouts.records import Order, Policy, RolloutBatch, Ticket
+from torchbft.protocols.round.features.rollouts.records import Order, Policy, RolloutBatch, Ticket
 from torchbft.pytorch.links.base import RoundOutcome, RoundStart
-from torchbft.pytorch.local_round import LocalRound, initial_state
 from torchbft.pytorch.rl.batches import Rollouts, copy_policy
 from torchbft.pytorch.rl.grpo import Group
 from torchbft.pytorch.rl.member import training_batches
 from torchbft.pytorch.rl.sampling import complete
 from torchbft.pytorch.rl.task import Task
+from torchbft.pytorch.round.local_round import LocalRound, initial_state
 from torchbft.pytorch.task import TaskStep, build_model, evaluate
 from torchbft.tensors.advance import LedgerFields, advance
 from torchbft.tensors.aggregation import get

@@ -33,7 +33,7 @@ from torchbft.bench.setting import NO_ATTACK, Setting
 from torchbft.primitives.digests import sha256
 from torchbft.primitives.errors import ConfigError, PreconditionError
 from torchbft.pytorch.data import own_positions
-from torchbft.pytorch.partition import similarity_shards
+from torchbft.pytorch.loading.partition import similarity_shards
 from torchbft.pytorch.task import import_source
 from torchbft.pytorch.tasks import get_task
 from torchbft.tensors import aggregation

@@ -21,7 +21,7 @@ from torchbft.chain.encoding import FACTORY, Checkpoint, Deployment, split_signa
 from torchbft.chain.wallet import check_rpc_url
 from torchbft.primitives.errors import INPUT_ERRORS, TorchbftError
 from torchbft.primitives.nesting import decode_json
-from torchbft.protocols.credit.bridge import ChainEvent
+from torchbft.protocols.round.features.credit.bridge import ChainEvent
 
 RPC_SECONDS = 10.0
 RECEIPT_SECONDS = 300.0

@@ -21,7 +21,7 @@ from eth_utils.exceptions import ValidationError
 
 from torchbft.primitives.errors import ConfigError
 from torchbft.primitives.runspec import LATEST_VERSION, RunSpec
-from torchbft.protocols.credit.bridge import Settlement
+from torchbft.protocols.round.features.credit.bridge import Settlement
 
 FACTORY = bytes.fromhex("4e59b44847b379578588920ca78fbf26c0b4956c")
 """The deterministic deployment proxy, which has this address on every chain that has it."""

@@ -21,7 +21,7 @@ from msgspec.structs import replace
 from torchbft.chain.encoding import Checkpoint, Deployment, Header, recover, sign, split_signatures
 from torchbft.primitives.errors import DecodeError, StorageError
 from torchbft.primitives.wire import Count, Name, Wire, decode, encode
-from torchbft.protocols.credit.bridge import Settlement
+from torchbft.protocols.round.features.credit.bridge import Settlement
 from torchbft.storage.atomic_file import MAX_VALUE_BYTES, load_value, save_value
 
 CHECKPOINTS_FILE = "anchors.state"

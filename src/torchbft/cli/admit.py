@@ -35,7 +35,7 @@ from torchbft.primitives.runspec import (
     read_run_text,
 )
 from torchbft.primitives.toml import decode_toml
-from torchbft.pytorch.runnable import run_warnings
+from torchbft.runfile.runnable import run_warnings
 from torchbft.storage.run_archive import belongs_to_run
 
 

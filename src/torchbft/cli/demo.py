@@ -42,10 +42,10 @@ from torchbft.cli.outcome import (
 from torchbft.cli.output import print_result, print_status
 from torchbft.primitives.errors import ConfigError
 from torchbft.primitives.ids import PeerId
-from torchbft.protocols.credit.rows import AccountRow
-from torchbft.pytorch.tasks import DEFAULT_LANGUAGE_MODEL
+from torchbft.protocols.round.features.credit.rows import AccountRow
 from torchbft.report.accounts import format_accounts
 from torchbft.report.run_view import load_run_view
+from torchbft.runfile.builtin_tasks import DEFAULT_LANGUAGE_MODEL
 
 if TYPE_CHECKING:
     from torchbft.attacks.adversary import Adversary

@@ -28,9 +28,9 @@ from torchbft.node.launch import PeerKeys
 from torchbft.primitives.errors import ConfigError, CorruptLogError, TorchbftError
 from torchbft.primitives.runspec import EngineName, Member, RunSpec, load_run
 from torchbft.primitives.topology import are_neighbours
-from torchbft.pytorch.runnable import builtin_task, check_runnable, repin_command, run_warnings
 from torchbft.report.formatting import format_bytes as size
 from torchbft.report.run_view import load_run_view
+from torchbft.runfile.runnable import builtin_task, check_runnable, repin_command, run_warnings
 from torchbft.storage.keystore import member_entry
 from torchbft.storage.lock import lock_holder
 from torchbft.storage.wal import read_log

@@ -61,7 +61,8 @@ from torchbft.primitives.runspec import (
     parse_run,
 )
 from torchbft.primitives.toml import decode_toml
-from torchbft.pytorch.runnable import DOWNLOADS, builtin_task, check_runnable, run_warnings
+from torchbft.runfile.builtin_tasks import DOWNLOADS
+from torchbft.runfile.runnable import builtin_task, check_runnable, run_warnings
 from torchbft.storage.keystore import own_entry, rotated_keys, save_contact
 
 POLL_SECONDS = 1.0

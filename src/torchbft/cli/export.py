@@ -97,7 +97,7 @@ def export(
 
 def _local_tensors(checkpoint: SignedCheckpoint, folders: list[Path]) -> dict[str, Tensor]:
     """Return the local tensors of the only member in ``folders``, if the run declares any."""
-    from torchbft.pytorch.local_tensors import saved_local_tensors
+    from torchbft.pytorch.round.local_tensors import saved_local_tensors
 
     if not (patterns := ", ".join(checkpoint.run.training.local_patterns)):
         return {}

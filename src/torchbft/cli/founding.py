@@ -21,7 +21,7 @@ from torchbft.primitives.errors import ConfigError
 from torchbft.primitives.ids import PeerId
 from torchbft.primitives.keys import SigningKey, verify
 from torchbft.primitives.runspec import SIGN_DOMAIN, Countersignature, Member, RunSpec
-from torchbft.pytorch.runnable import check_runnable
+from torchbft.runfile.runnable import check_runnable
 
 POLL_SECONDS = 0.1
 LINGER_SECONDS = 30.0

@@ -60,7 +60,7 @@ from torchbft.primitives.runspec import (
     load_run,
     new_member,
 )
-from torchbft.pytorch.runnable import (
+from torchbft.runfile.runnable import (
     DEFAULT_RULE_MEMBERS,
     LARGE_RUN_RULE,
     check_auditable,

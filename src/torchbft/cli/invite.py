@@ -48,8 +48,8 @@ from torchbft.primitives.runspec import (
     new_member,
     read_run_text,
 )
-from torchbft.pytorch.runnable import builtin_task, check_runnable, run_warnings, task_class
 from torchbft.report.run_view import read_status
+from torchbft.runfile.runnable import builtin_task, check_runnable, run_warnings, task_class
 from torchbft.storage.keystore import member_entry
 from torchbft.storage.lock import lock_holder
 from torchbft.storage.run_archive import belongs_to_run

@@ -28,9 +28,10 @@ from torchbft.primitives.errors import ConfigError, StorageError
 from torchbft.primitives.ids import PeerId
 from torchbft.primitives.printable import shell_path
 from torchbft.primitives.runspec import Member, RunSpec, load_run
-from torchbft.pytorch.runnable import DOWNLOADS, builtin_task, check_runnable, task_class
 from torchbft.report.formatting import without_countdown
 from torchbft.report.run_view import PeerView, RunView
+from torchbft.runfile.builtin_tasks import DOWNLOADS
+from torchbft.runfile.runnable import builtin_task, check_runnable, task_class
 from torchbft.storage.keystore import member_entry
 from torchbft.storage.lock import DirectoryLock
 

@@ -255,7 +255,7 @@ def _private_shards(plan: SwarmPlan, task: Task) -> Mapping[str, MapStyle]:
     import torch
     from torch.utils.data import Subset
 
-    from torchbft.pytorch.partition import dirichlet_shards
+    from torchbft.pytorch.loading.partition import dirichlet_shards
 
     samples: Any = task.train_set
     try:

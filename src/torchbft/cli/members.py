@@ -23,7 +23,7 @@ from torchbft.primitives.errors import ConfigError, DecodeError
 from torchbft.primitives.keys import SigningKey
 from torchbft.primitives.runspec import VOTED_DOMAIN, Hex32, Hex64, RunSpec, load_run, voted_body
 from torchbft.primitives.toml import decode_toml
-from torchbft.protocols.round.changes import Admit, Change, Remove, Rotate, describe_change
+from torchbft.protocols.round.ledger.changes import Admit, Change, Remove, Rotate, describe_change
 from torchbft.report.run_view import read_status
 from torchbft.storage import keystore
 from torchbft.storage.lock import lock_holder

@@ -10,7 +10,7 @@ import typer
 from torchbft.primitives.errors import ConfigError
 from torchbft.primitives.runspec import MAX_MEMBERS, EngineName
 from torchbft.primitives.spelling import choices_hint
-from torchbft.pytorch.tasks import names
+from torchbft.runfile.builtin_tasks import names
 
 # These three lists repeat the registries in ``tensors`` so that ``--help`` need not load torch.
 # Tests keep them in sync.

@@ -13,7 +13,7 @@ from torchbft.cli.user_code import user_code_errors
 from torchbft.primitives.errors import ConfigError
 from torchbft.primitives.rl import Rl
 from torchbft.primitives.runspec import RUN_FILE_VERSION, Data, RunSpec, Task
-from torchbft.pytorch.runnable import (
+from torchbft.runfile.runnable import (
     NEEDS_MORE_MEMBERS,
     builtin_task,
     check_payload_size,

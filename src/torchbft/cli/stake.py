@@ -23,10 +23,10 @@ from torchbft.primitives.incentives import Stake
 from torchbft.primitives.printable import shell_path
 from torchbft.primitives.runspec import VOTED_DOMAIN, RunSpec, load_run, voted_body
 from torchbft.primitives.toml import decode_toml
-from torchbft.protocols.credit.accounts import MAX_UNITS
-from torchbft.protocols.credit.claims import Seat, StakeOrder, is_signed, sign_claim
-from torchbft.protocols.credit.records import Claim
-from torchbft.protocols.round.changes import Admit
+from torchbft.protocols.round.features.credit.accounts import MAX_UNITS
+from torchbft.protocols.round.features.credit.claims import Seat, StakeOrder, is_signed, sign_claim
+from torchbft.protocols.round.features.credit.records import Claim
+from torchbft.protocols.round.ledger.changes import Admit
 from torchbft.storage import keystore
 from torchbft.storage.lock import lock_holder
 from torchbft.storage.stake_orders import order_result, save_order

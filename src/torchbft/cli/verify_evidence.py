@@ -12,7 +12,7 @@ from torchbft.cli.output import ExitCode, print_error, print_result, print_statu
 from torchbft.cli.user_code import user_code_errors
 from torchbft.primitives.errors import ConfigError, DecodeError
 from torchbft.primitives.runspec import RunSpec, load_run
-from torchbft.pytorch.runnable import builtin_task
+from torchbft.runfile.runnable import builtin_task
 
 if TYPE_CHECKING:
     from torchbft.pytorch.audit.evidence import EvidenceFile

@@ -34,9 +34,9 @@ from torchbft.primitives.runspec import RunSpec
 from torchbft.protocols.cometbft.evidence import evidence_in
 from torchbft.protocols.cometbft.messages import ChainRecord, address_of
 from torchbft.protocols.peer import EngineStarted, create_application
-from torchbft.protocols.round.application import RoundApplication
-from torchbft.protocols.round.interface import EvidenceFound
-from torchbft.protocols.round.queries import unknown_members
+from torchbft.protocols.round.ledger.application import RoundApplication
+from torchbft.protocols.round.ledger.queries import unknown_members
+from torchbft.protocols.round.roles.interface import EvidenceFound
 from torchbft.storage.keystore import load_contacts, member_entry, rotated_keys
 
 RPC_RELAY_PREFIX = b"\x04"

@@ -9,7 +9,7 @@ from torchbft.net.ports import format_address
 from torchbft.primitives.faults import FaultModel
 from torchbft.primitives.ids import PeerId
 from torchbft.primitives.runspec import MAX_PORT, Member, RunSpec
-from torchbft.protocols.round.state import LedgerMember, LedgerState
+from torchbft.protocols.round.ledger.state import LedgerMember, LedgerState
 
 
 @dataclass(frozen=True, slots=True)

@@ -18,7 +18,7 @@ from torchbft.primitives.wire import encode
 from torchbft.protocols.cometbft.checks import Genesis
 from torchbft.protocols.cometbft.hashes import consensus_hash
 from torchbft.protocols.cometbft.messages import CometValidator, address_of, chain_id_of
-from torchbft.protocols.round.state import GenesisConfig
+from torchbft.protocols.round.ledger.state import GenesisConfig
 
 GENESIS_TIME = "2024-01-01T00:00:00Z"
 """Fixed and in the past. An empty time means "now" and would differ between members. A future time

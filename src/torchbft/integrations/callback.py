@@ -19,7 +19,7 @@ from torchbft.integrations import loaders
 from torchbft.primitives.errors import ConfigError, MisuseError
 from torchbft.primitives.runspec import RunSpec, load_run
 from torchbft.pytorch.data import MapStyle
-from torchbft.pytorch.rounds import Measured
+from torchbft.pytorch.round.cycle import Measured
 from torchbft.pytorch.scoring import LossFunction
 from torchbft.pytorch.session import Swarm, join
 

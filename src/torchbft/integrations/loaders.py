@@ -16,8 +16,8 @@ from torch.utils.data import (
 )
 
 from torchbft.primitives.errors import ConfigError
+from torchbft.pytorch.loading.streams import fail_when_exhausted, repeat_passes
 from torchbft.pytorch.session import Swarm
-from torchbft.pytorch.streams import fail_when_exhausted, repeat_passes
 
 _KEPT_OPTIONS = (
     "collate_fn",

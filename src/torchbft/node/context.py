@@ -16,9 +16,9 @@ from torchbft.node.model_store import ModelStore
 from torchbft.node.telemetry.events import NodeNotice
 from torchbft.primitives.ids import PeerId
 from torchbft.primitives.runspec import RunSpec
-from torchbft.protocols.round.application import RoundApplication
-from torchbft.protocols.round.results import RoundResult
-from torchbft.protocols.round.state import LedgerState
+from torchbft.protocols.round.ledger.application import RoundApplication
+from torchbft.protocols.round.ledger.state import LedgerState
+from torchbft.protocols.round.roles.results import RoundResult
 from torchbft.storage.payloads import PayloadStore
 
 

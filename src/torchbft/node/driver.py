@@ -39,9 +39,10 @@ from torchbft.net.metering import Meter
 from torchbft.net.payloads.plane import DataPlane
 from torchbft.net.ports import bind_host
 from torchbft.node.admin import ADMIN_SIGNAL, pop_void_request
-from torchbft.node.audit_service import AuditService
 from torchbft.node.context import HostedPeer, NodeContext
-from torchbft.node.credit import CreditService
+from torchbft.node.features.audit import AuditService
+from torchbft.node.features.credit import CreditService
+from torchbft.node.features.rollouts import RolloutService
 from torchbft.node.fingerprints import FINGERPRINT, Fingerprints
 from torchbft.node.invitations.service import InvitationService
 from torchbft.node.ipc import IpcEndpoint
@@ -51,7 +52,6 @@ from torchbft.node.membership import MembershipService, contacts, is_voted_out
 from torchbft.node.model_service import ModelService
 from torchbft.node.model_store import ModelStore
 from torchbft.node.payload_service import PayloadService
-from torchbft.node.rollout_service import RolloutService
 from torchbft.node.shutdown import FINISHED
 from torchbft.node.state_sync.service import STATE
 from torchbft.node.telemetry.events import StatusChanged
@@ -64,11 +64,11 @@ from torchbft.primitives.ids import PeerId, Round
 from torchbft.primitives.keys import KeyRing, SigningKey
 from torchbft.primitives.runspec import RunSpec
 from torchbft.protocols import peer as peers
-from torchbft.protocols.credit.interface import ScoreUpdates, StakeOrderEnded
 from torchbft.protocols.gossip.messages import CLOSING, GOSSIP
-from torchbft.protocols.round import interface as rounds
-from torchbft.protocols.round.audit.interface import AuditPlan
-from torchbft.protocols.round.rollouts.interface import RolloutPlan
+from torchbft.protocols.round.features.audit.interface import AuditPlan
+from torchbft.protocols.round.features.credit.interface import ScoreUpdates, StakeOrderEnded
+from torchbft.protocols.round.features.rollouts.interface import RolloutPlan
+from torchbft.protocols.round.roles import interface as rounds
 from torchbft.storage.atomic_file import load_value, save_value
 from torchbft.storage.keystore import load_contacts, load_keyring, member_entry
 from torchbft.storage.lock import DirectoryLock
@@ -78,7 +78,7 @@ from torchbft.storage.wal import AppendLog
 from torchbft.tensors.pipeline import UpdatePipeline
 
 if TYPE_CHECKING:
-    from torchbft.node.bridge import ChainBridge
+    from torchbft.node.features.chain import ChainBridge
 
 LOGS = ("votes", "blocks", "statements")
 COMETBFT_LOGS = ("statements",)
@@ -221,7 +221,7 @@ class PeerHost:
     def _open_bridge(self, stack: AsyncExitStack) -> None:
         if self._run.chain:
             require_web3()
-            from torchbft.node.bridge import open_bridge
+            from torchbft.node.features.chain import open_bridge
 
             self._bridge = stack.enter_context(open_bridge(self._node))
 

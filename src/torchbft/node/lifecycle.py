@@ -19,7 +19,7 @@ from torchbft.node.supervisor import EXIT_FAILED, EXIT_FINISHED, EXIT_HALTED, lo
 from torchbft.node.trainer_port import TrainerPort
 from torchbft.primitives import telemetry
 from torchbft.primitives.errors import HaltError, StorageError, as_storage_error
-from torchbft.protocols.round import interface as rounds
+from torchbft.protocols.round.roles import interface as rounds
 
 _log = logging.getLogger(__name__)
 

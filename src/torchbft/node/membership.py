@@ -12,10 +12,10 @@ from torchbft.primitives.errors import TorchbftError
 from torchbft.primitives.ids import PeerId
 from torchbft.primitives.runspec import Member
 from torchbft.protocols.peer import EraseKey
-from torchbft.protocols.round.changes import Change, describe_change
-from torchbft.protocols.round.interface import KeyAdded, ProposalStatus, SetProposals
-from torchbft.protocols.round.queries import unknown_members
-from torchbft.protocols.round.state import LedgerState, RoundPhase
+from torchbft.protocols.round.ledger.changes import Change, describe_change
+from torchbft.protocols.round.ledger.queries import unknown_members
+from torchbft.protocols.round.ledger.state import LedgerState, RoundPhase
+from torchbft.protocols.round.roles.interface import KeyAdded, ProposalStatus, SetProposals
 from torchbft.storage import keystore
 
 

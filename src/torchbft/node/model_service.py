@@ -11,7 +11,7 @@ from torchbft.node.state_sync.service import StateSyncService
 from torchbft.node.telemetry.events import NodeStarted
 from torchbft.primitives.errors import ConfigError
 from torchbft.primitives.ids import PeerId, Round
-from torchbft.protocols.round import interface as rounds
+from torchbft.protocols.round.roles import interface as rounds
 
 
 class ModelService:

@@ -23,7 +23,7 @@ from torchbft.primitives.errors import (
 )
 from torchbft.primitives.ids import PeerId, Round
 from torchbft.primitives.runspec import RunSpec
-from torchbft.protocols.round.state import LedgerSummary
+from torchbft.protocols.round.ledger.state import LedgerSummary
 from torchbft.storage.checkpoints import CheckpointStore
 from torchbft.storage.fsync import storage_error
 from torchbft.storage.payloads import PayloadStore

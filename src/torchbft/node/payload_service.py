@@ -6,9 +6,9 @@ from torchbft.node.context import NodeContext
 from torchbft.node.model_store import EVICTED
 from torchbft.primitives.ids import PeerId, Round
 from torchbft.protocols.peer import BlockCommitted
-from torchbft.protocols.round import interface as rounds
-from torchbft.protocols.round.events import RevealsClosed
-from torchbft.protocols.round.state import PayloadRef
+from torchbft.protocols.round.ledger.events import RevealsClosed
+from torchbft.protocols.round.ledger.state import PayloadRef
+from torchbft.protocols.round.roles import interface as rounds
 
 MAX_VERDICTS = 2048
 """Cached verdicts: twice those of 256 contributors in the four rounds around the current one."""

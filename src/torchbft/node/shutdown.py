@@ -8,8 +8,8 @@ from collections.abc import Callable
 from torchbft.node.context import NodeContext
 from torchbft.node.telemetry.events import StatusChanged
 from torchbft.primitives.ids import PeerId
-from torchbft.protocols.round.state import RoundPhase
-from torchbft.protocols.round.timeouts import SLOWEST_LINK
+from torchbft.protocols.round.ledger.state import RoundPhase
+from torchbft.protocols.round.roles.timeouts import SLOWEST_LINK
 
 LINGER_SECONDS = 20.0
 """How long a node keeps serving once no member is known to be behind, and how often it checks."""

@@ -18,7 +18,7 @@ import numpy as np
 from torchbft.node import ipc
 from torchbft.node.model_store import StoredState
 from torchbft.primitives.errors import DecodeError, HaltError
-from torchbft.protocols.round.results import RESULTS_KEPT, RoundResult
+from torchbft.protocols.round.roles.results import RESULTS_KEPT, RoundResult
 
 UNCHANGED = b""
 """Sent instead of a state that the previous message already carried."""

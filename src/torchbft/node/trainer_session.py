@@ -13,10 +13,10 @@ from torchbft.node.model_service import ModelService
 from torchbft.node.telemetry.events import NodeStarted, UpdateStored
 from torchbft.node.trainer_port import TrainingAssignment
 from torchbft.primitives.ids import Round
-from torchbft.protocols.round import interface as rounds
-from torchbft.protocols.round.assignment import Assignment, sample_indices
-from torchbft.protocols.round.messages import derive_secret
-from torchbft.protocols.round.pacing import sample_count
+from torchbft.protocols.round.features.pacing.ledger import sample_count
+from torchbft.protocols.round.ledger.assignment import Assignment, sample_indices
+from torchbft.protocols.round.ledger.messages import derive_secret
+from torchbft.protocols.round.roles import interface as rounds
 from torchbft.storage.lock import DirectoryLock
 from torchbft.tensors.state import AgreedState
 

@@ -27,14 +27,14 @@ from torchbft.protocols.pbft.certificates import Validator, ValidatorSet, is_dou
 from torchbft.protocols.pbft.machine import PbftMachine
 from torchbft.protocols.pbft.messages import Transaction
 from torchbft.protocols.pbft.state import Finalized, PbftAccusation, PbftConfig, PbftSuspicion
-from torchbft.protocols.round import interface as rounds
-from torchbft.protocols.round.application import RoundApplication, is_proposal_complete
-from torchbft.protocols.round.kinds import EvidenceChecks
-from torchbft.protocols.round.machine import RoundMachine
-from torchbft.protocols.round.membership import spent_keys
-from torchbft.protocols.round.results import RoundResult
-from torchbft.protocols.round.state import GenesisConfig, LedgerState
-from torchbft.protocols.round.validation import ROUND_CHECKS
+from torchbft.protocols.round.ledger.application import RoundApplication, is_proposal_complete
+from torchbft.protocols.round.ledger.kinds import EvidenceChecks
+from torchbft.protocols.round.ledger.membership import spent_keys
+from torchbft.protocols.round.ledger.state import GenesisConfig, LedgerState
+from torchbft.protocols.round.ledger.validation import ROUND_CHECKS
+from torchbft.protocols.round.roles import interface as rounds
+from torchbft.protocols.round.roles.machine import RoundMachine
+from torchbft.protocols.round.roles.results import RoundResult
 
 LEDGER, ROUND, TRANSACTION = b"\x00", b"\x01", b"\x02"
 """The first byte of a control message: for PBFT, for the round machine, or a transaction."""
@@ -152,10 +152,10 @@ def create_application(run: RunSpec) -> RoundApplication:
 class BasePeer(Multiplexer):
     """The part of a peer that does not depend on the consensus engine.
 
-    Its inputs are ``Received``, ``Tick`` and those of ``protocols.round.interface``, except
+    Its inputs are ``Received``, ``Tick`` and those of ``protocols.round.roles.interface``, except
     ``LedgerAdvanced`` and ``TxReceived``, which it produces itself. Its effects are those of
-    ``primitives.effects`` and ``protocols.round.interface``, and ``BlockCommitted``, ``EraseKey``
-    and ``PeerSuspected``.
+    ``primitives.effects``, that interface and the run's features, and ``BlockCommitted``,
+    ``EraseKey`` and ``PeerSuspected``.
 
     Args:
         run: The run file.

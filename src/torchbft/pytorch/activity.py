@@ -12,7 +12,7 @@ from torch.nn.parallel import DistributedDataParallel
 from torch.optim import Optimizer
 from torch.utils.hooks import RemovableHandle
 
-from torchbft.pytorch.optimizer_state import has_closure, hookable
+from torchbft.pytorch.round.optimizer_state import has_closure, hookable
 
 
 class TrainingObserver:

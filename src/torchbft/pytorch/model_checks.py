@@ -17,8 +17,8 @@ from torch.optim import Optimizer
 from torch.optim.lr_scheduler import LRScheduler
 
 from torchbft.primitives.errors import ConfigError, MisuseError
-from torchbft.pytorch.optimizer_state import hookable, max_abs, optimizer_chain
-from torchbft.pytorch.weight_copies import find_mirrors, has_modes, is_in_train_mode
+from torchbft.pytorch.round.optimizer_state import hookable, max_abs, optimizer_chain
+from torchbft.pytorch.round.weight_copies import find_mirrors, has_modes, is_in_train_mode
 from torchbft.tensors.layout import FLOAT_DTYPES, INT_DTYPES
 
 MAX_WATCHED_VALUES = 1 << 16

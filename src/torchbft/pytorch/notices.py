@@ -35,7 +35,7 @@ _REASONS = {
     "probation": "this member is on probation, because it is new or its reputation is low",
     "leaving": "this member is giving up its seat",
 }
-"""Explanation and remedy for each reason code of ``protocols/round/outcomes.py``."""
+"""Explanation and remedy for each reason code of ``protocols/round/ledger/outcomes.py``."""
 
 _log = logging.getLogger(__name__)
 _log.addFilter(printable_record)  # the user's handlers get reasons that other members wrote

@@ -19,17 +19,17 @@ import numpy as np
 import torch
 from torch import Tensor, nn
 
-from torchbft.node.credit import SCORE_JOB, ScoreRequest
+from torchbft.node.features.credit import SCORE_JOB, ScoreRequest
 from torchbft.primitives.errors import MisuseError, StorageError
 from torchbft.primitives.runspec import RunSpec
 from torchbft.primitives.wire import decode
-from torchbft.protocols.credit.scores import encode_scores, normalize_gains
-from torchbft.protocols.round.assignment import Slice, sample_indices
+from torchbft.protocols.round.features.credit.scores import encode_scores, normalize_gains
+from torchbft.protocols.round.ledger.assignment import Slice, sample_indices
 from torchbft.pytorch.data import Batch, Feed, MapStyle
 from torchbft.pytorch.jobs import JobLink, JobSteps
 from torchbft.pytorch.links.base import NodeLink
 from torchbft.pytorch.links.ddp import DdpLink
-from torchbft.pytorch.local_round import standard_tensor_defaults
+from torchbft.pytorch.round.local_round import standard_tensor_defaults
 from torchbft.pytorch.task import Task
 from torchbft.tensors.compression import get_codec
 from torchbft.tensors.compression.reader import PayloadReader

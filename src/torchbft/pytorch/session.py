@@ -33,24 +33,24 @@ from torch.utils.data import get_worker_info
 
 from torchbft.primitives.errors import ConfigError, MisuseError
 from torchbft.primitives.runspec import RunSpec, load_run
-from torchbft.primitives.weaknesses import known_weaknesses
 from torchbft.pytorch.activity import ActivityHooks, TrainingObserver
 from torchbft.pytorch.data import Batch, MapStyle, part_of
 from torchbft.pytorch.data import check_dataset as check_dataset
-from torchbft.pytorch.kept_state import follows_optimizers
 from torchbft.pytorch.links import connect, ddp
 from torchbft.pytorch.links.base import NodeLink, RunOver, TrainerHook
-from torchbft.pytorch.local_round import LocalRound, initial_state
-from torchbft.pytorch.member_data import MemberData, RoundReader
+from torchbft.pytorch.loading.member_data import MemberData, RoundReader
+from torchbft.pytorch.loading.prefetch import GuardedBatches, PrefetchGuard, reject_worker_process
+from torchbft.pytorch.loading.sampling import RoundBatchSampler
 from torchbft.pytorch.model_checks import check_model
 from torchbft.pytorch.model_config import save_model_config
 from torchbft.pytorch.notices import Notices
-from torchbft.pytorch.prefetch import GuardedBatches, PrefetchGuard, reject_worker_process
 from torchbft.pytorch.progress import Metrics, MetricsSink, ProgressBar
-from torchbft.pytorch.rounds import Measured, Reporters, RoundCycle
-from torchbft.pytorch.runnable import check_no_rollouts, check_not_audited
-from torchbft.pytorch.sampling import RoundBatchSampler
+from torchbft.pytorch.round.cycle import Measured, Reporters, RoundCycle
+from torchbft.pytorch.round.kept_state import follows_optimizers
+from torchbft.pytorch.round.local_round import LocalRound, initial_state
 from torchbft.pytorch.scoring import LossFunction, ScoringJobs
+from torchbft.runfile.runnable import check_no_rollouts, check_not_audited
+from torchbft.runfile.weaknesses import known_weaknesses
 from torchbft.tensors.layout import StateLayout
 from torchbft.tensors.state import AgreedState
 

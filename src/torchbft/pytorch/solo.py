@@ -26,7 +26,7 @@ from torchbft.primitives.runspec import (
     new_member,
 )
 from torchbft.protocols.fingerprints import mismatch_warning
-from torchbft.protocols.round.machine import MAX_VOID_STREAK
+from torchbft.protocols.round.roles.machine import MAX_VOID_STREAK
 from torchbft.pytorch.data import permutation, round_samples
 from torchbft.pytorch.links.base import RoundOutcome, RoundStart, RunOver
 from torchbft.tensors.advance import LedgerFields, advance

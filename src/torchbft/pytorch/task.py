@@ -27,10 +27,10 @@ from torchbft.primitives.children import safe_child_imports
 from torchbft.primitives.digests import sha256
 from torchbft.primitives.errors import ConfigError
 from torchbft.primitives.runspec import RunSpec
+from torchbft.primitives.spelling import did_you_mean
 from torchbft.pytorch.data import Batch, Feed, MapStyle
-from torchbft.pytorch.local_tensors import check_local_patterns
-from torchbft.pytorch.runnable import DOWNLOADS
-from torchbft.pytorch.tasks import get_task
+from torchbft.pytorch.round.local_tensors import check_local_patterns
+from torchbft.runfile.builtin_tasks import BUILTIN_TASKS, DOWNLOADS
 from torchbft.tensors import aggregation
 from torchbft.tensors.state import AgreedState
 
@@ -285,6 +285,29 @@ class _PinnedSourceLoader(SourceLoader):
 
     def get_data(self, path: str | bytes) -> bytes:
         return self._source
+
+
+def get_task(name: str) -> Task:
+    """Create a built-in task.
+
+    Args:
+        name: One of ``names()``. Hyphens may replace underscores.
+
+    Raises:
+        ConfigError: The name is unknown, or the task's data is not installed.
+    """
+    module = name.replace("-", "_")
+    if module not in BUILTIN_TASKS:
+        raise ConfigError(
+            f"unknown task {name[:40]!r}",
+            where="task",
+            hint=f"{did_you_mean(name, BUILTIN_TASKS)}use one of {', '.join(BUILTIN_TASKS)}, or"
+            " file.py:Class for your own",
+            code="unknown-task",
+        )
+    loaded = importlib.import_module(f"torchbft.pytorch.tasks.{module}")
+    task: Task = getattr(loaded, BUILTIN_TASKS[module])()
+    return task
 
 
 def load_task(spec: str, digest: str = "") -> Task:

@@ -13,10 +13,10 @@ from torchbft.pytorch.data import MapStyle, is_map_style
 from torchbft.pytorch.hooks import hooked_step
 from torchbft.pytorch.links.base import NodeLink, RunOver, TrainerHook
 from torchbft.pytorch.links.connect import check_member, connect, member_directory
-from torchbft.pytorch.local_round import LocalRound
-from torchbft.pytorch.member_data import MemberData
+from torchbft.pytorch.loading.member_data import MemberData
 from torchbft.pytorch.model_config import save_model_config
 from torchbft.pytorch.rl.member import join_rollouts
+from torchbft.pytorch.round.local_round import LocalRound
 from torchbft.pytorch.scoring import task_loss
 from torchbft.pytorch.session import Swarm
 from torchbft.pytorch.task import (

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 
-from torchbft.protocols.credit.rows import AccountRow, AccountsSummary, SybilCost
+from torchbft.protocols.round.features.credit.rows import AccountRow, AccountsSummary, SybilCost
 from torchbft.report.run_view import RunView
 from torchbft.verify.findings import Verdict
 

@@ -39,7 +39,7 @@ from torchbft.primitives.telemetry import (
     TraceRecord,
     VoteCount,
 )
-from torchbft.protocols.credit.rows import AccountsSummary
+from torchbft.protocols.round.features.credit.rows import AccountsSummary
 from torchbft.verify.findings import Verdict, VerifiedRound
 from torchbft.verify.run_directory import check_files, check_holds_run, run_folder
 

@@ -17,7 +17,7 @@ from pathlib import Path
 from typing import Literal
 
 from torchbft.primitives.wire import Wire
-from torchbft.protocols.round.audit.interface import AuditTask
+from torchbft.protocols.round.features.audit.interface import AuditTask
 from torchbft.storage.fsync import link_file
 from torchbft.tensors.layout import StateLayout
 

@@ -22,7 +22,7 @@ from torchbft.primitives.keys import KeyRing, SigningKey, load_key, save_key
 from torchbft.primitives.runspec import MAX_RUN_FILE_BYTES, Member, RunSpec
 from torchbft.primitives.toml import decode_toml, read_text
 from torchbft.primitives.wire import MAX_ITEM_BYTES, decode, encode
-from torchbft.protocols.round.changes import Change
+from torchbft.protocols.round.ledger.changes import Change
 from torchbft.storage.fsync import replace_file, storage_error, sync_directory
 
 PROPOSALS_DIR = "wishes"

@@ -11,7 +11,7 @@ from pathlib import Path
 
 from torchbft.primitives.errors import DecodeError
 from torchbft.primitives.wire import MAX_ITEM_BYTES, Count, decode, encode
-from torchbft.protocols.credit.claims import Seat, StakeOrder
+from torchbft.protocols.round.features.credit.claims import Seat, StakeOrder
 from torchbft.storage.fsync import replace_file
 
 ORDERS_DIR = "stake-orders"

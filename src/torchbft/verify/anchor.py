@@ -7,7 +7,7 @@ from dataclasses import dataclass
 
 from torchbft.chain.contract import Contract, checksum
 from torchbft.chain.encoding import Checkpoint
-from torchbft.protocols.credit.bridge import Settlement
+from torchbft.protocols.round.features.credit.bridge import Settlement
 from torchbft.verify.findings import MAX_PROBLEMS_PER_FILE, Problem
 
 

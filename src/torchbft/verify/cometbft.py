@@ -43,7 +43,7 @@ from torchbft.protocols.cometbft.messages import (
     chain_id_of,
     decode_record,
 )
-from torchbft.protocols.round.application import RoundApplication
+from torchbft.protocols.round.ledger.application import RoundApplication
 from torchbft.verify.findings import Findings
 from torchbft.verify.logs import LogRecord
 

@@ -8,11 +8,11 @@ from dataclasses import dataclass, field
 from typing import TYPE_CHECKING
 
 from torchbft.primitives.telemetry import AuditSummary
-from torchbft.protocols.credit.records import Settlement
-from torchbft.protocols.credit.rows import AccountsSummary
+from torchbft.protocols.round.features.credit.records import Settlement
+from torchbft.protocols.round.features.credit.rows import AccountsSummary
 
 if TYPE_CHECKING:  # it loads NumPy, which torchbft --help must not
-    from torchbft.verify.rollouts import VerifiedRollouts
+    from torchbft.verify.features.rollouts import VerifiedRollouts
 
 MAX_PROBLEMS_PER_FILE = 5
 """One bad record can invalidate all later ones, so only the first few problems are reported."""

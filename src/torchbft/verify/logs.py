@@ -27,7 +27,7 @@ from torchbft.protocols.pbft.messages import (
     decode_vote_record,
     vote_is_signed,
 )
-from torchbft.protocols.round.messages import parse
+from torchbft.protocols.round.ledger.messages import parse
 from torchbft.storage.payloads import INCOMING, TRANSIENT, hash_file
 from torchbft.storage.wal import HEAD_BYTES, MAGIC, read_log
 from torchbft.verify.findings import Findings

@@ -32,10 +32,10 @@ from torchbft.protocols.pbft.messages import (
 )
 from torchbft.protocols.pbft.state import GENESIS_DIGEST
 from torchbft.protocols.peer import create_application, evidence_checks
-from torchbft.protocols.round.accusations import fault_reports
-from torchbft.protocols.round.application import RoundApplication
-from torchbft.protocols.round.audit.events import AuditClosed, AuditorFlagged
-from torchbft.protocols.round.events import (
+from torchbft.protocols.round.features.audit.events import AuditClosed, AuditorFlagged
+from torchbft.protocols.round.features.pacing.ledger import steps_of
+from torchbft.protocols.round.ledger.application import RoundApplication
+from torchbft.protocols.round.ledger.events import (
     Convicted,
     MemberOutcome,
     RevealsClosed,
@@ -43,26 +43,27 @@ from torchbft.protocols.round.events import (
     RoundDecided,
     RoundVoid,
 )
-from torchbft.protocols.round.interface import ReportFault
-from torchbft.protocols.round.messages import ABSTAIN_SLOT, Abstention
-from torchbft.protocols.round.outcomes import (
+from torchbft.protocols.round.ledger.messages import ABSTAIN_SLOT, Abstention
+from torchbft.protocols.round.ledger.outcomes import (
     OBSERVATIONS,
     check_bad_opening,
     check_malformed,
     payload_holders,
 )
-from torchbft.protocols.round.pacing import steps_of
-from torchbft.protocols.round.queries import equivocators
-from torchbft.protocols.round.state import GenesisConfig, PayloadRef, RoundState
-from torchbft.protocols.round.validation import check_equivocation
+from torchbft.protocols.round.ledger.queries import equivocators
+from torchbft.protocols.round.ledger.state import GenesisConfig, PayloadRef, RoundState
+from torchbft.protocols.round.ledger.validation import check_equivocation
+from torchbft.protocols.round.roles.accusations import fault_reports
+from torchbft.protocols.round.roles.interface import ReportFault
 from torchbft.storage.checkpoints import checkpoint_name
 from torchbft.tensors.advance import Advanced, LedgerFields, advance
 from torchbft.tensors.compression.reader import PayloadReader
 from torchbft.tensors.layout import StateLayout
 from torchbft.tensors.pipeline import UpdatePipeline
 from torchbft.tensors.state import AgreedState
-from torchbft.verify.audits import AuditLog
-from torchbft.verify.credit import CreditReplay
+from torchbft.verify.features.audit import AuditLog
+from torchbft.verify.features.credit import CreditReplay
+from torchbft.verify.features.rollouts import RolloutLog
 from torchbft.verify.findings import (
     CheckedModel,
     Findings,
@@ -72,7 +73,6 @@ from torchbft.verify.findings import (
 )
 from torchbft.verify.logs import LogRecord, transaction_error
 from torchbft.verify.pruning import PayloadListing
-from torchbft.verify.rollouts import RolloutLog
 from torchbft.verify.run_directory import member_name
 from torchbft.verify.validator_sets import ValidatorSets
 

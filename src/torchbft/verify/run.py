@@ -39,10 +39,10 @@ from torchbft.primitives.errors import ConfigError, PreconditionError
 from torchbft.primitives.evidence import Fault
 from torchbft.primitives.ids import Round
 from torchbft.primitives.runspec import RunSpec, load_run
-from torchbft.primitives.weaknesses import known_weaknesses
-from torchbft.protocols.credit.summary import summarize_accounts
 from torchbft.protocols.peer import create_application
-from torchbft.protocols.round.state import RoundPhase
+from torchbft.protocols.round.features.credit.summary import summarize_accounts
+from torchbft.protocols.round.ledger.state import RoundPhase
+from torchbft.runfile.weaknesses import known_weaknesses
 from torchbft.storage.checkpoints import checkpoint_name
 from torchbft.tensors.pipeline import UpdatePipeline
 from torchbft.verify.cometbft import CometChain

@@ -15,8 +15,8 @@ from torchbft.primitives.ids import Height, Round
 from torchbft.primitives.printable import shell_path
 from torchbft.primitives.runspec import RunSpec, load_run
 from torchbft.protocols.peer import create_application
-from torchbft.protocols.round.events import RootSigned
-from torchbft.protocols.round.state import RoundPhase
+from torchbft.protocols.round.ledger.events import RootSigned
+from torchbft.protocols.round.ledger.state import RoundPhase
 from torchbft.storage.checkpoints import checkpoint_name
 from torchbft.tensors.state import AgreedState
 from torchbft.verify.findings import Findings

@@ -4,14 +4,18 @@ import hashlib
 
 from credit_runs import NAMES, staked_run
 from torchbft.primitives.wire import WIRE_VERSION, encode
-from torchbft.protocols.credit import accounts, records, scores
-from torchbft.protocols.credit.bridge import contributions_root, next_settlement, stake_state
-from torchbft.protocols.credit.scorer import batch_seed
-from torchbft.protocols.credit.sheets import score_digest
 from torchbft.protocols.peer import create_application
-from torchbft.protocols.round import messages as m
-from torchbft.protocols.round.state import PayloadRef
-from torchbft.sim.round.credit import application_of
+from torchbft.protocols.round.features.credit import accounts, records, scores
+from torchbft.protocols.round.features.credit.bridge import (
+    contributions_root,
+    next_settlement,
+    stake_state,
+)
+from torchbft.protocols.round.features.credit.scorer import batch_seed
+from torchbft.protocols.round.features.credit.sheets import score_digest
+from torchbft.protocols.round.ledger import messages as m
+from torchbft.protocols.round.ledger.state import PayloadRef
+from torchbft.sim.round.features.credit import application_of
 
 FROZEN = {
     "run id": "ffc5f7c0e226afd78d97c5fe96f0f980",

@@ -13,8 +13,13 @@ import pytest
 
 from round_world import RUN, World
 from torchbft.primitives.wire import encode
-from torchbft.protocols.round import messages as m
-from torchbft.protocols.round.assignment import Slice, genesis_beacon, pass_key, sample_indices
+from torchbft.protocols.round.ledger import messages as m
+from torchbft.protocols.round.ledger.assignment import (
+    Slice,
+    genesis_beacon,
+    pass_key,
+    sample_indices,
+)
 
 FROZEN = Path(__file__).with_name("frozen.json")
 

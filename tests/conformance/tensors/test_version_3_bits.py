@@ -19,7 +19,7 @@ from torch import nn
 sys.path.insert(0, str(Path(__file__).parent))
 from tensor_cases import numbers
 
-from torchbft.pytorch.local_round import initial_state
+from torchbft.pytorch.round.local_round import initial_state
 from torchbft.pytorch.solo import local_run
 from torchbft.tensors.advance import LedgerFields, advance
 from torchbft.tensors.idle_rows import with_idle_rows

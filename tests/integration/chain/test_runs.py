@@ -18,11 +18,16 @@ from torchbft.chain.contract import Contract, checksum
 from torchbft.chain.encoding import Deployment
 from torchbft.chain.signatures import save_checkpoints
 from torchbft.cli.main import main
-from torchbft.node import bridge
+from torchbft.node.features import chain as bridge
 from torchbft.primitives.runspec import dump_run, load_run
 from torchbft.primitives.wire import decode
-from torchbft.protocols.credit.bridge import Claim, is_signed, next_chain_event, settlement
-from torchbft.protocols.round.changes import Remove
+from torchbft.protocols.round.features.credit.bridge import (
+    Claim,
+    is_signed,
+    next_chain_event,
+    settlement,
+)
+from torchbft.protocols.round.ledger.changes import Remove
 
 pytestmark = [pytest.mark.slow, pytest.mark.integration, pytest.mark.xdist_group("features")]
 

@@ -16,7 +16,7 @@ from torchbft.primitives import telemetry
 from torchbft.primitives.ids import PeerId
 from torchbft.primitives.runspec import Ledger, dump_run
 from torchbft.protocols.cometbft.messages import BlockIdFlag, ChainRecord, decode_record
-from torchbft.protocols.round.changes import Remove
+from torchbft.protocols.round.ledger.changes import Remove
 from torchbft.storage.wal import read_log
 from torchbft.verify.run import verify
 

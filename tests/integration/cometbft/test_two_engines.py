@@ -25,8 +25,8 @@ from torchbft.primitives.ids import PeerId
 from torchbft.primitives.keys import SigningKey
 from torchbft.primitives.runspec import Data, Ledger, RunSpec, Training, new_member
 from torchbft.protocols.peer import CommitBlock, create_application
-from torchbft.protocols.round.application import RoundApplication
-from torchbft.protocols.round.events import RoundDecided, RoundVoid
+from torchbft.protocols.round.ledger.application import RoundApplication
+from torchbft.protocols.round.ledger.events import RoundDecided, RoundVoid
 from two_engines import Embedded, Script, Step, tolerable_fault
 
 pytestmark = [

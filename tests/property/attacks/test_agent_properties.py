@@ -16,8 +16,8 @@ from torchbft.primitives.ids import PeerId, Round
 from torchbft.primitives.keys import SigningKey
 from torchbft.primitives.wire import WIRE_VERSION
 from torchbft.protocols.peer import TRANSACTION
-from torchbft.protocols.round.interface import OfferPayload, StateAdvanced, Trained
-from torchbft.protocols.round.messages import Attestation, Commitment, parse, sign
+from torchbft.protocols.round.ledger.messages import Attestation, Commitment, parse, sign
+from torchbft.protocols.round.roles.interface import OfferPayload, StateAdvanced, Trained
 
 AGENTS = [name for name, attack in attacks.known().items() if attack.kind == "agent"]
 PEERS = tuple(PeerId(name) for name in ("anna", "bert", "cleo", "mallory"))

@@ -17,14 +17,14 @@ from round_oracle import Item, Oracle
 
 from round_world import World
 from torchbft.primitives.wire import encode
-from torchbft.protocols.round import events as ev
-from torchbft.protocols.round import transition, validation
-from torchbft.protocols.round.changes import Change, Remove, Rotate
-from torchbft.protocols.round.kinds import KINDS
-from torchbft.protocols.round.messages import PayloadStatus, VoidVote
-from torchbft.protocols.round.outcomes import attestations_with_status
-from torchbft.protocols.round.state import RoundPhase, decode_state
-from torchbft.protocols.round.transition import apply_block
+from torchbft.protocols.round.ledger import events as ev
+from torchbft.protocols.round.ledger import transition, validation
+from torchbft.protocols.round.ledger.changes import Change, Remove, Rotate
+from torchbft.protocols.round.ledger.kinds import KINDS
+from torchbft.protocols.round.ledger.messages import PayloadStatus, VoidVote
+from torchbft.protocols.round.ledger.outcomes import attestations_with_status
+from torchbft.protocols.round.ledger.state import RoundPhase, decode_state
+from torchbft.protocols.round.ledger.transition import apply_block
 
 ROUNDS = 6
 _CACHE: dict[tuple, bytes] = {}

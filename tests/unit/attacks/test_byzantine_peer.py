@@ -14,8 +14,8 @@ from torchbft.primitives.ids import PeerId
 from torchbft.primitives.keys import SigningKey
 from torchbft.protocols.pbft.messages import decode_finalized
 from torchbft.protocols.peer import PbftPeer
-from torchbft.protocols.round.interface import Halt
-from torchbft.protocols.round.messages import Reveal, parse
+from torchbft.protocols.round.ledger.messages import Reveal, parse
+from torchbft.protocols.round.roles.interface import Halt
 
 Make = Callable[..., Any]
 

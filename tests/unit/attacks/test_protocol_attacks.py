@@ -30,8 +30,7 @@ from torchbft.protocols.pbft.messages import (
     vote_is_signed,
 )
 from torchbft.protocols.peer import LEDGER, ROUND, TRANSACTION
-from torchbft.protocols.round.interface import OfferPayload, PayloadStored, Trained
-from torchbft.protocols.round.messages import (
+from torchbft.protocols.round.ledger.messages import (
     Attestation,
     Commitment,
     Ready,
@@ -42,8 +41,9 @@ from torchbft.protocols.round.messages import (
     parse,
     sign,
 )
-from torchbft.protocols.round.outcomes import check_bad_opening
-from torchbft.protocols.round.validation import check_equivocation
+from torchbft.protocols.round.ledger.outcomes import check_bad_opening
+from torchbft.protocols.round.ledger.validation import check_equivocation
+from torchbft.protocols.round.roles.interface import OfferPayload, PayloadStored, Trained
 
 RUN, ME = b"\7" * 32, PeerId("mallory")
 PEERS = tuple(PeerId(name) for name in ("anna", "bert", "mallory", "mate", "zoe"))

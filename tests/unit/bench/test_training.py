@@ -19,7 +19,7 @@ from torchbft.bench.setting import parse_setting
 from torchbft.bench.training import _Training, check, train
 from torchbft.cli.user_code import user_code_errors
 from torchbft.primitives.errors import ConfigError, PreconditionError
-from torchbft.pytorch.partition import similarity_shards
+from torchbft.pytorch.loading.partition import similarity_shards
 
 
 def training(**values: Any) -> _Training:

@@ -16,8 +16,8 @@ from torchbft.cli.pinning import pin_task
 from torchbft.primitives.errors import ConfigError, DecodeError
 from torchbft.primitives.keys import SigningKey
 from torchbft.primitives.runspec import Data, Task, dump_run, load_run, new_member, parse_run
-from torchbft.protocols.round import messages as m
-from torchbft.protocols.round.audit.interface import AuditTask, Duty
+from torchbft.protocols.round.features.audit.interface import AuditTask, Duty
+from torchbft.protocols.round.ledger import messages as m
 from torchbft.pytorch.audit.evidence import read_evidence, write_evidence
 from torchbft.pytorch.audit.member import MemberAudits
 from torchbft.pytorch.audit.replica import Subject, run_to_end

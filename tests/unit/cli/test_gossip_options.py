@@ -10,8 +10,8 @@ from torchbft.primitives.errors import ConfigError
 from torchbft.primitives.runspec import Gossip, dump_run, load_run, parse_run
 from torchbft.protocols.gossip.topology import byzantine_bound
 from torchbft.protocols.peer import create_application
-from torchbft.pytorch.runnable import check_runnable
 from torchbft.pytorch.solo import local_run
+from torchbft.runfile.runnable import check_runnable
 
 
 def gossip_run(peers=4, **settings):

@@ -29,8 +29,8 @@ from torchbft.node.invitations.token import is_token, parse_token
 from torchbft.node.launch import PeerKeys
 from torchbft.primitives.errors import ConfigError
 from torchbft.primitives.runspec import RunSpec, Task, dump_run, load_run, new_member
-from torchbft.pytorch.runnable import repin_command
 from torchbft.pytorch.tasks import DEFAULT_LANGUAGE_MODEL
+from torchbft.runfile.runnable import repin_command
 from torchbft.storage.keystore import load_proposals
 
 Torchbft = Callable[..., Any]

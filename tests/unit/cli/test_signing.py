@@ -21,12 +21,12 @@ from torchbft.primitives.errors import ConfigError
 from torchbft.primitives.keys import SigningKey
 from torchbft.primitives.runspec import Aggregation, RunSpec, dump_run, load_run, new_member
 from torchbft.primitives.telemetry import Notice, RoundEnded
-from torchbft.protocols.round.state import GenesisConfig
-from torchbft.pytorch import runnable
-from torchbft.pytorch.local_round import initial_state
+from torchbft.protocols.round.ledger.state import GenesisConfig
+from torchbft.pytorch.round.local_round import initial_state
 from torchbft.pytorch.solo import local_run
 from torchbft.pytorch.task import build_model, load_task
 from torchbft.report.run_view import PeerView, RunView
+from torchbft.runfile import runnable
 from torchbft.tensors import aggregation
 from torchbft.tensors.pipeline import UpdatePipeline
 

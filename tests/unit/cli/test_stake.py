@@ -15,8 +15,8 @@ from torchbft.primitives.errors import ConfigError
 from torchbft.primitives.incentives import Stake
 from torchbft.primitives.runspec import Audit, Task, dump_run, load_run, parse_run
 from torchbft.primitives.wire import decode
-from torchbft.protocols.credit.claims import is_signed
-from torchbft.protocols.credit.records import Claim
+from torchbft.protocols.round.features.credit.claims import is_signed
+from torchbft.protocols.round.features.credit.records import Claim
 from torchbft.storage.stake_orders import end_order, load_orders, order_result, save_order
 
 ADDRESSES = {name: "0x" + (name.encode() * 20).hex() for name in NAMES}

@@ -11,8 +11,8 @@ from torchbft.cli.doctor import CheckResult, run_checks
 from torchbft.net.ports import free_ports
 from torchbft.node import launch
 from torchbft.primitives.runspec import Aggregation, load_run
-from torchbft.pytorch import runnable
 from torchbft.pytorch.solo import local_run
+from torchbft.runfile import runnable
 
 Torchbft = Callable[..., Any]
 

@@ -18,7 +18,7 @@ from torchbft.cometbft.rpc.client import RpcError, SubmitResult
 from torchbft.primitives.errors import ConfigError, DecodeError, TorchbftError
 from torchbft.primitives.ids import Height
 from torchbft.protocols.peer import CommitBlock, EngineStarted
-from torchbft.protocols.round.application import RoundApplication
+from torchbft.protocols.round.ledger.application import RoundApplication
 
 
 class StubEngine:

@@ -24,7 +24,7 @@ from torchbft.primitives.abci import ValidatorUpdate
 from torchbft.primitives.errors import HaltError, StorageError
 from torchbft.primitives.keys import SigningKey
 from torchbft.primitives.runspec import Ledger
-from torchbft.protocols.round.state import GenesisConfig, genesis_state, next_round_members
+from torchbft.protocols.round.ledger.state import GenesisConfig, genesis_state, next_round_members
 from torchbft.storage.wal import AppendLog
 
 ME = NAMES[0]

@@ -26,7 +26,7 @@ from torchbft.primitives.runspec import Ledger, connection_key, parse_run
 from torchbft.primitives.runspec import dump_run as dump
 from torchbft.primitives.wire import decode
 from torchbft.protocols.peer import create_application
-from torchbft.protocols.round.state import MAX_GENESIS_BYTES, GenesisConfig
+from torchbft.protocols.round.ledger.state import MAX_GENESIS_BYTES, GenesisConfig
 
 SOCKETS = SocketPaths("/s/abci", "/s/signer", "/s/rpc")
 ME = NAMES[0]

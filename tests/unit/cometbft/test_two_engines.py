@@ -14,7 +14,7 @@ from fake_engine import AppServer, Chain, Node
 from round_world import World
 from torchbft.cometbft.abci.handlers import AbciHandlers
 from torchbft.cometbft.proto import abci_pb2 as pb
-from torchbft.protocols.round.state import LedgerState, RoundPhase
+from torchbft.protocols.round.ledger.state import LedgerState, RoundPhase
 from two_engines import MAX_STEPS, Embedded, Script, Step
 
 ROUNDS = 3

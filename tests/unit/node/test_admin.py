@@ -14,7 +14,7 @@ from node_swarm import LocalSwarm, run_swarm
 from torchbft.node import admin
 from torchbft.node.context import NodeContext
 from torchbft.primitives.ids import PeerId
-from torchbft.protocols.round.interface import VoidRequested
+from torchbft.protocols.round.roles.interface import VoidRequested
 
 A = PeerId("peer-a")
 

@@ -36,8 +36,8 @@ from torchbft.primitives.errors import ConfigError, CorruptLogError, StorageErro
 from torchbft.primitives.ids import PeerId, Round
 from torchbft.protocols.pbft import block_sync
 from torchbft.protocols.peer import ROUND, PbftPeer
-from torchbft.protocols.round.messages import try_parse
-from torchbft.protocols.round.state import RoundPhase
+from torchbft.protocols.round.ledger.messages import try_parse
+from torchbft.protocols.round.ledger.state import RoundPhase
 from torchbft.storage.lock import lock_holder
 from torchbft.storage.wal import AppendLog, read_log
 from torchbft.tensors.state import AgreedState

@@ -23,8 +23,8 @@ from torchbft.primitives.ids import PeerId
 from torchbft.primitives.keys import SigningKey
 from torchbft.primitives.runspec import Member, dump_run, new_member
 from torchbft.protocols.peer import EraseKey
-from torchbft.protocols.round.changes import Remove
-from torchbft.protocols.round.state import (
+from torchbft.protocols.round.ledger.changes import Remove
+from torchbft.protocols.round.ledger.state import (
     GenesisConfig,
     RoundPhase,
     genesis_state,

@@ -20,7 +20,7 @@ from torchbft.primitives.evidence import ContributionOutcome
 from torchbft.primitives.ids import Height, PeerId, Round
 from torchbft.primitives.keys import SigningKey
 from torchbft.protocols.peer import BlockCommitted
-from torchbft.protocols.round.events import (
+from torchbft.protocols.round.ledger.events import (
     CommitmentsClosed,
     MemberOutcome,
     RevealsClosed,
@@ -28,8 +28,8 @@ from torchbft.protocols.round.events import (
     RoundVoid,
     RunStopped,
 )
-from torchbft.protocols.round.messages import ABSTAIN_SLOT, Abstention, sign
-from torchbft.protocols.round.state import PayloadRef, RoundMember, RoundState, Slot
+from torchbft.protocols.round.ledger.messages import ABSTAIN_SLOT, Abstention, sign
+from torchbft.protocols.round.ledger.state import PayloadRef, RoundMember, RoundState, Slot
 from torchbft.tensors.advance import Advanced
 
 A, B, C = (PeerId(f"peer-{letter}") for letter in "abc")

@@ -12,7 +12,7 @@ from torchbft.node import shutdown
 from torchbft.node.shutdown import GracefulShutdown
 from torchbft.node.telemetry.events import StatusChanged
 from torchbft.primitives.ids import PeerId
-from torchbft.protocols.round.state import RoundPhase
+from torchbft.protocols.round.ledger.state import RoundPhase
 
 A, B, C = (PeerId(f"peer-{letter}") for letter in "abc")
 

@@ -28,7 +28,7 @@ from torchbft.node.ipc import (
 from torchbft.node.model_store import StoredState
 from torchbft.node.trainer_port import TrainerPort, TrainingAssignment
 from torchbft.primitives.errors import ConfigError, HaltError, StorageError
-from torchbft.protocols.round.results import RoundResult
+from torchbft.protocols.round.roles.results import RoundResult
 from torchbft.pytorch.links.base import RoundOutcome, RoundStart, RunOver
 from torchbft.pytorch.links.ipc import ProcessLink
 from torchbft.tensors.state import AgreedState

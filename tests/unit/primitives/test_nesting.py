@@ -22,7 +22,7 @@ OWN_DATA = {
     "bench/speed.py",
     "chain/encoding.py",
     "pytorch/model_config.py",
-    "pytorch/plateau.py",
+    "pytorch/round/plateau.py",
 }
 """Modules that parse JSON which this package wrote."""
 

@@ -34,8 +34,8 @@ from torchbft.protocols.peer import (
     SubmitToEngine,
     create_peer,
 )
-from torchbft.protocols.round import interface as rounds
-from torchbft.protocols.round.state import RoundPhase
+from torchbft.protocols.round.ledger.state import RoundPhase
+from torchbft.protocols.round.roles import interface as rounds
 
 START_ROOT = sha256("test/start")
 A, B, C, D = NAMES = tuple(PeerId(f"peer-{i}") for i in range(4))

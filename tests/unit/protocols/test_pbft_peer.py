@@ -43,9 +43,9 @@ from torchbft.protocols.peer import (
     evidence_checks,
     genesis_validators,
 )
-from torchbft.protocols.round import interface as rounds
-from torchbft.protocols.round import messages as m
-from torchbft.protocols.round.state import RoundPhase
+from torchbft.protocols.round.ledger import messages as m
+from torchbft.protocols.round.ledger.state import RoundPhase
+from torchbft.protocols.round.roles import interface as rounds
 
 START_ROOT = sha256("test/start")
 LIMIT = 60.0

@@ -21,7 +21,7 @@ from torchbft.bench.audit_trials import SoloMember, audit
 from torchbft.primitives import wire
 from torchbft.primitives.digests import payload_root
 from torchbft.primitives.errors import ConfigError, DecodeError, StorageError
-from torchbft.protocols.round.audit.interface import AuditTask, Duty
+from torchbft.protocols.round.features.audit.interface import AuditTask, Duty
 from torchbft.pytorch.audit import snapshots
 from torchbft.pytorch.audit.bundle import read_sections, read_snapshot
 from torchbft.pytorch.audit.member import MemberAudits

@@ -11,8 +11,8 @@ import pytest
 import torch
 from torch.utils.data import TensorDataset
 
-from torchbft.pytorch import content_digest as module
-from torchbft.pytorch.content_digest import content_digest
+from torchbft.pytorch.loading import content_digest as module
+from torchbft.pytorch.loading.content_digest import content_digest
 
 
 class Made:

@@ -18,8 +18,8 @@ from torch.utils.data import DataLoader, TensorDataset
 
 import torchbft
 from torchbft.primitives.runspec import RunSpec
-from torchbft.pytorch import state_files
 from torchbft.pytorch.links.ddp import DdpLink
+from torchbft.pytorch.round import state_files
 from torchbft.pytorch.session import Swarm
 from torchbft.pytorch.solo import SoloNode, local_run
 from torchbft.tensors.layout import StateLayout

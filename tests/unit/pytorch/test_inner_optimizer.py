@@ -14,9 +14,9 @@ from torch.optim import lr_scheduler
 from torch.utils.data import TensorDataset
 
 import torchbft
-from torchbft.pytorch.inner_optimizer import GradientWatch
 from torchbft.pytorch.links.base import RoundOutcome
-from torchbft.pytorch.local_round import initial_state
+from torchbft.pytorch.round.inner_optimizer import GradientWatch
+from torchbft.pytorch.round.local_round import initial_state
 from torchbft.pytorch.session import Swarm
 from torchbft.pytorch.solo import SoloNode, local_run
 from torchbft.tensors.layout import StateLayout

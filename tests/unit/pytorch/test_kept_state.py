@@ -24,11 +24,11 @@ from optimizer_zoo import (
 )
 from paced_link import ScriptedNode
 from torchbft.primitives.errors import ConfigError
-from torchbft.pytorch import state_files
-from torchbft.pytorch.inner_optimizer import GradientWatch
 from torchbft.pytorch.links.base import RoundOutcome, RoundStart
-from torchbft.pytorch.local_round import LocalRound, initial_state
-from torchbft.pytorch.optimizer_state import optimizer_chain
+from torchbft.pytorch.round import state_files
+from torchbft.pytorch.round.inner_optimizer import GradientWatch
+from torchbft.pytorch.round.local_round import LocalRound, initial_state
+from torchbft.pytorch.round.optimizer_state import optimizer_chain
 from torchbft.pytorch.session import Swarm
 from torchbft.pytorch.solo import SoloNode, local_run
 from torchbft.pytorch.train import train_with

@@ -7,7 +7,7 @@ import torch
 
 from checks import raises
 from torchbft.primitives.errors import PreconditionError
-from torchbft.pytorch.partition import (
+from torchbft.pytorch.loading.partition import (
     EmptyShardWarning,
     check_shards,
     dirichlet_shards,

@@ -9,10 +9,10 @@ import torch
 from torch import nn
 from torch.nn import functional
 
-from torchbft.pytorch import state_files
 from torchbft.pytorch.links.base import RoundOutcome, RoundStart
-from torchbft.pytorch.local_round import LocalRound, initial_state
-from torchbft.pytorch.residual_store import SETTLED_FILE, SUBMITTED_FILE
+from torchbft.pytorch.round import state_files
+from torchbft.pytorch.round.local_round import LocalRound, initial_state
+from torchbft.pytorch.round.residual_store import SETTLED_FILE, SUBMITTED_FILE
 from torchbft.pytorch.solo import local_run
 from torchbft.tensors.advance import LedgerFields, advance
 from torchbft.tensors.pipeline import UpdatePipeline

@@ -18,17 +18,17 @@ from torchbft.cli.pinning import pin_task
 from torchbft.primitives import wire
 from torchbft.primitives.errors import ConfigError
 from torchbft.primitives.rl import Rl
-from torchbft.protocols.round.rollouts.records import Order, Policy, Ticket
+from torchbft.protocols.round.features.rollouts.records import Order, Policy, Ticket
 from torchbft.pytorch.rl.batches import Rollouts
 from torchbft.pytorch.rl.grpo import MAX_RATIO, MIN_SPREAD
 from torchbft.pytorch.rl.member import try_rl_task
 from torchbft.pytorch.rl.sampling import Sampler, complete
-from torchbft.pytorch.runnable import run_warnings
 from torchbft.pytorch.solo import SoloNode, local_run
 from torchbft.pytorch.task import build_model, evaluate
 from torchbft.pytorch.tasks import get_task
 from torchbft.pytorch.tasks.rl import Characters, SmallTransformer
 from torchbft.pytorch.train import train_with
+from torchbft.runfile.runnable import run_warnings
 
 RUN = local_run(training={"inner_steps": 2, "batch_size": 4, "rounds": 4}, rl={})
 ORDER = Order(Ticket(3, "w", b"\7" * 32, 0), Policy(0, bytes(32)))

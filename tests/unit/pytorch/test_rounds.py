@@ -141,7 +141,7 @@ def test_a_stopped_run_ends_the_loop_within_the_round(points: TensorDataset) -> 
 def test_a_lone_stop_vote_does_not_end_the_run(
     points: TensorDataset, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
-    monkeypatch.setattr("torchbft.pytorch.rounds.STOP_SECONDS", 0.05)
+    monkeypatch.setattr("torchbft.pytorch.round.cycle.STOP_SECONDS", 0.05)
 
     def script(member: Member) -> None:
         if member.name == "peer-03":

@@ -12,10 +12,10 @@ from torch.utils.data import TensorDataset
 import torchbft
 from checks import raises
 from torchbft.primitives.errors import MisuseError
-from torchbft.protocols.credit.scores import MAX_SCORE
-from torchbft.protocols.round.assignment import Slice, sample_indices
+from torchbft.protocols.round.features.credit.scores import MAX_SCORE
+from torchbft.protocols.round.ledger.assignment import Slice, sample_indices
 from torchbft.pytorch.data import Feed
-from torchbft.pytorch.local_round import initial_state
+from torchbft.pytorch.round.local_round import initial_state
 from torchbft.pytorch.scoring import UpdateScorer, draw_positions
 from torchbft.pytorch.solo import SoloNode, local_run
 from torchbft.tensors.compression import get_codec

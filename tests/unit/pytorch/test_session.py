@@ -20,10 +20,10 @@ import torchbft
 from checks import raises
 from torchbft.primitives.errors import ConfigError, MisuseError
 from torchbft.pytorch.links.base import RoundStart, RunOver
-from torchbft.pytorch.local_round import initial_state, standard_tensor_defaults
+from torchbft.pytorch.round.local_round import initial_state, standard_tensor_defaults
+from torchbft.pytorch.round.transcript import LEAF_STEPS
 from torchbft.pytorch.session import Swarm
 from torchbft.pytorch.solo import SoloNode, local_run
-from torchbft.pytorch.transcript import LEAF_STEPS
 from torchbft.tensors.layout import StateLayout
 from torchbft.tensors.state import AgreedState
 

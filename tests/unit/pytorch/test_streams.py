@@ -19,9 +19,9 @@ from torch.utils.data import (
 import torchbft
 from checks import raises
 from torchbft.primitives.errors import ConfigError, MisuseError
+from torchbft.pytorch.loading.streams import stream_batches
 from torchbft.pytorch.session import Swarm
 from torchbft.pytorch.solo import SoloNode, local_run
-from torchbft.pytorch.streams import stream_batches
 
 ROUNDS, STEPS, BATCH = 3, 2, 4
 TOTAL = ROUNDS * STEPS * BATCH

@@ -5,7 +5,12 @@ from __future__ import annotations
 import torch
 from torch import nn
 
-from torchbft.pytorch.transcript import TrainingTranscript, inner_root, model_root, residual_root
+from torchbft.pytorch.round.transcript import (
+    TrainingTranscript,
+    inner_root,
+    model_root,
+    residual_root,
+)
 
 A, B, C, D, E = (bytes([byte]) * 32 for byte in range(5))
 

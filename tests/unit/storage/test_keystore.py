@@ -11,7 +11,7 @@ from checks import raises
 from torchbft.node.launch import PeerKeys
 from torchbft.primitives.errors import ConfigError
 from torchbft.primitives.keys import KeyRing, SigningKey
-from torchbft.protocols.round.changes import Remove
+from torchbft.protocols.round.ledger.changes import Remove
 from torchbft.storage import fsync, keystore
 
 

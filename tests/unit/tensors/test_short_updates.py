@@ -6,7 +6,7 @@ import pytest
 import torch
 from torch import Tensor, nn
 
-from torchbft.pytorch.local_round import initial_state
+from torchbft.pytorch.round.local_round import initial_state
 from torchbft.pytorch.solo import local_run
 from torchbft.tensors import aggregation
 from torchbft.tensors.advance import LedgerFields, advance

@@ -34,10 +34,10 @@ from torchbft.protocols.pbft.messages import (
     sign_vote,
 )
 from torchbft.protocols.peer import create_application, genesis_validators
-from torchbft.protocols.round.events import MemberOutcome, RoundVoid
-from torchbft.protocols.round.messages import Ready, sign
-from torchbft.protocols.round.outcomes import OBSERVATIONS
-from torchbft.protocols.round.state import LedgerSummary, PayloadRef, RoundState
+from torchbft.protocols.round.ledger.events import MemberOutcome, RoundVoid
+from torchbft.protocols.round.ledger.messages import Ready, sign
+from torchbft.protocols.round.ledger.outcomes import OBSERVATIONS
+from torchbft.protocols.round.ledger.state import LedgerSummary, PayloadRef, RoundState
 from torchbft.storage.payloads import INCOMING
 from torchbft.storage.wal import HEAD_BYTES, MAGIC, AppendLog, read_log
 from torchbft.tensors.pipeline import UpdatePipeline

@@ -32,7 +32,7 @@ from torchbft.protocols.cometbft.messages import (
 )
 from torchbft.protocols.pbft.messages import decode_finalized
 from torchbft.protocols.peer import create_application, evidence_checks
-from torchbft.protocols.round import messages as m
+from torchbft.protocols.round.ledger import messages as m
 from torchbft.sim.cometbft_chain import ChainBuilder, crafted_signature
 from torchbft.storage.wal import AppendLog, read_log
 from torchbft.tensors.pipeline import UpdatePipeline

@@ -8,8 +8,13 @@ from typing import ClassVar
 from torchbft.attacks.declaration import Kind
 from torchbft.attacks.protocol.agent import Agent
 from torchbft.primitives.effects import Effect
-from torchbft.protocols.round.audit.commitments import WITNESS_LOSSES, encode_witness
-from torchbft.protocols.round.audit.interface import AuditDone, AuditPlan, AuditResult, Duty
+from torchbft.protocols.round.features.audit.commitments import WITNESS_LOSSES, encode_witness
+from torchbft.protocols.round.features.audit.interface import (
+    AuditDone,
+    AuditPlan,
+    AuditResult,
+    Duty,
+)
 
 
 class AuditAgent(Agent):

@@ -20,7 +20,7 @@ from torchbft.primitives.ids import PeerId
 from torchbft.primitives.keys import SigningKey
 from torchbft.protocols.pbft.messages import Message, decode_message
 from torchbft.protocols.peer import LEDGER, TRANSACTION
-from torchbft.protocols.round.messages import ParsedTx, Statement, parse, sign
+from torchbft.protocols.round.ledger.messages import ParsedTx, Statement, parse, sign
 
 MAX_SCHEDULED = 4096
 """Limit on delayed effects. Further ones are dropped, as in a slow peer's full queue."""

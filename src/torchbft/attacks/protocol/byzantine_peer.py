@@ -10,7 +10,7 @@ from torchbft.primitives.ids import PeerId
 from torchbft.primitives.keys import SigningKey
 from torchbft.primitives.runspec import RunSpec
 from torchbft.protocols.peer import BasePeer, CometBftPeer, PbftPeer
-from torchbft.protocols.round.machine import RoundMachine
+from torchbft.protocols.round.roles.machine import RoundMachine
 
 Records = Mapping[str, Sequence[bytes]]
 BuildPeer = Callable[[RunSpec, PeerId, SigningKey, bytes, Records], Agent]

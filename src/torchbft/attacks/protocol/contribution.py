@@ -13,9 +13,8 @@ from torchbft.primitives.effects import Broadcast, Effect
 from torchbft.primitives.wire import MAX_ITEM_BYTES
 from torchbft.protocols.pbft.messages import MAX_TX_BYTES
 from torchbft.protocols.peer import TRANSACTION
-from torchbft.protocols.round.interface import OfferPayload, Trained
-from torchbft.protocols.round.kinds import CONVICTABLE
-from torchbft.protocols.round.messages import (
+from torchbft.protocols.round.ledger.kinds import CONVICTABLE
+from torchbft.protocols.round.ledger.messages import (
     Attestation,
     Commitment,
     ParsedTx,
@@ -23,6 +22,7 @@ from torchbft.protocols.round.messages import (
     Reveal,
     Statement,
 )
+from torchbft.protocols.round.roles.interface import OfferPayload, Trained
 
 OVERSIZED_LENGTH = 2**40
 """The claimed size of an oversized payload in bytes, more than any run file allows."""

@@ -14,8 +14,8 @@ from torchbft.primitives.effects import Broadcast, Effect, Received, Send, Tick
 from torchbft.primitives.wire import WIRE_VERSION, encode
 from torchbft.protocols.pbft.messages import Vote
 from torchbft.protocols.peer import LEDGER, ROUND, TRANSACTION
-from torchbft.protocols.round.interface import OfferPayload
-from torchbft.protocols.round.messages import Commitment, Reveal, RootVote, sign
+from torchbft.protocols.round.ledger.messages import Commitment, Reveal, RootVote, sign
+from torchbft.protocols.round.roles.interface import OfferPayload
 
 REMEMBERED = 32
 """Messages of each kind that a replayer keeps: one or two rounds' worth with seven peers."""

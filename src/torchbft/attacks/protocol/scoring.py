@@ -5,9 +5,9 @@ from __future__ import annotations
 from typing import Any
 
 from torchbft.attacks.protocol.agent import Agent
-from torchbft.protocols.credit.interface import Scored
-from torchbft.protocols.credit.scores import MAX_SCORE
-from torchbft.protocols.credit.sheets import sheet_of
+from torchbft.protocols.round.features.credit.interface import Scored
+from torchbft.protocols.round.features.credit.scores import MAX_SCORE
+from torchbft.protocols.round.features.credit.sheets import sheet_of
 
 
 class ColludingScorers(Agent):

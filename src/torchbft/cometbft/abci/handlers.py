@@ -27,7 +27,7 @@ from torchbft.primitives.ids import Height
 from torchbft.primitives.nesting import decode_json
 from torchbft.protocols.cometbft.messages import address_of
 from torchbft.protocols.peer import CommitBlock, SnapshotRestored
-from torchbft.protocols.round.application import RoundApplication, is_proposal_complete
+from torchbft.protocols.round.ledger.application import RoundApplication, is_proposal_complete
 
 CODE_REJECTED = 1
 """Response code for a non-member's connection or an unknown query."""

@@ -23,7 +23,7 @@ from torchbft.primitives.ids import Height, PeerId
 from torchbft.protocols.cometbft.evidence import misbehaviour_in
 from torchbft.protocols.cometbft.messages import ChainRecord, address_of, decode_record
 from torchbft.protocols.peer import CommitBlock
-from torchbft.protocols.round.application import RoundApplication
+from torchbft.protocols.round.ledger.application import RoundApplication
 
 RETRY_SECONDS = 0.1
 """Delay between requests while no member responds. Otherwise each waits for the next block."""

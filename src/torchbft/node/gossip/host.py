@@ -52,9 +52,9 @@ from torchbft.protocols.gossip import interface as io
 from torchbft.protocols.gossip.machine import GossipMachine
 from torchbft.protocols.gossip.messages import LOG
 from torchbft.protocols.gossip.replica import Replica
-from torchbft.protocols.round.messages import derive_secret
-from torchbft.protocols.round.progress import STOPPED_EARLY
-from torchbft.protocols.round.results import RoundResult
+from torchbft.protocols.round.ledger.messages import derive_secret
+from torchbft.protocols.round.ledger.progress import STOPPED_EARLY
+from torchbft.protocols.round.roles.results import RoundResult
 from torchbft.storage.lock import DirectoryLock
 from torchbft.storage.run_archive import archive_previous_run
 from torchbft.storage.wal import AppendLog

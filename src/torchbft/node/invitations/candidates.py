@@ -12,7 +12,7 @@ from pathlib import Path
 from torchbft.node.invitations.request import candidate_id
 from torchbft.primitives import wire
 from torchbft.primitives.errors import ConfigError, DecodeError
-from torchbft.protocols.round.changes import Admit, describe_change
+from torchbft.protocols.round.ledger.changes import Admit, describe_change
 from torchbft.storage.fsync import replace_file
 from torchbft.storage.keystore import load_proposals
 

@@ -10,7 +10,7 @@ from torchbft.primitives.errors import ConfigError, DecodeError
 from torchbft.primitives.keys import SigningKey, verify
 from torchbft.primitives.runspec import VOTED_DOMAIN, Hex32, Hex64, Member, RunSpec, voted_body
 from torchbft.primitives.toml import decode_toml, unicode_forms
-from torchbft.protocols.round.changes import Admit, is_certified
+from torchbft.protocols.round.ledger.changes import Admit, is_certified
 
 REQUEST_DOMAIN = "run/request"
 MAX_REQUEST_BYTES = 64 * 1024

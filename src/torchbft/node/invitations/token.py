@@ -18,7 +18,7 @@ from torchbft.primitives.digests import sha256
 from torchbft.primitives.errors import ConfigError, DecodeError
 from torchbft.primitives.keys import SigningKey
 from torchbft.primitives.telemetry import MAX_TIMESTAMP
-from torchbft.protocols.round.changes import Host, Port
+from torchbft.protocols.round.ledger.changes import Host, Port
 
 PREFIX = "tbft1"
 SECRET_BYTES, CHECKSUM_BYTES = 16, 4

@@ -27,7 +27,7 @@ from torchbft.node.model_store import ModelStore
 from torchbft.primitives.errors import DecodeError, StorageError
 from torchbft.primitives.ids import PeerId, Round
 from torchbft.primitives.wire import Bytes32, Count, Wire, decode, encode
-from torchbft.protocols.round.state_follower import MAX_BACKLOG
+from torchbft.protocols.round.roles.state_follower import MAX_BACKLOG
 from torchbft.storage.payloads import PayloadStore
 from torchbft.tensors.state import AgreedState
 from torchbft.tensors.tensor_file import evict_tensor

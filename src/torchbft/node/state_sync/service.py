@@ -16,8 +16,8 @@ from torchbft.node.context import NodeContext
 from torchbft.node.state_sync.protocol import StateOffered, StateSyncProtocol, is_request
 from torchbft.node.telemetry.events import NodeNotice
 from torchbft.primitives.ids import PeerId, Round
-from torchbft.protocols.round.interface import GENESIS_ROUND, CatchUp, Diverged
-from torchbft.protocols.round.state_follower import MAX_BACKLOG
+from torchbft.protocols.round.roles.interface import GENESIS_ROUND, CatchUp, Diverged
+from torchbft.protocols.round.roles.state_follower import MAX_BACKLOG
 
 STATE = b"\x03"
 """First byte of a state sync message on the control channel."""

@@ -25,9 +25,9 @@ from torchbft.primitives.evidence import ContributionOutcome, Fault
 from torchbft.primitives.ids import PeerId
 from torchbft.primitives.runspec import RunSpec
 from torchbft.protocols.peer import BlockCommitted
-from torchbft.protocols.round import events
-from torchbft.protocols.round.messages import ABSTAIN_SLOT, Abstention
-from torchbft.protocols.round.state import RoundState
+from torchbft.protocols.round.ledger import events
+from torchbft.protocols.round.ledger.messages import ABSTAIN_SLOT, Abstention
+from torchbft.protocols.round.ledger.state import RoundState
 from torchbft.tensors.advance import Advanced
 
 STATUS_SECONDS = 0.25

@@ -17,10 +17,10 @@ from torchbft.primitives.errors import MisuseError
 from torchbft.primitives.evidence import Fault
 from torchbft.primitives.runspec import RunSpec
 from torchbft.protocols.peer import BlockCommitted, PeerSuspected
-from torchbft.protocols.round import interface as rounds
-from torchbft.protocols.round.audit.summary import audit_notice, summarize
-from torchbft.protocols.round.membership import vote_counts
-from torchbft.protocols.round.state import RoundPhase
+from torchbft.protocols.round.features.audit.summary import audit_notice, summarize
+from torchbft.protocols.round.ledger.membership import vote_counts
+from torchbft.protocols.round.ledger.state import RoundPhase
+from torchbft.protocols.round.roles import interface as rounds
 
 NO_PEER_CONNECTED = (
     "; they have not started, are unreachable (run torchbft doctor), or have finished the run."

@@ -16,13 +16,13 @@ from torch.optim import Optimizer
 
 from torchbft.primitives.errors import ConfigError, DecodeError
 from torchbft.primitives.runspec import RunSpec
-from torchbft.protocols.round.audit.commitments import encode_witness, witness_batches
+from torchbft.protocols.round.features.audit.commitments import encode_witness, witness_batches
 from torchbft.pytorch.audit import snapshots
 from torchbft.pytorch.audit.opening import Transcript
 from torchbft.pytorch.audit.snapshots import GRADIENT, OPTIMIZER, Snapshot
 from torchbft.pytorch.links.base import RoundStart
-from torchbft.pytorch.local_round import LocalRound, standard_tensor_defaults
-from torchbft.pytorch.optimizer_state import hookable
+from torchbft.pytorch.round.local_round import LocalRound, standard_tensor_defaults
+from torchbft.pytorch.round.optimizer_state import hookable
 from torchbft.pytorch.task import derive_seed
 from torchbft.tensors.compression import Residual
 from torchbft.tensors.layout import StateLayout

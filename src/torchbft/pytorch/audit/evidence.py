@@ -17,9 +17,9 @@ from torchbft.primitives.errors import DecodeError, StorageError, TorchbftError
 from torchbft.primitives.filemap import map_file
 from torchbft.primitives.runspec import MAX_RUN_FILE_BYTES, RunSpec, dump_run, parse_run
 from torchbft.primitives.wire import Count, Wire
-from torchbft.protocols.round.audit.interface import AuditTask
-from torchbft.protocols.round.audit.records import Claim
-from torchbft.protocols.round.messages import AuditOpening, ParsedTx, parse
+from torchbft.protocols.round.features.audit.interface import AuditTask
+from torchbft.protocols.round.features.audit.records import Claim
+from torchbft.protocols.round.ledger.messages import AuditOpening, ParsedTx, parse
 from torchbft.pytorch.audit.bundle import BundleWriter, read_sections, read_snapshot
 from torchbft.pytorch.audit.opening import check_state, read_opening
 from torchbft.pytorch.audit.replica import Replica, Subject, run_to_end

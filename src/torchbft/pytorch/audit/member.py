@@ -21,9 +21,9 @@ from torchbft.primitives.filemap import map_file
 from torchbft.primitives.printable import printable_record
 from torchbft.primitives.runspec import RunSpec
 from torchbft.primitives.wire import Count, Wire
-from torchbft.protocols.round.audit import commitments
-from torchbft.protocols.round.audit.interface import AuditResult, AuditTask, Duty
-from torchbft.protocols.round.audit.records import AuditSettings, Claim
+from torchbft.protocols.round.features.audit import commitments
+from torchbft.protocols.round.features.audit.interface import AuditResult, AuditTask, Duty
+from torchbft.protocols.round.features.audit.records import AuditSettings, Claim
 from torchbft.pytorch.audit import snapshots
 from torchbft.pytorch.audit.audited_round import AuditedRound
 from torchbft.pytorch.audit.bundle import BundleWriter, read_sections, read_snapshot
@@ -42,7 +42,7 @@ from torchbft.pytorch.data import Batch, MapStyle, check_dataset
 from torchbft.pytorch.hooks import TrainBatch
 from torchbft.pytorch.jobs import JobLink
 from torchbft.pytorch.links.base import NodeLink, RoundStart, TrainerHook
-from torchbft.pytorch.local_round import Contribution
+from torchbft.pytorch.round.local_round import Contribution
 from torchbft.pytorch.task import Task
 from torchbft.storage.audit_files import JOB_KIND, AuditFiles, AuditJob
 from torchbft.storage.fsync import replace_file

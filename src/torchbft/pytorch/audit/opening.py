@@ -12,8 +12,8 @@ from dataclasses import dataclass
 from torchbft.primitives import wire
 from torchbft.primitives.errors import DecodeError
 from torchbft.primitives.wire import Bytes32, Wire
-from torchbft.protocols.round.audit import commitments
-from torchbft.protocols.round.audit.records import Claim
+from torchbft.protocols.round.features.audit import commitments
+from torchbft.protocols.round.features.audit.records import Claim
 from torchbft.pytorch.audit import snapshots
 from torchbft.pytorch.audit.bundle import read_sections, read_snapshot
 from torchbft.pytorch.audit.snapshots import Snapshot

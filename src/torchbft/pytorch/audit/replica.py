@@ -18,8 +18,8 @@ import torch
 from torchbft.primitives.digests import payload_root
 from torchbft.primitives.errors import DecodeError
 from torchbft.primitives.runspec import RunSpec
-from torchbft.protocols.round.assignment import sample_indices
-from torchbft.protocols.round.audit.records import Claim
+from torchbft.protocols.round.features.audit.records import Claim
+from torchbft.protocols.round.ledger.assignment import sample_indices
 from torchbft.pytorch.audit import snapshots
 from torchbft.pytorch.audit.audited_round import AuditedRound
 from torchbft.pytorch.audit.bundle import read_snapshot
@@ -29,7 +29,7 @@ from torchbft.pytorch.blame import blaming_sender
 from torchbft.pytorch.data import Feed, MapStyle
 from torchbft.pytorch.hooks import hooked_step
 from torchbft.pytorch.links.base import RoundStart, TrainerHook
-from torchbft.pytorch.local_round import Contribution, initial_state
+from torchbft.pytorch.round.local_round import Contribution, initial_state
 from torchbft.pytorch.task import Task, TaskStep, build_model
 from torchbft.tensors.state import AgreedState
 from torchbft.tensors.update import Update

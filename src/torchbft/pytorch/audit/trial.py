@@ -11,8 +11,8 @@ from torchbft.primitives import wire
 from torchbft.primitives.digests import payload_root, sha256
 from torchbft.primitives.errors import ConfigError, DecodeError
 from torchbft.primitives.runspec import RunSpec
-from torchbft.protocols.round.assignment import Cursor, assign_samples
-from torchbft.protocols.round.audit.records import Claim
+from torchbft.protocols.round.features.audit.records import Claim
+from torchbft.protocols.round.ledger.assignment import Cursor, assign_samples
 from torchbft.pytorch.audit.bundle import BundleWriter
 from torchbft.pytorch.audit.opening import Opening, OpeningHeader, read_opening
 from torchbft.pytorch.audit.replica import Replica, Subject, run_to_end

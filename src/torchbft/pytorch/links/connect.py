@@ -11,7 +11,7 @@ from torchbft.primitives.errors import ConfigError
 from torchbft.primitives.runspec import RunSpec
 from torchbft.pytorch.links.base import NodeLink
 from torchbft.pytorch.links.ipc import ProcessLink
-from torchbft.pytorch.runnable import check_runnable
+from torchbft.runfile.runnable import check_runnable
 from torchbft.tensors.state import AgreedState
 
 PEERS = "peers"

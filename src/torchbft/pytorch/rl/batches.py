@@ -16,7 +16,7 @@ from torch import nn
 from torchbft.primitives import wire
 from torchbft.primitives.errors import DecodeError
 from torchbft.primitives.runspec import RunSpec
-from torchbft.protocols.round.rollouts.records import (
+from torchbft.protocols.round.features.rollouts.records import (
     Finding,
     Order,
     RolloutBatch,

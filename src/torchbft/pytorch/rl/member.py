@@ -18,27 +18,27 @@ import torch
 from msgspec.structs import replace
 from torch import Tensor, nn
 
-from torchbft.node.rollout_service import CHECK_JOB, GENERATE_JOB, RolloutJob
+from torchbft.node.features.rollouts import CHECK_JOB, GENERATE_JOB, RolloutJob
 from torchbft.primitives import wire
 from torchbft.primitives.errors import ConfigError
 from torchbft.primitives.printable import printable_record
 from torchbft.primitives.runspec import RunSpec
-from torchbft.protocols.round.rollouts.ledger import REVIEW_ROUNDS
-from torchbft.protocols.round.rollouts.records import Order, Policy, Ticket
+from torchbft.protocols.round.features.rollouts.ledger import REVIEW_ROUNDS
+from torchbft.protocols.round.features.rollouts.records import Order, Policy, Ticket
 from torchbft.pytorch import task as supervised
 from torchbft.pytorch.data import check_dataset
 from torchbft.pytorch.jobs import JobLink, JobSteps
 from torchbft.pytorch.links.base import NodeLink, RunOver, TrainerHook
-from torchbft.pytorch.local_round import initial_state
-from torchbft.pytorch.member_data import MemberData, RoundReader
+from torchbft.pytorch.loading.member_data import MemberData, RoundReader
 from torchbft.pytorch.model_checks import check_model
 from torchbft.pytorch.model_config import save_model_config
-from torchbft.pytorch.model_sync import ModelSync
 from torchbft.pytorch.rl.batches import Rollouts, copy_policy, max_batch_bytes
 from torchbft.pytorch.rl.grpo import Group
 from torchbft.pytorch.rl.sampling import complete
 from torchbft.pytorch.rl.task import Task, sampler_of
-from torchbft.pytorch.rounds import RoundCycle
+from torchbft.pytorch.round.cycle import RoundCycle
+from torchbft.pytorch.round.local_round import initial_state
+from torchbft.pytorch.round.model_sync import ModelSync
 from torchbft.storage.keystore import member_entry
 from torchbft.tensors.state import AgreedState
 

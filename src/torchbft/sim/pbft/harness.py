@@ -15,7 +15,7 @@ from torchbft.protocols.pbft.certificates import Validator, ValidatorSet
 from torchbft.protocols.pbft.machine import PbftMachine
 from torchbft.protocols.pbft.messages import Transaction, decode_finalized
 from torchbft.protocols.pbft.state import Finalized, PbftConfig
-from torchbft.protocols.round import state as rounds
+from torchbft.protocols.round.ledger import state as rounds
 from torchbft.sim.pbft.adversaries import ADVERSARIES, PbftAdversaryContext
 from torchbft.sim.pbft.invariants import (
     CertificatesAreValid,

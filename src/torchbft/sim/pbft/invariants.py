@@ -26,8 +26,8 @@ from torchbft.protocols.pbft.messages import (
     vote_is_signed,
 )
 from torchbft.protocols.pbft.state import PbftAccusation
-from torchbft.protocols.round.messages import ParsedTx
-from torchbft.protocols.round.state import RoundMember
+from torchbft.protocols.round.ledger.messages import ParsedTx
+from torchbft.protocols.round.ledger.state import RoundMember
 from torchbft.sim.runtime.validator_history import quorum_power, voting_power
 
 

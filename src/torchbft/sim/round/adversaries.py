@@ -26,9 +26,8 @@ from torchbft.primitives.ids import PeerId
 from torchbft.primitives.keys import SigningKey
 from torchbft.primitives.runspec import RunSpec
 from torchbft.protocols.peer import LEDGER, ROUND
-from torchbft.protocols.round.application import RoundApplication
-from torchbft.protocols.round.interface import OfferPayload
-from torchbft.protocols.round.messages import (
+from torchbft.protocols.round.ledger.application import RoundApplication
+from torchbft.protocols.round.ledger.messages import (
     Abstention,
     Attestation,
     Commitment,
@@ -36,6 +35,7 @@ from torchbft.protocols.round.messages import (
     RootVote,
     StopVote,
 )
+from torchbft.protocols.round.roles.interface import OfferPayload
 from torchbft.sim.pbft.adversaries import ADVERSARIES, PbftAdversary, PbftAdversaryContext
 from torchbft.sim.runtime.cluster import Records, SimulatedMachine
 

@@ -23,9 +23,9 @@ from torchbft.primitives.faults import FaultModel
 from torchbft.primitives.ids import PeerId, Round
 from torchbft.primitives.runspec import Timing
 from torchbft.protocols.peer import BlockCommitted
-from torchbft.protocols.round.changes import Change, Remove
-from torchbft.protocols.round.events import MembershipChanged, RoundDecided
-from torchbft.protocols.round.interface import RootAgreed, VoidRequested
+from torchbft.protocols.round.ledger.changes import Change, Remove
+from torchbft.protocols.round.ledger.events import MembershipChanged, RoundDecided
+from torchbft.protocols.round.roles.interface import RootAgreed, VoidRequested
 from torchbft.sim.pbft.harness import peer_names
 from torchbft.sim.round.adversaries import ATTACKERS, MALFORMED
 from torchbft.sim.round.harness import RoundHarness, SimulatedTrainer, admission_of, simulated_run

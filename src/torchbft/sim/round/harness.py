@@ -39,14 +39,14 @@ from torchbft.protocols.peer import (
     PeerSuspected,
     create_application,
 )
-from torchbft.protocols.round import interface as rounds
-from torchbft.protocols.round.application import RoundApplication
-from torchbft.protocols.round.changes import Admit, Change, Rotate
-from torchbft.protocols.round.events import RevealsClosed
-from torchbft.protocols.round.jury import counted
-from torchbft.protocols.round.messages import ParsedTx
-from torchbft.protocols.round.pacing import sample_count
-from torchbft.protocols.round.state import PayloadRef
+from torchbft.protocols.round.features.pacing.ledger import sample_count
+from torchbft.protocols.round.ledger.application import RoundApplication
+from torchbft.protocols.round.ledger.changes import Admit, Change, Rotate
+from torchbft.protocols.round.ledger.events import RevealsClosed
+from torchbft.protocols.round.ledger.jury import counted
+from torchbft.protocols.round.ledger.messages import ParsedTx
+from torchbft.protocols.round.ledger.state import PayloadRef
+from torchbft.protocols.round.roles import interface as rounds
 from torchbft.sim.pbft.invariants import (
     CertificatesAreValid,
     Checker,

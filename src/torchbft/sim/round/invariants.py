@@ -15,8 +15,8 @@ from torchbft.primitives.ids import Height, PeerId
 from torchbft.primitives.wire import encode
 from torchbft.protocols.pbft.messages import FinalizedBlock
 from torchbft.protocols.peer import LEDGER, ROUND, TRANSACTION, BlockCommitted
-from torchbft.protocols.round import events, interface
-from torchbft.protocols.round.messages import (
+from torchbft.protocols.round.ledger import events
+from torchbft.protocols.round.ledger.messages import (
     Abstention,
     ParsedTx,
     Reveal,
@@ -26,7 +26,8 @@ from torchbft.protocols.round.messages import (
     decode_bitmap,
     parse,
 )
-from torchbft.protocols.round.state import RoundMember
+from torchbft.protocols.round.ledger.state import RoundMember
+from torchbft.protocols.round.roles import interface
 from torchbft.sim.pbft.invariants import Checker, try_decode_message
 from torchbft.sim.runtime.validator_history import quorum_power, voting_power
 

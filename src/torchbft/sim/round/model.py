@@ -8,7 +8,7 @@ from torchbft.primitives.digests import sha256
 from torchbft.primitives.errors import MisuseError
 from torchbft.primitives.ids import PeerId, Round
 from torchbft.primitives.wire import encode
-from torchbft.protocols.round.interface import Advance, StateAdvanced
+from torchbft.protocols.round.roles.interface import Advance, StateAdvanced
 from torchbft.sim.runtime.cluster import Cluster
 from torchbft.sim.runtime.dataplane import SimulatedDataPlane
 

@@ -10,9 +10,10 @@ from torchbft.primitives.faults import FaultModel
 from torchbft.primitives.ids import Height, PeerId
 from torchbft.protocols.pbft.messages import FinalizedBlock
 from torchbft.protocols.peer import BlockCommitted
-from torchbft.protocols.round import events, interface
-from torchbft.protocols.round.messages import Abstention
-from torchbft.protocols.round.state import RoundMember
+from torchbft.protocols.round.ledger import events
+from torchbft.protocols.round.ledger.messages import Abstention
+from torchbft.protocols.round.ledger.state import RoundMember
+from torchbft.protocols.round.roles import interface
 from torchbft.sim.pbft.invariants import Checker
 from torchbft.sim.round.invariants import events_in, statements_in
 

@@ -6,8 +6,8 @@ from collections.abc import Iterable
 
 from torchbft.primitives.faults import FaultModel
 from torchbft.primitives.ids import Height
-from torchbft.protocols.round.events import MembershipChanged
-from torchbft.protocols.round.state import RoundMember
+from torchbft.protocols.round.ledger.events import MembershipChanged
+from torchbft.protocols.round.ledger.state import RoundMember
 
 ACTIVATION_DELAY = 2
 """Heights from the block that ends an epoch to the first block that the new validators sign."""

@@ -10,8 +10,9 @@ from torchbft import attacks
 from torchbft.attacks.protocol.byzantine_peer import peer_builder
 from torchbft.primitives.incentives import Credit
 from torchbft.primitives.wire import encode
-from torchbft.protocols.credit import events
-from torchbft.protocols.credit.bridge import (
+from torchbft.protocols.peer import BlockCommitted, create_application
+from torchbft.protocols.round.features.credit import events
+from torchbft.protocols.round.features.credit.bridge import (
     ChainEvent,
     address_of,
     next_chain_event,
@@ -19,21 +20,20 @@ from torchbft.protocols.credit.bridge import (
     sign_claim,
     stake_state,
 )
-from torchbft.protocols.credit.claims import Seat
-from torchbft.protocols.credit.interface import ChainEventsSeen
-from torchbft.protocols.credit.staking import (
+from torchbft.protocols.round.features.credit.claims import Seat
+from torchbft.protocols.round.features.credit.interface import ChainEventsSeen
+from torchbft.protocols.round.features.credit.staking import (
     enqueue,
     newcomer_names,
     remove_member,
     seat_applicants,
 )
-from torchbft.protocols.credit.summary import summarize_accounts
-from torchbft.protocols.peer import BlockCommitted, create_application
-from torchbft.protocols.round.events import RoundDecided
-from torchbft.protocols.round.interface import Abstained
-from torchbft.protocols.round.membership import change_error
-from torchbft.protocols.round.state import decode_state
-from torchbft.sim.round.credit import CreditHarness, application_of, books_violations
+from torchbft.protocols.round.features.credit.summary import summarize_accounts
+from torchbft.protocols.round.ledger.events import RoundDecided
+from torchbft.protocols.round.ledger.membership import change_error
+from torchbft.protocols.round.ledger.state import decode_state
+from torchbft.protocols.round.roles.interface import Abstained
+from torchbft.sim.round.features.credit import CreditHarness, application_of, books_violations
 from torchbft.sim.round.harness import (
     admission_of,
     certificate_of,

@@ -7,13 +7,13 @@ from msgspec.structs import replace
 
 from credit_runs import accounts_of, events_of, in_round, play, staked_run
 from torchbft.primitives.runspec import Audit
-from torchbft.protocols.credit.claims import Seat
-from torchbft.protocols.credit.events import Slashed
-from torchbft.protocols.credit.staking import newcomer_names
-from torchbft.protocols.round.audit.events import AuditClosed, AuditUnanswered
-from torchbft.protocols.round.audit.queries import unanswered
-from torchbft.sim.round.audits import AuditHarness
-from torchbft.sim.round.credit import CreditHarness, application_of
+from torchbft.protocols.round.features.audit.events import AuditClosed, AuditUnanswered
+from torchbft.protocols.round.features.audit.queries import unanswered
+from torchbft.protocols.round.features.credit.claims import Seat
+from torchbft.protocols.round.features.credit.events import Slashed
+from torchbft.protocols.round.features.credit.staking import newcomer_names
+from torchbft.sim.round.features.audit import AuditHarness
+from torchbft.sim.round.features.credit import CreditHarness, application_of
 from torchbft.sim.round.harness import identity_of
 
 MINIMUM = 10_000

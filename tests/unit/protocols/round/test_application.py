@@ -10,19 +10,19 @@ from torchbft.primitives.abci import Snapshot
 from torchbft.primitives.errors import DecodeError, MisuseError, PreconditionError
 from torchbft.primitives.evidence import Evidence, Fault
 from torchbft.primitives.wire import MAX_ITEM_BYTES, encode
-from torchbft.protocols.round import events as ev
-from torchbft.protocols.round import messages as m
-from torchbft.protocols.round import state as states
-from torchbft.protocols.round.application import (
+from torchbft.protocols.round.ledger import events as ev
+from torchbft.protocols.round.ledger import messages as m
+from torchbft.protocols.round.ledger import state as states
+from torchbft.protocols.round.ledger.application import (
     MAX_INVALID_EVIDENCE,
     SNAPSHOTS_KEPT,
     TX_FRAME_BYTES,
     RoundApplication,
 )
-from torchbft.protocols.round.kinds import INVALID_EVIDENCE
-from torchbft.protocols.round.state import decode_state
-from torchbft.protocols.round.transition import CODE_REJECTED, record
-from torchbft.protocols.round.validation import tx_error
+from torchbft.protocols.round.ledger.kinds import INVALID_EVIDENCE
+from torchbft.protocols.round.ledger.state import decode_state
+from torchbft.protocols.round.ledger.transition import CODE_REJECTED, record
+from torchbft.protocols.round.ledger.validation import tx_error
 
 
 class Driven(World):
@@ -219,7 +219,7 @@ def test_invalid_evidence_is_verified_only_a_few_times_per_author_and_block() ->
 def test_the_mempool_limits_each_author(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr("torchbft.protocols.round.application.MAX_PENDING_PER_AUTHOR", 3)
+    monkeypatch.setattr("torchbft.protocols.round.ledger.application.MAX_PENDING_PER_AUTHOR", 3)
     world = Driven(4)
     world.start()
     many = [world.commit("peer-0", 0), world.open("peer-0", 0), world.attest("peer-0", 0)]

@@ -2,11 +2,11 @@
 
 from round_world import World
 from torchbft.primitives.ids import PeerId
-from torchbft.protocols.round import interface as io
-from torchbft.protocols.round import messages as m
-from torchbft.protocols.round.arrivals import MAX_HELD_SLOTS, ArrivalLog
-from torchbft.protocols.round.messages import PayloadStatus
-from torchbft.protocols.round.state import PayloadRef
+from torchbft.protocols.round.ledger import messages as m
+from torchbft.protocols.round.ledger.messages import PayloadStatus
+from torchbft.protocols.round.ledger.state import PayloadRef
+from torchbft.protocols.round.roles import interface as io
+from torchbft.protocols.round.roles.arrivals import MAX_HELD_SLOTS, ArrivalLog
 
 
 def test_the_first_arrival_counts_and_old_rounds_are_forgotten() -> None:

@@ -6,7 +6,7 @@ from collections import Counter
 import pytest
 
 from torchbft.primitives.digests import sha256
-from torchbft.protocols.round.assignment import (
+from torchbft.protocols.round.ledger.assignment import (
     Cursor,
     Slice,
     assign_samples,

@@ -10,14 +10,14 @@ from torchbft.attacks.cheats.auditing import AuditAgent
 from torchbft.attacks.protocol.byzantine_peer import peer_builder
 from torchbft.primitives.errors import ConfigError
 from torchbft.primitives.runspec import Audit, Training
-from torchbft.protocols.round.audit import interface as io
-from torchbft.protocols.round.audit import queries
-from torchbft.protocols.round.audit.events import AuditUnanswered
-from torchbft.protocols.round.interface import Waiting
-from torchbft.protocols.round.rollouts.interface import Generated
-from torchbft.sim.round.audits import AuditHarness, audited_run
-from torchbft.sim.round.credit import CreditHarness
-from torchbft.sim.round.rollouts import RolloutHarness, rollout_run
+from torchbft.protocols.round.features.audit import interface as io
+from torchbft.protocols.round.features.audit import queries
+from torchbft.protocols.round.features.audit.events import AuditUnanswered
+from torchbft.protocols.round.features.rollouts.interface import Generated
+from torchbft.protocols.round.roles.interface import Waiting
+from torchbft.sim.round.features.audit import AuditHarness, audited_run
+from torchbft.sim.round.features.credit import CreditHarness
+from torchbft.sim.round.features.rollouts import RolloutHarness, rollout_run
 
 both_versions = pytest.mark.parametrize("version", [2, 3])
 OPENINGS = (io.Duty.OPEN_CARRY, io.Duty.OPEN_ALL)

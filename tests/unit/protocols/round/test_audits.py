@@ -12,15 +12,15 @@ from torchbft.attacks.protocol.byzantine_peer import peer_builder
 from torchbft.primitives.digests import sha256
 from torchbft.primitives.runspec import Aggregation
 from torchbft.primitives.wire import encode
-from torchbft.protocols.round import messages as m
-from torchbft.protocols.round.audit import queries
-from torchbft.protocols.round.audit.events import AuditorFlagged, AuditUnanswered
-from torchbft.protocols.round.audit.events import AuditOutcome as Outcome
-from torchbft.protocols.round.audit.selection import drawn_member
-from torchbft.protocols.round.audit.summary import draw_chance, summarize
-from torchbft.protocols.round.state import decode_state
-from torchbft.protocols.round.validation import tx_error
-from torchbft.sim.round.audits import AuditHarness, audited_run
+from torchbft.protocols.round.features.audit import queries
+from torchbft.protocols.round.features.audit.events import AuditorFlagged, AuditUnanswered
+from torchbft.protocols.round.features.audit.events import AuditOutcome as Outcome
+from torchbft.protocols.round.features.audit.selection import drawn_member
+from torchbft.protocols.round.features.audit.summary import draw_chance, summarize
+from torchbft.protocols.round.ledger import messages as m
+from torchbft.protocols.round.ledger.state import decode_state
+from torchbft.protocols.round.ledger.validation import tx_error
+from torchbft.sim.round.features.audit import AuditHarness, audited_run
 from torchbft.sim.round.harness import key_of
 
 

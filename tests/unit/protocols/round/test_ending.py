@@ -10,16 +10,16 @@ from torchbft.primitives.errors import DecodeError, MisuseError
 from torchbft.primitives.evidence import ContributionOutcome
 from torchbft.primitives.ids import Height
 from torchbft.primitives.wire import encode
-from torchbft.protocols.round import events as ev
-from torchbft.protocols.round import interface as io
-from torchbft.protocols.round import messages as m
-from torchbft.protocols.round import progress
-from torchbft.protocols.round.application import RoundApplication, is_proposal_complete
-from torchbft.protocols.round.changes import Remove
-from torchbft.protocols.round.machine import MAX_VOID_STREAK
-from torchbft.protocols.round.membership import vote_counts
-from torchbft.protocols.round.state import RoundPhase, decode_genesis, decode_state
-from torchbft.protocols.round.validation import tx_error
+from torchbft.protocols.round.ledger import events as ev
+from torchbft.protocols.round.ledger import messages as m
+from torchbft.protocols.round.ledger import progress
+from torchbft.protocols.round.ledger.application import RoundApplication, is_proposal_complete
+from torchbft.protocols.round.ledger.changes import Remove
+from torchbft.protocols.round.ledger.membership import vote_counts
+from torchbft.protocols.round.ledger.state import RoundPhase, decode_genesis, decode_state
+from torchbft.protocols.round.ledger.validation import tx_error
+from torchbft.protocols.round.roles import interface as io
+from torchbft.protocols.round.roles.machine import MAX_VOID_STREAK
 
 A, B, C, D = NAMES = World().names
 STOPPED = "stopped early by vote"

@@ -5,12 +5,16 @@ from msgspec.structs import replace
 
 from round_world import World
 from torchbft.primitives.evidence import Evidence, Fault
-from torchbft.protocols.round import events as ev
-from torchbft.protocols.round import messages as m
-from torchbft.protocols.round.accusations import conviction_report, fault_reports
-from torchbft.protocols.round.messages import PayloadStatus
-from torchbft.protocols.round.outcomes import check_bad_opening, check_malformed, payload_holders
-from torchbft.protocols.round.validation import check_equivocation
+from torchbft.protocols.round.ledger import events as ev
+from torchbft.protocols.round.ledger import messages as m
+from torchbft.protocols.round.ledger.messages import PayloadStatus
+from torchbft.protocols.round.ledger.outcomes import (
+    check_bad_opening,
+    check_malformed,
+    payload_holders,
+)
+from torchbft.protocols.round.ledger.validation import check_equivocation
+from torchbft.protocols.round.roles.accusations import conviction_report, fault_reports
 
 
 def decided_with(**faults: object) -> World:

@@ -5,13 +5,13 @@ from msgspec.structs import asdict, replace
 
 from round_world import World
 from torchbft.primitives.wire import encode
-from torchbft.protocols.round import features
-from torchbft.protocols.round import messages as m
-from torchbft.protocols.round.audit.records import AuditSettings
-from torchbft.protocols.round.draws import SecretsOpened
-from torchbft.protocols.round.events import RoundDecided
-from torchbft.protocols.round.outcomes import delivered
-from torchbft.protocols.round.state import (
+from torchbft.protocols.round.features.audit.records import AuditSettings
+from torchbft.protocols.round.ledger import hooks as features
+from torchbft.protocols.round.ledger import messages as m
+from torchbft.protocols.round.ledger.draws import SecretsOpened
+from torchbft.protocols.round.ledger.events import RoundDecided
+from torchbft.protocols.round.ledger.outcomes import delivered
+from torchbft.protocols.round.ledger.state import (
     FeaturedGenesis,
     RoundPhase,
     decode_genesis,

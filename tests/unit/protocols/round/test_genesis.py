@@ -5,8 +5,8 @@ from msgspec.structs import replace
 
 from round_world import RUN, World
 from torchbft.primitives.runspec import RunSpec, Training, new_member
-from torchbft.protocols.round import messages as m
-from torchbft.protocols.round.state import GenesisConfig
+from torchbft.protocols.round.ledger import messages as m
+from torchbft.protocols.round.ledger.state import GenesisConfig
 
 
 @pytest.mark.parametrize("size", [1, 7, 8, 9, 64])

@@ -12,22 +12,22 @@ from torchbft.attacks.protocol.agent import Agent
 from torchbft.attacks.protocol.byzantine_peer import peer_builder
 from torchbft.primitives.runspec import Training
 from torchbft.primitives.wire import encode
-from torchbft.protocols.credit.claims import Seat
-from torchbft.protocols.round.audit import interface as io
-from torchbft.protocols.round.audit import queries as audits
-from torchbft.protocols.round.audit.events import AuditOutcome
-from torchbft.protocols.round.changes import Remove
-from torchbft.protocols.round.interface import Advance, StartTraining
-from torchbft.protocols.round.jury import jury_of
-from torchbft.protocols.round.membership import change_error
-from torchbft.protocols.round.pacing import steps_of
-from torchbft.protocols.round.progress import is_stopped
-from torchbft.protocols.round.rollouts.events import TicketOutcome
-from torchbft.protocols.round.state import Juries, decode_state, extension
-from torchbft.sim.round.audits import AuditHarness, audited_run
-from torchbft.sim.round.credit import CreditHarness, application_of
+from torchbft.protocols.round.features.audit import interface as io
+from torchbft.protocols.round.features.audit import queries as audits
+from torchbft.protocols.round.features.audit.events import AuditOutcome
+from torchbft.protocols.round.features.credit.claims import Seat
+from torchbft.protocols.round.features.pacing.ledger import steps_of
+from torchbft.protocols.round.features.rollouts.events import TicketOutcome
+from torchbft.protocols.round.ledger.changes import Remove
+from torchbft.protocols.round.ledger.jury import jury_of
+from torchbft.protocols.round.ledger.membership import change_error
+from torchbft.protocols.round.ledger.progress import is_stopped
+from torchbft.protocols.round.ledger.state import Juries, decode_state, extension
+from torchbft.protocols.round.roles.interface import Advance, StartTraining
+from torchbft.sim.round.features.audit import AuditHarness, audited_run
+from torchbft.sim.round.features.credit import CreditHarness, application_of
+from torchbft.sim.round.features.rollouts import RolloutHarness, rollout_run
 from torchbft.sim.round.harness import admission_of, identity_of
-from torchbft.sim.round.rollouts import RolloutHarness, rollout_run
 
 both_versions = pytest.mark.parametrize("version", [2, 3])
 

@@ -7,9 +7,9 @@ from typing import get_args
 import pytest
 
 from round_world import World
-from torchbft.protocols.round import messages as m
-from torchbft.protocols.round.kinds import CONVICTABLE, KINDS, Role, StatementKind
-from torchbft.protocols.round.validation import tx_error
+from torchbft.protocols.round.ledger import messages as m
+from torchbft.protocols.round.ledger.kinds import CONVICTABLE, KINDS, Role, StatementKind
+from torchbft.protocols.round.ledger.validation import tx_error
 
 
 def test_every_statement_has_a_row() -> None:

@@ -16,12 +16,17 @@ from torchbft.primitives.runspec import (
     parse_run,
 )
 from torchbft.primitives.wire import MAX_ITEM_BYTES, encode
-from torchbft.protocols.round import messages as m
-from torchbft.protocols.round import relays
-from torchbft.protocols.round.events import RoundDecided
-from torchbft.protocols.round.membership import change_error
-from torchbft.protocols.round.state import MemberConfig, decode_genesis, decode_state, genesis_state
-from torchbft.protocols.round.validation import tx_error
+from torchbft.protocols.round.ledger import messages as m
+from torchbft.protocols.round.ledger.events import RoundDecided
+from torchbft.protocols.round.ledger.membership import change_error
+from torchbft.protocols.round.ledger.state import (
+    MemberConfig,
+    decode_genesis,
+    decode_state,
+    genesis_state,
+)
+from torchbft.protocols.round.ledger.validation import tx_error
+from torchbft.protocols.round.roles import relays
 from torchbft.sim.round.harness import RoundHarness, simulated_run
 
 LARGE = 10_000_000

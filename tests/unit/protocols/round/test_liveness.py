@@ -3,13 +3,13 @@
 from msgspec.structs import replace
 
 from round_world import World
-from torchbft.protocols.round.liveness import (
+from torchbft.protocols.round.ledger.liveness import (
     MAX_RECOVERY_ROUNDS,
     credit_round,
     expected_members,
     update_inactive,
 )
-from torchbft.protocols.round.state import LedgerMember
+from torchbft.protocols.round.ledger.state import LedgerMember
 
 
 def members(**absent: int) -> tuple[LedgerMember, ...]:

@@ -3,10 +3,10 @@
 import pytest
 
 from round_scenario import HONEST, NEVER, TIMING, Scenario, Script, byzantine, omits
-from torchbft.protocols.round import interface as io
-from torchbft.protocols.round import messages as m
-from torchbft.protocols.round.stall_detector import MAX_NOTICE_GAP, SILENCE_LIMIT
-from torchbft.protocols.round.window_voter import STRAGGLER_FACTOR
+from torchbft.protocols.round.ledger import messages as m
+from torchbft.protocols.round.roles import interface as io
+from torchbft.protocols.round.roles.stall_detector import MAX_NOTICE_GAP, SILENCE_LIMIT
+from torchbft.protocols.round.roles.window_voter import STRAGGLER_FACTOR
 
 LONG = 1e6
 HOURS = 4 * 3600.0
@@ -80,7 +80,7 @@ def test_more_than_f_members_that_keep_pace_void_the_round_of_the_others() -> No
 def test_the_run_halts_and_names_a_majority_that_never_commits(
     limit: float, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("torchbft.protocols.round.stall_detector.SILENCE_LIMIT", limit)
+    monkeypatch.setattr("torchbft.protocols.round.roles.stall_detector.SILENCE_LIMIT", limit)
     run = Scenario(HONEST, *[pausing(NEVER)] * 3).begin()
     assert "peer-1, peer-2, peer-3 in round 2" in run.until_halted(2 * limit)
     assert run.now > limit

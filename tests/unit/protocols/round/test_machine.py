@@ -8,14 +8,14 @@ from round_world import World
 from torchbft.primitives.effects import Broadcast, Persist, Received, Tick
 from torchbft.primitives.errors import CorruptLogError, MisuseError
 from torchbft.primitives.evidence import Evidence, Fault
-from torchbft.protocols.round import arrivals
-from torchbft.protocols.round import interface as io
-from torchbft.protocols.round import messages as m
-from torchbft.protocols.round.application import RoundApplication
-from torchbft.protocols.round.machine import RoundMachine
-from torchbft.protocols.round.results import RoundResult
-from torchbft.protocols.round.signed_log import RESEND_SECONDS
-from torchbft.protocols.round.validation import ROUND_CHECKS
+from torchbft.protocols.round.ledger import messages as m
+from torchbft.protocols.round.ledger.application import RoundApplication
+from torchbft.protocols.round.ledger.validation import ROUND_CHECKS
+from torchbft.protocols.round.roles import arrivals
+from torchbft.protocols.round.roles import interface as io
+from torchbft.protocols.round.roles.machine import RoundMachine
+from torchbft.protocols.round.roles.results import RoundResult
+from torchbft.protocols.round.roles.signed_log import RESEND_SECONDS
 
 A, B, C, D = World().names
 SECRET = b"s" * 32

@@ -12,16 +12,16 @@ from torchbft.primitives.ids import Height
 from torchbft.primitives.keys import verify
 from torchbft.primitives.runspec import VOTED_DOMAIN, VOTING_DOMAIN, voted_body, voting_body
 from torchbft.primitives.wire import encode
-from torchbft.protocols.round import events as ev
-from torchbft.protocols.round import messages as m
-from torchbft.protocols.round.application import (
+from torchbft.protocols.round.ledger import events as ev
+from torchbft.protocols.round.ledger import messages as m
+from torchbft.protocols.round.ledger.application import (
     RoundApplication,
     SavedApplication,
     is_proposal_complete,
 )
-from torchbft.protocols.round.changes import Remove, describe_change
-from torchbft.protocols.round.kinds import INVALID_EVIDENCE, MAX_CHANGES
-from torchbft.protocols.round.membership import (
+from torchbft.protocols.round.ledger.changes import Remove, describe_change
+from torchbft.protocols.round.ledger.kinds import INVALID_EVIDENCE, MAX_CHANGES
+from torchbft.protocols.round.ledger.membership import (
     bounds,
     feasible_bounds,
     is_in_force,
@@ -29,16 +29,16 @@ from torchbft.protocols.round.membership import (
     validator_updates,
     vote_counts,
 )
-from torchbft.protocols.round.messages import parse
-from torchbft.protocols.round.state import (
+from torchbft.protocols.round.ledger.messages import parse
+from torchbft.protocols.round.ledger.state import (
     RoundMember,
     RoundPhase,
     decode_state,
     ledger_summary,
     next_round_members,
 )
-from torchbft.protocols.round.transition import CODE_NO_EFFECT, apply_block
-from torchbft.protocols.round.validation import tx_error
+from torchbft.protocols.round.ledger.transition import CODE_NO_EFFECT, apply_block
+from torchbft.protocols.round.ledger.validation import tx_error
 
 
 def vote_error(world: World, change: object, author: str = "peer-0") -> str | None:

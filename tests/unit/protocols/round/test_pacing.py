@@ -11,14 +11,23 @@ from msgspec.structs import asdict, replace
 
 from round_world import World
 from torchbft.primitives.wire import encode
-from torchbft.protocols.round import interface as io
-from torchbft.protocols.round import messages as m
-from torchbft.protocols.round.assignment import Slice, sample_indices
-from torchbft.protocols.round.changes import Remove
-from torchbft.protocols.round.pace_records import Paces, PaceSettings
-from torchbft.protocols.round.pacing import sample_count, steps_of, upcoming_assignment
-from torchbft.protocols.round.state import FeaturedGenesis, decode_state, extension, genesis_state
-from torchbft.protocols.round.validation import tx_error
+from torchbft.protocols.round.features.pacing.ledger import (
+    sample_count,
+    steps_of,
+    upcoming_assignment,
+)
+from torchbft.protocols.round.features.pacing.records import Paces, PaceSettings
+from torchbft.protocols.round.ledger import messages as m
+from torchbft.protocols.round.ledger.assignment import Slice, sample_indices
+from torchbft.protocols.round.ledger.changes import Remove
+from torchbft.protocols.round.ledger.state import (
+    FeaturedGenesis,
+    decode_state,
+    extension,
+    genesis_state,
+)
+from torchbft.protocols.round.ledger.validation import tx_error
+from torchbft.protocols.round.roles import interface as io
 from torchbft.sim.round.harness import RoundHarness, SimulatedTrainer, simulated_run
 
 NAMES = ("a", "b", "c", "d")

@@ -5,7 +5,7 @@ from functools import partial
 import pytest
 
 from round_scenario import HONEST, Scenario
-from torchbft.protocols.round import messages as m
+from torchbft.protocols.round.ledger import messages as m
 
 A = "peer-0"
 

@@ -7,18 +7,18 @@ from msgspec.structs import replace
 
 from torchbft.primitives.incentives import Credit
 from torchbft.primitives.wire import WIRE_VERSION
-from torchbft.protocols.credit import rating
-from torchbft.protocols.credit.scores import FOUNDER_REPUTATION, UNIT
-from torchbft.protocols.credit.sheets import standings
 from torchbft.protocols.peer import create_application
-from torchbft.protocols.round import messages as m
-from torchbft.protocols.round.rollouts import queries
-from torchbft.protocols.round.rollouts.events import TicketClosed, TicketOutcome
-from torchbft.protocols.round.rollouts.records import Order, Policy, RolloutState, Ticket
-from torchbft.protocols.round.state import extension
-from torchbft.protocols.round.validation import tx_error
+from torchbft.protocols.round.features.credit import rating
+from torchbft.protocols.round.features.credit.scores import FOUNDER_REPUTATION, UNIT
+from torchbft.protocols.round.features.credit.sheets import standings
+from torchbft.protocols.round.features.rollouts import queries
+from torchbft.protocols.round.features.rollouts.events import TicketClosed, TicketOutcome
+from torchbft.protocols.round.features.rollouts.records import Order, Policy, RolloutState, Ticket
+from torchbft.protocols.round.ledger import messages as m
+from torchbft.protocols.round.ledger.state import extension
+from torchbft.protocols.round.ledger.validation import tx_error
+from torchbft.sim.round.features.rollouts import RolloutHarness, rollout_run
 from torchbft.sim.round.harness import admission_of, key_of, simulated_run
-from torchbft.sim.round.rollouts import RolloutHarness, rollout_run
 
 
 def finish(harness, *down):

@@ -1,9 +1,9 @@
 """The tally of root votes and the certificate that it yields."""
 
 from round_world import World
-from torchbft.protocols.round import messages as m
-from torchbft.protocols.round.roots import RootVotes
-from torchbft.protocols.round.validation import tx_error
+from torchbft.protocols.round.ledger import messages as m
+from torchbft.protocols.round.ledger.validation import tx_error
+from torchbft.protocols.round.roles.roots import RootVotes
 
 
 def votes_for(world: World, roots: dict[str, bytes]) -> RootVotes:

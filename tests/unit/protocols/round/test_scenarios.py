@@ -7,10 +7,10 @@ from msgspec.structs import replace
 
 from round_scenario import HONEST, NEVER, TIMING, Scenario, Script, alters, byzantine, omits
 from torchbft.primitives.evidence import ContributionOutcome
-from torchbft.protocols.round import interface as io
-from torchbft.protocols.round import messages as m
-from torchbft.protocols.round import stall_detector
-from torchbft.protocols.round.machine import MAX_VOID_STREAK
+from torchbft.protocols.round.ledger import messages as m
+from torchbft.protocols.round.roles import interface as io
+from torchbft.protocols.round.roles import stall_detector
+from torchbft.protocols.round.roles.machine import MAX_VOID_STREAK
 
 A, B, C, D = (f"peer-{i}" for i in range(4))
 OTHER = b"o" * 32

@@ -3,7 +3,7 @@
 import pytest
 
 from torchbft.primitives.runspec import Timing
-from torchbft.protocols.round.timeouts import (
+from torchbft.protocols.round.roles.timeouts import (
     MAX_DOUBLINGS,
     MAX_SECONDS,
     RECENT_ROUNDS,

@@ -8,16 +8,16 @@ from torchbft.primitives.digests import sha256
 from torchbft.primitives.evidence import ContributionOutcome, Evidence, Fault
 from torchbft.primitives.keys import SigningKey
 from torchbft.primitives.wire import encode
-from torchbft.protocols.round import events as ev
-from torchbft.protocols.round import messages as m
-from torchbft.protocols.round.application import is_proposal_complete
-from torchbft.protocols.round.assignment import sample_indices
-from torchbft.protocols.round.kinds import INVALID_EVIDENCE
-from torchbft.protocols.round.liveness import MAX_RECOVERY_ROUNDS
-from torchbft.protocols.round.messages import PayloadStatus, parse, sign
-from torchbft.protocols.round.state import RoundPhase, decode_state
-from torchbft.protocols.round.transition import CODE_NO_EFFECT, CODE_REJECTED
-from torchbft.protocols.round.validation import tx_error
+from torchbft.protocols.round.ledger import events as ev
+from torchbft.protocols.round.ledger import messages as m
+from torchbft.protocols.round.ledger.application import is_proposal_complete
+from torchbft.protocols.round.ledger.assignment import sample_indices
+from torchbft.protocols.round.ledger.kinds import INVALID_EVIDENCE
+from torchbft.protocols.round.ledger.liveness import MAX_RECOVERY_ROUNDS
+from torchbft.protocols.round.ledger.messages import PayloadStatus, parse, sign
+from torchbft.protocols.round.ledger.state import RoundPhase, decode_state
+from torchbft.protocols.round.ledger.transition import CODE_NO_EFFECT, CODE_REJECTED
+from torchbft.protocols.round.ledger.validation import tx_error
 
 
 def started(n: int = 4, **genesis: object) -> World:

@@ -7,7 +7,7 @@ from torchbft.primitives.wire import encode
 from torchbft.protocols.pbft.certificates import double_vote_evidence
 from torchbft.protocols.pbft.messages import BlockBatch, FinalizedBlock, VoteKind, block_digest
 from torchbft.protocols.pbft.state import PbftAccusation
-from torchbft.protocols.round.state import RoundMember
+from torchbft.protocols.round.ledger.state import RoundMember
 from torchbft.sim.pbft.invariants import (
     CertificatesAreValid,
     HeightsInOrder,

@@ -13,8 +13,14 @@ from torchbft.primitives.ids import PeerId, Round
 from torchbft.primitives.wire import WIRE_VERSION, encode
 from torchbft.protocols.pbft.messages import Vote, VoteKind, decode_message, sign_vote
 from torchbft.protocols.peer import LEDGER, ROUND, TRANSACTION
-from torchbft.protocols.round.interface import OfferPayload
-from torchbft.protocols.round.messages import Attestation, PayloadStatus, RootVote, parse, sign
+from torchbft.protocols.round.ledger.messages import (
+    Attestation,
+    PayloadStatus,
+    RootVote,
+    parse,
+    sign,
+)
+from torchbft.protocols.round.roles.interface import OfferPayload
 from torchbft.sim.pbft.adversaries import DoubleVotingReplica, PbftAdversaryContext, SilentReplica
 from torchbft.sim.round.adversaries import (
     ATTACKERS,

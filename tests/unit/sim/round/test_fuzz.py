@@ -14,11 +14,11 @@ from torchbft.primitives.faults import FaultModel
 from torchbft.primitives.runspec import RunSpec
 from torchbft.protocols import peer
 from torchbft.protocols.pbft.certificates import Validator, ValidatorSet
-from torchbft.protocols.round import transition
-from torchbft.protocols.round.outcomes import attestations_with_status
-from torchbft.protocols.round.roots import RootVotes
-from torchbft.protocols.round.signed_log import SignedLog
-from torchbft.protocols.round.window_voter import WindowVoter
+from torchbft.protocols.round.ledger import transition
+from torchbft.protocols.round.ledger.outcomes import attestations_with_status
+from torchbft.protocols.round.roles.roots import RootVotes
+from torchbft.protocols.round.roles.signed_log import SignedLog
+from torchbft.protocols.round.roles.window_voter import WindowVoter
 from torchbft.sim.round import fuzz
 from torchbft.sim.round.adversaries import ATTACKERS
 from torchbft.sim.round.fuzz import RoundScenario, run

@@ -10,8 +10,9 @@ from torchbft.primitives.errors import HaltError, MisuseError
 from torchbft.primitives.ids import PeerId
 from torchbft.primitives.runspec import Timing
 from torchbft.protocols.peer import BlockCommitted
-from torchbft.protocols.round.events import RoundDecided
-from torchbft.protocols.round.interface import (
+from torchbft.protocols.round.ledger.events import RoundDecided
+from torchbft.protocols.round.ledger.messages import Reveal, parse
+from torchbft.protocols.round.roles.interface import (
     CatchUp,
     Diverged,
     DropRound,
@@ -19,7 +20,6 @@ from torchbft.protocols.round.interface import (
     StartTraining,
     VoidRequested,
 )
-from torchbft.protocols.round.messages import Reveal, parse
 from torchbft.sim.round.adversaries import ATTACKERS, MALFORMED
 from torchbft.sim.round.harness import RoundHarness, SimulatedTrainer, simulated_run
 from torchbft.sim.round.model import START_ROOT, SimulatedModel

@@ -9,8 +9,8 @@ from torchbft.primitives.keys import SigningKey
 from torchbft.primitives.wire import WIRE_VERSION, encode
 from torchbft.protocols.pbft.messages import FinalizedBlock
 from torchbft.protocols.peer import LEDGER, ROUND, TRANSACTION, BlockCommitted
-from torchbft.protocols.round import events, interface
-from torchbft.protocols.round.messages import (
+from torchbft.protocols.round.ledger import events
+from torchbft.protocols.round.ledger.messages import (
     Abstention,
     Commitment,
     Reveal,
@@ -22,7 +22,8 @@ from torchbft.protocols.round.messages import (
     parse,
     sign,
 )
-from torchbft.protocols.round.state import PayloadRef, RoundMember
+from torchbft.protocols.round.ledger.state import PayloadRef, RoundMember
+from torchbft.protocols.round.roles import interface
 from torchbft.sim.pbft.invariants import Checker
 from torchbft.sim.pbft.scripted import ScriptedValidators
 from torchbft.sim.round.invariants import (

@@ -11,10 +11,11 @@ from torchbft.primitives.ids import PeerId
 from torchbft.primitives.runspec import Timing
 from torchbft.protocols.pbft.certificates import ValidatorSet
 from torchbft.protocols.pbft.chain import FinalizedChain
-from torchbft.protocols.round import events, interface
-from torchbft.protocols.round.changes import Change, Remove
-from torchbft.protocols.round.membership import is_in_force
-from torchbft.protocols.round.state import RoundState
+from torchbft.protocols.round.ledger import events
+from torchbft.protocols.round.ledger.changes import Change, Remove
+from torchbft.protocols.round.ledger.membership import is_in_force
+from torchbft.protocols.round.ledger.state import RoundState
+from torchbft.protocols.round.roles import interface
 from torchbft.sim.round.adversaries import ATTACKERS
 from torchbft.sim.round.harness import RoundHarness, admission_of, simulated_run
 

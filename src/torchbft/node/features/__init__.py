@@ -1,0 +1,1 @@
+"""The node's services for the optional features."""

@@ -1,0 +1,136 @@
+"""The node's part of credit and stake: scoring jobs, the operator's orders, and notices."""
+
+from __future__ import annotations
+
+import logging
+from pathlib import Path
+
+from torchbft.node.context import NodeContext
+from torchbft.node.model_store import START
+from torchbft.node.telemetry.events import StatusChanged
+from torchbft.primitives.errors import StorageError
+from torchbft.primitives.ids import Round
+from torchbft.primitives.wire import Wire, encode
+from torchbft.protocols.peer import BlockCommitted
+from torchbft.protocols.round.features.credit import events
+from torchbft.protocols.round.features.credit.claims import Seat
+from torchbft.protocols.round.features.credit.interface import (
+    Scored,
+    ScoreUpdates,
+    SetStakeOrders,
+    StakeOrderEnded,
+)
+from torchbft.protocols.round.features.credit.scores import decode_scores
+from torchbft.protocols.round.features.credit.sheets import sheet_of
+from torchbft.protocols.round.features.credit.summary import summarize_accounts
+from torchbft.protocols.round.ledger.assignment import Slice
+from torchbft.protocols.round.ledger.events import FeatureEvent, MembershipChanged, RunFinished
+from torchbft.protocols.round.ledger.state import PayloadRef
+from torchbft.storage.checkpoints import checkpoint_name
+from torchbft.storage.stake_orders import end_order, load_orders
+
+SCORE_JOB = "score"
+
+
+class ScoreRequest(Wire, frozen=True):
+    """A scoring job for the trainer, which returns the encoded scores or nothing.
+
+    Attributes:
+        base: The file of the state that the updates started from.
+        updates: Each update's author and file.
+        previous: The same for the round that was scored before.
+        trained: The samples that the round assigned.
+        seed: Draws the batch.
+    """
+
+    base: str
+    updates: tuple[tuple[str, str], ...]
+    previous: tuple[tuple[str, str], ...]
+    trained: tuple[Slice, ...]
+    seed: bytes
+
+
+class CreditService:
+    """Connects the scorer and the staking role to the trainer and the peer directory."""
+
+    def __init__(self, node: NodeContext) -> None:
+        self._node = node
+        self._scoring: set[int] = set()
+
+    def score(self, effect: ScoreUpdates) -> None:
+        """Have the trainer score a round. Decline if a file is gone or there is no trainer."""
+        node, number = self._node, effect.round
+
+        def done(result: bytes | None) -> None:
+            self._scoring.discard(number)
+            if not node.effects.stopped:
+                node.effects.feed(Scored(number, decode_scores(result) if result else None))
+
+        base, updates = self._state_file(effect.base), self._files(effect.updates)
+        if base is None or len(updates) < len(effect.updates):
+            done(None)
+            return
+        previous = self._files(effect.previous)
+        request = ScoreRequest(str(base), updates, previous, effect.trained, effect.seed)
+        self._scoring.add(number)
+        node.jobs.submit(SCORE_JOB, number, encode(request), done)
+
+    def _state_file(self, root: bytes) -> Path | None:
+        folder = self._node.folder.absolute()
+        if not root:
+            return folder / START
+        if (state := self._node.model.by_root(root)) is None:
+            return None
+        return folder / "checkpoints" / checkpoint_name(Round(state.round))
+
+    def _files(self, items: tuple[PayloadRef, ...]) -> tuple[tuple[str, str], ...]:
+        store = self._node.payloads
+        held = (item for item in items if store.has(item.payload_root))
+        return tuple((x.author, str(store.path(x.payload_root).absolute())) for x in held)
+
+    def reload(self) -> None:
+        """Give the machine the operator's open orders."""
+        if orders := load_orders(self._node.folder):
+            self._node.effects.feed(SetStakeOrders(orders))
+
+    def on_order_ended(self, effect: StakeOrderEnded) -> None:
+        """Log the result of an order, and leave it for ``torchbft stake`` to read."""
+        order = effect.order
+        what = f"stake of {order} units"
+        if isinstance(order, Seat):
+            what = f"application of {order.claim.admit.name if order.claim.admit else 'nobody'}"
+        if effect.error:
+            self._node.notice(f"{what}: rejected: {effect.error}", logging.WARNING)
+        else:
+            self._node.notice(f"{what}: on the ledger")
+        try:
+            end_order(self._node.folder, order, effect.error)
+        except (OSError, StorageError) as error:
+            self._node.notice(f"{what}: cannot record the result: {error}", logging.WARNING)
+
+    def on_block(self, block: BlockCommitted) -> None:
+        """Drop the jobs that are too late, log what changed, and publish the accounts."""
+        node = self._node
+        if node.run.scoring is None:
+            return
+        for number in tuple(self._scoring):
+            if (sheet := sheet_of(node.state, number)) is None or sheet.sealed:
+                self._scoring.discard(number)
+                node.jobs.cancel(SCORE_JOB, number)
+        for text in filter(None, map(_describe, block.events)):
+            node.notice(text)
+        if any(isinstance(e, FeatureEvent | MembershipChanged | RunFinished) for e in block.events):
+            node.emit(StatusChanged({"accounts": summarize_accounts(node.state)}))
+
+
+def _describe(event: object) -> str:
+    match event:
+        case events.PlaceChanged(name, on_probation=True):
+            return f"{name} is on probation: its updates have not been lowering the loss"
+        case events.PlaceChanged(name):
+            return f"{name} has completed its probation"
+        case events.RoundUnrated(number, scorers, needed):
+            return f"round {number} earns no credit: {scorers} of {needed} needed members scored it"
+        case events.Slashed(name, amount):
+            return f"{name} is slashed by {amount:,} units"
+    return ""

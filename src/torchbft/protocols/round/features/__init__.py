@@ -1,0 +1,1 @@
+"""The ledger rules and roles of the optional features."""

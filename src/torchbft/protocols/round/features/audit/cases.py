@@ -1,0 +1,319 @@
+"""The ledger's rules for an open audit: which statements are valid, and what they lead to.
+
+- Upon the auditor's report of a match, ask the member for its witness. Upon an equal one, the audit
+  is passed. Upon another, ask a second auditor.
+- Upon a report of a mismatch, ask the member for its transcript, and the auditor for a wrong step.
+  If that auditor's last accusation was not upheld, ask a second auditor first.
+- Upon a named step, ask 2f + 1 of the round's jury to replay it. Upon f + 1 failures, suspend the
+  member, or convict it if the arithmetic is exact. Upon f + 1 passes, clear it.
+- Upon a quorum of timeouts that blame the member, suspend it until it answers. If an exact replay
+  needs nothing from the member, let the panel decide without it.
+- Upon a second such quorum, which takes ``stake.silence_limit``, convict the member.
+- Upon more than f timeouts that do not, replace the auditor or widen the panel.
+
+See ``docs/protocol/audits.md``.
+"""
+
+from __future__ import annotations
+
+from typing import Any
+
+from msgspec.structs import replace
+
+from torchbft.primitives.evidence import Evidence, Fault
+from torchbft.protocols.round.features.audit import commitments
+from torchbft.protocols.round.features.audit.events import (
+    AuditClosed,
+    AuditorFlagged,
+    AuditOutcome,
+    AuditUnanswered,
+)
+from torchbft.protocols.round.features.audit.queries import (
+    audits,
+    can_forfeit,
+    candidates,
+    case_of,
+    distrusted,
+    eligible,
+    marks,
+    settings_of,
+    standing,
+    with_marks,
+    with_standings,
+)
+from torchbft.protocols.round.features.audit.records import Case, Stage, Standing
+from torchbft.protocols.round.ledger import events as ev
+from torchbft.protocols.round.ledger import messages as m
+from torchbft.protocols.round.ledger.convictions import convict
+from torchbft.protocols.round.ledger.jury import judges_of
+from torchbft.protocols.round.ledger.state import LedgerState, find_slot, with_extension
+
+MIN_AUDITORS = 3
+"""An audit expires once this many auditors, and more than f, have been replaced."""
+
+MAX_DOUBLINGS = 6
+"""How often an accuser's rest can double, which it does each time that it is flagged."""
+
+_Step = tuple[LedgerState, list[ev.Event]]
+_STALE = "the audit is closed or has moved on"
+
+
+def verdict_error(verdict: m.AuditVerdict, state: LedgerState) -> str | None:
+    """Return why an auditor's or panel member's verdict is invalid, or None."""
+    case = case_of(state, verdict.case)
+    if case is None or case.turn != verdict.turn or case.stage == Stage.CONFIRM:
+        return _STALE
+    if verdict.author not in awaited_judges(case):
+        return f"{verdict.author} is not asked to judge audit {case.number}"
+    if case.needs_opening(settings_of(state)) and not case.opening_root:
+        return f"{case.member} has not opened its transcript yet"
+    if case.stage == Stage.PANEL and verdict.finding == "unable":
+        return "a panel member that cannot replay the step does not vote"
+    return None if verdict.step <= case.claim.steps + 1 else f"there is no step {verdict.step}"
+
+
+def awaited_judges(case: Case) -> list[str]:
+    """Return the members whose verdict the case waits for."""
+    if case.stage == Stage.PANEL:
+        return [name for name in case.panel if name not in case.failed_by + case.passed_by]
+    return [] if case.stage == Stage.CONFIRM else [case.auditor]
+
+
+def answer_error(answer: m.AuditAnswer, state: LedgerState) -> str | None:
+    """Return why a member's answer does not open its witness, or None."""
+    case = case_of(state, answer.case)
+    if case is None or case.stage != Stage.CONFIRM or case.member != answer.author:
+        return _STALE
+    steps_root = commitments.steps_root(answer.states_root, answer.witness)
+    opens = commitments.trace_root(steps_root, answer.carry_root) == case.claim.trace_root
+    return None if opens else "the answer does not match the trace root"
+
+
+def opening_error(opening: m.AuditOpening, state: LedgerState) -> str | None:
+    """Return why a member's announcement of an opening is invalid, or None."""
+    case = case_of(state, opening.case)
+    if case is None or case.member != opening.author or case.opening_root:
+        return _STALE
+    if not case.needs_opening(settings_of(state)) or opening.is_full != (
+        case.stage != Stage.REPLAY
+    ):
+        return _STALE
+    return None if opening.claim == case.claim.digest() else "the opening is for another claim"
+
+
+def timeout_error(vote: m.AuditTimeout, state: LedgerState) -> str | None:
+    """Return why a validator's timeout vote is invalid, or None."""
+    case = case_of(state, vote.case)
+    if case is None or case.turn != vote.turn:
+        return _STALE
+    if vote.author in (case.silent_by if vote.is_silent else case.held_by):
+        return "already on the ledger"
+    needs_opening = case.needs_opening(settings_of(state))
+    if vote.is_silent:
+        is_open = not case.is_silent or can_forfeit(state, case)
+        owes = (needs_opening or case.stage == Stage.CONFIRM) and is_open
+        return None if owes else f"{case.member} owes no answer, or is suspended for it already"
+    owes = case.stage == Stage.CONFIRM or (needs_opening and not case.opening_root)
+    return f"{case.member} has not answered" if owes else None
+
+
+def apply_verdict(verdict: m.AuditVerdict, state: LedgerState) -> _Step:
+    """Record a valid verdict. The panel's votes are tallied at the end of the block."""
+    case, settings = _case(state, verdict.case), settings_of(state)
+    has_failed = verdict.finding == "fail"
+    if verdict.finding == "unable":
+        return _replace_auditor(state, case)
+    state = _count(state, 0, case.opening_length)
+    if case.stage == Stage.PANEL:
+        field = "failed_by" if has_failed else "passed_by"
+        votes = {field: tuple(sorted((*getattr(case, field), verdict.author)))}
+        steps = min(case.step, case.claim.steps) if settings.exact else 1
+        return _put(_count(state, steps), replace(case, **votes)), []
+    if case.stage == Stage.DISPUTE:
+        stopped_early = settings.exact and has_failed and verdict.step <= case.claim.steps
+        state = _count(state, verdict.step if stopped_early else case.claim.steps)
+        if not has_failed:
+            return _close(state, case, AuditOutcome.PASSED)
+        return _call_panel(state, case, verdict.step)
+    return _after_replay(_count(state, case.claim.steps), case, verdict)
+
+
+def _call_panel(state: LedgerState, case: Case, step: int) -> _Step:
+    f = judges_of(state, case.round).f
+    panel = tuple(sorted(candidates(state, case)[: 2 * f + 1]))
+    return _move(state, case, stage=Stage.PANEL, step=step, panel=panel, needed=f + 1)
+
+
+def _accuse(state: LedgerState, case: Case) -> _Step:
+    """Open a dispute, which is expensive for the member. Each auditor can do so only rarely."""
+    if case.auditor in distrusted(state) and not case.replaced and candidates(state, case)[1:]:
+        return _replace_auditor(state, case)
+    rest = settings_of(state).window << min(standing(state, case.auditor).flagged, MAX_DOUBLINGS)
+    accusers = dict(marks(state).accusers) | {case.auditor: state.current.number + rest}
+    state = with_marks(state, accusers=accusers.items())
+    return _move(state, case, stage=Stage.DISPUTE, opening_root=b"", opening_length=0)
+
+
+def _after_replay(state: LedgerState, case: Case, verdict: m.AuditVerdict) -> _Step:
+    flags: list[ev.Event] = []
+    contradicts = verdict.witness and not commitments.witnesses_agree(verdict.witness, case.witness)
+    if case.doubted and contradicts:
+        state, flags = _flag(state, case.doubted, case, "lazy-audit")
+    if verdict.finding == "fail":
+        step = _accuse(state, case)
+    elif case.doubted:  # the witness is public by now, so it would confirm nothing
+        step = _close(state, case, AuditOutcome.PASSED)
+    else:
+        step = _move(state, case, stage=Stage.CONFIRM, witness=verdict.witness)
+    return step[0], [*flags, *step[1]]
+
+
+def apply_answer(answer: m.AuditAnswer, state: LedgerState) -> _Step:
+    """Pass the audit if the auditor knew the member's witness, or else ask another auditor."""
+    case = _case(state, answer.case)
+    if commitments.witnesses_agree(answer.witness, case.witness):
+        return _close(state, case, AuditOutcome.PASSED)
+    return _replace_auditor(state, replace(case, stage=Stage.REPLAY, doubted=case.auditor))
+
+
+def apply_opening(opening: m.AuditOpening, state: LedgerState) -> _Step:
+    """Record where the opening can be fetched. Announcing it does not yet end a silence."""
+    case = _case(state, opening.case)
+    fields = {"opening_root": opening.root, "opening_length": opening.length}
+    if opening.is_full and settings_of(state).exact:
+        slot = find_slot(state.slots_of(opening.round), opening.slot, opening.author)
+        assert slot is not None, "the statement has just been recorded"
+        fields["opening_tx"] = slot.txs[-1]
+    elif opening.is_full:  # the member had to compute its states again
+        state = _count(state, case.claim.steps)
+    return _move(state, case, **fields, is_silent=case.is_silent)
+
+
+def apply_timeout(vote: m.AuditTimeout, state: LedgerState) -> _Step:
+    """Record a timeout vote. They are tallied at the end of the block."""
+    case, field = _case(state, vote.case), "silent_by" if vote.is_silent else "held_by"
+    votes = {field: tuple(sorted((*getattr(case, field), vote.author)))}
+    return _put(state, replace(case, **votes)), []
+
+
+def tally(state: LedgerState) -> _Step:
+    """Count the votes in every open audit."""
+    emitted: list[ev.Event] = []
+    able = set(eligible(state)) if audits(state).cases else set()
+    for number in [case.number for case in audits(state).cases]:
+        if (case := case_of(state, number)) and (step := _tally(state, case, able)):
+            state, more = step
+            emitted += more
+            able = set(eligible(state))
+    return state, emitted
+
+
+def _tally(state: LedgerState, case: Case, able: set[str]) -> _Step | None:
+    current, record = state.current, state.member(case.member)
+    if record is not None and record.convicted:
+        return _close(state, case, AuditOutcome.DROPPED)
+    if case.is_refuted:
+        return _fail(state, case)
+    if case.stage == Stage.PANEL and len(case.passed_by) >= case.needed:
+        state, flags = _flag(state, case.auditor, case, "false-accusation")
+        state, closed = _close(state, case, AuditOutcome.CLEARED)
+        return state, [*flags, *closed]
+    is_attested = bool(case.silent_by) and current.is_quorum(set(case.silent_by))
+    if is_attested and case.is_silent and can_forfeit(state, case):
+        return _fail(state, case)
+    if current.member(case.member) is None:  # it can no longer answer, and leaving ends no silence
+        return None if case.is_silent else _close(state, case, AuditOutcome.DROPPED)
+    if case.held_by and current.power(set(case.held_by)) > current.voting.f:
+        return (_widen_panel if case.stage == Stage.PANEL else _replace_auditor)(state, case)
+    if is_attested and not case.is_silent:
+        return _after_silence(state, case)
+    is_idle = case.is_silent or case.stage in (Stage.CONFIRM, Stage.PANEL)
+    return None if is_idle or case.auditor in able else _replace_auditor(state, case)
+
+
+def _after_silence(state: LedgerState, case: Case) -> _Step:
+    settings, is_accused = settings_of(state), case.stage in (Stage.DISPUTE, Stage.PANEL)
+    if state.genesis.version > 2 and is_accused and settings.exact and not settings.carries:
+        bare = replace(case, opening_root=b"", opening_length=0, opening_tx=b"")
+        return _call_panel(state, replace(bare, failed_by=(), passed_by=()), case.claim.steps + 1)
+    case = replace(case, is_silent=True)
+    if can_forfeit(state, case):  # the votes of the next turn convict
+        return _move(state, case, is_silent=True)[0], [AuditUnanswered(case)]
+    return _put(state, case), [AuditUnanswered(case)]
+
+
+def _fail(state: LedgerState, case: Case) -> _Step:
+    settings, name, digest = settings_of(state), case.member, case.claim.digest()
+    outcome = AuditOutcome.CONVICTED if settings.exact else AuditOutcome.FAILED
+    state, events = _close(state, case, outcome)
+    for other in [one for one in audits(state).cases if one.member == name]:
+        state, dropped = _close(state, other, AuditOutcome.DROPPED)
+        events += dropped
+    fields: dict[str, Any] = {"conviction": digest}
+    if not settings.exact:
+        fields = {"owed": settings.probation, "rests_until": state.current.number + settings.window}
+    state = with_standings(state, [name], lambda one: replace(one, failed=one.failed + 1, **fields))
+    upheld = (one for one in marks(state).accusers if one[0] != case.auditor)
+    state = with_marks(state, accusers=upheld)
+    proofs = [Evidence(Fault.FAILED_AUDIT, name, case.round, (digest,))] if settings.exact else []
+    state, convicted = convict(state, proofs)
+    return state, [*events, *convicted]
+
+
+def _replace_auditor(state: LedgerState, case: Case) -> _Step:
+    replaced = (*case.replaced, case.auditor)
+    others = [name for name in candidates(state, case) if name not in replaced]
+    if not others or len(replaced) >= max(MIN_AUDITORS, judges_of(state, case.round).f + 1):
+        return _close(state, case, AuditOutcome.EXPIRED)
+    return _move(state, case, auditor=others[0], replaced=replaced)
+
+
+def _widen_panel(state: LedgerState, case: Case) -> _Step:
+    everyone = tuple(sorted({*case.panel, *candidates(state, case)}))
+    if everyone == case.panel:
+        return _close(state, case, AuditOutcome.EXPIRED)
+    return _move(state, case, panel=everyone)
+
+
+def _flag(state: LedgerState, name: str, case: Case, reason: str) -> _Step:
+    state = with_standings(state, [name], lambda one: replace(one, flagged=one.flagged + 1))
+    return state, [AuditorFlagged(name, case.round, reason)]
+
+
+def _close(state: LedgerState, case: Case, outcome: AuditOutcome) -> _Step:
+    def passed(one: Standing) -> Standing:
+        return replace(one, passed=one.passed + 1, owed=max(one.owed - 1, 0))
+
+    if outcome in (AuditOutcome.PASSED, AuditOutcome.CLEARED):
+        state = with_standings(state, [case.member], passed)
+    elif outcome == AuditOutcome.EXPIRED:
+        state = with_marks(state, repeats={*marks(state).repeats, case.member})
+    others = tuple(one for one in audits(state).cases if one.number != case.number)
+    state = with_extension(state, replace(audits(state), cases=others))
+    return state, [AuditClosed(case, outcome)]
+
+
+def _move(state: LedgerState, case: Case, **fields: Any) -> _Step:
+    """Begin the next turn, with no timeout votes."""
+    cleared = {"turn": case.turn + 1, "silent_by": (), "held_by": (), "is_silent": False}
+    return _put(state, replace(case, **cleared | fields)), []
+
+
+def _case(state: LedgerState, number: int) -> Case:
+    case = case_of(state, number)
+    assert case is not None, "the statement's check has passed"
+    return case
+
+
+def _put(state: LedgerState, case: Case) -> LedgerState:
+    cases = tuple(case if one.number == case.number else one for one in audits(state).cases)
+    return with_extension(state, replace(audits(state), cases=cases))
+
+
+def _count(state: LedgerState, steps: int, size: int = 0) -> LedgerState:
+    """Add to the cost. ``size`` is a member's own claim, so the sum must not overflow."""
+    known = audits(state)
+    totals = {"opened_bytes": min(known.opened_bytes + size, 2**62)}
+    return with_extension(
+        state, replace(known, replayed_steps=known.replayed_steps + steps, **totals)
+    )

@@ -1,0 +1,160 @@
+"""Read the audit state of the ledger. In a run without audits it is empty."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable
+from typing import Any
+
+from msgspec.structs import replace
+
+from torchbft.primitives.digests import sha256
+from torchbft.protocols.round.features.audit.records import (
+    AuditMarks,
+    AuditSettings,
+    AuditState,
+    Case,
+    Stage,
+    Standing,
+)
+from torchbft.protocols.round.features.credit.records import SilenceSettings
+from torchbft.protocols.round.ledger.jury import judges_of
+from torchbft.protocols.round.ledger.state import LedgerState, extension, feature, with_extension
+
+OVERDUE_WINDOWS = 4
+"""How many audit windows an audit may stay open before a member that nobody accuses is overdue.
+An honest auditor's queue can be that long at a high rate."""
+
+
+def audits(state: LedgerState) -> AuditState:
+    """Return the audit state."""
+    return extension(state, AuditState)
+
+
+def marks(state: LedgerState) -> AuditMarks:
+    """Return the marks. Before version 3 there are none."""
+    return extension(state, AuditMarks)
+
+
+def with_marks(state: LedgerState, **fields: Iterable[Any]) -> LedgerState:
+    """Return the state with these marks replaced. Before version 3 that has no effect."""
+    new = replace(marks(state), **{key: tuple(sorted(value)) for key, value in fields.items()})
+    is_kept = state.genesis.version > 2 and new != marks(state)
+    return with_extension(state, new) if is_kept else state
+
+
+def distrusted(state: LedgerState) -> set[str]:
+    """Return the auditors whose report of a mismatch needs a second auditor's."""
+    return {name for name, until in marks(state).accusers if state.current.number < until}
+
+
+def settings_of(state: LedgerState) -> AuditSettings:
+    """Return the settings of a run that has audits."""
+    settings = feature(state, AuditSettings)
+    assert settings is not None, "audit rules run only if the run enables them"
+    return settings
+
+
+def case_of(state: LedgerState, number: int) -> Case | None:
+    """Return the open audit with this number, if any."""
+    return next((case for case in audits(state).cases if case.number == number), None)
+
+
+def standing(state: LedgerState, name: str) -> Standing:
+    """Return a member's audit record."""
+    return next((one for one in audits(state).standings if one.name == name), Standing(name))
+
+
+def with_standings(
+    state: LedgerState, names: Iterable[str], change: Callable[[Standing], Standing]
+) -> LedgerState:
+    """Return the state with ``change`` applied to the records of these members."""
+    known = {one.name: one for one in audits(state).standings}
+    known |= {name: change(known.get(name) or Standing(name)) for name in names}
+    standings = tuple(known[name] for name in sorted(known))
+    return with_extension(state, replace(audits(state), standings=standings))
+
+
+def unanswered(state: LedgerState) -> tuple[str, ...]:
+    """Return the members whose silence a quorum has attested, and who have not answered since."""
+    return tuple(sorted({case.member for case in audits(state).cases if case.is_silent}))
+
+
+def suspended(state: LedgerState) -> tuple[str, ...]:
+    """Return the members that failed an audit or do not answer one, in that order."""
+    failed = (one.name for one in audits(state).standings if one.owed or one.conviction)
+    return tuple(dict.fromkeys((*failed, *unanswered(state))))
+
+
+def overdue(state: LedgerState) -> list[str]:
+    """Return the members whose audit has waited for their data for too many rounds.
+
+    A slow transfer extends an audit's timeouts, so those do not bound how long a cheater counts.
+    """
+    settings, found = feature(state, AuditSettings), []
+    for case in audits(state).cases if settings and state.genesis.version > 2 else ():
+        assert settings is not None
+        allowed = settings.window * (OVERDUE_WINDOWS if case.stage == Stage.REPLAY else 1)
+        is_old = state.current.number > case.round + allowed
+        if case.is_in_absentia or (is_old and case.needs_opening(settings)):
+            found.append(case.member)
+    return found
+
+
+def left_out(state: LedgerState) -> tuple[str, ...]:
+    """Return the members whose updates are not aggregated: the suspended, and then the overdue."""
+    return tuple(dict.fromkeys((*suspended(state), *overdue(state))))
+
+
+def can_forfeit(state: LedgerState, case: Case) -> bool:
+    """Return whether a long silence in this audit convicts. A match needs no defence."""
+    return feature(state, SilenceSettings) is not None and case.stage != Stage.CONFIRM
+
+
+def is_pending(state: LedgerState, case: Case) -> bool:
+    """Return whether an audit is sure to end, whether or not its member answers."""
+    is_seated = state.current.member(case.member) is not None
+    return not case.is_silent or (is_seated and can_forfeit(state, case))
+
+
+def open_rounds(state: LedgerState) -> set[int]:
+    """Return the rounds that are being audited, or may still be."""
+    return {one.round for one in audits(state).cases} | {x.round for x in audits(state).undrawn}
+
+
+def has_open_audit(state: LedgerState, name: str) -> bool:
+    """Return whether an update of a member is being audited, or may still be drawn."""
+    known = audits(state)
+    return any(one.member == name for one in known.cases) or any(
+        claim.member == name for claim in known.undrawn
+    )
+
+
+def on_probation(state: LedgerState, name: str) -> bool:
+    """Return whether a member is a newcomer, all of whose updates are audited."""
+    settings = feature(state, AuditSettings)
+    return settings is not None and standing(state, name).updates < settings.probation
+
+
+def is_busy(state: LedgerState) -> bool:
+    """Return whether the end of the run must wait for an audit."""
+    return any(is_pending(state, case) for case in audits(state).cases)
+
+
+def rank(seed: bytes, name: str) -> bytes:
+    """Return a member's sort key in the random order that ``seed`` selects."""
+    return sha256("audit/rank", seed, name.encode())
+
+
+def eligible(state: LedgerState) -> list[str]:
+    """Return the current contributors that are not convicted."""
+    convicted = {member.name for member in state.members if member.convicted}
+    return [one.name for one in state.current.contributors if one.name not in convicted]
+
+
+def candidates(state: LedgerState, case: Case) -> list[str]:
+    """Return who may judge a case, in random order. Those least likely to do so come last."""
+    seed = sha256("audit/candidates", state.beacons[0], case.claim.digest())
+    unlikely = {m.name for m in state.members if m.absent or m.since > case.round}
+    unlikely.update(suspended(state), distrusted(state))
+    names = set(judges_of(state, case.round).members).intersection(eligible(state)) - {case.member}
+    return sorted(names, key=lambda name: (name in unlikely, rank(seed, name)))

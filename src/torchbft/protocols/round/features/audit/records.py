@@ -1,0 +1,221 @@
+"""The audit settings and state on the ledger. Their encoding is hashed, so it must not change."""
+
+from __future__ import annotations
+
+import re
+from enum import StrEnum
+
+import msgspec
+
+from torchbft.primitives.digests import sha256
+from torchbft.primitives.runspec import RunSpec
+from torchbft.primitives.wire import Bytes32, Count, Name, Wire, encode
+from torchbft.protocols.round.ledger.assignment import Assignment
+
+RATE_SCALE = 1_000_000
+"""The ledger holds the audit rate in millionths."""
+
+
+class AuditSettings(Wire, frozen=True, tag="audit"):
+    """The part of the run file's ``[audit]`` table that the ledger's rules depend on.
+
+    Attributes:
+        rate: The chance that an auditor draws a member in a round, out of ``RATE_SCALE``.
+        carries: Whether members carry a residual or optimizer state from round to round.
+        step_samples: The samples of one optimizer step.
+        start_root: The root of the state before round 0.
+    """
+
+    rate: Count
+    window: Count
+    probation: Count
+    exact: bool
+    carries: bool
+    step_samples: Count
+    start_root: bytes = b""
+    timeout: float = 0.0
+
+    @staticmethod
+    def from_run(run: RunSpec) -> AuditSettings | None:
+        """Return the settings of a run, or None if it has no audits."""
+        audit, training, root = run.audit, run.training, run.task.start_root
+        if audit is msgspec.UNSET:
+            return None
+        carries = (
+            run.aggregation.codec != "float32"
+            or training.inner_state == "keep"
+            or training.contribution == "momentum"
+        )
+        return AuditSettings(
+            max(round(audit.rate * RATE_SCALE), 1),
+            audit.window,
+            audit.probation,
+            audit.exact,
+            carries,
+            training.accumulate * training.batch_size,
+            bytes.fromhex(root) if re.fullmatch("[0-9a-f]{64}", root) else b"",
+            float(audit.timeout),
+        )
+
+
+class Claim(Wire, frozen=True):
+    """A member's claim that its payload is the result of its assigned training.
+
+    Attributes:
+        start_root: The root of the agreed state that the round began with.
+        steps: The number of optimizer steps that the assignment holds.
+        links: The trace roots of the member's last accepted updates. The state that it carried into
+            the round is empty, or the one that one of them committed to.
+    """
+
+    round: Count
+    member: Name
+    payload_root: Bytes32
+    trace_root: Bytes32
+    start_root: bytes
+    assignment: Assignment
+    steps: Count
+    links: tuple[Bytes32, ...]
+
+    def digest(self) -> bytes:
+        """Return the digest that the member signs along with an opening."""
+        return sha256("audit/claim", encode(self))
+
+
+class Stage(StrEnum):
+    """What an audit waits for."""
+
+    REPLAY = "replay"
+    """The auditor's replay of the whole round."""
+    CONFIRM = "confirm"
+    """The member's witness, which shows whether the auditor really replayed it."""
+    DISPUTE = "dispute"
+    """The member's transcript, and the step of it that the auditor objects to."""
+    PANEL = "panel"
+    """The panel's replays of that step, or of the whole round if the member does not answer."""
+
+
+class Case(Wire, frozen=True):
+    """An audit that is still open.
+
+    Attributes:
+        turn: Grows whenever the audit moves on, so that older votes no longer apply.
+        replaced: Earlier auditors.
+        witness: The witness of the auditor who last reported a match.
+        doubted: That auditor, once the member has opened a different witness.
+        opening_root: The payload root of the member's opening for this stage, if it has signed one.
+        opening_tx: In the exact tier, the transaction with which it signed its transcript.
+        step: The disputed step. 0 is the opening itself, and ``claim.steps + 1`` the encoding.
+        needed: The equal votes of the panel that decide the audit, f + 1.
+        silent_by: Validators that timed out without the member's answer.
+        held_by: Validators that timed out although the member owed them nothing.
+        is_silent: Whether a quorum attested the member's silence, and it has not answered since.
+    """
+
+    number: Count
+    claim: Claim
+    auditor: Name
+    stage: str = Stage.REPLAY
+    turn: Count = 0
+    replaced: tuple[Name, ...] = ()
+    witness: bytes = b""
+    doubted: str = ""
+    opening_root: bytes = b""
+    opening_length: Count = 0
+    opening_tx: bytes = b""
+    step: Count = 0
+    panel: tuple[Name, ...] = ()
+    needed: Count = 0
+    failed_by: tuple[Name, ...] = ()
+    passed_by: tuple[Name, ...] = ()
+    silent_by: tuple[Name, ...] = ()
+    held_by: tuple[Name, ...] = ()
+    is_silent: bool = False
+
+    @property
+    def member(self) -> str:
+        """The audited member."""
+        return self.claim.member
+
+    @property
+    def round(self) -> int:
+        """The audited round."""
+        return self.claim.round
+
+    @property
+    def opening(self) -> tuple[bytes, int]:
+        """The root and the length that the member announced. Another member may name that root."""
+        return self.opening_root, self.opening_length
+
+    def needs_opening(self, settings: AuditSettings) -> bool:
+        """Return whether this stage works on data that the member must serve."""
+        if self.stage == Stage.PANEL:
+            return not self.is_in_absentia
+        return settings.carries if self.stage == Stage.REPLAY else self.stage == Stage.DISPUTE
+
+    @property
+    def is_in_absentia(self) -> bool:
+        """Whether the panel replays the whole round, because the member has not answered."""
+        return self.stage == Stage.PANEL and not self.opening_root
+
+    @property
+    def is_refuted(self) -> bool:
+        """Whether f + 1 replays contradict the claim."""
+        return self.stage == Stage.PANEL and len(self.failed_by) >= self.needed
+
+
+class Standing(Wire, frozen=True):
+    """A member's audit record.
+
+    Attributes:
+        updates: Its updates that have been through a draw.
+        flagged: How often its work as an auditor was contradicted.
+        owed: The audits that it must still pass to end a suspension.
+        rests_until: The first round in which those audits take place.
+        links: See ``Claim.links``.
+        conviction: The digest of the claim for which it was convicted.
+    """
+
+    name: Name
+    updates: Count = 0
+    passed: Count = 0
+    failed: Count = 0
+    flagged: Count = 0
+    owed: Count = 0
+    rests_until: Count = 0
+    links: tuple[Bytes32, ...] = ()
+    conviction: bytes = b""
+
+
+class AuditState(Wire, frozen=True, tag="audit"):
+    """The ledger extension of a run with audits.
+
+    Attributes:
+        standings: Sorted by name.
+        undrawn: The claims of the last decided round, until its audits are drawn.
+        opened: The number of audits so far, which numbers the next one.
+        trained_steps: The optimizer steps of all claims that have been through a draw.
+        replayed_steps: The steps that auditors and members have repeated for audits.
+        opened_bytes: The bytes of openings that auditors have fetched for their verdicts.
+    """
+
+    standings: tuple[Standing, ...] = ()
+    undrawn: tuple[Claim, ...] = ()
+    cases: tuple[Case, ...] = ()
+    opened: Count = 0
+    trained_steps: Count = 0
+    replayed_steps: Count = 0
+    opened_bytes: Count = 0
+
+
+class AuditMarks(Wire, frozen=True, tag="audit-marks"):
+    """What earlier audits mean for later ones, from version 3 on. Both are sorted by name.
+
+    Attributes:
+        repeats: The members whose last audit expired. Their next update is audited.
+        accusers: The auditors whose last accusation has not been upheld, each with the first round
+            in which it can open a dispute alone again.
+    """
+
+    repeats: tuple[Name, ...] = ()
+    accusers: tuple[tuple[Name, Count], ...] = ()

@@ -1,0 +1,235 @@
+"""The audit role of ``RoundMachine``: answer audits, judge them, and vote on their timeouts.
+
+It keeps nothing that a restart would need. The open audits are on the ledger, and a task that is
+run again gives the same result. See ``docs/protocol/audits.md``.
+"""
+
+from __future__ import annotations
+
+import math
+import statistics
+from collections import deque
+
+from torchbft.primitives.effects import Effect
+from torchbft.primitives.ids import PeerId, Round
+from torchbft.protocols.round.features.audit.cases import awaited_judges, timeout_error
+from torchbft.protocols.round.features.audit.interface import (
+    AuditDone,
+    AuditPlan,
+    AuditResult,
+    AuditTask,
+    Duty,
+    OpeningChecked,
+    OpeningProgress,
+    WantedOpening,
+)
+from torchbft.protocols.round.features.audit.queries import audits, is_pending, settings_of
+from torchbft.protocols.round.features.audit.records import AuditSettings, Case, Stage
+from torchbft.protocols.round.features.credit.records import SilenceSettings
+from torchbft.protocols.round.ledger import messages as m
+from torchbft.protocols.round.ledger.state import LedgerState, RoundPhase, feature
+from torchbft.protocols.round.roles.context import RoundContext
+from torchbft.protocols.round.roles.interface import Waiting
+from torchbft.protocols.round.roles.retries import Backoff
+from torchbft.protocols.round.roles.timeouts import SLOWEST_LINK
+
+PATIENCE_ROUNDS = 16
+"""The timeout of an audit's turn, in durations of a round. Audit work yields to training, and an
+answer may have to wait for one replay before it repeats a round itself."""
+
+FINAL_PATIENCE_ROUNDS = 6
+"""The same after the last round, when nobody trains."""
+
+NOTICE_SECONDS = 10.0
+"""The interval between reports of whose verdicts the end of the run waits for."""
+
+_JUDGE_DUTIES = {Stage.REPLAY: Duty.REPLAY, Stage.DISPUTE: Duty.LOCATE, Stage.PANEL: Duty.JUDGE}
+
+
+class AuditRole:
+    """Does this peer's part in every open audit."""
+
+    def __init__(self, ctx: RoundContext) -> None:
+        self._ctx = ctx
+        self._results: dict[tuple[int, Duty], AuditResult | None] = {}
+        self._retries: dict[tuple[int, Duty], Backoff] = {}
+        self._stored: dict[tuple[bytes, int], bool] = {}
+        self._received: dict[tuple[bytes, int], int] = {}
+        self._stored_at: dict[tuple[bytes, int], float] = {}
+        self._turns: dict[tuple[int, int], float] = {}
+        """When each open audit's current turn began."""
+        self._plan: AuditPlan | None = None
+        self._round: tuple[int, float] | None = None
+        self._durations: deque[float] = deque(maxlen=4)
+        self._notice_at: float | None = None
+
+    def on_input(self, event: AuditDone | OpeningChecked | OpeningProgress) -> None:
+        """Note the host's answer to a plan."""
+        if isinstance(event, AuditDone):
+            self._results[event.task.case, event.task.duty] = event.result
+        elif isinstance(event, OpeningChecked):
+            self._stored[event.root, event.length] = event.is_stored
+            self._received[event.root, event.length] = event.length * event.is_stored
+        elif event.received > self._received.get((event.root, event.length), 0):
+            self._received[event.root, event.length] = event.received
+
+    def step(self, state: LedgerState, now: float) -> list[Effect]:
+        """Sign what is ready, and give the host the remaining work."""
+        if (settings := feature(state, AuditSettings)) is None:
+            return []
+        is_over = state.phase == RoundPhase.FINISHED
+        cases = () if is_over else audits(state).cases
+        self._follow(state, cases, now)
+        effects: list[Effect] = []
+        tasks, openings, patience = [], [], self._patience(state, settings.timeout)
+        for case in cases:
+            task, is_late = self._task(case, settings), self._is_late(case, patience / 2, now)
+            is_party = self._ctx.me in (case.member, case.auditor, *case.panel)
+            if case.opening_root and (is_party or is_late or case.opening in self._stored):
+                openings.append(self._wanted(state, case, is_late))
+            if task is not None and self._has_result(case, task.duty, now):
+                effects += self._sign(state, self._statement(state, case, task.duty))
+            elif task is not None and (not task.opening_root or self._stored.get(case.opening)):
+                tasks.append(task)
+            if is_late and not self._ctx.wait_until(self._due(state, case, patience), now):
+                effects += self._vote_timeout(state, case)
+        plan = AuditPlan(state.current.number + is_over, tuple(tasks), tuple(openings))
+        if plan != self._plan:
+            self._plan = plan
+            effects.append(plan)
+        return [*effects, *self._report_waiting(state, cases, settings, now)]
+
+    def _follow(self, state: LedgerState, cases: tuple[Case, ...], now: float) -> None:
+        """Measure the rounds, start the timers of new turns, and forget closed audits."""
+        number = state.current.number + (state.phase == RoundPhase.ROOT)
+        if state.phase != RoundPhase.READY and (self._round is None or self._round[0] < number):
+            if self._round is not None:
+                self._durations.append((now - self._round[1]) / (number - self._round[0]))
+            self._round = number, now
+        self._turns = {(c.number, c.turn): self._turns.get((c.number, c.turn), now) for c in cases}
+        numbers, roots = {case.number for case in cases}, {case.opening for case in cases}
+        self._results = {key: one for key, one in self._results.items() if key[0] in numbers}
+        self._retries = {key: one for key, one in self._retries.items() if key[0] in numbers}
+        self._stored = {root: one for root, one in self._stored.items() if root in roots}
+        self._received = {root: one for root, one in self._received.items() if root in roots}
+        held = (root for root, is_stored in self._stored.items() if is_stored)
+        self._stored_at = {root: self._stored_at.get(root, now) for root in held}
+
+    def _has_result(self, case: Case, duty: Duty, now: float) -> bool:
+        """Return whether a task has ended. One that failed, and has no substitute, runs again."""
+        key = case.number, duty
+        if key not in self._results:
+            return False
+        if self._results[key] is not None or _is_replaceable(case, duty):
+            return True
+        if not self._retries.setdefault(key, Backoff()).is_due(self._ctx, now):
+            return True
+        del self._results[key]
+        return False
+
+    def _task(self, case: Case, settings: AuditSettings) -> AuditTask | None:
+        """Return what the case waits for this peer to do."""
+        needs_opening = case.needs_opening(settings)
+        if self._ctx.me == case.member and case.stage == Stage.CONFIRM:
+            return AuditTask(case.number, Duty.ANSWER, case.claim)
+        if needs_opening and not case.opening_root:
+            duty = Duty.OPEN_CARRY if case.stage == Stage.REPLAY else Duty.OPEN_ALL
+            return AuditTask(case.number, duty, case.claim) if self._ctx.me == case.member else None
+        if self._ctx.me not in awaited_judges(case):
+            return None
+        duty = Duty.REPLAY if case.is_in_absentia else _JUDGE_DUTIES[Stage(case.stage)]
+        return AuditTask(
+            case.number, duty, case.claim, case.opening_root, case.step, case.opening_tx
+        )
+
+    def _wanted(self, state: LedgerState, case: Case, is_late: bool) -> WantedOpening:
+        """The member may serve only some peers. Once they are late, the validators pass it on."""
+        holders = [case.member, *([case.auditor] if case.stage == Stage.PANEL else [])]
+        if is_late or not self._ctx.is_validator(state.current):
+            holders += [member.name for member in state.current.validators]
+        others = tuple(PeerId(name) for name in dict.fromkeys(holders) if name != self._ctx.me)
+        return WantedOpening(case.opening_root, case.opening_length, others)
+
+    def _statement(self, state: LedgerState, case: Case, duty: Duty) -> m.Statement | None:
+        head, found = self._ctx.header(state.current.number), self._results[case.number, duty]
+        if found is None:
+            unable = m.AuditVerdict(*head, case.number, case.turn, "unable", 0, b"")
+            return unable if _is_replaceable(case, duty) else None
+        if duty == Duty.ANSWER:
+            return m.AuditAnswer(
+                *head, case.number, found.states_root, found.witness, found.carry_root
+            )
+        if duty in (Duty.OPEN_CARRY, Duty.OPEN_ALL):
+            place = (found.opening_root, found.opening_length)
+            return m.AuditOpening(
+                *head, case.number, case.claim.digest(), duty == Duty.OPEN_ALL, *place
+            )
+        finding: m.Finding = "fail" if found.is_failure else "pass"
+        return m.AuditVerdict(*head, case.number, case.turn, finding, found.step, found.witness)
+
+    def _sign(self, state: LedgerState, statement: m.Statement | None) -> list[Effect]:
+        """Sign a statement, unless the one signed in the previous round is still valid."""
+        log = self._ctx.log
+        if statement is None or log.get(state.current.number - 1, statement.slot):
+            return []
+        return log.sign(statement)
+
+    def _patience(self, state: LedgerState, floor: float) -> float:
+        """Return the timeout of a turn. Only validators have one, once they have timed a round."""
+        is_final = state.phase == RoundPhase.ROOT
+        if not self._ctx.is_validator(state.current) or not (self._durations or is_final):
+            return math.inf
+        rounds = FINAL_PATIENCE_ROUNDS if is_final else PATIENCE_ROUNDS
+        return max(rounds * statistics.median_low(self._durations or [0.0]), floor)
+
+    def _is_late(self, case: Case, seconds: float, now: float) -> bool:
+        due = self._turns[case.number, case.turn] + seconds
+        return due < math.inf and not self._ctx.wait_until(due, now)
+
+    def _lacks_answer(self, state: LedgerState, case: Case) -> bool:
+        if case.needs_opening(settings_of(state)):
+            return not self._stored.get(case.opening)
+        return case.stage == Stage.CONFIRM
+
+    def _due(self, state: LedgerState, case: Case, patience: float) -> float:
+        """Return when the turn times out. Only bytes that have arrived extend it.
+
+        The judges get half the timeout after the opening arrives, so that a member cannot have an
+        honest one replaced by serving it at the last moment.
+        """
+        start, silence = self._turns[case.number, case.turn], feature(state, SilenceSettings)
+        if silence is not None and case.is_silent and self._lacks_answer(state, case):
+            patience = max(patience, silence.seconds)
+        due = start + patience + 2 * self._received.get(case.opening, 0) / SLOWEST_LINK
+        return max(due, self._stored_at.get(case.opening, start) + patience / 2)
+
+    def _vote_timeout(self, state: LedgerState, case: Case) -> list[Effect]:
+        head = self._ctx.header(state.current.number)
+        vote = m.AuditTimeout(*head, case.number, case.turn, self._lacks_answer(state, case))
+        return [] if timeout_error(vote, state) else self._sign(state, vote)
+
+    def _report_waiting(
+        self, state: LedgerState, cases: tuple[Case, ...], settings: AuditSettings, now: float
+    ) -> list[Effect]:
+        if state.phase != RoundPhase.ROOT or state.unsigned_round is not None:
+            return []
+        self._notice_at = self._notice_at or now + NOTICE_SECONDS / 3
+        if self._ctx.wait_until(self._notice_at, now):
+            return []
+        self._notice_at = now + NOTICE_SECONDS
+        self._ctx.wake_at(self._notice_at)
+        awaited: set[str] = set()
+        pending = [case for case in cases if is_pending(state, case)]
+        for case in pending:
+            has_opened = case.opening_root or not case.needs_opening(settings)
+            is_judged = has_opened and not case.is_silent
+            awaited.update((awaited_judges(case) if is_judged else []) or [case.member])
+        whom, until = tuple(PeerId(name) for name in sorted(awaited)), None
+        if pending and all(case.is_silent for case in pending):
+            until = max(self._due(state, case, 0.0) for case in pending)
+        return [Waiting(Round(state.current.number), "audits", whom, until)] if whom else []
+
+
+def _is_replaceable(case: Case, duty: Duty) -> bool:
+    """Return whether a duty is the auditor's, who can leave it to another."""
+    return duty in (Duty.REPLAY, Duty.LOCATE) and case.stage != Stage.PANEL

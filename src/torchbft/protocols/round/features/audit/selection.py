@@ -1,0 +1,160 @@
+"""Choose which updates are audited, and by whom.
+
+Each contributor's own secret decides whether it audits anyone in a round, and whom. No other member
+can predict or influence that draw. Updates that must be audited in any case get an auditor from the
+joint randomness. See ``docs/protocol/audits.md``, "Draws".
+"""
+
+from __future__ import annotations
+
+from bisect import bisect_right
+from collections import Counter
+from collections.abc import Sequence
+
+from msgspec.structs import replace
+
+from torchbft.primitives.ids import Round
+from torchbft.protocols.round.features.audit.cases import tally
+from torchbft.protocols.round.features.audit.queries import (
+    audits,
+    eligible,
+    marks,
+    rank,
+    settings_of,
+    suspended,
+    unanswered,
+    with_marks,
+    with_standings,
+)
+from torchbft.protocols.round.features.audit.records import RATE_SCALE, Case, Claim, Standing
+from torchbft.protocols.round.ledger import events as ev
+from torchbft.protocols.round.ledger.draws import SecretsOpened, draw
+from torchbft.protocols.round.ledger.jury import judges_of
+from torchbft.protocols.round.ledger.kinds import Step
+from torchbft.protocols.round.ledger.outcomes import delivered
+from torchbft.protocols.round.ledger.state import (
+    LedgerState,
+    RoundPhase,
+    RoundState,
+    with_extension,
+)
+
+MAX_OPEN_AUDITS = 16
+"""An auditor with this many open audits gets no new ones, which bounds the ledger state."""
+
+LINKS_KEPT = 2
+"""A member that restarts from a snapshot may not know that its last update was accepted."""
+
+
+def on_events(state: LedgerState, events: Sequence[ev.Event]) -> Step:
+    """Follow the rounds, draw their audits, and tally the votes of the open ones."""
+    for event in events:
+        if isinstance(event, ev.RoundDecided) and (decided := state.round_of(event.round)):
+            state = _record_claims(state, decided)
+        elif isinstance(event, ev.RootSigned) and (signed := state.round_of(event.round)):
+            state = _record_links(state, signed)
+        elif isinstance(event, ev.RoundVoid) and _undrawn_round(state) == event.round:
+            state = with_extension(state, replace(audits(state), undrawn=()))
+        elif isinstance(event, SecretsOpened):
+            state = _open_cases(state, event, is_last=False)
+    last = state.signed
+    if state.phase == RoundPhase.ROOT and last and _undrawn_round(state) == last.round:
+        no_secrets = SecretsOpened(Round(last.round), last.root, ())
+        state = _open_cases(state, no_secrets, is_last=True)
+    return tally(state)
+
+
+def _undrawn_round(state: LedgerState) -> int | None:
+    return next((claim.round for claim in audits(state).undrawn), None)
+
+
+def _record_claims(state: LedgerState, decided: RoundState) -> LedgerState:
+    """Note what the members claim to have computed in a round that was just decided."""
+    known, settings, assignments = audits(state), settings_of(state), dict(decided.assignments)
+    links = {one.name: one.links for one in known.standings}
+    claims = tuple(
+        Claim(
+            decided.number,
+            item.author,
+            item.payload_root,
+            item.trace_root,
+            state.signed.root if state.signed else settings.start_root,
+            assignments[item.author],
+            sum(part.count for part in assignments[item.author]) // settings.step_samples,
+            links.get(item.author, ()),
+        )
+        for item in delivered(decided)
+    )
+    return with_extension(state, replace(known, undrawn=claims))
+
+
+def _record_links(state: LedgerState, signed: RoundState) -> LedgerState:
+    """Chain each member's next round to what its accepted update committed to."""
+    roots = {item.author: item.trace_root for item in signed.accepted}
+    return with_standings(
+        state, roots, lambda one: replace(one, links=(roots[one.name], *one.links)[:LINKS_KEPT])
+    )
+
+
+def drawn_member(
+    secret: bytes, root: bytes, auditor: str, members: Sequence[str], rate: int
+) -> str | None:
+    """Return whom an auditor's secret selects among the other ``members``, if anyone."""
+    if draw(secret, "audit/whether", root, below=RATE_SCALE) >= rate:
+        return None
+    others = [name for name in members if name != auditor]
+    return others[draw(secret, "audit/whom", root, below=len(others))] if others else None
+
+
+def _open_cases(state: LedgerState, opened: SecretsOpened, *, is_last: bool) -> LedgerState:
+    """Draw the audits of the undrawn claims. All those of the run's last round are audited."""
+    known, settings = audits(state), settings_of(state)
+    claims = {claim.member: claim for claim in known.undrawn}
+    load = Counter(case.auditor for case in known.cases if not case.is_silent)
+    free = {name for name in eligible(state) if name in claims and load[name] < MAX_OPEN_AUDITS}
+    free = free.intersection(judges_of(state, opened.round).members).difference(suspended(state))
+    standings = {name: Standing(name) for name in claims} | {s.name: s for s in known.standings}
+    exempt = _exempt(state, standings, opened.round)
+    names = list(claims)
+    pairs = [
+        (member, auditor)
+        for auditor, secret in opened.secrets
+        if auditor in free
+        and (member := drawn_member(secret, opened.root, auditor, names, settings.rate))
+    ]
+    is_full, drawn = is_last or settings.rate == RATE_SCALE, {member for member, _ in pairs}
+    due = {x.name for x in standings.values() if x.owed or x.updates < settings.probation}
+    due.update(marks(state).repeats)
+    forced = [name for name in names if name not in drawn and (is_full or name in due)]
+    pairs += _ring(forced, free, opened.seed)
+    kept = (pair for pair in sorted(pairs) if pair[0] not in exempt)
+    cases = tuple(Case(known.opened + i, claims[m], auditor) for i, (m, auditor) in enumerate(kept))
+    known = replace(
+        known,
+        undrawn=(),
+        cases=known.cases + cases,
+        opened=known.opened + len(cases),
+        trained_steps=known.trained_steps + sum(claim.steps for claim in claims.values()),
+    )
+    repeats = set(marks(state).repeats).difference(case.member for case in cases)
+    state = with_marks(with_extension(state, known), repeats=repeats)
+    return with_standings(state, names, lambda one: replace(one, updates=one.updates + 1))
+
+
+def _exempt(state: LedgerState, standings: dict[str, Standing], number: int) -> set[str]:
+    """Return the suspended members for which another audit would only cost time."""
+    audited = {case.member for case in audits(state).cases}
+    resting = (
+        one.name
+        for one in standings.values()
+        if one.owed and (number < one.rests_until or one.name in audited)
+    )
+    return {*resting, *unanswered(state)} | (standings.keys() - set(eligible(state)))
+
+
+def _ring(members: Sequence[str], auditors: set[str], seed: bytes) -> list[tuple[str, str]]:
+    """Pair each member with the next auditor in a random cyclic order, which spreads the load."""
+    ring = sorted((rank(seed, name), name) for name in auditors) if members else []
+    after = ((name, bisect_right(ring, (rank(seed, name), name))) for name in members if ring)
+    pairs = ((name, ring[index % len(ring)][1]) for name, index in after)
+    return [(name, auditor) for name, auditor in pairs if auditor != name]

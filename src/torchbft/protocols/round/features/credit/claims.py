@@ -1,0 +1,42 @@
+"""What an operator signs and orders: claims to an address or a seat, and changes of stake."""
+
+from __future__ import annotations
+
+from torchbft.primitives.keys import SigningKey, verify
+from torchbft.primitives.wire import Wire, encode
+from torchbft.protocols.round.features.credit.records import Claim
+from torchbft.protocols.round.ledger.changes import Admit
+
+CLAIM_DOMAIN = "credit/claim"
+
+
+class Seat(Wire, frozen=True):
+    """An application that this peer relays. If ``sponsored``, its balance pays the stake."""
+
+    claim: Claim
+    sponsored: bool
+
+
+StakeOrder = int | Seat
+"""What an operator can ask for: a new amount of own stake, or a seat for an applicant."""
+
+
+def sign_claim(run_id: bytes, identity: SigningKey, address: bytes, admit: Admit | None) -> Claim:
+    """Sign a claim for one run.
+
+    Args:
+        run_id: The run's id.
+        identity: The claimant's identity key.
+        address: Its 20-byte chain address, or empty in a run without a chain.
+        admit: Its member entry, if it applies for a seat.
+    """
+    signature = identity.sign(CLAIM_DOMAIN, encode((run_id, address, admit)))
+    return Claim(identity.public, address, admit, signature)
+
+
+def is_signed(claim: Claim, run_id: bytes) -> bool:
+    """Return whether a claim, and the member entry in it, are from its identity for this run."""
+    if claim.admit is not None and claim.admit.identity != claim.identity:
+        return False
+    body = encode((run_id, claim.address, claim.admit))
+    return verify(claim.identity, CLAIM_DOMAIN, body, claim.signature)

@@ -1,0 +1,103 @@
+"""Take the contract's events into the accounts, in order, once a quorum has attested each."""
+
+from __future__ import annotations
+
+from collections import defaultdict
+
+from msgspec.structs import replace
+
+from torchbft.primitives.errors import DecodeError
+from torchbft.primitives.wire import decode
+from torchbft.protocols.round.features.credit import accounts, staking
+from torchbft.protocols.round.features.credit.bridge import is_signed, next_chain_event, stake_state
+from torchbft.protocols.round.features.credit.events import Slashed
+from torchbft.protocols.round.features.credit.records import ChainEvent, Claim
+from torchbft.protocols.round.ledger.events import Event
+from torchbft.protocols.round.ledger.kinds import Step
+from torchbft.protocols.round.ledger.messages import DepositVote
+from torchbft.protocols.round.ledger.state import LedgerState
+
+MAX_POSITIONS = 256
+"""The most addresses that the contract settles."""
+RESERVED_POSITIONS = 64
+"""The last positions go only to members, so that outsiders cannot fill the table."""
+
+
+def take_chain_events(state: LedgerState) -> Step:
+    """Apply each next event that validators with a quorum of the power have attested alike."""
+    emitted: list[Event] = []
+    while (event := _attested(state, next_chain_event(state))) is not None:
+        state = staking.update_stake(state, events=event.index + 1)
+        books = stake_state(state).books
+        if event.kind == "slash":
+            state, more = _slash(state, event.address)
+            emitted += more
+        elif books.issued + event.amount > accounts.MAX_UNITS:
+            continue
+        elif event.kind == "pool":
+            state = staking.update_stake(state, books=accounts.fund_pool(books, event.amount))
+        else:
+            state = _deposit(state, event)
+    return state, emitted
+
+
+def _attested(state: LedgerState, index: int) -> ChainEvent | None:
+    voters: defaultdict[ChainEvent, set[str]] = defaultdict(set)
+    for known in state.rounds:
+        for slot in known.of_kind(DepositVote.slot_for(index)):
+            if isinstance(vote := slot.statement, DepositVote):
+                voters[vote.event].add(slot.author)
+    return next((event for event, names in voters.items() if state.current.is_quorum(names)), None)
+
+
+def _claim_in(event: ChainEvent, run_id: bytes) -> Claim | None:
+    try:
+        claim = decode(event.data, Claim)
+    except DecodeError:
+        return None
+    return claim if claim.address == event.address and is_signed(claim, run_id) else None
+
+
+def _account_for(
+    state: LedgerState, event: ChainEvent, claim: Claim | None
+) -> accounts.Account | None:
+    """Return the account that has the depositor's address or can be given it, if there is one."""
+    books = stake_state(state).books
+    if known := next((x for x in books.accounts if x.address == event.address), None):
+        return known
+    if claim is None or books.find(claim.identity) is not None:
+        return None
+    is_member = any(member.identity == claim.identity for member in state.members)
+    has_room = len(books.accounts) < MAX_POSITIONS - (0 if is_member else RESERVED_POSITIONS)
+    is_enough = event.amount >= staking.stake_settings(state).minimum
+    return accounts.Account(claim.identity, event.address) if has_room and is_enough else None
+
+
+def _deposit(state: LedgerState, event: ChainEvent) -> LedgerState:
+    """Bond a deposit. One that fits no account is skipped, and the contract returns it."""
+    claim = _claim_in(event, state.genesis.run_id)
+    account = _account_for(state, event, claim)
+    if account is None or any(
+        x.identity == account.identity and x.convicted for x in state.members
+    ):
+        return state
+    amount = event.amount
+    account = replace(account, stake=account.stake + amount, deposited=account.deposited + amount)
+    state = staking.update_stake(state, books=stake_state(state).books.put(account))
+    admit = claim.admit if claim is not None and claim.identity == account.identity else None
+    if admit is None or staking.queue_error(state, admit):
+        return state
+    return staking.enqueue(state, admit)
+
+
+def _slash(state: LedgerState, address: bytes) -> Step:
+    """Follow the contract, which has slashed a validator for signing two checkpoints."""
+    books = stake_state(state).books
+    account = next((x for x in books.accounts if x.address == address), None)
+    if account is None:
+        return state, []
+    state = staking.update_stake(state, books=accounts.slash(books, account.identity, (), 0))
+    name = next((x.name for x in state.members if x.identity == account.identity), None)
+    if name is None:
+        return state, []
+    return staking.remove_member(state, name), [Slashed(name, account.held, ())]

@@ -1,0 +1,187 @@
+"""The ledger's rules for credit: from decided rounds, through score sheets, to reputations.
+
+- Upon a decided round r, open its sheet. Scorers commit to their scores in round r + 1.
+- Upon an answer from every scorer that delivered an update in r, seal the sheet. From round r + 2
+  on, 2f + 1 commitments suffice.
+- Upon all reveals, and once r is signed, rate its updates. After the commit window of r + 2,
+  2f + 1 reveals suffice.
+- Upon round r + 3, drop a sheet that is still open.
+
+At the end of a run no round follows, so a quorum of timeout votes takes its place.
+See ``docs/protocol/credit.md``.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Sequence
+
+from msgspec.structs import replace
+
+from torchbft.protocols.round.features.audit.events import AuditClosed
+from torchbft.protocols.round.features.credit import scores, sheets
+from torchbft.protocols.round.features.credit.events import PlaceChanged, RoundRated, RoundUnrated
+from torchbft.protocols.round.features.credit.records import (
+    CreditSettings,
+    CreditStanding,
+    CreditState,
+    ScoreSheet,
+)
+from torchbft.protocols.round.features.rollouts.events import TicketClosed, TicketOutcome
+from torchbft.protocols.round.features.rollouts.queries import ticket_credit, worker_credits
+from torchbft.protocols.round.ledger import events as ev
+from torchbft.protocols.round.ledger.changes import Admit
+from torchbft.protocols.round.ledger.jury import jury_of
+from torchbft.protocols.round.ledger.kinds import Step
+from torchbft.protocols.round.ledger.messages import ScoreTimeout
+from torchbft.protocols.round.ledger.outcomes import delivered
+from torchbft.protocols.round.ledger.state import (
+    LedgerState,
+    RoundPhase,
+    extension,
+    feature,
+    with_extension,
+)
+
+_AUDIT_OBSERVATIONS = {"passed": scores.UNIT, "cleared": scores.UNIT, "failed": 0, "convicted": 0}
+
+
+def on_events(state: LedgerState, events: Sequence[ev.Event]) -> Step:
+    """Apply the rules above after a step of the ledger."""
+    emitted: list[ev.Event] = []
+    for event in events:
+        match event:
+            case ev.RoundDecided():
+                state = _open_sheet(state, event.round)
+            case ev.RoundVoid():
+                state = _put_sheet(state, event.round, None)
+            case ev.MembershipChanged():
+                admitted = (change.name for change in event.made if isinstance(change, Admit))
+                state = _start_at_bottom(state, admitted)
+            case AuditClosed() if event.outcome in _AUDIT_OBSERVATIONS:
+                old = sheets.standings(state)[event.case.member]
+                new = scores.observe(old, _AUDIT_OBSERVATIONS[event.outcome])
+                state, more = _put_standings(state, [new])
+                emitted += more
+            case TicketClosed() if event.outcome != TicketOutcome.UNUSED:
+                state, more = _rate_ticket(state, event)
+                emitted += more
+    for sheet in sheets.open_sheets(state):
+        state, more = _try_rate(state, sheet) if sheet.sealed else _try_seal(state, sheet)
+        emitted += more
+    return state, emitted
+
+
+def is_busy(state: LedgerState) -> bool:
+    """Return whether a round is still being scored."""
+    return bool(sheets.open_sheets(state))
+
+
+def _put_sheet(state: LedgerState, number: int, sheet: ScoreSheet | None) -> LedgerState:
+    """Add, replace or remove the sheet of a round."""
+    credit = extension(state, CreditState)
+    kept = [other for other in credit.sheets if other.round != number] + ([sheet] if sheet else [])
+    ordered = tuple(sorted(kept, key=lambda one: one.round))
+    return with_extension(state, replace(credit, sheets=ordered))
+
+
+def _put_standings(state: LedgerState, changed: Sequence[CreditStanding]) -> Step:
+    before = sheets.standings(state)
+    merged = before | {standing.name: standing for standing in changed}
+    credit = replace(extension(state, CreditState), standings=tuple(merged.values()))
+    return with_extension(state, credit), [
+        PlaceChanged(new.name, new.on_probation)
+        for new in changed
+        if new.on_probation != before[new.name].on_probation
+    ]
+
+
+def _rate_ticket(state: LedgerState, closed: TicketClosed) -> Step:
+    """Rate a passed batch of rollouts as a useful update, and any other as a useless one."""
+    settings, old = feature(state, CreditSettings), sheets.standings(state)[closed.ticket.worker]
+    assert settings is not None
+    worth = scores.UNIT if closed.outcome == TicketOutcome.PASSED else 0
+    new = scores.after_rating(old, scores.Rating(0, worth, 0), True, settings.probation_rounds)
+    return _put_standings(state, [replace(new, credit=old.credit + ticket_credit(state, worth))])
+
+
+def _start_at_bottom(state: LedgerState, names: Iterable[str]) -> LedgerState:
+    """Put admitted members on probation with no reputation, also those that return."""
+    known = sheets.standings(state)
+    fresh = [CreditStanding(name, 0, known[name].credit, on_probation=True) for name in names]
+    return _put_standings(state, fresh)[0] if fresh else state
+
+
+def _open_sheet(state: LedgerState, number: int) -> LedgerState:
+    decided = state.round_of(number)
+    assert decided is not None, "a round that was just decided is current or previous"
+    jury = jury_of(state, decided)
+    sheet = ScoreSheet(
+        number,
+        state.signed.root if state.signed is not None else b"",
+        tuple(sorted(item.author for item in delivered(decided))),
+        jury.members,
+        jury.f,
+    )
+    return _put_sheet(state, number, sheet)
+
+
+def _is_out_of_time(state: LedgerState, sheet: ScoreSheet) -> bool:
+    if state.current.number > sheet.round + 2:
+        return True
+    slot = ScoreTimeout.slot_for(sheet.round, sealed=sheet.sealed)
+    return state.phase == RoundPhase.ROOT and state.current.is_quorum(state.current.authors(slot))
+
+
+def _drop(state: LedgerState, sheet: ScoreSheet, scorers: int) -> Step:
+    unrated = RoundUnrated(sheet.round, scorers, 2 * sheet.f + 1)
+    return _put_sheet(state, sheet.round, None), [unrated]
+
+
+def _able(state: LedgerState, names: Iterable[str]) -> set[str]:
+    """Return those of the members that can still submit scores."""
+    return {x.name for x in state.members if x.contributor and not x.convicted}.intersection(names)
+
+
+def _try_seal(state: LedgerState, sheet: ScoreSheet) -> Step:
+    answers = sheets.score_commitments(state, sheet)
+    count = sum(map(bool, answers.values()))
+    is_enough = count > 2 * sheet.f
+    awaited = _able(state, sheet.scorers).difference(answers)
+    if is_enough and state.current.number <= sheet.round + 1:
+        awaited.intersection_update(sheet.authors)
+    elif is_enough:
+        awaited.clear()
+    if awaited and not _is_out_of_time(state, sheet):
+        return state, []
+    if not is_enough:
+        return _drop(state, sheet, count)
+    return _put_sheet(state, sheet.round, replace(sheet, sealed=True)), []
+
+
+def _try_rate(state: LedgerState, sheet: ScoreSheet) -> Step:
+    rows = sheets.revealed_scores(state, sheet)
+    committed = (name for name, digest in sheets.score_commitments(state, sheet).items() if digest)
+    is_enough = len(rows) > 2 * sheet.f
+    is_late = state.current.number == sheet.round + 2 and state.current.reached_reveal
+    is_complete = _able(state, committed) <= rows.keys() or (is_enough and is_late)
+    if not (is_complete or _is_out_of_time(state, sheet)):
+        return state, []
+    if not is_enough:
+        return _drop(state, sheet, len(rows))
+    if state.signed is None or state.signed.round < sheet.round:
+        return state, []
+    settings, before = feature(state, CreditSettings), sheets.standings(state)
+    assert settings is not None
+    ratings = scores.rate_updates([scores.decode_scores(row) for row in rows.values()], sheet.f)
+    informative = scores.is_informative(ratings)
+    rated = dict(zip(sheet.authors, ratings, strict=True))
+    after = [
+        scores.after_rating(before[name], rating, informative, settings.probation_rounds)
+        for name, rating in rated.items()
+    ]
+    state, changes = _put_standings(_put_sheet(state, sheet.round, None), after)
+    earned = worker_credits(state, sheet.round, scores.UNIT)
+    earned.update({name: rating.credit for name, rating in rated.items()})
+    credits = tuple(sorted(earned.items()))
+    payable = tuple(name for name, _ in credits if not before[name].on_probation)
+    return state, [RoundRated(sheet.round, credits, payable, tuple(rows)), *changes]

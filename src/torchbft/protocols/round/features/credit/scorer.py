@@ -1,0 +1,103 @@
+"""The scorer role: have each decided round scored, commit to the scores, and reveal them."""
+
+from __future__ import annotations
+
+from torchbft.primitives.digests import sha256
+from torchbft.primitives.effects import Effect
+from torchbft.protocols.round.features.credit import sheets
+from torchbft.protocols.round.features.credit.bridge import contributions_root
+from torchbft.protocols.round.features.credit.interface import Scored, ScoreUpdates
+from torchbft.protocols.round.features.credit.records import ScoreSheet
+from torchbft.protocols.round.features.credit.scores import encode_scores
+from torchbft.protocols.round.ledger import messages as m
+from torchbft.protocols.round.ledger.outcomes import payload_holders
+from torchbft.protocols.round.ledger.state import LedgerState, PayloadRef, RoundPhase
+from torchbft.protocols.round.roles.context import RoundContext
+from torchbft.protocols.round.roles.interface import GENESIS_ROUND, FetchPayload, StateAdvanced
+
+
+def batch_seed(salt: bytes, updates: tuple[PayloadRef, ...]) -> bytes:
+    """Return the seed of a scorer's batch, which anyone can derive once the salt is revealed."""
+    return sha256("credit/batch", salt, contributions_root(updates))
+
+
+class Scorer:
+    """Signs this peer's scores, and as a validator bounds the wait for the last ones.
+
+    Args:
+        ctx: The state shared with the other roles.
+        secret: The 32 secret bytes from which salts are derived.
+    """
+
+    def __init__(self, ctx: RoundContext, secret: bytes) -> None:
+        self._ctx, self._secret = ctx, secret
+        self._previous: tuple[PayloadRef, ...] = ()
+        self._waiting_since: dict[tuple[int, bool], float] = {}
+
+    def run(self, state: LedgerState, applied: StateAdvanced | None, now: float) -> list[Effect]:
+        """Take the next step for each open sheet. ``applied`` is this peer's model state."""
+        ctx = self._ctx
+        effects: list[Effect] = []
+        for sheet in sheets.open_sheets(state):
+            is_open = ctx.me in sheet.scorers and not sheet.sealed
+            if is_open and ctx.log.get(sheet.round + 1, sheets.COMMIT_SLOT) is None:
+                effects += self._commit(sheet.round) or self._request(state, sheet, applied)
+            if state.phase == RoundPhase.ROOT and ctx.is_validator(state.current):
+                effects += self._vote_timeout(state, sheet, now)
+        return effects
+
+    def on_scored(self, event: Scored, state: LedgerState) -> list[Effect]:
+        """Sign the reveal, which the log holds back until it is valid, and then its commitment."""
+        ctx, sheet = self._ctx, sheets.sheet_of(state, event.round)
+        if sheet is None or sheet.sealed:
+            return []
+        header = ctx.header(event.round + 1)
+        if event.scores is None:
+            return ctx.log.sign(m.ScoreCommitment(*header, b""))
+        reveal = m.ScoreReveal(*header, self._salt(state, sheet), encode_scores(event.scores))
+        return [*ctx.log.sign(reveal), *self._commit(event.round)]
+
+    def _commit(self, number: int) -> list[Effect]:
+        """Commit to the logged reveal, if there is one. This also completes it after a crash."""
+        ctx, tx = self._ctx, self._ctx.log.get(number + 1, sheets.REVEAL_SLOT)
+        if tx is None or not isinstance(reveal := m.parse(tx).statement, m.ScoreReveal):
+            return []
+        return ctx.log.sign(m.ScoreCommitment(*ctx.header(number + 1), sheets.score_digest(reveal)))
+
+    def _salt(self, state: LedgerState, sheet: ScoreSheet) -> bytes:
+        return m.derive_secret(self._secret, "score", state.genesis.run_id, sheet.round)
+
+    def _request(
+        self, state: LedgerState, sheet: ScoreSheet, applied: StateAdvanced | None
+    ) -> list[Effect]:
+        ctx, number, decided = self._ctx, sheet.round, state.round_of(sheet.round)
+        if decided is None or applied is None:
+            return []
+        is_at_base = applied.root == sheet.base if sheet.base else applied.round == GENESIS_ROUND
+        if not is_at_base and applied.round != number:
+            return []
+        authors = set(sheet.authors)
+        updates = tuple(item for item in decided.revealed if item.author in authors)
+        missing = [x for x in updates if ctx.arrivals.status(number, x) != m.PayloadStatus.HELD]
+        if missing:
+            return [
+                FetchPayload.of(
+                    number, x, tuple(y for y in payload_holders(decided, x.author) if y != ctx.me)
+                )
+                for x in missing
+                if ctx.once("fetch-accepted", number, x.author)
+            ]
+        if not ctx.once("score", number):
+            return []
+        previous, self._previous = self._previous, updates
+        trained = tuple(part for _, assignment in decided.assignments for part in assignment)
+        seed = batch_seed(self._salt(state, sheet), updates)
+        return [ScoreUpdates(number, sheet.base, updates, previous, trained, seed)]
+
+    def _vote_timeout(self, state: LedgerState, sheet: ScoreSheet, now: float) -> list[Effect]:
+        ctx = self._ctx
+        since = self._waiting_since.setdefault((sheet.round, sheet.sealed), now)
+        if ctx.wait_until(since + ctx.timeouts.timeout("open" if sheet.sealed else "commit"), now):
+            return []
+        header = ctx.header(state.current.number)
+        return ctx.log.sign(m.ScoreTimeout(*header, sheet.round, sheet.sealed))

@@ -1,0 +1,78 @@
+"""Each member's credit and units, and the cost of a Sybil attack, read from the ledger state."""
+
+from __future__ import annotations
+
+from torchbft.protocols.round.features.audit import queries as audits
+from torchbft.protocols.round.features.audit.records import AuditSettings
+from torchbft.protocols.round.features.credit.accounts import Account, total_of
+from torchbft.protocols.round.features.credit.bridge import stake_state
+from torchbft.protocols.round.features.credit.records import (
+    CreditSettings,
+    CreditStanding,
+    StakeSettings,
+)
+from torchbft.protocols.round.features.credit.rows import AccountRow, AccountsSummary, SybilCost
+from torchbft.protocols.round.features.credit.scores import UNIT
+from torchbft.protocols.round.features.credit.sheets import standings
+from torchbft.protocols.round.features.credit.staking import newcomer_names
+from torchbft.protocols.round.ledger.membership import feasible_bounds
+from torchbft.protocols.round.ledger.state import LedgerMember, LedgerState, feature
+
+
+def summarize_accounts(state: LedgerState) -> AccountsSummary | None:
+    """Return the accounts, or None in a run without credit."""
+    if feature(state, CreditSettings) is None:
+        return None
+    stake, known, suspended = stake_state(state), standings(state), audits.suspended(state)
+    held = {account.identity: account for account in stake.books.accounts}
+    rows = {
+        x.name: _row(x, known[x.name], held.get(x.identity) or Account(x.identity), suspended)
+        for x in state.members
+    }
+    if (settings := feature(state, StakeSettings)) is None:
+        return AccountsSummary(rows)
+    contributors = sum(x.contributor and not x.convicted for x in state.members)
+    n = contributors - len(newcomer_names(state))
+    seats = feasible_bounds(state.genesis, n).f + 1
+    present = _sybil_cost(state, settings, n, seats)
+    while seats <= feasible_bounds(state.genesis, n + seats).f:
+        seats += 1
+    books, beyond = stake.books, _sybil_cost(state, settings, n, seats)
+    return AccountsSummary(
+        rows, True, settings.is_open, books.pool, books.burned, len(stake.queue), present, beyond
+    )
+
+
+def _row(
+    member: LedgerMember, standing: CreditStanding, account: Account, suspended: tuple[str, ...]
+) -> AccountRow:
+    statuses = {
+        "convicted": member.convicted,
+        "left": member.left,
+        "suspended": member.name in suspended,
+        "probation": standing.on_probation,
+    }
+    return AccountRow(
+        standing.credit / UNIT,
+        standing.reputation / UNIT,
+        account.stake,
+        account.earned,
+        account.slashed,
+        total_of(account.escrow),
+        total_of(account.unbonding),
+        account.balance,
+        next((status for status, applies in statuses.items() if applies), "active"),
+    )
+
+
+def _sybil_cost(state: LedgerState, settings: StakeSettings, n: int, seats: int) -> SybilCost:
+    credit, audit = feature(state, CreditSettings), feature(state, AuditSettings)
+    assert credit is not None, "stake implies credit"
+    audited = audit.probation if audit is not None else 0
+    each, seated, waves = max(credit.probation_rounds, audited), 0, 0
+    while seated < seats:
+        seated += (
+            max(1, feasible_bounds(state.genesis, n + seated).f) if settings.is_open else seats
+        )
+        waves += 1
+    return SybilCost(seats, seats * settings.minimum, seats * each, seats * audited, waves * each)

@@ -1,0 +1,1 @@
+"""Unequal steps and overlap."""

@@ -1,0 +1,141 @@
+"""The contributor's timing: measure its speed, give up a hopeless round, and declare its pace.
+
+The *target* of a round is how long a full round takes at the (f + 1)-th fastest member. Whatever f
+members do, it lies between the times of two honest ones. A member that would take longer declares
+the steps that fit. Only its own steps depend on what it measures or claims.
+
+With overlap, a member that is ahead holds its commitment back for most of its training time. The
+timeouts and the target then reflect how long training takes, and not how far ahead it is.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+
+from torchbft.primitives.effects import Effect
+from torchbft.primitives.ids import Round
+from torchbft.protocols.round.features.pacing.ledger import full_steps, steps_of
+from torchbft.protocols.round.features.pacing.records import Paces, PaceSettings
+from torchbft.protocols.round.ledger.messages import Pace
+from torchbft.protocols.round.ledger.state import LedgerState, RoundPhase, extension, feature
+from torchbft.protocols.round.roles import interface as io
+from torchbft.protocols.round.roles.context import RoundContext
+from torchbft.protocols.round.roles.contributor import Contributor
+
+AIM = 0.95
+"""A slow member aims to finish at this fraction of the target, so that nobody waits for it."""
+
+TOLERANCE, JITTER_SECONDS = 1.1, 0.05
+"""A member keeps all its steps while they take at most this multiple of the target, plus this."""
+
+GIVE_UP, GIVE_UP_IF_NEEDED, GRACE_SECONDS = 1.25, 2.0, 0.5
+"""Multiples of the target at which a member gives up a round, depending on whether the round can
+count without it, and the least delay for that. Both come before the commit window's timeout."""
+
+HOLD = 0.9
+"""With overlap, a commitment is not sent before this fraction of its training time has passed."""
+
+
+@dataclass(slots=True)
+class _Attempt:
+    """One round of this peer's training. ``result`` is (steps, seconds) once it has ended."""
+
+    start: float
+    steps: int
+    result: tuple[int, float] | None = None
+    is_stopped: bool = False
+
+
+class Pacer:
+    """Passes the trainer's results on to ``Contributor``, and times them if the run needs that."""
+
+    def __init__(self, ctx: RoundContext, contributor: Contributor) -> None:
+        self._ctx, self._contributor = ctx, contributor
+        self._settings = feature(ctx.application.state, PaceSettings)
+        self._attempts: dict[int, _Attempt] = {}
+        self._held: tuple[float, io.Trained] | None = None
+        self._target: float | None = None
+
+    def on_phase(self, state: LedgerState, now: float) -> None:
+        """Note that the ledger has entered a phase."""
+        if self._settings and self._settings.overlap and state.phase == RoundPhase.REVEAL:
+            self._ctx.head_start = (state.current.number + 1, now)
+
+    def train(self, state: LedgerState, root: bytes | None) -> list[Effect]:
+        """Start training as ``Contributor.train`` does, and time it."""
+        ctx, effects = self._ctx, self._contributor.train(state, root)
+        if effects and self._settings is not None and ctx.phase_start is not None:
+            recent = list(self._attempts.items())[-1:]
+            steps = steps_of(state.genesis, state.current).get(ctx.me, 0)
+            self._attempts = dict(recent) | {state.current.number: _Attempt(ctx.phase_start, steps)}
+        return effects
+
+    def on_trained(self, event: io.Trained, state: LedgerState, now: float) -> list[Effect]:
+        """Commit to an update, or hold it until ``run`` does."""
+        if (attempt := self._attempts.get(event.round)) is not None:
+            due = attempt.start + HOLD * event.seconds
+            if self._settings and self._settings.overlap and now < due:
+                self._held, attempt.is_stopped = (due, event), True
+                return []
+            attempt.result = (attempt.steps, now - attempt.start)
+        return self._contributor.on_trained(event, state, now)
+
+    def on_abstained(self, event: io.Abstained, state: LedgerState, now: float) -> list[Effect]:
+        """Abstain. If the trainer gave up, first declare a pace for the rounds to come."""
+        attempt = self._attempts.pop(event.round, None)
+        effects: list[Effect] = []
+        if attempt is not None and event.steps:
+            effects = self._declare(state, event.steps, now - attempt.start)
+        return [*effects, *self._contributor.on_abstained(event, state, now)]
+
+    def run(self, state: LedgerState, now: float) -> list[Effect]:
+        """Release a held update, stop a trainer that is too slow, or declare a new pace."""
+        effects: list[Effect] = []
+        if self._held is not None and not self._ctx.wait_until(self._held[0], now):
+            (_, event), self._held = self._held, None
+            effects += self.on_trained(event, state, now)
+        for number, attempt in list(self._attempts.items()):
+            if not attempt.steps or self._settings is None:
+                continue
+            self._update_target(state, self._settings, number, attempt.start)
+            is_open = (number, RoundPhase.COMMIT) == (state.current.number, state.phase)
+            if attempt.result is not None and not is_open:
+                del self._attempts[number]
+                effects += self._declare(state, *attempt.result)
+            elif attempt.result is None and not attempt.is_stopped:
+                attempt.is_stopped = not is_open or self._is_overdue(state, attempt, now)
+                effects += [io.StopTraining(Round(number))] if attempt.is_stopped else []
+        return effects
+
+    def _update_target(
+        self, state: LedgerState, settings: PaceSettings, number: int, start: float
+    ) -> None:
+        known = state.round_of(number)
+        if known is None or len(arrived := self._ctx.commitments(known)) <= known.f:
+            return
+        most, steps = full_steps(state.genesis, settings), steps_of(state.genesis, known)
+        times = (
+            max(at - start, 0.0) * most / steps.get(name, most) for name, at in arrived.items()
+        )
+        self._target = sorted(times)[known.f]
+
+    def _is_overdue(self, state: LedgerState, attempt: _Attempt, now: float) -> bool:
+        current = state.current
+        count = len(self._ctx.commitments(current))
+        if self._target is None or count <= current.f:
+            return False
+        factor = GIVE_UP if count >= current.m_min else GIVE_UP_IF_NEEDED
+        allowed = max(factor * self._target, self._target + GRACE_SECONDS)
+        return not self._ctx.wait_until(attempt.start + allowed, now)
+
+    def _declare(self, state: LedgerState, steps: int, seconds: float) -> list[Effect]:
+        """Declare the steps that fit in the target, given that ``steps`` took ``seconds``."""
+        ctx = self._ctx
+        if self._target is None or self._settings is None:
+            return []
+        fitting = most = full_steps(state.genesis, self._settings)
+        if seconds * most / steps > TOLERANCE * self._target + JITTER_SECONDS:
+            fitting = min(max(int(steps * AIM * self._target / seconds), 1), most)
+        if fitting == dict(extension(state, Paces).declared).get(ctx.me, most):
+            return []
+        return ctx.log.sign(Pace(*ctx.header(state.current.number), fitting))

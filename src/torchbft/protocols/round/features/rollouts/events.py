@@ -1,0 +1,38 @@
+"""The event that rollouts add to a block's."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from enum import StrEnum
+
+from torchbft.protocols.round.features.rollouts.records import AnnouncedBatch, Ticket
+from torchbft.protocols.round.ledger.events import FeatureEvent
+
+
+class TicketOutcome(StrEnum):
+    """How a ticket ended."""
+
+    PASSED = "passed"
+    FAILED = "failed"
+    """f + 1 learners rejected its batch."""
+    WITHHELD = "withheld"
+    """No batch was announced in time, or n - f learners could not fetch it."""
+    UNUSED = "unused"
+    """Its batch became too stale or got no verdict, which is not held against the worker."""
+
+
+@dataclass(frozen=True, slots=True)
+class TicketClosed(FeatureEvent):
+    """A ticket has ended.
+
+    Attributes:
+        round: The ledger's round at that time.
+        batch: Its batch, with the verdicts. None if it had none.
+        reason: The most frequent finding if its worker is now suspended, and otherwise empty.
+    """
+
+    round: int
+    ticket: Ticket
+    outcome: TicketOutcome
+    batch: AnnouncedBatch | None = None
+    reason: str = ""

@@ -1,0 +1,1 @@
+"""The replicated state machine: what the ledger records, and what follows from it."""

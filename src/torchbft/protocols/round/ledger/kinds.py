@@ -1,0 +1,373 @@
+"""The table of statement kinds: how the ledger validates, records and applies each statement.
+
+Validation, the state transition and the sending side all look a statement up in ``KINDS``. Every
+column is required, so a new statement cannot inherit a rule by accident. See
+``docs/protocol/round.md``, "Adding a statement kind".
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass
+from enum import Enum, auto
+from typing import Any
+
+from msgspec.structs import replace
+
+from torchbft.primitives.evidence import Evidence, Fault
+from torchbft.primitives.ids import Round
+from torchbft.primitives.keys import SIGNATURE_BYTES, verify
+from torchbft.primitives.wire import encode
+from torchbft.protocols.round.features.audit import cases
+from torchbft.protocols.round.features.audit.records import AuditSettings
+from torchbft.protocols.round.features.credit import sheets, staking
+from torchbft.protocols.round.features.credit.records import CreditSettings, StakeSettings
+from torchbft.protocols.round.features.pacing.ledger import apply_pace, pace_error
+from torchbft.protocols.round.features.rollouts import ledger as rollouts
+from torchbft.protocols.round.features.rollouts.records import RolloutSettings
+from torchbft.protocols.round.ledger import messages as m
+from torchbft.protocols.round.ledger.events import Event, RootSigned
+from torchbft.protocols.round.ledger.membership import change_error
+from torchbft.protocols.round.ledger.progress import stop_voters
+from torchbft.protocols.round.ledger.state import (
+    Feature,
+    LedgerState,
+    RoundMember,
+    RoundPhase,
+    RoundState,
+    RoundVerdict,
+    SignedRoot,
+    feature,
+)
+
+MAX_CHANGES = 8
+"""The number of membership changes that a validator may vote for in one round."""
+
+INVALID_EVIDENCE = "evidence does not prove the fault"
+"""Only a Byzantine member submits such evidence, because an honest one verifies it first."""
+
+EvidenceChecks = Mapping[str, Callable[[Evidence, bytes], bool]]
+"""For each fault, a function that tests whether evidence convicts the owner of a voting key."""
+
+Step = tuple[LedgerState, list[Event]]
+"""A new state, and the events on the way to it."""
+
+
+class Role(Enum):
+    """Which members may submit a statement as a transaction."""
+
+    CONTRIBUTOR = "contributor"
+    VALIDATOR = "validator"
+    MEMBER = "member"
+    NOBODY = "nobody"
+
+    def includes(self, member: RoundMember) -> bool:
+        """Return whether a member has this role."""
+        if self is Role.CONTRIBUTOR:
+            return member.contributor
+        return member.validator if self is Role.VALIDATOR else self is Role.MEMBER
+
+
+class CarryOver(Enum):
+    """When a statement that arrived before its round opened is kept for that round.
+
+    In every case its author must still have the same voting key.
+    """
+
+    IF_CONTRIBUTOR = auto()
+    IF_VALIDATOR = auto()
+    IF_SAME_MEMBERS = auto()
+    """As ``IF_VALIDATOR``, and the member list is unchanged: the statement indexes into it."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class StatementKind:
+    """The rules for one type of statement. The functions take the statement and the ledger state.
+
+    Attributes:
+        role: Who may submit it.
+        min_version: The first run file version that accepts it.
+        allows_convicted: Whether a convicted author may still submit it. This is for statements
+            that the open round needs, since its quorum was frozen with that author in it.
+        convicts: Whether two different statements in one slot convict their author.
+        limit: How many slots of this kind an author may fill per round. None sets no limit beyond
+            the number of distinct slots.
+        tracked: Whether peers record its arrival and keep it for relaying. Must be False if an
+            author can choose among many slots, or it could evict other members' statements.
+        carry_over: When it is kept if it arrived before its round opened.
+        is_late: Whether it is too late to have an effect on its round, which has opened.
+        check: Returns why its content is invalid, or None. Runs before any signature is verified.
+        verify: The same for expensive checks, which run after the author's signature is verified.
+            Also takes the ``EvidenceChecks``.
+        apply: Its immediate effect once it is recorded. None if it is only tallied at the end of
+            the block.
+    """
+
+    role: Role
+    min_version: int
+    allows_convicted: bool
+    convicts: bool
+    limit: int | None
+    tracked: bool
+    carry_over: CarryOver
+    is_late: Callable[[Any, LedgerState], bool]
+    check: Callable[[Any, LedgerState], str | None] | None
+    verify: Callable[[Any, LedgerState, EvidenceChecks], str | None] | None
+    apply: Callable[[Any, LedgerState], Step] | None
+
+
+# --- is_late --------------------------------------------------------------------------------------
+
+
+def _never(statement: m.Statement, state: LedgerState) -> bool:
+    return False
+
+
+def _after_round(statement: m.Statement, state: LedgerState) -> bool:
+    return statement.round != state.current.number
+
+
+def _after(last: RoundPhase) -> Callable[[m.Statement, LedgerState], bool]:
+    phases = list(RoundPhase)
+    timely = phases[: phases.index(last) + 1]
+    return lambda statement, state: _after_round(statement, state) or state.phase not in timely
+
+
+def _after_window(vote: m.WindowTimeout, state: LedgerState) -> bool:
+    return _after(RoundPhase(vote.window))(vote, state)
+
+
+# --- check ----------------------------------------------------------------------------------------
+
+
+def requires(
+    kind: type[Feature], check: Callable[[Any, LedgerState], str | None]
+) -> Callable[[Any, LedgerState], str | None]:
+    """Return a check that also rejects the statement unless the run enables a feature."""
+    disabled = f"the run file does not enable {kind.__struct_config__.tag}"
+    return lambda statement, state: check(statement, state) if feature(state, kind) else disabled
+
+
+def _ready_error(ready: m.Ready, state: LedgerState) -> str | None:
+    waiting = state.phase == RoundPhase.READY and ready.round == state.current.number
+    return None if waiting else f"round {ready.round} is not waiting for ready statements"
+
+
+def _secrets_error(*secrets: bytes) -> str | None:
+    valid = all(len(secret) in (0, 32) for secret in secrets)
+    return None if valid else "a secret must be empty or 32 bytes long"
+
+
+def _commitment_error(commitment: m.Commitment, state: LedgerState) -> str | None:
+    return _secrets_error(commitment.audit_secret)
+
+
+def _reveal_error(reveal: m.Reveal, state: LedgerState) -> str | None:
+    return _secrets_error(reveal.beacon_secret, reveal.audit_hash)
+
+
+def _attestation_error(attestation: m.Attestation, state: LedgerState) -> str | None:
+    size, statuses = len(state.members_of(attestation.round)), attestation.statuses
+    valid = len(statuses) == size and set(statuses) <= m.PayloadStatus.ALL
+    return None if valid else f"attestation must have a valid status for each of {size} members"
+
+
+def _timeout_error(vote: m.WindowTimeout, state: LedgerState) -> str | None:
+    size = len(state.members_of(vote.round))
+    valid = m.decode_bitmap(vote.authors, size) is not None
+    return None if valid else f"timeout vote must have a bitmap of {size} members"
+
+
+def _no_root_due_error(statement: m.Statement, state: LedgerState) -> str | None:
+    unsigned = state.unsigned_round
+    is_due = unsigned is not None and unsigned.number == statement.round
+    return None if is_due else f"round {statement.round} is not waiting for its root"
+
+
+def _unsigned_round(state: LedgerState) -> RoundState:
+    assert state.unsigned_round is not None, "_no_root_due_error has passed"
+    return state.unsigned_round
+
+
+def _certificate_error(certificate: m.RootCertificate, state: LedgerState) -> str | None:
+    if error := _no_root_due_error(certificate, state):
+        return error
+    decided = _unsigned_round(state)
+    signers = {member.name for member in decided.members_at(certificate.signers)}
+    if len(certificate.signatures) != SIGNATURE_BYTES * len(signers):
+        return "root certificate must have one signature per signer"
+    return None if decided.is_quorum(signers) else "root certificate has less than a quorum"
+
+
+def _stop_error(vote: m.StopVote, state: LedgerState) -> str | None:
+    return f"{vote.author} has already voted to stop" if vote.author in stop_voters(state) else None
+
+
+# --- verify ---------------------------------------------------------------------------------------
+
+
+def _root_signature_error(
+    certificate: m.RootCertificate, state: LedgerState, checks: EvidenceChecks
+) -> str | None:
+    for index, signer in enumerate(_unsigned_round(state).members_at(certificate.signers)):
+        signature = certificate.signatures[index * SIGNATURE_BYTES : (index + 1) * SIGNATURE_BYTES]
+        body = encode(certificate.vote_of(signer.name))
+        if not verify(signer.voting, m.SIGN_DOMAIN, body, signature):
+            return f"root certificate has an invalid signature for {signer.name}"
+    return None
+
+
+def evidence_error(evidence: Evidence, state: LedgerState, checks: EvidenceChecks) -> str | None:
+    """Return why evidence would not lead to a new conviction, or None if it would.
+
+    Equivocation must be signed with the key that was in force in its round. A consensus double vote
+    names no round, so any key that the accused ever had counts.
+    """
+    check, accused = checks.get(evidence.fault), state.member(evidence.accused)
+    if check is None or accused is None:
+        return "evidence names an unknown fault or member"
+    if accused.convicted:
+        return f"{accused.name} is already convicted"
+    for public, first, last in state.keys_of(accused.name):
+        in_force = first <= evidence.round and (last is None or evidence.round <= last)
+        if (in_force or evidence.fault != Fault.EQUIVOCATION) and check(evidence, public):
+            return None
+    return INVALID_EVIDENCE
+
+
+# --- apply ----------------------------------------------------------------------------------------
+
+
+def _apply_certificate(certificate: m.RootCertificate, state: LedgerState) -> Step:
+    number, root = Round(certificate.round), certificate.root
+    state = state.with_round(replace(_unsigned_round(state), root=root))
+    return replace(state, signed=SignedRoot(number, root)), [RootSigned(number, root)]
+
+
+def _apply_void_vote(vote: m.VoidVote, state: LedgerState) -> Step:
+    """Mark the round void as soon as the votes are a quorum, so a later certificate is invalid."""
+    decided = _unsigned_round(state)
+    if decided.is_quorum(decided.authors("void")):
+        state = state.with_round(replace(decided, verdict=RoundVerdict.VOID, reason="voted-void"))
+    return state, []
+
+
+# The rows decide the hashed ledger state. Changing one needs a new run file version.
+# fmt: off
+KINDS: Mapping[type[m.Statement], StatementKind] = {
+    m.Ready: StatementKind(
+        role=Role.VALIDATOR, min_version=1, allows_convicted=False, convicts=False,
+        limit=None, tracked=True, carry_over=CarryOver.IF_VALIDATOR, is_late=_never,
+        check=_ready_error, verify=None, apply=None),
+    m.Commitment: StatementKind(
+        role=Role.CONTRIBUTOR, min_version=1, allows_convicted=False, convicts=True,
+        limit=None, tracked=True, carry_over=CarryOver.IF_CONTRIBUTOR,
+        is_late=_after(RoundPhase.COMMIT), check=_commitment_error, verify=None, apply=None),
+    m.Abstention: StatementKind(
+        role=Role.CONTRIBUTOR, min_version=2, allows_convicted=False, convicts=False,
+        limit=None, tracked=True, carry_over=CarryOver.IF_CONTRIBUTOR,
+        is_late=_after(RoundPhase.COMMIT), check=None, verify=None, apply=None),
+    m.Pace: StatementKind(
+        role=Role.CONTRIBUTOR, min_version=2, allows_convicted=False, convicts=False,
+        limit=None, tracked=False, carry_over=CarryOver.IF_CONTRIBUTOR, is_late=_never,
+        check=pace_error, verify=None, apply=apply_pace),
+    m.Reveal: StatementKind(
+        role=Role.CONTRIBUTOR, min_version=1, allows_convicted=False, convicts=True,
+        limit=None, tracked=True, carry_over=CarryOver.IF_CONTRIBUTOR,
+        is_late=_after(RoundPhase.REVEAL), check=_reveal_error, verify=None, apply=None),
+    m.WindowTimeout: StatementKind(
+        role=Role.VALIDATOR, min_version=1, allows_convicted=True, convicts=False,
+        limit=None, tracked=True, carry_over=CarryOver.IF_SAME_MEMBERS,
+        is_late=_after_window, check=_timeout_error, verify=None, apply=None),
+    m.Attestation: StatementKind(
+        role=Role.VALIDATOR, min_version=1, allows_convicted=True, convicts=True,
+        limit=None, tracked=True, carry_over=CarryOver.IF_SAME_MEMBERS,
+        is_late=_after(RoundPhase.ATTEST), check=_attestation_error, verify=None, apply=None),
+    m.RootVote: StatementKind(
+        role=Role.NOBODY, min_version=1, allows_convicted=False, convicts=False,
+        limit=None, tracked=False, carry_over=CarryOver.IF_VALIDATOR, is_late=_never,
+        check=None, verify=None, apply=None),
+    m.RootCertificate: StatementKind(
+        role=Role.VALIDATOR, min_version=1, allows_convicted=True, convicts=False,
+        limit=None, tracked=True, carry_over=CarryOver.IF_VALIDATOR, is_late=_never,
+        check=_certificate_error, verify=_root_signature_error, apply=_apply_certificate),
+    m.VoidVote: StatementKind(
+        role=Role.VALIDATOR, min_version=1, allows_convicted=False, convicts=False,
+        limit=None, tracked=True, carry_over=CarryOver.IF_VALIDATOR, is_late=_never,
+        check=_no_root_due_error, verify=None, apply=_apply_void_vote),
+    m.EvidenceTx: StatementKind(
+        role=Role.MEMBER, min_version=1, allows_convicted=False, convicts=False, limit=None,
+        tracked=False, carry_over=CarryOver.IF_VALIDATOR, is_late=_never, check=None,
+        verify=lambda tx, state, checks: evidence_error(tx.evidence, state, checks), apply=None),
+    m.MembershipVote: StatementKind(
+        role=Role.VALIDATOR, min_version=1, allows_convicted=False, convicts=False,
+        limit=MAX_CHANGES, tracked=False, carry_over=CarryOver.IF_VALIDATOR, is_late=_after_round,
+        check=None, verify=lambda vote, state, _: change_error(state, vote.change), apply=None),
+    m.StopVote: StatementKind(
+        role=Role.CONTRIBUTOR, min_version=2, allows_convicted=False, convicts=False,
+        limit=None, tracked=True, carry_over=CarryOver.IF_VALIDATOR, is_late=_never,
+        check=_stop_error, verify=None, apply=None),
+    m.AuditVerdict: StatementKind(
+        role=Role.CONTRIBUTOR, min_version=2, allows_convicted=False, convicts=False,
+        limit=None, tracked=False, carry_over=CarryOver.IF_CONTRIBUTOR, is_late=_never,
+        check=requires(AuditSettings, cases.verdict_error), verify=None, apply=cases.apply_verdict),
+    m.AuditAnswer: StatementKind(
+        role=Role.CONTRIBUTOR, min_version=2, allows_convicted=False, convicts=False,
+        limit=None, tracked=False, carry_over=CarryOver.IF_CONTRIBUTOR, is_late=_never,
+        check=requires(AuditSettings, cases.answer_error), verify=None, apply=cases.apply_answer),
+    m.AuditOpening: StatementKind(
+        role=Role.CONTRIBUTOR, min_version=2, allows_convicted=False, convicts=False,
+        limit=None, tracked=False, carry_over=CarryOver.IF_CONTRIBUTOR, is_late=_never,
+        check=requires(AuditSettings, cases.opening_error), verify=None, apply=cases.apply_opening),
+    m.AuditTimeout: StatementKind(
+        role=Role.VALIDATOR, min_version=2, allows_convicted=False, convicts=False,
+        limit=None, tracked=False, carry_over=CarryOver.IF_VALIDATOR, is_late=_never,
+        check=requires(AuditSettings, cases.timeout_error), verify=None, apply=cases.apply_timeout),
+    m.ScoreCommitment: StatementKind(
+        role=Role.CONTRIBUTOR, min_version=2, allows_convicted=False, convicts=False,
+        limit=None, tracked=False, carry_over=CarryOver.IF_CONTRIBUTOR, is_late=_never,
+        check=requires(CreditSettings, sheets.commitment_error), verify=None, apply=None),
+    m.ScoreReveal: StatementKind(
+        role=Role.CONTRIBUTOR, min_version=2, allows_convicted=False, convicts=False,
+        limit=None, tracked=False, carry_over=CarryOver.IF_CONTRIBUTOR, is_late=_never,
+        check=requires(CreditSettings, sheets.reveal_error), verify=None, apply=None),
+    m.ScoreTimeout: StatementKind(
+        role=Role.VALIDATOR, min_version=2, allows_convicted=True, convicts=False,
+        limit=None, tracked=False, carry_over=CarryOver.IF_VALIDATOR, is_late=_never,
+        check=requires(CreditSettings, sheets.timeout_error), verify=None, apply=None),
+    m.SeatRequest: StatementKind(
+        role=Role.MEMBER, min_version=2, allows_convicted=False, convicts=False,
+        limit=staking.MAX_RELAYS, tracked=False, carry_over=CarryOver.IF_VALIDATOR, is_late=_never,
+        check=requires(StakeSettings, staking.seat_error),
+        verify=lambda tx, state, _: staking.applicant_error(tx, state), apply=staking.apply_seat),
+    m.SetStake: StatementKind(
+        role=Role.MEMBER, min_version=2, allows_convicted=False, convicts=False,
+        limit=None, tracked=False, carry_over=CarryOver.IF_VALIDATOR, is_late=_never,
+        check=requires(StakeSettings, staking.target_error), verify=None,
+        apply=staking.apply_target),
+    m.DepositVote: StatementKind(
+        role=Role.VALIDATOR, min_version=2, allows_convicted=False, convicts=False,
+        limit=None, tracked=False, carry_over=CarryOver.IF_VALIDATOR, is_late=_never,
+        check=requires(StakeSettings, staking.deposit_vote_error), verify=None, apply=None),
+    m.RolloutsMade: StatementKind(
+        role=Role.MEMBER, min_version=2, allows_convicted=False, convicts=False,
+        limit=None, tracked=False, carry_over=CarryOver.IF_VALIDATOR, is_late=_never,
+        check=requires(RolloutSettings, rollouts.made_error), verify=None,
+        apply=rollouts.apply_made),
+    m.RolloutVerdict: StatementKind(
+        role=Role.CONTRIBUTOR, min_version=2, allows_convicted=False, convicts=False,
+        limit=None, tracked=False, carry_over=CarryOver.IF_CONTRIBUTOR, is_late=_never,
+        check=requires(RolloutSettings, rollouts.verdict_error), verify=None,
+        apply=rollouts.apply_verdict),
+}
+# fmt: on
+
+CONVICTABLE = tuple(
+    sorted(str(cls.__struct_config__.tag) for cls, kind in KINDS.items() if kind.convicts)
+)
+"""The slots in which a second, different statement convicts its author."""
+
+
+def kind_of(statement: m.Statement) -> StatementKind:
+    """Return the rules for a statement."""
+    return KINDS[type(statement)]

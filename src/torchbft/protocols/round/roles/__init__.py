@@ -1,0 +1,1 @@
+"""The sending side: what one peer signs, requests and waits for."""

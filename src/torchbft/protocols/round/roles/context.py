@@ -1,0 +1,100 @@
+"""The state that the roles of ``RoundMachine`` share."""
+
+from __future__ import annotations
+
+from torchbft.primitives.ids import PeerId
+from torchbft.primitives.runspec import Timing
+from torchbft.primitives.wire import WIRE_VERSION
+from torchbft.protocols.round.ledger.application import RoundApplication
+from torchbft.protocols.round.ledger.jury import jury_of
+from torchbft.protocols.round.ledger.state import Jury, LedgerState, RoundPhase, RoundState
+from torchbft.protocols.round.roles.arrivals import ArrivalLog
+from torchbft.protocols.round.roles.signed_log import SignedLog
+from torchbft.protocols.round.roles.timeouts import AdaptiveTimeouts
+
+
+class RoundContext:
+    """One peer's identity, logs and timer.
+
+    Attributes:
+        me: This peer.
+        application: This peer's copy of the ledger state. The roles only read it.
+        log: What this peer has signed.
+        arrivals: What it has received, and when.
+        timeouts: The timeouts predicted from earlier rounds.
+        phase_start: When this peer could begin its part of the current phase. None while the
+            commit phase still waits for a quorum of votes for the previous root.
+        head_start: With overlap, the next round and when the trainers could begin it.
+        deadline: The earliest time at which a role wants to run again.
+    """
+
+    def __init__(
+        self, me: PeerId, timing: Timing, application: RoundApplication, log: SignedLog
+    ) -> None:
+        self.me, self.application, self.log = me, application, log
+        self.arrivals = ArrivalLog()
+        self.timeouts = AdaptiveTimeouts(timing)
+        self.phase_start: float | None = None
+        self.head_start: tuple[int, float] | None = None
+        self.deadline: float | None = None
+        self._requested: set[tuple[str, int, str]] = set()
+        self._jury: tuple[LedgerState, int, Jury] | None = None
+
+    def header(self, number: int) -> tuple[int, bytes, int, int, str]:
+        """Return the leading fields of this peer's statements for a round."""
+        state = self.application.state
+        return (WIRE_VERSION, state.genesis.run_id, state.epoch_of(number), number, self.me)
+
+    def is_validator(self, current: RoundState) -> bool:
+        """Return whether this peer votes in a round."""
+        member = current.member(self.me)
+        return member is not None and member.validator
+
+    def is_contributor(self, current: RoundState | None) -> bool:
+        """Return whether this peer trains in a round."""
+        member = current.member(self.me) if current is not None else None
+        return member is not None and member.contributor
+
+    def jury(self, known: RoundState) -> Jury:
+        """Return the jury of the current or the previous round."""
+        state = self.application.state
+        if self._jury is None or self._jury[0] is not state or self._jury[1] != known.number:
+            self._jury = state, known.number, jury_of(state, known)
+        return self._jury[2]
+
+    def delays(self, known: RoundState, kind: str, start: float) -> list[float]:
+        """Return the delays of the jury's arrivals. Other members must not move a timeout."""
+        return self.arrivals.delays(known.number, kind, start, self.jury(known).uncounted)
+
+    def commitments(self, known: RoundState) -> dict[str, float]:
+        """Return when the commitment of each member of the jury arrived."""
+        return self.arrivals.commitments(known.number, self.jury(known).uncounted)
+
+    def start_phase(self, now: float) -> None:
+        """Start the current phase's timeout. A commit window counts from the start of training."""
+        state, (number, since) = self.application.state, self.head_start or (None, now)
+        is_ahead = (state.current.number, state.phase) == (number, RoundPhase.COMMIT)
+        self.phase_start = since if is_ahead and not state.void_streak else now
+
+    def wake_at(self, at: float | None) -> None:
+        """Ask to run again no later than ``at``."""
+        if at is not None:
+            self.deadline = at if self.deadline is None else min(self.deadline, at)
+
+    def wait_until(self, at: float, now: float) -> bool:
+        """Return whether ``at`` is still in the future, and if so ask to run again then."""
+        if now < at:
+            self.wake_at(at)
+        return now < at
+
+    def once(self, request: str, number: int, author: str = "") -> bool:
+        """Return True only the first time that a request is made for a round."""
+        is_new = (request, number, author) not in self._requested
+        self._requested.add((request, number, author))
+        return is_new
+
+    def forget(self, oldest: int) -> None:
+        """Drop everything that is held in memory for rounds before ``oldest``."""
+        self.log.forget(oldest)
+        self.arrivals.forget(oldest)
+        self._requested = {key for key in self._requested if key[1] >= oldest}

@@ -1,0 +1,160 @@
+"""The contributor role: train, commit, reveal, abstain, and vote to stop."""
+
+from __future__ import annotations
+
+from torchbft.primitives.effects import Effect
+from torchbft.primitives.ids import Round
+from torchbft.protocols.round.features.pacing.ledger import upcoming_assignment
+from torchbft.protocols.round.ledger import messages as m
+from torchbft.protocols.round.ledger.progress import stop_voters
+from torchbft.protocols.round.ledger.queries import committed_authors, matching_reveals, reveal_of
+from torchbft.protocols.round.ledger.state import LedgerState, RoundPhase
+from torchbft.protocols.round.roles import interface as io
+from torchbft.protocols.round.roles.context import RoundContext
+from torchbft.protocols.round.roles.relays import push_targets
+
+LATE_START_SECONDS = 2.0
+"""A peer that catches up later than this in a round starts to train with the next one."""
+
+
+class Contributor:
+    """Starts this peer's training and turns its results into signed statements.
+
+    Args:
+        ctx: The state shared with the other roles.
+        secret: The 32 secret bytes from which salts and beacon secrets are derived.
+
+    Attributes:
+        wants_stop: Whether to vote to end the run. The first signed vote makes this survive a
+            restart.
+    """
+
+    def __init__(self, ctx: RoundContext, secret: bytes) -> None:
+        self._ctx, self._secret = ctx, secret
+        self._skipped: int | None = None
+        self.wants_stop = any(isinstance(own, m.StopVote) for own in ctx.log.statements())
+
+    def resume(self, state: LedgerState, now: float) -> list[Effect]:
+        """After a restart, sign the commitment of each reveal that was persisted without one."""
+        effects = []
+        for known in state.rounds:
+            if (reveal := self._own_reveal(known.number)) is not None:
+                effects += self._commit(reveal, state, now)
+        return effects
+
+    def train(self, state: LedgerState, root: bytes | None) -> list[Effect]:
+        """Start training once per round, if there is a ``root`` that may be trained from."""
+        ctx, current = self._ctx, state.current
+        if state.phase != RoundPhase.COMMIT or root is None:
+            return []
+        if not self._owes_update(state, current.number) or not ctx.once("train", current.number):
+            return []
+        assignment = dict(current.assignments).get(ctx.me, ())
+        upcoming = upcoming_assignment(state, ctx.me)
+        return [io.StartTraining(Round(current.number), assignment, root, upcoming)]
+
+    def sit_out(self, state: LedgerState, root: bytes | None, now: float) -> list[Effect]:
+        """Keep the others from waiting for a peer that is catching up, or has only just done so.
+
+        It abstains once the round can count without it. Abstaining earlier could make round after
+        round void. With a ``root`` it trains instead, unless the round is well under way and the
+        others sufficed in the previous one.
+        """
+        ctx, current, previous = self._ctx, state.current, state.previous
+        if state.genesis.version == 1 or state.phase != RoundPhase.COMMIT:
+            return []
+        if root is not None and ctx.phase_start is not None:
+            is_late = now - ctx.phase_start > LATE_START_SECONDS
+            is_spare = previous is not None and len(previous.accepted) >= current.m_min
+            if is_late and is_spare and ctx.once("train", current.number):
+                self._skipped = current.number
+        is_out = root is None or self._skipped == current.number
+        if not is_out or len(ctx.commitments(current)) < current.m_min:
+            return []
+        return self.on_abstained(io.Abstained(Round(current.number), "catching up"), state, now)
+
+    def on_trained(self, event: io.Trained, state: LedgerState, now: float) -> list[Effect]:
+        """Sign the reveal and then its commitment, so that a restart can complete the pair.
+
+        The log holds the reveal back until the commit window has closed.
+        """
+        if not self._owes_update(state, event.round):
+            return []
+        reveal = self._build_reveal(event, state)
+        return [*self._ctx.log.sign(reveal), *self._commit(reveal, state, now)]
+
+    def on_abstained(self, event: io.Abstained, state: LedgerState, now: float) -> list[Effect]:
+        """Sign an abstention. Version 1 has no such statement, so the peer just does not commit."""
+        ctx = self._ctx
+        if not self._owes_update(state, event.round):
+            return []
+        ctx.arrivals.record(event.round, m.ABSTAIN_SLOT, ctx.me, now)
+        if state.genesis.version == 1:
+            return []
+        reason = event.reason[: m.MAX_REASON_BYTES]
+        return ctx.log.sign(m.Abstention(*ctx.header(event.round), reason))
+
+    def offer_payload(self, state: LedgerState) -> list[Effect]:
+        """Send the payload once the commit window has closed with this peer's commitment in it."""
+        ctx, current = self._ctx, state.current
+        if state.phase not in (RoundPhase.REVEAL, RoundPhase.ATTEST):
+            return []
+        reveal = self._own_reveal(current.number) if ctx.me in committed_authors(current) else None
+        if reveal is None or not ctx.once("offer", current.number):
+            return []
+        length = reveal.payload_length
+        to = push_targets(state, ctx.me, length)
+        return [io.OfferPayload(Round(reveal.round), reveal.payload_root, length, to)]
+
+    def vote_stop(self, state: LedgerState) -> list[Effect]:
+        """Sign a stop vote in each round until one is on the ledger.
+
+        One is not enough, because a vote that a lagging peer signs for an old round is invalid.
+        """
+        ctx = self._ctx
+        if not self.wants_stop or state.genesis.version == 1 or state.phase == RoundPhase.FINISHED:
+            return []
+        if ctx.me in stop_voters(state) or not ctx.is_contributor(state.current):
+            return []
+        return ctx.log.sign(m.StopVote(*ctx.header(state.current.number)))
+
+    def _owes_update(self, state: LedgerState, number: int) -> bool:
+        log = self._ctx.log
+        answered = log.get(number, "open") or log.get(number, m.ABSTAIN_SLOT)
+        return not answered and self._ctx.is_contributor(state.round_of(number))
+
+    def _own_reveal(self, number: int) -> m.Reveal | None:
+        tx = self._ctx.log.get(number, "open")
+        return own if tx and isinstance(own := m.parse(tx).statement, m.Reveal) else None
+
+    def _derive(self, state: LedgerState, purpose: str, number: int) -> bytes:
+        return m.derive_secret(self._secret, purpose, state.genesis.run_id, number)
+
+    def _build_reveal(self, event: io.Trained, state: LedgerState) -> m.Reveal:
+        number = event.round
+        share = m.share_commit(
+            m.beacon_hash(self._derive(state, "beacon", number)),
+            m.audit_hash(self._derive(state, "audit", number)),
+        )
+        before = state.round_of(number - 1)
+        is_bound = before is not None and self._ctx.me in matching_reveals(before)
+        return m.Reveal(
+            *self._ctx.header(number),
+            self._derive(state, "salt", number),
+            event.payload_length,
+            event.payload_root,
+            event.trace_root,
+            share,
+            self._derive(state, "beacon", number - 1) if is_bound else b"",
+            m.audit_hash(self._derive(state, "audit", number - 1)) if is_bound else b"",
+        )
+
+    def _commit(self, reveal: m.Reveal, state: LedgerState, now: float) -> list[Effect]:
+        """Commit to the reveal, and disclose the audit secret for the round just decided."""
+        ctx, number = self._ctx, Round(reveal.round)
+        ctx.arrivals.record(number, "commit", ctx.me, now)
+        ctx.arrivals.record_payload(io.PayloadStored(number, ctx.me, reveal.payload_root), now)
+        before = state.round_of(number - 1)
+        earlier = reveal_of(before, ctx.me) if before is not None else None
+        secret = self._derive(state, "audit", number - 2) if earlier and earlier.audit_hash else b""
+        return ctx.log.sign(m.Commitment(*ctx.header(number), m.commitment_digest(reveal), secret))

@@ -1,0 +1,1 @@
+"""Which samples a member reads in a round, and how."""

@@ -1,0 +1,1 @@
+"""One member's round of local training, and the state that it keeps between rounds."""

@@ -1,0 +1,108 @@
+"""Keep the tensors that a run declares as local to each member across restarts and void rounds.
+
+They are saved in the member's directory after each round's steps, and stay there once the run has
+finished, for ``torchbft export``.
+"""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import torch
+from torch import Tensor, nn
+
+from torchbft.primitives.errors import ConfigError
+from torchbft.primitives.runspec import RunSpec
+from torchbft.primitives.spelling import did_you_mean
+from torchbft.pytorch.round.state_files import RoundFiles, Share
+from torchbft.tensors.layout import local_tensors
+
+_KIND = "local"
+
+
+def check_local_patterns(model: nn.Module, run: RunSpec) -> None:
+    """Raise ConfigError for a pattern that matches nothing, since a typo would publish a tensor."""
+    patterns = run.training.local_patterns
+    if patterns and {*local_tensors(model, patterns).values()} >= {*model.parameters()}:
+        raise ConfigError(
+            f"{', '.join(patterns)[:80]!r} matches every parameter, so the members share nothing",
+            where="training.local",
+            hint="name only the parts that each member keeps to itself",
+            code="local-everything",
+        )
+    for pattern in patterns:
+        if not local_tensors(model, (pattern,)):
+            names = {*model.state_dict(), *(name for name, _ in model.named_modules())}
+            raise ConfigError(
+                f"{pattern[:80]!r} matches no tensor of the model",
+                where="training.local",
+                hint=f"{did_you_mean(pattern, names)}use a module's name, a key of"
+                " model.state_dict(), or a pattern such as *.running_mean",
+                code="local-unmatched",
+            )
+
+
+def saved_local_tensors(folder: Path, run: RunSpec, inner_step: int) -> dict[str, Tensor]:
+    """Return the local tensors that a member saved up to an agreed step, if any."""
+    found = RoundFiles(folder, _KIND, run.run_id).load(inner_step, None)
+    return {name: values.clone() for name, values in found[1].items()} if found else {}
+
+
+class LocalTensors:
+    """One member's local tensors. Without any, it does nothing.
+
+    Args:
+        model: The model that is trained.
+        run: The run's settings.
+        folder: The member's directory. Without one, the tensors are never rolled back.
+
+    Attributes:
+        share: In a DDP job, passes the saved tensors from rank 0 to all ranks.
+    """
+
+    def __init__(self, model: nn.Module, run: RunSpec, folder: Path | None) -> None:
+        self._model, self._patterns = model, run.training.local_patterns
+        self._files, self._steps = RoundFiles(folder, _KIND, run.run_id), run.training.inner_steps
+        self.share: Share | None = None
+        self._valid_from: int | None = None
+        """The inner step that the tensors in the model belong to. None during a round."""
+
+    @torch.no_grad()
+    def load(self, inner_step: int) -> None:
+        """Give the model the tensors that belong to an agreed step, unless it has them.
+
+        Raises:
+            ConfigError: The saved tensors belong to another model.
+        """
+        if not self._patterns or (self._valid_from is not None and self._valid_from <= inner_step):
+            return
+        live, found = self._live(), self._files.load(inner_step, self.share)
+        self._valid_from = inner_step
+        if found is None:
+            self._files.save(inner_step, inner_step, None, live)
+            return
+        saved = found[1]
+        for name in sorted(live.keys() | saved.keys()):
+            if name not in live or name not in saved or live[name].shape != saved[name].shape:
+                raise ConfigError(
+                    f"the local tensor {name!r} differs from the saved one in its name or shape",
+                    where="join",
+                    hint=f"build the model as before, or delete {_KIND}-*.safetensors in the"
+                    " member's directory to start the local tensors anew",
+                    code="local-mismatch",
+                )
+        for name, tensor in live.items():
+            tensor.copy_(saved[name])
+
+    def start_training(self) -> None:
+        """Note that the tensors are about to change."""
+        self._valid_from = None
+
+    def save(self, inner_step: int) -> None:
+        """Save the tensors after the round that began at ``inner_step``."""
+        if self._patterns:
+            self._valid_from = inner_step + self._steps
+            self._files.save(inner_step, self._valid_from, None, self._live())
+
+    def _live(self) -> dict[str, Tensor]:
+        return local_tensors(self._model, self._patterns)

@@ -1,0 +1,1 @@
+"""Rules for run files: the optional features, their conflicts, and what can be run."""

@@ -1,0 +1,293 @@
+"""Check that a run file can be run. Everything that signs or starts a run calls this.
+
+``load_run`` checks only that a file is well-formed, so that a draft can be completed and a stored
+run always opens. With the default rule and codec, nothing here imports torch.
+"""
+
+from __future__ import annotations
+
+import math
+import re
+
+import msgspec
+
+from torchbft.net.ports import is_loopback
+from torchbft.primitives import wire
+from torchbft.primitives.digests import sha256
+from torchbft.primitives.errors import ConfigError, PreconditionError
+from torchbft.primitives.runspec import Aggregation, RunSpec, dump_run, parse_run
+from torchbft.runfile.builtin_tasks import names
+from torchbft.runfile.weaknesses import known_weaknesses
+
+NEEDS_MORE_MEMBERS = (
+    "m-min-too-large",
+    "rule-precondition",
+    "graph-needs-members",
+    "graph-too-weak",
+)
+"""Codes of the errors that admitting more members can fix."""
+FLOAT32_MAX = 3.4e38
+SMALL_PAYLOAD_BYTES = 4096
+"""A payload limit below this may not even fit the header."""
+DEFAULT_RULE_MEMBERS = 15
+"""The most contributors for which the default rule's bound is proven."""
+LARGE_RUN_RULE = "arc+nnm+trimmed_mean"
+"""The rule for larger runs. Its bound holds for any number of contributors."""
+
+
+def check_runnable(run: RunSpec) -> None:
+    """Check every setting that would keep the run from starting. Signatures are not checked.
+
+    Raises:
+        ConfigError: A setting is invalid, or does not fit the others or the members.
+        PreconditionError: ``f`` is too large for the number of contributors.
+    """
+    check_readable(run)
+    _check_settings(run)
+    check_auditable(run)
+    if not (run.task.digest and run.task.start_root):
+        check_no_rollouts(run)
+    _check_pins(run)
+    _check_addresses(run)
+    _check_pipeline(run)
+    if run.is_gossip:
+        from torchbft.protocols.gossip.topology import topology_of  # networkx is slow to import
+
+        topology_of(run)
+    faults = run.contributor_faults
+    if run.m_min > faults.quorum:
+        raise ConfigError(
+            f"must be at most n - f = {faults.quorum} with {faults.n} contributors and"
+            f" f = {faults.f}, got {run.m_min}",
+            code="m-min-too-large",
+            where="aggregation.m_min",
+            hint="lower it, set it to 0 for n - f, or admit more members",
+        )
+
+
+def check_readable(run: RunSpec) -> None:
+    """Check that ``load_run`` would read the run back, as constructors do not check ranges."""
+    run.check()
+    parse_run(dump_run(run))
+
+
+def _check_settings(run: RunSpec) -> None:
+    training, ledger = run.training, run.ledger
+    if training.contribution != "pseudo_gradient" and training.inner_steps != 1:
+        raise ConfigError(
+            f"must be 1 with contribution {training.contribution!r}, got {training.inner_steps}",
+            code="contribution-needs-one-step",
+            where="training.inner_steps",
+            hint='set it to 1, or use contribution = "pseudo_gradient"',
+        )
+    if ledger.kind == "embedded" and ledger.proposal_wait >= ledger.view_timeout:
+        raise ConfigError(
+            f"must be less than view_timeout ({ledger.view_timeout}), got {ledger.proposal_wait}",
+            code="proposal-wait-too-long",
+            where="ledger.proposal_wait",
+            hint="lower it or raise view_timeout, so that a leader proposes before it is replaced",
+        )
+    for key, value, limit in (
+        ("outer.learning_rate", run.outer.learning_rate, FLOAT32_MAX),
+        ("timing.factor", run.timing.factor, math.inf),
+    ):
+        if value >= limit:
+            what, hint = f"must be finite, got {value}", "choose a smaller value"
+            raise ConfigError(what, code="setting-not-finite", where=key, hint=hint)
+
+
+def check_auditable(run: RunSpec) -> None:
+    """Raise ConfigError if a run has audits, but its training cannot be replayed."""
+    if run.audit is msgspec.UNSET:
+        return
+    if run.data.mode == "private":
+        raise ConfigError(
+            "training on private data cannot be replayed, because no auditor has the samples",
+            code="audit-needs-assigned-data",
+            where="[audit]",
+            hint="share one dataset, or run without audits",
+        )
+    if not (run.task.digest and run.task.start_root):
+        check_not_audited(run)
+    if not run.data.digest or (run.audit.exact and not run.audit.exact_version):
+        raise ConfigError(
+            "audits need it to be pinned, so that every member replays alike",
+            code="audit-not-pinned",
+            where="audit.exact_version" if run.data.digest else "data.digest",
+            hint=repin_command(run),
+        )
+
+
+def check_not_audited(run: RunSpec) -> None:
+    """Raise ConfigError if a run that a plain training loop takes part in has audits."""
+    if run.audit is not msgspec.UNSET:
+        raise ConfigError(
+            "a plain training loop cannot be replayed, so audits need a torchbft.Task",
+            code="audit-needs-task",
+            where="[audit]",
+            hint="pin a task with --task file.py:Class and train it with torchbft join or"
+            " torchbft.train, or run without audits",
+        )
+
+
+def check_no_rollouts(run: RunSpec) -> None:
+    """Raise ConfigError if a run that a plain training loop takes part in has rollouts."""
+    if run.rl is not msgspec.UNSET:
+        raise ConfigError(
+            "workers and learners must run the same code, so rollouts need a torchbft.rl.Task",
+            code="rl-needs-task",
+            where="[rl]",
+            hint="pin one with --task file.py:Class, and train it with torchbft join or"
+            " torchbft.train",
+        )
+
+
+def _check_pins(run: RunSpec) -> None:
+    digests = {"task.digest": run.task.digest, "task.start_root": run.task.start_root}
+    if run.data.mode == "assigned":
+        digests["data.digest"] = run.data.digest
+    for key, digest in digests.items():
+        if not re.fullmatch(r"([0-9a-f]{64})?", digest):
+            raise ConfigError(
+                f"must be empty or 64 lowercase hex digits, got {digest[:80]!r}",
+                code="invalid-digest",
+                where=key,
+                hint=f"restore it, or compute it again: {repin_command(run)}",
+            )
+    if has_stale_start_root(run):
+        raise stale_start_root_error(run)
+    if run.data.mode == "assigned" and not run.data.samples:
+        raise ConfigError(
+            'must be at least 1 with mode = "assigned", got 0',
+            code="no-samples",
+            where="data.samples",
+            hint='set it to the size of the shared dataset, or set mode = "private", and run'
+            " torchbft admit; or let torchbft admit --task file.py:Class fill it in",
+        )
+
+
+def _check_addresses(run: RunSpec) -> None:
+    """Both ends of a link dial, so a link fails only if neither has an address."""
+    hidden = [member for member in run.validators if not (member.host and member.port)]
+    powers = sorted(member.power for member in hidden)
+    if sum(powers[:-1]) > run.validator_faults.f:
+        raise ConfigError(
+            f"{', '.join(member.name for member in hidden)} have no host or port 0, so no quorum"
+            " can connect",
+            code="no-address",
+            where="members",
+            hint="give each member the host and port at which the others reach it",
+        )
+
+
+def _check_pipeline(run: RunSpec) -> None:
+    limit = run.transport.max_payload_bytes
+    if run.aggregation == Aggregation() and limit >= SMALL_PAYLOAD_BYTES:
+        return  # works with any members
+    from torchbft.tensors.pipeline import UpdatePipeline
+
+    codec = UpdatePipeline.from_run(run).codec
+    if limit < SMALL_PAYLOAD_BYTES:
+        from torchbft.tensors.layout import StateLayout, TensorSpec
+
+        smallest = StateLayout((TensorSpec("weight", (1,), "float32", "parameter"),))
+        check_payload_size(run, codec.payload_bytes(smallest))
+
+
+def check_payload_size(run: RunSpec, size: int) -> None:
+    """Raise ConfigError if the run does not allow updates of ``size`` bytes."""
+    if size > run.transport.max_payload_bytes:
+        raise ConfigError(
+            f"must be at least {size:,} for the codec {run.aggregation.codec}, got"
+            f" {run.transport.max_payload_bytes:,}",
+            code="update-too-large",
+            where="transport.max_payload_bytes",
+            hint="raise it, or choose a smaller codec",
+        )
+
+
+def start_checksum(run: RunSpec) -> str:
+    """Return a digest of ``task.start_root`` and of all the settings that it depends on.
+
+    Building the model again cannot tell a stale root from one of another CPU type. This digest
+    can, and needs no task file.
+
+    Raises:
+        ConfigError: The rule is unknown.
+    """
+    rule_state: tuple[str, ...] = ()
+    if run.aggregation.rule != Aggregation().rule:  # the default has no state
+        from torchbft.tensors import aggregation
+
+        try:
+            rule_state = tuple(sorted(aggregation.get(run.aggregation.rule).init(0)))
+        except PreconditionError as error:
+            where = "aggregation.rule"
+            raise ConfigError(error.what, code=error.code, where=where, hint=error.hint) from None
+    inputs = (run.seed, run.version, rule_state, run.task.digest, run.task.start_root)
+    optional = ["exact"] * run.is_exact + [f"local/{x}" for x in run.training.local_patterns]
+    return sha256("run/start", wire.encode((*inputs, *optional))).hex()
+
+
+def has_stale_start_root(run: RunSpec) -> bool:
+    """Return whether ``task.start_checksum`` proves that the start root is out of date."""
+    pinned = run.task.start_checksum
+    return bool(run.task.start_root) and pinned not in (msgspec.UNSET, start_checksum(run))
+
+
+def stale_start_root_error(run: RunSpec) -> ConfigError:
+    """Return the error for a start root that no member's initial model can have."""
+    return ConfigError(
+        "is out of date: the seed, version, rule, task or audit.exact has changed since",
+        code="stale-start-root",
+        where="task.start_root",
+        hint=f"one member runs {repin_command(run)}, and the others sign the result",
+    )
+
+
+def builtin_task(run: RunSpec) -> str:
+    """Return the name of the run's task if it is built in, or else ``""``.
+
+    The user must name any other task. A run file comes from other people, so it must not be able
+    to choose which local file is executed.
+    """
+    return run.task.name if run.task.name.replace("-", "_") in names() else ""
+
+
+def task_class(run: RunSpec) -> str:
+    """Return the task's class for a suggested command, or a placeholder if it is no identifier."""
+    name = run.task.name.rpartition(":")[2]
+    return name if name.isidentifier() else "Class"
+
+
+def repin_command(run: RunSpec) -> str:
+    """Return the command that computes the run's task digests again."""
+    option = "" if builtin_task(run) else f" --task file.py:{task_class(run)}"
+    return f"torchbft admit run.toml --repin{option}"
+
+
+def run_warnings(run: RunSpec) -> list[str]:
+    """Return the settings that allow the run to start, but are probably mistakes or are weak."""
+    warnings, count = [], len(run.contributors)
+    members = [m for m in run.members if m.validator or not m.is_behind_nat]
+    local = [m.name for m in members if is_loopback(m.host) or m.host in ("0.0.0.0", "::")]
+    if len(local) == len(members):
+        local = []
+    hidden = [m.name for m in members if m.name in local or not (m.host and m.port)]
+    if hidden and len(run.members) > 1:
+        warnings.append(
+            f"other machines cannot dial {', '.join(hidden)}: the host is local or empty, or the"
+            " port is 0; request again after torchbft init --name NAME --host HOST --port PORT"
+        )
+    if run.rl is not msgspec.UNSET and all(m.rollouts is False for m in run.members):
+        warnings.append(
+            "no member generates rollouts, so the run would wait forever; before it starts, add a"
+            " member with --role worker, or remove rollouts = false from one"
+        )
+    if count > DEFAULT_RULE_MEMBERS and run.aggregation.rule == Aggregation().rule:
+        warnings.append(
+            f"the rule {run.aggregation.rule} has no proven bound above {DEFAULT_RULE_MEMBERS}"
+            f' contributors, and this run has {count}; set rule = "{LARGE_RUN_RULE}" under'
+            " [aggregation] and sign again"
+        )
+    return warnings + known_weaknesses(run)

@@ -1,0 +1,1 @@
+"""The simulated work, faults and invariants of the optional features."""

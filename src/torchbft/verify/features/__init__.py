@@ -1,0 +1,1 @@
+"""What the verifier collects about each optional feature."""

@@ -1,0 +1,80 @@
+"""Collect the audits while the verifier replays the ledger.
+
+The replay checks the draws against the committed secrets, every verdict's signature and author, and
+the thresholds. It does not repeat any training; ``torchbft verify-evidence`` does that.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, field
+
+from torchbft.primitives.evidence import Fault
+from torchbft.protocols.round.features.audit.events import AuditClosed, AuditorFlagged, AuditOutcome
+from torchbft.protocols.round.features.audit.queries import audits
+from torchbft.protocols.round.features.audit.records import Case, Stage
+from torchbft.protocols.round.features.audit.summary import describe_step, summarize
+from torchbft.protocols.round.ledger.state import LedgerState
+from torchbft.verify.findings import Findings, LedgerFault, VerifiedAudit, VerifiedAudits
+
+
+@dataclass(slots=True)
+class AuditLog:
+    """The audits that have ended, and the faults that they showed."""
+
+    findings: Findings
+    closed: list[VerifiedAudit] = field(default_factory=list)
+    _faults: list[LedgerFault] = field(default_factory=list)
+
+    def add(self, event: AuditClosed | AuditorFlagged) -> None:
+        """Record an event of a verified block."""
+        if isinstance(event, AuditorFlagged):
+            reason = "other replays contradict its verdict"
+            self._faults.append(LedgerFault(event.name, event.reason, event.round, False, reason))
+            return
+        case, is_proven = event.case, event.outcome == AuditOutcome.CONVICTED
+        self.findings.count("audits")
+        self.closed.append(audit := _verified(case, event.outcome))
+        if is_proven or event.outcome == AuditOutcome.FAILED:
+            reason = f"{len(case.failed_by)} replays contradict {audit.disputed}"
+            if not case.is_refuted:
+                reason = "a quorum attested that it was silent for stake.silence_limit"
+            fault = str(Fault.FAILED_AUDIT)
+            self._faults.append(LedgerFault(case.member, fault, case.round, is_proven, reason))
+
+    def faults(self, state: LedgerState) -> list[LedgerFault]:
+        """Return the faults so far. Only a failure in exact arithmetic is proven."""
+        reason = "a quorum attested its silence"
+        return self._faults + [
+            LedgerFault(case.member, "unanswered-audit", case.round, False, reason)
+            for case in audits(state).cases
+            if case.is_silent
+        ]
+
+    def result(self, state: LedgerState) -> VerifiedAudits | None:
+        """Return all audits up to a state, or None if the run has none."""
+        if (summary := summarize(state)) is None:
+            return None
+        still_open = (
+            _verified(case, "unanswered" if case.is_silent else "open")
+            for case in audits(state).cases
+        )
+        ordered = sorted((*self.closed, *still_open), key=lambda one: (one.round, one.member))
+        keys = {
+            member.name: tuple(public.hex() for public, _, _ in state.keys_of(member.name))
+            for member in state.members
+            if member.convicted
+        }
+        return VerifiedAudits(summary, tuple(ordered), keys)
+
+
+def _verified(case: Case, outcome: str) -> VerifiedAudit:
+    disputed = describe_step(case.step, case.claim.steps) if case.stage == Stage.PANEL else ""
+    return VerifiedAudit(
+        case.round,
+        case.member,
+        case.auditor,
+        str(outcome),
+        disputed,
+        case.failed_by,
+        case.passed_by,
+    )

@@ -1,0 +1,105 @@
+"""Collect the rollouts' record while the verifier replays the ledger.
+
+The replay checks every ticket, signature, threshold and staleness. It does not run the model, so it
+does not repeat the learners' checks.
+"""
+
+from __future__ import annotations
+
+import statistics
+from dataclasses import dataclass, field
+
+from torchbft.protocols.round.features.rollouts import queries
+from torchbft.protocols.round.features.rollouts.events import TicketClosed, TicketOutcome
+from torchbft.protocols.round.features.rollouts.records import (
+    RolloutSettings,
+    RolloutStanding,
+    RolloutState,
+)
+from torchbft.protocols.round.ledger.state import LedgerState, extension, feature
+
+
+@dataclass(frozen=True, slots=True)
+class RoundStaleness:
+    """The staleness of the batches that passed in one round."""
+
+    round: int
+    batches: int
+    mean: float
+    most: int
+
+
+@dataclass(frozen=True, slots=True)
+class Suspension:
+    """A worker's suspension, with the learners that caused it."""
+
+    round: int
+    worker: str
+    reason: str
+    learners: tuple[str, ...]
+
+
+@dataclass(frozen=True, slots=True)
+class VerifiedRollouts:
+    """What the verified ledger says about a run's rollouts.
+
+    Attributes:
+        max_staleness: The run's bound.
+        suspended: The workers that are suspended after the last verified block.
+    """
+
+    max_staleness: int
+    max_staleness_seen: int
+    suspended: tuple[str, ...]
+    members: tuple[RolloutStanding, ...]
+    rounds: tuple[RoundStaleness, ...]
+    suspensions: tuple[Suspension, ...]
+
+    def describe(self) -> str:
+        """Return the counts of batches, the staleness and the consequences as one line."""
+        counts = (
+            f"{sum(getattr(member, outcome) for member in self.members)} {outcome}"
+            for outcome in TicketOutcome
+        )
+        reasons = (f"{x.name} ({x.reason})" for x in self.members if x.name in self.suspended)
+        accusers = ", ".join(member.name for member in self.members if member.contradicted)
+        return (
+            f"{', '.join(counts)}; staleness up to {self.max_staleness_seen}"
+            f" of {self.max_staleness}; suspended: {', '.join(reasons) or 'none'}"
+            + (f"; contradicted as learners: {accusers}" if accusers else "")
+        )
+
+
+@dataclass(slots=True)
+class RolloutLog:
+    """Follows the events of the replay."""
+
+    _staleness: dict[int, list[int]] = field(default_factory=dict)
+    _suspensions: list[Suspension] = field(default_factory=list)
+
+    def on_event(self, event: object) -> None:
+        """Take note of one event of a verified block."""
+        if not isinstance(event, TicketClosed) or (batch := event.batch) is None:
+            return
+        if event.outcome == TicketOutcome.PASSED:
+            self._staleness.setdefault(batch.round, []).append(batch.staleness)
+        if event.reason:
+            learners = tuple(sorted([*dict(batch.rejected_by), *batch.missed_by]))
+            self._suspensions.append(Suspension(event.round, batch.worker, event.reason, learners))
+
+    def result(self, state: LedgerState) -> VerifiedRollouts | None:
+        """Return the record up to a state, or None if the run has no rollouts."""
+        if (settings := feature(state, RolloutSettings)) is None:
+            return None
+        rounds = tuple(
+            RoundStaleness(number, len(ages), statistics.fmean(ages), max(ages))
+            for number, ages in sorted(self._staleness.items())
+        )
+        return VerifiedRollouts(
+            settings.max_staleness,
+            max((one.most for one in rounds), default=0),
+            queries.suspended(state),
+            extension(state, RolloutState).standings,
+            rounds,
+            tuple(self._suspensions),
+        )
