@@ -42,7 +42,8 @@ from torchbft.pytorch.links.base import RoundStart
 from torchbft.pytorch.round.local_round import LocalRound, initial_state
 from torchbft.pytorch.task import TaskStep, build_model
 from torchbft.pytorch.tasks import get_task
-from torchbft.sim.round.features.audit import AuditHarness, audited_run
+from torchbft.sim.round.features.audit import Audits, audited_run
+from torchbft.sim.round.harness import RoundHarness
 
 MODELS = {"mlp": "digits", "cnn": "fashion_mnist", "gpt": "kjv"}
 BATCH_SIZE, RATE, DEFAULTS = 32, 0.05, Audit(rate=1.0)
@@ -110,7 +111,7 @@ def is_agent_detected(name: str, seed: int) -> bool:
     agent: Any = attacks.get(name)
     build = peer_builder(agent, seed=bytes([seed]), attackers="b")
     run = audited_run("abcd", rounds=1, seed=seed, rate=1.0)
-    harness = AuditHarness(run, seed=seed, byzantine={"b": build})
+    harness = RoundHarness(run, seed=seed, byzantine={"b": build})
     harness.start()
     harness.cluster.run(600.0, lambda: "a" in harness.finished)
     flagged = {event.name for event in harness.events if isinstance(event, AuditorFlagged)}
@@ -229,7 +230,9 @@ def cost(scale: float) -> dict[str, Any]:
 def rounds_until_caught(seed: int) -> int:
     """Simulate a member that cheats after its probation, and count its rounds until one fails."""
     run = audited_run("abcd", rounds=200, seed=seed, rate=SIMULATED_RATE, probation=1)
-    harness = AuditHarness(run, lambda claim: claim.member == "b" and claim.round > 0, seed=seed)
+    harness = RoundHarness(
+        run, parts=[Audits(lambda x: x.member == "b" and x.round > 0)], seed=seed
+    )
     harness.start()
     harness.cluster.run(1000.0, lambda: bool(harness.closed(AuditOutcome.FAILED)))
     ended = harness.closed(AuditOutcome.FAILED, AuditOutcome.DROPPED)

@@ -43,8 +43,8 @@ from torchbft.primitives.ids import PeerId
 from torchbft.primitives.incentives import Stake
 from torchbft.primitives.runspec import Data, RunSpec, Training
 from torchbft.primitives.wire import encode
-from torchbft.protocols.round.features.credit.events import PlaceChanged
-from torchbft.protocols.round.features.credit.interface import Scored, ScoreUpdates
+from torchbft.protocols.round.features.credit.events import ProbationChanged
+from torchbft.protocols.round.features.credit.interface import ScoreUpdates
 from torchbft.protocols.round.features.credit.scores import decode_scores
 from torchbft.protocols.round.features.credit.summary import summarize_accounts
 from torchbft.protocols.round.ledger.assignment import sample_indices
@@ -52,14 +52,15 @@ from torchbft.protocols.round.ledger.events import RoundDecided
 from torchbft.protocols.round.ledger.state import PayloadRef
 from torchbft.protocols.round.roles import interface as rounds
 from torchbft.pytorch.data import Feed, MapStyle, own_positions, private_seed, round_samples
+from torchbft.pytorch.extension import task_loss
 from torchbft.pytorch.links.base import RoundOutcome, RoundStart
 from torchbft.pytorch.loading.partition import dirichlet_shards
 from torchbft.pytorch.round.local_round import LocalRound, initial_state
-from torchbft.pytorch.scoring import UpdateScorer, scoring_batches, task_loss
+from torchbft.pytorch.scoring import UpdateScorer, scoring_batches
 from torchbft.pytorch.task import Task, TaskStep, build_model, evaluate
 from torchbft.pytorch.tasks.digits import Digits
-from torchbft.sim.round.features.credit import CreditHarness
-from torchbft.sim.round.harness import simulated_run
+from torchbft.sim.round.features.credit import Scores
+from torchbft.sim.round.harness import RoundHarness, simulated_run
 from torchbft.tensors.advance import advance
 from torchbft.tensors.pipeline import UpdatePipeline
 
@@ -115,7 +116,7 @@ class HonestUpdates:
         return torch.stack(self.rows)
 
 
-class TrainedRun(CreditHarness):
+class TrainedRun(RoundHarness):
     """A simulated run whose updates, aggregation and scores are real.
 
     Attributes:
@@ -134,6 +135,7 @@ class TrainedRun(CreditHarness):
         colluder = peer_builder(attacks.get("colluding_scorers"), seed=b"", attackers=ATTACKERS)
         colluders = ATTACKERS if scenario and scenario.colludes else ()
         super().__init__(run, byzantine=dict.fromkeys(colluders, colluder))
+        self.part(Scores).score = self._score
         self._directory, self._pipeline = directory, UpdatePipeline.from_run(run)
         self._task, self._model = task, build_model(task, run)
         self._agreed, self._trained_round = initial_state(self._model, run), -1
@@ -204,7 +206,7 @@ class TrainedRun(CreditHarness):
         for name, (work, *_) in self._trainers.items():
             work.settle(RoundOutcome(effect.round, name in files, False, "", self._agreed))
 
-    def _score(self, peer: PeerId, effect: ScoreUpdates) -> None:
+    def _score(self, peer: PeerId, effect: ScoreUpdates) -> tuple[int, ...] | None:
         number = effect.round
         files = self._files(number, effect.updates), self._files(number - 1, effect.previous)
         base = str(self._directory / f"state-{number}")
@@ -214,7 +216,8 @@ class TrainedRun(CreditHarness):
             next(self._scorers[peer].run_job(request))
         except StopIteration as done:
             self.seconds["scoring"] += time.process_time() - began
-            self.cluster.feed(peer, Scored(number, decode_scores(done.value) or None))
+            return decode_scores(done.value) or None
+        raise RuntimeError("a scoring job takes one step")
 
 
 def train(
@@ -252,7 +255,7 @@ def places_lost(trained: TrainedRun) -> dict[str, int]:
     decided = 0
     for event in trained.events:
         decided += isinstance(event, RoundDecided)
-        if isinstance(event, PlaceChanged) and event.on_probation:
+        if isinstance(event, ProbationChanged) and event.on_probation:
             lost.setdefault(event.name, decided)
     return lost
 

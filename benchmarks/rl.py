@@ -44,7 +44,8 @@ from torchbft.pytorch.rl.sampling import complete
 from torchbft.pytorch.solo import local_run
 from torchbft.pytorch.task import build_model, evaluate, load_task
 from torchbft.pytorch.tasks.rl import Arithmetic
-from torchbft.sim.round.features.rollouts import RolloutHarness, rollout_run
+from torchbft.sim.round.features.rollouts import rollout_run
+from torchbft.sim.round.harness import RoundHarness
 
 LEARNERS, EVALUATIONS = 4, 10
 FORGERIES = (
@@ -156,7 +157,7 @@ def measure_cost(seeds: Sequence[int]) -> dict[str, Any]:
 
 def throughputs(seed: int, slowdown: float) -> tuple[float, float]:
     """Return the batches per second that passed: from all workers but ``w0``, and from all."""
-    harness = RolloutHarness(rollout_run(LEARNERS, 4, rounds=6, batches_per_round=2), seed=seed)
+    harness = RoundHarness(rollout_run(LEARNERS, 4, rounds=6, batches_per_round=2), seed=seed)
     harness.generation_seconds, harness.slowdowns = 4.0, {"w0": slowdown}
     harness.start()
     assert harness.cluster.run(900.0, lambda: len(harness.finished) == len(harness.names))

@@ -76,7 +76,10 @@ def test_commands_read_a_stored_run(stored_run, capsys, name, command):
 @pytest.mark.parametrize(
     ("name", "named"),
     [
-        ("audited-staked-stopped", ["raises f", "slowly sends", "keeps its stake"]),
+        (
+            "audited-staked-stopped",
+            ["raises f", "avoid audits", "false accusations", "keeps its stake"],
+        ),
         ("rollouts-stopped", ["suspend honest workers"]),
         ("mask-overlap-stopped", []),
     ],

@@ -15,7 +15,12 @@ from torchbft.protocols.round.features.audit.records import (
     Standing,
 )
 from torchbft.protocols.round.features.audit.selection import drawn_member
-from torchbft.protocols.round.ledger import messages as m
+from torchbft.protocols.round.features.audit.statements import (
+    AuditAnswer,
+    AuditOpening,
+    AuditTimeout,
+    AuditVerdict,
+)
 from torchbft.protocols.round.ledger.assignment import Slice
 from torchbft.pytorch.audit import snapshots
 from torchbft.pytorch.audit.bundle import BundleWriter
@@ -36,10 +41,10 @@ def fingerprints():
     writer.add([encode(OpeningHeader(A, transcript))])
     writer.close()
     statements = (
-        m.AuditVerdict(*HEAD, 3, 1, "fail", 2, witness),
-        m.AuditAnswer(*HEAD, 3, A, witness, B),
-        m.AuditOpening(*HEAD, 3, CLAIM.digest(), True, C, 99),
-        m.AuditTimeout(*HEAD, 3, 1, False),
+        AuditVerdict(*HEAD, 3, 1, "fail", 2, witness),
+        AuditAnswer(*HEAD, 3, A, witness, B),
+        AuditOpening(*HEAD, 3, CLAIM.digest(), True, C, 99),
+        AuditTimeout(*HEAD, 3, 1, False),
     )
     ledger = AuditState((Standing("a"),), (CLAIM,), (Case(3, CLAIM, "b"),))
     draws = [drawn_member(bytes([i]), A, "a", "abcd", 500_000) for i in range(32)]

@@ -6,7 +6,7 @@ import pytest
 
 from torchbft.primitives.wire import encode
 from torchbft.protocols.round.features.rollouts import records as r
-from torchbft.protocols.round.ledger import messages as m
+from torchbft.protocols.round.features.rollouts.statements import RolloutsMade, RolloutVerdict
 from torchbft.pytorch.rl.sampling import gumbel_noise
 
 A, B = bytes([1]) * 32, bytes([2]) * 32
@@ -16,8 +16,8 @@ def test_the_formats_are_frozen():
     order, head = r.Order(r.Ticket(3, "w", A, 1), r.Policy(2, B)), (1, A, 0, 7, "w")
     batch = r.AnnouncedBatch(order, A, 9, "a", 7, 1, ("a",), (("b", "copied"),), ("c",))
     values = (
-        m.RolloutsMade(*head, 3, 2, B, A, 9),
-        m.RolloutVerdict(*head, 3, "wrong-tokens"),
+        RolloutsMade(*head, 3, 2, B, A, 9),
+        RolloutVerdict(*head, 3, "wrong-tokens"),
         r.RolloutBatch(order, ((1, 300), (2,)), (0.5, 1.0)),
         r.RolloutSettings(2, 1, 64, 100, 30.0, A, ("a",)),
         r.RolloutState((order.policy,), (order.ticket,), (batch,), (r.RolloutStanding("w"),), 4),

@@ -4,9 +4,10 @@ import pytest
 import torch
 from hypothesis import given, settings
 from hypothesis import strategies as st
+from torch import nn
 
 from audit_tasks import Plain
-from forged_openings import EDITS, SETTINGS, Forger, bundle, empty_tensor, forger
+from forged_openings import EDITS, SETTINGS, Factored, Forger, bundle, empty_tensor, forger
 from torchbft.protocols.round.features.audit.interface import Duty
 from torchbft.pytorch.audit.bundle import read_sections
 
@@ -82,3 +83,30 @@ def test_only_a_local_cause_excuses_the_sender(error, is_local):
             one.judge(short, claim, Duty.REPLAY)
     else:
         assert one.judge(short, claim, Duty.REPLAY).is_failure
+
+
+def test_a_carry_that_would_exhaust_the_memory_fails_its_sender():
+    class Wide(Factored):
+        def build_model(self):
+            return nn.Sequential(nn.Linear(6, 1000), nn.Linear(1000, 1000), nn.Linear(1000, 3))
+
+    one = Forger(Wide, {})
+    one.snapshots[0]["optimizer/row_var/1.weight"] = torch.ones(1000, 1, 1000, 1)
+    one.snapshots[0]["optimizer/col_var/1.weight"] = torch.ones(1000, 1, 1000)
+    claim, short, _ = one.forged([])
+    assert one.judge(short, claim, Duty.REPLAY).is_failure
+
+
+def test_an_honest_optimizer_may_drop_dimensions():
+    transformers = pytest.importorskip("transformers")
+
+    class Convolved(Plain):
+        def build_model(self):
+            layers = nn.Unflatten(1, (2, 1, 3)), nn.Conv2d(2, 3, (1, 3)), nn.Flatten()
+            return nn.Sequential(*layers)
+
+        def build_optimizer(self, model):
+            return transformers.Adafactor(model.parameters(), lr=0.01, relative_step=False)
+
+    one = Forger(Convolved, {})
+    assert not one.check(*one.forged([]))

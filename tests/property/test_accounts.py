@@ -9,7 +9,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 from msgspec.structs import replace
 
-from credit_runs import NAMES, accounts_of, events_of, staked_run
+from credit_runs import NAMES, accounts_of, credit_harness, events_of, staked_run
 from torchbft.attacks.protocol.agent import Agent
 from torchbft.attacks.protocol.byzantine_peer import peer_builder
 from torchbft.primitives.effects import Broadcast
@@ -22,8 +22,15 @@ from torchbft.protocols.round.features.credit.events import RoundRated
 from torchbft.protocols.round.features.credit.interface import Scored
 from torchbft.protocols.round.features.credit.scores import MAX_SCORE, rate_updates
 from torchbft.protocols.round.features.credit.staking import update_stake
+from torchbft.protocols.round.features.credit.statements import (
+    DepositVote,
+    ScoreReveal,
+    ScoreTimeout,
+    SeatRequest,
+    SetStake,
+)
 from torchbft.protocols.round.ledger import messages as m
-from torchbft.sim.round.features.credit import CreditHarness, application_of, books_violations
+from torchbft.sim.round.features.credit import application_of, books_violations
 from torchbft.sim.round.harness import identity_of
 
 KEYS = st.sampled_from([bytes([index]) * 32 for index in range(4)])
@@ -46,12 +53,14 @@ def test_units_are_conserved_and_no_amount_is_negative(operations: list[tuple]) 
         accounts.Account(bytes([index]) * 32, balance=2**39, stake=999, deposited=2**39 + 999)
         for index in range(3)
     )
-    books = accounts.fund_pool(accounts.Books().put(*opened), 2**39)
+    books = accounts.fund_pool(accounts.Accounts().put(*opened), 2**39)
     for operation, *arguments in operations:
         before, books = books, operation(books, *arguments)
         funded = arguments[0] if operation is accounts.fund_pool else 0
         assert books.total == books.issued == before.issued + funded
-        assert decode(encode(books), accounts.Books, limit=2**16) == books, "counts are at least 0"
+        assert decode(encode(books), accounts.Accounts, limit=2**16) == books, (
+            "counts are at least 0"
+        )
         if operation is accounts.release:
             assert all(books.get(key) == before.get(key) for key in arguments[1])
 
@@ -107,14 +116,14 @@ class Saboteur(Agent):
         pair = tuple(random.sample(seen, min(len(seen), 2)))
         claim = application_of(self.run, random.choice(["x", "y", victim]))
         statements = [
-            m.SetStake(*theirs, 0),
-            m.SetStake(*own, random.choice([0, 10_000, 15_000, 2**62])),
-            m.SeatRequest(*own, claim, random.random() < 0.5),
-            m.SeatRequest(*theirs, claim, True),
-            m.DepositVote(*own, ChainEvent(0, "slash", victim.encode() * 20, 1)),
+            SetStake(*theirs, 0),
+            SetStake(*own, random.choice([0, 10_000, 15_000, 2**62])),
+            SeatRequest(*own, claim, random.random() < 0.5),
+            SeatRequest(*theirs, claim, True),
+            DepositVote(*own, ChainEvent(0, "slash", victim.encode() * 20, 1)),
             m.EvidenceTx(*own, Evidence(Fault.EQUIVOCATION, victim, number, pair)),
-            m.ScoreReveal(*own, bytes(32), random.randbytes(random.choice([0, 7, 8]))),
-            m.ScoreTimeout(*own, max(number - 1, 0), random.random() < 0.5),
+            ScoreReveal(*own, bytes(32), random.randbytes(random.choice([0, 7, 8]))),
+            ScoreTimeout(*own, max(number - 1, 0), random.random() < 0.5),
         ]
         return [effect, *(Broadcast(self.signed(one)) for one in random.sample(statements, 4))]
 
@@ -127,7 +136,7 @@ def test_no_action_of_f_members_costs_an_honest_member_its_stake(seed: int) -> N
     run, random = staked_run(5, admission="stake", balances=balances), Random(seed)
     saboteur = type("Saboteur", (Saboteur,), {"run": run})
     build = peer_builder(saboteur, seed=bytes([seed]), attackers=["d"])
-    harness = CreditHarness(run, seed=seed, byzantine={"d": build})
+    harness = credit_harness(run, seed=seed, byzantine={"d": build})
     harness.start()
     harness.cluster.run(random.uniform(0.3, 3.0))
     harness.cluster.crash(random.choice("abc"))

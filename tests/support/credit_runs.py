@@ -12,8 +12,8 @@ from torchbft.primitives.incentives import Credit, Stake
 from torchbft.primitives.runspec import LATEST_VERSION, RunSpec
 from torchbft.protocols.round.features.credit.rows import AccountRow
 from torchbft.protocols.round.features.credit.summary import summarize_accounts
-from torchbft.sim.round.features.credit import CreditHarness
-from torchbft.sim.round.harness import simulated_run
+from torchbft.sim.round.features.credit import Scores
+from torchbft.sim.round.harness import RoundHarness, simulated_run
 
 NAMES = ("a", "b", "c", "d")
 
@@ -29,7 +29,12 @@ def staked_run(
     return run
 
 
-def play(harness: CreditHarness, until: Callable[[], bool] | None = None) -> CreditHarness:
+def credit_harness(run: RunSpec, *quality: Any, **options: Any) -> RoundHarness:
+    """Return a harness whose updates have a given quality; see ``Scores``."""
+    return RoundHarness(run, parts=[Scores(*quality)], **options)
+
+
+def play(harness: RoundHarness, until: Callable[[], bool] | None = None) -> RoundHarness:
     """Run until a condition holds, by default to the end, and require that no checker objects."""
     harness.start()
     founders = {member.name for member in harness.run.members}.intersection(harness.honest)
@@ -39,13 +44,13 @@ def play(harness: CreditHarness, until: Callable[[], bool] | None = None) -> Cre
     return harness
 
 
-def events_of(harness: CreditHarness, kind: type) -> list[Any]:
+def events_of(harness: RoundHarness, kind: type) -> list[Any]:
     return [event for event in harness.events if isinstance(event, kind)]
 
 
-def accounts_of(harness: CreditHarness) -> dict[str, AccountRow]:
+def accounts_of(harness: RoundHarness) -> dict[str, AccountRow]:
     return summarize_accounts(harness.state).accounts
 
 
-def in_round(harness: CreditHarness, number: int) -> Callable[[], bool]:
+def in_round(harness: RoundHarness, number: int) -> Callable[[], bool]:
     return lambda: harness.state is not None and harness.state.current.number >= number

@@ -13,6 +13,7 @@ from torchbft.cli.verify import describe_failure, print_problems
 from torchbft.primitives.errors import ConfigError
 from torchbft.primitives.runspec import load_run
 from torchbft.report.accounts import describe_pool, describe_sybil_cost, format_accounts
+from torchbft.report.standings import describe_standings
 from torchbft.verify.run_directory import check_files, check_holds_run
 
 
@@ -44,8 +45,10 @@ def accounts(run_dir: RunDirectory = Path(), as_json: Json = False) -> None:
         print_result({"ledger_verified": False, "problems": verdict.problems}, as_json=as_json)
         raise typer.Exit(ExitCode.CHECK_FAILED)
     data = {"ledger_verified": True, "run_id": verdict.run_id, **msgspec.structs.asdict(summary)}
+    data["standings"] = verdict.standings
     lines = (
         format_accounts(summary.accounts),
+        *describe_standings(verdict.standings),
         describe_pool(summary),
         *describe_sybil_cost(summary),
     )

@@ -10,7 +10,6 @@ import typer
 
 from torchbft.primitives.errors import ConfigError
 from torchbft.primitives.runspec import Audit
-from torchbft.report.audits import describe_audits
 from torchbft.verify.findings import Verdict
 
 AuditRate = Annotated[
@@ -67,7 +66,7 @@ def audit_results(verdict: Verdict, directories: list[Path]) -> dict[str, Any]:
         "flagged_auditors": [member.name for member in summary.members if member.flagged],
         "audit_overhead": summary.overhead,
         "audits": summary,
-        "audit_result": describe_audits(summary),
+        "audit_result": summary.describe(),
     }
     if summary.exact:  # every honest panel member wrote the same file
         copies = (path for folder in directories for path in folder.glob("evidence/*.evidence"))

@@ -14,7 +14,13 @@ from torchbft.cli.output import print_status
 from torchbft.net.endpoint import Contact, Endpoint
 from torchbft.net.guests import GuestServer
 from torchbft.net.metering import Meter
-from torchbft.node.invitations.desk import MAX_LISTED, InvitationDesk, Query, Stage, wrong_run_error
+from torchbft.node.invitations.desk import (
+    MAX_LISTED,
+    InvitationHandler,
+    Query,
+    Stage,
+    wrong_run_error,
+)
 from torchbft.node.invitations.records import Invitation, InvitationStore, format_time
 from torchbft.node.invitations.request import JoinRequest
 from torchbft.primitives.errors import ConfigError
@@ -28,7 +34,7 @@ LINGER_SECONDS = 30.0
 """How long guests have to fetch the signed file. Later ones get it from the founder's node."""
 
 
-class FoundingDesk(InvitationDesk):
+class FoundingDesk(InvitationHandler):
     """Builds the roster from the guests' requests, and collects everyone's signature on it.
 
     Args:
@@ -61,7 +67,7 @@ class FoundingDesk(InvitationDesk):
         self.final: RunSpec | None = None
 
     def check_invitation(self, invitation: Invitation) -> None:
-        """See ``InvitationDesk``."""
+        """See ``InvitationHandler``."""
         if invitation.nonce not in self._invitations:
             raise wrong_run_error()
 
@@ -100,7 +106,7 @@ class FoundingDesk(InvitationDesk):
         return replace(run, signatures=()).signed(self._own.name, self._identity)
 
     def progress(self, invitation: Invitation, query: Query) -> tuple[Stage, RunSpec, str]:
-        """See ``InvitationDesk``."""
+        """See ``InvitationHandler``."""
         name, signature = invitation.holder, query.signature
         if self.final is not None:
             if query.known == self.dumped(self.final)[1]:

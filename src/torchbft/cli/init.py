@@ -40,6 +40,7 @@ from torchbft.cli.run_summary import record_signed
 from torchbft.net.ports import is_loopback
 from torchbft.node.launch import PeerKeys
 from torchbft.primitives.errors import ConfigError
+from torchbft.primitives.features import check_conflicts
 from torchbft.primitives.ids import parse_peer_id
 from torchbft.primitives.incentives import default_tables
 from torchbft.primitives.printable import shell_path
@@ -63,7 +64,6 @@ from torchbft.primitives.runspec import (
 from torchbft.runfile.runnable import (
     DEFAULT_RULE_MEMBERS,
     LARGE_RUN_RULE,
-    check_auditable,
     check_readable,
 )
 
@@ -307,13 +307,18 @@ def _complete_run(run: RunSpec, task: str) -> tuple[RunSpec, bool]:
     if task:
         with report_if_slow("loading PyTorch and the task"):
             run = pin_task(run, task, is_draft=True)
+        if run.stake and run.is_exact:
+            print_status(
+                "note: a member that leaves an audit unanswered for a day loses its stake; to change"
+                " that, set silence_limit, in seconds, under [stake]"
+            )
         if run.audit and not run.is_exact:
             print_status(
                 "note: with kept optimizer state, members on different hardware check every audit"
                 ' step by step; to avoid that, use --exact or set inner_state = "reset"'
             )
     else:
-        check_auditable(run)
+        check_conflicts(run, is_draft=False)
         print_status("note: without --task, code and data are not pinned and cannot be replayed")
         if run.data.mode == "assigned" and not run.data.samples:
             draft_error(replace(run, data=Data(mode="private")))

@@ -18,6 +18,7 @@ from torchbft.report.compression import compression_stats
 from torchbft.report.consensus_stats import consensus_stats
 from torchbft.report.gossip import gossip_view
 from torchbft.report.run_view import LEDGER, UNSIGNED, load_run_view
+from torchbft.report.standings import standings_view
 
 
 def report(
@@ -65,12 +66,13 @@ def report(
         "unverified_reports": unverified_reports(view, verdict),
         "model": verdict.model if verdict else None,
         "audits": (audits := audit_view(view, verdict)),
+        "standings": standings_view(view, verdict),
         "gossip": gossip_view(view),
         "sources": {
             "gossip": UNSIGNED,
             **dict.fromkeys(("ordering", "rounds", "unverified_reports", *compression), UNSIGNED),
             **dict.fromkeys(("accusations", "model"), LEDGER),
-            "matrix": view.source,
+            **dict.fromkeys(("matrix", "standings"), view.source),
             "audits": audits.source,
         },
     }

@@ -3,9 +3,12 @@
 from __future__ import annotations
 
 import os
-from collections.abc import Sequence
+import time
+from collections import Counter
+from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import ProcessPoolExecutor
-from itertools import repeat
+from contextlib import ExitStack
+from functools import partial
 from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
@@ -15,12 +18,14 @@ from torchbft.cli.output import ExitCode, print_result, print_status
 from torchbft.primitives.children import safe_child_imports
 from torchbft.primitives.digests import sha256
 from torchbft.primitives.errors import ConfigError
+from torchbft.primitives.runspec import LATEST_VERSION
 
 if TYPE_CHECKING:
     from torchbft.sim.round.fuzz import RoundSimResult
 
 MAX_SEEDS = 1_000_000
 """More than this is almost certainly a typo."""
+PROGRESS_SECONDS = 30.0
 MAX_FAILURES_SHOWN = 10
 """Failures printed to stderr. The JSON output lists all of them."""
 
@@ -33,6 +38,17 @@ def sim(
     byzantine: Annotated[int, typer.Option(help="Number of Byzantine peers.", min=0)] = 2,
     jobs: Jobs = 0,
     as_json: Json = False,
+    features: Annotated[
+        str | None,
+        typer.Option(
+            help="Let each seed draw some of these features: all, or a list of audits,"
+            " adaptive_steps, overlap, credit, stake and rollouts."
+        ),
+    ] = None,
+    run_version: Annotated[
+        int,
+        typer.Option(help="With --features: whose ledger rules apply.", min=2, max=LATEST_VERSION),
+    ] = LATEST_VERSION,
 ) -> None:
     """Simulate rounds with crashes, network faults and attackers.
 
@@ -41,15 +57,33 @@ def sim(
     (liveness). The same seed always gives the same trace hash. With a single seed, its scenario is
     printed. Exits with 1 if any seed violates safety or liveness.
 
+    With --features, members also come and go, side jobs fail or are slow, and attackers mix their
+    tricks and mutate their statements. The features' guarantees are checked, and the run must end.
+
     Example: torchbft sim --seeds 200 --peers 7 --byzantine 2 --json
     """
-    results = run_seeds(parse_seeds(seeds), peers, byzantine, jobs or os.cpu_count() or 1)
+    from torchbft.sim.round import feature_fuzz, fuzz
+
+    play: Callable[[int], RoundSimResult] = partial(fuzz.run, peers=peers, byzantine=byzantine)
+    options = f"--peers {peers} --byzantine {byzantine}"
+    allowed = () if features is None else feature_fuzz.parse_features(features)
+    if allowed:
+        play = partial(
+            feature_fuzz.run, peers=peers, byzantine=byzantine, allowed=allowed, version=run_version
+        )
+        options += f" --features {','.join(allowed)} --run-version {run_version}"
+    elif run_version != LATEST_VERSION:
+        what, hint = "needs --features", "without it, each seed draws its version"
+        raise ConfigError(what, where="--run-version", hint=hint, code="conflicting-options")
+    results = run_seeds(parse_seeds(seeds), play, jobs or os.cpu_count() or 1)
     data = summarize(results, peers, byzantine)
+    drawn = Counter(name for result in results for name in result.parameters.features)
+    data["features"] = dict.fromkeys(allowed, 0) | drawn
     for failure in data["failures"][:MAX_FAILURES_SHOWN]:
         seed = failure["seed"]
         print_status(
             f"seed {seed}: {'; '.join(failure['what'])}\nscenario: {failure['drawn']}\n"
-            f"reproduce: torchbft sim --seeds {seed}-{seed} --peers {peers} --byzantine {byzantine}"
+            f"reproduce: torchbft sim --seeds {seed}-{seed} {options}"
         )
     if len(results) == 1 and not data["failures"]:
         print_status(f"scenario: {results[0].parameters.describe()}")
@@ -58,6 +92,8 @@ def sim(
         f" {data['liveness_failures']} liveness failures; {data['rounds_signed']} rounds signed,"
         f" {data['rounds_void']} void; trace hash {data['trace_hash'][:16]}…"
     )
+    if allowed:
+        text += f"\nseeds by feature: {', '.join(f'{x} {n}' for x, n in data['features'].items())}"
     print_result(data, as_json=as_json, text=text)
     if data["failures"]:
         raise typer.Exit(ExitCode.CHECK_FAILED)
@@ -81,14 +117,24 @@ def parse_seeds(text: str) -> range:
     return seeds
 
 
-def run_seeds(seeds: range, peers: int, byzantine: int, jobs: int) -> list[RoundSimResult]:
+def run_seeds(
+    seeds: range, play: Callable[[int], RoundSimResult], jobs: int
+) -> list[RoundSimResult]:
     """Simulate each seed in up to ``jobs`` processes, and return the results in seed order."""
-    from torchbft.sim.round.fuzz import run
-
-    if jobs == 1 or len(seeds) == 1:
-        return [run(seed, peers, byzantine) for seed in seeds]
-    with safe_child_imports(), ProcessPoolExecutor(max_workers=min(jobs, len(seeds))) as pool:
-        return list(pool.map(run, seeds, repeat(peers), repeat(byzantine)))
+    with ExitStack() as stack:
+        running: Iterator[RoundSimResult] = map(play, seeds)
+        if jobs > 1 and len(seeds) > 1:
+            stack.enter_context(safe_child_imports())
+            pool = stack.enter_context(ProcessPoolExecutor(max_workers=min(jobs, len(seeds))))
+            running = pool.map(play, seeds)
+        results, reported_at = [], time.monotonic()
+        for result in running:
+            results.append(result)
+            if time.monotonic() > reported_at + PROGRESS_SECONDS:
+                failed = sum(bool(x.safety_violations or x.liveness_failures) for x in results)
+                print_status(f"{len(results):,} of {len(seeds):,} seeds done, {failed:,} failed")
+                reported_at = time.monotonic()
+        return results
 
 
 def summarize(results: Sequence[RoundSimResult], peers: int, byzantine: int) -> dict[str, Any]:

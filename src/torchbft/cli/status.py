@@ -14,10 +14,11 @@ from torchbft.cli.verify import describe_failure
 from torchbft.inference.serving_log import describe_summary, read_summary
 from torchbft.node.invitations.records import describe_open_invitations
 from torchbft.report.accusations import has_claim_of_proof, ledger_accusations, unverified_reports
-from torchbft.report.audits import audit_view, describe_audits
+from torchbft.report.audits import audit_view
 from torchbft.report.consensus_stats import consensus_stats
 from torchbft.report.gossip import gossip_view
 from torchbft.report.run_view import LEDGER, UNSIGNED, PeerView, RunView, load_run_view
+from torchbft.report.standings import describe_standings, standings_view
 from torchbft.verify.findings import Verdict
 
 
@@ -66,7 +67,9 @@ def status(
             render_status(view, now=now, width=width, ascii_only=ascii_only, verdict=verdict)
         )
         if audits := audit_view(view, verdict).summary:
-            print_result(None, as_json=False, text=f"audits: {describe_audits(audits)}")
+            print_result(None, as_json=False, text=f"audits: {audits.describe()}")
+        for line in describe_standings(standings_view(view, verdict)):
+            print_result(None, as_json=False, text=line)
         for line in () if view.end else describe_open_invitations(run_dir, now):
             print_result(None, as_json=False, text=f"invitation: {line}")
     if view.end and view.end.status == "halted":
@@ -104,6 +107,7 @@ def status_data(view: RunView, now: float, verdict: Verdict | None = None) -> di
         "ordering": consensus_stats(view, verdict),
         "unverified_reports": unverified_reports(view, verdict),
         "audits": audit_view(view).summary,
+        "standings": standings_view(view),
         "end": view.end,
         "gossip": gossip_view(view),
         "run_file_problem": view.spec_problem,

@@ -11,7 +11,6 @@ import typer
 from torchbft.cli.chain import check_anchors
 from torchbft.cli.options import Json, RunDirectory
 from torchbft.cli.output import ExitCode, print_result, print_status
-from torchbft.report.audits import describe_audits
 from torchbft.verify.findings import Verdict
 from torchbft.verify.run_directory import check_holds_run
 
@@ -72,16 +71,15 @@ def verify(
         "signed_root": last.root if last else "",
         "audits": verdict.audits,
     }
+    data |= {key: one for key, one in verdict.summaries.items() if hasattr(one, "describe")}
     if verdict.accounts is not None:
         data["accounts"] = verdict.accounts.accounts
-    if verdict.rollouts is not None:
-        data["rollouts"] = verdict.rollouts
     text = describe_failure(verdict)
     if verdict.ok:
         what = "verified" if verdict.model else "verified the ledger only"
         text = f"{what}: run {verdict.run_id}: {counts}\n{verdict.model_summary}"
-        text += f"\naudits: {describe_audits(verdict.audits.summary)}" if verdict.audits else ""
-        text += f"\nrollouts: {verdict.rollouts.describe()}" if verdict.rollouts else ""
+        for key, one in verdict.summaries.items():
+            text += f"\n{key}: {one.describe()}" if hasattr(one, "describe") else ""
         text += f"\n{anchored.summary}" if anchored else ""
     if anchor:
         data["anchor"] = anchored

@@ -19,8 +19,8 @@ from torchbft.integrations import loaders
 from torchbft.primitives.errors import ConfigError, MisuseError
 from torchbft.primitives.runspec import RunSpec, load_run
 from torchbft.pytorch.data import MapStyle
+from torchbft.pytorch.extension import LossFunction
 from torchbft.pytorch.round.cycle import Measured
-from torchbft.pytorch.scoring import LossFunction
 from torchbft.pytorch.session import Swarm, join
 
 SHARDED_HINT = "each process needs the whole model: train on one device or with DDP"

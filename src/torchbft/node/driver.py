@@ -7,9 +7,7 @@ it, and hands each effect to one of these services:
 - ``ModelService`` aggregates rounds, and fetches the agreed state when this peer is behind.
 - ``TrainerSession`` exchanges rounds and updates with the trainer process.
 - ``MembershipService`` follows membership changes and the operator's proposals.
-- ``AuditService`` keeps and fetches what audits need, and has the trainer run their replays.
-- ``ChainBridge`` anchors checkpoints and confirms deposits, in a run that settles on a chain.
-- ``RolloutService`` moves rollouts, and has the trainer generate and check them.
+- A ``FeatureService`` does the work of each optional feature that the run enables.
 - ``NodeLifecycle`` ends the run and decides when the process exits.
 - ``TelemetrySubscriber`` writes the trace, the status file and the metrics.
 
@@ -26,9 +24,8 @@ import time
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import AsyncExitStack
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
-from torchbft.chain import require_web3
 from torchbft.cometbft import adapter as cometbft
 from torchbft.cometbft.sync.state_sync import TrustedHead
 from torchbft.net.control import ControlChannel
@@ -40,9 +37,7 @@ from torchbft.net.payloads.plane import DataPlane
 from torchbft.net.ports import bind_host
 from torchbft.node.admin import ADMIN_SIGNAL, pop_void_request
 from torchbft.node.context import HostedPeer, NodeContext
-from torchbft.node.features.audit import AuditService
-from torchbft.node.features.credit import CreditService
-from torchbft.node.features.rollouts import RolloutService
+from torchbft.node.feature_service import FeatureService
 from torchbft.node.fingerprints import FINGERPRINT, Fingerprints
 from torchbft.node.invitations.service import InvitationService
 from torchbft.node.ipc import IpcEndpoint
@@ -60,14 +55,12 @@ from torchbft.node.telemetry.subscriber import TelemetrySubscriber
 from torchbft.node.trainer_session import TrainerSession
 from torchbft.primitives import telemetry
 from torchbft.primitives.evidence import Fault
+from torchbft.primitives.features import parts
 from torchbft.primitives.ids import PeerId, Round
 from torchbft.primitives.keys import KeyRing, SigningKey
 from torchbft.primitives.runspec import RunSpec
 from torchbft.protocols import peer as peers
 from torchbft.protocols.gossip.messages import CLOSING, GOSSIP
-from torchbft.protocols.round.features.audit.interface import AuditPlan
-from torchbft.protocols.round.features.credit.interface import ScoreUpdates, StakeOrderEnded
-from torchbft.protocols.round.features.rollouts.interface import RolloutPlan
 from torchbft.protocols.round.roles import interface as rounds
 from torchbft.storage.atomic_file import load_value, save_value
 from torchbft.storage.keystore import load_contacts, load_keyring, member_entry
@@ -76,9 +69,6 @@ from torchbft.storage.payloads import PayloadStore
 from torchbft.storage.run_archive import archive_previous_run
 from torchbft.storage.wal import AppendLog
 from torchbft.tensors.pipeline import UpdatePipeline
-
-if TYPE_CHECKING:
-    from torchbft.node.features.chain import ChainBridge
 
 LOGS = ("votes", "blocks", "statements")
 COMETBFT_LOGS = ("statements",)
@@ -133,7 +123,7 @@ class PeerHost:
         self._link, self._build, self._listen = link, build, listen
         self._engine, self._head, self._metrics_port = engine, head, metrics_port
         self._orderer: cometbft.ConsensusAdapter | None = None
-        self._bridge: ChainBridge | None = None
+        self._features: list[FeatureService] = []
         self._pipeline, self._meter = UpdatePipeline.from_run(run), Meter()
         self._effects = EffectLoop(lambda error: self._lifecycle.fail(error))
 
@@ -148,7 +138,9 @@ class PeerHost:
             stack.callback(self._effects.close, wait=True)  # the lock outlasts the last write
             self._open_storage(stack)
             self._create_services(stack, lock)
-            self._open_bridge(stack)
+            for create in parts("node", self._run):
+                self._features.append(service := create(self._node))
+                stack.callback(service.close)
             stack.callback(self._effects.stop)
             await self._start(stack)
             return await self._lifecycle.exit_code
@@ -205,10 +197,7 @@ class PeerHost:
             node, self._member, self._identity, self._membership.reload
         )
         stack.push_async_callback(self._invitations.close)
-        self._credit = CreditService(node)
         self._payloads = PayloadService(node)
-        self._audits = AuditService(node)
-        self._rollouts = RolloutService(node)
         self._model = ModelService(node, self._payloads)
         stack.callback(self._model.state_sync.close)
         self._fingerprints = Fingerprints(node)
@@ -218,19 +207,10 @@ class PeerHost:
             node, self._model, self._lifecycle, self._fingerprints, lock, self._secret
         )
 
-    def _open_bridge(self, stack: AsyncExitStack) -> None:
-        if self._run.chain:
-            require_web3()
-            from torchbft.node.features.chain import open_bridge
-
-            self._bridge = stack.enter_context(open_bridge(self._node))
-
     def _handlers(self) -> dict[type, Callable[[Any], None]]:
         emit = self._node.emit
         return {
             rounds.StartTraining: self._start_training,
-            AuditPlan: self._audits.on_plan,
-            RolloutPlan: self._rollouts.on_plan,
             rounds.StopTraining: self._trainer.stop_round,
             rounds.OfferPayload: self._payloads.offer,
             rounds.FetchPayload: self._payloads.fetch,
@@ -241,8 +221,6 @@ class PeerHost:
             rounds.Halt: self._lifecycle.halt,
             rounds.Finished: self._lifecycle.finish,
             rounds.ProposalStatus: self._membership.on_proposal_status,
-            ScoreUpdates: self._credit.score,
-            StakeOrderEnded: self._credit.on_order_ended,
             peers.EraseKey: self._membership.erase_key,
             peers.BlockCommitted: self._on_block,
             peers.SubmitToEngine: self._submit_to_engine,
@@ -251,6 +229,7 @@ class PeerHost:
             rounds.ReportFault: emit,
             rounds.Waiting: emit,
             peers.PeerSuspected: emit,
+            **{kind: x for service in self._features for kind, x in service.handlers().items()},
         }
 
     async def _start(self, stack: AsyncExitStack) -> None:
@@ -269,8 +248,7 @@ class PeerHost:
         self._model.resume()
         node.emit(StatusChanged({"phase": "starting", "round": 0}, urgent=True))
         self._effects.start(node.machine, node.control, self._handlers(), self._logs)
-        self._membership.reload()
-        self._credit.reload()
+        self._reload()
         if node.model.ready:
             self._model.publish_state()
         if self._run.ledger.kind != "embedded":
@@ -306,23 +284,27 @@ class PeerHost:
         self._orderer.failed.add_done_callback(failed)
 
     def _start_training(self, effect: rounds.StartTraining) -> None:
-        self._audits.resume()
-        self._trainer.start_round(effect, self._rollouts.training)
+        for service in self._features:
+            service.on_training()
+        self._trainer.start_round(effect)
+
+    def _reload(self) -> None:
+        self._membership.reload()
+        for service in self._features:
+            service.reload()
 
     def _submit_to_engine(self, effect: peers.SubmitToEngine) -> None:
         if self._orderer is not None:
             self._orderer.on_tx_admitted()
 
     def _on_block(self, block: peers.BlockCommitted) -> None:
-        if self._bridge is not None:
-            self._bridge.on_block(block.events)
+        for service in self._features:
+            service.on_block(block)
         self._payloads.follow_round(self._model.state_sync.follow_round())
         self._membership.update_roster()
         self._invitations.publish_candidates()
         if is_voted_out(self._node.state, self._member, self._folder):
             self._lifecycle.voted_out()
-        self._credit.on_block(block)
-        self._rollouts.on_block(block)
         self._node.emit(block)
         self._payloads.on_block(block)
 
@@ -335,8 +317,8 @@ class PeerHost:
             began = time.thread_time()
             self._orderer.on_message(sender, message[1:])
             self._node.control.charge(sender, time.thread_time() - began)
-        elif self._bridge is not None and kind == self._bridge.tag:
-            self._bridge.on_message(sender, message[1:])
+        elif any(service.on_message(sender, message) for service in self._features):
+            return
         elif kind == FINGERPRINT:
             self._fingerprints.on_message(sender, message[1:])
         elif message == FINISHED:
@@ -350,24 +332,23 @@ class PeerHost:
         if connected:
             self._lifecycle.shutdown.on_connected(peer)
             self._fingerprints.on_connected(peer)
-            if self._bridge is not None:
-                self._bridge.on_connected(peer)
+            for service in self._features:
+                service.on_connected(peer)
         self._node.emit(StatusChanged({"connected": sorted(self._node.control.connected())}))
 
     def _on_fault(self, peer: PeerId, fault: Fault | None, reason: str) -> None:
         self._node.emit(peers.PeerSuspected(peer, fault or "misbehaviour", reason))
 
     def _on_stored(self, sender: PeerId | None, root: bytes) -> None:
-        """Handle a completed download, which is either a state copy or an update."""
+        """Handle a completed download, which is a state copy, an update or a feature's blob."""
         if not self._effects.stopped and not self._model.state_sync.on_stored(root):
             self._payloads.validate(root)
-            self._audits.on_stored(root)
-            self._rollouts.on_stored(root)
+            for service in self._features:
+                service.on_stored(root)
 
     def _on_admin_signal(self) -> None:
         """Pick up what ``torchbft vote`` or ``torchbft void`` left in the peer directory."""
-        self._membership.reload()
-        self._credit.reload()
+        self._reload()
         reason, unsigned = pop_void_request(self._folder), self._node.state.unsigned_round
         if reason is None:
             return

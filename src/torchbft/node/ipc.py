@@ -139,6 +139,7 @@ class OpenRound(wire.Wire, frozen=True, tag="open"):
     steps: wire.Count = 0
     offset: int = -1
     ahead: NextRound | None = None
+    batches: tuple[wire.Count, ...] | None = None
 
 
 class CloseRound(wire.Wire, frozen=True, tag="close"):

@@ -37,6 +37,7 @@ class TrainingAssignment:
     steps: int = 0
     offset: int = -1
     ahead: TrainingAssignment | None = None
+    batches: tuple[int, ...] | None = None
 
 
 class TrainerPort:
@@ -177,6 +178,7 @@ class TrainerPort:
                 work.steps,
                 work.offset,
                 ahead,
+                work.batches,
             )
             self._training, self._submitted, self._next = work.round, False, None
             self._send(message, state, positions)

@@ -13,8 +13,7 @@ from torchbft.node.model_service import ModelService
 from torchbft.node.telemetry.events import NodeStarted, UpdateStored
 from torchbft.node.trainer_port import TrainingAssignment
 from torchbft.primitives.ids import Round
-from torchbft.protocols.round.features.pacing.ledger import sample_count
-from torchbft.protocols.round.ledger.assignment import Assignment, sample_indices
+from torchbft.protocols.round.ledger.assignment import Assignment, sample_count, sample_indices
 from torchbft.protocols.round.ledger.messages import derive_secret
 from torchbft.protocols.round.roles import interface as rounds
 from torchbft.storage.lock import DirectoryLock
@@ -46,14 +45,12 @@ class TrainerSession:
         """Start reading the trainer's messages."""
         self._port.listen(self._on_delivery)
 
-    def start_round(
-        self, effect: rounds.StartTraining, rollouts: tuple[int, ...] | None = None
-    ) -> None:
-        """Assign a round to the trainer, with its seed, and its samples or batches of rollouts."""
+    def start_round(self, effect: rounds.StartTraining) -> None:
+        """Assign a round to the trainer, with its seed, and its samples or batches."""
         self._node.emit(effect)
         ahead = self._plan(effect.round + 1, effect.upcoming) if effect.upcoming else None
-        plan = replace(self._plan(effect.round, effect.assignment), ahead=ahead)
-        self._port.assign(plan if rollouts is None else replace(plan, positions=rollouts))
+        plan = self._plan(effect.round, effect.assignment)
+        self._port.assign(replace(plan, ahead=ahead, batches=effect.batches))
 
     def stop_round(self, effect: rounds.StopTraining) -> None:
         """Have the trainer give up a round for which it is too slow."""

@@ -6,11 +6,6 @@ from typing import Annotated
 
 import msgspec
 
-from torchbft.primitives.incentives import Stake
-
-MIN_ANCHORS_PER_TIMEOUT = 4
-"""So that a few checkpoints that fail do not close the contract."""
-
 _Seconds = Annotated[int, msgspec.Meta(ge=1, le=10 * 365 * 86_400)]
 
 
@@ -29,20 +24,3 @@ class Chain(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_only=Tru
     """Seconds without a checkpoint after which the contract closes and all stake is free."""
     challenge_period: _Seconds = 3600
     """Seconds from the final checkpoint until the contract closes, to report conflicting ones."""
-
-
-def chain_error(chain: Chain | msgspec.UnsetType, stake: Stake | msgspec.UnsetType) -> str | None:
-    """Return why a run file's ``[chain]`` and ``[stake]`` tables do not fit together, or None."""
-    on_chain = stake is not msgspec.UNSET and stake.on_chain
-    if chain is msgspec.UNSET:
-        return "stake.on_chain = true needs a [chain] table with a chain_id" if on_chain else None
-    if stake is msgspec.UNSET or not on_chain:
-        return "[chain] needs a [stake] table with on_chain = true"
-    if any(int(address, 16) == 0 for address in stake.addresses.values()):
-        return "stake.addresses has the zero address; torchbft chain key prints a member's address"
-    if chain.timeout < MIN_ANCHORS_PER_TIMEOUT * chain.anchor_interval:
-        return (
-            f"chain.timeout must be at least {MIN_ANCHORS_PER_TIMEOUT} times"
-            f" chain.anchor_interval ({chain.anchor_interval}), got {chain.timeout}"
-        )
-    return None

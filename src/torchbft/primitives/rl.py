@@ -2,14 +2,9 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Annotated
+from typing import Annotated
 
 import msgspec
-
-from torchbft.primitives.errors import ConfigError
-
-if TYPE_CHECKING:
-    from torchbft.primitives.runspec import RunSpec
 
 MAX_STALENESS = 16
 
@@ -36,34 +31,3 @@ class Rl(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_only=True):
     """Seconds after which a learner reports an announced batch that it cannot fetch."""
     max_batch_bytes: Annotated[int, msgspec.Meta(ge=1, le=2**30)] = 2**24
     """A larger batch is rejected without being fetched."""
-
-
-def rl_error(run: RunSpec) -> ConfigError | None:
-    """Return why a run's other settings do not fit its ``[rl]`` table or its lack of one."""
-    if run.rl is msgspec.UNSET:
-        return None
-    if run.version == 1:
-        return _invalid("[rl] needs version = 2, got 1", "set version = 2", code="needs-version-2")
-    training = run.training
-    conflicts = {
-        "[audit]: a learner's round cannot be replayed": run.audit is not msgspec.UNSET,
-        "[gossip]: rollouts need one agreed policy in every round": run.is_gossip,
-        "private data: learners must know the prompts": run.data.mode == "private",
-        "training.overlap: generation already overlaps with training": training.is_overlapped,
-        "training.adaptive_steps: every learner gets equally many rollouts": training.is_adaptive,
-    }
-    for what in (what for what, applies in conflicts.items() if applies):
-        what = f"reinforcement learning cannot be combined with {what}"
-        return _invalid(what, "remove that setting", code="rl-unsupported")
-    share, parts = (
-        training.inner_steps * training.accumulate * training.batch_size,
-        run.rl.batches_per_round,
-    )
-    if share % parts:
-        what = f"rl.batches_per_round must divide the {share} prompts of a round, got {parts}"
-        return _invalid(what, "change it or training.batch_size", code="rl-batches")
-    return None
-
-
-def _invalid(what: str, remedy: str, *, code: str) -> ConfigError:
-    return ConfigError(what, where="run file", hint=f"{remedy}, and sign again", code=code)

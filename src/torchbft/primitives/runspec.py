@@ -17,14 +17,15 @@ import msgspec
 import tomli_w
 
 from torchbft.primitives import wire
-from torchbft.primitives.chain_settings import Chain, chain_error
+from torchbft.primitives.chain_settings import Chain
 from torchbft.primitives.digests import sha256
 from torchbft.primitives.errors import ConfigError, DecodeError
 from torchbft.primitives.faults import FaultModel
+from torchbft.primitives.features import check_conflicts, check_version, features
 from torchbft.primitives.ids import PeerId
-from torchbft.primitives.incentives import Credit, Stake, incentives_error
+from torchbft.primitives.incentives import Credit, Stake
 from torchbft.primitives.keys import SigningKey, verify
-from torchbft.primitives.rl import Rl, rl_error
+from torchbft.primitives.rl import Rl
 from torchbft.primitives.toml import decode_toml, read_text, unicode_forms
 
 RUN_FILE_VERSION = 1
@@ -480,7 +481,6 @@ class RunSpec(_Table, frozen=True):
             raise _invalid("two members share a key", code="duplicate-key")
         self._check_addresses()
         self._check_assignment_size()
-        self.check_training()
         if not self.contributors or not self.validators:
             raise _invalid(
                 "a run needs at least one contributor and one validator", code="no-members"
@@ -493,10 +493,6 @@ class RunSpec(_Table, frozen=True):
                 where="run file",
                 hint="upgrade torchbft, or correct the version and let the members sign again",
             )
-        if self.version == RUN_FILE_VERSION and self.storage is not msgspec.UNSET:
-            raise _invalid("[storage] needs version = 2, got 1", code="needs-version-2")
-        if self.version == RUN_FILE_VERSION and self.audit is not msgspec.UNSET:
-            raise _invalid("[audit] needs version = 2, got 1", code="needs-version-2")
         for member in self.members:
             body = voting_body(member.name, bytes.fromhex(member.voting), epoch=0)
             certificate = bytes.fromhex(member.voting_certificate)
@@ -505,56 +501,12 @@ class RunSpec(_Table, frozen=True):
                     f"invalid voting_certificate of {member.name!r}", code="key-certificate"
                 )
         _ = self.contributor_faults
-        if (conflict := incentives_error(self) or rl_error(self)) is not None:
-            raise conflict
-        if (what := chain_error(self.chain, self.stake)) is not None:
-            raise _invalid(what, code="chain-settings")
+        self.check_training()
+        for feature in features():
+            if feature.is_enabled(self):
+                feature.check(self)
         if self.ledger.kind == "cometbft":
             self._check_connections()
-        if self.gossip is not msgspec.UNSET:
-            self._check_gossip(self.gossip)
-        self._check_version_3()
-
-    def _check_version_3(self) -> None:
-        outer = self.outer
-        for key, value in (
-            ("training.local", self.training.local),
-            ("outer.adaptive", outer.adaptive),
-            ("outer.orthogonalize", outer.orthogonalize),
-        ):
-            if self.version < 3 and value is not msgspec.UNSET:
-                what = f"{key} needs version = 3, got {self.version}"
-                hint = "remove the key, or set version = 3, and let the members sign again"
-                raise ConfigError(what, where="run file", hint=hint, code="needs-version-3")
-
-    def _check_gossip(self, gossip: Gossip) -> None:
-        """Reject what does not work in a gossip run. ``check_runnable`` checks the graph."""
-        if self.version == RUN_FILE_VERSION:
-            raise _invalid("[gossip] needs version = 2, got 1", code="needs-version-2")
-        closed = ", ".join(m.name for m in self.members if not (m.host and m.port))
-        idle = ", ".join(m.name for m in self.members if not m.contributor)
-        unset, training = msgspec.UNSET, self.training
-        needs_ledger = "it needs a ledger in every round; drop it, or [gossip] (--topology)"
-        conflicts = (
-            (self.audit is not unset, "[audit] (--audit-rate)", needs_ledger),
-            (self.stake is not unset, "[stake] (--stake)", needs_ledger),
-            (self.credit is not unset, "[credit] (--credit)", needs_ledger),
-            (training.is_overlapped, "overlap", "set staleness under [gossip] instead"),
-            (training.is_adaptive, "adaptive_steps", "set staleness under [gossip] instead"),
-            (self.outer.adaptive, "outer.adaptive", "a member sees only its own update; drop it"),
-            (closed, f"members without an open port ({closed})", "give them a host and a port"),
-            (idle, f"members that do not contribute ({idle})", "set contributor = true"),
-            (gossip.staleness and gossip.steps > 1, "staleness and steps > 1", "set steps = 1"),
-            (
-                gossip.edges and gossip.topology != "edges",
-                f'edges and topology = "{gossip.topology}"',
-                'set topology = "edges", or edges = []',
-            ),
-        )
-        for is_set, setting, hint in conflicts:
-            if is_set:
-                what = f"[gossip] does not work with {setting}"
-                raise ConfigError(what, where="run file", hint=hint, code="gossip-unsupported")
 
     def _check_connections(self) -> None:
         """Check that each member has a unique CometBFT node id and port."""
@@ -577,32 +529,20 @@ class RunSpec(_Table, frozen=True):
                 )
 
     def check_training(self) -> None:
-        """Check that the other settings allow ``overlap``, ``adaptive_steps`` and ``local``."""
-        training = self.training
-        for key in ("overlap", "adaptive_steps"):
-            value = getattr(training, key)
-            if value is not msgspec.UNSET and self.version == RUN_FILE_VERSION:
-                raise _invalid(f"training.{key} needs version = 2, got 1", code="needs-version-2")
-            if value is True and training.contribution != "pseudo_gradient":
-                what = f'training.{key} needs contribution = "pseudo_gradient"'
-                raise _invalid(f"{what}, got {training.contribution!r}", code="needs-inner-steps")
-        if training.local and (self.audit or self.rl):
-            raise ConfigError(
-                f"training.local cannot be combined with [{'audit' if self.audit else 'rl'}]: other"
-                " members must run the same model, and local tensors are never sent",
-                where="run file",
-                code="local-unsupported",
-                hint="remove one of the two",
-            )
-        used = [key for key in ("audit", "credit", "stake") if getattr(self, key)]
-        if training.is_overlapped and used:
-            raise ConfigError(
-                f"overlap = true cannot be combined with [{used[0]}]: a round then starts from a"
-                " member's own weights, so nobody else can replay or score it",
-                where="run file",
-                code="overlap-unsupported",
-                hint="remove one of the two; adaptive_steps works with both",
-            )
+        """Check that the run's version has its settings, and that they work together."""
+        training, outer, unset = self.training, self.outer, msgspec.UNSET
+        for key, value, needed in (
+            ("[storage]", self.storage, 2),
+            ("training.overlap", training.overlap, 2),
+            ("training.adaptive_steps", training.adaptive_steps, 2),
+            ("training.local", training.local, 3),
+            ("outer.adaptive", outer.adaptive, 3),
+            ("outer.orthogonalize", outer.orthogonalize, 3),
+            ("stake.silence_limit", self.stake and self.stake.silence_limit, 3),
+        ):
+            if value is not unset:  # an older release does not even read the key
+                check_version(key, self.version, needed)
+        check_conflicts(self)
 
     def _check_assignment_size(self) -> None:
         """Check that a round's sample assignment fits in the ledger state."""

@@ -198,6 +198,26 @@ class VoteCount(msgspec.Struct, frozen=True):
         return f"{count}; missing: {', '.join(self.missing)}"
 
 
+class MemberStanding(msgspec.Struct, frozen=True):
+    """Whether a member counts, and why not.
+
+    Attributes:
+        status: ``active``, ``probation``, ``leaving``, ``suspended``, ``left`` or ``convicted``.
+        counted: Whether it is one of the n contributors that f and the thresholds refer to.
+        aggregated: Whether its updates are. A counted member's stay in if a round needs them.
+        paid: Whether its work earns rewards, in a run that has any.
+        may_judge: Whether it is given other members' work to check.
+        reasons: Everything that restricts it.
+    """
+
+    status: str
+    counted: bool
+    aggregated: bool
+    paid: bool
+    may_judge: bool
+    reasons: tuple[str, ...] = ()
+
+
 class MemberAudited(msgspec.Struct, frozen=True):
     """One member's audit record."""
 
@@ -235,6 +255,20 @@ class AuditSummary(msgspec.Struct, frozen=True):
     def overhead(self) -> float:
         """The optimizer steps repeated for audits per step of training."""
         return self.replayed_steps / max(self.trained_steps, 1)
+
+    def describe(self) -> str:
+        """Return the number, the cost and the consequences of the audits as one line."""
+        if not self.audits:
+            return "none has been drawn"
+        parts = [f"{self.audits} at a cost of {100 * self.overhead:.1f} % more steps"]
+        names = {
+            "convicted": self.with_status("convicted"),
+            "suspended": self.with_status("suspended"),
+            "suspended until they answer": self.with_status("silent"),
+            "contradicted as auditors": [member.name for member in self.members if member.flagged],
+        }
+        parts += [f"{label}: {', '.join(found)}" for label, found in names.items() if found]
+        return "; ".join(parts if parts[1:] else [*parts, "no member failed"])
 
     def with_status(self, *statuses: str) -> list[str]:
         """Return the names of the members that have one of these statuses."""

@@ -13,32 +13,28 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from functools import partial
 from pathlib import Path
-from typing import Any
 
 import numpy as np
 import torch
 from torch import Tensor, nn
 
 from torchbft.node.features.credit import SCORE_JOB, ScoreRequest
-from torchbft.primitives.errors import MisuseError, StorageError
+from torchbft.primitives.errors import StorageError
 from torchbft.primitives.runspec import RunSpec
 from torchbft.primitives.wire import decode
 from torchbft.protocols.round.features.credit.scores import encode_scores, normalize_gains
 from torchbft.protocols.round.ledger.assignment import Slice, sample_indices
-from torchbft.pytorch.data import Batch, Feed, MapStyle
+from torchbft.pytorch.data import Batch, Feed
+from torchbft.pytorch.extension import LossFunction, LossMeasure, TrainerExtension
 from torchbft.pytorch.jobs import JobLink, JobSteps
 from torchbft.pytorch.links.base import NodeLink
 from torchbft.pytorch.links.ddp import DdpLink
 from torchbft.pytorch.round.local_round import standard_tensor_defaults
-from torchbft.pytorch.task import Task
 from torchbft.tensors.compression import get_codec
 from torchbft.tensors.compression.reader import PayloadReader
 from torchbft.tensors.layout import StateLayout, local_tensors
 from torchbft.tensors.novelty import NovelPart, novel_parts
 from torchbft.tensors.state import AgreedState
-
-LossFunction = Callable[[nn.Module, Batch], Tensor | float]
-"""Returns a model's mean loss on a batch. It is called without gradients."""
 
 COMPUTE_SHARE = 0.06
 """The default number of batches aims at this share of a round's training compute."""
@@ -218,53 +214,23 @@ def _seed(seed: int) -> None:
         torch.cuda.manual_seed_all(seed)
 
 
-def task_loss(task: Task) -> LossFunction:
-    """Return a task's loss as a function that draws from torch's global generator."""
-    return lambda model, batch: task.loss(model, batch, torch.default_generator)
+class ScoringExtension(TrainerExtension):
+    """Answers the node's scoring jobs: by declining them, until ``use`` names a loss function."""
 
-
-class ScoringJobs:
-    """Answers the node's scoring jobs: by declining them, until ``use`` names a loss function.
-
-    Args:
-        run: The run. If it has no credit, there are no jobs.
-        link: The link to the node.
-        peer: The member's name.
-        ranks: The processes of a DDP job. Rank 0 scores, with its usual batch size.
-        warn: Logs a warning once.
-    """
-
-    def __init__(
-        self, run: RunSpec, link: NodeLink, peer: str, ranks: int, warn: Callable[[str], None]
-    ) -> None:
-        self._run, self._peer, self._warn = run, peer, warn
-        self._batch_size = run.training.batch_size // ranks
+    def attach(self, link: NodeLink, peer: str, ranks: int, warn: Callable[[str], None]) -> None:
+        """Register the job. In a DDP job rank 0 scores, with its usual batch size."""
+        self._peer, self._warn = peer, warn
+        self._batch_size = self._run.training.batch_size // ranks
         node = link.node if isinstance(link, DdpLink) else link
-        self._jobs = node.jobs if run.scoring and isinstance(node, JobLink) else None
+        self._jobs = node.jobs if isinstance(node, JobLink) else None
         if self._jobs is not None:
             self._jobs.register(SCORE_JOB, self._decline)
 
-    def use(
-        self,
-        model: nn.Module,
-        loss: LossFunction,
-        dataset: MapStyle,
-        collate: Callable[[list[Any]], Batch] | None,
-        initial_values: Mapping[str, Tensor],
-    ) -> None:
-        """Score from now on. See ``Swarm.score_with``."""
-        if not callable(loss) or isinstance(loss, nn.Module):
-            raise MisuseError(
-                f"loss_fn must be a function of the model and a batch, got a {type(loss).__name__}",
-                where="swarm.score_with",
-                hint="pass, for example, lambda model, batch: criterion(model(batch[0]), batch[1])",
-                code="bad-loss-function",
-            )
-        if self._run.scoring is None:
-            return
-        feed = Feed(dataset, self._batch_size, collate, peer=self._peer)
+    def use(self, model: nn.Module, how: LossMeasure, initial_values: Mapping[str, Tensor]) -> None:
+        """Score from now on."""
+        feed = Feed(how.dataset, self._batch_size, how.collate, peer=self._peer)
         if self._jobs is not None:
-            scorer = UpdateScorer(self._run, model, loss, feed, initial_values)
+            scorer = UpdateScorer(self._run, model, how.loss, feed, initial_values)
             self._jobs.register(SCORE_JOB, scorer.run_job)
 
     def _decline(self, request: bytes) -> JobSteps:

@@ -32,10 +32,12 @@ from torch.optim.lr_scheduler import LRScheduler
 from torch.utils.data import get_worker_info
 
 from torchbft.primitives.errors import ConfigError, MisuseError
+from torchbft.primitives.features import check_without, parts
 from torchbft.primitives.runspec import RunSpec, load_run
 from torchbft.pytorch.activity import ActivityHooks, TrainingObserver
 from torchbft.pytorch.data import Batch, MapStyle, part_of
 from torchbft.pytorch.data import check_dataset as check_dataset
+from torchbft.pytorch.extension import LossFunction, LossMeasure, TrainerExtension
 from torchbft.pytorch.links import connect, ddp
 from torchbft.pytorch.links.base import NodeLink, RunOver, TrainerHook
 from torchbft.pytorch.loading.member_data import MemberData, RoundReader
@@ -48,8 +50,6 @@ from torchbft.pytorch.progress import Metrics, MetricsSink, ProgressBar
 from torchbft.pytorch.round.cycle import Measured, Reporters, RoundCycle
 from torchbft.pytorch.round.kept_state import follows_optimizers
 from torchbft.pytorch.round.local_round import LocalRound, initial_state
-from torchbft.pytorch.scoring import LossFunction, ScoringJobs
-from torchbft.runfile.runnable import check_no_rollouts, check_not_audited
 from torchbft.runfile.weaknesses import known_weaknesses
 from torchbft.tensors.layout import StateLayout
 from torchbft.tensors.state import AgreedState
@@ -146,6 +146,7 @@ class Swarm:
         residual_folder: Path | None = None,
         local_round: Callable[..., LocalRound] = LocalRound,
         member_data: Callable[..., MemberData] = MemberData,
+        extensions: Sequence[TrainerExtension] | None = None,
     ) -> None:
         self.run, self.peer, self.private = run, peer, private
         self.model = model.module if isinstance(model, DistributedDataParallel) else model
@@ -156,18 +157,17 @@ class Swarm:
         is_first = share[0] == 0
         self._notices = Notices(run, peer, folder, WAIT_SECONDS, quiet=not is_first)
         for weakness in known_weaknesses(run) if is_first else ():
-            self._notices.once(weakness)
+            self._notices.once(f"warning: {weakness}")
         with ExitStack() as on_failure:
             if not callable(link):
                 on_failure.callback(link.leave)
             _check_data_mode(run, private)
             if not replayable:
-                check_not_audited(run)
-                check_no_rollouts(run)
+                check_without(run, "plain_loop")
             part_of((), run.training.batch_size, *share)  # raises unless ranks share evenly
             check_model(self.model, optimizers, schedulers, is_followed=follows_optimizers(run))
             initial = initial_state(self.model, run, folder if folder and folder.is_dir() else None)
-            # Before RoundWork: the round must open before its optimizer hooks read gradients.
+            # Before LocalRound: the round must open before its optimizer hooks read gradients.
             self._opener = _RoundOpener(self._open, self.model, self._notices.once)
             self._hooks = ActivityHooks(model, optimizers, self._opener)
             on_failure.callback(self._hooks.remove)
@@ -201,7 +201,9 @@ class Swarm:
             )
             on_failure.pop_all()
         self._data = member_data(run, self._cycle, self._notices, peer=peer, share=share)
-        self._scoring = ScoringJobs(run, link, peer, share[1], self._notices.once)
+        self._extensions = extensions or [create(run) for create in parts("trainer", run)]
+        for extension in self._extensions:
+            extension.attach(link, peer, share[1], self._notices.once)
         atexit.register(self.leave)
 
     @property
@@ -422,7 +424,9 @@ class Swarm:
             ConfigError: The dataset is empty.
         """
         with self._leaving_on_error():
-            self._scoring.use(self.model, loss_fn, dataset, collate_fn, self.state.initial_values)
+            how = LossMeasure(loss_fn, dataset, collate_fn)
+            for extension in self._extensions:
+                extension.use(self.model, how, self.state.initial_values)
 
     def record(self, loss: Tensor | float) -> None:
         """Record one batch's training loss. The mean over the round is reported.

@@ -7,17 +7,14 @@ from pathlib import Path
 
 import torch
 
+from torchbft.primitives.features import parts
 from torchbft.primitives.runspec import RunSpec, load_run
-from torchbft.pytorch.audit.member import join_audits
 from torchbft.pytorch.data import MapStyle, is_map_style
+from torchbft.pytorch.extension import LossMeasure, TaskMember, TrainerExtension, task_loss
 from torchbft.pytorch.hooks import hooked_step
 from torchbft.pytorch.links.base import NodeLink, RunOver, TrainerHook
 from torchbft.pytorch.links.connect import check_member, connect, member_directory
-from torchbft.pytorch.loading.member_data import MemberData
 from torchbft.pytorch.model_config import save_model_config
-from torchbft.pytorch.rl.member import join_rollouts
-from torchbft.pytorch.round.local_round import LocalRound
-from torchbft.pytorch.scoring import task_loss
 from torchbft.pytorch.session import Swarm
 from torchbft.pytorch.task import (
     Task,
@@ -132,12 +129,15 @@ def train_with(
         failed.callback(link.leave)
         torch.set_num_threads(threads)
         model = build_model(task, run)
-        rollouts = join_rollouts(task, run, link, model, peer, folder, adversary)
-        if rollouts is not None and not rollouts.is_learner:
-            return rollouts.serve(link, folder)
+        for extension in parts("trainer"):
+            extension.check_task(task, run)
+        extensions: list[TrainerExtension] = [create(run) for create in parts("trainer", run)]
+        member = TaskMember(task, model, link, peer, folder, train_set, adversary)
+        for extension in extensions:
+            if (over := extension.prepare(member)) is not None:
+                return over
         optimizer = task.build_optimizer(model)
         step = hooked_step(TaskStep(task, model, optimizer, run, peer), adversary, model, optimizer)
-        audits = join_audits(task, run, link, peer, folder, train_set, adversary)
         failed.pop_all()
     private = run.data.mode == "private"
     with Swarm(
@@ -150,8 +150,8 @@ def train_with(
         hook=adversary,
         replayable=True,
         residual_folder=folder,
-        local_round=audits.local_round if audits else LocalRound,
-        member_data=rollouts.member_data if rollouts else MemberData,
+        extensions=extensions,
+        **{key: x for extension in extensions for key, x in extension.swarm_options().items()},
     ) as swarm:
         if folder is not None:
             save_model_config(model, folder)
@@ -169,12 +169,12 @@ def train_with(
 
         swarm.on_round(measure)
         swarm.on_finish(measure)
-        step = audits.recording(step) if audits else step
         data = task.train_set if train_set is None else train_set
-        if rollouts is not None:
-            swarm.score_with(rollouts.scoring_loss, range(len(data)))
-        elif is_map_style(data):
-            swarm.score_with(task_loss(task), data)
+        how = LossMeasure(task_loss(task), data) if is_map_style(data) else None
+        for extension in extensions:
+            step, how = extension.wrap_step(step), extension.loss_measure() or how
+        if how is not None:
+            swarm.score_with(how.loss, how.dataset)
         for batch in swarm.batches(data):
             base, index = swarm.inner_step, swarm.batch_index
             swarm.record(step(batch, round=swarm.ledger_round, index=index, base=base))

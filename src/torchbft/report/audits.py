@@ -7,7 +7,6 @@ from dataclasses import dataclass
 import msgspec
 
 from torchbft.primitives.telemetry import AuditSummary
-from torchbft.report.formatting import format_percent
 from torchbft.report.run_view import LEDGER, UNSIGNED, RunView
 from torchbft.verify.findings import Verdict, VerifiedAudit
 
@@ -52,18 +51,3 @@ def _why_none(view: RunView) -> str:
     if not run.task.digest:
         return f"{unchecked}: a plain training loop cannot be replayed. Audits need a Task."
     return f"{unchecked}: audits are off. Create a run with --audit-rate to switch them on."
-
-
-def describe_audits(summary: AuditSummary) -> str:
-    """Return the number, the cost and the consequences of a run's audits as one line."""
-    if not summary.audits:
-        return "none has been drawn"
-    parts = [f"{summary.audits} at a cost of {format_percent(summary.overhead)} more steps"]
-    names = {
-        "convicted": summary.with_status("convicted"),
-        "suspended": summary.with_status("suspended"),
-        "suspended until they answer": summary.with_status("silent"),
-        "contradicted as auditors": [member.name for member in summary.members if member.flagged],
-    }
-    parts += [f"{label}: {', '.join(found)}" for label, found in names.items() if found]
-    return "; ".join(parts if parts[1:] else [*parts, "no member failed"])

@@ -26,6 +26,7 @@ from torchbft.report.consensus_stats import consensus_stats
 from torchbft.report.gossip import GossipView, gossip_view
 from torchbft.report.rollouts import rollout_charts
 from torchbft.report.run_view import OVERHEAD_PHASES, RoundCost, RunView, median
+from torchbft.report.standings import standings_view
 from torchbft.verify.findings import Verdict
 
 MAX_MATRIX_ROUNDS = 400
@@ -81,6 +82,7 @@ def render(
         audits=audit_view(view, verdict),
         rollout_charts=rollout_charts(view, verdict),
         accounts=accounts.accounts_view(view, verdict),
+        standings={x: one for x, one in standings_view(view, verdict).items() if one.reasons},
         exclusions=summary.exclusions(matrix, verdict),
         weights=summary.weight_stats(matrix),
         rule=rule,

@@ -31,6 +31,7 @@ from torchbft.primitives.telemetry import (
     Evaluated,
     Exclusion,
     Gossiped,
+    MemberStanding,
     Notice,
     PhaseTimed,
     RoundEnded,
@@ -84,6 +85,7 @@ class PeerStatus(msgspec.Struct, frozen=True):
     quorum: int = 0
     audits: AuditSummary | None = None
     accounts: AccountsSummary | None = None
+    standings: dict[str, MemberStanding] = {}
 
 
 @dataclass(frozen=True, slots=True)

@@ -15,6 +15,7 @@ from torchbft.net.ports import is_loopback
 from torchbft.primitives import wire
 from torchbft.primitives.digests import sha256
 from torchbft.primitives.errors import ConfigError, PreconditionError
+from torchbft.primitives.features import check_conflicts
 from torchbft.primitives.runspec import Aggregation, RunSpec, dump_run, parse_run
 from torchbft.runfile.builtin_tasks import names
 from torchbft.runfile.weaknesses import known_weaknesses
@@ -44,9 +45,8 @@ def check_runnable(run: RunSpec) -> None:
     """
     check_readable(run)
     _check_settings(run)
-    check_auditable(run)
-    if not (run.task.digest and run.task.start_root):
-        check_no_rollouts(run)
+    check_conflicts(run, is_draft=False)
+    _check_audit_pins(run)
     _check_pins(run)
     _check_addresses(run)
     _check_pipeline(run)
@@ -96,49 +96,15 @@ def _check_settings(run: RunSpec) -> None:
             raise ConfigError(what, code="setting-not-finite", where=key, hint=hint)
 
 
-def check_auditable(run: RunSpec) -> None:
-    """Raise ConfigError if a run has audits, but its training cannot be replayed."""
+def _check_audit_pins(run: RunSpec) -> None:
     if run.audit is msgspec.UNSET:
         return
-    if run.data.mode == "private":
-        raise ConfigError(
-            "training on private data cannot be replayed, because no auditor has the samples",
-            code="audit-needs-assigned-data",
-            where="[audit]",
-            hint="share one dataset, or run without audits",
-        )
-    if not (run.task.digest and run.task.start_root):
-        check_not_audited(run)
     if not run.data.digest or (run.audit.exact and not run.audit.exact_version):
         raise ConfigError(
             "audits need it to be pinned, so that every member replays alike",
             code="audit-not-pinned",
             where="audit.exact_version" if run.data.digest else "data.digest",
             hint=repin_command(run),
-        )
-
-
-def check_not_audited(run: RunSpec) -> None:
-    """Raise ConfigError if a run that a plain training loop takes part in has audits."""
-    if run.audit is not msgspec.UNSET:
-        raise ConfigError(
-            "a plain training loop cannot be replayed, so audits need a torchbft.Task",
-            code="audit-needs-task",
-            where="[audit]",
-            hint="pin a task with --task file.py:Class and train it with torchbft join or"
-            " torchbft.train, or run without audits",
-        )
-
-
-def check_no_rollouts(run: RunSpec) -> None:
-    """Raise ConfigError if a run that a plain training loop takes part in has rollouts."""
-    if run.rl is not msgspec.UNSET:
-        raise ConfigError(
-            "workers and learners must run the same code, so rollouts need a torchbft.rl.Task",
-            code="rl-needs-task",
-            where="[rl]",
-            hint="pin one with --task file.py:Class, and train it with torchbft join or"
-            " torchbft.train",
         )
 
 

@@ -23,14 +23,11 @@ def known_weaknesses(run: RunSpec) -> list[str]:
             run.audit,
             "f members can make an honest one fail an audit during which an admission raises f",
         ),
-        (
-            run.audit,
-            "a cheater stays in the aggregate for as long as it slowly sends an audit's opening, an"
-            " expired audit is not repeated, and false accusations cost nothing",
-        ),
+        (run.audit, "a cheater can avoid audits, or stay in the aggregate by stalling one"),
+        (run.audit, "false accusations cost nothing"),
         (
             stake and run.is_exact,
-            "a cheater that never answers an exact audit keeps its stake",
+            "a cheater that does not answer an exact audit keeps its stake, or part of it",
         ),
         (
             run.rl,

@@ -18,7 +18,7 @@ from typing import Literal
 
 from torchbft.primitives.wire import Wire
 from torchbft.protocols.round.features.audit.interface import AuditTask
-from torchbft.storage.fsync import link_file
+from torchbft.storage.fsync import link_file, prune_by_digest
 from torchbft.tensors.layout import StateLayout
 
 AUDITS, EVIDENCE = "audits", "evidence"
@@ -87,10 +87,7 @@ class AuditFiles:
 
     def prune(self, shelf: Shelf, kept: Collection[bytes]) -> None:
         """Delete the finished files of one kind whose digest is not in ``kept``."""
-        names = {digest.hex() for digest in kept}
-        for path in self.directory(shelf).iterdir():
-            if path.name not in names and not path.suffix:
-                path.unlink(missing_ok=True)
+        prune_by_digest(self.directory(shelf), kept)
 
     def prune_own(self, is_needed: Callable[[int, bytes], bool]) -> None:
         """Delete the member's transcripts for whose round and trace root ``is_needed`` is false."""

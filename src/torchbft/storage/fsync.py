@@ -5,7 +5,7 @@ from __future__ import annotations
 import errno
 import os
 import shutil
-from collections.abc import Callable
+from collections.abc import Callable, Collection
 from pathlib import Path
 
 from torchbft.primitives.errors import StorageError
@@ -86,3 +86,11 @@ def replace_file(path: Path, fill: Callable[[Path], object]) -> None:
     except OSError as error:
         temporary.unlink(missing_ok=True)
         raise storage_error(error, path, "saving a file") from error
+
+
+def prune_by_digest(directory: Path, kept: Collection[bytes]) -> None:
+    """Delete the finished files, named by their digest in hex, whose digest is not in ``kept``."""
+    names = {digest.hex() for digest in kept}
+    for path in directory.glob("*"):
+        if path.name not in names and not path.suffix:
+            path.unlink(missing_ok=True)

@@ -7,11 +7,11 @@ from collections.abc import Sequence
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING
 
-from torchbft.primitives.telemetry import AuditSummary
-from torchbft.protocols.round.features.credit.records import Settlement
-from torchbft.protocols.round.features.credit.rows import AccountsSummary
+from torchbft.primitives.telemetry import AuditSummary, MemberStanding
 
-if TYPE_CHECKING:  # it loads NumPy, which torchbft --help must not
+if TYPE_CHECKING:  # the types of the fields that ``Verdict`` has for the built-in features
+    from torchbft.protocols.round.features.credit.records import Settlement
+    from torchbft.protocols.round.features.credit.rows import AccountsSummary
     from torchbft.verify.features.rollouts import VerifiedRollouts
 
 MAX_PROBLEMS_PER_FILE = 5
@@ -132,6 +132,10 @@ class VerifiedAudits:
     audits: tuple[VerifiedAudit, ...]
     voting_keys: dict[str, tuple[str, ...]] = field(hash=False)
 
+    def describe(self) -> str:
+        """Return the audits as one line."""
+        return self.summary.describe()
+
 
 @dataclass(frozen=True, slots=True)
 class CheckedModel:
@@ -182,6 +186,8 @@ class Verdict:
         rollouts: The workers' records and the staleness, in reinforcement learning.
         unchecked: What cannot be verified in this kind of run. Empty unless it is a gossip run.
         weaknesses: The guarantees that the run lacks because its run file has an older version.
+        summaries: What each optional feature reports, by name. That includes the four above.
+        standings: Whether each member counts after the last verified block, and why not.
     """
 
     checked: dict[str, int]
@@ -201,6 +207,8 @@ class Verdict:
     unchecked: str = ""
     rollouts: VerifiedRollouts | None = None
     weaknesses: tuple[str, ...] = ()
+    summaries: dict[str, object] = field(default_factory=dict)
+    standings: dict[str, MemberStanding] = field(default_factory=dict)
 
     @property
     def ok(self) -> bool:

@@ -17,6 +17,7 @@ from torchbft.node.model_store import START, ledger_fields
 from torchbft.primitives.abci import FinalizeResult, Misbehaviour
 from torchbft.primitives.errors import DecodeError, TorchbftError
 from torchbft.primitives.evidence import ContributionOutcome, Evidence, Fault
+from torchbft.primitives.features import parts
 from torchbft.primitives.ids import Height, PeerId, Round
 from torchbft.primitives.runspec import RunSpec
 from torchbft.protocols.pbft.certificates import (
@@ -32,8 +33,6 @@ from torchbft.protocols.pbft.messages import (
 )
 from torchbft.protocols.pbft.state import GENESIS_DIGEST
 from torchbft.protocols.peer import create_application, evidence_checks
-from torchbft.protocols.round.features.audit.events import AuditClosed, AuditorFlagged
-from torchbft.protocols.round.features.pacing.ledger import steps_of
 from torchbft.protocols.round.ledger.application import RoundApplication
 from torchbft.protocols.round.ledger.events import (
     Convicted,
@@ -51,6 +50,7 @@ from torchbft.protocols.round.ledger.outcomes import (
     payload_holders,
 )
 from torchbft.protocols.round.ledger.queries import equivocators
+from torchbft.protocols.round.ledger.rules import steps_of
 from torchbft.protocols.round.ledger.state import GenesisConfig, PayloadRef, RoundState
 from torchbft.protocols.round.ledger.validation import check_equivocation
 from torchbft.protocols.round.roles.accusations import fault_reports
@@ -61,9 +61,7 @@ from torchbft.tensors.compression.reader import PayloadReader
 from torchbft.tensors.layout import StateLayout
 from torchbft.tensors.pipeline import UpdatePipeline
 from torchbft.tensors.state import AgreedState
-from torchbft.verify.features.audit import AuditLog
-from torchbft.verify.features.credit import CreditReplay
-from torchbft.verify.features.rollouts import RolloutLog
+from torchbft.verify.feature_log import FeatureLog
 from torchbft.verify.findings import (
     CheckedModel,
     Findings,
@@ -499,15 +497,12 @@ class LedgerReplay:
     faults: list[LedgerFault] = field(default_factory=list)
     unsigned: dict[int, tuple[RoundState, tuple[PayloadRef, ...]]] = field(default_factory=dict)
     application: RoundApplication = field(init=False)
-    audits: AuditLog = field(init=False)
-    credit: CreditReplay = field(init=False)
-    rollouts: RolloutLog = field(init=False, default_factory=RolloutLog)
+    features: list[FeatureLog] = field(init=False)
     _largest: int = field(init=False, default=0)
 
     def __post_init__(self) -> None:
         self.application = create_application(self.run)
-        self.audits = AuditLog(self.findings)
-        self.credit = CreditReplay(self.findings)
+        self.features = [create(self.findings) for create in parts("verifier", self.run)]
 
     def voting_keys(self, name: str) -> tuple[bytes, ...]:
         """Return every public voting key that a member has had up to the last replayed block."""
@@ -541,8 +536,8 @@ class LedgerReplay:
             self.findings.count("blocks")
             for event in result.events:
                 self._on_event(event, application.state.round_of, place)
-                self.credit.on_event(event, application.state, place)
-                self.rollouts.on_event(event)
+                for log in self.features:
+                    log.on_event(event, application.state, place)
 
     def _check_transactions(self, txs: Sequence[bytes], place: str) -> None:
         for index, tx in enumerate(txs):
@@ -567,8 +562,6 @@ class LedgerReplay:
                 self._record_round(event, round_of(event.round), place)
             case RootSigned():
                 self._on_root_signed(event, place)
-            case AuditClosed() | AuditorFlagged():
-                self.audits.add(event)
             case Convicted() if event.evidence.fault == Fault.FAILED_AUDIT:
                 self.findings.count("convictions")  # by f + 1 verdicts, which the replay tallied
                 self.convicted.add(event.peer)

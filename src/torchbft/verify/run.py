@@ -32,6 +32,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from pathlib import Path
+from typing import Any
 
 from torchbft.cometbft.sync.block_follower import CHAIN_LOG
 from torchbft.node.model_store import START
@@ -40,7 +41,7 @@ from torchbft.primitives.evidence import Fault
 from torchbft.primitives.ids import Round
 from torchbft.primitives.runspec import RunSpec, load_run
 from torchbft.protocols.peer import create_application
-from torchbft.protocols.round.features.credit.summary import summarize_accounts
+from torchbft.protocols.round.ledger.standing import standings
 from torchbft.protocols.round.ledger.state import RoundPhase
 from torchbft.runfile.weaknesses import known_weaknesses
 from torchbft.storage.checkpoints import checkpoint_name
@@ -158,6 +159,10 @@ def _verify(run_dir: Path, *, with_models: bool) -> Verdict:
         for name in sorted(chain.convicted - replay.convicted)
     ]
     gossip_faults = check_gossip(run, folders, findings) if run.is_gossip else []
+    state = replay.application.state
+    summaries: dict[str, Any] = {
+        key: summary for log in replay.features for key, summary in log.summaries(state).items()
+    }
     return Verdict(
         checked=dict(findings.checked),
         problems=tuple(findings.problems),
@@ -170,16 +175,18 @@ def _verify(run_dir: Path, *, with_models: bool) -> Verdict:
         model=models.model,
         faults=(
             *replay.faults,
-            *replay.audits.faults(replay.application.state),
+            *(fault for log in replay.features for fault in log.faults(state)),
             *unbanned,
             *gossip_faults,
         ),
-        finished=replay.application.state.phase == RoundPhase.FINISHED,
-        audits=replay.audits.result(replay.application.state),
-        accounts=summarize_accounts(replay.application.state),
-        settlements=tuple(replay.credit.settlements),
+        finished=state.phase == RoundPhase.FINISHED,
+        audits=summaries.get("audits"),
+        accounts=summaries.get("accounts"),
+        settlements=summaries.get("settlements", ()),
         unchecked=UNCHECKED if run.is_gossip and not is_unclosed else "",
-        rollouts=replay.rollouts.result(replay.application.state),
+        rollouts=summaries.get("rollouts"),
+        summaries=summaries,
+        standings=standings(state),
         weaknesses=tuple(known_weaknesses(run)),
     )
 

@@ -13,7 +13,14 @@ from torchbft.protocols.round.features.credit.bridge import (
 )
 from torchbft.protocols.round.features.credit.scorer import batch_seed
 from torchbft.protocols.round.features.credit.sheets import score_digest
-from torchbft.protocols.round.ledger import messages as m
+from torchbft.protocols.round.features.credit.statements import (
+    DepositVote,
+    ScoreCommitment,
+    ScoreReveal,
+    ScoreTimeout,
+    SeatRequest,
+    SetStake,
+)
 from torchbft.protocols.round.ledger.state import PayloadRef
 from torchbft.sim.round.features.credit import application_of
 
@@ -33,7 +40,7 @@ def generated() -> dict[str, object]:
     on_chain = staked_run(3, version=2, on_chain=True, addresses=addresses)
     on_chain = create_application(on_chain).state
     header, claim = (WIRE_VERSION, bytes(32), 0, 1, "a"), application_of(run, "e", b"e" * 20)
-    reveal = m.ScoreReveal(*header, b"s" * 32, scores.encode_scores([1000, -4000, 0]))
+    reveal = ScoreReveal(*header, b"s" * 32, scores.encode_scores([1000, -4000, 0]))
     updates = (PayloadRef("a", b"p" * 32, 9, bytes(32)), PayloadRef("b", b"q" * 32, 9, bytes(32)))
     books = stake_state(create_application(run).state).books
     first, second = (account.identity for account in books.accounts[:2])
@@ -45,16 +52,18 @@ def generated() -> dict[str, object]:
     return {
         "run id": run.run_id,
         "statements": (
-            m.ScoreCommitment(*header, score_digest(reveal)),
+            ScoreCommitment(*header, score_digest(reveal)),
             reveal,
-            m.ScoreTimeout(*header, 0, True),
-            m.SeatRequest(*header, claim, True),
-            m.SetStake(*header, 5),
-            m.DepositVote(*header, records.ChainEvent(2, "stake", b"e" * 20, 5, encode(claim))),
+            ScoreTimeout(*header, 0, True),
+            SeatRequest(*header, claim, True),
+            SetStake(*header, 5),
+            DepositVote(*header, records.ChainEvent(2, "stake", b"e" * 20, 5, encode(claim))),
         ),
         "settings": records.credit_features(run),
         "digests": (contributions_root(updates), batch_seed(b"s" * 32, updates)),
-        "credit": records.CreditState((standing,), (records.ScoreSheet(0, b"", ("a",), NAMES, 1),)),
+        "credit": records.CreditState(
+            (standing,), (records.RoundScores(0, b"", ("a",), NAMES, 1),)
+        ),
         "stake": records.StakeState(
             accounts.slash(books, second, [first], 10),
             (claim.admit,),

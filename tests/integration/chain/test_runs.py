@@ -18,7 +18,7 @@ from torchbft.chain.contract import Contract, checksum
 from torchbft.chain.encoding import Deployment
 from torchbft.chain.signatures import save_checkpoints
 from torchbft.cli.main import main
-from torchbft.node.features import chain as bridge
+from torchbft.node.features import chain_bridge as bridge
 from torchbft.primitives.runspec import dump_run, load_run
 from torchbft.primitives.wire import decode
 from torchbft.protocols.round.features.credit.bridge import (

@@ -17,6 +17,7 @@ from torchbft.primitives.errors import ConfigError, DecodeError
 from torchbft.primitives.keys import SigningKey
 from torchbft.primitives.runspec import Data, Task, dump_run, load_run, new_member, parse_run
 from torchbft.protocols.round.features.audit.interface import AuditTask, Duty
+from torchbft.protocols.round.features.audit.statements import AuditOpening
 from torchbft.protocols.round.ledger import messages as m
 from torchbft.pytorch.audit.evidence import read_evidence, write_evidence
 from torchbft.pytorch.audit.member import MemberAudits
@@ -39,7 +40,7 @@ def run():
 def signed_opening(run, presented, key=VOTING):
     claim = presented.claim
     head = (1, run.run_id, 0, claim.round, claim.member)
-    return m.sign(m.AuditOpening(*head, 0, claim.digest(), True, presented.full_opening, 1), key)
+    return m.sign(AuditOpening(*head, 0, claim.digest(), True, presented.full_opening, 1), key)
 
 
 def evidence_against(run, folder, cheat, key=VOTING):

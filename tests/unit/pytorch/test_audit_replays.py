@@ -226,7 +226,7 @@ def other_witness(section):
         ("opening-not-chained", lambda s: [{"residual/0.bias": torch.ones(8)}, *s[1:]]),
         ("opening-malformed", lambda s: [{"residual/x": torch.ones(8)}, *s[1:]]),
         ("opening-malformed", lambda s: [{"residual/0.bias": torch.ones(9)}, *s[1:]]),
-        ("opening-malformed", lambda s: [{"optimizer/m/0.weight": torch.ones(99, 1)}, *s[1:]]),
+        ("opening-malformed", lambda s: [{"optimizer/m/nothing": torch.ones(8)}, *s[1:]]),
         ("opening-oversized", lambda s: [bytes(1 << 20), *s[1:]]),
     ],
 )

@@ -4,39 +4,47 @@ from __future__ import annotations
 
 import asyncio
 import logging
+from collections.abc import Callable, Mapping
+from functools import partial
 from pathlib import Path
+from typing import Any
 
 from torchbft.node.context import NodeContext
+from torchbft.node.feature_service import FeatureService
+from torchbft.node.transient_blobs import TransientBlobs
 from torchbft.primitives import wire
 from torchbft.primitives.errors import StorageError
-from torchbft.primitives.filemap import map_file
 from torchbft.primitives.ids import Round
 from torchbft.protocols.round.features.audit import interface as io
 from torchbft.protocols.round.features.audit.queries import audits, settings_of, standing
-from torchbft.protocols.round.features.audit.records import Stage
 from torchbft.storage.audit_files import JOB_KIND, AuditFiles, AuditJob, max_opening_bytes
 
 POLL_SECONDS = 1.0
 """How often the progress of a download is reported."""
 
 
-class AuditService:
-    """Connects the audit role to the disk, the data plane and the trainer.
-
-    An opening travels as a transient payload. Every peer that needs it also links it into its audit
-    files, from which it is served again after a restart.
-    """
+class AuditService(FeatureService):
+    """Connects the audit role to the disk, the data plane and the trainer."""
 
     def __init__(self, node: NodeContext) -> None:
-        self._node, self._files = node, AuditFiles(node.folder)
+        super().__init__(node)
+        self._files = AuditFiles(node.folder)
+        self._openings = TransientBlobs(node, self._files.directory("openings"), "an opening")
         self._plan: io.AuditPlan | None = None
         self._tasks: set[io.AuditTask] = set()
-        self._storing: set[bytes] = set()
-        self._reported: set[tuple[bytes, int]] = set()
+        self._reported: dict[tuple[bytes, int], bool] = {}
         self._written: dict[int, bytes] = {}
         """This member's latest opening for each audit, which may not be on the ledger yet."""
         self._pruned = -1
         self._poll: asyncio.TimerHandle | None = None
+
+    def handlers(self) -> Mapping[type, Callable[[Any], None]]:
+        """See ``FeatureService``."""
+        return {io.AuditPlan: self.on_plan}
+
+    def on_training(self) -> None:
+        """Keep the state that the round starts from."""
+        self.resume()
 
     def on_plan(self, plan: io.AuditPlan) -> None:
         """Start the new work of a plan, and cancel what it no longer lists."""
@@ -44,7 +52,7 @@ class AuditService:
         self.resume()
 
     def resume(self) -> None:
-        """Keep the agreed state for replays, and act on the plan. Call it before each round."""
+        """Keep the agreed state for replays, and act on the plan."""
         node, plan = self._node, self._plan
         if plan is None or not node.model.ready or node.model.missing_start_root:
             return
@@ -54,7 +62,8 @@ class AuditService:
             self._prune(plan)
         except (OSError, StorageError) as error:
             node.notice(f"cannot keep the files for audits: {error}", logging.WARNING)
-        self._reported &= {(opening.root, opening.length) for opening in plan.openings}
+        wanted = {(opening.root, opening.length) for opening in plan.openings}
+        self._reported = {key: one for key, one in self._reported.items() if key in wanted}
         for opening in plan.openings:
             self._obtain(opening, Round(plan.round))
         for task in self._tasks.difference(plan.tasks):
@@ -99,41 +108,20 @@ class AuditService:
         self._node.jobs.submit(JOB_KIND, task, request, done, list(io.Duty).index(task.duty))
 
     def _obtain(self, opening: io.WantedOpening, number: Round) -> None:
-        node, root, path = self._node, opening.root, self._files.path("openings", opening.root)
-        disputed = (x.opening_root for x in audits(node.state).cases if x.stage != Stage.REPLAY)
+        node, root = self._node, opening.root
+        disputed = (x.opening_root for x in audits(node.state).cases if x.is_disputed)
         has_states = root in disputed and not settings_of(node.state).exact
-        steps = node.run.training.inner_steps
-        limit = max_opening_bytes(node.model.current().layout, steps, has_states=has_states)
-
-        def store() -> None:
-            if not node.payloads.has(root):
-                node.payloads.put(map_file(path), number, transient=True)
-            self._files.link("openings", root, node.payloads.path(root))
-
-        def stored(_: None) -> None:
-            self._storing.discard(root)
-            self._report(opening, is_stored=True)
-
-        def failed(error: BaseException) -> None:
-            self._storing.discard(root)
-            node.notice(f"cannot store an audit's opening: {error}", logging.WARNING)
-
-        is_served = node.payloads.keep(root, number, pushed=True)
-        if opening.length > limit:
+        layout, steps = node.model.current().layout, node.run.training.inner_steps
+        if opening.length > max_opening_bytes(layout, steps, has_states=has_states):
             self._report(opening, is_stored=False)
-        elif is_served and path.exists():
-            self._report(opening, is_stored=True)
-        elif not (is_served or path.exists()):
-            if opening.holders:
-                label = (number, opening.holders[0])
-                node.data.fetch(root, opening.length, opening.holders, label, transient=True)
-        elif root not in self._storing:
-            self._storing.add(root)
-            node.effects.in_thread(store, stored, failed)
+        else:
+            stored = partial(self._report, opening, is_stored=True)
+            self._openings.obtain(root, opening.length, opening.holders, number, stored)
 
     def _report(self, opening: io.WantedOpening, *, is_stored: bool) -> None:
-        if (opening.root, opening.length) not in self._reported:
-            self._reported.add((opening.root, opening.length))
+        """An opening that is too large as one member's carry can fit another member's dispute."""
+        if self._reported.get((opening.root, opening.length)) != is_stored:
+            self._reported[opening.root, opening.length] = is_stored
             self._node.effects.feed(io.OpeningChecked(opening.root, opening.length, is_stored))
 
     def _publish_evidence(self) -> None:
@@ -155,7 +143,7 @@ class AuditService:
         self._written = {c.number: self._written.get(c.number, b"") for c in known.cases}
         if not any(task.duty in (io.Duty.OPEN_CARRY, io.Duty.OPEN_ALL) for task in plan.tasks):
             announced = (case.opening_root for case in known.cases)
-            self._files.prune("openings", {*announced, *self._written.values()})
+            self._openings.prune({*announced, *self._written.values()})
         own = (claim for claim in claims if claim.member == node.me)
         roots = {root for claim in own for root in (claim.trace_root, *claim.links)}
         roots.update(standing(state, node.me).links)

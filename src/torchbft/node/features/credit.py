@@ -1,18 +1,19 @@
-"""The node's part of credit and stake: scoring jobs, the operator's orders, and notices."""
+"""The node's part of credit and stake: scoring jobs, and the operator's orders."""
 
 from __future__ import annotations
 
 import logging
+from collections.abc import Callable, Mapping
 from pathlib import Path
+from typing import Any
 
 from torchbft.node.context import NodeContext
+from torchbft.node.feature_service import FeatureService
 from torchbft.node.model_store import START
-from torchbft.node.telemetry.events import StatusChanged
 from torchbft.primitives.errors import StorageError
 from torchbft.primitives.ids import Round
 from torchbft.primitives.wire import Wire, encode
 from torchbft.protocols.peer import BlockCommitted
-from torchbft.protocols.round.features.credit import events
 from torchbft.protocols.round.features.credit.claims import Seat
 from torchbft.protocols.round.features.credit.interface import (
     Scored,
@@ -22,9 +23,7 @@ from torchbft.protocols.round.features.credit.interface import (
 )
 from torchbft.protocols.round.features.credit.scores import decode_scores
 from torchbft.protocols.round.features.credit.sheets import sheet_of
-from torchbft.protocols.round.features.credit.summary import summarize_accounts
 from torchbft.protocols.round.ledger.assignment import Slice
-from torchbft.protocols.round.ledger.events import FeatureEvent, MembershipChanged, RunFinished
 from torchbft.protocols.round.ledger.state import PayloadRef
 from torchbft.storage.checkpoints import checkpoint_name
 from torchbft.storage.stake_orders import end_order, load_orders
@@ -50,12 +49,16 @@ class ScoreRequest(Wire, frozen=True):
     seed: bytes
 
 
-class CreditService:
-    """Connects the scorer and the staking role to the trainer and the peer directory."""
+class CreditService(FeatureService):
+    """Connects the scorer to the trainer."""
 
     def __init__(self, node: NodeContext) -> None:
-        self._node = node
+        super().__init__(node)
         self._scoring: set[int] = set()
+
+    def handlers(self) -> Mapping[type, Callable[[Any], None]]:
+        """See ``FeatureService``."""
+        return {ScoreUpdates: self.score}
 
     def score(self, effect: ScoreUpdates) -> None:
         """Have the trainer score a round. Decline if a file is gone or there is no trainer."""
@@ -88,6 +91,21 @@ class CreditService:
         held = (item for item in items if store.has(item.payload_root))
         return tuple((x.author, str(store.path(x.payload_root).absolute())) for x in held)
 
+    def on_block(self, block: BlockCommitted) -> None:
+        """Drop the jobs that are too late."""
+        for number in tuple(self._scoring):
+            if (sheet := sheet_of(self._node.state, number)) is None or sheet.sealed:
+                self._scoring.discard(number)
+                self._node.jobs.cancel(SCORE_JOB, number)
+
+
+class StakeService(FeatureService):
+    """Connects the staking role to the peer directory."""
+
+    def handlers(self) -> Mapping[type, Callable[[Any], None]]:
+        """See ``FeatureService``."""
+        return {StakeOrderEnded: self.on_order_ended}
+
     def reload(self) -> None:
         """Give the machine the operator's open orders."""
         if orders := load_orders(self._node.folder):
@@ -107,30 +125,3 @@ class CreditService:
             end_order(self._node.folder, order, effect.error)
         except (OSError, StorageError) as error:
             self._node.notice(f"{what}: cannot record the result: {error}", logging.WARNING)
-
-    def on_block(self, block: BlockCommitted) -> None:
-        """Drop the jobs that are too late, log what changed, and publish the accounts."""
-        node = self._node
-        if node.run.scoring is None:
-            return
-        for number in tuple(self._scoring):
-            if (sheet := sheet_of(node.state, number)) is None or sheet.sealed:
-                self._scoring.discard(number)
-                node.jobs.cancel(SCORE_JOB, number)
-        for text in filter(None, map(_describe, block.events)):
-            node.notice(text)
-        if any(isinstance(e, FeatureEvent | MembershipChanged | RunFinished) for e in block.events):
-            node.emit(StatusChanged({"accounts": summarize_accounts(node.state)}))
-
-
-def _describe(event: object) -> str:
-    match event:
-        case events.PlaceChanged(name, on_probation=True):
-            return f"{name} is on probation: its updates have not been lowering the loss"
-        case events.PlaceChanged(name):
-            return f"{name} has completed its probation"
-        case events.RoundUnrated(number, scorers, needed):
-            return f"round {number} earns no credit: {scorers} of {needed} needed members scored it"
-        case events.Slashed(name, amount):
-            return f"{name} is slashed by {amount:,} units"
-    return ""

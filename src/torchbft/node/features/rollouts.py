@@ -9,19 +9,19 @@ The peer directory holds, under their roots:
 from __future__ import annotations
 
 import logging
-from collections.abc import Collection
+from collections.abc import Callable, Mapping
 from pathlib import Path
+from typing import Any
 
 from torchbft.node.context import NodeContext
+from torchbft.node.feature_service import FeatureService
+from torchbft.node.transient_blobs import TransientBlobs
 from torchbft.primitives import wire
 from torchbft.primitives.errors import StorageError
-from torchbft.primitives.filemap import map_file
 from torchbft.primitives.ids import Round
-from torchbft.protocols.peer import BlockCommitted
 from torchbft.protocols.round.features.rollouts import interface as io
-from torchbft.protocols.round.features.rollouts.events import TicketClosed, TicketOutcome
 from torchbft.protocols.round.features.rollouts.records import Finding, Order
-from torchbft.storage.fsync import link_file, sync_directory
+from torchbft.storage.fsync import link_file, prune_by_digest, sync_directory
 
 GENERATE_JOB, CHECK_JOB = "generate", "check-rollouts"
 POLICIES, BATCHES = "policies", "rollouts"
@@ -39,22 +39,22 @@ class RolloutJob(wire.Wire, frozen=True):
     batch: str = ""
 
 
-class RolloutService:
+class RolloutService(FeatureService):
     """Connects the rollout role to the disk, the data plane and the trainer."""
 
     def __init__(self, node: NodeContext) -> None:
-        self._node, self._folder = node, node.folder.absolute()
+        super().__init__(node)
+        self._policies = node.folder.absolute() / POLICIES
+        self._batches = TransientBlobs(node, node.folder.absolute() / BATCHES, "rollouts")
         self._plan: io.RolloutPlan | None = None
-        self._storing: set[bytes] = set()
         self._reported: set[bytes] = set()
         self._made: dict[bytes, int] = {}
         """The round of each batch of this member's that may not be on the ledger yet."""
         self._kept: frozenset[bytes] = frozenset()
 
-    @property
-    def training(self) -> tuple[int, ...] | None:
-        """The ticket numbers of the batches to train on, or None in a run without rollouts."""
-        return self._plan.training if self._plan else None
+    def handlers(self) -> Mapping[type, Callable[[Any], None]]:
+        """See ``FeatureService``."""
+        return {io.RolloutPlan: self.on_plan}
 
     def on_plan(self, plan: io.RolloutPlan) -> None:
         """Start the new work of a plan, and cancel what it no longer lists."""
@@ -86,29 +86,17 @@ class RolloutService:
             for batch in (batch for batch in plan.batches if batch.root == root):
                 self._obtain(batch, Round(plan.round))
 
-    def on_block(self, block: BlockCommitted) -> None:
-        """Log the failed and withheld tickets."""
-        for event in block.events:
-            if isinstance(event, TicketClosed) and (text := _describe(event)):
-                self._node.notice(text, logging.WARNING)
-
-    def _path(self, shelf: str, root: bytes) -> Path:
-        return self._folder / shelf / root.hex()
+    def _policy(self, root: bytes) -> Path:
+        return self._policies / root.hex()
 
     def _keep_files(self, plan: io.RolloutPlan, *, is_first: bool) -> None:
         saved = self._node.model.saved()
-        link_file(Path(saved.file.name), self._path(POLICIES, root := saved.state.root()))
+        link_file(Path(saved.file.name), self._policy(root := saved.state.root()))
         if plan.policies != self._kept and not is_first:  # at first the ledger may be behind
             self._made = {k: number for k, number in self._made.items() if number >= plan.round - 2}
-            self._prune(POLICIES, {root, *plan.policies})
-            self._prune(BATCHES, {*self._made, *(batch.root for batch in plan.batches)})
+            prune_by_digest(self._policies, {root, *plan.policies})
+            self._batches.prune({*self._made, *(batch.root for batch in plan.batches)})
         self._kept = plan.policies
-
-    def _prune(self, shelf: str, kept: Collection[bytes]) -> None:
-        names = {root.hex() for root in kept}
-        for path in (self._folder / shelf).glob("*"):
-            if path.name not in names and not path.suffix:
-                path.unlink(missing_ok=True)
 
     def _generate(self, order: Order, number: Round) -> None:
         node = self._node
@@ -116,7 +104,7 @@ class RolloutService:
         def store(data: bytes) -> io.Generated:
             root = node.payloads.put(data, Round(node.state.current.number), transient=True)
             self._made = self._made | {root: node.state.current.number}
-            link_file(node.payloads.path(root), path := self._path(BATCHES, root))
+            link_file(node.payloads.path(root), path := self._batches.path(root))
             sync_directory(path.parent)
             return io.Generated(order, root, len(data))
 
@@ -127,7 +115,7 @@ class RolloutService:
             elif not node.effects.stopped:
                 node.effects.in_thread(lambda: store(data), node.effects.feed)
 
-        job = RolloutJob(order, number, str(self._path(POLICIES, order.policy.root)))
+        job = RolloutJob(order, number, str(self._policy(order.policy.root)))
         node.jobs.submit(GENERATE_JOB, order, wire.encode(job), done)
 
     def _check(self, check: io.BatchCheck, number: int, priority: int) -> None:
@@ -135,44 +123,14 @@ class RolloutService:
             finding: Finding | None = wire.decode(result, Finding) if result else None  # type: ignore[arg-type]
             self._node.effects.feed(io.BatchChecked(check.order.ticket.number, finding))
 
-        policy = self._path(POLICIES, check.order.policy.root)
-        job = RolloutJob(check.order, number, str(policy), str(self._path(BATCHES, check.root)))
+        policy = self._policy(check.order.policy.root)
+        job = RolloutJob(check.order, number, str(policy), str(self._batches.path(check.root)))
         self._node.jobs.submit(CHECK_JOB, check, wire.encode(job), done, priority)
 
     def _obtain(self, batch: io.WantedBatch, number: Round) -> None:
-        node, root, path = self._node, batch.root, self._path(BATCHES, batch.root)
+        def stored() -> None:
+            if batch.root not in self._reported:
+                self._reported.add(batch.root)
+                self._node.effects.feed(io.BatchStored(batch.root))
 
-        def store() -> None:
-            if not node.payloads.has(root):
-                node.payloads.put(map_file(path), number, transient=True)
-            link_file(node.payloads.path(root), path)
-
-        def stored(_: None) -> None:
-            self._storing.discard(root)
-            self._reported.add(root)
-            node.effects.feed(io.BatchStored(root))
-
-        def failed(error: BaseException) -> None:
-            self._storing.discard(root)
-            node.notice(f"cannot store a batch of rollouts: {error}", logging.WARNING)
-
-        is_served = node.payloads.keep(root, number, pushed=True)
-        if root in self._storing or (is_served and root in self._reported):
-            return
-        if is_served or path.exists():
-            self._storing.add(root)
-            node.effects.in_thread(store, stored, failed)
-        elif batch.holders:
-            label = (number, batch.holders[0])
-            node.data.fetch(root, batch.length, batch.holders, label, transient=True)
-
-
-def _describe(event: TicketClosed) -> str:
-    worker, batch = event.ticket.worker, event.batch
-    if event.reason and batch is not None:
-        judges = sorted([*dict(batch.rejected_by), *batch.missed_by])
-        why = " (not what the agreed policy samples)" * (event.reason == "wrong-tokens")
-        return f"{worker} is suspended as a worker by {', '.join(judges)}: {event.reason}{why}"
-    if event.outcome == TicketOutcome.WITHHELD:
-        return f"{worker} did not deliver the rollouts of ticket {event.ticket.number} in time"
-    return ""
+        self._batches.obtain(batch.root, batch.length, batch.holders, number, stored)

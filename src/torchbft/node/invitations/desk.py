@@ -86,7 +86,7 @@ def expired_error(expires: int) -> ConfigError:
     return ConfigError(what, code="token-expired", hint=NEW_TOKEN_HINT)
 
 
-class InvitationDesk(ABC):
+class InvitationHandler(ABC):
     """A ``GuestHandler`` that enforces a token's limits. Subclasses decide how a guest is admitted.
 
     Args:

@@ -13,7 +13,7 @@ from torchbft.node.invitations.candidates import load_candidates, save_candidate
 from torchbft.node.invitations.desk import (
     MAX_LISTED,
     NEW_TOKEN_HINT,
-    InvitationDesk,
+    InvitationHandler,
     Query,
     Stage,
     wrong_run_error,
@@ -30,7 +30,7 @@ from torchbft.protocols.round.ledger.state import RoundPhase
 from torchbft.storage.keystore import load_proposals, save_proposal
 
 
-class InvitationService(InvitationDesk):
+class InvitationService(InvitationHandler):
     """Answers this member's guests on the node's port, and publishes pending admissions.
 
     Args:
@@ -54,7 +54,7 @@ class InvitationService(InvitationDesk):
         await self._server.close()
 
     def check_invitation(self, invitation: Invitation) -> None:
-        """See ``InvitationDesk``."""
+        """See ``InvitationHandler``."""
         is_founder = invitation.request and invitation.request.member in self.run.members
         if invitation.run_id != self.run.run_id.hex() and not is_founder:
             raise wrong_run_error()
@@ -89,7 +89,7 @@ class InvitationService(InvitationDesk):
         return change_error(state, change)
 
     def progress(self, invitation: Invitation, query: Query) -> tuple[Stage, RunSpec, str]:
-        """See ``InvitationDesk``. The guest waits for the votes that are still missing."""
+        """See ``InvitationHandler``. The guest waits for the votes that are still missing."""
         state, request = self._node.state, invitation.request
         if request is None or request.member in self.run.members:
             return "running", self.run, ""

@@ -17,8 +17,9 @@ from torchbft.primitives.errors import MisuseError
 from torchbft.primitives.evidence import Fault
 from torchbft.primitives.runspec import RunSpec
 from torchbft.protocols.peer import BlockCommitted, PeerSuspected
-from torchbft.protocols.round.features.audit.summary import audit_notice, summarize
 from torchbft.protocols.round.ledger.membership import vote_counts
+from torchbft.protocols.round.ledger.rules import enabled_rules
+from torchbft.protocols.round.ledger.standing import standings
 from torchbft.protocols.round.ledger.state import RoundPhase
 from torchbft.protocols.round.roles import interface as rounds
 
@@ -111,10 +112,12 @@ class TelemetrySubscriber:
         for count in self._votes:
             if count not in before:
                 recorder.notice(str(count))
-        for text in filter(None, map(audit_notice, block.events)):
-            recorder.notice(text, logging.WARNING)
-        if (audits := summarize(state)) is not None:
-            recorder.status["audits"] = audits
+        for rules in enabled_rules(state) if block.events else ():
+            for text in filter(None, map(rules.notice, block.events)):
+                recorder.notice(text, logging.WARNING)
+            recorder.status.update(rules.summary(state))
+        if block.events:
+            recorder.status["standings"] = standings(state)
         # The ledger can finish before this peer has computed or fetched the final state.
         phase = RoundPhase.ROOT if state.phase == RoundPhase.FINISHED else state.phase
         recorder.update_status(

@@ -47,6 +47,7 @@ class AuditedRound(LocalRound):
         carry: What that round leaves behind if it is accepted. Valid until the next round begins.
         keeps_gradient: Copy each step's gradient to ``gradient``.
         substitute: A gradient that the optimizer gets instead of the computed one.
+        forms: If set, the types and shapes that loaded optimizer state must have.
     """
 
     def __init__(
@@ -77,6 +78,7 @@ class AuditedRound(LocalRound):
         self.gradient: Snapshot = {}
         self.substitute: Snapshot | None = None
         self.keeps_gradient = False
+        self.forms: snapshots.Forms | None = None
 
     @standard_tensor_defaults()
     def begin_with(self, start: RoundStart, carry: Snapshot) -> None:
@@ -125,7 +127,7 @@ class AuditedRound(LocalRound):
         marked = snapshots.part(carry, _OFFSET) if copies.owners else {}
         offsets = {OPTIMIZER + name.removeprefix(_OFFSET): t for name, t in marked.items()}
         state = snapshots.part(carry, OPTIMIZER) | offsets
-        snapshots.load_optimizer_state(self.optimizer, self._parameters, state)
+        snapshots.load_optimizer_state(self.optimizer, self._parameters, state, self.forms)
         copies.adopt({(0, name.split("/")[1]) for name in offsets})
         return len(state)
 
@@ -178,7 +180,7 @@ class AuditedRound(LocalRound):
                 what = f"the state after step {step} does not have the model's {name[:80]!r}"
                 raise DecodeError(what, code="opening-malformed")
             tensor.detach().copy_(found)
-        snapshots.load_optimizer_state(self.optimizer, self._parameters, state)
+        snapshots.load_optimizer_state(self.optimizer, self._parameters, state, self.forms)
         self.batches = step * self._training.accumulate
         if self._gradients is not None:
             self._gradients.clear()

@@ -19,7 +19,8 @@ from torchbft.primitives.runspec import MAX_RUN_FILE_BYTES, RunSpec, dump_run, p
 from torchbft.primitives.wire import Count, Wire
 from torchbft.protocols.round.features.audit.interface import AuditTask
 from torchbft.protocols.round.features.audit.records import Claim
-from torchbft.protocols.round.ledger.messages import AuditOpening, ParsedTx, parse
+from torchbft.protocols.round.features.audit.statements import AuditOpening
+from torchbft.protocols.round.ledger.messages import ParsedTx, parse
 from torchbft.pytorch.audit.bundle import BundleWriter, read_sections, read_snapshot
 from torchbft.pytorch.audit.opening import check_state, read_opening
 from torchbft.pytorch.audit.replica import Replica, Subject, run_to_end

@@ -16,7 +16,7 @@ from torch.optim import Optimizer
 
 from torchbft.primitives import wire
 from torchbft.primitives.digests import payload_root
-from torchbft.primitives.errors import DecodeError, MisuseError, StorageError
+from torchbft.primitives.errors import DecodeError, StorageError
 from torchbft.primitives.filemap import map_file
 from torchbft.primitives.printable import printable_record
 from torchbft.primitives.runspec import RunSpec
@@ -37,14 +37,12 @@ from torchbft.pytorch.audit.opening import (
 )
 from torchbft.pytorch.audit.replica import Replica, Steps, Subject
 from torchbft.pytorch.audit.snapshots import Snapshot
-from torchbft.pytorch.audit.trial import check_exact_version, check_replayable
-from torchbft.pytorch.data import Batch, MapStyle, check_dataset
+from torchbft.pytorch.data import Batch, MapStyle
 from torchbft.pytorch.hooks import TrainBatch
-from torchbft.pytorch.jobs import JobLink
-from torchbft.pytorch.links.base import NodeLink, RoundStart, TrainerHook
+from torchbft.pytorch.links.base import RoundStart, TrainerHook
 from torchbft.pytorch.round.local_round import Contribution
 from torchbft.pytorch.task import Task
-from torchbft.storage.audit_files import JOB_KIND, AuditFiles, AuditJob
+from torchbft.storage.audit_files import AuditFiles, AuditJob
 from torchbft.storage.fsync import replace_file
 from torchbft.tensors.state import AgreedState
 
@@ -330,36 +328,6 @@ class MemberAudits:
             path = self._files.path("drafts", claim.digest())
             write_evidence(path, self._run, task, wrong, data, state, before)
         return AuditResult(wrong is not None, wrong or 0)
-
-
-def join_audits(
-    task: Task,
-    run: RunSpec,
-    link: NodeLink,
-    name: str,
-    folder: Path | None,
-    train_set: MapStyle | None,
-    hook: TrainerHook | None,
-) -> MemberAudits | None:
-    """Prepare a trainer for its run's audits. Return None without audits or a node.
-
-    Raises:
-        ConfigError: The task cannot be replayed, or the exact arithmetic is not the run's.
-        MisuseError: ``folder`` is missing.
-    """
-    if run.audit is msgspec.UNSET or not isinstance(link, JobLink):
-        return None
-    if folder is None:
-        what, hint = "a run with audits needs the member's directory", "pass folder=..."
-        raise MisuseError(what, where="train_with", hint=hint, code="missing-member-directory")
-    check_exact_version(run)
-    check_dataset(
-        task.train_set if train_set is None else train_set, samples=run.data.samples, digest=""
-    )
-    audits = MemberAudits(task, run, name, folder, train_set, hook)
-    check_replayable(audits.replica, run)
-    link.jobs.register(JOB_KIND, audits.run_job)
-    return audits
 
 
 def _read_checked(path: Path, root: bytes) -> memoryview:

@@ -88,6 +88,8 @@ class Replica:
     def begin(self, subject: Subject, hook: TrainerHook | None = None) -> None:
         """Go to the start of a round. ``hook`` lets a simulated attacker repeat its own round."""
         claim, work = subject.claim, self.work
+        if subject.carry:
+            self._learn_forms(subject)
         self._subject, self._hook, work.member = subject, hook, claim.member
         self._positions = [index for part in claim.assignment for index in sample_indices(part)]
         self._honest = TaskStep(self._task, self._model, work.optimizer, self._run, claim.member)
@@ -95,6 +97,14 @@ class Replica:
         work.keeps_gradient, work.substitute, self._is_opened = False, None, bool(subject.carry)
         with self._evaluating():
             work.begin_with(RoundStart(claim.round, self._positions, subject.state), subject.carry)
+
+    def _learn_forms(self, subject: Subject) -> None:
+        """Take a step from no opened state, once, to see what state the optimizer keeps."""
+        if self.work.forms is None:
+            self.begin(Subject(subject.claim, subject.state, {}))
+            run_to_end(self.step())
+            own = snapshots.part(self.work.snapshot(), snapshots.OPTIMIZER)
+            self.work.forms = {name: (x.dtype, tuple(x.shape)) for name, x in own.items()}
 
     def _evaluating(self) -> AbstractContextManager[None]:
         """Blame the member for what raises, once the model holds state that the member opened."""
@@ -145,6 +155,8 @@ class Replica:
 
     def jump(self, subject: Subject, step: int, state: Snapshot | None) -> None:
         """Go to the state after a step. None stands for the start of the round."""
+        if state is not None:
+            self._learn_forms(subject)
         self.begin(subject)
         if state is not None:
             self._is_opened = True

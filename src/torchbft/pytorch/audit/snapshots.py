@@ -26,6 +26,8 @@ from torchbft.tensors.layout import StateLayout, TensorSpec
 from torchbft.tensors.state_root import tensor_view
 
 Snapshot = dict[str, Tensor]
+Forms = dict[str, tuple[torch.dtype, tuple[int, ...]]]
+"""The type and shape of each entry of a snapshot."""
 
 GRADIENT, OPTIMIZER = "gradient/", "optimizer/"
 
@@ -117,9 +119,11 @@ def optimizer_state(optimizer: Optimizer, parameters: Mapping[str, Tensor]) -> S
 
 
 def load_optimizer_state(
-    optimizer: Optimizer, parameters: Mapping[str, Tensor], snapshot: Snapshot
+    optimizer: Optimizer, parameters: Mapping[str, Tensor], snapshot: Snapshot, own: Forms | None
 ) -> None:
     """Copy a snapshot's optimizer entries into the optimizer.
+
+    If they are another member's, ``own`` has the entries of a step that this process took.
 
     Raises:
         DecodeError: An entry belongs to no parameter, or does not fit it.
@@ -131,6 +135,8 @@ def load_optimizer_state(
         key, mark, kind = key.partition("#")
         if name not in parameters or (mark and (mark + kind not in _SCALARS or tensor.dim())):
             raise DecodeError(f"{entry[:80]!r} is no optimizer state", code="opening-malformed")
+        if own is not None and not _is_optimizer_entry(entry, tensor, parameters[name], own):
+            raise DecodeError(f"{entry[:80]!r} has another shape or type", code="opening-malformed")
         like = torch.zeros((), dtype=torch.float32) if key == "step" else parameters[name]
         is_alike = (tensor.dtype, tensor.shape) == (like.dtype, like.shape)
         if is_fused and key in _FUSED_KEYS and not (mark or is_alike):
@@ -144,7 +150,8 @@ def load_optimizer_state(
 def misfit(snapshot: Snapshot, layout: StateLayout) -> str | None:
     """Return the first name that no state of the model has with that type and shape, or None.
 
-    Call it on another member's tensors before anything computes with them.
+    Call it on another member's tensors before anything computes with them. The shapes of the
+    optimizer's entries are checked when they are loaded.
     """
     specs = {spec.name: spec for spec in layout.all_tensors}
     for name, tensor in snapshot.items():
@@ -161,12 +168,22 @@ def _fits(kind: str | None, tensor: Tensor, spec: TensorSpec) -> bool:
         return False
     if kind in ("residual", "momentum"):
         return (tensor.dtype, shape) == (torch.float32, (spec.size,))
-    if kind is not None:
-        return (tensor.dtype, shape) == (spec.torch_dtype, spec.shape)
-    # An optimizer may flatten, factor or precondition. Other shapes could broadcast to a product
-    # that exhausts the memory, which would look like the auditor's own failure.
-    is_part = len(shape) == len(spec.shape) and all(map(int.__le__, shape, spec.shape))
-    return is_part or len(shape) < 2 or tensor.numel() == spec.size or shape == (shape[0],) * 2
+    return kind is None or (tensor.dtype, shape) == (spec.torch_dtype, spec.shape)
+
+
+def _is_optimizer_entry(entry: str, tensor: Tensor, parameter: Tensor, own: Forms) -> bool:
+    """Return whether an entry has the type and the shape that this process's optimizer gives it.
+
+    Other shapes could broadcast to a product that exhausts the memory, which would look like the
+    auditor's own failure. A parameter that this process has not stepped may have any factor of its
+    shape.
+    """
+    shape, flat = tuple(tensor.shape), ((), (parameter.numel(),))
+    if (form := own.get(entry)) is not None:  # some optimizers keep a scalar for a tensor of zeros
+        return (tensor.dtype, shape) == form or (shape in flat and form[1] in flat)
+    sizes = iter(parameter.shape)
+    is_factor = len(shape) <= parameter.dim() and all(x == 1 or x in sizes for x in shape)
+    return is_factor or shape in flat or shape in [(x, x) for x in parameter.shape]
 
 
 def has_nan(snapshot: Snapshot) -> bool:

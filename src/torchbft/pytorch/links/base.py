@@ -48,6 +48,8 @@ class RoundStart:
             full round's for each earlier round.
         ahead: The next round, if this member may begin it before this one's outcome is known. The
             link must then be a ``PacedLink``.
+        batches: If set, the numbers of batches that a trainer extension holds, which replace the
+            samples.
     """
 
     round: int
@@ -59,6 +61,7 @@ class RoundStart:
     steps: int = 0
     offset: int = -1
     ahead: RoundPlan | None = None
+    batches: tuple[int, ...] | None = None
 
 
 @dataclass(frozen=True, eq=False)

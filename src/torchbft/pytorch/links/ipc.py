@@ -80,7 +80,7 @@ class ProcessLink:
                 positions, later = positions[: -then.samples], positions[-then.samples :]
             ahead = RoundPlan(later, then.steps, then.offset, then.seed)
         rest = (opened.seed, opened.last_accepted, opened.steps, opened.offset, ahead)
-        return RoundStart(opened.round, positions, self._state, peers, *rest)
+        return RoundStart(opened.round, positions, self._state, peers, *rest, opened.batches)
 
     def submit(
         self,

@@ -2,7 +2,7 @@
 
 Generation and verification are side jobs, each with its own copy of the trainable parameters. The
 node opens a round only once this trainer has passed enough batches, and names them by their ticket
-numbers in place of sample indices.
+numbers.
 """
 
 from __future__ import annotations
@@ -27,6 +27,7 @@ from torchbft.protocols.round.features.rollouts.ledger import REVIEW_ROUNDS
 from torchbft.protocols.round.features.rollouts.records import Order, Policy, Ticket
 from torchbft.pytorch import task as supervised
 from torchbft.pytorch.data import check_dataset
+from torchbft.pytorch.extension import LossMeasure, TaskMember, TrainerExtension
 from torchbft.pytorch.jobs import JobLink, JobSteps
 from torchbft.pytorch.links.base import NodeLink, RunOver, TrainerHook
 from torchbft.pytorch.loading.member_data import MemberData, RoundReader
@@ -170,7 +171,7 @@ class RolloutMember:
         """Return a ``MemberData`` whose batches are the groups that each round names."""
 
         def read() -> Iterator[list[Group]]:
-            numbers = (cycle.start.positions if cycle.start else None) or ()
+            numbers = (cycle.start.batches if cycle.start else None) or ()
             self._trained = [x for n in numbers for x in self._passed.get(n, (0, ()))[1]]
             return training_batches(self._trained, run)
 
@@ -195,33 +196,37 @@ class RolloutMember:
         return over
 
 
-def join_rollouts(
-    task: supervised.Task,
-    run: RunSpec,
-    link: NodeLink,
-    model: nn.Module,
-    peer: str,
-    folder: Path | None,
-    hook: TrainerHook | None,
-) -> RolloutMember | None:
-    """Register the rollout jobs on a link, or return None if the run has no rollouts.
+class RolloutExtension(TrainerExtension):
+    """Registers the rollout jobs, and trains on the groups that passed."""
 
-    Raises:
-        ConfigError: The task does not fit the run, or the link cannot carry side jobs.
-    """
-    check_rl_task(task, run)
-    if not isinstance(task, Task):
-        return None
-    if not isinstance(link, JobLink):
-        raise ConfigError(
-            f"rollouts need a node process, but the link is a {type(link).__name__}",
-            code="rl-needs-node",
-            hint="to try the task on one machine: torchbft up --task file.py:Class --peers 1",
-        )
-    check_dataset(task.train_set, samples=run.data.samples, digest=run.data.digest)
-    check_model(model, (), ())
-    entry = run.member(peer) if folder is None else member_entry(run, folder, peer)
-    member = RolloutMember(task, run, model, entry.contributor, hook)
-    link.jobs.register(GENERATE_JOB, member.generate)
-    link.jobs.register(CHECK_JOB, member.check)
-    return member
+    check_task = staticmethod(check_rl_task)
+
+    def prepare(self, member: TaskMember) -> RunOver | None:
+        """Register the jobs. A member that is only a worker runs them until the run is over.
+
+        Raises:
+            ConfigError: The link cannot carry side jobs.
+        """
+        run, task, link, folder = self._run, member.task, member.link, member.folder
+        assert isinstance(task, Task), "check_task has passed"
+        if not isinstance(link, JobLink):
+            raise ConfigError(
+                f"rollouts need a node process, but the link is a {type(link).__name__}",
+                code="rl-needs-node",
+                hint="to try the task on one machine: torchbft up --task file.py:Class --peers 1",
+            )
+        check_dataset(task.train_set, samples=run.data.samples, digest=run.data.digest)
+        check_model(member.model, (), ())
+        entry = member_entry(run, folder, member.name) if folder else run.member(member.name)
+        self._member = RolloutMember(task, run, member.model, entry.contributor, member.hook)
+        link.jobs.register(GENERATE_JOB, self._member.generate)
+        link.jobs.register(CHECK_JOB, self._member.check)
+        return None if entry.contributor else self._member.serve(link, folder)
+
+    def swarm_options(self) -> dict[str, Any]:
+        """Supply the groups as batches."""
+        return {"member_data": self._member.member_data}
+
+    def loss_measure(self) -> LossMeasure:
+        """Measure a model on the groups that this member last trained on."""
+        return LossMeasure(self._member.scoring_loss, range(self._run.data.samples))

@@ -15,13 +15,14 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from functools import partial
 from random import Random
+from typing import Any
 
 from torchbft.primitives.digests import sha256
 from torchbft.primitives.effects import Effect
 from torchbft.primitives.errors import PreconditionError
 from torchbft.primitives.faults import FaultModel
 from torchbft.primitives.ids import PeerId, Round
-from torchbft.primitives.runspec import Timing
+from torchbft.primitives.runspec import RunSpec, Timing
 from torchbft.protocols.peer import BlockCommitted
 from torchbft.protocols.round.ledger.changes import Change, Remove
 from torchbft.protocols.round.ledger.events import MembershipChanged, RoundDecided
@@ -76,6 +77,7 @@ class RoundScenario:
         abstention_rate: Probability that a trainer has no update for a round of the safety phase.
         pause: Extra seconds that all trainers spend in one round.
         stop_share: Probability that an honest user votes to stop after one of the first rounds.
+        features: The optional features; see ``feature_fuzz``.
     """
 
     conditions: NetworkConditions
@@ -96,6 +98,7 @@ class RoundScenario:
     abstention_rate: float = 0.0
     pause: float = 0.0
     stop_share: float = 0.0
+    features: tuple[str, ...] = ()
 
     @classmethod
     def draw(cls, random: Random, byzantine: int, spare: int = 0) -> RoundScenario:
@@ -143,6 +146,7 @@ class RoundScenario:
             f" loss {net.loss:g}, duplicate {net.duplicate:g}, reorder {net.reorder:g};"
             f" version {self.version}, abstention rate {self.abstention_rate:g},"
             f" pause {self.pause:g} s, stop share {self.stop_share:g}"
+            + (f"; features {', '.join(self.features)}" if self.features else "")
         )
 
 
@@ -178,33 +182,18 @@ class RoundSimResult:
     stopped: bool = False
 
 
-class _RoundFuzzer:
+class RoundFuzzer:
     """The run of one seed: schedules faults and operator actions, and checks progress."""
 
     def __init__(self, seed: int, peers: int, byzantine: int) -> None:
-        self.random = Random(f"swarm/{seed}")
-        spare = FaultModel(peers).f - byzantine
-        self.parameters = drawn = RoundScenario.draw(self.random, byzantine, spare)
-        names = peer_names(peers)
-        chosen = tuple(sorted(self.random.sample(names, byzantine)))
-        kinds = dict(zip(chosen, drawn.attackers, strict=True))
-        attack = sha256("sim/attack", seed.to_bytes(8, "big"))
-        self.joiner = peer_names(peers + 1)[-1]
-        self.harness = RoundHarness(
-            simulated_run(
-                names,
-                rounds=drawn.rounds,
-                timing=QUICK if drawn.timing == "quick" else Timing(),
-                version=drawn.version,
-            ),
-            seed=seed,
-            byzantine={name: ATTACKERS[kind](attack, chosen) for name, kind in kinds.items()},
-            malformed=[name for name, kind in kinds.items() if kind == MALFORMED],
-            joiners=[self.joiner] if "join" in drawn.changes else [],
-            conditions=drawn.conditions,
-            trainer=SimulatedTrainer(drawn.train_seconds, drawn.train_spread, payload_bytes=20_000),
-            sync_seconds=drawn.sync_seconds,
-        )
+        if not 0 <= byzantine <= (f := FaultModel(peers).f):
+            message = f"{peers} peers tolerate between 0 and {f} Byzantine peers, got {byzantine}"
+            raise PreconditionError(message, code="too-many-byzantine")
+        self.seed, self.random = seed, Random(f"swarm/{seed}")
+        self.parameters = RoundScenario.draw(self.random, byzantine, f - byzantine)
+        names, self.joiner = peer_names(peers), peer_names(peers + 1)[-1]
+        self.harness = self.build(names, tuple(sorted(self.random.sample(names, byzantine))))
+        drawn = self.parameters
         self.quorum = FaultModel(peers).quorum
         self.cluster = self.harness.cluster
         self.faults = FaultInjector(
@@ -225,6 +214,35 @@ class _RoundFuzzer:
             for name in self.harness.honest
             if self.random.random() < drawn.stop_share
         }
+
+    def build(self, names: Sequence[PeerId], attackers: tuple[PeerId, ...]) -> RoundHarness:
+        """Return the harness for the drawn scenario."""
+        kinds = dict(zip(attackers, self.parameters.attackers, strict=True))
+        attack = sha256("sim/attack", self.seed.to_bytes(8, "big"))
+        return self.harness_for(
+            self.plain_run(names),
+            byzantine={name: ATTACKERS[kind](attack, attackers) for name, kind in kinds.items()},
+            malformed=[name for name, kind in kinds.items() if kind == MALFORMED],
+            joiners=[self.joiner] if "join" in self.parameters.changes else [],
+        )
+
+    def plain_run(self, names: Sequence[PeerId]) -> RunSpec:
+        """Return the run of these founders, without optional features."""
+        drawn = self.parameters
+        timing = QUICK if drawn.timing == "quick" else Timing()
+        return simulated_run(names, rounds=drawn.rounds, timing=timing, version=drawn.version)
+
+    def harness_for(self, run: RunSpec, **peers: Any) -> RoundHarness:
+        """Return a harness with the drawn network, trainers and disks."""
+        drawn = self.parameters
+        return RoundHarness(
+            run,
+            seed=self.seed,
+            conditions=drawn.conditions,
+            trainer=SimulatedTrainer(drawn.train_seconds, drawn.train_spread, payload_bytes=20_000),
+            sync_seconds=drawn.sync_seconds,
+            **peers,
+        )
 
     def on_effect(self, peer: PeerId, effect: Effect) -> None:
         """Track signed rounds, and sometimes isolate the first peer to learn something new."""
@@ -284,15 +302,19 @@ class _RoundFuzzer:
         if not self.pending_changes:
             self.proposal = None
             return
-        what = self.pending_changes.pop(0)
-        members = [name for name in self.harness.honest if name != self.joiner]
-        if what == "join":
-            self.proposal = admission_of(self.harness.run, self.joiner)
-        elif what == "rotate":
-            self.proposal = self.harness.new_key(self.random.choice(members), "2")
-        else:
-            self.proposal = Remove(self.random.choice(members))
+        self.proposal = self.change_for(self.pending_changes.pop(0))
         self.harness.propose(self.proposal)
+
+    def change_for(self, what: str) -> Change:
+        """Return the change that a scenario calls ``join``, ``rotate`` or ``leave``."""
+        members = [
+            PeerId(x.name) for x in self.harness.run.members if x.name in self.harness.honest
+        ]
+        if what == "join":
+            return admission_of(self.harness.run, self.joiner)
+        if what == "rotate":
+            return self.harness.new_key(self.random.choice(members), "2")
+        return Remove(self.random.choice(members))
 
     def on_block(self, peer: PeerId, done: BlockCommitted) -> None:
         """Propose the next change once the last one is made, and cast pending void votes."""
@@ -310,7 +332,7 @@ class _RoundFuzzer:
         """Heal a random core of at least n − f honest peers and return any liveness failures."""
         harness, honest = self.harness, self.harness.honest
         # A peer with an incorrect state cannot help, and a new membership has its own quorum.
-        needs_all = self.parameters.slips or self.parameters.changes
+        needs_all = self.parameters.slips or self.parameters.changes or self.parameters.features
         least = len(honest) if needs_all else self.quorum
         core = sorted(self.random.sample(honest, self.random.randint(least, len(honest))))
         for model in harness.models.values():
@@ -364,6 +386,28 @@ class _RoundFuzzer:
             for name in core
         )
 
+    def play(self) -> RoundSimResult:
+        """Run both phases."""
+        self.safety_phase()
+        failures = self.liveness_phase()
+        harness = self.harness
+        return RoundSimResult(
+            self.seed,
+            self.parameters,
+            harness.violations(),
+            failures,
+            harness.cluster.trace_hash,
+            len(harness.roots.roots),
+            len(harness.sets.void),
+            self.was_halted or bool(harness.halted),
+            tuple(sorted(harness.accusations.named)),
+            self.epoch,
+            harness.items.windows_checked,
+            harness.cluster.clock.now,
+            harness.cluster.messages,
+            harness.ending.dropped is not None,
+        )
+
     def describe_stall(self, core: Sequence[PeerId], before: int) -> str:
         """Describe a liveness failure."""
         peers = "; ".join(f"{name} {self.describe_peer(name, before)}" for name in core)
@@ -397,26 +441,4 @@ def run(seed: int, peers: int = 7, byzantine: int = 2) -> RoundSimResult:
         >>> result.safety_violations, result.liveness_failures
         ([], [])
     """
-    if not 0 <= byzantine <= (f := FaultModel(peers).f):
-        message = f"{peers} peers tolerate between 0 and {f} Byzantine peers, got {byzantine}"
-        raise PreconditionError(message, code="too-many-byzantine")
-    fuzzer = _RoundFuzzer(seed, peers, byzantine)
-    fuzzer.safety_phase()
-    failures = fuzzer.liveness_phase()
-    harness = fuzzer.harness
-    return RoundSimResult(
-        seed,
-        fuzzer.parameters,
-        harness.violations(),
-        failures,
-        harness.cluster.trace_hash,
-        len(harness.roots.roots),
-        len(harness.sets.void),
-        fuzzer.was_halted or bool(harness.halted),
-        tuple(sorted(harness.accusations.named)),
-        fuzzer.epoch,
-        harness.items.windows_checked,
-        harness.cluster.clock.now,
-        harness.cluster.messages,
-        harness.ending.dropped is not None,
-    )
+    return RoundFuzzer(seed, peers, byzantine).play()

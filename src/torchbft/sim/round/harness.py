@@ -7,15 +7,17 @@ crashes.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from functools import partial
 from random import Random
+from typing import Any, TypeVar
 
 from torchbft.attacks.protocol.agent import Agent
 from torchbft.primitives.digests import sha256
 from torchbft.primitives.effects import Effect, Received
 from torchbft.primitives.errors import HaltError, MisuseError
+from torchbft.primitives.features import parts as parts_of
 from torchbft.primitives.ids import PeerId, Round
 from torchbft.primitives.keys import KeyRing, SigningKey
 from torchbft.primitives.runspec import (
@@ -39,13 +41,13 @@ from torchbft.protocols.peer import (
     PeerSuspected,
     create_application,
 )
-from torchbft.protocols.round.features.pacing.ledger import sample_count
 from torchbft.protocols.round.ledger.application import RoundApplication
+from torchbft.protocols.round.ledger.assignment import sample_count
 from torchbft.protocols.round.ledger.changes import Admit, Change, Rotate
 from torchbft.protocols.round.ledger.events import RevealsClosed
 from torchbft.protocols.round.ledger.jury import counted
 from torchbft.protocols.round.ledger.messages import ParsedTx
-from torchbft.protocols.round.ledger.state import PayloadRef
+from torchbft.protocols.round.ledger.state import LedgerState, PayloadRef
 from torchbft.protocols.round.roles import interface as rounds
 from torchbft.sim.pbft.invariants import (
     CertificatesAreValid,
@@ -178,6 +180,51 @@ def simulated_run(
     return run
 
 
+class FeaturePart:
+    """A feature's part in the simulator: its side jobs, their faults, and its invariants.
+
+    Attributes:
+        harness: The harness that it is a part of.
+        trace_root: What every simulated update commits to, if the feature needs that.
+    """
+
+    harness: RoundHarness
+    trace_root: bytes | None = None
+
+    def __init__(self) -> None:
+        self.violations: list[str] = []
+
+    @staticmethod
+    def enable(run: RunSpec, random: Random) -> RunSpec:
+        """Return the run with this feature switched on, with settings drawn from ``random``."""
+        raise NotImplementedError
+
+    @staticmethod
+    def outsiders(run: RunSpec) -> dict[str, bool]:
+        """Return the peers that the feature itself may admit, and whether each is an attacker."""
+        return {}
+
+    def disturb(self, random: Random) -> None:
+        """Draw how the attackers abuse the feature, and how honest peers' jobs fail."""
+
+    def heal(self) -> None:
+        """Let the honest peers' jobs succeed from now on. The attackers go on."""
+
+    def on_effect(self, peer: PeerId, effect: Effect) -> bool:
+        """See any peer's effect. Carry it out if it is the feature's, and return whether it was."""
+        return False
+
+    def on_stored(self, peer: PeerId, root: bytes) -> bool:
+        """Take a blob that has reached a peer if it is the feature's, and return whether it was."""
+        return False
+
+    def on_block(self, events: Sequence[object], state: LedgerState) -> None:
+        """Check the invariants after a block, once, when the first honest peer commits it."""
+
+
+_Part = TypeVar("_Part", bound=FeaturePart)
+
+
 class RoundHarness(ClusterObserver):
     """A simulated cluster of complete peers.
 
@@ -190,8 +237,11 @@ class RoundHarness(ClusterObserver):
         conditions: The initial network conditions.
         trainer: The trainers' timing and payload size.
         sync_seconds: The duration of a disk sync.
+        parts: Replace the default parts of the run's features, of which they are instances.
 
     Attributes:
+        events: The ledger's events, in order.
+        state: The newest ledger state of any honest peer.
         listeners: Called with every apply effect of an honest peer.
         sets: The checker that records accepted sets and void rounds.
         roots: The checker that records signed roots.
@@ -206,8 +256,6 @@ class RoundHarness(ClusterObserver):
         ({0: ('a', 'b', 'c', 'd')}, [])
     """
 
-    trace_root = TRACE_ROOT
-
     def __init__(
         self,
         run: RunSpec,
@@ -219,6 +267,7 @@ class RoundHarness(ClusterObserver):
         conditions: NetworkConditions = HEALTHY,
         trainer: SimulatedTrainer | None = None,
         sync_seconds: float = 0.002,
+        parts: Sequence[FeaturePart] = (),
     ) -> None:
         self.run, self.trainer = run, trainer or SimulatedTrainer()
         self.names = tuple(PeerId(member.name) for member in run.members) + tuple(joiners)
@@ -259,10 +308,30 @@ class RoundHarness(ClusterObserver):
             name: SimulatedModel(name, self.cluster, self.plane, is_honest=name in self.honest)
             for name in self.names
         }
+        self._add_parts(parts)
         self._add_checkers()
 
+    def _add_parts(self, given: Sequence[FeaturePart]) -> None:
+        self.parts: list[FeaturePart] = [
+            next((part for part in given if isinstance(part, kind)), None) or kind()
+            for kind in parts_of("simulator", self.run)
+        ]
+        for part in self.parts:
+            part.harness = self
+        self.trace_root = next((x.trace_root for x in self.parts if x.trace_root), TRACE_ROOT)
+
+    def part(self, kind: type[_Part]) -> _Part:
+        """Return the part of one of the run's features."""
+        return next(part for part in self.parts if isinstance(part, kind))
+
+    def closed(self, *outcomes: str) -> list[Any]:
+        """Return the features' events that report one of these outcomes."""
+        return [event for event in self.events if getattr(event, "outcome", None) in outcomes]
+
     def _add_checkers(self) -> None:
-        genesis = create_application(self.run).state
+        self.state = genesis = create_application(self.run).state
+        self.events: list[object] = []
+        self._height = 0
         self.history = history = ValidatorHistory(genesis.current.members)
         self.sets, self.roots = OneSetPerRound(), OneRootPerRound()
         self.accusations = HonestAreNotNamed(self.honest)
@@ -387,13 +456,16 @@ class RoundHarness(ClusterObserver):
         for name in self.honest:
             for record in self.cluster.nodes[name].disk.read().get("blocks", ()):
                 self._certificates.check(name, decode_finalized(record))
-        return [violation for checker in self.checkers for violation in checker.violations]
+        found = [checker.violations for checker in self.checkers]
+        return [text for texts in found + [x.violations for x in self.parts] for text in texts]
 
     def _on_effect(
         self, peer: PeerId, effect: Effect, now: float
     ) -> Iterable[tuple[float, object]]:
         if peer not in self.byzantine:
             self._observe(peer, effect)
+        if any(part.on_effect(peer, effect) for part in self.parts):
+            return ()
         match effect:
             case rounds.StartTraining():
                 self._train(peer, effect)
@@ -421,9 +493,8 @@ class RoundHarness(ClusterObserver):
         """Show an honest peer's effect to the checkers and listeners."""
         if isinstance(effect, BlockCommitted):
             self.history.record(effect.height, effect.events)
-            self.ending.uncounted = set(self.names) - counted(
-                self.application(peer).state, self.names
-            )
+        if isinstance(effect, BlockCommitted) and effect.height > self._height:
+            self._on_new_block(effect, self.application(peer).state)
         for checker in self.checkers:
             checker.on_effect(peer, effect)
         match effect:
@@ -441,6 +512,13 @@ class RoundHarness(ClusterObserver):
                     checker.on_state(peer, height, digest)
         for listener in self.listeners:
             listener(peer, effect)
+
+    def _on_new_block(self, block: BlockCommitted, state: LedgerState) -> None:
+        self._height, self.state = block.height, state
+        self.events += block.events
+        self.ending.uncounted = set(self.names) - counted(state, self.names)
+        for part in self.parts:
+            part.on_block(block.events, state)
 
     def _train(self, peer: PeerId, effect: rounds.StartTraining) -> None:
         seconds = self.trainer.seconds + self.random.random() * self.trainer.spread
@@ -495,7 +573,7 @@ class RoundHarness(ClusterObserver):
     def _on_stored(self, peer: PeerId, root: bytes) -> None:
         if self.models[peer].is_syncing(root):
             self.models[peer].finish_sync()
-        else:
+        elif not any(part.on_stored(peer, root) for part in self.parts):
             self._report_payloads(peer, root)
 
     def _serves(self, holder: PeerId) -> bool:

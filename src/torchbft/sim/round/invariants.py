@@ -249,6 +249,22 @@ class AcceptedPayloadsAreHeld(Checker):
                         )
 
 
+class RuleToleratesAttackers(Checker):
+    """The aggregation rule never runs with a smaller f than the attackers among its inputs."""
+
+    def __init__(self, byzantine: Iterable[PeerId]) -> None:
+        super().__init__()
+        self._byzantine = frozenset(byzantine)
+
+    def on_effect(self, peer: PeerId, effect: Effect) -> None:
+        """Check each aggregation."""
+        if isinstance(effect, interface.Advance):
+            attackers = sum(item.author in self._byzantine for item in effect.accepted)
+            what = f"round {effect.round} has {attackers} attackers, but the rule's f is {effect.f}"
+            if attackers > effect.f and what not in self.violations:
+                self.violations.append(what)
+
+
 class HonestAreNotNamed(Checker):
     """No honest peer is ever named with evidence or convicted.
 

@@ -6,6 +6,7 @@ the thresholds. It does not repeat any training; ``torchbft verify-evidence`` do
 
 from __future__ import annotations
 
+from collections.abc import Mapping
 from dataclasses import dataclass, field
 
 from torchbft.primitives.evidence import Fault
@@ -14,22 +15,23 @@ from torchbft.protocols.round.features.audit.queries import audits
 from torchbft.protocols.round.features.audit.records import Case, Stage
 from torchbft.protocols.round.features.audit.summary import describe_step, summarize
 from torchbft.protocols.round.ledger.state import LedgerState
-from torchbft.verify.findings import Findings, LedgerFault, VerifiedAudit, VerifiedAudits
+from torchbft.verify.feature_log import FeatureLog
+from torchbft.verify.findings import LedgerFault, VerifiedAudit, VerifiedAudits
 
 
-@dataclass(slots=True)
-class AuditLog:
+@dataclass
+class AuditLog(FeatureLog):
     """The audits that have ended, and the faults that they showed."""
 
-    findings: Findings
     closed: list[VerifiedAudit] = field(default_factory=list)
     _faults: list[LedgerFault] = field(default_factory=list)
 
-    def add(self, event: AuditClosed | AuditorFlagged) -> None:
-        """Record an event of a verified block."""
+    def on_event(self, event: object, state: LedgerState, place: str) -> None:
+        """Record an audit that ended, or an auditor that was flagged."""
         if isinstance(event, AuditorFlagged):
             reason = "other replays contradict its verdict"
             self._faults.append(LedgerFault(event.name, event.reason, event.round, False, reason))
+        if not isinstance(event, AuditClosed):
             return
         case, is_proven = event.case, event.outcome == AuditOutcome.CONVICTED
         self.findings.count("audits")
@@ -50,10 +52,10 @@ class AuditLog:
             if case.is_silent
         ]
 
-    def result(self, state: LedgerState) -> VerifiedAudits | None:
-        """Return all audits up to a state, or None if the run has none."""
-        if (summary := summarize(state)) is None:
-            return None
+    def summaries(self, state: LedgerState) -> Mapping[str, object]:
+        """Return all audits up to a state."""
+        summary = summarize(state)
+        assert summary is not None, "the run has audits"
         still_open = (
             _verified(case, "unanswered" if case.is_silent else "open")
             for case in audits(state).cases
@@ -64,7 +66,7 @@ class AuditLog:
             for member in state.members
             if member.convicted
         }
-        return VerifiedAudits(summary, tuple(ordered), keys)
+        return {"audits": VerifiedAudits(summary, tuple(ordered), keys)}
 
 
 def _verified(case: Case, outcome: str) -> VerifiedAudit:

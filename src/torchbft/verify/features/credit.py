@@ -2,23 +2,24 @@
 
 from __future__ import annotations
 
+from collections.abc import Mapping
 from dataclasses import dataclass, field
 
 from torchbft.protocols.round.features.credit import events
 from torchbft.protocols.round.features.credit.bridge import Settlement, stake_state
+from torchbft.protocols.round.features.credit.summary import summarize_accounts
 from torchbft.protocols.round.ledger.state import LedgerState
-from torchbft.verify.findings import Findings
+from torchbft.verify.feature_log import FeatureLog
 
 
-@dataclass(slots=True)
-class CreditReplay:
+@dataclass
+class CreditLog(FeatureLog):
     """Follows the events of the replay, which recomputes every account from the signed scores.
 
     Attributes:
         settlements: The settlements for the contract, in order.
     """
 
-    findings: Findings
     settlements: list[Settlement] = field(default_factory=list)
 
     def on_event(self, event: object, state: LedgerState, place: str) -> None:
@@ -34,3 +35,7 @@ class CreditReplay:
                     self.findings.problem(place, what)
             case events.Slashed():
                 self.findings.count("slashings")
+
+    def summaries(self, state: LedgerState) -> Mapping[str, object]:
+        """Return the accounts, and the settlements."""
+        return {"accounts": summarize_accounts(state), "settlements": tuple(self.settlements)}

@@ -7,16 +7,17 @@ does not repeat the learners' checks.
 from __future__ import annotations
 
 import statistics
+from collections.abc import Mapping
 from dataclasses import dataclass, field
 
 from torchbft.protocols.round.features.rollouts import queries
 from torchbft.protocols.round.features.rollouts.events import TicketClosed, TicketOutcome
 from torchbft.protocols.round.features.rollouts.records import (
-    RolloutSettings,
     RolloutStanding,
     RolloutState,
 )
-from torchbft.protocols.round.ledger.state import LedgerState, extension, feature
+from torchbft.protocols.round.ledger.state import LedgerState, extension
+from torchbft.verify.feature_log import FeatureLog
 
 
 @dataclass(frozen=True, slots=True)
@@ -70,14 +71,14 @@ class VerifiedRollouts:
         )
 
 
-@dataclass(slots=True)
-class RolloutLog:
+@dataclass
+class RolloutLog(FeatureLog):
     """Follows the events of the replay."""
 
     _staleness: dict[int, list[int]] = field(default_factory=dict)
     _suspensions: list[Suspension] = field(default_factory=list)
 
-    def on_event(self, event: object) -> None:
+    def on_event(self, event: object, state: LedgerState, place: str) -> None:
         """Take note of one event of a verified block."""
         if not isinstance(event, TicketClosed) or (batch := event.batch) is None:
             return
@@ -87,19 +88,18 @@ class RolloutLog:
             learners = tuple(sorted([*dict(batch.rejected_by), *batch.missed_by]))
             self._suspensions.append(Suspension(event.round, batch.worker, event.reason, learners))
 
-    def result(self, state: LedgerState) -> VerifiedRollouts | None:
-        """Return the record up to a state, or None if the run has no rollouts."""
-        if (settings := feature(state, RolloutSettings)) is None:
-            return None
+    def summaries(self, state: LedgerState) -> Mapping[str, object]:
+        """Return the record up to a state."""
         rounds = tuple(
             RoundStaleness(number, len(ages), statistics.fmean(ages), max(ages))
             for number, ages in sorted(self._staleness.items())
         )
-        return VerifiedRollouts(
-            settings.max_staleness,
+        record = VerifiedRollouts(
+            queries.settings_of(state).max_staleness,
             max((one.most for one in rounds), default=0),
             queries.suspended(state),
             extension(state, RolloutState).standings,
             rounds,
             tuple(self._suspensions),
         )
+        return {"rollouts": record}

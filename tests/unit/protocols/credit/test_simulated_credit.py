@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 from msgspec.structs import replace
 
-from credit_runs import NAMES, accounts_of, events_of, in_round, play, staked_run
+from credit_runs import NAMES, accounts_of, credit_harness, events_of, in_round, play, staked_run
 from torchbft import attacks
 from torchbft.attacks.protocol.byzantine_peer import peer_builder
 from torchbft.primitives.incentives import Credit
@@ -33,7 +33,7 @@ from torchbft.protocols.round.ledger.events import RoundDecided
 from torchbft.protocols.round.ledger.membership import change_error
 from torchbft.protocols.round.ledger.state import decode_state
 from torchbft.protocols.round.roles.interface import Abstained
-from torchbft.sim.round.features.credit import CreditHarness, application_of, books_violations
+from torchbft.sim.round.features.credit import Scores, Stakes, application_of, books_violations
 from torchbft.sim.round.harness import (
     admission_of,
     certificate_of,
@@ -54,7 +54,7 @@ def funds(*names: str) -> dict[str, int]:
 
 
 def test_every_round_is_paid_in_proportion_to_credit_including_the_last() -> None:
-    harness = play(CreditHarness(staked_run(3), lambda name, _: 0.5 if name == "d" else 1.0))
+    harness = play(credit_harness(staked_run(3), lambda name, _: 0.5 if name == "d" else 1.0))
     rated, accounts = events_of(harness, events.RoundRated), accounts_of(harness)
     assert [event.round for event in rated] == [0, 1, 2]
     for name in NAMES:
@@ -66,10 +66,10 @@ def test_every_round_is_paid_in_proportion_to_credit_including_the_last() -> Non
 
 
 def test_a_useless_member_loses_its_place_keeps_its_stake_and_returns_through_probation() -> None:
-    harness = CreditHarness(staked_run(13), lambda name, number: name != "d" or number >= 8)
+    harness = credit_harness(staked_run(13), lambda name, number: name != "d" or number >= 8)
     play(harness)
-    changes = events_of(harness, events.PlaceChanged)
-    assert changes == [events.PlaceChanged("d", True), events.PlaceChanged("d", False)]
+    changes = events_of(harness, events.ProbationChanged)
+    assert changes == [events.ProbationChanged("d", True), events.ProbationChanged("d", False)]
     without = [number for number, names in harness.sets.decided.items() if "d" not in names]
     assert without[0] < 10
     assert without == list(range(without[0], without[-1] + 1))
@@ -83,8 +83,8 @@ def test_a_useless_member_loses_its_place_keeps_its_stake_and_returns_through_pr
 
 
 def test_a_member_on_probation_stays_in_an_aggregate_that_needs_it_but_is_not_paid() -> None:
-    harness = CreditHarness(staked_run(9), lambda name, number: name != "d" or number >= 7)
-    play(harness, lambda: bool(events_of(harness, events.PlaceChanged)))
+    harness = credit_harness(staked_run(9), lambda name, number: name != "d" or number >= 7)
+    play(harness, lambda: bool(events_of(harness, events.ProbationChanged)))
     harness.cluster.crash("a")
     assert harness.cluster.run(600.0, lambda: len(harness.finished) == 3)
     assert harness.sets.decided[8] == ("b", "c", "d")
@@ -93,7 +93,7 @@ def test_a_member_on_probation_stays_in_an_aggregate_that_needs_it_but_is_not_pa
 
 
 def test_colluding_scorers_neither_pay_themselves_nor_push_out_an_honest_member() -> None:
-    harness = CreditHarness(
+    harness = credit_harness(
         staked_run(8), lambda name, _: name != "d", byzantine=attacker("colluding_scorers")
     )
     accounts = accounts_of(play(harness))
@@ -106,8 +106,8 @@ def test_colluding_scorers_neither_pay_themselves_nor_push_out_an_honest_member(
 def test_scores_count_only_from_2f_plus_1_scorers_and_the_run_ends_either_way(
     mute: set[str], rated: int
 ) -> None:
-    harness = CreditHarness(staked_run(3))
-    harness.mute = mute
+    harness = credit_harness(staked_run(3))
+    harness.part(Scores).mute = mute
     play(harness)
     assert len(events_of(harness, events.RoundRated)) == rated
     assert len(events_of(harness, events.RoundUnrated)) == 3 - rated
@@ -116,7 +116,7 @@ def test_scores_count_only_from_2f_plus_1_scorers_and_the_run_ends_either_way(
 
 def test_credit_works_without_stake() -> None:
     run = replace(simulated_run(NAMES, rounds=2, version=2), credit=Credit())
-    summary = summarize_accounts(play(CreditHarness(run)).state)
+    summary = summarize_accounts(play(credit_harness(run)).state)
     assert not summary.has_stake
     assert all(
         row.credit > 1.5 and row.stake == row.earned == 0 for row in summary.accounts.values()
@@ -124,8 +124,8 @@ def test_credit_works_without_stake() -> None:
 
 
 def test_a_restart_between_commitment_and_reveal_loses_no_score() -> None:
-    harness = CreditHarness(staked_run(2))
-    harness.mute = {"d"}
+    harness = credit_harness(staked_run(2))
+    harness.part(Scores).mute = {"d"}
     play(harness, lambda: harness.state and harness.state.current.slot("score-commit", "a"))
     harness.cluster.crash("a")
     play(harness)
@@ -134,7 +134,7 @@ def test_a_restart_between_commitment_and_reveal_loses_no_score() -> None:
 
 @pytest.mark.parametrize(("attack", "reported"), [("equivocator", False), ("double_voter", True)])
 def test_signing_twice_costs_the_stake_and_pays_a_reporter(attack: str, reported: bool) -> None:
-    harness = play(CreditHarness(staked_run(3), byzantine=attacker(attack)))
+    harness = play(credit_harness(staked_run(3), byzantine=attacker(attack)))
     (slashed,), summary = events_of(harness, events.Slashed), summarize_accounts(harness.state)
     cheat = summary.accounts["d"]
     assert (cheat.status, cheat.stake, cheat.escrow) == ("convicted", 0, 0)
@@ -147,19 +147,19 @@ def test_signing_twice_costs_the_stake_and_pays_a_reporter(attack: str, reported
 
 def test_stake_buys_a_seat_and_a_new_key_starts_at_the_bottom() -> None:
     run = staked_run(14, admission="stake", balances=funds("e", "e-again"), unbonding_rounds=3)
-    harness = CreditHarness(run, joiners=["e", "e-again"])
+    harness = credit_harness(run, joiners=["e", "e-again"])
     play(harness, in_round(harness, 0))
     unfunded = Seat(application_of(run, "poor"), sponsored=False)
-    harness.order("a", Seat(application_of(run, "e"), sponsored=False), unfunded)
+    harness.part(Stakes).order("a", Seat(application_of(run, "e"), sponsored=False), unfunded)
     play(harness, lambda: harness.state.current.member("e") is not None)
-    assert "balance of 0" in harness.rejected[unfunded]
+    assert "balance of 0" in harness.part(Stakes).rejected[unfunded]
     assert (harness.state.current.f, harness.state.current.m_min) == (1, 3)
     play(harness, lambda: not newcomer_names(harness.state))
     assert accounts_of(harness)["e"].earned == 0
     assert harness.state.member("e").credit == 0
     play(harness, lambda: accounts_of(harness)["e"].earned > 0)
-    harness.order("e", 0)
-    harness.order("b", Seat(application_of(run, "e-again"), sponsored=False))
+    harness.part(Stakes).order("e", 0)
+    harness.part(Stakes).order("b", Seat(application_of(run, "e-again"), sponsored=False))
     play(harness, lambda: harness.state.member("e").left and harness.state.member("e-again"))
     old, new = accounts_of(harness)["e"], accounts_of(harness)["e-again"]
     assert (old.stake, old.unbonding) == (0, MINIMUM)
@@ -172,9 +172,9 @@ def test_stake_buys_a_seat_and_a_new_key_starts_at_the_bottom() -> None:
 @pytest.mark.parametrize(("version", "reason"), [(2, "payloads held"), (3, "abstained")])
 def test_a_newcomer_on_probation_does_not_make_up_for_missing_updates(version, reason) -> None:
     run = staked_run(9, version=version, admission="stake", balances=funds("e"))
-    harness = CreditHarness(run, lambda name, _: name != "e", joiners=["e"])
+    harness = credit_harness(run, lambda name, _: name != "e", joiners=["e"])
     play(harness, in_round(harness, 0))
-    harness.order("a", Seat(application_of(run, "e"), sponsored=False))
+    harness.part(Stakes).order("a", Seat(application_of(run, "e"), sponsored=False))
     play(
         harness, lambda: any("e" in dict(e.credits) for e in events_of(harness, events.RoundRated))
     )
@@ -200,15 +200,15 @@ def test_stake_that_is_about_to_unbond_buys_no_second_seat() -> None:
 
 def test_members_bond_sponsor_and_unbond_only_what_they_have() -> None:
     run = staked_run(8, admission="stake", balances=funds("a", "b"))
-    harness = CreditHarness(run)
+    harness = credit_harness(run)
     play(harness, in_round(harness, 0))
-    harness.order("a", 15_000)
-    harness.order("b", Seat(application_of(run, "e"), sponsored=True))
-    harness.order("c", 10_001, 9_999)
-    harness.order("d", 0)
+    harness.part(Stakes).order("a", 15_000)
+    harness.part(Stakes).order("b", Seat(application_of(run, "e"), sponsored=True))
+    harness.part(Stakes).order("c", 10_001, 9_999)
+    harness.part(Stakes).order("d", 0)
     play(harness, in_round(harness, 2))
-    assert set(harness.rejected) == {10_001, 9_999, 0}
-    harness.order("a", 12_000)
+    assert set(harness.part(Stakes).rejected) == {10_001, 9_999, 0}
+    harness.part(Stakes).order("a", 12_000)
     play(harness, in_round(harness, 3))
     a, b, e = (accounts_of(harness)[name] for name in "abe")
     assert (a.stake, a.unbonding, a.balance, b.balance, e.stake) == (12_000, 3000, 5000, 0, MINIMUM)
@@ -218,7 +218,7 @@ def test_members_bond_sponsor_and_unbond_only_what_they_have() -> None:
 def test_a_flood_of_1000_identities_gets_one_seat_at_a_time_and_stops_nothing() -> None:
     budget = {identity_of(name).public.hex(): 250 * MINIMUM for name in NAMES}
     run = staked_run(24, admission="stake", balances=budget, probation_limit=5)
-    harness, on_probation = CreditHarness(run), []
+    harness, on_probation = credit_harness(run), []
 
     def watch(peer: str, effect: object) -> None:
         if isinstance(effect, BlockCommitted):
@@ -229,7 +229,7 @@ def test_a_flood_of_1000_identities_gets_one_seat_at_a_time_and_stops_nothing() 
     play(harness, in_round(harness, 0))
     for index, name in enumerate(NAMES):
         sybils = (application_of(run, f"sybil-{index}-{i}") for i in range(250))
-        harness.order(name, *(Seat(claim, sponsored=True) for claim in sybils))
+        harness.part(Stakes).order(name, *(Seat(claim, sponsored=True) for claim in sybils))
     play(harness)
     stake = stake_state(harness.state)
     assert len(stake.queue) + stake.admissions == 1000
@@ -257,7 +257,7 @@ def test_deposits_count_once_a_quorum_has_seen_them_and_settlements_add_up() -> 
             ChainEvent(7, "slash", addresses["d"], 0),
         )
     )
-    harness = CreditHarness(run, joiners=["e"])
+    harness = credit_harness(run, joiners=["e"])
     play(harness, in_round(harness, 0))
     for name in "ab":
         harness.cluster.feed(name, seen)

@@ -12,35 +12,28 @@ from torchbft.protocols.round.features.audit.queries import unanswered
 from torchbft.protocols.round.features.credit.claims import Seat
 from torchbft.protocols.round.features.credit.events import Slashed
 from torchbft.protocols.round.features.credit.staking import newcomer_names
-from torchbft.sim.round.features.audit import AuditHarness
-from torchbft.sim.round.features.credit import CreditHarness, application_of
-from torchbft.sim.round.harness import identity_of
+from torchbft.sim.round.features.audit import Audits
+from torchbft.sim.round.features.credit import Stakes, application_of
+from torchbft.sim.round.harness import RoundHarness, identity_of
 
 MINIMUM = 10_000
 
 pytestmark = pytest.mark.slow
 
 
-class AuditedStake(CreditHarness, AuditHarness):
-    """Scores and audits. A member that cheats in training is not counted as honest."""
-
-    def violations(self) -> list[str]:
-        cheats = {e.case.member for e in events_of(self, AuditClosed) if self._cheats(e.case.claim)}
-        excused = {f"{name} is honest but was slashed" for name in cheats}
-        return [text for text in CreditHarness.violations(self) if text not in excused]
-
-
-def audited(rounds: int, *, exact: bool, **options) -> AuditedStake:
+def audited(rounds: int, *, exact: bool, cheats=None, **options) -> RoundHarness:
     balances = {identity_of("e").public.hex(): MINIMUM}
     run = staked_run(rounds, admission="stake", balances=balances, unbonding_rounds=3)
     audit = Audit(rate=1.0, exact=exact, probation=2, window=2, timeout=1.0)
-    return AuditedStake(replace(run, audit=audit), **options)
+    return RoundHarness(replace(run, audit=audit), parts=[Audits(cheats)], **options)
 
 
-def finish(harness: AuditedStake) -> AuditedStake:
+def finish(harness: RoundHarness) -> RoundHarness:
     harness.start()
     assert harness.cluster.run(600.0, lambda: set("abc") <= harness.finished), harness.halted
-    assert [text for text in harness.violations() if "honest but" in text] == []
+    cheats = harness.part(Audits).cheats
+    excused = {x.case.member for x in events_of(harness, AuditClosed) if cheats(x.case.claim)}
+    assert {x.split()[0] for x in harness.violations() if "honest but" in x} <= excused
     return harness
 
 
@@ -63,7 +56,7 @@ def test_only_an_exact_audit_slashes_and_its_auditor_is_paid(exact: bool) -> Non
 def test_an_unanswered_audit_freezes_escrow_until_it_is_answered(answers: bool) -> None:
     harness = audited(14, exact=True)
     play(harness, in_round(harness, 2))
-    harness.stalled.add("d")
+    harness.part(Audits).stalled.add("d")
     harness.pauses[4] = 60.0  # the audit times out while this round waits
     play(harness, lambda: bool(events_of(harness, AuditUnanswered)))
     frozen = accounts_of(harness)["d"]
@@ -74,7 +67,7 @@ def test_an_unanswered_audit_freezes_escrow_until_it_is_answered(answers: bool) 
         frozen.balance,
     )
     if answers:
-        harness.resume("d")
+        harness.part(Audits).resume("d")
     last = accounts_of(finish(harness))["d"]
     assert bool(unanswered(harness.state)) != answers
     assert (last.stake, last.slashed, last.escrow) == (MINIMUM, 0, 0)
@@ -90,14 +83,14 @@ def test_a_newcomer_is_audited_judges_nobody_and_cannot_leave_ahead_of_its_audit
         14, exact=True, joiners=["e"], cheats=lambda x: (x.member, x.round) == ("e", 8)
     )
     play(harness, in_round(harness, 0))
-    harness.order("a", Seat(application_of(harness.run, "e"), sponsored=False))
+    harness.part(Stakes).order("a", Seat(application_of(harness.run, "e"), sponsored=False))
     play(harness, lambda: bool(newcomer_names(harness.state)))
     play(harness, lambda: not newcomer_names(harness.state))
     cases = [event.case for event in events_of(harness, AuditClosed)]
     assert sum(case.member == "e" for case in cases) >= 2
     assert not any(case.auditor == "e" for case in cases)
     play(harness, in_round(harness, 9))
-    harness.order("e", 0)
+    harness.part(Stakes).order("e", 0)
     leaver = accounts_of(finish(harness))["e"]
     assert "e" in harness.sets.decided[8]
     assert (leaver.status, leaver.stake, leaver.unbonding) == ("convicted", 0, 0)

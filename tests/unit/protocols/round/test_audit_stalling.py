@@ -9,15 +9,22 @@ from torchbft import attacks
 from torchbft.attacks.cheats.auditing import AuditAgent
 from torchbft.attacks.protocol.byzantine_peer import peer_builder
 from torchbft.primitives.errors import ConfigError
+from torchbft.primitives.evidence import Evidence
+from torchbft.primitives.incentives import Stake
 from torchbft.primitives.runspec import Audit, Training
 from torchbft.protocols.round.features.audit import interface as io
 from torchbft.protocols.round.features.audit import queries
 from torchbft.protocols.round.features.audit.events import AuditUnanswered
+from torchbft.protocols.round.features.credit import accounts, rewards, staking
+from torchbft.protocols.round.features.credit.bridge import stake_state
 from torchbft.protocols.round.features.rollouts.interface import Generated
+from torchbft.protocols.round.ledger.convictions import convict
+from torchbft.protocols.round.ledger.events import RootSigned
 from torchbft.protocols.round.roles.interface import Waiting
-from torchbft.sim.round.features.audit import AuditHarness, audited_run
-from torchbft.sim.round.features.credit import CreditHarness
-from torchbft.sim.round.features.rollouts import RolloutHarness, rollout_run
+from torchbft.sim.round.features.audit import Audits, audited_run
+from torchbft.sim.round.features.credit import Stakes
+from torchbft.sim.round.features.rollouts import Rollouts, rollout_run
+from torchbft.sim.round.harness import RoundHarness
 
 both_versions = pytest.mark.parametrize("version", [2, 3])
 OPENINGS = (io.Duty.OPEN_CARRY, io.Duty.OPEN_ALL)
@@ -25,8 +32,8 @@ HUGE = 60 * 10**9
 LIMIT = 500.0
 
 
-class Staked(CreditHarness, AuditHarness):
-    pass
+def simulate(part, run, *arguments, **options):
+    return RoundHarness(run, parts=[part(*arguments)], **options)
 
 
 def agent(name, results):
@@ -44,8 +51,9 @@ def finish(harness, seconds=600.0):
     return harness
 
 
-def exact_and_staked(version=3, inner_state="reset", **stake):
-    run = staked_run(4, version=version, **stake)
+def exact_and_staked(version=3, inner_state="reset", names=tuple("abcd"), **stake):
+    run = staked_run(4, names, version=version)
+    run = replace(run, stake=Stake(**stake))
     training = Training(rounds=4, inner_state=inner_state)
     return replace(run, training=training, audit=Audit(rate=1.0, exact=True, timeout=3.0))
 
@@ -54,24 +62,26 @@ def silences(harness):
     return [event.case.member for event in harness.events if isinstance(event, AuditUnanswered)]
 
 
-class HugeOpenings(AuditHarness):
+class HugeOpenings(Audits):
     """d announces a huge opening. With a ``rate``, that many bytes of it arrive per second."""
 
     rate = 0
 
-    def _finish(self, peer, task):
+    def finish(self, peer, task):
         if peer != "d" or task.duty not in OPENINGS:
-            return super()._finish(peer, task)
+            return super().finish(peer, task)
         result = io.AuditResult(opening_root=task.case.to_bytes(32, "big"), opening_length=HUGE)
-        self.plane.received = lambda peer, root: int(self.rate * self.cluster.clock.now)
-        return self.cluster.feed(peer, io.AuditDone(task, result))
+        self.harness.plane.received = lambda peer, root: int(
+            self.rate * self.harness.cluster.clock.now
+        )
+        return self.harness.cluster.feed(peer, io.AuditDone(task, result))
 
 
 def with_huge_openings(version, rate):
     settings = {"rate": 1e-6, "probation": 1, "timeout": 3.0, "window": 4}
     run = audited_run("abcd", rounds=22, version=version, **settings)
-    harness = HugeOpenings(run, by_d, byzantine=agent("d", {}))
-    harness.rate = rate
+    harness = simulate(HugeOpenings, run, by_d, byzantine=agent("d", {}))
+    harness.part(Audits).rate = rate
     harness.start()
     assert harness.cluster.run(60.0, lambda: 21 in harness.sets.decided)
     return harness
@@ -90,31 +100,31 @@ def test_arriving_bytes_delay_a_suspension_but_not_the_exclusion(version):
     harness = with_huge_openings(version, rate=10**6)
     assert silences(harness) == []
     counted = [number for number, names in harness.sets.decided.items() if "d" in names]
-    assert max(counted) == (4 if version == 3 else 21)
+    assert max(counted) == (7 if version == 3 else 21)
 
 
 @both_versions
 def test_a_cheater_that_ignores_an_exact_dispute_is_convicted_without_it(version):
     byzantine = agent("d", {io.Duty.OPEN_ALL: None})
-    harness = finish(Staked(exact_and_staked(version), cheats=by_d, byzantine=byzantine))
+    harness = finish(simulate(Audits, exact_and_staked(version), by_d, byzantine=byzantine))
     assert (accounts_of(harness)["d"].slashed >= 10_000) == (version == 3)
 
 
 def test_an_honest_member_that_is_down_is_cleared_without_it():
-    class Down(Staked):
-        def _finish(self, peer, task):
+    class Down(Audits):
+        def finish(self, peer, task):
             if peer != "c" or task.duty not in OPENINGS:
-                super()._finish(peer, task)
+                super().finish(peer, task)
 
     accuser = peer_builder(attacks.get("false_accuser"), seed=b"s", attackers="d")
-    harness = finish(Down(exact_and_staked(), byzantine={"d": accuser}))
+    harness = finish(simulate(Down, exact_and_staked(), byzantine={"d": accuser}))
     assert any(event.case.is_in_absentia for event in harness.closed("cleared"))
     assert harness.violations() == []
 
 
 def test_a_member_that_never_opens_its_carry_is_slashed_at_the_limit():
     run = exact_and_staked(inner_state="keep", silence_limit=LIMIT)
-    harness, waits = Staked(run, cheats=by_d, byzantine=agent("d", dict.fromkeys(OPENINGS))), []
+    harness, waits = simulate(Audits, run, by_d, byzantine=agent("d", dict.fromkeys(OPENINGS))), []
     harness.listeners.append(lambda _, x: waits.append(x) if isinstance(x, Waiting) else None)
     harness.start()
     harness.cluster.run(LIMIT)
@@ -128,12 +138,12 @@ def test_a_member_that_never_opens_its_carry_is_slashed_at_the_limit():
 
 
 def test_an_outage_below_the_limit_costs_no_stake():
-    harness = Staked(exact_and_staked(inner_state="keep", silence_limit=LIMIT))
-    harness.stalled.add("d")
+    harness = simulate(Audits, exact_and_staked(inner_state="keep", silence_limit=LIMIT))
+    harness.part(Audits).stalled.add("d")
     harness.start()
     harness.cluster.run(0.9 * LIMIT)
     assert "d" in silences(harness)
-    harness.resume("d")
+    harness.part(Audits).resume("d")
     finish(harness)
     assert harness.violations() == []
     assert accounts_of(harness)["d"].status == "active"
@@ -143,10 +153,10 @@ def test_leaving_does_not_end_a_silence():
     run = exact_and_staked(inner_state="keep", silence_limit=LIMIT, names=tuple("abcde"))
     members = tuple(replace(x, validator=x.name != "d") for x in run.members)
     run = replace(run, members=members, training=Training(rounds=24, inner_state="keep"))
-    harness = Staked(run, cheats=by_d, byzantine=agent("d", dict.fromkeys(OPENINGS)))
+    harness = simulate(Audits, run, by_d, byzantine=agent("d", dict.fromkeys(OPENINGS)))
     harness.start()
     assert harness.cluster.run(60.0, lambda: 1 in harness.sets.decided)
-    harness.order("d", 0)
+    harness.part(Stakes).order("d", 0)
     assert accounts_of(finish(harness, 2 * LIMIT))["d"].slashed >= 10_000
 
 
@@ -155,16 +165,16 @@ def test_leaving_does_not_end_a_silence():
 def test_a_task_that_fails_locally_is_tried_again(version, duty):
     failures = {}
 
-    class Flaky(AuditHarness):
-        def _finish(self, peer, task):
+    class Flaky(Audits):
+        def finish(self, peer, task):
             if task.duty == duty and failures.setdefault((peer, task), 0) < 2:
                 failures[peer, task] += 1
-                return self.cluster.feed(peer, io.AuditDone(task, None))
-            return super()._finish(peer, task)
+                return self.harness.cluster.feed(peer, io.AuditDone(task, None))
+            return super().finish(peer, task)
 
     accuser = peer_builder(attacks.get("false_accuser"), seed=b"s", attackers="d")
     run = audited_run("abcd", rounds=1, version=version, rate=1.0)
-    harness = finish(Flaky(run, byzantine={"d": accuser}))
+    harness = finish(simulate(Flaky, run, byzantine={"d": accuser}))
     assert set(failures.values()) == {2}
     assert (silences(harness), len(harness.closed("passed", "cleared"))) == ([], 4)
 
@@ -172,52 +182,100 @@ def test_a_task_that_fails_locally_is_tried_again(version, duty):
 def test_a_generation_that_fails_locally_is_tried_again():
     failed = set()
 
-    class Flaky(RolloutHarness):
-        def _generated(self, peer, order):
+    class Flaky(Rollouts):
+        def generated(self, peer, order):
             if peer in failed:
-                return super()._generated(peer, order)
+                return super().generated(peer, order)
             failed.add(peer)
-            self._generating.discard((peer, self.cluster.nodes[peer].life))
-            return self.cluster.feed(peer, Generated(order))
+            return self.harness.cluster.feed(peer, Generated(order))
 
-    harness = Flaky(rollout_run(4, 1, rounds=1))
+    harness = simulate(Flaky, rollout_run(4, 1, rounds=1))
     harness.start()
     assert harness.cluster.run(60.0, lambda: "l0" in harness.finished)
 
 
 @both_versions
 def test_an_expired_audit_is_followed_by_another(version):
-    class Unable(AuditHarness):
-        def _finish(self, peer, task):
+    class Unable(Audits):
+        def finish(self, peer, task):
             if (task.claim.member, task.claim.round) == ("d", 0):
-                return self.cluster.feed(peer, io.AuditDone(task, None))
-            return super()._finish(peer, task)
+                return self.harness.cluster.feed(peer, io.AuditDone(task, None))
+            return super().finish(peer, task)
 
     run = audited_run("abcd", rounds=7, version=version, rate=1e-6, probation=1)
-    harness = finish(Unable(run, by_d))
+    harness = finish(simulate(Unable, run, by_d))
     assert [event.case.round for event in harness.closed("expired")] == [0]
     assert (harness.closed("failed")[0].case.round < 6) == (version == 3)
     assert queries.marks(harness.application("a").state).repeats == ()
 
 
 @both_versions
-@pytest.mark.parametrize("withdraws", [False, True])
-def test_a_false_accuser_opens_one_dispute_per_window(version, withdraws):
+@pytest.mark.parametrize(("exact", "withdraws"), [(False, False), (False, True), (True, False)])
+def test_a_false_accuser_opens_few_disputes(version, exact, withdraws):
     disputes = []
 
-    class Counting(AuditHarness):
-        def _finish(self, peer, task):
-            disputes.extend([task.case] * (task.duty == io.Duty.OPEN_ALL))
-            super()._finish(peer, task)
+    class Counting(Audits):
+        def finish(self, peer, task):
+            disputes.extend([task.claim.round] * (task.duty == io.Duty.OPEN_ALL))
+            super().finish(peer, task)
 
-    results = {
-        io.Duty.REPLAY: io.AuditResult(True),
-        io.Duty.LOCATE: io.AuditResult(not withdraws, 1),
-    }
-    run = audited_run("abcd", rounds=6, version=version, rate=1.0)
-    harness = finish(Counting(run, byzantine=agent("d", results)))
-    assert len(disputes) == 1 if version == 3 else len(disputes) >= 6
+    named = io.AuditResult(not withdraws, 1)
+    byzantine = agent("d", {io.Duty.REPLAY: io.AuditResult(True), io.Duty.LOCATE: named})
+    run = audited_run("abcd", rounds=7, version=version, rate=1.0, exact=exact)
+    harness = finish(simulate(Counting, run, byzantine=byzantine))
+    assert max(disputes) < 4 if version == 3 else max(disputes) == 6
     assert harness.violations() == []
+
+
+def test_an_accomplice_cannot_overrule_an_auditor_that_was_made_to_rest():
+    """The first rounds are honest, but their replays drift, so that every auditor rests."""
+
+    class Baiting(Audits):
+        def finish(self, peer, task):
+            if task.duty == io.Duty.REPLAY and task.claim.round < 2 and peer in self.harness.honest:
+                return self.harness.cluster.feed(peer, io.AuditDone(task, io.AuditResult(True)))
+            return super().finish(peer, task)
+
+    run = audited_run("abcdefg", rounds=4, rate=1.0)
+    byzantine = agent("d", {}) | agent("g", {})
+    harness = simulate(Baiting, run, lambda x: by_d(x) and x.round > 1, byzantine=byzantine)
+    harness.part(Audits).tricks["g"] = {"shield"}
+    (failed,) = finish(harness).closed("failed")
+    assert failed.case.replaced == ()
+    assert harness.violations() == []
+
+
+@both_versions
+def test_falling_silent_for_its_draw_does_not_exempt_an_update(version):
+    run = audited_run("abcd", rounds=24, version=version, rate=1.0, timeout=3.0)
+    harness = simulate(Audits, run, byzantine=agent("d", {io.Duty.ANSWER: None}))
+    harness.part(Audits).stalled.add("d")
+    state = finish(harness).state
+    audited = {case.round for case in queries.audits(state).cases if case.member == "d"}
+    counted = {number for number, names in harness.sets.decided.items() if "d" in names}
+    assert (max(counted) in audited) == (version == 3)
+
+
+def test_an_accuser_that_stalls_does_not_keep_an_honest_member_out():
+    class Stalling(Audits):
+        def finish(self, peer, task):
+            if peer != "d" or task.duty != io.Duty.LOCATE:
+                super().finish(peer, task)
+
+    run = audited_run("abcd", rounds=28, rate=1e-6, probation=1, timeout=3.0)
+    harness = simulate(Stalling, run, byzantine=agent("d", {io.Duty.REPLAY: io.AuditResult(True)}))
+    assert set(finish(harness).sets.decided.values()) == {tuple("abcd")}
+    assert any(event.case.stage == "dispute" for event in harness.closed("passed"))
+
+
+def test_a_conviction_takes_the_escrow_that_a_root_in_its_block_would_release():
+    state = finish(simulate(Audits, exact_and_staked())).state
+    identity = state.member("d").identity
+    books = accounts.pay(accounts.fund_pool(stake_state(state).books, 9), {identity: 1}, 1, 9, 0)
+    state = replace(staking.update_stake(state, books=books), phase="root")
+    state, convicted = convict(state, [Evidence("failed-audit", "d", 0, ())])
+    state, _ = rewards.on_events(state, [RootSigned(3, bytes(32)), *convicted])
+    assert stake_state(state).books.get(identity).slashed == 10_000 + 9
 
 
 @pytest.mark.parametrize(
@@ -225,6 +283,7 @@ def test_a_false_accuser_opens_one_dispute_per_window(version, withdraws):
     [
         ({"silence_limit": 60.0}, 2, "needs-version-3"),
         ({"reporter_percent": 26, "on_chain": True}, 3, "reporter-share"),
+        ({"silence_limit": 60.0}, 3, "needs-exact"),
     ],
 )
 def test_settings_that_would_weaken_slashing_are_rejected(stake, version, code):

@@ -16,12 +16,18 @@ from torchbft.protocols.round.features.audit import queries
 from torchbft.protocols.round.features.audit.events import AuditorFlagged, AuditUnanswered
 from torchbft.protocols.round.features.audit.events import AuditOutcome as Outcome
 from torchbft.protocols.round.features.audit.selection import drawn_member
+from torchbft.protocols.round.features.audit.statements import (
+    AuditAnswer,
+    AuditOpening,
+    AuditTimeout,
+    AuditVerdict,
+)
 from torchbft.protocols.round.features.audit.summary import draw_chance, summarize
 from torchbft.protocols.round.ledger import messages as m
 from torchbft.protocols.round.ledger.state import decode_state
 from torchbft.protocols.round.ledger.validation import tx_error
-from torchbft.sim.round.features.audit import AuditHarness, audited_run
-from torchbft.sim.round.harness import key_of
+from torchbft.sim.round.features.audit import Audits, audited_run
+from torchbft.sim.round.harness import RoundHarness, key_of
 
 
 class Obedient(Agent):
@@ -42,7 +48,9 @@ def start(names="abcd", rounds=4, cheats=None, byzantine=(), attack="", codec="f
     build = peer_builder(
         attacks.get(attack) if attack else Obedient, seed=b"seed", attackers=byzantine
     )
-    harness = AuditHarness(run, cheats or cheating(), byzantine=dict.fromkeys(byzantine, build))
+    harness = RoundHarness(
+        run, parts=[Audits(cheats or cheating())], byzantine=dict.fromkeys(byzantine, build)
+    )
     harness.start()
     return harness
 
@@ -121,7 +129,7 @@ def test_a_member_that_never_answers_is_suspended_and_does_not_hold_up_the_end()
 
 def test_silence_ends_with_the_answer_and_training_never_waits():
     harness = start(rounds=100, codec="int8")
-    harness.stalled.add("b")
+    harness.part(Audits).stalled.add("b")
 
     def suspended():
         return queries.suspended(harness.application("a").state)
@@ -129,7 +137,7 @@ def test_silence_ends_with_the_answer_and_training_never_waits():
     assert harness.cluster.run(100.0, lambda: suspended() == ("b",))
     assert harness.round_of("a") >= 16
     assert any(isinstance(event, AuditUnanswered) for event in harness.events)
-    harness.resume("b")
+    harness.part(Audits).resume("b")
     assert harness.cluster.run(10.0, lambda: not suspended())
     assert harness.violations() == []
 
@@ -149,7 +157,7 @@ def test_audits_survive_restarts_and_a_dead_auditor():
 
 def test_statements_need_the_right_author_turn_and_content():
     harness = start(rounds=3)
-    harness.stalled.update("abcd")
+    harness.part(Audits).stalled.update("abcd")
     assert harness.cluster.run(60.0, lambda: queries.audits(harness.application("a").state).cases)
     state = harness.application("a").state
     case = queries.audits(state).cases[0]
@@ -158,20 +166,20 @@ def test_statements_need_the_right_author_turn_and_content():
         head = (1, state.genesis.run_id, 0, state.current.number, author)
         return tx_error(m.sign(kind(*head, *fields), key_of(author)), state)
 
-    assert error(m.AuditVerdict, case.auditor, case.number, 0, "fail", 0, b"") is None
-    assert error(m.AuditVerdict, case.member, case.number, 0, "pass", 0, b"")
-    assert error(m.AuditVerdict, case.auditor, case.number, 1, "fail", 0, b"")
-    assert error(m.AuditVerdict, case.auditor, 99, 0, "fail", 0, b"")
-    assert error(m.AuditVerdict, case.auditor, case.number, 0, "fail", 99, b"")
-    assert error(m.AuditAnswer, case.member, case.number, bytes(32), b"", bytes(32))
-    assert error(m.AuditOpening, case.member, case.number, case.claim.digest(), True, bytes(32), 1)
-    assert error(m.AuditTimeout, "a", case.number, 0, True)  # the member owes nothing yet
-    assert error(m.AuditTimeout, "a", case.number, 0, False) is None
+    assert error(AuditVerdict, case.auditor, case.number, 0, "fail", 0, b"") is None
+    assert error(AuditVerdict, case.member, case.number, 0, "pass", 0, b"")
+    assert error(AuditVerdict, case.auditor, case.number, 1, "fail", 0, b"")
+    assert error(AuditVerdict, case.auditor, 99, 0, "fail", 0, b"")
+    assert error(AuditVerdict, case.auditor, case.number, 0, "fail", 99, b"")
+    assert error(AuditAnswer, case.member, case.number, bytes(32), b"", bytes(32))
+    assert error(AuditOpening, case.member, case.number, case.claim.digest(), True, bytes(32), 1)
+    assert error(AuditTimeout, "a", case.number, 0, True)  # the member owes nothing yet
+    assert error(AuditTimeout, "a", case.number, 0, False) is None
 
 
 def test_audit_statements_are_invalid_in_a_run_without_audits():
     world = World(version=2).start()
-    tx = world.sign(m.AuditTimeout(*world.head("peer-0", 0), 0, 0, False))
+    tx = world.sign(AuditTimeout(*world.head("peer-0", 0), 0, 0, False))
     assert "does not enable audit" in tx_error(tx, world.state)
 
 

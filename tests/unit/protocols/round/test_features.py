@@ -6,8 +6,8 @@ from msgspec.structs import asdict, replace
 from round_world import World
 from torchbft.primitives.wire import encode
 from torchbft.protocols.round.features.audit.records import AuditSettings
-from torchbft.protocols.round.ledger import hooks as features
 from torchbft.protocols.round.ledger import messages as m
+from torchbft.protocols.round.ledger import rules as features
 from torchbft.protocols.round.ledger.draws import SecretsOpened
 from torchbft.protocols.round.ledger.events import RoundDecided
 from torchbft.protocols.round.ledger.outcomes import delivered

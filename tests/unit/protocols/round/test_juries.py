@@ -6,7 +6,7 @@ Version 2 has no juries, so it is the negative control wherever its rules differ
 import pytest
 from msgspec.structs import replace
 
-from credit_runs import in_round, play, staked_run
+from credit_runs import credit_harness, in_round, play, staked_run
 from torchbft import attacks
 from torchbft.attacks.protocol.agent import Agent
 from torchbft.attacks.protocol.byzantine_peer import peer_builder
@@ -24,10 +24,10 @@ from torchbft.protocols.round.ledger.membership import change_error
 from torchbft.protocols.round.ledger.progress import is_stopped
 from torchbft.protocols.round.ledger.state import Juries, decode_state, extension
 from torchbft.protocols.round.roles.interface import Advance, StartTraining
-from torchbft.sim.round.features.audit import AuditHarness, audited_run
-from torchbft.sim.round.features.credit import CreditHarness, application_of
-from torchbft.sim.round.features.rollouts import RolloutHarness, rollout_run
-from torchbft.sim.round.harness import admission_of, identity_of
+from torchbft.sim.round.features.audit import Audits, audited_run
+from torchbft.sim.round.features.credit import Stakes, application_of
+from torchbft.sim.round.features.rollouts import Rollouts, rollout_run
+from torchbft.sim.round.harness import RoundHarness, admission_of, identity_of
 
 both_versions = pytest.mark.parametrize("version", [2, 3])
 
@@ -58,9 +58,9 @@ def with_newcomer(version, byzantine, founders="abcd", rounds=6, **training):
     balances = {identity_of("e").public.hex(): 10_000}
     run = staked_run(rounds, tuple(founders), version=version, admission="stake", balances=balances)
     run = replace(run, training=Training(rounds=rounds, **training))
-    harness = CreditHarness(run, lambda name, _: name != "e", joiners=["e"], byzantine=byzantine)
+    harness = credit_harness(run, lambda name, _: name != "e", joiners=["e"], byzantine=byzantine)
     play(harness, in_round(harness, 0))
-    harness.order("a", Seat(application_of(run, "e"), sponsored=False))
+    harness.part(Stakes).order("a", Seat(application_of(run, "e"), sponsored=False))
     return harness
 
 
@@ -124,9 +124,9 @@ def test_a_newcomer_cannot_be_the_only_contributor_left(version):
 def test_a_probation_that_ends_during_a_round_counts_from_the_next():
     balances = {identity_of("e").public.hex(): 10_000}
     run = staked_run(10, admission="stake", balances=balances)
-    harness, juries = CreditHarness(run, joiners=["e"]), {}
+    harness, juries = credit_harness(run, joiners=["e"]), {}
     play(harness, in_round(harness, 0))
-    harness.order("a", Seat(application_of(run, "e"), sponsored=False))
+    harness.part(Stakes).order("a", Seat(application_of(run, "e"), sponsored=False))
 
     def note(*_):
         state = harness.state
@@ -140,20 +140,23 @@ def test_a_probation_that_ends_during_a_round_counts_from_the_next():
     assert decode_state(encode(harness.state)) == harness.state
 
 
-class SlowPanels(AuditHarness):
+class SlowPanels(Audits):
     """The honest members never finish a panel's replay."""
 
-    def _carry_out(self, peer, plan):
+    def carry_out(self, peer, plan):
         tasks = tuple(task for task in plan.tasks if task.duty != io.Duty.JUDGE)
-        super()._carry_out(peer, io.AuditPlan(plan.round, tasks, plan.openings))
+        super().carry_out(peer, io.AuditPlan(plan.round, tasks, plan.openings))
 
 
 @both_versions
 def test_a_panel_does_not_widen_to_a_member_admitted_since(version):
     settings = {"rate": 1e-6, "probation": 1, "exact": True, "timeout": 3.0}
     run = audited_run("abcdef", rounds=6, version=version, **settings)
-    harness = SlowPanels(
-        run, joiners=["g"], byzantine=colluding(attacks.get("false_accuser"), "fg")
+    harness = RoundHarness(
+        run,
+        parts=[SlowPanels()],
+        joiners=["g"],
+        byzantine=colluding(attacks.get("false_accuser"), "fg"),
     )
     harness.start()
     assert harness.cluster.run(
@@ -172,9 +175,9 @@ def test_a_panel_does_not_widen_to_a_member_admitted_since(version):
 
 @both_versions
 def test_a_lower_f_does_not_turn_old_rejections_into_a_verdict(version):
-    harness = RolloutHarness(
+    harness = RoundHarness(
         rollout_run(4, 2, rounds=4, version=version),
-        lambda learner, order: "wrong-tokens" if learner == "l3" else "pass",
+        parts=[Rollouts(lambda learner, order: "wrong-tokens" if learner == "l3" else "pass")],
         byzantine=colluding(Obedient, ["l3"]),
     )
     harness.start()

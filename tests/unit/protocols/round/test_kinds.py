@@ -8,7 +8,8 @@ import pytest
 
 from round_world import World
 from torchbft.protocols.round.ledger import messages as m
-from torchbft.protocols.round.ledger.kinds import CONVICTABLE, KINDS, Role, StatementKind
+from torchbft.protocols.round.ledger.kinds import CONVICTABLE, KINDS
+from torchbft.protocols.round.ledger.rules import Role, StatementKind
 from torchbft.protocols.round.ledger.validation import tx_error
 
 

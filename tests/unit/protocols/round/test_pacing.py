@@ -11,14 +11,10 @@ from msgspec.structs import asdict, replace
 
 from round_world import World
 from torchbft.primitives.wire import encode
-from torchbft.protocols.round.features.pacing.ledger import (
-    sample_count,
-    steps_of,
-    upcoming_assignment,
-)
+from torchbft.protocols.round.features.pacing.ledger import steps_of, upcoming_assignment
 from torchbft.protocols.round.features.pacing.records import Paces, PaceSettings
-from torchbft.protocols.round.ledger import messages as m
-from torchbft.protocols.round.ledger.assignment import Slice, sample_indices
+from torchbft.protocols.round.features.pacing.statements import Pace
+from torchbft.protocols.round.ledger.assignment import Slice, sample_count, sample_indices
 from torchbft.protocols.round.ledger.changes import Remove
 from torchbft.protocols.round.ledger.state import (
     FeaturedGenesis,
@@ -43,7 +39,7 @@ def paced(n: int = 4, *, adaptive: bool = True, overlap: bool = False, **genesis
 
 
 def pace(world: World, author: str, steps: int) -> bytes:
-    return world.sign(m.Pace(*world.head(author, world.state.current.number), steps))
+    return world.sign(Pace(*world.head(author, world.state.current.number), steps))
 
 
 def test_a_declaration_can_only_lower_the_steps_of_its_author_from_the_next_round() -> None:
@@ -100,7 +96,7 @@ def test_with_private_data_a_member_continues_where_it_stopped() -> None:
 def test_the_encodings_are_pinned() -> None:
     upcoming = (("a", (Slice(bytes(32), 1, 2, 3, 4),)),)
     assert encode(PaceSettings(32, True, False)).hex() == "94a47061636520c3c2"
-    assert encode(m.Pace(1, b"", 2, 3, "a", 4)).hex() == "97a47061636501c4000203a16104"
+    assert encode(Pace(1, b"", 2, 3, "a", 4)).hex() == "97a47061636501c4000203a16104"
     assert encode(Paces((("a", 5),), (("b", 6),), upcoming)).hex() == (
         "94a570616365739192a161059192a162069192a1619195c420" + "00" * 32 + "01020304"
     )

@@ -14,11 +14,16 @@ from torchbft.protocols.round.features.credit.sheets import standings
 from torchbft.protocols.round.features.rollouts import queries
 from torchbft.protocols.round.features.rollouts.events import TicketClosed, TicketOutcome
 from torchbft.protocols.round.features.rollouts.records import Order, Policy, RolloutState, Ticket
+from torchbft.protocols.round.features.rollouts.statements import RolloutsMade, RolloutVerdict
 from torchbft.protocols.round.ledger import messages as m
 from torchbft.protocols.round.ledger.state import extension
 from torchbft.protocols.round.ledger.validation import tx_error
-from torchbft.sim.round.features.rollouts import RolloutHarness, rollout_run
-from torchbft.sim.round.harness import admission_of, key_of, simulated_run
+from torchbft.sim.round.features.rollouts import Rollouts, rollout_run
+from torchbft.sim.round.harness import RoundHarness, admission_of, key_of, simulated_run
+
+
+def rollout_harness(run, findings=None, **options):
+    return RoundHarness(run, parts=[Rollouts(findings)], **options)
 
 
 def finish(harness, *down):
@@ -31,7 +36,11 @@ def finish(harness, *down):
 
 
 def staleness(harness):
-    return {now - order.policy.version for _, now, orders in harness.trained for order in orders}
+    return {
+        now - order.policy.version
+        for _, now, orders in harness.part(Rollouts).trained
+        for order in orders
+    }
 
 
 def signed(state, kind, author, *fields):
@@ -41,18 +50,22 @@ def signed(state, kind, author, *fields):
 
 @pytest.mark.parametrize("bound", [0, 1])
 def test_learners_train_on_distinct_batches_within_the_staleness_bound(bound):
-    harness = RolloutHarness(rollout_run(4, 3, rounds=3, max_staleness=bound, batches_per_round=2))
+    harness = rollout_harness(rollout_run(4, 3, rounds=3, max_staleness=bound, batches_per_round=2))
     state = finish(harness)
     assert staleness(harness) == set(range(bound + 1))
-    seeds = [order.ticket.seed for _, _, orders in harness.trained for order in orders]
+    seeds = [
+        order.ticket.seed for _, _, orders in harness.part(Rollouts).trained for order in orders
+    ]
     assert len(set(seeds)) == len(seeds) == len(harness.closed(TicketOutcome.PASSED)) == 24
     assert queries.suspended(state) == ()
-    harness.trained.append(("l0", 3, [Order(Ticket(0, "w0", bytes(32), 0), Policy(1, bytes(32)))]))
+    harness.part(Rollouts).trained.append(
+        ("l0", 3, [Order(Ticket(0, "w0", bytes(32), 0), Policy(1, bytes(32)))])
+    )
     assert len(harness.violations()) == 1
 
 
 def test_the_ledger_rejects_a_stale_or_unknown_policy_and_another_workers_ticket():
-    harness = RolloutHarness(rollout_run(1, 2, rounds=5, max_staleness=1))
+    harness = rollout_harness(rollout_run(1, 2, rounds=5, max_staleness=1))
     harness.start("l0", "w0")
     seen = set()
 
@@ -65,7 +78,7 @@ def test_the_ledger_rejects_a_stale_or_unknown_policy_and_another_workers_ticket
     (ticket,) = (one.number for one in extension(state, RolloutState).tickets if one.worker == "w1")
 
     def is_valid(author, version, root):
-        tx = signed(state, m.RolloutsMade, author, ticket, version, root, bytes(32), 1)
+        tx = signed(state, RolloutsMade, author, ticket, version, root, bytes(32), 1)
         return tx_error(tx, state) is None
 
     assert is_valid("w1", 1, roots[1])
@@ -77,15 +90,15 @@ def test_the_ledger_rejects_a_stale_or_unknown_policy_and_another_workers_ticket
 
 def test_rollout_statements_are_invalid_in_other_runs():
     state = create_application(simulated_run(["a"], rounds=1, version=2)).state
-    assert "does not enable rl" in tx_error(signed(state, m.RolloutVerdict, "a", 0, "pass"), state)
+    assert "does not enable rl" in tx_error(signed(state, RolloutVerdict, "a", 0, "pass"), state)
 
 
 def test_fast_cheating_workers_are_suspended_by_two_learners_and_void_no_round():
-    harness = RolloutHarness(
+    harness = rollout_harness(
         rollout_run(4, 3, rounds=3),
         lambda learner, order: "pass" if order.ticket.worker == "w0" else "wrong-tokens",
     )
-    harness.slowdowns = {"w1": 0.01, "w2": 0.01}
+    harness.part(Rollouts).slowdowns = {"w1": 0.01, "w2": 0.01}
     state = finish(harness)
     assert queries.suspended(state) == ("w1", "w2")
     assert all(len(e.batch.rejected_by) >= 2 for e in harness.closed(TicketOutcome.FAILED))
@@ -94,7 +107,7 @@ def test_fast_cheating_workers_are_suspended_by_two_learners_and_void_no_round()
 
 
 def test_a_byzantine_learner_cannot_frame_a_worker_and_is_then_ignored():
-    harness = RolloutHarness(
+    harness = rollout_harness(
         rollout_run(4, 2, rounds=3), lambda learner, order: "copied" if learner == "l3" else "pass"
     )
     state = finish(harness)
@@ -106,11 +119,11 @@ def test_a_byzantine_learner_cannot_frame_a_worker_and_is_then_ignored():
 
 
 def test_a_suspension_ends_and_the_next_one_is_twice_as_long():
-    harness = RolloutHarness(
+    harness = rollout_harness(
         rollout_run(1, 2, rounds=9, suspension_rounds=2, max_staleness=0),
         lambda learner, order: "wrong-reward" if order.ticket.worker == "w1" else "pass",
     )
-    harness.slowdowns = {"w1": 0.1}
+    harness.part(Rollouts).slowdowns = {"w1": 0.1}
     finish(harness)
     assert [event.round for event in harness.closed(TicketOutcome.FAILED)] == [0, 2, 6]
 
@@ -119,22 +132,22 @@ def test_a_suspension_ends_and_the_next_one_is_twice_as_long():
     ("length", "reason"), [(0, "empty"), (2**40, "oversized"), (9, "unavailable")]
 )
 def test_a_batch_that_cannot_be_fetched_suspends_its_worker_with_the_reason(length, reason):
-    harness = RolloutHarness(rollout_run(4, 3, rounds=3))
-    harness.lengths = {"w2": length}
+    harness = rollout_harness(rollout_run(4, 3, rounds=3))
+    harness.part(Rollouts).lengths = {"w2": length}
     state = finish(harness)
     assert queries.suspended(state) == ("w2",)
     assert queries.standing(state, "w2").reason == reason
 
 
 def test_a_silent_worker_is_recorded_but_neither_awaited_nor_suspended():
-    harness = RolloutHarness(rollout_run(1, 2, rounds=4, max_staleness=1))
+    harness = rollout_harness(rollout_run(1, 2, rounds=4, max_staleness=1))
     state = finish(harness, "w1")
     assert [event.ticket.worker for event in harness.closed(TicketOutcome.WITHHELD)] == ["w1"]
     assert (queries.standing(state, "w1").withheld, queries.suspended(state)) == (1, ())
 
 
 def test_a_learner_that_cannot_check_any_batch_abstains_instead_of_blocking_the_run():
-    harness = RolloutHarness(
+    harness = rollout_harness(
         rollout_run(1, 1, rounds=1), lambda learner, order: "pass" if order.ticket.number else None
     )
     finish(harness)
@@ -142,9 +155,9 @@ def test_a_learner_that_cannot_check_any_batch_abstains_instead_of_blocking_the_
 
 
 def test_the_run_continues_after_every_member_restarts():
-    harness = RolloutHarness(rollout_run(4, 2, rounds=3))
+    harness = rollout_harness(rollout_run(4, 2, rounds=3))
     harness.start()
-    assert harness.cluster.run(60.0, lambda: len(harness.trained) == 5)
+    assert harness.cluster.run(60.0, lambda: len(harness.part(Rollouts).trained) == 5)
     for name in harness.names:
         harness.cluster.crash(name)
     assert queries.suspended(finish(harness)) == ()
@@ -152,7 +165,7 @@ def test_the_run_continues_after_every_member_restarts():
 
 def test_a_worker_can_be_admitted_by_vote():
     run = rollout_run(1, 1, rounds=4)
-    harness = RolloutHarness(run, joiners=["w9"])
+    harness = rollout_harness(run, joiners=["w9"])
     harness.proposals = (replace(admission_of(run, "w9"), contributor=False, validator=False),)
     assert queries.standing(finish(harness), "w9").passed > 0
 

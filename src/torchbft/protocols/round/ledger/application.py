@@ -29,9 +29,10 @@ from torchbft.primitives.errors import DecodeError, MisuseError, PreconditionErr
 from torchbft.primitives.evidence import Evidence
 from torchbft.primitives.ids import Height, PeerId
 from torchbft.primitives.wire import MAX_ITEM_BYTES, Bytes32, Count, Wire, decode, encode
-from torchbft.protocols.round.ledger.kinds import INVALID_EVIDENCE, EvidenceChecks, evidence_error
+from torchbft.protocols.round.ledger.kinds import INVALID_EVIDENCE, evidence_error
 from torchbft.protocols.round.ledger.membership import validator_updates
 from torchbft.protocols.round.ledger.messages import ABSTAIN_SLOT, EvidenceTx, parse, try_parse
+from torchbft.protocols.round.ledger.rules import EvidenceChecks
 from torchbft.protocols.round.ledger.state import (
     MAX_STATE_BYTES,
     MAX_TXS_PER_SLOT,

@@ -166,3 +166,8 @@ def assign_samples(
         assignments.append(assignment)
     drawn = draw_order(names, beacon)
     return tuple(sorted(zip(drawn, assignments, strict=True))), cursor, tuple(requeue[len(names) :])
+
+
+def sample_count(assignment: Assignment) -> int:
+    """Return the number of samples in an assignment."""
+    return sum(part.count for part in assignment)

@@ -16,7 +16,7 @@ from torchbft.primitives.wire import encode
 from torchbft.protocols.round.ledger import events as ev
 from torchbft.protocols.round.ledger import messages as m
 from torchbft.protocols.round.ledger.jury import counted
-from torchbft.protocols.round.ledger.queries import matching_reveals
+from torchbft.protocols.round.ledger.queries import bound_reveals, matching_reveals
 from torchbft.protocols.round.ledger.state import (
     LedgerState,
     SecretHashes,
@@ -72,15 +72,9 @@ def follow_secrets(
 
 
 def _bound_hashes(state: LedgerState) -> SecretHashes:
-    earlier = matching_reveals(state.previous) if state.previous is not None else {}
-    bound = counted(state, earlier)
-    hashes = tuple(
-        (name, reveal.audit_hash)
-        for name, reveal in sorted(matching_reveals(state.current).items())
-        if name in bound
-        and earlier[name].share_commit
-        == m.share_commit(m.beacon_hash(reveal.beacon_secret), reveal.audit_hash)
-    )
+    reveals = matching_reveals(state.current)
+    bound = bound_reveals(state.previous, {x: reveals[x] for x in counted(state, reveals)})
+    hashes = tuple((reveal.author, reveal.audit_hash) for reveal in bound)
     return SecretHashes(True, state.current.number, hashes)
 
 

@@ -10,11 +10,11 @@ Earlier versions keep no juries, and use the present membership instead.
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence, Set
+from collections.abc import Iterable
 
 from msgspec.structs import replace
 
-from torchbft.protocols.round.features.credit.records import StakeState
+from torchbft.protocols.round.ledger.rules import Right, enabled_rules, lacking
 from torchbft.protocols.round.ledger.state import (
     FeaturedState,
     Juries,
@@ -26,24 +26,14 @@ from torchbft.protocols.round.ledger.state import (
 )
 
 
-def newcomer_names(state: LedgerState) -> frozenset[str]:
-    """Return the members admitted by stake that have not completed their first probation."""
-    keys = {one.admit.identity for one in extension(state, StakeState).newcomers}
-    return frozenset(member.name for member in state.members if keys and member.identity in keys)
-
-
 def _frozen(state: LedgerState, number: int) -> Jury | None:
     return next((x for x in reversed(extension(state, Juries).held) if x.since <= number), None)
 
 
 def _present(state: LedgerState, known: RoundState) -> Jury:
-    names = [member.name for member in known.contributors]
-    return _split(known.number, names, newcomer_names(state), known.f)
-
-
-def _split(number: int, names: Sequence[str], uncounted: Set[str], f: int) -> Jury:
+    names, uncounted = [x.name for x in known.contributors], lacking(state, Right.COUNTED)
     members = tuple(name for name in names if name not in uncounted)
-    return Jury(number, members, f, tuple(name for name in names if name in uncounted))
+    return Jury(known.number, members, known.f, tuple(x for x in names if x in uncounted))
 
 
 def jury_of(state: LedgerState, known: RoundState) -> Jury:
@@ -59,20 +49,18 @@ def judges_of(state: LedgerState, number: int) -> Jury:
 def counted(state: LedgerState, names: Iterable[str]) -> set[str]:
     """Return those of the names that count towards the current round's thresholds.
 
-    Before version 3, that includes the newcomers.
+    Before version 3, that includes the contributors outside the jury.
     """
     jury = _frozen(state, state.current.number)
     return set(names).difference(jury.uncounted if jury else ())
 
 
-def freeze_jury(
-    state: LedgerState, opened: RoundState, uncounted: Set[str], open_rounds: Iterable[int]
-) -> LedgerState:
+def freeze_jury(state: LedgerState, opened: RoundState) -> LedgerState:
     """Record the jury of a round that opens, and forget those that have nothing left to decide."""
     if state.genesis.version < 3 or not isinstance(state, FeaturedState):
         return state
-    names = [member.name for member in opened.contributors]
-    new = _split(opened.number, names, uncounted, opened.f)
+    new = _present(state, opened)
+    open_rounds = (number for rules in enabled_rules(state) for number in rules.open_rounds(state))
     needed = {_frozen(state, number) for number in {opened.number - 1, *open_rounds}}
     held = [jury for jury in extension(state, Juries).held if jury in needed]
     last = _frozen(state, opened.number)

@@ -8,31 +8,31 @@ column is required, so a new statement cannot inherit a rule by accident. See
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
-from dataclasses import dataclass
-from enum import Enum, auto
-from typing import Any
+from dataclasses import replace as replace_field
+from functools import partial
 
 from msgspec.structs import replace
 
 from torchbft.primitives.evidence import Evidence, Fault
+from torchbft.primitives.features import cached
 from torchbft.primitives.ids import Round
 from torchbft.primitives.keys import SIGNATURE_BYTES, verify
 from torchbft.primitives.wire import encode
-from torchbft.protocols.round.features.audit import cases
-from torchbft.protocols.round.features.audit.records import AuditSettings
-from torchbft.protocols.round.features.credit import sheets, staking
-from torchbft.protocols.round.features.credit.records import CreditSettings, StakeSettings
-from torchbft.protocols.round.features.pacing.ledger import apply_pace, pace_error
-from torchbft.protocols.round.features.rollouts import ledger as rollouts
-from torchbft.protocols.round.features.rollouts.records import RolloutSettings
 from torchbft.protocols.round.ledger import messages as m
-from torchbft.protocols.round.ledger.events import Event, RootSigned
+from torchbft.protocols.round.ledger.events import RootSigned
 from torchbft.protocols.round.ledger.membership import change_error
 from torchbft.protocols.round.ledger.progress import stop_voters
+from torchbft.protocols.round.ledger.rules import (
+    CarryOver,
+    EvidenceChecks,
+    FeatureRules,
+    Role,
+    StatementKind,
+    Step,
+    all_rules,
+)
 from torchbft.protocols.round.ledger.state import (
-    Feature,
     LedgerState,
-    RoundMember,
     RoundPhase,
     RoundState,
     RoundVerdict,
@@ -45,76 +45,6 @@ MAX_CHANGES = 8
 
 INVALID_EVIDENCE = "evidence does not prove the fault"
 """Only a Byzantine member submits such evidence, because an honest one verifies it first."""
-
-EvidenceChecks = Mapping[str, Callable[[Evidence, bytes], bool]]
-"""For each fault, a function that tests whether evidence convicts the owner of a voting key."""
-
-Step = tuple[LedgerState, list[Event]]
-"""A new state, and the events on the way to it."""
-
-
-class Role(Enum):
-    """Which members may submit a statement as a transaction."""
-
-    CONTRIBUTOR = "contributor"
-    VALIDATOR = "validator"
-    MEMBER = "member"
-    NOBODY = "nobody"
-
-    def includes(self, member: RoundMember) -> bool:
-        """Return whether a member has this role."""
-        if self is Role.CONTRIBUTOR:
-            return member.contributor
-        return member.validator if self is Role.VALIDATOR else self is Role.MEMBER
-
-
-class CarryOver(Enum):
-    """When a statement that arrived before its round opened is kept for that round.
-
-    In every case its author must still have the same voting key.
-    """
-
-    IF_CONTRIBUTOR = auto()
-    IF_VALIDATOR = auto()
-    IF_SAME_MEMBERS = auto()
-    """As ``IF_VALIDATOR``, and the member list is unchanged: the statement indexes into it."""
-
-
-@dataclass(frozen=True, slots=True, kw_only=True)
-class StatementKind:
-    """The rules for one type of statement. The functions take the statement and the ledger state.
-
-    Attributes:
-        role: Who may submit it.
-        min_version: The first run file version that accepts it.
-        allows_convicted: Whether a convicted author may still submit it. This is for statements
-            that the open round needs, since its quorum was frozen with that author in it.
-        convicts: Whether two different statements in one slot convict their author.
-        limit: How many slots of this kind an author may fill per round. None sets no limit beyond
-            the number of distinct slots.
-        tracked: Whether peers record its arrival and keep it for relaying. Must be False if an
-            author can choose among many slots, or it could evict other members' statements.
-        carry_over: When it is kept if it arrived before its round opened.
-        is_late: Whether it is too late to have an effect on its round, which has opened.
-        check: Returns why its content is invalid, or None. Runs before any signature is verified.
-        verify: The same for expensive checks, which run after the author's signature is verified.
-            Also takes the ``EvidenceChecks``.
-        apply: Its immediate effect once it is recorded. None if it is only tallied at the end of
-            the block.
-    """
-
-    role: Role
-    min_version: int
-    allows_convicted: bool
-    convicts: bool
-    limit: int | None
-    tracked: bool
-    carry_over: CarryOver
-    is_late: Callable[[Any, LedgerState], bool]
-    check: Callable[[Any, LedgerState], str | None] | None
-    verify: Callable[[Any, LedgerState, EvidenceChecks], str | None] | None
-    apply: Callable[[Any, LedgerState], Step] | None
-
 
 # --- is_late --------------------------------------------------------------------------------------
 
@@ -138,14 +68,6 @@ def _after_window(vote: m.WindowTimeout, state: LedgerState) -> bool:
 
 
 # --- check ----------------------------------------------------------------------------------------
-
-
-def requires(
-    kind: type[Feature], check: Callable[[Any, LedgerState], str | None]
-) -> Callable[[Any, LedgerState], str | None]:
-    """Return a check that also rejects the statement unless the run enables a feature."""
-    disabled = f"the run file does not enable {kind.__struct_config__.tag}"
-    return lambda statement, state: check(statement, state) if feature(state, kind) else disabled
 
 
 def _ready_error(ready: m.Ready, state: LedgerState) -> str | None:
@@ -267,10 +189,6 @@ KINDS: Mapping[type[m.Statement], StatementKind] = {
         role=Role.CONTRIBUTOR, min_version=2, allows_convicted=False, convicts=False,
         limit=None, tracked=True, carry_over=CarryOver.IF_CONTRIBUTOR,
         is_late=_after(RoundPhase.COMMIT), check=None, verify=None, apply=None),
-    m.Pace: StatementKind(
-        role=Role.CONTRIBUTOR, min_version=2, allows_convicted=False, convicts=False,
-        limit=None, tracked=False, carry_over=CarryOver.IF_CONTRIBUTOR, is_late=_never,
-        check=pace_error, verify=None, apply=apply_pace),
     m.Reveal: StatementKind(
         role=Role.CONTRIBUTOR, min_version=1, allows_convicted=False, convicts=True,
         limit=None, tracked=True, carry_over=CarryOver.IF_CONTRIBUTOR,
@@ -307,58 +225,6 @@ KINDS: Mapping[type[m.Statement], StatementKind] = {
         role=Role.CONTRIBUTOR, min_version=2, allows_convicted=False, convicts=False,
         limit=None, tracked=True, carry_over=CarryOver.IF_VALIDATOR, is_late=_never,
         check=_stop_error, verify=None, apply=None),
-    m.AuditVerdict: StatementKind(
-        role=Role.CONTRIBUTOR, min_version=2, allows_convicted=False, convicts=False,
-        limit=None, tracked=False, carry_over=CarryOver.IF_CONTRIBUTOR, is_late=_never,
-        check=requires(AuditSettings, cases.verdict_error), verify=None, apply=cases.apply_verdict),
-    m.AuditAnswer: StatementKind(
-        role=Role.CONTRIBUTOR, min_version=2, allows_convicted=False, convicts=False,
-        limit=None, tracked=False, carry_over=CarryOver.IF_CONTRIBUTOR, is_late=_never,
-        check=requires(AuditSettings, cases.answer_error), verify=None, apply=cases.apply_answer),
-    m.AuditOpening: StatementKind(
-        role=Role.CONTRIBUTOR, min_version=2, allows_convicted=False, convicts=False,
-        limit=None, tracked=False, carry_over=CarryOver.IF_CONTRIBUTOR, is_late=_never,
-        check=requires(AuditSettings, cases.opening_error), verify=None, apply=cases.apply_opening),
-    m.AuditTimeout: StatementKind(
-        role=Role.VALIDATOR, min_version=2, allows_convicted=False, convicts=False,
-        limit=None, tracked=False, carry_over=CarryOver.IF_VALIDATOR, is_late=_never,
-        check=requires(AuditSettings, cases.timeout_error), verify=None, apply=cases.apply_timeout),
-    m.ScoreCommitment: StatementKind(
-        role=Role.CONTRIBUTOR, min_version=2, allows_convicted=False, convicts=False,
-        limit=None, tracked=False, carry_over=CarryOver.IF_CONTRIBUTOR, is_late=_never,
-        check=requires(CreditSettings, sheets.commitment_error), verify=None, apply=None),
-    m.ScoreReveal: StatementKind(
-        role=Role.CONTRIBUTOR, min_version=2, allows_convicted=False, convicts=False,
-        limit=None, tracked=False, carry_over=CarryOver.IF_CONTRIBUTOR, is_late=_never,
-        check=requires(CreditSettings, sheets.reveal_error), verify=None, apply=None),
-    m.ScoreTimeout: StatementKind(
-        role=Role.VALIDATOR, min_version=2, allows_convicted=True, convicts=False,
-        limit=None, tracked=False, carry_over=CarryOver.IF_VALIDATOR, is_late=_never,
-        check=requires(CreditSettings, sheets.timeout_error), verify=None, apply=None),
-    m.SeatRequest: StatementKind(
-        role=Role.MEMBER, min_version=2, allows_convicted=False, convicts=False,
-        limit=staking.MAX_RELAYS, tracked=False, carry_over=CarryOver.IF_VALIDATOR, is_late=_never,
-        check=requires(StakeSettings, staking.seat_error),
-        verify=lambda tx, state, _: staking.applicant_error(tx, state), apply=staking.apply_seat),
-    m.SetStake: StatementKind(
-        role=Role.MEMBER, min_version=2, allows_convicted=False, convicts=False,
-        limit=None, tracked=False, carry_over=CarryOver.IF_VALIDATOR, is_late=_never,
-        check=requires(StakeSettings, staking.target_error), verify=None,
-        apply=staking.apply_target),
-    m.DepositVote: StatementKind(
-        role=Role.VALIDATOR, min_version=2, allows_convicted=False, convicts=False,
-        limit=None, tracked=False, carry_over=CarryOver.IF_VALIDATOR, is_late=_never,
-        check=requires(StakeSettings, staking.deposit_vote_error), verify=None, apply=None),
-    m.RolloutsMade: StatementKind(
-        role=Role.MEMBER, min_version=2, allows_convicted=False, convicts=False,
-        limit=None, tracked=False, carry_over=CarryOver.IF_VALIDATOR, is_late=_never,
-        check=requires(RolloutSettings, rollouts.made_error), verify=None,
-        apply=rollouts.apply_made),
-    m.RolloutVerdict: StatementKind(
-        role=Role.CONTRIBUTOR, min_version=2, allows_convicted=False, convicts=False,
-        limit=None, tracked=False, carry_over=CarryOver.IF_CONTRIBUTOR, is_late=_never,
-        check=requires(RolloutSettings, rollouts.verdict_error), verify=None,
-        apply=rollouts.apply_verdict),
 }
 # fmt: on
 
@@ -368,6 +234,25 @@ CONVICTABLE = tuple(
 """The slots in which a second, different statement convicts its author."""
 
 
+@cached
+def all_kinds() -> Mapping[type[m.Statement], StatementKind]:
+    """Return ``KINDS`` and the rows of all optional features."""
+    added = {
+        statement: replace_field(kind, check=partial(_feature_error, rules, kind))
+        for rules in all_rules()
+        for statement, kind in rules.statements.items()
+    }
+    return {**KINDS, **added}
+
+
+def _feature_error(
+    rules: FeatureRules, kind: StatementKind, statement: m.Statement, state: LedgerState
+) -> str | None:
+    if feature(state, rules.settings[0]) is None:
+        return f"the run file does not enable {rules.settings[0].__struct_config__.tag}"
+    return kind.check(statement, state) if kind.check else None
+
+
 def kind_of(statement: m.Statement) -> StatementKind:
     """Return the rules for a statement."""
-    return KINDS[type(statement)]
+    return all_kinds()[type(statement)]

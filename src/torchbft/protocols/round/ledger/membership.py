@@ -19,8 +19,6 @@ from torchbft.primitives.faults import FaultModel
 from torchbft.primitives.runspec import roster_size_error
 from torchbft.primitives.telemetry import VoteCount
 from torchbft.primitives.wire import encode
-from torchbft.protocols.round.features.credit.bridge import address_error
-from torchbft.protocols.round.features.rollouts.records import RolloutSettings
 from torchbft.protocols.round.ledger.changes import (
     Admit,
     Change,
@@ -28,9 +26,9 @@ from torchbft.protocols.round.ledger.changes import (
     describe_change,
     is_certified,
 )
-from torchbft.protocols.round.ledger.jury import newcomer_names
 from torchbft.protocols.round.ledger.messages import MembershipVote
 from torchbft.protocols.round.ledger.progress import stop_count
+from torchbft.protocols.round.ledger.rules import Right, enabled_rules, lacking
 from torchbft.protocols.round.ledger.state import (
     GenesisConfig,
     LedgerMember,
@@ -39,7 +37,6 @@ from torchbft.protocols.round.ledger.state import (
     RoundMember,
     RoundPhase,
     RoundState,
-    feature,
     next_round_members,
 )
 
@@ -140,10 +137,11 @@ def _try_change(roster: Roster, change: Change, state: LedgerState) -> Roster | 
     if error := _precondition_error(roster, change, state.genesis.run_id):
         return error
     is_idle = isinstance(change, Admit) and not (change.contributor or change.validator)
-    if is_idle and feature(state, RolloutSettings) is None:  # otherwise it generates rollouts
+    if is_idle and not any(rules.has_workers for rules in enabled_rules(state)):
         return f"{change.name} would neither contribute nor validate"
-    if error := address_error(state, change):
-        return error
+    for rules in enabled_rules(state):
+        if error := rules.change_error(state, change):
+            return error
     new = _apply_change(roster, change, state.current.number)
     version = state.genesis.version
     names = min(MAX_NAMES, MAX_NAMES_V1) if version == 1 else MAX_NAMES
@@ -157,9 +155,9 @@ def _try_change(roster: Roster, change: Change, state: LedgerState) -> Roster | 
     if not any(m.validator and not m.convicted for m in new.members):
         return "no validator would be left"
     if version > 2 and isinstance(change, Remove):
-        newcomers = newcomer_names(state)
-        if change.name not in newcomers:  # they cannot stand in for the member that leaves
-            contributors -= sum(m.contributor and m.name in newcomers for m in members)
+        uncounted = lacking(state, Right.COUNTED)
+        if change.name not in uncounted:  # they cannot stand in for the member that leaves
+            contributors -= sum(m.contributor and m.name in uncounted for m in members)
     if not contributors:
         return "no contributor would be left"
     return bounds(state.genesis, contributors).error or new

@@ -14,14 +14,16 @@ from __future__ import annotations
 import hmac
 from collections.abc import Set
 from dataclasses import dataclass
-from functools import lru_cache
-from typing import Annotated, Literal, cast
+from functools import lru_cache, reduce
+from operator import or_
+from typing import Annotated, Any, Literal
 
 import msgspec
 
 from torchbft.primitives.digests import DOMAIN_PREFIX, sha256
 from torchbft.primitives.errors import DecodeError
 from torchbft.primitives.evidence import Evidence
+from torchbft.primitives.features import cached, parts
 from torchbft.primitives.keys import SigningKey, verify
 from torchbft.primitives.runspec import MAX_ROSTER
 from torchbft.primitives.wire import (
@@ -35,8 +37,6 @@ from torchbft.primitives.wire import (
     decode,
     encode,
 )
-from torchbft.protocols.round.features.credit.records import ChainEvent, Claim
-from torchbft.protocols.round.features.rollouts.records import Finding as RolloutFinding
 from torchbft.protocols.round.ledger.changes import Change
 
 SIGN_DOMAIN = "round/statement"
@@ -64,8 +64,8 @@ ABSTAIN_SLOT = "abstain"
 STOP_SLOT = "stop"
 
 
-class _Header(Wire, frozen=True):
-    """The fields that follow the kind in every statement."""
+class Statement(Wire, frozen=True):
+    """Base class of all statements, with the fields that follow the kind."""
 
     version: Count
     run_id: Bytes32
@@ -79,11 +79,11 @@ class _Header(Wire, frozen=True):
         return str(self.__struct_config__.tag)
 
 
-class Ready(_Header, frozen=True, tag="ready"):
+class Ready(Statement, frozen=True, tag="ready"):
     """A validator of this epoch is up."""
 
 
-class Commitment(_Header, frozen=True, tag="commit"):
+class Commitment(Statement, frozen=True, tag="commit"):
     """A contributor commits to its update without disclosing it.
 
     Attributes:
@@ -95,7 +95,7 @@ class Commitment(_Header, frozen=True, tag="commit"):
     audit_secret: Secret
 
 
-class Reveal(_Header, frozen=True, tag="open"):
+class Reveal(Statement, frozen=True, tag="open"):
     """A contributor opens its commitment.
 
     Attributes:
@@ -117,13 +117,13 @@ class Reveal(_Header, frozen=True, tag="open"):
     audit_hash: Secret
 
 
-class Attestation(_Header, frozen=True, tag="attest"):
+class Attestation(Statement, frozen=True, tag="attest"):
     """A validator reports a ``PayloadStatus`` for each member of the round, sorted by name."""
 
     statuses: Annotated[bytes, msgspec.Meta(min_length=1, max_length=MAX_ROSTER)]
 
 
-class WindowTimeout(_Header, frozen=True, tag="close"):
+class WindowTimeout(Statement, frozen=True, tag="close"):
     """A validator votes to close a window, and lists the authors whose statements it holds."""
 
     window: Window
@@ -135,13 +135,13 @@ class WindowTimeout(_Header, frozen=True, tag="close"):
         return f"close-{self.window}"
 
 
-class RootVote(_Header, frozen=True, tag="root"):
+class RootVote(Statement, frozen=True, tag="root"):
     """A validator applied the round and got this root. Sent peer to peer, not to the ledger."""
 
     root: Bytes32
 
 
-class RootCertificate(_Header, frozen=True, tag="rooted"):
+class RootCertificate(Statement, frozen=True, tag="rooted"):
     """A quorum of equal root votes: the signers, and their signatures concatenated in order."""
 
     root: Bytes32
@@ -153,13 +153,13 @@ class RootCertificate(_Header, frozen=True, tag="rooted"):
         return RootVote(self.version, self.run_id, self.epoch, self.round, signer, self.root)
 
 
-class VoidVote(_Header, frozen=True, tag="void"):
+class VoidVote(Statement, frozen=True, tag="void"):
     """A validator votes to void a decided round whose root is still unsigned."""
 
     reason: Reason
 
 
-class EvidenceTx(_Header, frozen=True, tag="evidence"):
+class EvidenceTx(Statement, frozen=True, tag="evidence"):
     """A member submits evidence from outside the ledger's slots, such as a double vote."""
 
     evidence: Evidence
@@ -170,7 +170,7 @@ class EvidenceTx(_Header, frozen=True, tag="evidence"):
         return f"evidence-{self.evidence.accused}"
 
 
-class MembershipVote(_Header, frozen=True, tag="member"):
+class MembershipVote(Statement, frozen=True, tag="member"):
     """A validator approves a membership change. The vote counts in its own round only."""
 
     change: Change
@@ -181,182 +181,18 @@ class MembershipVote(_Header, frozen=True, tag="member"):
         return "member-" + sha256("round/change", encode(self.change)).hex()[:32]
 
 
-class Abstention(_Header, frozen=True, tag=ABSTAIN_SLOT):
+class Abstention(Statement, frozen=True, tag=ABSTAIN_SLOT):
     """A contributor has no update for this round."""
 
     reason: Reason
 
 
-class StopVote(_Header, frozen=True, tag=STOP_SLOT):
+class StopVote(Statement, frozen=True, tag=STOP_SLOT):
     """A contributor votes to end the run early. The vote also counts in all later rounds."""
 
 
-Finding = Literal["pass", "fail", "unable"]
-Witness = Annotated[bytes, msgspec.Meta(max_length=32)]
-
-
-class AuditVerdict(_Header, frozen=True, tag="audit-verdict"):
-    """An auditor or panel member reports its replay, with the wrong step or with its witness."""
-
-    case: Count
-    turn: Count
-    finding: Finding
-    step: Count
-    witness: Witness
-
-    @property
-    def slot(self) -> str:
-        """One slot per turn of an audit."""
-        return f"audit-verdict-{self.case}-{self.turn}"
-
-
-class AuditAnswer(_Header, frozen=True, tag="audit-answer"):
-    """An audited member opens the witness under its trace root."""
-
-    case: Count
-    states_root: Bytes32
-    witness: Witness
-    carry_root: Bytes32
-
-    @property
-    def slot(self) -> str:
-        """One slot per audit."""
-        return f"audit-answer-{self.case}"
-
-
-class AuditOpening(_Header, frozen=True, tag="audit-opening"):
-    """An audited member names the payload that opens the claim with the digest ``claim``."""
-
-    case: Count
-    claim: Bytes32
-    is_full: bool
-    root: Bytes32
-    length: Count
-
-    @property
-    def slot(self) -> str:
-        """One slot for each of an audit's two openings."""
-        return f"audit-opening-{self.case}-{self.is_full:d}"
-
-
-class AuditTimeout(_Header, frozen=True, tag="audit-timeout"):
-    """A validator timed out on an audit. ``is_silent``: it lacks the member's answer."""
-
-    case: Count
-    turn: Count
-    is_silent: bool
-
-    @property
-    def slot(self) -> str:
-        """One slot per turn and opinion: the answer may still arrive."""
-        return f"audit-timeout-{self.case}-{self.turn}-{self.is_silent:d}"
-
-
-class ScoreCommitment(_Header, frozen=True, tag="score-commit"):
-    """A scorer commits to its scores for the previous round. An empty digest declines to score."""
-
-    digest: Secret
-
-
-class ScoreReveal(_Header, frozen=True, tag="score-open"):
-    """A scorer reveals its scores, and the salt from which its batch was drawn."""
-
-    salt: Bytes32
-    scores: Annotated[bytes, msgspec.Meta(max_length=MAX_ITEM_BYTES)]
-
-
-class ScoreTimeout(_Header, frozen=True, tag="score-timeout"):
-    """At the end of a run, a validator stops waiting for commitments to scores, or for reveals."""
-
-    scored: Count
-    sealed: bool
-
-    @property
-    def slot(self) -> str:
-        """One slot per scored round and stage."""
-        return self.slot_for(self.scored, sealed=self.sealed)
-
-    @staticmethod
-    def slot_for(scored: int, *, sealed: bool) -> str:
-        """Return the slot of the votes for one round and stage."""
-        return f"score-timeout-{scored}-{'open' if sealed else 'commit'}"
-
-
-class SeatRequest(_Header, frozen=True, tag="seat"):
-    """A member relays an application for a seat by stake. If ``sponsored``, it pays the stake."""
-
-    claim: Claim
-    sponsored: bool
-
-    @property
-    def slot(self) -> str:
-        """One slot per applicant."""
-        return "seat-" + self.claim.identity.hex()[:32]
-
-
-class SetStake(_Header, frozen=True, tag="stake"):
-    """A member bonds or unbonds units, so that its stake is ``amount``. 0 gives up its seat."""
-
-    amount: Count
-
-
-class DepositVote(_Header, frozen=True, tag="deposit"):
-    """A validator has seen an event of the run's contract confirmed."""
-
-    event: ChainEvent
-
-    @property
-    def slot(self) -> str:
-        """One slot per event."""
-        return self.slot_for(self.event.index)
-
-    @staticmethod
-    def slot_for(index: int) -> str:
-        """Return the slot of the votes for one event."""
-        return f"deposit-{index}"
-
-
-CreditStatement = (
-    ScoreCommitment | ScoreReveal | ScoreTimeout | SeatRequest | SetStake | DepositVote
-)
-
-
-class Pace(_Header, frozen=True, tag="pace"):
-    """A contributor declares how many steps it can take in a round, until further notice."""
-
-    steps: Count
-
-
-class RolloutsMade(_Header, frozen=True, tag="rollouts"):
-    """A worker names the policy that it sampled from for a ticket, and the payload that it made."""
-
-    ticket: Count
-    policy: Count
-    policy_root: Bytes32
-    root: Bytes32
-    length: Count
-
-    @property
-    def slot(self) -> str:
-        """One slot per ticket and policy: a batch can become too stale before it is final."""
-        return f"rollouts-{self.ticket}-{self.policy}"
-
-
-class RolloutVerdict(_Header, frozen=True, tag="rollout-verdict"):
-    """A learner reports its check of the batch for a ticket."""
-
-    ticket: Count
-    finding: RolloutFinding
-
-    @property
-    def slot(self) -> str:
-        """Two slots per batch: one that was unavailable may still arrive."""
-        return f"rollout-verdict-{self.ticket}-{self.finding == 'unavailable':d}"
-
-
-Statement = (
+CoreStatement = (
     Ready
-    | Pace
     | Commitment
     | Reveal
     | Attestation
@@ -368,14 +204,14 @@ Statement = (
     | MembershipVote
     | Abstention
     | StopVote
-    | AuditVerdict
-    | AuditAnswer
-    | AuditOpening
-    | AuditTimeout
-    | CreditStatement
-    | RolloutsMade
-    | RolloutVerdict
 )
+
+
+@cached
+def statement_type() -> Any:
+    """Return the union of all statements, those of the optional features included."""
+    added = (kind for rules in parts("ledger") for kind in rules.statements)
+    return reduce(or_, added, CoreStatement)
 
 
 class SignedStatement(Wire, frozen=True):
@@ -422,7 +258,7 @@ def parse(tx: bytes) -> ParsedTx:
         DecodeError: If the bytes are not a canonical statement. Nothing else is raised.
     """
     signed, limit = decode(tx, SignedStatement, limit=MAX_STATEMENT_BYTES), MAX_STATEMENT_BYTES
-    statement = cast(Statement, decode(signed.statement, Statement, limit=limit))  # type: ignore[arg-type]
+    statement: Statement = decode(signed.statement, statement_type(), limit=limit)
     if statement.version != WIRE_VERSION:
         raise DecodeError(f"statement has version {statement.version}, expected {WIRE_VERSION}")
     return ParsedTx(statement, signed.statement, signed.signature, statement.slot)

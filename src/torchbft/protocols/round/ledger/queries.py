@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping
 
 from torchbft.primitives.runspec import Member
 from torchbft.protocols.round.ledger import messages as m
@@ -47,6 +47,18 @@ def matching_reveals(current: RoundState) -> dict[str, m.Reveal]:
         and isinstance(commitment := slot.statement, m.Commitment)
         and commitment.digest == m.commitment_digest(reveal)
     }
+
+
+def bound_reveals(previous: RoundState | None, reveals: Mapping[str, m.Reveal]) -> list[m.Reveal]:
+    """Return, sorted by author, the reveals with the secrets that the previous round bound."""
+    earlier = matching_reveals(previous) if previous is not None else {}
+    return [
+        reveal
+        for name, reveal in sorted(reveals.items())
+        if name in earlier
+        and earlier[name].share_commit
+        == m.share_commit(m.beacon_hash(reveal.beacon_secret), reveal.audit_hash)
+    ]
 
 
 def valid_timeout_voters(current: RoundState, window: str) -> set[str]:

@@ -12,9 +12,9 @@ from collections import deque
 from collections.abc import Callable, Set
 from contextlib import suppress
 from enum import StrEnum
-from functools import wraps
-from operator import attrgetter
-from typing import Annotated, TypeVar
+from functools import reduce, wraps
+from operator import attrgetter, or_
+from typing import Annotated, Any, Generic, TypeVar
 
 from msgspec import Meta
 from msgspec.structs import asdict, replace
@@ -22,23 +22,9 @@ from msgspec.structs import asdict, replace
 from torchbft.primitives.digests import sha256
 from torchbft.primitives.errors import DecodeError
 from torchbft.primitives.faults import FaultModel
+from torchbft.primitives.features import cached, parts
 from torchbft.primitives.runspec import LATEST_VERSION, Hex20OrNone, RunSpec
 from torchbft.primitives.wire import Bytes32, Count, Name, Wire, decode, encode
-from torchbft.protocols.round.features.audit.records import AuditMarks, AuditSettings, AuditState
-from torchbft.protocols.round.features.credit.records import (
-    CreditSettings,
-    CreditState,
-    SilenceSettings,
-    StakeSettings,
-    StakeState,
-    credit_features,
-)
-from torchbft.protocols.round.features.pacing.records import Paces, PaceSettings
-from torchbft.protocols.round.features.rollouts.records import (
-    RolloutSettings,
-    RolloutState,
-    rollout_features,
-)
 from torchbft.protocols.round.ledger.assignment import Assignment, Cursor, genesis_beacon, pass_key
 from torchbft.protocols.round.ledger.changes import Change
 from torchbft.protocols.round.ledger.messages import Statement, decode_bitmap, parse
@@ -353,7 +339,7 @@ class GenesisConfig(Wire, frozen=True):
             assigned=run.data.mode == "assigned",
             rule=run.aggregation.rule,
         ).with_version(run.version)
-        features = features_of(run)
+        features = tuple(one for rules in parts("ledger", run) for one in rules.from_run(run))
         return FeaturedGenesis(**asdict(genesis), features=features) if features else genesis
 
     def config_error(self) -> str | None:
@@ -384,34 +370,15 @@ class VersionedGenesis(GenesisConfig, frozen=True):
         return self.run_version
 
 
-Feature = (
-    AuditSettings
-    | CreditSettings
-    | StakeSettings
-    | SilenceSettings
-    | PaceSettings
-    | RolloutSettings
-)
-"""The settings of an optional feature. To add one, see ``features``."""
-
-_F = TypeVar("_F", bound=Feature)
+_W = TypeVar("_W", bound=Wire)
+_S = TypeVar("_S")
+_E = TypeVar("_E")
 
 
-class FeaturedGenesis(VersionedGenesis, frozen=True):
+class FeaturedGenesis(VersionedGenesis, Generic[_S], frozen=True):
     """The genesis of a run with optional features. Other runs keep the encoding without them."""
 
-    features: tuple[Feature, ...] = ()
-
-
-def features_of(run: RunSpec) -> tuple[Feature, ...]:
-    """Return the settings of the optional features that a run file enables."""
-    found: list[Feature] = []
-    if (audit := AuditSettings.from_run(run)) is not None:
-        found.append(audit)
-    if (training := run.training).is_adaptive or training.is_overlapped:
-        samples = training.accumulate * training.batch_size
-        found.append(PaceSettings(samples, training.is_adaptive, training.is_overlapped))
-    return (*found, *credit_features(run), *rollout_features(run))
+    features: tuple[_S, ...] = ()
 
 
 class SignedRoot(Wire, frozen=True):
@@ -557,54 +524,43 @@ class Juries(Wire, frozen=True, tag="juries"):
     held: tuple[Jury, ...] = ()
 
 
-Extension = (
-    CountedRounds
-    | Juries
-    | StopVoters
-    | SecretHashes
-    | AuditState
-    | AuditMarks
-    | CreditState
-    | StakeState
-    | RolloutState
-    | Paces
-)
-"""To keep more state, add a tagged struct here: states without it keep their encoding."""
+CoreExtension = CountedRounds | StopVoters | SecretHashes | Juries
+"""To keep more state, add a tagged struct here or in a feature's rules. States without it keep
+their encoding."""
 
-_E = TypeVar("_E", bound=Extension)
 _R = TypeVar("_R")
 _M = TypeVar("_M", RoundMember, LedgerMember)
 _NAME, _PLACE = attrgetter("name"), attrgetter("kind", "author")
 
 
-class ExtendedState(LedgerState, frozen=True):
+class ExtendedState(LedgerState, Generic[_E], frozen=True):
     """The ledger state from version 2 on. Version 1 keeps the encoding without ``extensions``."""
 
     genesis: VersionedGenesis
-    extensions: tuple[Extension, ...] = ()
+    extensions: tuple[_E, ...] = ()
     """At most one of each type, sorted by tag. One that was never set is left out."""
 
 
-class FeaturedState(ExtendedState, frozen=True):
+class FeaturedState(ExtendedState[_E], Generic[_S, _E], frozen=True):
     """The ledger state of a run with optional features."""
 
-    genesis: FeaturedGenesis
+    genesis: FeaturedGenesis[_S]
 
 
-def feature(source: LedgerState | GenesisConfig, kind: type[_F]) -> _F | None:
+def feature(source: LedgerState | GenesisConfig, kind: type[_W]) -> _W | None:
     """Return the settings of an optional feature, or None if the run does not enable it."""
     genesis = source.genesis if isinstance(source, LedgerState) else source
     held = genesis.features if isinstance(genesis, FeaturedGenesis) else ()
     return next((one for one in held if isinstance(one, kind)), None)
 
 
-def extension(state: LedgerState, kind: type[_E]) -> _E:
+def extension(state: LedgerState, kind: type[_W]) -> _W:
     """Return the state's extension of a type, or that type's default."""
     held = state.extensions if isinstance(state, ExtendedState) else ()
     return next((one for one in held if isinstance(one, kind)), kind())
 
 
-def with_extension(state: LedgerState, value: Extension) -> LedgerState:
+def with_extension(state: LedgerState, value: Wire) -> LedgerState:
     """Return the state with ``value`` in place of its extension of that type."""
     assert isinstance(state, ExtendedState), "version 1 states have no extensions"
     others = [one for one in state.extensions if type(one) is not type(value)]
@@ -641,15 +597,15 @@ def with_tx(
     return (*slots[:at], Slot(kind, author, late, (tx,)), *slots[at:])
 
 
-def cache_by_identity(function: Callable[[RoundState], _R]) -> Callable[[RoundState], _R]:
-    """Cache a function of an immutable round for the most recent few objects.
+def cache_by_identity(function: Callable[[_W], _R]) -> Callable[[_W], _R]:
+    """Cache a function of an immutable round or state for the most recent few objects.
 
     The cache is keyed by identity because hashing a round costs more than most queries.
     """
-    cache: deque[tuple[RoundState, _R]] = deque(maxlen=CACHED_STATES)
+    cache: deque[tuple[_W, _R]] = deque(maxlen=CACHED_STATES)
 
     @wraps(function)
-    def cached(current: RoundState) -> _R:
+    def lookup(current: _W) -> _R:
         for key, value in cache:
             if key is current:
                 return value
@@ -657,7 +613,7 @@ def cache_by_identity(function: Callable[[RoundState], _R]) -> Callable[[RoundSt
         cache.append((current, value))
         return value
 
-    return cached
+    return lookup
 
 
 @cache_by_identity
@@ -725,13 +681,25 @@ def next_round_members(members: tuple[LedgerMember, ...]) -> tuple[RoundMember, 
     )
 
 
+@cached
+def _formats() -> tuple[tuple[type[GenesisConfig], ...], tuple[type[LedgerState], ...]]:
+    """Return the types of a genesis and of a state, newest first."""
+    found = parts("ledger")
+    settings: Any = reduce(or_, (kind for rules in found for kind in rules.settings))
+    extensions: Any = reduce(or_, (x for rules in found for x in rules.extensions), CoreExtension)
+    return (
+        (FeaturedGenesis[settings], VersionedGenesis, GenesisConfig),
+        (FeaturedState[settings, extensions], ExtendedState[CoreExtension], LedgerState),
+    )
+
+
 def decode_genesis(data: bytes) -> GenesisConfig:
     """Decode a genesis of any version.
 
     Raises:
         DecodeError: If the bytes are not a genesis.
     """
-    return _decode_any(data, (FeaturedGenesis, VersionedGenesis, GenesisConfig), MAX_GENESIS_BYTES)
+    return _decode_any(data, _formats()[0], MAX_GENESIS_BYTES)
 
 
 def _decode_any(data: bytes, formats: tuple[type[_R], ...], limit: int) -> _R:
@@ -747,7 +715,7 @@ def decode_state(data: bytes) -> LedgerState:
     Raises:
         DecodeError: If the bytes are not a state, or its genesis or phase is invalid.
     """
-    state = _decode_any(data, (FeaturedState, ExtendedState, LedgerState), MAX_STATE_BYTES)
+    state = _decode_any(data, _formats()[1], MAX_STATE_BYTES)
     if state.genesis.config_error() or state.phase not in set(RoundPhase):
         raise DecodeError("ledger state has an invalid genesis or phase")
     return state

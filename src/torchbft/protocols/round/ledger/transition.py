@@ -29,16 +29,14 @@ from msgspec.structs import replace
 from torchbft.primitives.abci import TxResult
 from torchbft.primitives.evidence import ContributionOutcome, Evidence
 from torchbft.primitives.ids import PeerId, Round
-from torchbft.protocols.round.features.pacing.ledger import assign_paced
-from torchbft.protocols.round.features.pacing.records import PaceSettings
 from torchbft.protocols.round.ledger import events as ev
-from torchbft.protocols.round.ledger import hooks as features
 from torchbft.protocols.round.ledger import liveness, membership, progress
 from torchbft.protocols.round.ledger import messages as m
 from torchbft.protocols.round.ledger.assignment import Assignment, assign_samples, mix_beacon
 from torchbft.protocols.round.ledger.convictions import convict
+from torchbft.protocols.round.ledger.draws import follow_secrets
 from torchbft.protocols.round.ledger.jury import counted, freeze_jury, jury_of
-from torchbft.protocols.round.ledger.kinds import CarryOver, EvidenceChecks, Step, kind_of
+from torchbft.protocols.round.ledger.kinds import kind_of
 from torchbft.protocols.round.ledger.outcomes import (
     TRANSFERABLE,
     equivocation,
@@ -47,10 +45,20 @@ from torchbft.protocols.round.ledger.outcomes import (
 )
 from torchbft.protocols.round.ledger.queries import (
     abstainers,
+    bound_reveals,
     committed_authors,
     equivocators,
     matching_reveals,
     valid_timeout_voters,
+)
+from torchbft.protocols.round.ledger.rules import (
+    CarryOver,
+    EvidenceChecks,
+    Right,
+    Step,
+    enabled_rules,
+    lacking,
+    restrictions,
 )
 from torchbft.protocols.round.ledger.state import (
     LedgerState,
@@ -60,7 +68,6 @@ from torchbft.protocols.round.ledger.state import (
     RoundState,
     RoundVerdict,
     Slot,
-    feature,
     find_slot,
     ledger_summary,
     next_round_members,
@@ -111,7 +118,7 @@ def apply_block(
     while step is not None:
         state, emitted = step
         events += emitted
-        state, emitted = features.on_events(state, events[seen:])
+        state, emitted = _run_features(state, events[seen:])
         events += emitted
         seen = len(events)
         step = _try_stop(state) or _PHASE_RULES[RoundPhase(state.phase)](state)
@@ -161,6 +168,17 @@ def _tally_changes(state: LedgerState) -> Step:
     passed = membership.newly_passed(state)
     events: list[ev.Event] = [ev.ChangePassed(Round(state.current.number), c) for c in passed]
     return replace(state, passed=state.passed + passed) if passed else state, events
+
+
+def _run_features(state: LedgerState, events: Sequence[ev.Event]) -> Step:
+    """Let every enabled feature react to new events, and return the events that they add."""
+    enabled = enabled_rules(state)
+    is_drawn = any(rules.follows_secrets for rules in enabled)
+    state, added = follow_secrets(state, events) if is_drawn else (state, [])
+    for rules in enabled:
+        state, emitted = rules.on_events(state, [*events, *added])
+        added += emitted
+    return state, added
 
 
 # --- Phase rules: each returns None if it does not fire -------------------------------------------
@@ -240,15 +258,11 @@ def _try_close_reveals(state: LedgerState) -> Step | None:
 
 def _mix_beacon_secrets(state: LedgerState, reveals: dict[str, m.Reveal]) -> LedgerState:
     """Derive the beacon of the round after next from the last round's committed secrets."""
-    earlier = matching_reveals(state.previous) if state.previous is not None else {}
-    bound = counted(state, earlier)
+    bound = bound_reveals(state.previous, {x: reveals[x] for x in counted(state, reveals)})
     secrets = [
-        (name, reveal.beacon_secret)
-        for name, reveal in reveals.items()
-        if name in bound
-        and len(reveal.beacon_secret) == len(reveal.audit_hash) == 32
-        and earlier[name].share_commit
-        == m.share_commit(m.beacon_hash(reveal.beacon_secret), reveal.audit_hash)
+        (reveal.author, reveal.beacon_secret)
+        for reveal in bound
+        if len(reveal.beacon_secret) == len(reveal.audit_hash) == 32
     ]
     first, second, _ = state.beacons
     return replace(state, beacons=(first, second, mix_beacon(second, secrets, state.current.f + 1)))
@@ -268,14 +282,15 @@ def _try_decide(state: LedgerState) -> Step | None:
     accepted = tuple(item for item in held if item.author not in uncounted)
     if len(accepted) < current.m_min:
         return _void_for_shortage(state, len(accepted), "payloads held")
-    return _decide(state, held, features.without_left_out(state, accepted))
+    return _decide(state, held, _without_left_out(state, accepted))
 
 
 def _try_finish(state: LedgerState) -> Step | None:
     last = state.previous if progress.is_stopped(state) else state.current
     if last is not None and last.verdict == RoundVerdict.VOID and last.accepted:
         return _revoke(state, last)
-    if (last is not None and last.awaits_root) or features.is_busy(state):
+    is_busy = any(rules.is_busy(state) for rules in enabled_rules(state))
+    if (last is not None and last.awaits_root) or is_busy:
         return None
     return replace(state, phase=RoundPhase.FINISHED), [ev.RunFinished()]
 
@@ -293,6 +308,23 @@ _PHASE_RULES: dict[RoundPhase, Callable[[LedgerState], Step | None]] = {
 # --- Ending a round -------------------------------------------------------------------------------
 
 
+def _without_left_out(state: LedgerState, held: tuple[PayloadRef, ...]) -> tuple[PayloadRef, ...]:
+    """Drop the updates that a feature leaves out, as long as ``m_min`` updates remain."""
+    authors = {item.author for item in held}
+    wanted = [name for name in lacking(state, Right.AGGREGATED) if name in authors]
+    dropped = wanted[: len(held) - state.current.m_min]
+    return tuple(item for item in held if item.author not in dropped)
+
+
+def _with_cause(state: LedgerState, result: ev.MemberOutcome) -> ev.MemberOutcome:
+    """Give an update that was left out the status of its author's first restriction."""
+    if result.outcome != ContributionOutcome.SUSPENDED:
+        return result
+    own = (x for x in restrictions(state) if x.name == result.peer and Right.AGGREGATED in x.denies)
+    cause = next((one.status for one in own), "probation")  # otherwise it was not counted yet
+    return ev.MemberOutcome(result.peer, ContributionOutcome(cause), cause)
+
+
 def _decide(
     state: LedgerState, held: tuple[PayloadRef, ...], accepted: tuple[PayloadRef, ...]
 ) -> Step:
@@ -307,7 +339,7 @@ def _decide(
     )
     state, changes = _apply_changes(progress.count_round(state, 1))
     results = outcomes(current, attested=True, fixed=True, records=members_before)
-    results = tuple(features.with_cause(state, result) for result in results)
+    results = tuple(_with_cause(state, result) for result in results)
     proven = (outcome.peer for outcome in results if outcome.proof == TRANSFERABLE)
     current = replace(
         current,
@@ -424,23 +456,24 @@ def _freeze_round(
 ) -> tuple[LedgerState, RoundState]:
     """Fix a new round's jury, thresholds, expected members and samples."""
     names = [member.name for member in members if member.contributor]
-    uncounted = features.uncounted(state)
-    bounds = membership.feasible_bounds(state.genesis, len(set(names) - uncounted))
+    n = len(set(names).difference(lacking(state, Right.COUNTED)))
+    bounds = membership.feasible_bounds(state.genesis, n)
     records = liveness.update_inactive(state.members, before_last, bounds.f)
     expected = liveness.expected_members(records, after_void=state.void_streak > 0)
     state, assignments = _assign(replace(state, members=records), names)
     opened = RoundState(
         number, state.epoch, members, bounds.f, bounds.m_min, expected, assignments, slots
     )
-    return freeze_jury(state, opened, uncounted, features.open_rounds(state)), opened
+    return freeze_jury(state, opened), opened
 
 
 def _assign(
     state: LedgerState, names: Sequence[str]
 ) -> tuple[LedgerState, tuple[tuple[str, Assignment], ...]]:
     genesis = state.genesis
-    if (settings := feature(state, PaceSettings)) is not None:
-        return assign_paced(state, names, settings)
+    for rules in enabled_rules(state):
+        if rules.assign is not None:
+            return rules.assign(state, names)
     if not genesis.assigned:
         return state, ()
     assignments, cursor, requeue = assign_samples(

@@ -13,8 +13,9 @@ from __future__ import annotations
 from torchbft.primitives.errors import DecodeError
 from torchbft.primitives.evidence import Evidence, Fault
 from torchbft.primitives.wire import MAX_ITEM_BYTES
-from torchbft.protocols.round.ledger.kinds import CONVICTABLE, EvidenceChecks, Role, kind_of
+from torchbft.protocols.round.ledger.kinds import CONVICTABLE, kind_of
 from torchbft.protocols.round.ledger.messages import MAX_STATEMENT_BYTES, ParsedTx, Statement, parse
+from torchbft.protocols.round.ledger.rules import EvidenceChecks, Role
 from torchbft.protocols.round.ledger.state import (
     MAX_TXS_PER_SLOT,
     LedgerState,

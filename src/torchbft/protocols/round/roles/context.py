@@ -7,6 +7,7 @@ from torchbft.primitives.runspec import Timing
 from torchbft.primitives.wire import WIRE_VERSION
 from torchbft.protocols.round.ledger.application import RoundApplication
 from torchbft.protocols.round.ledger.jury import jury_of
+from torchbft.protocols.round.ledger.messages import derive_secret
 from torchbft.protocols.round.ledger.state import Jury, LedgerState, RoundPhase, RoundState
 from torchbft.protocols.round.roles.arrivals import ArrivalLog
 from torchbft.protocols.round.roles.signed_log import SignedLog
@@ -25,17 +26,24 @@ class RoundContext:
         phase_start: When this peer could begin its part of the current phase. None while the
             commit phase still waits for a quorum of votes for the previous root.
         head_start: With overlap, the next round and when the trainers could begin it.
+        trains_from_ledger: Whether no member can train before a root is on the ledger.
         deadline: The earliest time at which a role wants to run again.
     """
 
     def __init__(
-        self, me: PeerId, timing: Timing, application: RoundApplication, log: SignedLog
+        self,
+        me: PeerId,
+        timing: Timing,
+        application: RoundApplication,
+        log: SignedLog,
+        secret: bytes,
     ) -> None:
         self.me, self.application, self.log = me, application, log
-        self.arrivals = ArrivalLog()
+        self._secret, self.arrivals = secret, ArrivalLog()
         self.timeouts = AdaptiveTimeouts(timing)
         self.phase_start: float | None = None
         self.head_start: tuple[int, float] | None = None
+        self.trains_from_ledger = False
         self.deadline: float | None = None
         self._requested: set[tuple[str, int, str]] = set()
         self._jury: tuple[LedgerState, int, Jury] | None = None
@@ -44,6 +52,10 @@ class RoundContext:
         """Return the leading fields of this peer's statements for a round."""
         state = self.application.state
         return (WIRE_VERSION, state.genesis.run_id, state.epoch_of(number), number, self.me)
+
+    def derive(self, purpose: str, number: int) -> bytes:
+        """Return 32 secret bytes for a round, which are the same after a restart."""
+        return derive_secret(self._secret, purpose, self.application.state.genesis.run_id, number)
 
     def is_validator(self, current: RoundState) -> bool:
         """Return whether this peer votes in a round."""

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from torchbft.primitives.effects import Effect
 from torchbft.primitives.ids import Round
-from torchbft.protocols.round.features.pacing.ledger import upcoming_assignment
 from torchbft.protocols.round.ledger import messages as m
 from torchbft.protocols.round.ledger.progress import stop_voters
 from torchbft.protocols.round.ledger.queries import committed_authors, matching_reveals, reveal_of
@@ -20,17 +19,13 @@ LATE_START_SECONDS = 2.0
 class Contributor:
     """Starts this peer's training and turns its results into signed statements.
 
-    Args:
-        ctx: The state shared with the other roles.
-        secret: The 32 secret bytes from which salts and beacon secrets are derived.
-
     Attributes:
         wants_stop: Whether to vote to end the run. The first signed vote makes this survive a
             restart.
     """
 
-    def __init__(self, ctx: RoundContext, secret: bytes) -> None:
-        self._ctx, self._secret = ctx, secret
+    def __init__(self, ctx: RoundContext) -> None:
+        self._ctx = ctx
         self._skipped: int | None = None
         self.wants_stop = any(isinstance(own, m.StopVote) for own in ctx.log.statements())
 
@@ -42,16 +37,15 @@ class Contributor:
                 effects += self._commit(reveal, state, now)
         return effects
 
-    def train(self, state: LedgerState, root: bytes | None) -> list[Effect]:
-        """Start training once per round, if there is a ``root`` that may be trained from."""
+    def train(self, state: LedgerState, root: bytes) -> io.StartTraining | None:
+        """Start training from a root, once per round."""
         ctx, current = self._ctx, state.current
-        if state.phase != RoundPhase.COMMIT or root is None:
-            return []
-        if not self._owes_update(state, current.number) or not ctx.once("train", current.number):
-            return []
+        if state.phase != RoundPhase.COMMIT or not self._owes_update(state, current.number):
+            return None
+        if not ctx.once("train", current.number):
+            return None
         assignment = dict(current.assignments).get(ctx.me, ())
-        upcoming = upcoming_assignment(state, ctx.me)
-        return [io.StartTraining(Round(current.number), assignment, root, upcoming)]
+        return io.StartTraining(Round(current.number), assignment, root)
 
     def sit_out(self, state: LedgerState, root: bytes | None, now: float) -> list[Effect]:
         """Keep the others from waiting for a peer that is catching up, or has only just done so.
@@ -127,26 +121,23 @@ class Contributor:
         tx = self._ctx.log.get(number, "open")
         return own if tx and isinstance(own := m.parse(tx).statement, m.Reveal) else None
 
-    def _derive(self, state: LedgerState, purpose: str, number: int) -> bytes:
-        return m.derive_secret(self._secret, purpose, state.genesis.run_id, number)
-
     def _build_reveal(self, event: io.Trained, state: LedgerState) -> m.Reveal:
         number = event.round
         share = m.share_commit(
-            m.beacon_hash(self._derive(state, "beacon", number)),
-            m.audit_hash(self._derive(state, "audit", number)),
+            m.beacon_hash(self._ctx.derive("beacon", number)),
+            m.audit_hash(self._ctx.derive("audit", number)),
         )
         before = state.round_of(number - 1)
         is_bound = before is not None and self._ctx.me in matching_reveals(before)
         return m.Reveal(
             *self._ctx.header(number),
-            self._derive(state, "salt", number),
+            self._ctx.derive("salt", number),
             event.payload_length,
             event.payload_root,
             event.trace_root,
             share,
-            self._derive(state, "beacon", number - 1) if is_bound else b"",
-            m.audit_hash(self._derive(state, "audit", number - 1)) if is_bound else b"",
+            self._ctx.derive("beacon", number - 1) if is_bound else b"",
+            m.audit_hash(self._ctx.derive("audit", number - 1)) if is_bound else b"",
         )
 
     def _commit(self, reveal: m.Reveal, state: LedgerState, now: float) -> list[Effect]:
@@ -156,5 +147,5 @@ class Contributor:
         ctx.arrivals.record_payload(io.PayloadStored(number, ctx.me, reveal.payload_root), now)
         before = state.round_of(number - 1)
         earlier = reveal_of(before, ctx.me) if before is not None else None
-        secret = self._derive(state, "audit", number - 2) if earlier and earlier.audit_hash else b""
+        secret = self._ctx.derive("audit", number - 2) if earlier and earlier.audit_hash else b""
         return ctx.log.sign(m.Commitment(*ctx.header(number), m.commitment_digest(reveal), secret))

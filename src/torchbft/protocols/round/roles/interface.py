@@ -4,15 +4,9 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
-from torchbft.primitives.effects import Received, Tick
 from torchbft.primitives.evidence import Evidence, Fault
 from torchbft.primitives.ids import Height, PeerId, Round
 from torchbft.primitives.keys import SigningKey
-from torchbft.protocols.round.features.audit.interface import (
-    AuditDone,
-    OpeningChecked,
-    OpeningProgress,
-)
 from torchbft.protocols.round.ledger.assignment import Assignment
 from torchbft.protocols.round.ledger.changes import Change
 from torchbft.protocols.round.ledger.events import Event
@@ -127,27 +121,6 @@ class KeyAdded:
     key: SigningKey
 
 
-Input = (
-    LedgerAdvanced
-    | Trained
-    | Abstained
-    | StopRequested
-    | PayloadStored
-    | PayloadRejected
-    | StateAdvanced
-    | EvidenceFound
-    | TxReceived
-    | Received
-    | VoidRequested
-    | SetProposals
-    | KeyAdded
-    | Tick
-    | AuditDone
-    | OpeningChecked
-    | OpeningProgress
-)
-
-
 # --- Effects ------------------------------------------------------------------------------------
 
 
@@ -170,6 +143,8 @@ class StartTraining:
     from_root: bytes
     upcoming: Assignment = ()
     """With overlap, the samples of the next round."""
+    batches: tuple[int, ...] | None = None
+    """If set, the numbers of batches that the trainer holds, which replace the samples."""
 
 
 @dataclass(frozen=True, slots=True)

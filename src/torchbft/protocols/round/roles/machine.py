@@ -5,13 +5,12 @@ committed state and on what the peer has seen itself. Its roles are:
 
 - ``Contributor``: upon holding the newest signed root, train; upon the result, commit; upon the
   close of the commit window, reveal and offer the payload.
-- ``Pacer``: upon being slower than the others, give up the round and declare fewer steps.
 - ``WindowVoter``: upon a window's timeout, vote to close it; upon the close of the reveal window,
   fetch the payloads and attest.
 - ``StateFollower``: upon a decided round, aggregate it, or copy the state if this peer is behind.
 - ``RootCertifier``: upon the new state, vote for its root; upon a quorum, submit the certificate.
-- ``AuditRole``: in a run with audits, answer them, judge them, and vote on their timeouts.
-- ``RolloutRole``: in a run with rollouts, generate them, and check them before training.
+- ``EvidenceReporter`` and ``MembershipProposals``: submit evidence, and the operator's votes.
+- A ``FeatureRole`` for each optional feature that the genesis enables.
 - ``StallDetector``: report whom a phase waits for, and halt if the run cannot continue.
 
 Every input updates the local facts and then runs all roles in a fixed order, so a restart needs no
@@ -28,31 +27,16 @@ from collections.abc import Iterator, Sequence
 
 from torchbft.primitives.effects import Effect, Received
 from torchbft.primitives.errors import MisuseError
+from torchbft.primitives.features import features
 from torchbft.primitives.ids import PeerId
 from torchbft.primitives.keys import KeyRing, SigningKey
 from torchbft.primitives.runspec import Timing
-from torchbft.protocols.round.features.audit.interface import (
-    AuditDone,
-    OpeningChecked,
-    OpeningProgress,
-)
-from torchbft.protocols.round.features.audit.role import AuditRole
-from torchbft.protocols.round.features.credit.interface import (
-    ChainEventsSeen,
-    CreditInput,
-    Scored,
-    SetStakeOrders,
-)
-from torchbft.protocols.round.features.credit.orders import StakeClerk
-from torchbft.protocols.round.features.credit.scorer import Scorer
-from torchbft.protocols.round.features.pacing.role import Pacer
-from torchbft.protocols.round.features.rollouts.interface import RolloutInput
-from torchbft.protocols.round.features.rollouts.role import RolloutRole
 from torchbft.protocols.round.ledger import events as ev
 from torchbft.protocols.round.ledger import messages as m
 from torchbft.protocols.round.ledger import progress
 from torchbft.protocols.round.ledger.application import RoundApplication
 from torchbft.protocols.round.ledger.kinds import kind_of
+from torchbft.protocols.round.ledger.rules import enabled_rules
 from torchbft.protocols.round.ledger.state import LedgerState, RoundPhase
 from torchbft.protocols.round.roles import interface as io
 from torchbft.protocols.round.roles.accusations import (
@@ -62,6 +46,7 @@ from torchbft.protocols.round.roles.accusations import (
 )
 from torchbft.protocols.round.roles.context import RoundContext
 from torchbft.protocols.round.roles.contributor import Contributor
+from torchbft.protocols.round.roles.feature_role import FeatureRole
 from torchbft.protocols.round.roles.proposals import MembershipProposals
 from torchbft.protocols.round.roles.results import RoundResults
 from torchbft.protocols.round.roles.root_certifier import RootCertifier
@@ -72,6 +57,11 @@ from torchbft.protocols.round.roles.window_voter import WindowVoter
 
 MAX_VOID_STREAK = 5
 """Consecutive void rounds after which the run halts. The timeouts have grown 16-fold by then."""
+
+
+def _roles_of(state: LedgerState) -> list[type[FeatureRole]]:
+    enabled = (x for x in features() if x.part("ledger") in enabled_rules(state))
+    return list(dict.fromkeys(x.part("role") for x in enabled if "role" in x.parts))
 
 
 class RoundMachine:
@@ -105,19 +95,17 @@ class RoundMachine:
             raise MisuseError(f"secret must be 32 bytes, got {len(secret)}", where="RoundMachine")
         self._keys = KeyRing.of(key)
         log = SignedLog(me, self._keys, records, application)
-        self._ctx = ctx = RoundContext(me, timing, application, log)
+        self._ctx = ctx = RoundContext(me, timing, application, log, secret)
         self.results = RoundResults(me)
-        self._contributor = Contributor(ctx, secret)
-        self._pacer = Pacer(ctx, self._contributor)
+        self._contributor = Contributor(ctx)
         self._voter = WindowVoter(ctx)
         self._roots = RootCertifier(ctx)
         self._follower = StateFollower(ctx, self._roots, self.results)
         self._stalls = StallDetector(ctx, self._voter, self._roots)
         self._evidence = EvidenceReporter(ctx)
         self._proposals = MembershipProposals(ctx)
-        self._audits = AuditRole(ctx)
-        self._rollouts = RolloutRole(ctx)
-        self._scorer, self._clerk = Scorer(ctx, secret), StakeClerk(ctx)
+        self._features = [role(ctx, self._contributor) for role in _roles_of(application.state)]
+        self._takers = {kind: role for role in self._features for kind in role.inputs}
         self._phase: tuple[int, str] | None = None
         self._checked: LedgerState | None = None
         self._void_streak = 0
@@ -129,8 +117,8 @@ class RoundMachine:
         self._observe_ledger((), now)
         return [*self._contributor.resume(self._ctx.application.state, now), *self._run_roles(now)]
 
-    def handle(self, event: io.Input | CreditInput | RolloutInput, now: float) -> list[Effect]:
-        """Process one input, and return the effects that the host must carry out in order."""
+    def handle(self, event: object, now: float) -> list[Effect]:
+        """Process an input of ``interface`` or of a feature, and return the effects, in order."""
         if self._halted or (isinstance(event, io.TxReceived) and not self._on_tx(event.tx, now)):
             return []
         return [*self._on_input(event, now), *self._run_roles(now)]
@@ -145,16 +133,18 @@ class RoundMachine:
 
     # --- Inputs -----------------------------------------------------------------------------------
 
-    def _on_input(self, event: io.Input | CreditInput | RolloutInput, now: float) -> list[Effect]:
+    def _on_input(self, event: object, now: float) -> list[Effect]:
         ctx, state = self._ctx, self._ctx.application.state
+        if (role := self._takers.get(type(event))) is not None:
+            return role.on_input(event, state, now)
         match event:
             case io.LedgerAdvanced():
                 self._observe_ledger(event.events, now)
                 return [effect for each in event.events for effect in self._on_ledger_event(each)]
             case io.Trained():
-                return self._pacer.on_trained(event, state, now)
+                return self._contributor.on_trained(event, state, now)
             case io.Abstained():
-                return self._pacer.on_abstained(event, state, now)
+                return self._contributor.on_abstained(event, state, now)
             case io.StopRequested():
                 self._contributor.wants_stop = True
             case io.PayloadStored() | io.PayloadRejected():
@@ -170,16 +160,8 @@ class RoundMachine:
                 return ctx.log.sign(m.VoidVote(*ctx.header(event.round), reason))
             case io.SetProposals():
                 self._proposals.replace(event.changes)
-            case AuditDone() | OpeningChecked() | OpeningProgress():
-                self._audits.on_input(event)
             case io.KeyAdded():
                 self._keys.add(event.key)
-            case Scored():
-                return self._scorer.on_scored(event, state)
-            case ChainEventsSeen() | SetStakeOrders():
-                self._clerk.on_input(event)
-            case _ if isinstance(event, RolloutInput):
-                self._rollouts.on_input(event)
         return []
 
     def _on_tx(self, tx: bytes, now: float) -> bool:
@@ -252,23 +234,33 @@ class RoundMachine:
         yield self._proposals.vote(state)
         yield self._contributor.vote_stop(state)
         yield self._roots.certify(state, follower.computed, now)
-        yield self._clerk.run(state)
-        yield self._scorer.run(state, follower.applied, now)
+        for role in self._features:
+            yield role.step(state, follower.applied, now)
         yield follower.advance(state, now)
         root = follower.training_root(state)
         if follower.is_catching_up(state):
             yield self._contributor.sit_out(state, root, now)
-        yield self._rollouts.step(state, follower.applied, now)
-        yield self._pacer.train(state, root if self._rollouts.is_supplied(state) else None)
-        yield self._pacer.run(state, now)
+        yield self._train(state, root, now)
         yield self._voter.vote_timeout(state, now)
         yield self._contributor.offer_payload(state)
         yield self._voter.attest(state, now)
-        yield self._audits.step(state, now)
         yield self._stalls.check_votes(state, now)
         yield self._stalls.check_commitments(state, now)
         yield self._stalls.report_waiting(state, now)
         yield self._finish(state)
+
+    def _train(self, state: LedgerState, root: bytes | None, now: float) -> list[Effect]:
+        roles = self._features
+        if root is None or not all(role.allows_training(state) for role in roles):
+            return []
+        if (start := self._contributor.train(state, root)) is None:
+            return []
+        for role in roles:
+            start = role.on_training(state, start)
+        return [
+            start,
+            *(x for role in roles for x in role.step(state, self._follower.applied, now)),
+        ]
 
     def _track_phase(self, state: LedgerState, now: float) -> None:
         """Notice a new phase, and start its timeout once this peer can do its part."""
@@ -278,7 +270,8 @@ class RoundMachine:
                 self._voter.measure_phase(state, *self._phase, now)
             self._phase, ctx.phase_start = phase, None
             self._stalls.start_phase(now)
-            self._pacer.on_phase(state, now)
+            for role in self._features:
+                role.on_phase(state, now)
             ctx.forget(state.current.number - 1)
         waits_for_root = state.phase == RoundPhase.COMMIT and self._roots.is_waiting(state)
         if ctx.phase_start is None and not waits_for_root:

@@ -9,9 +9,8 @@ from torchbft.primitives.effects import Broadcast, Effect, Received
 from torchbft.primitives.evidence import Fault
 from torchbft.primitives.faults import FaultModel
 from torchbft.primitives.ids import PeerId, Round
-from torchbft.protocols.round.features.rollouts.records import RolloutSettings
 from torchbft.protocols.round.ledger import messages as m
-from torchbft.protocols.round.ledger.state import LedgerState, RoundPhase, SignedRoot, feature
+from torchbft.protocols.round.ledger.state import LedgerState, RoundPhase, SignedRoot
 from torchbft.protocols.round.roles import interface as io
 from torchbft.protocols.round.roles.context import RoundContext
 from torchbft.protocols.round.roles.roots import RootVotes
@@ -157,8 +156,7 @@ class RootCertifier:
             return []
         assert self.quorum_at is not None, "set by _on_quorum"
         commit_times = ctx.arrivals.delays(number + 1, "commit", 0.0)
-        # With rollouts, no commitment can come before the certificate.
-        is_urgent = state.phase == RoundPhase.ROOT or feature(state, RolloutSettings) is not None
+        is_urgent = state.phase == RoundPhase.ROOT or ctx.trains_from_ledger
         hold = 0.0 if is_urgent else CERTIFICATE_HOLD
         first_turn = max(self.quorum_at, min([*commit_times, self.quorum_at + hold]))
         signers = sorted({*votes.by_root()[root], ctx.me})

@@ -9,10 +9,14 @@ from collections.abc import Iterable
 
 from torchbft.primitives.effects import Effect
 from torchbft.primitives.ids import PeerId, Round
-from torchbft.protocols.round.features.credit.records import StakeSettings
 from torchbft.protocols.round.ledger.jury import jury_of
 from torchbft.protocols.round.ledger.queries import committed_authors, valid_timeout_voters
-from torchbft.protocols.round.ledger.state import LedgerState, RoundPhase, RoundState, feature
+from torchbft.protocols.round.ledger.state import (
+    FeaturedState,
+    LedgerState,
+    RoundPhase,
+    RoundState,
+)
 from torchbft.protocols.round.roles.context import RoundContext
 from torchbft.protocols.round.roles.interface import Halt, Waiting
 from torchbft.protocols.round.roles.root_certifier import RootCertifier
@@ -141,9 +145,8 @@ def convictions_error(state: LedgerState) -> str | None:
     can be trusted.
     """
     convicted = {member.name for member in state.members if member.convicted}
-    stake = feature(state, StakeSettings)
-    if state.genesis.version < 3 and stake is not None and stake.is_open:
-        # Without juries, only this shows that a convicted member was still on its first probation.
+    if state.genesis.version < 3 and isinstance(state, FeaturedState):
+        # Without juries, nothing else shows that a convicted member was outside the thresholds.
         convicted -= {x.name for x in state.members if x.since and not (x.credit or x.validator)}
     for known in state.rounds if convicted else ():
         names = sorted(member.name for member in known.members if member.name in convicted)

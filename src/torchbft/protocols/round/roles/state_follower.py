@@ -8,9 +8,9 @@ from __future__ import annotations
 
 from torchbft.primitives.effects import Effect
 from torchbft.primitives.ids import Round
-from torchbft.protocols.round.features.pacing.ledger import steps_of
 from torchbft.protocols.round.ledger.messages import PayloadStatus
 from torchbft.protocols.round.ledger.outcomes import payload_holders
+from torchbft.protocols.round.ledger.rules import steps_of
 from torchbft.protocols.round.ledger.state import LedgerState, RoundState, RoundVerdict, SignedRoot
 from torchbft.protocols.round.roles import interface as io
 from torchbft.protocols.round.roles.context import RoundContext

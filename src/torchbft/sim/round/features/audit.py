@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Sequence
 from functools import partial
+from random import Random
 from typing import Any
 
 from msgspec.structs import replace
@@ -13,17 +14,29 @@ from torchbft.primitives.effects import Effect
 from torchbft.primitives.ids import PeerId
 from torchbft.primitives.runspec import LATEST_VERSION, Audit, RunSpec
 from torchbft.primitives.wire import encode
-from torchbft.protocols.peer import BlockCommitted
 from torchbft.protocols.round.features.audit import commitments
 from torchbft.protocols.round.features.audit import interface as io
-from torchbft.protocols.round.features.audit.events import AuditClosed, AuditOutcome
-from torchbft.protocols.round.features.audit.records import Claim
-from torchbft.protocols.round.ledger.events import FeatureEvent
-from torchbft.sim.round.harness import RoundHarness, simulated_run
+from torchbft.protocols.round.features.audit.events import (
+    AuditClosed,
+    AuditOutcome,
+    AuditUnanswered,
+)
+from torchbft.protocols.round.features.audit.records import AuditState, Claim, Stage
+from torchbft.protocols.round.ledger.events import RoundDecided
+from torchbft.protocols.round.ledger.state import LedgerState, extension
+from torchbft.sim.round.features.credit import SILENCE_LIMIT
+from torchbft.sim.round.harness import simulated_run
+from torchbft.sim.round.side_jobs import JobPart, draw_tricks
 
 OPENING_BYTES = 200_000
+HUGE_BYTES = 10**11
 POLL_SECONDS = 1.0
 
+TRICKS = ("cheat", "accuse", "shield", "stall", "hide", "shirk")
+"""An attacker may cheat in training, fail honest members, pass its accomplices, never open, name an
+opening that it never serves, and never judge."""
+
+_WHILE_OPEN = 2**62
 _STATES, _CARRY = sha256("sim/states"), sha256("sim/carry")
 _WITNESS = commitments.encode_witness([2.0, 1.5, 1.25, 1.125])
 
@@ -36,109 +49,151 @@ def audited_run(
     return replace(run, seed=seed.to_bytes(32, "big").hex(), audit=Audit(**audit))
 
 
-class AuditHarness(RoundHarness):
-    """A ``RoundHarness`` whose peers carry out their audit plans.
+class Audits(JobPart):
+    """Carries out the peers' audit plans, and checks the verdicts.
 
     Args:
-        run: A run with audits; see ``audited_run``.
         cheats: Returns whether the member of a claim cheated in that round.
-        options: As for ``RoundHarness``.
 
     Attributes:
-        events: The audit events on the ledger, in order.
         stalled: Peers whose trainers do no audit work for now. See ``resume``.
+        tricks: Which of ``TRICKS`` each attacker plays.
     """
 
     trace_root = commitments.trace_root(commitments.steps_root(_STATES, _WITNESS), _CARRY)
 
-    def __init__(
-        self, run: RunSpec, cheats: Callable[[Claim], bool] = lambda claim: False, **options: Any
-    ) -> None:
-        super().__init__(run, **options)
-        self._cheats = cheats
-        self.events: list[FeatureEvent] = []
+    def __init__(self, cheats: Callable[[Claim], bool] | None = None) -> None:
+        super().__init__()
         self.stalled: set[PeerId] = set()
+        self.tricks: dict[str, set[str]] = {}
+        self.cheats = cheats or (lambda claim: "cheat" in self.tricks.get(claim.member, ()))
         self._plans: dict[PeerId, io.AuditPlan] = {}
-        self._started: set[tuple[PeerId, int, object]] = set()
-        self._height = 0
+        self._barred: dict[str, range] = {}
+        """The rounds in which each member that failed, or is disputed, must be left out."""
+
+    @staticmethod
+    def enable(run: RunSpec, random: Random) -> RunSpec:
+        """Draw the rate, the tier, and whether there is a carry."""
+        audit = Audit(
+            rate=random.choice([0.01, 0.3, 1.0]),
+            exact=random.random() < 0.5,
+            probation=random.choice([1, 2]),
+            window=random.choice([2, 4]),
+            timeout=random.choice([3.0, 10.0]),
+        )
+        training = replace(run.training, inner_state=random.choice(["reset", "keep"]))
+        if run.stake and audit.exact and run.version > 2:
+            run = replace(run, stake=replace(run.stake, silence_limit=SILENCE_LIMIT))
+        return replace(run, audit=audit, training=training)
+
+    def disturb(self, random: Random) -> None:
+        """Draw the attackers' tricks."""
+        super().disturb(random)
+        self.tricks = draw_tricks(TRICKS, self.harness.byzantine, random)
 
     def resume(self, peer: PeerId) -> None:
         """Let a stalled trainer do its audit work."""
         self.stalled.discard(peer)
-        self._carry_out(peer, self._plans[peer])
+        self.carry_out(peer, self._plans[peer])
 
-    def closed(self, *outcomes: AuditOutcome) -> list[AuditClosed]:
-        """Return the audits that ended in one of these ways."""
-        return [e for e in self.events if isinstance(e, AuditClosed) and e.outcome in outcomes]
+    def on_effect(self, peer: PeerId, effect: Effect) -> bool:
+        """Carry out a plan."""
+        if not isinstance(effect, io.AuditPlan):
+            return False
+        for task in set(self._plans.get(peer, effect).tasks).difference(effect.tasks):
+            self.forget(peer, task)
+        self._plans[peer] = effect
+        self.carry_out(peer, effect)
+        return True
 
-    def violations(self) -> list[str]:
-        """Also report every failed audit of a round in which the member did not cheat."""
-        failed = self.closed(AuditOutcome.FAILED, AuditOutcome.CONVICTED)
-        refuted = (event.case for event in failed if event.case.is_refuted)
-        framed = (case for case in refuted if not self._cheats(case.claim))
-        found = [
-            f"{case.member} failed an audit of its honest round {case.round}" for case in framed
-        ]
-        return [*super().violations(), *found]
+    def on_stored(self, peer: PeerId, root: bytes) -> bool:
+        """Take an opening."""
+        if is_wanted := peer in self._plans and self._wants(peer, root):
+            self.carry_out(peer, self._plans[peer])
+        return is_wanted
 
-    def _on_effect(
-        self, peer: PeerId, effect: Effect, now: float
-    ) -> Iterable[tuple[float, object]]:
-        if isinstance(effect, io.AuditPlan):
-            life, before = self.cluster.nodes[peer].life, self._plans.get(peer, effect)
-            self._started -= {(peer, life, x) for x in before.tasks if x not in effect.tasks}
-            self._plans[peer] = effect
-            self._carry_out(peer, effect)
-            return ()
-        if (
-            isinstance(effect, BlockCommitted)
-            and peer in self.honest
-            and effect.height > self._height
-        ):
-            self._height = effect.height
-            self.events += (event for event in effect.events if isinstance(event, FeatureEvent))
-        return super()._on_effect(peer, effect, now)
-
-    def _carry_out(self, peer: PeerId, plan: io.AuditPlan) -> None:
-        life = self.cluster.nodes[peer].life
+    def carry_out(self, peer: PeerId, plan: io.AuditPlan) -> None:
+        """Fetch a plan's openings, and start its new tasks."""
+        plane, cluster = self.harness.plane, self.harness.cluster
         for opening in plan.openings:
-            if not self.plane.has(peer, opening.root):
+            if not plane.has(peer, opening.root):
                 wanted = partial(self._wants, peer, opening.root)
-                self.plane.fetch(peer, opening.root, opening.length, opening.holders, wanted)
-                if (watch := (peer, life, ("progress", opening.root))) not in self._started:
-                    self._started.add(watch)
+                plane.fetch(peer, opening.root, opening.length, opening.holders, wanted)
+                if self.is_new(peer, ("progress", opening.root)):
                     self._report_progress(peer, opening)
-            elif (key := (peer, life, opening.root)) not in self._started:
-                self._started.add(key)
-                self.cluster.feed(peer, io.OpeningChecked(opening.root, opening.length, True))
+            elif self.is_new(peer, (opening.root, opening.length)):
+                cluster.feed(peer, io.OpeningChecked(opening.root, opening.length, True))
         for task in plan.tasks if peer not in self.stalled else ():
-            if (peer, life, task) not in self._started:
-                self._started.add((peer, life, task))
-                seconds = 0.0 if task.duty == io.Duty.ANSWER else self.trainer.seconds
-                self.cluster.call_later(peer, seconds, partial(self._finish, peer, task))
+            if self.is_new(peer, task):
+                seconds = 0.0 if task.duty == io.Duty.ANSWER else self.harness.trainer.seconds
+                self.run_job(
+                    peer, seconds, partial(self.finish, peer, task), io.AuditDone(task, None)
+                )
 
     def _report_progress(self, peer: PeerId, opening: io.WantedOpening) -> None:
-        root = opening.root
-        if self._wants(peer, root) and not self.plane.has(peer, root):
-            later = partial(self.cluster.call_later, peer)
-            later(POLL_SECONDS, partial(self._report_progress, peer, opening))
-            if received := self.plane.received(peer, root):
-                progress = io.OpeningProgress(root, opening.length, received)
-                later(0.0, partial(self.cluster.feed, peer, progress))
+        root, plane, cluster = opening.root, self.harness.plane, self.harness.cluster
+        if self._wants(peer, root) and not plane.has(peer, root):
+            cluster.call_later(peer, POLL_SECONDS, partial(self._report_progress, peer, opening))
+            if received := plane.received(peer, root):
+                cluster.feed(peer, io.OpeningProgress(root, opening.length, received))
 
     def _wants(self, peer: PeerId, root: bytes) -> bool:
         return any(opening.root == root for opening in self._plans[peer].openings)
 
-    def _on_stored(self, peer: PeerId, root: bytes) -> None:
-        if peer in self._plans and self._wants(peer, root):
-            self._carry_out(peer, self._plans[peer])
+    def finish(self, peer: PeerId, task: io.AuditTask) -> None:
+        """Give a peer the result of a task."""
+        tricks, is_wrong = self.tricks.get(peer, set()), self.cheats(task.claim)
+        is_own = task.claim.member == peer
+        if ("stall" if is_own else "shirk") in tricks:
+            return
+        if task.claim.member in self.harness.honest:
+            is_wrong |= "accuse" in tricks
         else:
-            super()._on_stored(peer, root)
-
-    def _finish(self, peer: PeerId, task: io.AuditTask) -> None:
-        result = io.AuditResult(self._cheats(task.claim), 1, _WITNESS, _STATES, _CARRY)
+            is_wrong &= "shield" not in tricks
+        result = io.AuditResult(is_wrong, 1, _WITNESS, _STATES, _CARRY)
         if task.duty in (io.Duty.OPEN_CARRY, io.Duty.OPEN_ALL):
             root = sha256("sim/opening", encode((task.case, task.duty)))
-            self.plane.put(peer, root, OPENING_BYTES)
-            result = io.AuditResult(opening_root=root, opening_length=OPENING_BYTES)
-        self.cluster.feed(peer, io.AuditDone(task, result))
+            if "hide" not in tricks:
+                self.harness.plane.put(peer, root, OPENING_BYTES)
+            length = HUGE_BYTES if "hide" in tricks else OPENING_BYTES
+            result = io.AuditResult(opening_root=root, opening_length=length)
+        self.harness.cluster.feed(peer, io.AuditDone(task, result))
+
+    def on_block(self, events: Sequence[object], state: LedgerState) -> None:
+        """Check each verdict, and that cheaters leave the aggregate."""
+        assert isinstance(self.harness.run.audit, Audit)
+        window, now = self.harness.run.audit.window, state.current.number
+        for event in events:
+            if isinstance(event, RoundDecided) and (decided := state.round_of(event.round)):
+                authors = [item.author for item in event.accepted]
+                for name in authors if len(authors) > decided.m_min else ():
+                    if event.round in self._barred.get(name, ()):
+                        self.violations.append(f"{name} was caught, but counts in {event.round}")
+            elif isinstance(event, AuditClosed):
+                self._check_verdict(event)
+                if event.outcome == AuditOutcome.FAILED:
+                    self._barred[event.case.member] = range(now + 1, now + window)
+                elif self._barred.get(event.case.member, range(0)).stop == _WHILE_OPEN:
+                    del self._barred[event.case.member]
+            elif isinstance(event, AuditUnanswered):
+                name, number = event.case.member, event.case.round
+                if name in self.harness.honest and self.is_after_healing(number):
+                    self.violations.append(f"{name} is suspended for its honest round {number}")
+        for case in extension(state, AuditState).cases if self.harness.run.version > 2 else ():
+            is_withheld = not self.tricks.get(case.member, set()).isdisjoint(("hide", "stall"))
+            if case.stage == Stage.DISPUTE and is_withheld and case.auditor in self.harness.honest:
+                self._barred.setdefault(case.member, range(now + 2 * window, _WHILE_OPEN))
+
+    def _check_verdict(self, closed: AuditClosed) -> None:
+        case, has_cheated = closed.case, self.cheats(closed.case.claim)
+        has_failed = closed.outcome in (AuditOutcome.FAILED, AuditOutcome.CONVICTED)
+        is_refuted = has_failed and len(case.failed_by) >= case.needed > 0
+        if is_refuted and not has_cheated:
+            self.violations.append(
+                f"{case.member} failed an audit of its honest round {case.round}"
+            )
+        is_shielded = (
+            closed.outcome == AuditOutcome.PASSED and case.auditor not in self.harness.honest
+        )
+        if has_cheated and closed.outcome in ("passed", "cleared") and not is_shielded:
+            self.violations.append(f"{case.member} passed the audit of its cheat in {case.round}")

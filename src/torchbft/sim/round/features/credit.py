@@ -2,31 +2,46 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable
+import math
+from collections.abc import Callable, Iterable, Sequence
 from functools import partial
-from typing import Any
+from random import Random
+
+from msgspec.structs import replace
 
 from torchbft.primitives.effects import Effect
 from torchbft.primitives.ids import PeerId
+from torchbft.primitives.incentives import Credit, Stake
 from torchbft.primitives.runspec import RunSpec
-from torchbft.protocols.peer import BlockCommitted
 from torchbft.protocols.round.features.credit.bridge import Claim, sign_claim, stake_state
-from torchbft.protocols.round.features.credit.claims import StakeOrder
+from torchbft.protocols.round.features.credit.claims import Seat, StakeOrder
+from torchbft.protocols.round.features.credit.events import RoundRated
 from torchbft.protocols.round.features.credit.interface import (
     Scored,
     ScoreUpdates,
     SetStakeOrders,
     StakeOrderEnded,
 )
-from torchbft.protocols.round.features.credit.records import StakeSettings
-from torchbft.protocols.round.features.credit.scores import normalize_gains
+from torchbft.protocols.round.features.credit.scores import (
+    MAX_CREDIT,
+    MAX_SCORE,
+    MIN_CREDIT,
+    normalize_gains,
+)
 from torchbft.protocols.round.ledger.changes import Admit
-from torchbft.protocols.round.ledger.state import LedgerState, feature
-from torchbft.sim.round.harness import RoundHarness, certificate_of, identity_of, key_of
+from torchbft.protocols.round.ledger.state import LedgerState
+from torchbft.sim.round.harness import FeaturePart, certificate_of, identity_of, key_of
+from torchbft.sim.round.side_jobs import JobPart
 
 SCORING_SECONDS = 0.03
 NOISE = 0.2
 """A simulated score is off by up to this fraction."""
+APPLICANT = "newcomer"
+"""The peer of a fuzzed run that is not in the run file, and may buy a seat."""
+SILENCE_LIMIT = 200.0
+"""Longer than any simulated outage."""
+ENDLESS_PROBATION = 1000
+"""An attacker that completed its probation would count, and the attackers would exceed f."""
 
 
 def application_of(run: RunSpec, name: str, address: bytes = b"") -> Claim:
@@ -50,67 +65,132 @@ def books_violations(state: LedgerState, honest: Iterable[str]) -> list[str]:
     return found + [f"{name} is honest but was slashed" for name in names.intersection(honest)]
 
 
-class CreditHarness(RoundHarness):
-    """A ``RoundHarness`` whose peers also score updates, and whose books are checked.
+class Scores(JobPart):
+    """Scores the updates, and checks that their credit lies within the honest scores.
 
     Args:
-        run: A run with credit.
         quality: Takes an author and a round, and returns by how much that update lowers the loss.
-        **options: As for ``RoundHarness``.
 
     Attributes:
-        events: The ledger's events, in order.
-        state: The newest ledger state of any honest peer.
         mute: The peers whose scoring never finishes.
+        colluding: The peers that give attackers the highest score, and the others the lowest.
+    """
+
+    def __init__(self, quality: Callable[[str, int], float] = lambda author, number: 1.0) -> None:
+        super().__init__()
+        self.quality = quality
+        self.mute: set[str] = set()
+        self.colluding: set[str] = set()
+        self._honest_scores: dict[tuple[int, str], list[int]] = {}
+
+    @staticmethod
+    def enable(run: RunSpec, random: Random) -> RunSpec:
+        """Draw the length of a probation."""
+        return replace(run, credit=run.credit or Credit(probation_rounds=random.choice([1, 2])))
+
+    def disturb(self, random: Random) -> None:
+        """Let attackers send useless or harmful updates, and score falsely or not at all."""
+        super().disturb(random)
+        worth: dict[str, float] = {
+            name: random.choice([1.0, 0.0, -1.0]) for name in self.harness.byzantine
+        }
+        self.quality = lambda author, number: worth.get(author, 1.0)
+        for name in self.harness.byzantine:
+            random.choice([self.mute, self.colluding, self.colluding, set()]).add(name)
+
+    def on_effect(self, peer: PeerId, effect: Effect) -> bool:
+        """Start to score a round."""
+        if isinstance(effect, ScoreUpdates) and peer not in self.mute:
+            done = partial(self._finish, peer, effect)
+            self.run_job(peer, SCORING_SECONDS, done, Scored(effect.round, None))
+        return isinstance(effect, ScoreUpdates)
+
+    def score(self, peer: PeerId, effect: ScoreUpdates) -> tuple[int, ...] | None:
+        """Return a peer's scores for a round."""
+        harness, authors = self.harness, [item.author for item in effect.updates]
+        if peer in self.colluding:
+            return tuple(-MAX_SCORE if x in harness.honest else MAX_SCORE for x in authors)
+        noise = partial(harness.random.uniform, 1 - NOISE, 1 + NOISE)
+        return normalize_gains([self.quality(name, effect.round) * noise() for name in authors])
+
+    def _finish(self, peer: PeerId, effect: ScoreUpdates) -> None:
+        scores = self.score(peer, effect)
+        if scores is not None and peer in self.harness.honest:
+            for item, score in zip(effect.updates, scores, strict=True):
+                self._honest_scores.setdefault((effect.round, item.author), []).append(score)
+        self.harness.cluster.feed(peer, Scored(effect.round, scores))
+
+    def on_block(self, events: Sequence[object], state: LedgerState) -> None:
+        """Check the credits of each rated round."""
+        for rated in (event for event in events if isinstance(event, RoundRated)):
+            for name, credit in rated.credits:
+                scores = self._honest_scores.get((rated.round, name), ())
+                worth = [min(x, MAX_CREDIT) * (x >= MIN_CREDIT) for x in scores]
+                most = (
+                    math.inf if self.harness.run.rl else max(worth, default=0)
+                )  # workers earn more
+                if worth and not min(worth) <= credit <= most:
+                    what = f"{name}'s credit for round {rated.round}, {credit}, is outside {worth}"
+                    self.violations.append(what)
+
+
+class Stakes(FeaturePart):
+    """Gives the peers their operators' orders, and checks the accounts after every block.
+
+    Attributes:
         rejected: Why each order that failed was dropped.
     """
 
-    def __init__(
-        self,
-        run: RunSpec,
-        quality: Callable[[str, int], float] = lambda author, number: 1.0,
-        **options: Any,
-    ) -> None:
-        super().__init__(run, **options)
-        self._quality, self._height = quality, 0
-        self._book_violations: list[str] = []
-        self.events: list[object] = []
-        self.state: LedgerState | None = None
-        self.mute: set[str] = set()
+    def __init__(self) -> None:
+        super().__init__()
         self.rejected: dict[StakeOrder, str] = {}
+
+    @staticmethod
+    def enable(run: RunSpec, random: Random) -> RunSpec:
+        """Draw the settings. Half of the runs admit by stake, and fund ``APPLICANT``."""
+        stake = Stake(unbonding_rounds=random.choice([5, 32]))
+        if run.version > 2 and run.is_exact:
+            stake = replace(stake, silence_limit=SILENCE_LIMIT)
+        if random.random() < 0.3:
+            return replace(Scores.enable(run, random), stake=stake)
+        balances = {identity_of(APPLICANT).public.hex(): stake.minimum}
+        stake = replace(stake, admission="stake", balances=balances)
+        if random.random() < 0.4:
+            return replace(Scores.enable(run, random), stake=replace(stake, probation_limit=8))
+        stake = replace(stake, probation_limit=2 * ENDLESS_PROBATION)
+        return replace(run, stake=stake, credit=Credit(probation_rounds=ENDLESS_PROBATION))
+
+    @staticmethod
+    def outsiders(run: RunSpec) -> dict[str, bool]:
+        """``APPLICANT`` may buy a seat, and attacks if its probation never ends."""
+        if not (run.stake and run.stake.admission == "stake" and run.scoring):
+            return {}
+        return {APPLICANT: run.scoring.probation_rounds == ENDLESS_PROBATION}
+
+    def disturb(self, random: Random) -> None:
+        """Let an operator relay the application, and others change their stake or leave."""
+        harness, after = self.harness, self.harness.cluster.clock.after
+        founders = [PeerId(member.name) for member in harness.run.members]
+        for name in harness.names:
+            if random.random() < 0.3:
+                amount = random.choice([0, 10_000, 10_500])
+                after(random.uniform(2.0, 20.0), partial(self.order, name, amount))
+        if APPLICANT in harness.names:
+            seat = Seat(application_of(harness.run, APPLICANT), sponsored=False)
+            for name in random.sample(founders, min(2, len(founders))):
+                after(random.uniform(0.0, 2.0), partial(self.order, name, seat))
 
     def order(self, name: PeerId, *orders: StakeOrder) -> None:
         """Make these the open orders of a peer's operator."""
-        self.cluster.feed(name, SetStakeOrders(orders))
+        self.harness.cluster.feed(name, SetStakeOrders(orders))
 
-    def violations(self) -> list[str]:
-        """Return the violations of all checkers, and those of the books after any block."""
-        return [*super().violations(), *self._book_violations]
+    def on_effect(self, peer: PeerId, effect: Effect) -> bool:
+        """Record why an order failed."""
+        if isinstance(effect, StakeOrderEnded) and effect.error:
+            self.rejected[effect.order] = effect.error
+        return isinstance(effect, StakeOrderEnded)
 
-    def _on_effect(
-        self, peer: PeerId, effect: Effect, now: float
-    ) -> Iterable[tuple[float, object]]:
-        match effect:
-            case ScoreUpdates():
-                if peer not in self.mute:
-                    self.cluster.call_later(
-                        peer, SCORING_SECONDS, partial(self._score, peer, effect)
-                    )
-                return ()
-            case StakeOrderEnded():
-                if effect.error:
-                    self.rejected[effect.order] = effect.error
-                return ()
-            case BlockCommitted() if peer in self.honest and effect.height > self._height:
-                self._height, self.state = effect.height, self.application(peer).state
-                self.events += effect.events
-                if feature(self.state, StakeSettings):
-                    self._book_violations += books_violations(self.state, self.honest)
-        return super()._on_effect(peer, effect, now)
-
-    def _score(self, peer: PeerId, effect: ScoreUpdates) -> None:
-        gains = [
-            self._quality(item.author, effect.round) * self.random.uniform(1 - NOISE, 1 + NOISE)
-            for item in effect.updates
-        ]
-        self.cluster.feed(peer, Scored(effect.round, normalize_gains(gains)))
+    def on_block(self, events: Sequence[object], state: LedgerState) -> None:
+        """Check the accounts."""
+        found = books_violations(state, self.harness.honest)
+        self.violations += [text for text in found if text not in self.violations]

@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Sequence
 from functools import partial
+from random import Random
 from typing import Any
 
 from msgspec.structs import replace
@@ -14,17 +15,21 @@ from torchbft.primitives.ids import PeerId
 from torchbft.primitives.rl import Rl
 from torchbft.primitives.runspec import LATEST_VERSION, RunSpec, Task
 from torchbft.primitives.wire import encode
-from torchbft.protocols.peer import BlockCommitted
 from torchbft.protocols.round.features.rollouts import interface as io
 from torchbft.protocols.round.features.rollouts import queries
 from torchbft.protocols.round.features.rollouts.events import TicketClosed, TicketOutcome
 from torchbft.protocols.round.features.rollouts.records import Finding, Order
-from torchbft.protocols.round.ledger.events import FeatureEvent
+from torchbft.protocols.round.ledger.state import LedgerState
 from torchbft.protocols.round.roles.interface import StartTraining
-from torchbft.sim.round.harness import RoundHarness, simulated_run
+from torchbft.sim.round.harness import simulated_run
 from torchbft.sim.round.model import START_ROOT
+from torchbft.sim.round.side_jobs import JobPart, draw_tricks
 
 BATCH_BYTES = 10_000
+
+TRICKS = ("forge", "accuse", "shield", "hide")
+"""An attacker may send wrong rollouts, reject honest ones, pass its accomplices', and announce a
+batch that it never serves."""
 
 
 def rollout_run(
@@ -40,108 +45,120 @@ def rollout_run(
     return replace(run, members=members, task=Task(start_root=START_ROOT.hex()), rl=Rl(**rl))
 
 
-class RolloutHarness(RoundHarness):
-    """A ``RoundHarness`` whose peers carry out their rollout plans.
+class Rollouts(JobPart):
+    """Carries out the peers' rollout plans, and checks what they train on and whom they suspend.
 
     Args:
-        run: A run with rollouts; see ``rollout_run``.
         findings: Takes a learner and an order, and returns what that learner's check finds.
-        options: As for ``RoundHarness``.
 
     Attributes:
         generation_seconds: The time that a batch takes. A check takes a tenth of it.
         slowdowns: By worker, the factor by which it is slower.
         lengths: By worker, the length that it announces for a batch that it never serves.
-        events: The events of all features, in order.
+        tricks: Which of ``TRICKS`` each attacker plays.
         trained: For each start of training, the learner, its policy version and its orders.
     """
 
-    def __init__(
-        self,
-        run: RunSpec,
-        findings: Callable[[str, Order], Finding | None] = lambda learner, order: "pass",
-        **options: Any,
-    ) -> None:
-        super().__init__(run, **options)
-        self._findings, self.generation_seconds = findings, 1.0
+    def __init__(self, findings: Callable[[str, Order], Finding | None] | None = None) -> None:
+        super().__init__()
+        self._findings, self.generation_seconds = findings or self._find, 1.0
         self.slowdowns: dict[str, float] = {}
         self.lengths: dict[str, int] = {}
-        self.events: list[FeatureEvent] = []
+        self.tricks: dict[str, set[str]] = {}
         self.trained: list[tuple[str, int, list[Order]]] = []
         self._orders: dict[int, Order] = {}
         self._plans: dict[PeerId, io.RolloutPlan] = {}
-        self._started: set[tuple[PeerId, int, object]] = set()
-        self._generating: set[tuple[PeerId, int]] = set()
-        self._height = 0
 
-    def closed(self, *outcomes: TicketOutcome) -> list[TicketClosed]:
-        """Return the tickets that ended in one of these ways."""
-        return [e for e in self.events if isinstance(e, TicketClosed) and e.outcome in outcomes]
+    @staticmethod
+    def enable(run: RunSpec, random: Random) -> RunSpec:
+        """Draw the staleness and the number of batches. Every member is also a worker."""
+        rl = Rl(
+            max_staleness=random.choice([0, 1, 2]),
+            batches_per_round=random.choice([1, 1, 2]),
+            suspension_rounds=random.choice([1, 64]),
+            timeout=random.choice([5.0, 30.0]),
+        )
+        return replace(run, task=Task(start_root=START_ROOT.hex()), rl=rl)
 
-    def violations(self) -> list[str]:
-        """Also report every batch that a learner trained on although it was stale or wrong."""
-        limit = self.run.rl.max_staleness if isinstance(self.run.rl, Rl) else 0
-        return super().violations() + [
-            f"{learner} trained policy {now} on {order}"
-            for learner, now, orders in self.trained
-            for order in orders
-            if now - order.policy.version > limit or self._findings(learner, order) != "pass"
-        ]
+    def disturb(self, random: Random) -> None:
+        """Draw the attackers' tricks."""
+        super().disturb(random)
+        self.generation_seconds = random.choice([0.1, 1.0])
+        self.tricks = draw_tricks(TRICKS, self.harness.byzantine, random)
+        self.lengths = {name: BATCH_BYTES for name, own in self.tricks.items() if "hide" in own}
 
-    def _on_effect(
-        self, peer: PeerId, effect: Effect, now: float
-    ) -> Iterable[tuple[float, object]]:
-        if isinstance(effect, io.RolloutPlan):
-            if (before := self._plans.get(peer, effect).order) != effect.order:
-                self._started.discard((peer, self.cluster.nodes[peer].life, before))
-            self._plans[peer] = effect
-            self._carry_out(peer)
-            return ()
+    def _find(self, learner: str, order: Order) -> Finding:
+        tricks, worker = self.tricks.get(learner, set()), order.ticket.worker
+        if worker in self.harness.honest:
+            return "wrong-tokens" if "accuse" in tricks else "pass"
+        is_wrong = "forge" in self.tricks.get(worker, ()) and "shield" not in tricks
+        return "wrong-tokens" if is_wrong else "pass"
+
+    def on_effect(self, peer: PeerId, effect: Effect) -> bool:
+        """Carry out a plan, and check the batches of a round that begins."""
         if isinstance(effect, StartTraining):
-            orders = [self._orders[number] for number in self._plans[peer].training]
-            self.trained.append((peer, queries.version(self.application(peer).state), orders))
-        if isinstance(effect, BlockCommitted) and effect.height > self._height:
-            self._height = effect.height
-            self.events += (event for event in effect.events if isinstance(event, FeatureEvent))
-        return super()._on_effect(peer, effect, now)
+            self._check_training(peer, [self._orders[number] for number in effect.batches or ()])
+        if not isinstance(effect, io.RolloutPlan):
+            return False
+        if (before := self._plans.get(peer, effect).order) != effect.order:
+            self.forget(peer, before)
+        self._plans[peer] = effect
+        self._carry_out(peer)
+        return True
 
-    def _is_new(self, peer: PeerId, work: object) -> bool:
-        key = peer, self.cluster.nodes[peer].life, work
-        is_new = key not in self._started
-        self._started.add(key)
-        return is_new
+    def _check_training(self, peer: PeerId, orders: list[Order]) -> None:
+        assert isinstance(self.harness.run.rl, Rl)
+        now = queries.version(self.harness.application(peer).state)
+        self.trained.append((peer, now, orders))
+        for order in orders:
+            is_stale = now - order.policy.version > self.harness.run.rl.max_staleness
+            if is_stale or self._findings(peer, order) != "pass":
+                self.violations.append(f"{peer} trained policy {now} on {order}")
+
+    def on_stored(self, peer: PeerId, root: bytes) -> bool:
+        """Take a batch."""
+        if is_wanted := peer in self._plans and self._wants(peer, root):
+            self._carry_out(peer)
+        return is_wanted
 
     def _carry_out(self, peer: PeerId) -> None:
-        plan, later = self._plans[peer], partial(self.cluster.call_later, peer)
-        life = peer, self.cluster.nodes[peer].life
-        if plan.order and life not in self._generating and self._is_new(peer, plan.order):
-            self._generating.add(life)  # as in a trainer, a job that has started runs to its end
+        plan, plane, cluster = self._plans[peer], self.harness.plane, self.harness.cluster
+        if plan.order and self.is_new(peer, plan.order):
             seconds = self.generation_seconds * self.slowdowns.get(peer, 1.0)
-            later(seconds, partial(self._generated, peer, plan.order))
+            done = partial(self.generated, peer, plan.order)
+            self.run_job(peer, seconds, done, io.Generated(plan.order))
         for batch in plan.batches:
-            if self.plane.has(peer, batch.root) and self._is_new(peer, batch.root):
-                later(0.0, partial(self.cluster.feed, peer, io.BatchStored(batch.root)))
-            elif not self.plane.has(peer, batch.root) and self._is_new(peer, batch):
+            if plane.has(peer, batch.root) and self.is_new(peer, batch.root):
+                cluster.feed(peer, io.BatchStored(batch.root))
+            elif not plane.has(peer, batch.root) and self.is_new(peer, batch):
                 wanted = partial(self._wants, peer, batch.root)
-                self.plane.fetch(peer, batch.root, batch.length, batch.holders, wanted)
-        for check in (check for check in plan.checks if self._is_new(peer, check)):
+                plane.fetch(peer, batch.root, batch.length, batch.holders, wanted)
+        for check in (check for check in plan.checks if self.is_new(peer, check)):
             self._orders[number := check.order.ticket.number] = check.order
             checked = io.BatchChecked(number, self._findings(peer, check.order))
-            later(self.generation_seconds / 10, partial(self.cluster.feed, peer, checked))
+            done = partial(cluster.feed, peer, checked)
+            self.run_job(peer, self.generation_seconds / 10, done, io.BatchChecked(number, None))
 
-    def _generated(self, peer: PeerId, order: Order) -> None:
+    def generated(self, peer: PeerId, order: Order) -> None:
+        """Give a worker the batch for an order."""
         root = sha256("sim/rollouts", encode(order))
         if peer not in self.lengths:
-            self.plane.put(peer, root, BATCH_BYTES)
-        self._generating.discard((peer, self.cluster.nodes[peer].life))
-        self.cluster.feed(peer, io.Generated(order, root, self.lengths.get(peer, BATCH_BYTES)))
-        self._carry_out(peer)
+            self.harness.plane.put(peer, root, BATCH_BYTES)
+        made = io.Generated(order, root, self.lengths.get(peer, BATCH_BYTES))
+        self.harness.cluster.feed(peer, made)
 
     def _wants(self, peer: PeerId, root: bytes) -> bool:
         return any(batch.root == root for batch in self._plans[peer].batches)
 
-    def _on_stored(self, peer: PeerId, root: bytes) -> None:
-        if peer in self._plans and self._wants(peer, root):
-            self._carry_out(peer)
-        else:
-            super()._on_stored(peer, root)
+    def on_block(self, events: Sequence[object], state: LedgerState) -> None:
+        """Check that a batch fails only if an honest learner finds it wrong or cannot fetch it."""
+        honest = self.harness.honest
+        for closed in (event for event in events if isinstance(event, TicketClosed)):
+            batch, worker = closed.batch, closed.ticket.worker
+            if batch is None or worker not in honest or worker in self.lengths:
+                continue
+            is_sound = all(self._findings(name, batch.order) == "pass" for name in honest)
+            is_missed = closed.outcome == "withheld" and self.is_after_healing(batch.round - 3)
+            if is_sound and (closed.outcome == TicketOutcome.FAILED or is_missed):
+                what = f"{worker} is suspended for its honest batch {batch.number}"
+                self.violations.append(f"{what}: {closed.outcome}")

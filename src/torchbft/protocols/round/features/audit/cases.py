@@ -3,7 +3,7 @@
 - Upon the auditor's report of a match, ask the member for its witness. Upon an equal one, the audit
   is passed. Upon another, ask a second auditor.
 - Upon a report of a mismatch, ask the member for its transcript, and the auditor for a wrong step.
-  If that auditor's last accusation was not upheld, ask a second auditor first.
+  In the tolerance tier, if that auditor has done so recently, f + 1 replays must agree first.
 - Upon a named step, ask 2f + 1 of the round's jury to replay it. Upon f + 1 failures, suspend the
   member, or convict it if the arithmetic is exact. Upon f + 1 passes, clear it.
 - Upon a quorum of timeouts that blame the member, suspend it until it answers. If an exact replay
@@ -33,17 +33,23 @@ from torchbft.protocols.round.features.audit.queries import (
     can_forfeit,
     candidates,
     case_of,
-    distrusted,
     eligible,
     marks,
+    resting,
     settings_of,
     standing,
+    with_deadline,
     with_marks,
     with_standings,
 )
 from torchbft.protocols.round.features.audit.records import Case, Stage, Standing
+from torchbft.protocols.round.features.audit.statements import (
+    AuditAnswer,
+    AuditOpening,
+    AuditTimeout,
+    AuditVerdict,
+)
 from torchbft.protocols.round.ledger import events as ev
-from torchbft.protocols.round.ledger import messages as m
 from torchbft.protocols.round.ledger.convictions import convict
 from torchbft.protocols.round.ledger.jury import judges_of
 from torchbft.protocols.round.ledger.state import LedgerState, find_slot, with_extension
@@ -58,7 +64,7 @@ _Step = tuple[LedgerState, list[ev.Event]]
 _STALE = "the audit is closed or has moved on"
 
 
-def verdict_error(verdict: m.AuditVerdict, state: LedgerState) -> str | None:
+def verdict_error(verdict: AuditVerdict, state: LedgerState) -> str | None:
     """Return why an auditor's or panel member's verdict is invalid, or None."""
     case = case_of(state, verdict.case)
     if case is None or case.turn != verdict.turn or case.stage == Stage.CONFIRM:
@@ -67,19 +73,19 @@ def verdict_error(verdict: m.AuditVerdict, state: LedgerState) -> str | None:
         return f"{verdict.author} is not asked to judge audit {case.number}"
     if case.needs_opening(settings_of(state)) and not case.opening_root:
         return f"{case.member} has not opened its transcript yet"
-    if case.stage == Stage.PANEL and verdict.finding == "unable":
+    if case.has_panel and verdict.finding == "unable":
         return "a panel member that cannot replay the step does not vote"
     return None if verdict.step <= case.claim.steps + 1 else f"there is no step {verdict.step}"
 
 
 def awaited_judges(case: Case) -> list[str]:
     """Return the members whose verdict the case waits for."""
-    if case.stage == Stage.PANEL:
+    if case.has_panel:
         return [name for name in case.panel if name not in case.failed_by + case.passed_by]
     return [] if case.stage == Stage.CONFIRM else [case.auditor]
 
 
-def answer_error(answer: m.AuditAnswer, state: LedgerState) -> str | None:
+def answer_error(answer: AuditAnswer, state: LedgerState) -> str | None:
     """Return why a member's answer does not open its witness, or None."""
     case = case_of(state, answer.case)
     if case is None or case.stage != Stage.CONFIRM or case.member != answer.author:
@@ -89,19 +95,17 @@ def answer_error(answer: m.AuditAnswer, state: LedgerState) -> str | None:
     return None if opens else "the answer does not match the trace root"
 
 
-def opening_error(opening: m.AuditOpening, state: LedgerState) -> str | None:
+def opening_error(opening: AuditOpening, state: LedgerState) -> str | None:
     """Return why a member's announcement of an opening is invalid, or None."""
     case = case_of(state, opening.case)
     if case is None or case.member != opening.author or case.opening_root:
         return _STALE
-    if not case.needs_opening(settings_of(state)) or opening.is_full != (
-        case.stage != Stage.REPLAY
-    ):
+    if not case.needs_opening(settings_of(state)) or opening.is_full != case.is_disputed:
         return _STALE
     return None if opening.claim == case.claim.digest() else "the opening is for another claim"
 
 
-def timeout_error(vote: m.AuditTimeout, state: LedgerState) -> str | None:
+def timeout_error(vote: AuditTimeout, state: LedgerState) -> str | None:
     """Return why a validator's timeout vote is invalid, or None."""
     case = case_of(state, vote.case)
     if case is None or case.turn != vote.turn:
@@ -117,44 +121,64 @@ def timeout_error(vote: m.AuditTimeout, state: LedgerState) -> str | None:
     return f"{case.member} has not answered" if owes else None
 
 
-def apply_verdict(verdict: m.AuditVerdict, state: LedgerState) -> _Step:
+def apply_verdict(verdict: AuditVerdict, state: LedgerState) -> _Step:
     """Record a valid verdict. The panel's votes are tallied at the end of the block."""
     case, settings = _case(state, verdict.case), settings_of(state)
     has_failed = verdict.finding == "fail"
     if verdict.finding == "unable":
         return _replace_auditor(state, case)
     state = _count(state, 0, case.opening_length)
-    if case.stage == Stage.PANEL:
+    state = with_deadline(state, case.number, is_owed=False)
+    if case.has_panel:
         field = "failed_by" if has_failed else "passed_by"
         votes = {field: tuple(sorted((*getattr(case, field), verdict.author)))}
         steps = min(case.step, case.claim.steps) if settings.exact else 1
+        steps = case.claim.steps if case.stage == Stage.REVIEW else steps
         return _put(_count(state, steps), replace(case, **votes)), []
     if case.stage == Stage.DISPUTE:
         stopped_early = settings.exact and has_failed and verdict.step <= case.claim.steps
         state = _count(state, verdict.step if stopped_early else case.claim.steps)
         if not has_failed:
             return _close(state, case, AuditOutcome.PASSED)
-        return _call_panel(state, case, verdict.step)
+        return _call_panel(state, case, Stage.PANEL, verdict.step)
     return _after_replay(_count(state, case.claim.steps), case, verdict)
 
 
-def _call_panel(state: LedgerState, case: Case, step: int) -> _Step:
+def _call_panel(state: LedgerState, case: Case, stage: Stage, step: int = 0) -> _Step:
     f = judges_of(state, case.round).f
     panel = tuple(sorted(candidates(state, case)[: 2 * f + 1]))
-    return _move(state, case, stage=Stage.PANEL, step=step, panel=panel, needed=f + 1)
+    votes = {"failed_by": (), "passed_by": ()}
+    return _move(state, case, stage=stage, step=step, panel=panel, needed=f + 1, **votes)
 
 
 def _accuse(state: LedgerState, case: Case) -> _Step:
-    """Open a dispute, which is expensive for the member. Each auditor can do so only rarely."""
-    if case.auditor in distrusted(state) and not case.replaced and candidates(state, case)[1:]:
-        return _replace_auditor(state, case)
-    rest = settings_of(state).window << min(standing(state, case.auditor).flagged, MAX_DOUBLINGS)
-    accusers = dict(marks(state).accusers) | {case.auditor: state.current.number + rest}
-    state = with_marks(state, accusers=accusers.items())
+    """A dispute in the tolerance tier moves every state, so an auditor can rarely open one alone.
+
+    A member can make honest auditors rest, so one other auditor's word must not overrule them.
+    """
+    if settings_of(state).exact:
+        return _open_dispute(state, case)
+    if case.auditor in resting(state):
+        return _call_panel(state, case, Stage.REVIEW)
+    return _open_dispute(_rest(state, case.auditor), case)
+
+
+def _open_dispute(state: LedgerState, case: Case) -> _Step:
+    state = with_deadline(state, case.number, is_owed=True)
     return _move(state, case, stage=Stage.DISPUTE, opening_root=b"", opening_length=0)
 
 
-def _after_replay(state: LedgerState, case: Case, verdict: m.AuditVerdict) -> _Step:
+def _rest(state: LedgerState, name: str) -> LedgerState:
+    rounds = settings_of(state).window << min(standing(state, name).flagged, MAX_DOUBLINGS)
+    accusers = dict(marks(state).accusers) | {name: state.current.number + rounds}
+    return with_marks(state, accusers=accusers.items())
+
+
+def _end_rest(state: LedgerState, name: str) -> LedgerState:
+    return with_marks(state, accusers=(one for one in marks(state).accusers if one[0] != name))
+
+
+def _after_replay(state: LedgerState, case: Case, verdict: AuditVerdict) -> _Step:
     flags: list[ev.Event] = []
     contradicts = verdict.witness and not commitments.witnesses_agree(verdict.witness, case.witness)
     if case.doubted and contradicts:
@@ -168,7 +192,7 @@ def _after_replay(state: LedgerState, case: Case, verdict: m.AuditVerdict) -> _S
     return step[0], [*flags, *step[1]]
 
 
-def apply_answer(answer: m.AuditAnswer, state: LedgerState) -> _Step:
+def apply_answer(answer: AuditAnswer, state: LedgerState) -> _Step:
     """Pass the audit if the auditor knew the member's witness, or else ask another auditor."""
     case = _case(state, answer.case)
     if commitments.witnesses_agree(answer.witness, case.witness):
@@ -176,7 +200,7 @@ def apply_answer(answer: m.AuditAnswer, state: LedgerState) -> _Step:
     return _replace_auditor(state, replace(case, stage=Stage.REPLAY, doubted=case.auditor))
 
 
-def apply_opening(opening: m.AuditOpening, state: LedgerState) -> _Step:
+def apply_opening(opening: AuditOpening, state: LedgerState) -> _Step:
     """Record where the opening can be fetched. Announcing it does not yet end a silence."""
     case = _case(state, opening.case)
     fields = {"opening_root": opening.root, "opening_length": opening.length}
@@ -189,7 +213,7 @@ def apply_opening(opening: m.AuditOpening, state: LedgerState) -> _Step:
     return _move(state, case, **fields, is_silent=case.is_silent)
 
 
-def apply_timeout(vote: m.AuditTimeout, state: LedgerState) -> _Step:
+def apply_timeout(vote: AuditTimeout, state: LedgerState) -> _Step:
     """Record a timeout vote. They are tallied at the end of the block."""
     case, field = _case(state, vote.case), "silent_by" if vote.is_silent else "held_by"
     votes = {field: tuple(sorted((*getattr(case, field), vote.author)))}
@@ -215,27 +239,33 @@ def _tally(state: LedgerState, case: Case, able: set[str]) -> _Step | None:
     if case.is_refuted:
         return _fail(state, case)
     if case.stage == Stage.PANEL and len(case.passed_by) >= case.needed:
+        state = _rest(state, case.auditor)
         state, flags = _flag(state, case.auditor, case, "false-accusation")
         state, closed = _close(state, case, AuditOutcome.CLEARED)
         return state, [*flags, *closed]
+    if case.stage == Stage.REVIEW and len(case.failed_by) >= case.needed:
+        return _open_dispute(_end_rest(state, case.auditor), case)
+    if case.stage == Stage.REVIEW and len(case.passed_by) >= case.needed:
+        return _close(state, case, AuditOutcome.PASSED)
     is_attested = bool(case.silent_by) and current.is_quorum(set(case.silent_by))
-    if is_attested and case.is_silent and can_forfeit(state, case):
-        return _fail(state, case)
     if current.member(case.member) is None:  # it can no longer answer, and leaving ends no silence
         return None if case.is_silent else _close(state, case, AuditOutcome.DROPPED)
+    if is_attested and case.is_silent and can_forfeit(state, case):
+        return _fail(state, case)
     if case.held_by and current.power(set(case.held_by)) > current.voting.f:
-        return (_widen_panel if case.stage == Stage.PANEL else _replace_auditor)(state, case)
+        state = with_deadline(state, case.number, is_owed=False)
+        return (_widen_panel if case.has_panel else _replace_auditor)(state, case)
     if is_attested and not case.is_silent:
         return _after_silence(state, case)
-    is_idle = case.is_silent or case.stage in (Stage.CONFIRM, Stage.PANEL)
+    is_idle = case.is_silent or case.has_panel or case.stage == Stage.CONFIRM
     return None if is_idle or case.auditor in able else _replace_auditor(state, case)
 
 
 def _after_silence(state: LedgerState, case: Case) -> _Step:
-    settings, is_accused = settings_of(state), case.stage in (Stage.DISPUTE, Stage.PANEL)
-    if state.genesis.version > 2 and is_accused and settings.exact and not settings.carries:
+    settings = settings_of(state)
+    if state.genesis.version > 2 and case.is_disputed and settings.exact and not settings.carries:
         bare = replace(case, opening_root=b"", opening_length=0, opening_tx=b"")
-        return _call_panel(state, replace(bare, failed_by=(), passed_by=()), case.claim.steps + 1)
+        return _call_panel(state, bare, Stage.PANEL, case.claim.steps + 1)
     case = replace(case, is_silent=True)
     if can_forfeit(state, case):  # the votes of the next turn convict
         return _move(state, case, is_silent=True)[0], [AuditUnanswered(case)]
@@ -253,8 +283,7 @@ def _fail(state: LedgerState, case: Case) -> _Step:
     if not settings.exact:
         fields = {"owed": settings.probation, "rests_until": state.current.number + settings.window}
     state = with_standings(state, [name], lambda one: replace(one, failed=one.failed + 1, **fields))
-    upheld = (one for one in marks(state).accusers if one[0] != case.auditor)
-    state = with_marks(state, accusers=upheld)
+    state = state if settings.exact else _end_rest(state, case.auditor)
     proofs = [Evidence(Fault.FAILED_AUDIT, name, case.round, (digest,))] if settings.exact else []
     state, convicted = convict(state, proofs)
     return state, [*events, *convicted]
@@ -288,6 +317,7 @@ def _close(state: LedgerState, case: Case, outcome: AuditOutcome) -> _Step:
         state = with_standings(state, [case.member], passed)
     elif outcome == AuditOutcome.EXPIRED:
         state = with_marks(state, repeats={*marks(state).repeats, case.member})
+    state = with_deadline(state, case.number, is_owed=False)
     others = tuple(one for one in audits(state).cases if one.number != case.number)
     state = with_extension(state, replace(audits(state), cases=others))
     return state, [AuditClosed(case, outcome)]

@@ -20,10 +20,6 @@ from torchbft.protocols.round.features.credit.records import SilenceSettings
 from torchbft.protocols.round.ledger.jury import judges_of
 from torchbft.protocols.round.ledger.state import LedgerState, extension, feature, with_extension
 
-OVERDUE_WINDOWS = 4
-"""How many audit windows an audit may stay open before a member that nobody accuses is overdue.
-An honest auditor's queue can be that long at a high rate."""
-
 
 def audits(state: LedgerState) -> AuditState:
     """Return the audit state."""
@@ -42,9 +38,16 @@ def with_marks(state: LedgerState, **fields: Iterable[Any]) -> LedgerState:
     return with_extension(state, new) if is_kept else state
 
 
-def distrusted(state: LedgerState) -> set[str]:
-    """Return the auditors whose report of a mismatch needs a second auditor's."""
-    return {name for name, until in marks(state).accusers if state.current.number < until}
+def with_deadline(state: LedgerState, number: int, *, is_owed: bool) -> LedgerState:
+    """Begin or end the wait for an audit's opening. It is longer than a turn usually is."""
+    others = {key: last for key, last in marks(state).deadlines if key != number}
+    last = state.current.number + settings_of(state).window * 3 // 2
+    return with_marks(state, deadlines=(others | ({number: last} if is_owed else {})).items())
+
+
+def resting(state: LedgerState) -> list[str]:
+    """Return the auditors that rest after an accusation. See ``AuditMarks.accusers``."""
+    return [name for name, until in marks(state).accusers if state.current.number < until]
 
 
 def settings_of(state: LedgerState) -> AuditSettings:
@@ -90,19 +93,8 @@ def overdue(state: LedgerState) -> list[str]:
 
     A slow transfer extends an audit's timeouts, so those do not bound how long a cheater counts.
     """
-    settings, found = feature(state, AuditSettings), []
-    for case in audits(state).cases if settings and state.genesis.version > 2 else ():
-        assert settings is not None
-        allowed = settings.window * (OVERDUE_WINDOWS if case.stage == Stage.REPLAY else 1)
-        is_old = state.current.number > case.round + allowed
-        if case.is_in_absentia or (is_old and case.needs_opening(settings)):
-            found.append(case.member)
-    return found
-
-
-def left_out(state: LedgerState) -> tuple[str, ...]:
-    """Return the members whose updates are not aggregated: the suspended, and then the overdue."""
-    return tuple(dict.fromkeys((*suspended(state), *overdue(state))))
+    late = {number for number, last in marks(state).deadlines if state.current.number > last}
+    return [x.member for x in audits(state).cases if x.number in late or x.is_in_absentia]
 
 
 def can_forfeit(state: LedgerState, case: Case) -> bool:
@@ -155,6 +147,6 @@ def candidates(state: LedgerState, case: Case) -> list[str]:
     """Return who may judge a case, in random order. Those least likely to do so come last."""
     seed = sha256("audit/candidates", state.beacons[0], case.claim.digest())
     unlikely = {m.name for m in state.members if m.absent or m.since > case.round}
-    unlikely.update(suspended(state), distrusted(state))
+    unlikely.update(suspended(state), resting(state) if settings_of(state).exact else ())
     names = set(judges_of(state, case.round).members).intersection(eligible(state)) - {case.member}
     return sorted(names, key=lambda name: (name in unlikely, rank(seed, name)))

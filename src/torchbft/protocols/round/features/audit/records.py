@@ -89,6 +89,8 @@ class Stage(StrEnum):
     """The auditor's replay of the whole round."""
     CONFIRM = "confirm"
     """The member's witness, which shows whether the auditor really replayed it."""
+    REVIEW = "review"
+    """A panel's replays of the whole round, before an auditor that often disputes does so again."""
     DISPUTE = "dispute"
     """The member's transcript, and the step of it that the auditor objects to."""
     PANEL = "panel"
@@ -151,7 +153,17 @@ class Case(Wire, frozen=True):
         """Return whether this stage works on data that the member must serve."""
         if self.stage == Stage.PANEL:
             return not self.is_in_absentia
-        return settings.carries if self.stage == Stage.REPLAY else self.stage == Stage.DISPUTE
+        return self.stage == Stage.DISPUTE or (settings.carries and self.stage != Stage.CONFIRM)
+
+    @property
+    def has_panel(self) -> bool:
+        """Whether a panel judges this stage, and not the auditor."""
+        return self.stage in (Stage.REVIEW, Stage.PANEL)
+
+    @property
+    def is_disputed(self) -> bool:
+        """Whether the opening is the full one, and not only the carry."""
+        return self.stage in (Stage.DISPUTE, Stage.PANEL)
 
     @property
     def is_in_absentia(self) -> bool:
@@ -209,13 +221,18 @@ class AuditState(Wire, frozen=True, tag="audit"):
 
 
 class AuditMarks(Wire, frozen=True, tag="audit-marks"):
-    """What earlier audits mean for later ones, from version 3 on. Both are sorted by name.
+    """More audit state, from version 3 on. Every field is sorted.
 
     Attributes:
         repeats: The members whose last audit expired. Their next update is audited.
-        accusers: The auditors whose last accusation has not been upheld, each with the first round
-            in which it can open a dispute alone again.
+        accusers: The auditors that rest, each with the first round in which it no longer does. In
+            the exact tier they get no audits, and otherwise cannot open a dispute alone.
+        accepted: The members whose undrawn claims were aggregated.
+        deadlines: For each audit whose opening is not known to have arrived, the last round in
+            which its member counts.
     """
 
     repeats: tuple[Name, ...] = ()
     accusers: tuple[tuple[Name, Count], ...] = ()
+    accepted: tuple[Name, ...] = ()
+    deadlines: tuple[tuple[Count, Count], ...] = ()

@@ -25,11 +25,20 @@ from torchbft.protocols.round.features.audit.interface import (
 )
 from torchbft.protocols.round.features.audit.queries import audits, is_pending, settings_of
 from torchbft.protocols.round.features.audit.records import AuditSettings, Case, Stage
+from torchbft.protocols.round.features.audit.statements import (
+    AuditAnswer,
+    AuditOpening,
+    AuditTimeout,
+    AuditVerdict,
+    Finding,
+)
 from torchbft.protocols.round.features.credit.records import SilenceSettings
 from torchbft.protocols.round.ledger import messages as m
 from torchbft.protocols.round.ledger.state import LedgerState, RoundPhase, feature
 from torchbft.protocols.round.roles.context import RoundContext
-from torchbft.protocols.round.roles.interface import Waiting
+from torchbft.protocols.round.roles.contributor import Contributor
+from torchbft.protocols.round.roles.feature_role import FeatureRole
+from torchbft.protocols.round.roles.interface import StateAdvanced, Waiting
 from torchbft.protocols.round.roles.retries import Backoff
 from torchbft.protocols.round.roles.timeouts import SLOWEST_LINK
 
@@ -43,14 +52,16 @@ FINAL_PATIENCE_ROUNDS = 6
 NOTICE_SECONDS = 10.0
 """The interval between reports of whose verdicts the end of the run waits for."""
 
-_JUDGE_DUTIES = {Stage.REPLAY: Duty.REPLAY, Stage.DISPUTE: Duty.LOCATE, Stage.PANEL: Duty.JUDGE}
+_JUDGE_DUTIES = {Stage.DISPUTE: Duty.LOCATE, Stage.PANEL: Duty.JUDGE}
 
 
-class AuditRole:
+class AuditRole(FeatureRole):
     """Does this peer's part in every open audit."""
 
-    def __init__(self, ctx: RoundContext) -> None:
-        self._ctx = ctx
+    inputs = (AuditDone, OpeningChecked, OpeningProgress)
+
+    def __init__(self, ctx: RoundContext, contributor: Contributor) -> None:
+        super().__init__(ctx, contributor)
         self._results: dict[tuple[int, Duty], AuditResult | None] = {}
         self._retries: dict[tuple[int, Duty], Backoff] = {}
         self._stored: dict[tuple[bytes, int], bool] = {}
@@ -58,12 +69,16 @@ class AuditRole:
         self._stored_at: dict[tuple[bytes, int], float] = {}
         self._turns: dict[tuple[int, int], float] = {}
         """When each open audit's current turn began."""
+        self._silences: dict[int, tuple[float, float | None]] = {}
+        """For each audit: how long its earlier silences lasted, and when the present one began."""
         self._plan: AuditPlan | None = None
         self._round: tuple[int, float] | None = None
         self._durations: deque[float] = deque(maxlen=4)
         self._notice_at: float | None = None
 
-    def on_input(self, event: AuditDone | OpeningChecked | OpeningProgress) -> None:
+    def on_input(
+        self, event: AuditDone | OpeningChecked | OpeningProgress, state: LedgerState, now: float
+    ) -> list[Effect]:
         """Note the host's answer to a plan."""
         if isinstance(event, AuditDone):
             self._results[event.task.case, event.task.duty] = event.result
@@ -72,12 +87,11 @@ class AuditRole:
             self._received[event.root, event.length] = event.length * event.is_stored
         elif event.received > self._received.get((event.root, event.length), 0):
             self._received[event.root, event.length] = event.received
+        return []
 
-    def step(self, state: LedgerState, now: float) -> list[Effect]:
+    def step(self, state: LedgerState, applied: StateAdvanced | None, now: float) -> list[Effect]:
         """Sign what is ready, and give the host the remaining work."""
-        if (settings := feature(state, AuditSettings)) is None:
-            return []
-        is_over = state.phase == RoundPhase.FINISHED
+        settings, is_over = settings_of(state), state.phase == RoundPhase.FINISHED
         cases = () if is_over else audits(state).cases
         self._follow(state, cases, now)
         effects: list[Effect] = []
@@ -112,8 +126,15 @@ class AuditRole:
         self._retries = {key: one for key, one in self._retries.items() if key[0] in numbers}
         self._stored = {root: one for root, one in self._stored.items() if root in roots}
         self._received = {root: one for root, one in self._received.items() if root in roots}
+        self._silences = {case.number: self._silence(state, case, now) for case in cases}
         held = (root for root, is_stored in self._stored.items() if is_stored)
         self._stored_at = {root: self._stored_at.get(root, now) for root in held}
+
+    def _silence(self, state: LedgerState, case: Case, now: float) -> tuple[float, float | None]:
+        seconds, since = self._silences.get(case.number, (0.0, None))
+        if case.is_silent and self._lacks_answer(state, case):
+            return seconds, now if since is None else since
+        return seconds + (0.0 if since is None else now - since), None
 
     def _has_result(self, case: Case, duty: Duty, now: float) -> bool:
         """Return whether a task has ended. One that failed, and has no substitute, runs again."""
@@ -133,18 +154,19 @@ class AuditRole:
         if self._ctx.me == case.member and case.stage == Stage.CONFIRM:
             return AuditTask(case.number, Duty.ANSWER, case.claim)
         if needs_opening and not case.opening_root:
-            duty = Duty.OPEN_CARRY if case.stage == Stage.REPLAY else Duty.OPEN_ALL
+            duty = Duty.OPEN_ALL if case.is_disputed else Duty.OPEN_CARRY
             return AuditTask(case.number, duty, case.claim) if self._ctx.me == case.member else None
         if self._ctx.me not in awaited_judges(case):
             return None
-        duty = Duty.REPLAY if case.is_in_absentia else _JUDGE_DUTIES[Stage(case.stage)]
+        duty = _JUDGE_DUTIES.get(Stage(case.stage), Duty.REPLAY)
+        duty = Duty.REPLAY if case.is_in_absentia else duty
         return AuditTask(
             case.number, duty, case.claim, case.opening_root, case.step, case.opening_tx
         )
 
     def _wanted(self, state: LedgerState, case: Case, is_late: bool) -> WantedOpening:
         """The member may serve only some peers. Once they are late, the validators pass it on."""
-        holders = [case.member, *([case.auditor] if case.stage == Stage.PANEL else [])]
+        holders = [case.member, *([case.auditor] if case.has_panel else [])]
         if is_late or not self._ctx.is_validator(state.current):
             holders += [member.name for member in state.current.validators]
         others = tuple(PeerId(name) for name in dict.fromkeys(holders) if name != self._ctx.me)
@@ -153,19 +175,19 @@ class AuditRole:
     def _statement(self, state: LedgerState, case: Case, duty: Duty) -> m.Statement | None:
         head, found = self._ctx.header(state.current.number), self._results[case.number, duty]
         if found is None:
-            unable = m.AuditVerdict(*head, case.number, case.turn, "unable", 0, b"")
+            unable = AuditVerdict(*head, case.number, case.turn, "unable", 0, b"")
             return unable if _is_replaceable(case, duty) else None
         if duty == Duty.ANSWER:
-            return m.AuditAnswer(
+            return AuditAnswer(
                 *head, case.number, found.states_root, found.witness, found.carry_root
             )
         if duty in (Duty.OPEN_CARRY, Duty.OPEN_ALL):
             place = (found.opening_root, found.opening_length)
-            return m.AuditOpening(
+            return AuditOpening(
                 *head, case.number, case.claim.digest(), duty == Duty.OPEN_ALL, *place
             )
-        finding: m.Finding = "fail" if found.is_failure else "pass"
-        return m.AuditVerdict(*head, case.number, case.turn, finding, found.step, found.witness)
+        finding: Finding = "fail" if found.is_failure else "pass"
+        return AuditVerdict(*head, case.number, case.turn, finding, found.step, found.witness)
 
     def _sign(self, state: LedgerState, statement: m.Statement | None) -> list[Effect]:
         """Sign a statement, unless the one signed in the previous round is still valid."""
@@ -197,15 +219,16 @@ class AuditRole:
         The judges get half the timeout after the opening arrives, so that a member cannot have an
         honest one replaced by serving it at the last moment.
         """
-        start, silence = self._turns[case.number, case.turn], feature(state, SilenceSettings)
-        if silence is not None and case.is_silent and self._lacks_answer(state, case):
-            patience = max(patience, silence.seconds)
-        due = start + patience + 2 * self._received.get(case.opening, 0) / SLOWEST_LINK
+        start, limit = self._turns[case.number, case.turn], feature(state, SilenceSettings)
+        due, (earlier, since) = start + patience, self._silences[case.number]
+        if limit is not None and since is not None:  # all silences in one audit add up
+            due = max(due, since + limit.seconds - earlier)
+        due += 2 * self._received.get(case.opening, 0) / SLOWEST_LINK
         return max(due, self._stored_at.get(case.opening, start) + patience / 2)
 
     def _vote_timeout(self, state: LedgerState, case: Case) -> list[Effect]:
         head = self._ctx.header(state.current.number)
-        vote = m.AuditTimeout(*head, case.number, case.turn, self._lacks_answer(state, case))
+        vote = AuditTimeout(*head, case.number, case.turn, self._lacks_answer(state, case))
         return [] if timeout_error(vote, state) else self._sign(state, vote)
 
     def _report_waiting(
@@ -232,4 +255,4 @@ class AuditRole:
 
 def _is_replaceable(case: Case, duty: Duty) -> bool:
     """Return whether a duty is the auditor's, who can leave it to another."""
-    return duty in (Duty.REPLAY, Duty.LOCATE) and case.stage != Stage.PANEL
+    return duty in (Duty.REPLAY, Duty.LOCATE) and not case.has_panel

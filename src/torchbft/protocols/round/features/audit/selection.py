@@ -21,8 +21,8 @@ from torchbft.protocols.round.features.audit.queries import (
     marks,
     rank,
     settings_of,
-    suspended,
     unanswered,
+    with_deadline,
     with_marks,
     with_standings,
 )
@@ -30,8 +30,8 @@ from torchbft.protocols.round.features.audit.records import RATE_SCALE, Case, Cl
 from torchbft.protocols.round.ledger import events as ev
 from torchbft.protocols.round.ledger.draws import SecretsOpened, draw
 from torchbft.protocols.round.ledger.jury import judges_of
-from torchbft.protocols.round.ledger.kinds import Step
 from torchbft.protocols.round.ledger.outcomes import delivered
+from torchbft.protocols.round.ledger.rules import Right, Step, lacking
 from torchbft.protocols.round.ledger.state import (
     LedgerState,
     RoundPhase,
@@ -85,6 +85,7 @@ def _record_claims(state: LedgerState, decided: RoundState) -> LedgerState:
         )
         for item in delivered(decided)
     )
+    state = with_marks(state, accepted=(item.author for item in decided.accepted))
     return with_extension(state, replace(known, undrawn=claims))
 
 
@@ -112,7 +113,7 @@ def _open_cases(state: LedgerState, opened: SecretsOpened, *, is_last: bool) -> 
     claims = {claim.member: claim for claim in known.undrawn}
     load = Counter(case.auditor for case in known.cases if not case.is_silent)
     free = {name for name in eligible(state) if name in claims and load[name] < MAX_OPEN_AUDITS}
-    free = free.intersection(judges_of(state, opened.round).members).difference(suspended(state))
+    free &= set(judges_of(state, opened.round).members).difference(lacking(state, Right.JUDGE))
     standings = {name: Standing(name) for name in claims} | {s.name: s for s in known.standings}
     exempt = _exempt(state, standings, opened.round)
     names = list(claims)
@@ -138,18 +139,26 @@ def _open_cases(state: LedgerState, opened: SecretsOpened, *, is_last: bool) -> 
     )
     repeats = set(marks(state).repeats).difference(case.member for case in cases)
     state = with_marks(with_extension(state, known), repeats=repeats)
+    for case in cases if settings.carries else ():
+        state = with_deadline(state, case.number, is_owed=True)
+    if state.genesis.version > 2:  # a probation must not pass while no audit can be drawn
+        names = [name for name in names if name not in exempt]
     return with_standings(state, names, lambda one: replace(one, updates=one.updates + 1))
 
 
 def _exempt(state: LedgerState, standings: dict[str, Standing], number: int) -> set[str]:
-    """Return the suspended members for which another audit would only cost time."""
-    audited = {case.member for case in audits(state).cases}
+    """Return the suspended members for which another audit would only cost time.
+
+    An update that was aggregated is not exempt, or a member would fall silent just for its draw.
+    """
+    audited = Counter(case.member for case in audits(state).cases)
+    counted = {name for name in marks(state).accepted if audited[name] < MAX_OPEN_AUDITS}
     resting = (
         one.name
         for one in standings.values()
         if one.owed and (number < one.rests_until or one.name in audited)
     )
-    return {*resting, *unanswered(state)} | (standings.keys() - set(eligible(state)))
+    return ({*resting, *unanswered(state)} - counted) | (standings.keys() - set(eligible(state)))
 
 
 def _ring(members: Sequence[str], auditors: set[str], seed: bytes) -> list[tuple[str, str]]:

@@ -9,7 +9,7 @@ from torchbft.protocols.round.features.audit.events import (
     AuditOutcome,
     AuditUnanswered,
 )
-from torchbft.protocols.round.features.audit.queries import audits, left_out
+from torchbft.protocols.round.features.audit.queries import audits, overdue, suspended
 from torchbft.protocols.round.features.audit.records import RATE_SCALE, AuditSettings
 from torchbft.protocols.round.ledger.state import LedgerState, feature
 
@@ -35,7 +35,7 @@ def summarize(state: LedgerState) -> AuditSummary | None:
     """Return the audits so far, or None if the run has none."""
     if (settings := feature(state, AuditSettings)) is None:
         return None
-    known, excluded = audits(state), left_out(state)
+    known, excluded = audits(state), {*suspended(state), *overdue(state)}
     rate, n = settings.rate / RATE_SCALE, len(state.current.contributors)
     chance = draw_chance(rate, n)
     members = []

@@ -1,7 +1,7 @@
 """Accounts in integer units: balances, bonded stake, escrow, unbonding and the reward pool.
 
 Units enter only by ``deposit`` and ``fund_pool``. Every other operation moves them, so
-``Books.total`` always equals ``Books.issued``. All functions are pure.
+``Accounts.total`` always equals ``Accounts.issued``. All functions are pure.
 """
 
 from __future__ import annotations
@@ -53,7 +53,7 @@ class Account(Wire, frozen=True):
         return self.stake + total_of(self.unbonding) + total_of(self.escrow)
 
 
-class Books(Wire, frozen=True):
+class Accounts(Wire, frozen=True):
     """All accounts, sorted by identity, and the units that belong to none.
 
     Attributes:
@@ -85,7 +85,7 @@ class Books(Wire, frozen=True):
         """Return the account of an identity key, or an empty one."""
         return self.find(identity) or Account(identity)
 
-    def put(self, *accounts: Account) -> Books:
+    def put(self, *accounts: Account) -> Accounts:
         """Return the books with these accounts added or replaced."""
         merged = {account.identity: account for account in (*self.accounts, *accounts)}
         return replace(self, accounts=tuple(merged[identity] for identity in sorted(merged)))
@@ -102,18 +102,18 @@ def _with_lot(lots: tuple[Lot, ...], due: int, amount: int) -> tuple[Lot, ...]:
     return (*lots, Lot(due, amount)) if amount else lots
 
 
-def deposit(books: Books, identity: bytes, amount: int) -> Books:
+def deposit(books: Accounts, identity: bytes, amount: int) -> Accounts:
     """Issue units into an account's balance."""
     old = books.get(identity)
     return books.put(replace(old, balance=old.balance + amount, deposited=old.deposited + amount))
 
 
-def fund_pool(books: Books, amount: int) -> Books:
+def fund_pool(books: Accounts, amount: int) -> Accounts:
     """Issue units into the reward pool."""
     return replace(books, pool=books.pool + amount, pool_deposited=books.pool_deposited + amount)
 
 
-def bond(books: Books, payer: bytes, owner: bytes, amount: int) -> Books:
+def bond(books: Accounts, payer: bytes, owner: bytes, amount: int) -> Accounts:
     """Turn up to ``amount`` of the payer's balance into stake of ``owner``."""
     source = books.get(payer)
     amount = min(amount, source.balance)
@@ -124,7 +124,7 @@ def bond(books: Books, payer: bytes, owner: bytes, amount: int) -> Books:
     return books.put(replace(target, stake=target.stake + amount))
 
 
-def unbond(books: Books, identity: bytes, amount: int, due: int) -> Books:
+def unbond(books: Accounts, identity: bytes, amount: int, due: int) -> Accounts:
     """Start to unbond up to ``amount`` of an account's stake."""
     old = books.get(identity)
     amount = min(amount, old.stake)
@@ -134,7 +134,9 @@ def unbond(books: Books, identity: bytes, amount: int, due: int) -> Books:
     return books.put(replace(old, stake=old.stake - amount, unbonding=unbonding))
 
 
-def pay(books: Books, weights: Mapping[bytes, int], total: int, reward: int, due: int) -> Books:
+def pay(
+    books: Accounts, weights: Mapping[bytes, int], total: int, reward: int, due: int
+) -> Accounts:
     """Move ``weight / total`` of a reward from the pool into each account's escrow, rounding down.
 
     Args:
@@ -146,7 +148,7 @@ def pay(books: Books, weights: Mapping[bytes, int], total: int, reward: int, due
 
     Example:
         >>> alice, bob = bytes(32), bytes([1] * 32)
-        >>> books = pay(fund_pool(Books(), 500), {alice: 3, bob: 1}, 5, reward=100, due=8)
+        >>> books = pay(fund_pool(Accounts(), 500), {alice: 3, bob: 1}, 5, reward=100, due=8)
         >>> books.get(alice).earned, books.get(bob).earned, books.pool
         (60, 20, 420)
     """
@@ -160,7 +162,7 @@ def pay(books: Books, weights: Mapping[bytes, int], total: int, reward: int, due
     return replace(books.put(*paid), pool=pool)
 
 
-def release(books: Books, now: int, frozen: Set[bytes]) -> Books:
+def release(books: Accounts, now: int, frozen: Set[bytes]) -> Accounts:
     """Move the escrow and unbonding that are due in round ``now`` into the balances.
 
     Nothing of the ``frozen`` identities is released.
@@ -176,7 +178,7 @@ def release(books: Books, now: int, frozen: Set[bytes]) -> Books:
     return books.put(*released) if released else books
 
 
-def slash(books: Books, identity: bytes, reporters: Sequence[bytes], percent: int) -> Books:
+def slash(books: Accounts, identity: bytes, reporters: Sequence[bytes], percent: int) -> Accounts:
     """Take all that an account holds. The reporters share ``percent`` of it; the rest is burned."""
     old = books.get(identity)
     if not (amount := old.held):
@@ -191,7 +193,7 @@ def slash(books: Books, identity: bytes, reporters: Sequence[bytes], percent: in
     return replace(books.put(*paid), burned=books.burned + amount - share * len(others))
 
 
-def return_escrow(books: Books, identity: bytes) -> Books:
+def return_escrow(books: Accounts, identity: bytes) -> Accounts:
     """Return an account's escrow to the pool, as if it had never been earned."""
     old = books.get(identity)
     if not (amount := total_of(old.escrow)):

@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from torchbft.primitives.digests import merkle_root, sha256
-from torchbft.protocols.round.features.credit.accounts import Account, Books
+from torchbft.protocols.round.features.credit.accounts import Account, Accounts
 from torchbft.protocols.round.features.credit.claims import is_signed, sign_claim
 from torchbft.protocols.round.features.credit.records import (
     MAX_CLAIM_BYTES,
@@ -57,16 +57,16 @@ def stake_state(state: LedgerState) -> StakeState:
     return StakeState(_opening_books(state.genesis, settings))
 
 
-def _opening_books(genesis: GenesisConfig, settings: StakeSettings) -> Books:
+def _opening_books(genesis: GenesisConfig, settings: StakeSettings) -> Accounts:
     if settings.on_chain:
         identities = {member.name: member.identity for member in genesis.members}
         known = [(name, address) for name, address in settings.addresses if name in identities]
-        return Books().put(*(Account(identities[name], address) for name, address in known))
+        return Accounts().put(*(Account(identities[name], address) for name, address in known))
     pool, free = settings.reward * genesis.rounds, dict(settings.balances)
     bonded = {member.identity: settings.minimum for member in genesis.members}
     amounts = [(key, free.get(key, 0), bonded.get(key, 0)) for key in free | bonded]
     accounts = (Account(key, b"", own, stake, deposited=own + stake) for key, own, stake in amounts)
-    return Books(pool=pool, pool_deposited=pool).put(*accounts)
+    return Accounts(pool=pool, pool_deposited=pool).put(*accounts)
 
 
 def address_of(state: LedgerState, name: str) -> bytes:

@@ -12,9 +12,9 @@ from torchbft.protocols.round.features.credit import accounts, staking
 from torchbft.protocols.round.features.credit.bridge import is_signed, next_chain_event, stake_state
 from torchbft.protocols.round.features.credit.events import Slashed
 from torchbft.protocols.round.features.credit.records import ChainEvent, Claim
+from torchbft.protocols.round.features.credit.statements import DepositVote
 from torchbft.protocols.round.ledger.events import Event
-from torchbft.protocols.round.ledger.kinds import Step
-from torchbft.protocols.round.ledger.messages import DepositVote
+from torchbft.protocols.round.ledger.rules import Step
 from torchbft.protocols.round.ledger.state import LedgerState
 
 MAX_POSITIONS = 256

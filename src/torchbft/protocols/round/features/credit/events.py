@@ -34,7 +34,7 @@ class RoundUnrated(FeatureEvent):
 
 
 @dataclass(frozen=True, slots=True)
-class PlaceChanged(FeatureEvent):
+class ProbationChanged(FeatureEvent):
     """A member lost its place in the aggregate, or completed a probation."""
 
     name: str
@@ -55,3 +55,17 @@ class Settled(FeatureEvent):
     """There is a new settlement for the contract."""
 
     settlement: Settlement
+
+
+def credit_notice(event: object) -> str:
+    """Return a line for the operator about a block's event, or nothing if it needs none."""
+    match event:
+        case ProbationChanged(name, on_probation=True):
+            return f"{name} is on probation: its updates have not been lowering the loss"
+        case ProbationChanged(name):
+            return f"{name} has completed its probation"
+        case RoundUnrated(number, scorers, needed):
+            return f"round {number} earns no credit: {scorers} of {needed} needed members scored it"
+        case Slashed(name, amount):
+            return f"{name} is slashed by {amount:,} units"
+    return ""

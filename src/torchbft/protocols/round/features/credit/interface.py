@@ -57,6 +57,3 @@ class StakeOrderEnded:
 
     order: StakeOrder
     error: str = ""
-
-
-CreditInput = Scored | ChainEventsSeen | SetStakeOrders

@@ -11,38 +11,46 @@ from torchbft.protocols.round.features.credit.interface import (
     SetStakeOrders,
     StakeOrderEnded,
 )
-from torchbft.protocols.round.features.credit.records import ChainEvent, StakeSettings
-from torchbft.protocols.round.ledger import messages as m
+from torchbft.protocols.round.features.credit.records import ChainEvent
+from torchbft.protocols.round.features.credit.statements import DepositVote, SeatRequest, SetStake
 from torchbft.protocols.round.ledger.membership import is_in_force
-from torchbft.protocols.round.ledger.state import LedgerState, RoundPhase, feature
+from torchbft.protocols.round.ledger.state import LedgerState, RoundPhase
 from torchbft.protocols.round.roles.context import RoundContext
+from torchbft.protocols.round.roles.contributor import Contributor
+from torchbft.protocols.round.roles.feature_role import FeatureRole
+from torchbft.protocols.round.roles.interface import StateAdvanced
 
 
-class StakeClerk:
+class StakingRole(FeatureRole):
     """Signs a statement for each open order and chain event, again in each round until it is done.
 
     Every order names a result and not a change, so repeating it after a crash is harmless.
     """
 
-    def __init__(self, ctx: RoundContext) -> None:
-        self._ctx = ctx
+    inputs = (ChainEventsSeen, SetStakeOrders)
+
+    def __init__(self, ctx: RoundContext, contributor: Contributor) -> None:
+        super().__init__(ctx, contributor)
         self._orders: list[StakeOrder] = []
         self._events: tuple[ChainEvent, ...] = ()
         self._seen: LedgerState | None = None
 
-    def on_input(self, event: ChainEventsSeen | SetStakeOrders) -> None:
+    def on_input(
+        self, event: ChainEventsSeen | SetStakeOrders, state: LedgerState, now: float
+    ) -> list[Effect]:
         """Replace the orders or the chain events."""
         self._seen = None
         if isinstance(event, ChainEventsSeen):
             self._events = event.events
         else:
             self._orders = list(event.orders)
+        return []
 
-    def run(self, state: LedgerState) -> list[Effect]:
+    def step(self, state: LedgerState, applied: StateAdvanced | None, now: float) -> list[Effect]:
         """Sign what is due, and report the orders that have ended."""
         is_member = state.current.member(self._ctx.me) is not None
         is_over = state.phase == RoundPhase.FINISHED
-        if state is self._seen or is_over or not is_member or not feature(state, StakeSettings):
+        if state is self._seen or is_over or not is_member:
             return []
         ctx, self._seen = self._ctx, state
         due = self._orders[: staking.MAX_RELAYS]
@@ -50,20 +58,20 @@ class StakeClerk:
         first = next_chain_event(state)
         for event in self._events if ctx.is_validator(state.current) else ():
             if first <= event.index < first + staking.DEPOSIT_WINDOW:
-                effects += ctx.log.sign(m.DepositVote(*ctx.header(state.current.number), event))
+                effects += ctx.log.sign(DepositVote(*ctx.header(state.current.number), event))
         return effects
 
     def _carry_out(self, state: LedgerState, order: StakeOrder) -> list[Effect]:
         header, error = self._ctx.header(state.current.number), None
         if not self._is_done(state, order):
-            statement: m.SeatRequest | m.SetStake
+            statement: SeatRequest | SetStake
             if isinstance(order, Seat):
-                statement = m.SeatRequest(*header, order.claim, order.sponsored)
+                statement = SeatRequest(*header, order.claim, order.sponsored)
                 error = staking.seat_error(statement, state) or staking.applicant_error(
                     statement, state
                 )
             else:
-                statement = m.SetStake(*header, order)
+                statement = SetStake(*header, order)
                 error = staking.target_error(statement, state)
             if error is None:
                 return self._ctx.log.sign(statement)

@@ -19,21 +19,25 @@ from msgspec.structs import replace
 
 from torchbft.protocols.round.features.audit.events import AuditClosed
 from torchbft.protocols.round.features.credit import scores, sheets
-from torchbft.protocols.round.features.credit.events import PlaceChanged, RoundRated, RoundUnrated
+from torchbft.protocols.round.features.credit.events import (
+    ProbationChanged,
+    RoundRated,
+    RoundUnrated,
+)
 from torchbft.protocols.round.features.credit.records import (
     CreditSettings,
     CreditStanding,
     CreditState,
-    ScoreSheet,
+    RoundScores,
 )
+from torchbft.protocols.round.features.credit.statements import ScoreTimeout
 from torchbft.protocols.round.features.rollouts.events import TicketClosed, TicketOutcome
 from torchbft.protocols.round.features.rollouts.queries import ticket_credit, worker_credits
 from torchbft.protocols.round.ledger import events as ev
 from torchbft.protocols.round.ledger.changes import Admit
 from torchbft.protocols.round.ledger.jury import jury_of
-from torchbft.protocols.round.ledger.kinds import Step
-from torchbft.protocols.round.ledger.messages import ScoreTimeout
 from torchbft.protocols.round.ledger.outcomes import delivered
+from torchbft.protocols.round.ledger.rules import Step
 from torchbft.protocols.round.ledger.state import (
     LedgerState,
     RoundPhase,
@@ -76,7 +80,7 @@ def is_busy(state: LedgerState) -> bool:
     return bool(sheets.open_sheets(state))
 
 
-def _put_sheet(state: LedgerState, number: int, sheet: ScoreSheet | None) -> LedgerState:
+def _put_sheet(state: LedgerState, number: int, sheet: RoundScores | None) -> LedgerState:
     """Add, replace or remove the sheet of a round."""
     credit = extension(state, CreditState)
     kept = [other for other in credit.sheets if other.round != number] + ([sheet] if sheet else [])
@@ -89,7 +93,7 @@ def _put_standings(state: LedgerState, changed: Sequence[CreditStanding]) -> Ste
     merged = before | {standing.name: standing for standing in changed}
     credit = replace(extension(state, CreditState), standings=tuple(merged.values()))
     return with_extension(state, credit), [
-        PlaceChanged(new.name, new.on_probation)
+        ProbationChanged(new.name, new.on_probation)
         for new in changed
         if new.on_probation != before[new.name].on_probation
     ]
@@ -115,7 +119,7 @@ def _open_sheet(state: LedgerState, number: int) -> LedgerState:
     decided = state.round_of(number)
     assert decided is not None, "a round that was just decided is current or previous"
     jury = jury_of(state, decided)
-    sheet = ScoreSheet(
+    sheet = RoundScores(
         number,
         state.signed.root if state.signed is not None else b"",
         tuple(sorted(item.author for item in delivered(decided))),
@@ -125,14 +129,14 @@ def _open_sheet(state: LedgerState, number: int) -> LedgerState:
     return _put_sheet(state, number, sheet)
 
 
-def _is_out_of_time(state: LedgerState, sheet: ScoreSheet) -> bool:
+def _is_out_of_time(state: LedgerState, sheet: RoundScores) -> bool:
     if state.current.number > sheet.round + 2:
         return True
     slot = ScoreTimeout.slot_for(sheet.round, sealed=sheet.sealed)
     return state.phase == RoundPhase.ROOT and state.current.is_quorum(state.current.authors(slot))
 
 
-def _drop(state: LedgerState, sheet: ScoreSheet, scorers: int) -> Step:
+def _drop(state: LedgerState, sheet: RoundScores, scorers: int) -> Step:
     unrated = RoundUnrated(sheet.round, scorers, 2 * sheet.f + 1)
     return _put_sheet(state, sheet.round, None), [unrated]
 
@@ -142,7 +146,7 @@ def _able(state: LedgerState, names: Iterable[str]) -> set[str]:
     return {x.name for x in state.members if x.contributor and not x.convicted}.intersection(names)
 
 
-def _try_seal(state: LedgerState, sheet: ScoreSheet) -> Step:
+def _try_seal(state: LedgerState, sheet: RoundScores) -> Step:
     answers = sheets.score_commitments(state, sheet)
     count = sum(map(bool, answers.values()))
     is_enough = count > 2 * sheet.f
@@ -158,7 +162,7 @@ def _try_seal(state: LedgerState, sheet: ScoreSheet) -> Step:
     return _put_sheet(state, sheet.round, replace(sheet, sealed=True)), []
 
 
-def _try_rate(state: LedgerState, sheet: ScoreSheet) -> Step:
+def _try_rate(state: LedgerState, sheet: RoundScores) -> Step:
     rows = sheets.revealed_scores(state, sheet)
     committed = (name for name, digest in sheets.score_commitments(state, sheet).items() if digest)
     is_enough = len(rows) > 2 * sheet.f

@@ -12,7 +12,7 @@ import msgspec
 from torchbft.primitives.incentives import DEFAULT_SILENCE_LIMIT
 from torchbft.primitives.runspec import RunSpec
 from torchbft.primitives.wire import Bytes32, Bytes64, Count, Name, Wire
-from torchbft.protocols.round.features.credit.accounts import Books
+from torchbft.protocols.round.features.credit.accounts import Accounts
 from torchbft.protocols.round.ledger.changes import Admit
 
 MAX_CLAIM_BYTES = 1024
@@ -95,7 +95,7 @@ class CreditStanding(Wire, frozen=True):
     probation_rounds: Count = 0
 
 
-class ScoreSheet(Wire, frozen=True):
+class RoundScores(Wire, frozen=True):
     """A decided round that is being scored. Its scores are statements of the round after it.
 
     Attributes:
@@ -118,7 +118,7 @@ class CreditState(Wire, frozen=True, tag="credit"):
     """The standings, sorted by name, and the open score sheets, oldest first."""
 
     standings: tuple[CreditStanding, ...] = ()
-    sheets: tuple[ScoreSheet, ...] = ()
+    sheets: tuple[RoundScores, ...] = ()
 
 
 # --- Stake ----------------------------------------------------------------------------------------
@@ -224,7 +224,7 @@ class StakeState(Wire, frozen=True, tag="stake"):
         leavers: They stay members until the audits of their earlier updates are over.
     """
 
-    books: Books = Books()
+    books: Accounts = Accounts()
     queue: tuple[Admit, ...] = ()
     newcomers: tuple[Newcomer, ...] = ()
     admissions: Count = 0

@@ -25,7 +25,7 @@ from torchbft.protocols.round.features.credit.scores import UNIT
 from torchbft.protocols.round.features.credit.sheets import standings
 from torchbft.protocols.round.ledger import events as ev
 from torchbft.protocols.round.ledger.changes import Remove
-from torchbft.protocols.round.ledger.kinds import Step
+from torchbft.protocols.round.ledger.rules import Right, Step, restrictions
 from torchbft.protocols.round.ledger.state import LedgerState, RoundPhase, extension, feature
 
 FULL_REWARD_CREDIT = UNIT // 2
@@ -64,15 +64,17 @@ def on_events(state: LedgerState, events: Sequence[ev.Event]) -> Step:
 
 def _pay(state: LedgerState, rated: RoundRated) -> LedgerState:
     settings, books = staking.stake_settings(state), stake_state(state).books
-    eligible = set(rated.payable).difference(audits.suspended(state))
-    eligible -= {one.name for one in stake_state(state).leavers if one.since <= rated.round}
-    credits = dict(rated.credits)
+    # ``payable`` has the probations from before the rating, and those are the ones that apply.
+    unpaid = {
+        one.name
+        for one in restrictions(state)
+        if Right.PAID in one.denies and one.since <= rated.round and one.status != "probation"
+    }
+    eligible, credits = set(rated.payable) - unpaid, dict(rated.credits)
     weights = {
         member.identity: credits[member.name]
         for member in state.members
-        if member.name in eligible
-        and not member.convicted
-        and books.get(member.identity).stake >= settings.minimum
+        if member.name in eligible and not member.convicted
     }
     due = state.current.number + settings.unbonding_rounds
     books = accounts.pay(books, weights, FULL_REWARD_CREDIT * len(weights), settings.reward, due)
@@ -105,6 +107,8 @@ def _slash(state: LedgerState, name: str, events: Sequence[ev.Event]) -> Step:
 
 def _release(state: LedgerState, now: int) -> LedgerState:
     silent = {*audits.unanswered(state), *audits.overdue(state)}
+    if state.genesis.version > 2:  # the slashing may come later in this block
+        silent.update(member.name for member in state.members if member.convicted)
     frozen = {
         member.identity
         for member in state.members

@@ -14,7 +14,7 @@ class AccountRow(msgspec.Struct, frozen=True):
         stake: Bonded now.
         earned: All of its rewards and reporter's shares, including those in escrow.
         slashed: All that evidence has cost it.
-        status: ``active``, ``probation``, ``suspended`` (by an audit), ``convicted`` or ``left``.
+        status: As in ``MemberStanding``.
     """
 
     credit: float

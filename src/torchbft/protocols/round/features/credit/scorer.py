@@ -7,12 +7,19 @@ from torchbft.primitives.effects import Effect
 from torchbft.protocols.round.features.credit import sheets
 from torchbft.protocols.round.features.credit.bridge import contributions_root
 from torchbft.protocols.round.features.credit.interface import Scored, ScoreUpdates
-from torchbft.protocols.round.features.credit.records import ScoreSheet
+from torchbft.protocols.round.features.credit.records import RoundScores
 from torchbft.protocols.round.features.credit.scores import encode_scores
+from torchbft.protocols.round.features.credit.statements import (
+    ScoreCommitment,
+    ScoreReveal,
+    ScoreTimeout,
+)
 from torchbft.protocols.round.ledger import messages as m
 from torchbft.protocols.round.ledger.outcomes import payload_holders
 from torchbft.protocols.round.ledger.state import LedgerState, PayloadRef, RoundPhase
 from torchbft.protocols.round.roles.context import RoundContext
+from torchbft.protocols.round.roles.contributor import Contributor
+from torchbft.protocols.round.roles.feature_role import FeatureRole
 from torchbft.protocols.round.roles.interface import GENESIS_ROUND, FetchPayload, StateAdvanced
 
 
@@ -21,20 +28,17 @@ def batch_seed(salt: bytes, updates: tuple[PayloadRef, ...]) -> bytes:
     return sha256("credit/batch", salt, contributions_root(updates))
 
 
-class Scorer:
-    """Signs this peer's scores, and as a validator bounds the wait for the last ones.
+class Scorer(FeatureRole):
+    """Signs this peer's scores, and as a validator bounds the wait for the last ones."""
 
-    Args:
-        ctx: The state shared with the other roles.
-        secret: The 32 secret bytes from which salts are derived.
-    """
+    inputs = (Scored,)
 
-    def __init__(self, ctx: RoundContext, secret: bytes) -> None:
-        self._ctx, self._secret = ctx, secret
+    def __init__(self, ctx: RoundContext, contributor: Contributor) -> None:
+        super().__init__(ctx, contributor)
         self._previous: tuple[PayloadRef, ...] = ()
         self._waiting_since: dict[tuple[int, bool], float] = {}
 
-    def run(self, state: LedgerState, applied: StateAdvanced | None, now: float) -> list[Effect]:
+    def step(self, state: LedgerState, applied: StateAdvanced | None, now: float) -> list[Effect]:
         """Take the next step for each open sheet. ``applied`` is this peer's model state."""
         ctx = self._ctx
         effects: list[Effect] = []
@@ -46,29 +50,26 @@ class Scorer:
                 effects += self._vote_timeout(state, sheet, now)
         return effects
 
-    def on_scored(self, event: Scored, state: LedgerState) -> list[Effect]:
+    def on_input(self, event: Scored, state: LedgerState, now: float) -> list[Effect]:
         """Sign the reveal, which the log holds back until it is valid, and then its commitment."""
         ctx, sheet = self._ctx, sheets.sheet_of(state, event.round)
         if sheet is None or sheet.sealed:
             return []
         header = ctx.header(event.round + 1)
         if event.scores is None:
-            return ctx.log.sign(m.ScoreCommitment(*header, b""))
-        reveal = m.ScoreReveal(*header, self._salt(state, sheet), encode_scores(event.scores))
+            return ctx.log.sign(ScoreCommitment(*header, b""))
+        reveal = ScoreReveal(*header, ctx.derive("score", sheet.round), encode_scores(event.scores))
         return [*ctx.log.sign(reveal), *self._commit(event.round)]
 
     def _commit(self, number: int) -> list[Effect]:
         """Commit to the logged reveal, if there is one. This also completes it after a crash."""
         ctx, tx = self._ctx, self._ctx.log.get(number + 1, sheets.REVEAL_SLOT)
-        if tx is None or not isinstance(reveal := m.parse(tx).statement, m.ScoreReveal):
+        if tx is None or not isinstance(reveal := m.parse(tx).statement, ScoreReveal):
             return []
-        return ctx.log.sign(m.ScoreCommitment(*ctx.header(number + 1), sheets.score_digest(reveal)))
-
-    def _salt(self, state: LedgerState, sheet: ScoreSheet) -> bytes:
-        return m.derive_secret(self._secret, "score", state.genesis.run_id, sheet.round)
+        return ctx.log.sign(ScoreCommitment(*ctx.header(number + 1), sheets.score_digest(reveal)))
 
     def _request(
-        self, state: LedgerState, sheet: ScoreSheet, applied: StateAdvanced | None
+        self, state: LedgerState, sheet: RoundScores, applied: StateAdvanced | None
     ) -> list[Effect]:
         ctx, number, decided = self._ctx, sheet.round, state.round_of(sheet.round)
         if decided is None or applied is None:
@@ -91,13 +92,13 @@ class Scorer:
             return []
         previous, self._previous = self._previous, updates
         trained = tuple(part for _, assignment in decided.assignments for part in assignment)
-        seed = batch_seed(self._salt(state, sheet), updates)
+        seed = batch_seed(ctx.derive("score", sheet.round), updates)
         return [ScoreUpdates(number, sheet.base, updates, previous, trained, seed)]
 
-    def _vote_timeout(self, state: LedgerState, sheet: ScoreSheet, now: float) -> list[Effect]:
+    def _vote_timeout(self, state: LedgerState, sheet: RoundScores, now: float) -> list[Effect]:
         ctx = self._ctx
         since = self._waiting_since.setdefault((sheet.round, sheet.sealed), now)
         if ctx.wait_until(since + ctx.timeouts.timeout("open" if sheet.sealed else "commit"), now):
             return []
         header = ctx.header(state.current.number)
-        return ctx.log.sign(m.ScoreTimeout(*header, sheet.round, sheet.sealed))
+        return ctx.log.sign(ScoreTimeout(*header, sheet.round, sheet.sealed))

@@ -4,11 +4,20 @@ from __future__ import annotations
 
 from torchbft.primitives.digests import sha256
 from torchbft.primitives.wire import encode
-from torchbft.protocols.round.features.credit.records import CreditStanding, CreditState, ScoreSheet
+from torchbft.protocols.round.features.credit.records import (
+    CreditStanding,
+    CreditState,
+    RoundScores,
+)
 from torchbft.protocols.round.features.credit.scores import (
     FOUNDER_REPUTATION,
     MAX_SCORE,
     decode_scores,
+)
+from torchbft.protocols.round.features.credit.statements import (
+    ScoreCommitment,
+    ScoreReveal,
+    ScoreTimeout,
 )
 from torchbft.protocols.round.ledger import messages as m
 from torchbft.protocols.round.ledger.state import LedgerState, RoundPhase, extension, find_slot
@@ -31,40 +40,40 @@ def left_out(state: LedgerState) -> list[str]:
     return [standing.name for standing in stored if standing.on_probation]
 
 
-def open_sheets(state: LedgerState) -> tuple[ScoreSheet, ...]:
+def open_sheets(state: LedgerState) -> tuple[RoundScores, ...]:
     """Return the rounds that are being scored, oldest first."""
     return extension(state, CreditState).sheets
 
 
-def sheet_of(state: LedgerState, number: int) -> ScoreSheet | None:
+def sheet_of(state: LedgerState, number: int) -> RoundScores | None:
     """Return the sheet of a round, if it is being scored."""
     return next((sheet for sheet in open_sheets(state) if sheet.round == number), None)
 
 
-def score_digest(reveal: m.ScoreReveal) -> bytes:
+def score_digest(reveal: ScoreReveal) -> bytes:
     """Return the digest that commits to a reveal. It covers the author, so it cannot be copied."""
     return sha256("credit/scores", encode(reveal))
 
 
-def _statements(state: LedgerState, sheet: ScoreSheet, kind: str) -> list[m.Statement]:
+def _statements(state: LedgerState, sheet: RoundScores, kind: str) -> list[m.Statement]:
     if state.current.number > sheet.round + 2:
         return []
     return [slot.statement for slot in state.slots_of(sheet.round + 1) if slot.kind == kind]
 
 
-def score_commitments(state: LedgerState, sheet: ScoreSheet) -> dict[str, bytes]:
+def score_commitments(state: LedgerState, sheet: RoundScores) -> dict[str, bytes]:
     """Return each scorer's digest. It is empty if the scorer declined."""
     found = _statements(state, sheet, COMMIT_SLOT)
-    return {one.author: one.digest for one in found if isinstance(one, m.ScoreCommitment)}
+    return {one.author: one.digest for one in found if isinstance(one, ScoreCommitment)}
 
 
-def revealed_scores(state: LedgerState, sheet: ScoreSheet) -> dict[str, bytes]:
+def revealed_scores(state: LedgerState, sheet: RoundScores) -> dict[str, bytes]:
     """Return each scorer's encoded scores."""
     found = _statements(state, sheet, REVEAL_SLOT)
-    return {one.author: one.scores for one in found if isinstance(one, m.ScoreReveal)}
+    return {one.author: one.scores for one in found if isinstance(one, ScoreReveal)}
 
 
-def commitment_error(commitment: m.ScoreCommitment, state: LedgerState) -> str | None:
+def commitment_error(commitment: ScoreCommitment, state: LedgerState) -> str | None:
     """Return why a commitment to scores is invalid, or None."""
     sheet = sheet_of(state, commitment.round - 1)
     if sheet is None or sheet.sealed:
@@ -74,14 +83,14 @@ def commitment_error(commitment: m.ScoreCommitment, state: LedgerState) -> str |
     return None if len(commitment.digest) in (0, 32) else "a digest must be empty or 32 bytes long"
 
 
-def reveal_error(reveal: m.ScoreReveal, state: LedgerState) -> str | None:
+def reveal_error(reveal: ScoreReveal, state: LedgerState) -> str | None:
     """Return why revealed scores are invalid, or None. They are until the sheet is sealed."""
     sheet = sheet_of(state, reveal.round - 1)
     if sheet is None or not sheet.sealed:
         return f"round {reveal.round - 1} takes no scores"
     slot = find_slot(state.slots_of(reveal.round), COMMIT_SLOT, reveal.author)
     commitment = slot.statement if slot is not None else None
-    if not isinstance(commitment, m.ScoreCommitment) or commitment.digest != score_digest(reveal):
+    if not isinstance(commitment, ScoreCommitment) or commitment.digest != score_digest(reveal):
         return "the scores do not match a commitment"
     if len(reveal.scores) != 2 * len(sheet.authors):
         return f"there must be {len(sheet.authors)} scores"
@@ -89,7 +98,7 @@ def reveal_error(reveal: m.ScoreReveal, state: LedgerState) -> str | None:
     return None if in_range else f"scores must be between {-MAX_SCORE} and {MAX_SCORE}"
 
 
-def timeout_error(vote: m.ScoreTimeout, state: LedgerState) -> str | None:
+def timeout_error(vote: ScoreTimeout, state: LedgerState) -> str | None:
     """Return why a vote to stop waiting for scores is invalid, or None."""
     sheet = sheet_of(state, vote.scored)
     is_ending = state.phase == RoundPhase.ROOT and vote.round == state.current.number

@@ -20,10 +20,9 @@ from torchbft.protocols.round.features.credit.records import (
     StakeSettings,
     StakeState,
 )
-from torchbft.protocols.round.ledger import messages as m
+from torchbft.protocols.round.features.credit.statements import DepositVote, SeatRequest, SetStake
 from torchbft.protocols.round.ledger.changes import Admit, Remove
 from torchbft.protocols.round.ledger.events import Event
-from torchbft.protocols.round.ledger.jury import newcomer_names as newcomer_names
 from torchbft.protocols.round.ledger.membership import change_error
 from torchbft.protocols.round.ledger.state import LedgerState, extension, feature, with_extension
 
@@ -54,6 +53,12 @@ def identity_of(state: LedgerState, name: str) -> bytes:
     member = state.member(name)
     assert member is not None, f"{name} was never a member"
     return member.identity
+
+
+def newcomer_names(state: LedgerState) -> frozenset[str]:
+    """Return the members admitted by stake that have not completed their first probation."""
+    keys = {one.admit.identity for one in extension(state, StakeState).newcomers}
+    return frozenset(member.name for member in state.members if keys and member.identity in keys)
 
 
 def leaver_names(state: LedgerState) -> list[str]:
@@ -139,13 +144,13 @@ def refund(state: LedgerState, admit: Admit) -> LedgerState:
     return start_unbonding(state, admit.identity, accounts.MAX_UNITS)
 
 
-def _payer_and_cost(request: m.SeatRequest, state: LedgerState) -> tuple[bytes, int]:
+def _payer_and_cost(request: SeatRequest, state: LedgerState) -> tuple[bytes, int]:
     applicant = request.claim.identity
     cost = max(stake_settings(state).minimum - stake_state(state).books.get(applicant).stake, 0)
     return identity_of(state, request.author) if request.sponsored else applicant, cost
 
 
-def seat_error(request: m.SeatRequest, state: LedgerState) -> str | None:
+def seat_error(request: SeatRequest, state: LedgerState) -> str | None:
     """Return why a relayed application is invalid, or None."""
     claim = request.claim
     if stake_settings(state).on_chain:
@@ -161,7 +166,7 @@ def seat_error(request: m.SeatRequest, state: LedgerState) -> str | None:
     return None
 
 
-def applicant_error(request: m.SeatRequest, state: LedgerState) -> str | None:
+def applicant_error(request: SeatRequest, state: LedgerState) -> str | None:
     """The expensive part of ``seat_error``: the applicant's signatures, name and keys."""
     claim = request.claim
     assert claim.admit is not None, "seat_error has passed"
@@ -170,7 +175,7 @@ def applicant_error(request: m.SeatRequest, state: LedgerState) -> str | None:
     return change_error(state, claim.admit)
 
 
-def apply_seat(request: m.SeatRequest, state: LedgerState) -> tuple[LedgerState, list[Event]]:
+def apply_seat(request: SeatRequest, state: LedgerState) -> tuple[LedgerState, list[Event]]:
     """Bond an applicant's stake and queue it."""
     assert request.claim.admit is not None, "seat_error has passed"
     payer, cost = _payer_and_cost(request, state)
@@ -181,7 +186,7 @@ def apply_seat(request: m.SeatRequest, state: LedgerState) -> tuple[LedgerState,
 # --- A member's own stake -------------------------------------------------------------------------
 
 
-def target_error(order: m.SetStake, state: LedgerState) -> str | None:
+def target_error(order: SetStake, state: LedgerState) -> str | None:
     """Return why a member cannot set its stake to this amount, or None."""
     settings, member = stake_settings(state), state.member(order.author)
     if member is None or member.left:
@@ -202,7 +207,7 @@ def target_error(order: m.SetStake, state: LedgerState) -> str | None:
     return None
 
 
-def apply_target(order: m.SetStake, state: LedgerState) -> tuple[LedgerState, list[Event]]:
+def apply_target(order: SetStake, state: LedgerState) -> tuple[LedgerState, list[Event]]:
     """Bond or unbond the difference. At 0 the member leaves first, and then its stake unbonds."""
     if order.amount == 0:
         return start_leaving(state, order.author), []
@@ -213,7 +218,7 @@ def apply_target(order: m.SetStake, state: LedgerState) -> tuple[LedgerState, li
     return update_stake(state, books=accounts.bond(books, identity, identity, change)), []
 
 
-def deposit_vote_error(vote: m.DepositVote, state: LedgerState) -> str | None:
+def deposit_vote_error(vote: DepositVote, state: LedgerState) -> str | None:
     """Return why a validator's attestation of a chain event is invalid, or None."""
     if not stake_settings(state).on_chain:
         return "this run has no chain"

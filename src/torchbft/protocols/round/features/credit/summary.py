@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from torchbft.protocols.round.features.audit import queries as audits
 from torchbft.protocols.round.features.audit.records import AuditSettings
 from torchbft.protocols.round.features.credit.accounts import Account, total_of
 from torchbft.protocols.round.features.credit.bridge import stake_state
@@ -15,18 +14,21 @@ from torchbft.protocols.round.features.credit.rows import AccountRow, AccountsSu
 from torchbft.protocols.round.features.credit.scores import UNIT
 from torchbft.protocols.round.features.credit.sheets import standings
 from torchbft.protocols.round.features.credit.staking import newcomer_names
+from torchbft.protocols.round.ledger import standing
 from torchbft.protocols.round.ledger.membership import feasible_bounds
-from torchbft.protocols.round.ledger.state import LedgerMember, LedgerState, feature
+from torchbft.protocols.round.ledger.state import LedgerState, feature
 
 
 def summarize_accounts(state: LedgerState) -> AccountsSummary | None:
     """Return the accounts, or None in a run without credit."""
     if feature(state, CreditSettings) is None:
         return None
-    stake, known, suspended = stake_state(state), standings(state), audits.suspended(state)
+    stake, known, status = stake_state(state), standings(state), standing.standings(state)
     held = {account.identity: account for account in stake.books.accounts}
     rows = {
-        x.name: _row(x, known[x.name], held.get(x.identity) or Account(x.identity), suspended)
+        x.name: _row(
+            known[x.name], held.get(x.identity) or Account(x.identity), status[x.name].status
+        )
         for x in state.members
     }
     if (settings := feature(state, StakeSettings)) is None:
@@ -43,25 +45,17 @@ def summarize_accounts(state: LedgerState) -> AccountsSummary | None:
     )
 
 
-def _row(
-    member: LedgerMember, standing: CreditStanding, account: Account, suspended: tuple[str, ...]
-) -> AccountRow:
-    statuses = {
-        "convicted": member.convicted,
-        "left": member.left,
-        "suspended": member.name in suspended,
-        "probation": standing.on_probation,
-    }
+def _row(rated: CreditStanding, account: Account, status: str) -> AccountRow:
     return AccountRow(
-        standing.credit / UNIT,
-        standing.reputation / UNIT,
+        rated.credit / UNIT,
+        rated.reputation / UNIT,
         account.stake,
         account.earned,
         account.slashed,
         total_of(account.escrow),
         total_of(account.unbonding),
         account.balance,
-        next((status for status, applies in statuses.items() if applies), "active"),
+        status,
     )
 
 

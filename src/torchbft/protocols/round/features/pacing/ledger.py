@@ -16,9 +16,16 @@ from collections.abc import Sequence
 from msgspec.structs import replace
 
 from torchbft.protocols.round.features.pacing.records import Paces, PaceSettings
-from torchbft.protocols.round.ledger.assignment import Assignment, Slice, draw_order, take_samples
+from torchbft.protocols.round.features.pacing.statements import Pace
+from torchbft.protocols.round.ledger.assignment import (
+    Assignment,
+    Slice,
+    draw_order,
+    sample_count,
+    take_samples,
+)
 from torchbft.protocols.round.ledger.events import Event
-from torchbft.protocols.round.ledger.messages import Pace
+from torchbft.protocols.round.ledger.rules import Assignments
 from torchbft.protocols.round.ledger.state import (
     GenesisConfig,
     LedgerState,
@@ -27,13 +34,6 @@ from torchbft.protocols.round.ledger.state import (
     feature,
     with_extension,
 )
-
-Assignments = tuple[tuple[str, Assignment], ...]
-
-
-def sample_count(assignment: Assignment) -> int:
-    """Return the number of samples in an assignment."""
-    return sum(part.count for part in assignment)
 
 
 def full_steps(genesis: GenesisConfig, settings: PaceSettings) -> int:
@@ -73,11 +73,10 @@ def apply_pace(pace: Pace, state: LedgerState) -> tuple[LedgerState, list[Event]
     return with_extension(state, replace(paces, declared=tuple(sorted(declared.items())))), []
 
 
-def assign_paced(
-    state: LedgerState, names: Sequence[str], settings: PaceSettings
-) -> tuple[LedgerState, Assignments]:
+def assign_paced(state: LedgerState, names: Sequence[str]) -> tuple[LedgerState, Assignments]:
     """Assign the samples of a round that is opening and, with overlap, of the one after it."""
-    paces, genesis = extension(state, Paces), state.genesis
+    paces, genesis, settings = extension(state, Paces), state.genesis, feature(state, PaceSettings)
+    assert settings is not None, "the run has unequal steps or overlap"
     declared = {name: steps for name, steps in paces.declared if name in names}
     reserved = {name: own for name, own in paces.upcoming if name in names}
     unused = (*state.requeue, *(own for name, own in paces.upcoming if name not in reserved))

@@ -10,17 +10,22 @@ timeouts and the target then reflect how long training takes, and not how far ah
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 from torchbft.primitives.effects import Effect
 from torchbft.primitives.ids import Round
-from torchbft.protocols.round.features.pacing.ledger import full_steps, steps_of
+from torchbft.protocols.round.features.pacing.ledger import (
+    full_steps,
+    steps_of,
+    upcoming_assignment,
+)
 from torchbft.protocols.round.features.pacing.records import Paces, PaceSettings
-from torchbft.protocols.round.ledger.messages import Pace
+from torchbft.protocols.round.features.pacing.statements import Pace
 from torchbft.protocols.round.ledger.state import LedgerState, RoundPhase, extension, feature
 from torchbft.protocols.round.roles import interface as io
 from torchbft.protocols.round.roles.context import RoundContext
 from torchbft.protocols.round.roles.contributor import Contributor
+from torchbft.protocols.round.roles.feature_role import FeatureRole
 
 AIM = 0.95
 """A slow member aims to finish at this fraction of the target, so that nobody waits for it."""
@@ -46,41 +51,53 @@ class _Attempt:
     is_stopped: bool = False
 
 
-class Pacer:
-    """Passes the trainer's results on to ``Contributor``, and times them if the run needs that."""
+class Pacer(FeatureRole):
+    """Passes the trainer's results on to ``Contributor``, and times them."""
+
+    inputs = (io.Trained, io.Abstained)
 
     def __init__(self, ctx: RoundContext, contributor: Contributor) -> None:
-        self._ctx, self._contributor = ctx, contributor
-        self._settings = feature(ctx.application.state, PaceSettings)
+        super().__init__(ctx, contributor)
+        settings = feature(ctx.application.state, PaceSettings)
+        assert settings is not None, "the run has unequal steps or overlap"
+        self._settings = settings
         self._attempts: dict[int, _Attempt] = {}
         self._held: tuple[float, io.Trained] | None = None
         self._target: float | None = None
 
     def on_phase(self, state: LedgerState, now: float) -> None:
         """Note that the ledger has entered a phase."""
-        if self._settings and self._settings.overlap and state.phase == RoundPhase.REVEAL:
+        if self._settings.overlap and state.phase == RoundPhase.REVEAL:
             self._ctx.head_start = (state.current.number + 1, now)
 
-    def train(self, state: LedgerState, root: bytes | None) -> list[Effect]:
-        """Start training as ``Contributor.train`` does, and time it."""
-        ctx, effects = self._ctx, self._contributor.train(state, root)
-        if effects and self._settings is not None and ctx.phase_start is not None:
+    def on_training(self, state: LedgerState, start: io.StartTraining) -> io.StartTraining:
+        """Begin to time a round, and with overlap add the samples of the next."""
+        ctx = self._ctx
+        if ctx.phase_start is not None:
             recent = list(self._attempts.items())[-1:]
             steps = steps_of(state.genesis, state.current).get(ctx.me, 0)
-            self._attempts = dict(recent) | {state.current.number: _Attempt(ctx.phase_start, steps)}
-        return effects
+            self._attempts = dict(recent) | {start.round: _Attempt(ctx.phase_start, steps)}
+        return replace(start, upcoming=upcoming_assignment(state, ctx.me))
 
-    def on_trained(self, event: io.Trained, state: LedgerState, now: float) -> list[Effect]:
-        """Commit to an update, or hold it until ``run`` does."""
+    def on_input(
+        self, event: io.Trained | io.Abstained, state: LedgerState, now: float
+    ) -> list[Effect]:
+        """Take the trainer's result."""
+        if isinstance(event, io.Trained):
+            return self._on_trained(event, state, now)
+        return self._on_abstained(event, state, now)
+
+    def _on_trained(self, event: io.Trained, state: LedgerState, now: float) -> list[Effect]:
+        """Commit to an update, or hold it until ``step`` does."""
         if (attempt := self._attempts.get(event.round)) is not None:
             due = attempt.start + HOLD * event.seconds
-            if self._settings and self._settings.overlap and now < due:
+            if self._settings.overlap and now < due:
                 self._held, attempt.is_stopped = (due, event), True
                 return []
             attempt.result = (attempt.steps, now - attempt.start)
         return self._contributor.on_trained(event, state, now)
 
-    def on_abstained(self, event: io.Abstained, state: LedgerState, now: float) -> list[Effect]:
+    def _on_abstained(self, event: io.Abstained, state: LedgerState, now: float) -> list[Effect]:
         """Abstain. If the trainer gave up, first declare a pace for the rounds to come."""
         attempt = self._attempts.pop(event.round, None)
         effects: list[Effect] = []
@@ -88,14 +105,16 @@ class Pacer:
             effects = self._declare(state, event.steps, now - attempt.start)
         return [*effects, *self._contributor.on_abstained(event, state, now)]
 
-    def run(self, state: LedgerState, now: float) -> list[Effect]:
+    def step(
+        self, state: LedgerState, applied: io.StateAdvanced | None, now: float
+    ) -> list[Effect]:
         """Release a held update, stop a trainer that is too slow, or declare a new pace."""
         effects: list[Effect] = []
         if self._held is not None and not self._ctx.wait_until(self._held[0], now):
             (_, event), self._held = self._held, None
-            effects += self.on_trained(event, state, now)
+            effects += self._on_trained(event, state, now)
         for number, attempt in list(self._attempts.items()):
-            if not attempt.steps or self._settings is None:
+            if not attempt.steps:
                 continue
             self._update_target(state, self._settings, number, attempt.start)
             is_open = (number, RoundPhase.COMMIT) == (state.current.number, state.phase)
@@ -131,7 +150,7 @@ class Pacer:
     def _declare(self, state: LedgerState, steps: int, seconds: float) -> list[Effect]:
         """Declare the steps that fit in the target, given that ``steps`` took ``seconds``."""
         ctx = self._ctx
-        if self._target is None or self._settings is None:
+        if self._target is None:
             return []
         fitting = most = full_steps(state.genesis, self._settings)
         if seconds * most / steps > TOLERANCE * self._target + JITTER_SECONDS:

@@ -36,3 +36,17 @@ class TicketClosed(FeatureEvent):
     outcome: TicketOutcome
     batch: AnnouncedBatch | None = None
     reason: str = ""
+
+
+def ticket_notice(event: object) -> str:
+    """Return a line for the operator about a failed or withheld ticket, or else nothing."""
+    if not isinstance(event, TicketClosed):
+        return ""
+    worker, batch = event.ticket.worker, event.batch
+    if event.reason and batch is not None:
+        judges = sorted([*dict(batch.rejected_by), *batch.missed_by])
+        why = " (not what the agreed policy samples)" * (event.reason == "wrong-tokens")
+        return f"{worker} is suspended as a worker by {', '.join(judges)}: {event.reason}{why}"
+    if event.outcome == TicketOutcome.WITHHELD:
+        return f"{worker} did not deliver the rollouts of ticket {event.ticket.number} in time"
+    return ""

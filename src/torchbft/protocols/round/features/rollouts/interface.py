@@ -35,7 +35,6 @@ class RolloutPlan:
         order: What to generate. Answer ``Generated``.
         batches: Answer ``BatchStored`` for each.
         checks: Most urgent first. Answer ``BatchChecked`` for each.
-        training: The ticket numbers of the batches that the next ``StartTraining`` is for.
     """
 
     round: int
@@ -43,7 +42,6 @@ class RolloutPlan:
     order: Order | None
     batches: tuple[WantedBatch, ...]
     checks: tuple[BatchCheck, ...]
-    training: tuple[int, ...]
 
 
 @dataclass(frozen=True, slots=True)

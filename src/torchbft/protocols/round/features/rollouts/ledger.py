@@ -29,10 +29,11 @@ from torchbft.protocols.round.features.rollouts.records import (
     RolloutState,
     Ticket,
 )
+from torchbft.protocols.round.features.rollouts.statements import RolloutsMade, RolloutVerdict
 from torchbft.protocols.round.ledger import events as ev
-from torchbft.protocols.round.ledger import messages as m
 from torchbft.protocols.round.ledger.jury import judges_of, jury_of
 from torchbft.protocols.round.ledger.progress import rounds_used
+from torchbft.protocols.round.ledger.rules import Right, lacking
 from torchbft.protocols.round.ledger.state import (
     LedgerState,
     RoundPhase,
@@ -87,14 +88,14 @@ def workers(state: LedgerState) -> list[str]:
     """Return the members that get tickets. If all are suspended, none is left out."""
     excluded = (*q.settings_of(state).learners_only, *state.current.banned)
     names = [member.name for member in state.current.members if member.name not in excluded]
-    suspended = q.suspended(state)
+    suspended = lacking(state, Right.WORK)
     return [name for name in names if name not in suspended] or names
 
 
 # --- Statements -----------------------------------------------------------------------------------
 
 
-def made_error(made: m.RolloutsMade, state: LedgerState) -> str | None:
+def made_error(made: RolloutsMade, state: LedgerState) -> str | None:
     """Return why an announcement is invalid, or None. This is what bounds staleness."""
     if (made.ticket, made.author) not in {(x.number, x.worker) for x in _rollouts(state).tickets}:
         return f"ticket {made.ticket} is not open for {made.author}"
@@ -104,7 +105,7 @@ def made_error(made: m.RolloutsMade, state: LedgerState) -> str | None:
     return None
 
 
-def apply_made(made: m.RolloutsMade, state: LedgerState) -> _Step:
+def apply_made(made: RolloutsMade, state: LedgerState) -> _Step:
     """Put an announced batch into the pool."""
     known = _rollouts(state)
     (ticket,) = (one for one in known.tickets if one.number == made.ticket)
@@ -114,7 +115,7 @@ def apply_made(made: m.RolloutsMade, state: LedgerState) -> _Step:
     return _update(state, tickets=tickets, batches=batches), []
 
 
-def verdict_error(verdict: m.RolloutVerdict, state: LedgerState) -> str | None:
+def verdict_error(verdict: RolloutVerdict, state: LedgerState) -> str | None:
     """Return why a verdict is invalid, or None."""
     batch, author = _batch(state, verdict.ticket), verdict.author
     if batch is None or not batch.learner:
@@ -126,7 +127,7 @@ def verdict_error(verdict: m.RolloutVerdict, state: LedgerState) -> str | None:
     return f"{author} has already judged batch {verdict.ticket}" if is_judged else None
 
 
-def apply_verdict(verdict: m.RolloutVerdict, state: LedgerState) -> _Step:
+def apply_verdict(verdict: RolloutVerdict, state: LedgerState) -> _Step:
     """Record a verdict. It replaces its author's report that the batch was unavailable."""
     batch, author = _batch(state, verdict.ticket), verdict.author
     assert batch is not None, "verdict_error has passed"
@@ -218,9 +219,9 @@ def _expire_tickets(state: LedgerState) -> _Step:
 
 def _places(state: LedgerState) -> list[str]:
     """Return a learner for each batch of a round. Those left out train on the others' batches."""
-    everyone, now = judges(state), q.version(state)
+    everyone, ignored = judges(state), lacking(state, Right.JUDGE)
     active = (name for name in everyone if name in state.current.expected)
-    names = [name for name in active if q.standing(state, name).ignored_until <= now] or everyone
+    names = [name for name in active if name not in ignored] or everyone
     return names * q.settings_of(state).batches_per_round
 
 

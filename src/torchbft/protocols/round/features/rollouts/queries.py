@@ -11,6 +11,7 @@ from torchbft.protocols.round.features.rollouts.records import (
     RolloutStanding,
     RolloutState,
 )
+from torchbft.protocols.round.ledger.rules import Right, lacking
 from torchbft.protocols.round.ledger.state import LedgerState, RoundPhase, extension, feature
 
 
@@ -56,7 +57,7 @@ def is_training(state: LedgerState) -> bool:
 
 def is_disputed(state: LedgerState, batch: AnnouncedBatch) -> bool:
     """Return whether a learner that is not being ignored has rejected a batch."""
-    return any(standing(state, x).ignored_until <= version(state) for x, _ in batch.rejected_by)
+    return any(name not in lacking(state, Right.JUDGE) for name, _ in batch.rejected_by)
 
 
 def ticket_credit(state: LedgerState, unit: int) -> int:

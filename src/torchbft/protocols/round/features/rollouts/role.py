@@ -6,6 +6,8 @@ is run again gives the same result. See ``docs/protocol/rollouts.md``.
 
 from __future__ import annotations
 
+from dataclasses import replace
+
 from torchbft.primitives.digests import sha256
 from torchbft.primitives.effects import Effect
 from torchbft.primitives.ids import PeerId, Round
@@ -16,13 +18,15 @@ from torchbft.protocols.round.features.rollouts.records import (
     AnnouncedBatch,
     Finding,
     Order,
-    RolloutSettings,
     RolloutState,
 )
+from torchbft.protocols.round.features.rollouts.statements import RolloutsMade, RolloutVerdict
 from torchbft.protocols.round.ledger import messages as m
-from torchbft.protocols.round.ledger.state import LedgerState, RoundPhase, extension, feature
+from torchbft.protocols.round.ledger.state import LedgerState, RoundPhase, extension
 from torchbft.protocols.round.roles.context import RoundContext
-from torchbft.protocols.round.roles.interface import StateAdvanced, Waiting
+from torchbft.protocols.round.roles.contributor import Contributor
+from torchbft.protocols.round.roles.feature_role import FeatureRole
+from torchbft.protocols.round.roles.interface import StartTraining, StateAdvanced, Waiting
 from torchbft.protocols.round.roles.retries import Backoff
 from torchbft.protocols.round.roles.stall_detector import FIRST_NOTICE, MAX_NOTICE_GAP
 
@@ -32,11 +36,14 @@ MISSING_ROUNDS = 2
 """A batch is also reported unavailable after this many rounds, which each moved whole updates."""
 
 
-class RolloutRole:
+class RolloutRole(FeatureRole):
     """Does this peer's part as a worker and as a learner."""
 
-    def __init__(self, ctx: RoundContext) -> None:
-        self._ctx = ctx
+    inputs = (io.Generated, io.BatchStored, io.BatchChecked)
+
+    def __init__(self, ctx: RoundContext, contributor: Contributor) -> None:
+        super().__init__(ctx, contributor)
+        ctx.trains_from_ledger = True
         self._plan: io.RolloutPlan | None = None
         self._held: set[bytes] = set()
         """The policies that this peer has held since it started."""
@@ -52,7 +59,7 @@ class RolloutRole:
         self._notice: tuple[int, float, float] = (-1, 0.0, 0.0)
         """The round that lacks rollouts, since when, and when to report that next."""
 
-    def on_input(self, event: io.RolloutInput) -> None:
+    def on_input(self, event: io.RolloutInput, state: LedgerState, now: float) -> list[Effect]:
         """Note the host's answer to a plan."""
         if isinstance(event, io.BatchChecked):
             self._findings[event.number] = event.finding
@@ -60,14 +67,19 @@ class RolloutRole:
             self._stored.add(event.root)
         elif event.order == self._order:
             self._generated = event
+        return []
 
-    def is_supplied(self, state: LedgerState) -> bool:
-        """Return whether this peer may train: it has its rollouts, or the run needs none."""
-        return feature(state, RolloutSettings) is None or self._training[0] == state.current.number
+    def allows_training(self, state: LedgerState) -> bool:
+        """Return whether this peer has its rollouts for the current round."""
+        return self._training[0] == state.current.number
+
+    def on_training(self, state: LedgerState, start: StartTraining) -> StartTraining:
+        """Name the batches to train on by their ticket numbers."""
+        return replace(start, batches=self._training[1])
 
     def step(self, state: LedgerState, applied: StateAdvanced | None, now: float) -> list[Effect]:
         """Sign what is ready, and give the host the remaining work."""
-        if feature(state, RolloutSettings) is None or applied is None:
+        if applied is None:
             return []
         is_over = state.phase == RoundPhase.FINISHED
         batches = () if is_over else extension(state, RolloutState).batches
@@ -97,7 +109,6 @@ class RolloutRole:
                 if batch.root in self._stored
                 and (is_current or batch.order.policy.root in self._held)
             ),
-            self._training[1],
         )
         if plan != self._plan:
             self._plan = plan
@@ -131,7 +142,7 @@ class RolloutRole:
         self._retry = Backoff()
         policy, head = made.order.policy, ctx.header(state.current.number)
         place = (made.order.ticket.number, policy.version, policy.root, made.root, made.length)
-        return self._sign(state, m.RolloutsMade(*head, *place))
+        return self._sign(state, RolloutsMade(*head, *place))
 
     # --- Learner ----------------------------------------------------------------------------------
 
@@ -151,7 +162,7 @@ class RolloutRole:
                 due += [batch] if batch.learner == me or q.is_disputed(state, batch) else []
             if finding is not None:
                 head = self._ctx.header(state.current.number)
-                verdict = m.RolloutVerdict(*head, batch.number, finding)
+                verdict = RolloutVerdict(*head, batch.number, finding)
                 effects += [] if verdict_error(verdict, state) else self._sign(state, verdict)
         return due, effects
 
@@ -163,7 +174,7 @@ class RolloutRole:
         """
         ctx, settings, number = self._ctx, q.settings_of(state), state.current.number
         supply, wanted = q.supply(state), settings.batches_per_round
-        if self.is_supplied(state) or not q.is_training(state) or len(supply) < wanted:
+        if self.allows_training(state) or not q.is_training(state) or len(supply) < wanted:
             return [], []
         own = ctx.me.encode()
         supply.sort(

@@ -1,0 +1,144 @@
+"""The registry of optional features, through which every layer finds its part of one.
+
+No core module imports a feature. It asks for the ``parts`` of its layer instead, and a part is
+imported only then. ``runfile/features.py`` registers the built-in features, and ``ARCHITECTURE.md``
+shows how to add one.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import contextmanager
+from dataclasses import KW_ONLY, dataclass, field
+from functools import cache
+from pkgutil import resolve_name
+from typing import Any, Literal, TypeVar
+
+from torchbft.primitives.errors import ConfigError
+
+Layer = Literal["ledger", "role", "node", "trainer", "verifier", "simulator"]
+
+_T = TypeVar("_T")
+_added: list[Feature] = []
+_caches: list[Callable[[], None]] = []
+
+
+@dataclass(frozen=True)
+class Conflict:
+    """Why a feature does not work with another one.
+
+    Attributes:
+        other: The other feature's name.
+        code: The code of the error.
+        hint: What to do, if there is a better way than to remove one of the two.
+        is_inherent: False if the combination is possible in principle, but not implemented.
+        in_drafts: False if a run file may still be read, and only cannot be signed or started.
+    """
+
+    other: str
+    reason: str
+    _: KW_ONLY
+    code: str
+    hint: str = "remove one of the two"
+    is_inherent: bool = True
+    in_drafts: bool = True
+
+
+@dataclass(frozen=True, eq=False)
+class Feature:
+    """A setting of the run file that adds behaviour, or that rules out other settings.
+
+    The functions take a ``RunSpec``.
+
+    Attributes:
+        setting: What messages call it.
+        is_enabled: Returns whether a run has it. A string also names the members concerned.
+        min_version: The first version of the run file that may have it.
+        check: Raises ``ConfigError`` if its own settings are inconsistent.
+        parts: Its part for each layer that it extends, or the ``module:name`` of that part.
+    """
+
+    name: str
+    setting: str
+    is_enabled: Callable[[Any], object]
+    _: KW_ONLY
+    min_version: int = 1
+    check: Callable[[Any], None] = lambda run: None
+    conflicts: tuple[Conflict, ...] = ()
+    parts: Mapping[Layer, object] = field(default_factory=dict)
+
+    def part(self, layer: Layer) -> Any:
+        """Return its part for a layer, or None."""
+        found = self.parts.get(layer)
+        return resolve_name(found) if isinstance(found, str) else found
+
+
+def cached(function: Callable[[], _T]) -> Callable[[], _T]:
+    """Cache a value that is derived from the registry, until the registry changes."""
+    wrapped = cache(function)
+    _caches.append(wrapped.cache_clear)
+    return wrapped
+
+
+@cached
+def features() -> tuple[Feature, ...]:
+    """Return all features. Their order is that of their settings in a genesis."""
+    return (*resolve_name("torchbft.runfile.features:BUILT_IN"), *_added)
+
+
+@contextmanager
+def registered(feature: Feature) -> Iterator[None]:
+    """Add a feature to this process for the duration of a ``with`` block."""
+    _added.append(feature)
+    try:
+        _clear_caches()
+        yield
+    finally:
+        _added.remove(feature)
+        _clear_caches()
+
+
+def _clear_caches() -> None:
+    for clear in _caches:
+        clear()
+
+
+def parts(layer: Layer, run: object = None) -> list[Any]:
+    """Return a layer's parts of the features that a run enables, or of all without a run."""
+    chosen = (x for x in features() if layer in x.parts and (run is None or x.is_enabled(run)))
+    return list(dict.fromkeys(feature.part(layer) for feature in chosen))
+
+
+def check_version(setting: str, version: int, needed: int) -> None:
+    """Raise ConfigError if a run file's version is too old for one of its settings."""
+    what = f"{setting} needs version = {needed}, got {version}"
+    hint = f"remove it, or set version = {needed}, and let the members sign again"
+    if version < needed == 2:
+        raise ConfigError(what, where="run file", hint=hint, code="needs-version-2")
+    if version < needed:
+        raise ConfigError(what, where="run file", hint=hint, code="needs-version-3")
+
+
+def check_conflicts(run: Any, *, is_draft: bool = True) -> None:
+    """Raise ConfigError if a run has a feature that its version or another feature rules out."""
+    enabled = {x.name: (x, found) for x in features() if (found := x.is_enabled(run))}
+    for feature, _ in enabled.values():
+        check_version(feature.setting, run.version, feature.min_version)
+    for feature, _ in enabled.values():
+        for one in feature.conflicts:
+            if one.other in enabled and (one.in_drafts or not is_draft):
+                raise _conflict_error(feature, one, *enabled[one.other])
+
+
+def check_without(run: Any, name: str) -> None:
+    """Raise ConfigError if a run has a feature that conflicts with the named one."""
+    (other,) = (feature for feature in features() if feature.name == name)
+    for feature in (feature for feature in features() if feature.is_enabled(run)):
+        for one in (one for one in feature.conflicts if one.other == name):
+            raise _conflict_error(feature, one, other, True)
+
+
+def _conflict_error(feature: Feature, one: Conflict, other: Feature, found: object) -> ConfigError:
+    whom = f" ({found})" if isinstance(found, str) else ""
+    what = f"{feature.setting} cannot be combined with {other.setting}{whom}: {one.reason}"
+    return ConfigError(what, where="run file", hint=one.hint, code=one.code)

@@ -1,0 +1,85 @@
+"""Credit and stake, as the ledger sees them."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+from torchbft.protocols.round.features.credit import rating, rewards, sheets, staking
+from torchbft.protocols.round.features.credit import statements as s
+from torchbft.protocols.round.features.credit.bridge import address_error, stake_state
+from torchbft.protocols.round.features.credit.events import credit_notice
+from torchbft.protocols.round.features.credit.records import (
+    CreditSettings,
+    CreditState,
+    SilenceSettings,
+    StakeSettings,
+    StakeState,
+    credit_features,
+)
+from torchbft.protocols.round.features.credit.summary import summarize_accounts
+from torchbft.protocols.round.ledger.rules import (
+    FeatureRules,
+    Restriction,
+    Right,
+    Role,
+    feature_statement,
+)
+from torchbft.protocols.round.ledger.state import LedgerState
+
+
+def _on_probation(state: LedgerState) -> Iterator[Restriction]:
+    reason = "it is new, or its updates have not been lowering the loss"
+    for name in sheets.left_out(state):
+        yield Restriction(name, Right.AGGREGATED | Right.PAID, "probation", reason)
+
+
+def _stake_restrictions(state: LedgerState) -> Iterator[Restriction]:
+    stake, minimum = stake_state(state), staking.stake_settings(state).minimum
+    for name in sorted(staking.newcomer_names(state)):
+        yield Restriction(name, Right.COUNTED, "probation", "it joined by stake, and is still new")
+    for one in stake.leavers:
+        denies = Right.AGGREGATED | Right.PAID
+        yield Restriction(one.name, denies, "leaving", "it is giving up its seat", since=one.since)
+    bonded = {account.identity for account in stake.books.accounts if account.stake >= minimum}
+    for member in (member for member in state.members if member.identity not in bonded):
+        yield Restriction(member.name, Right.PAID, "active", f"its stake is below {minimum:,}")
+
+
+CREDIT = FeatureRules(
+    settings=(CreditSettings,),
+    from_run=lambda run: credit_features(run)[:1],
+    extensions=(CreditState,),
+    statements={
+        s.ScoreCommitment: feature_statement(Role.CONTRIBUTOR, sheets.commitment_error),
+        s.ScoreReveal: feature_statement(Role.CONTRIBUTOR, sheets.reveal_error),
+        s.ScoreTimeout: feature_statement(
+            Role.VALIDATOR, sheets.timeout_error, allows_convicted=True
+        ),
+    },
+    order=30,
+    on_events=rating.on_events,
+    restrictions=_on_probation,
+    is_busy=rating.is_busy,
+    summary=lambda state: {"accounts": summarize_accounts(state)},
+    notice=credit_notice,
+)
+STAKE = FeatureRules(
+    settings=(StakeSettings, SilenceSettings),
+    from_run=lambda run: credit_features(run)[1:],
+    extensions=(StakeState,),
+    statements={
+        s.SeatRequest: feature_statement(
+            Role.MEMBER,
+            staking.seat_error,
+            staking.apply_seat,
+            limit=staking.MAX_RELAYS,
+            verify=lambda request, state, _: staking.applicant_error(request, state),
+        ),
+        s.SetStake: feature_statement(Role.MEMBER, staking.target_error, staking.apply_target),
+        s.DepositVote: feature_statement(Role.VALIDATOR, staking.deposit_vote_error),
+    },
+    order=40,
+    on_events=rewards.on_events,
+    restrictions=_stake_restrictions,
+    change_error=address_error,
+)

@@ -1,0 +1,52 @@
+"""Rollouts, as the ledger sees them."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+from torchbft.protocols.round.features.rollouts import ledger, queries
+from torchbft.protocols.round.features.rollouts.events import ticket_notice
+from torchbft.protocols.round.features.rollouts.records import (
+    RolloutSettings,
+    RolloutState,
+    rollout_features,
+)
+from torchbft.protocols.round.features.rollouts.statements import RolloutsMade, RolloutVerdict
+from torchbft.protocols.round.ledger.rules import (
+    FeatureRules,
+    Restriction,
+    Right,
+    Role,
+    feature_statement,
+)
+from torchbft.protocols.round.ledger.state import LedgerState, extension
+
+
+def _restrictions(state: LedgerState) -> Iterator[Restriction]:
+    now = queries.version(state)
+    for one in extension(state, RolloutState).standings:
+        if one.suspended_until > now:
+            reason = f"it gets no tickets for {one.suspended_until - now} rounds: {one.reason}"
+            yield Restriction(one.name, Right.WORK, "suspended", reason)
+        if one.ignored_until > now:
+            reason = "it rejected rollouts that f + 1 learners passed"
+            yield Restriction(one.name, Right.JUDGE, "active", reason)
+
+
+RULES = FeatureRules(
+    settings=(RolloutSettings,),
+    from_run=rollout_features,
+    extensions=(RolloutState,),
+    statements={
+        RolloutsMade: feature_statement(Role.MEMBER, ledger.made_error, ledger.apply_made),
+        RolloutVerdict: feature_statement(
+            Role.CONTRIBUTOR, ledger.verdict_error, ledger.apply_verdict
+        ),
+    },
+    order=20,
+    on_events=ledger.on_events,
+    restrictions=_restrictions,
+    open_rounds=ledger.open_rounds,
+    has_workers=True,
+    notice=ticket_notice,
+)

@@ -1,0 +1,48 @@
+"""The trainer's part in a run with audits."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from torchbft.primitives.errors import MisuseError
+from torchbft.pytorch.audit.member import MemberAudits
+from torchbft.pytorch.audit.trial import check_exact_version, check_replayable
+from torchbft.pytorch.data import check_dataset
+from torchbft.pytorch.extension import TaskMember, TrainerExtension
+from torchbft.pytorch.hooks import TrainBatch
+from torchbft.pytorch.jobs import JobLink
+from torchbft.storage.audit_files import JOB_KIND
+
+
+class AuditExtension(TrainerExtension):
+    """Commits to the member's steps, and answers the node's audit jobs. It needs a node."""
+
+    _audits: MemberAudits | None = None
+
+    def prepare(self, member: TaskMember) -> None:
+        """Audit the task's own steps, and register the jobs.
+
+        Raises:
+            ConfigError: The task cannot be replayed, or the exact arithmetic is not the run's.
+            MisuseError: The member has no directory.
+        """
+        run, task, train_set = self._run, member.task, member.train_set
+        if not isinstance(member.link, JobLink):
+            return
+        if member.folder is None:
+            what, hint = "a run with audits needs the member's directory", "pass folder=..."
+            raise MisuseError(what, where="train_with", hint=hint, code="missing-member-directory")
+        check_exact_version(run)
+        dataset = task.train_set if train_set is None else train_set
+        check_dataset(dataset, samples=run.data.samples, digest="")
+        self._audits = MemberAudits(task, run, member.name, member.folder, train_set, member.hook)
+        check_replayable(self._audits.replica, run)
+        member.link.jobs.register(JOB_KIND, self._audits.run_job)
+
+    def swarm_options(self) -> dict[str, Any]:
+        """Train in rounds that keep a transcript."""
+        return {"local_round": self._audits.local_round} if self._audits else {}
+
+    def wrap_step(self, step: TrainBatch) -> TrainBatch:
+        """Give the transcript the losses."""
+        return self._audits.recording(step) if self._audits else step

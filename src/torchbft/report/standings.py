@@ -1,0 +1,36 @@
+"""Which members count, for the report, the dashboard and the terminal."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+
+from torchbft.primitives.telemetry import MemberStanding
+from torchbft.report.run_view import RunView
+from torchbft.verify.findings import Verdict
+
+
+def standings_view(view: RunView, verdict: Verdict | None = None) -> dict[str, MemberStanding]:
+    """Return the standings from the verified ledger, or else from the median unsigned status."""
+    if verdict is not None and verdict.checked.get("blocks"):
+        return verdict.standings
+    statuses = [p.status for p in view.peers.values() if p.status and p.status.standings]
+    statuses.sort(key=lambda status: status.height)
+    return statuses[len(statuses) // 2].standings if statuses else {}
+
+
+def describe_standings(standings: Mapping[str, MemberStanding]) -> list[str]:
+    """Return a line for each member that is restricted: what it lacks, and why."""
+    lines = []
+    for name, one in standings.items():
+        rights = {
+            "counted": one.counted,
+            "aggregated": one.aggregated,
+            "paid": one.paid,
+            "a judge": one.may_judge,
+        }
+        lacks = ", ".join(f"not {right}" for right, has in rights.items() if not has)
+        if one.reasons:
+            lines.append(
+                f"{name}: {one.status}{f' ({lacks})' * bool(lacks)}: {'; '.join(one.reasons)}"
+            )
+    return lines

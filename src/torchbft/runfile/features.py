@@ -1,0 +1,232 @@
+"""The built-in optional features: what enables each, its part in each layer, and its conflicts.
+
+Validation, its messages and ``docs/reference/compatibility.md`` all come from this table. The order
+of the features with a ledger part is that of their settings in a genesis, so it must not change.
+"""
+
+from __future__ import annotations
+
+from msgspec import UNSET
+
+from torchbft.primitives.features import Conflict, Feature, Layer
+from torchbft.primitives.runspec import RunSpec
+from torchbft.runfile import tables
+
+_ROUND = "torchbft.protocols.round.features"
+_PACING: dict[Layer, object] = {
+    "ledger": f"{_ROUND}.pacing.rules:RULES",
+    "role": f"{_ROUND}.pacing.role:Pacer",
+}
+_NEEDS_STEPS = Conflict(
+    "gradients",
+    "a round is then a single step",
+    code="needs-inner-steps",
+    hint='set contribution = "pseudo_gradient"',
+)
+_NEEDS_TASK = "pin a task with --task file.py:Class, and use torchbft join or torchbft.train"
+_SAME_MODEL = "other members must run the same model, and local tensors are never sent"
+_NO_LEDGER = "gossip has no ledger until its closing round"
+_USE_STALENESS = "set staleness under [gossip] instead"
+
+_AUDITS = Feature(
+    "audits",
+    "[audit] (--audit-rate)",
+    lambda run: run.audit is not UNSET,
+    min_version=2,
+    conflicts=(
+        Conflict("local", _SAME_MODEL, code="local-unsupported"),
+        Conflict(
+            "private_data",
+            "no auditor has the samples, so training cannot be replayed",
+            code="audit-needs-assigned-data",
+            hint="share one dataset, or run without audits",
+            in_drafts=False,
+        ),
+        Conflict(
+            "plain_loop",
+            "it cannot be replayed, so audits need a torchbft.Task",
+            code="audit-needs-task",
+            hint=f"{_NEEDS_TASK}, or run without audits",
+            in_drafts=False,
+        ),
+    ),
+    parts={
+        "ledger": f"{_ROUND}.audit.rules:RULES",
+        "role": f"{_ROUND}.audit.role:AuditRole",
+        "node": "torchbft.node.features.audit:AuditService",
+        "trainer": "torchbft.pytorch.audit.extension:AuditExtension",
+        "verifier": "torchbft.verify.features.audit:AuditLog",
+        "simulator": "torchbft.sim.round.features.audit:Audits",
+    },
+)
+_ADAPTIVE_STEPS = Feature(
+    "adaptive_steps",
+    "training.adaptive_steps",
+    lambda run: run.training.is_adaptive,
+    min_version=2,
+    conflicts=(_NEEDS_STEPS,),
+    parts=_PACING | {"simulator": "torchbft.sim.round.features.pacing:AdaptiveSteps"},
+)
+_OVERLAP = Feature(
+    "overlap",
+    "training.overlap",
+    lambda run: run.training.is_overlapped,
+    min_version=2,
+    conflicts=(
+        _NEEDS_STEPS,
+        *(
+            Conflict(
+                other,
+                f"a round starts from a member's own weights, and {verb} the agreed ones",
+                code="overlap-unsupported",
+                hint="remove one of the two; adaptive_steps works with both",
+                is_inherent=False,
+            )
+            for other, verb in (
+                ("audits", "a replay starts from"),
+                ("stake", "scores are measured at"),
+                ("credit", "scores are measured at"),
+            )
+        ),
+    ),
+    parts=_PACING | {"simulator": "torchbft.sim.round.features.pacing:Overlap"},
+)
+_CREDIT = Feature(
+    "credit",
+    "[credit] (--credit)",
+    lambda run: run.scoring is not None,
+    min_version=2,
+    parts={
+        "ledger": f"{_ROUND}.credit.rules:CREDIT",
+        "role": f"{_ROUND}.credit.scorer:Scorer",
+        "node": "torchbft.node.features.credit:CreditService",
+        "trainer": "torchbft.pytorch.scoring:ScoringExtension",
+        "verifier": "torchbft.verify.features.credit:CreditLog",
+        "simulator": "torchbft.sim.round.features.credit:Scores",
+    },
+)
+_STAKE = Feature(
+    "stake",
+    "[stake] (--stake)",
+    lambda run: run.stake is not UNSET,
+    min_version=2,
+    check=tables.check_stake,
+    parts={
+        "ledger": f"{_ROUND}.credit.rules:STAKE",
+        "role": f"{_ROUND}.credit.orders:StakingRole",
+        "node": "torchbft.node.features.credit:StakeService",
+        "simulator": "torchbft.sim.round.features.credit:Stakes",
+    },
+)
+_ROLLOUTS = Feature(
+    "rollouts",
+    "reinforcement learning ([rl])",
+    lambda run: run.rl is not UNSET,
+    min_version=2,
+    check=tables.check_rollouts,
+    conflicts=(
+        Conflict("local", _SAME_MODEL, code="local-unsupported"),
+        Conflict("gossip", "rollouts need one agreed policy in every round", code="rl-unsupported"),
+        Conflict("private_data", "learners must know the prompts", code="rl-unsupported"),
+        Conflict("overlap", "generation already overlaps with training", code="rl-unsupported"),
+        Conflict(
+            "audits",
+            "an audit names samples, and batches of rollouts are not kept for it",
+            code="rl-unsupported",
+            is_inherent=False,
+        ),
+        Conflict(
+            "adaptive_steps",
+            "every learner gets equally many rollouts",
+            code="rl-unsupported",
+            is_inherent=False,
+        ),
+        Conflict(
+            "plain_loop",
+            "workers and learners must run the same code, so rollouts need a torchbft.rl.Task",
+            code="rl-needs-task",
+            hint=_NEEDS_TASK,
+            in_drafts=False,
+        ),
+    ),
+    parts={
+        "ledger": f"{_ROUND}.rollouts.rules:RULES",
+        "role": f"{_ROUND}.rollouts.role:RolloutRole",
+        "node": "torchbft.node.features.rollouts:RolloutService",
+        "trainer": "torchbft.pytorch.rl.member:RolloutExtension",
+        "verifier": "torchbft.verify.features.rollouts:RolloutLog",
+        "simulator": "torchbft.sim.round.features.rollouts:Rollouts",
+    },
+)
+_CHAIN = Feature(
+    "chain",
+    "[chain]",
+    lambda run: run.chain is not UNSET or bool(run.stake and run.stake.on_chain),
+    check=tables.check_chain,
+    parts={"node": "torchbft.node.features.chain:open_bridge"},
+)
+_GOSSIP = Feature(
+    "gossip",
+    "[gossip] (--topology)",
+    lambda run: run.is_gossip,
+    min_version=2,
+    check=tables.check_gossip,
+    conflicts=(
+        *(
+            Conflict(x, _NO_LEDGER, code="gossip-unsupported")
+            for x in ("audits", "stake", "credit")
+        ),
+        *(
+            Conflict(x, _NO_LEDGER, code="gossip-unsupported", hint=_USE_STALENESS)
+            for x in ("overlap", "adaptive_steps")
+        ),
+        Conflict("adaptive_outer", "a member sees only its own update", code="gossip-unsupported"),
+        Conflict(
+            "nat",
+            "neighbours dial each other, without relays",
+            code="gossip-unsupported",
+            hint="give them a host and a port",
+            is_inherent=False,
+        ),
+        Conflict(
+            "non_contributors",
+            "every member is a node of the graph",
+            code="gossip-unsupported",
+            hint="set contributor = true",
+            is_inherent=False,
+        ),
+    ),
+)
+
+
+def _closed(run: RunSpec) -> str:
+    return ", ".join(member.name for member in run.members if not (member.host and member.port))
+
+
+def _idle(run: RunSpec) -> str:
+    return ", ".join(member.name for member in run.members if not member.contributor)
+
+
+_SETTINGS = (
+    Feature("local", "training.local", lambda run: bool(run.training.local), min_version=3),
+    Feature("adaptive_outer", "outer.adaptive", lambda run: run.outer.adaptive, min_version=3),
+    Feature("private_data", "private data", lambda run: run.data.mode == "private"),
+    Feature(
+        "plain_loop",
+        "a plain training loop",
+        lambda run: not (run.task.digest and run.task.start_root),
+    ),
+    Feature(
+        "gradients",
+        'contribution = "gradient" or "momentum"',
+        lambda run: run.training.contribution != "pseudo_gradient",
+    ),
+    Feature("nat", "members without an open port", _closed),
+    Feature("non_contributors", "members that do not contribute", _idle),
+)
+"""These add no part to any layer, but some features conflict with them."""
+
+BUILT_IN = (
+    *(_AUDITS, _ADAPTIVE_STEPS, _OVERLAP, _CREDIT, _STAKE, _ROLLOUTS, _CHAIN, _GOSSIP),
+    *_SETTINGS,
+)

@@ -1,0 +1,160 @@
+"""Fuzz runs with optional features, whose membership changes while attackers mix their tricks.
+
+A seed draws all that ``fuzz`` does. It also draws a set of features that the table of conflicts
+allows, and lets each feature's part draw its settings, its attacks and the faults of its jobs.
+The run is short, and must end once the faults have.
+"""
+
+from __future__ import annotations
+
+import dataclasses
+from collections.abc import Sequence
+from contextlib import suppress
+
+from torchbft.primitives.digests import sha256
+from torchbft.primitives.errors import ConfigError
+from torchbft.primitives.features import Feature, features, parts
+from torchbft.primitives.ids import PeerId
+from torchbft.primitives.runspec import LATEST_VERSION, RunSpec
+from torchbft.primitives.spelling import did_you_mean
+from torchbft.protocols.round.ledger.changes import Change, Remove
+from torchbft.sim.round.adversaries import ATTACKERS, MALFORMED
+from torchbft.sim.round.fuzz import RoundFuzzer, RoundSimResult
+from torchbft.sim.round.harness import RoundHarness, admission_of
+from torchbft.sim.round.invariants import RuleToleratesAttackers
+from torchbft.sim.round.mutator import draw_mixed
+
+CHANGES = (
+    (),
+    ("join",),
+    ("rotate",),
+    ("join", "leave"),
+    *(("admit-attacker",), ("remove-attacker",)) * 3,
+    ("admit-attacker", "remove-attacker"),
+    ("remove-attacker", "join"),
+)
+"""Sequences of membership changes, after each of which the attackers are at most f. An attacker
+that is admitted is not a founder, so that its admission can raise f."""
+
+MIXED_SHARE = 0.75
+"""The share of attackers that mix behaviours. The others play one attack from the start."""
+
+RUN_FILE_KEYS = {"audit": "audits", "rl": "rollouts"}
+
+
+def fuzzable() -> dict[str, Feature]:
+    """Return the features that have a part in the simulator, by name."""
+    return {feature.name: feature for feature in features() if "simulator" in feature.parts}
+
+
+def parse_features(text: str) -> tuple[str, ...]:
+    """Parse ``all``, or a list of features. Raises ConfigError for an unknown one.
+
+    Example:
+        >>> parse_features("stake, audit,adaptive-steps")
+        ('audits', 'adaptive_steps', 'stake')
+    """
+    known, words = fuzzable(), text.lower().replace("-", "_").replace(",", " ").split()
+    names = [RUN_FILE_KEYS.get(word, word) for word in words]
+    for name in (name for name in names or [text] if name not in (*known, "all")):
+        hint = f"{did_you_mean(name, known)}use all, or some of {', '.join(known)}"
+        what = f"unknown feature {name[:40]!r}"
+        raise ConfigError(what, where="--features", hint=hint, code="unknown-feature")
+    return tuple(name for name in known if name in names or "all" in names)
+
+
+class FeatureFuzzer(RoundFuzzer):
+    """The run of one seed, with some of the ``allowed`` features, under a version's rules."""
+
+    def __init__(
+        self, seed: int, peers: int, byzantine: int, allowed: Sequence[str], version: int
+    ) -> None:
+        self._allowed, self._version = allowed, version
+        super().__init__(seed, peers, byzantine)
+
+    def build(self, names: Sequence[PeerId], attackers: tuple[PeerId, ...]) -> RoundHarness:
+        """Draw the features, the changes of membership and the attackers."""
+        random, self._attackers = self.random, attackers
+        changes = tuple(x for x in random.choice(CHANGES) if attackers or "attacker" not in x)
+        self.parameters = dataclasses.replace(
+            self.parameters,
+            rounds=random.choice([5, 7, 10]),
+            version=self._version,
+            changes=changes,
+            stop_share=self.parameters.stop_share * (random.random() < 0.3),
+        )
+        late = list(attackers[-1:]) if "admit-attacker" in changes else []
+        run = self._with_features(self.plain_run([name for name in names if name not in late]))
+        outsiders = {
+            PeerId(name): attacks
+            for part in parts("simulator", run)
+            for name, attacks in part.outsiders(run).items()
+        }
+        joiners = [*late, *[self.joiner] * ("join" in changes), *outsiders]
+        everyone = (*attackers, *(name for name, attacks in outsiders.items() if attacks))
+        peers = sorted({*names, *joiners})
+        drawn = {
+            name: draw_mixed(random, run.training.rounds, peers, everyone) for name in everyone
+        }
+        for name, kind in zip(attackers, self.parameters.attackers, strict=True):
+            if random.random() >= MIXED_SHARE and name not in late:
+                attack = sha256("sim/attack", self.seed.to_bytes(8, "big"))
+                drawn[name] = kind, ATTACKERS[kind](attack, everyone)
+        self.parameters = dataclasses.replace(
+            self.parameters,
+            attackers=tuple(f"{name}: {kind}" for name, (kind, _) in drawn.items()),
+            features=tuple(name for name, one in fuzzable().items() if one.is_enabled(run)),
+        )
+        harness = self.harness_for(
+            run,
+            byzantine={name: build for name, (_, build) in drawn.items()},
+            malformed=[name for name, (kind, _) in drawn.items() if kind == MALFORMED],
+            joiners=joiners,
+        )
+        harness.checkers.append(RuleToleratesAttackers(everyone))
+        for part in harness.parts:
+            part.disturb(random)
+        return harness
+
+    def _with_features(self, run: RunSpec) -> RunSpec:
+        """Enable one feature, and each further one with even odds, unless it conflicts."""
+        for place, name in enumerate(self.random.sample(self._allowed, len(self._allowed))):
+            if not place or self.random.random() < 0.5:
+                wider = fuzzable()[name].part("simulator").enable(run, self.random)
+                with suppress(ConfigError):
+                    wider.check()
+                    run = wider
+        return run
+
+    def change_for(self, what: str) -> Change:
+        """Also admit or remove the last attacker."""
+        if what == "admit-attacker":
+            return admission_of(self.harness.run, self._attackers[-1])
+        return (
+            Remove(self._attackers[-1]) if what == "remove-attacker" else super().change_for(what)
+        )
+
+    def liveness_phase(self) -> list[str]:
+        """Also end the faults of the side jobs."""
+        for part in self.harness.parts:
+            part.heal()
+        return super().liveness_phase()
+
+    def has_progressed(self, core: Sequence[PeerId], before: int) -> bool:
+        """Return whether the run has ended at every honest peer."""
+        harness = self.harness
+        has_ended = all(name in harness.finished or name in harness.halted for name in core)
+        return has_ended or harness.halts.ended_untrained
+
+
+def run(
+    seed: int, peers: int, byzantine: int, allowed: Sequence[str], version: int = LATEST_VERSION
+) -> RoundSimResult:
+    """Simulate one seed, like ``fuzz.run``, with some of the ``allowed`` features.
+
+    Example:
+        >>> result = run(3, 1, 0, ["credit"])
+        >>> result.parameters.features, result.safety_violations, result.liveness_failures
+        (('credit',), [], [])
+    """
+    return FeatureFuzzer(seed, peers, byzantine, allowed, version).play()

@@ -1,0 +1,27 @@
+"""How an optional feature takes part in verifying a run."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from dataclasses import dataclass
+
+from torchbft.protocols.round.ledger.state import LedgerState
+from torchbft.verify.findings import Findings, LedgerFault
+
+
+@dataclass
+class FeatureLog:
+    """Follows the replay of the ledger. Every method does nothing unless it is overridden."""
+
+    findings: Findings
+
+    def on_event(self, event: object, state: LedgerState, place: str) -> None:
+        """Take note of an event of the block at ``place``, which led to ``state``."""
+
+    def faults(self, state: LedgerState) -> list[LedgerFault]:
+        """Return the faults that it has found."""
+        return []
+
+    def summaries(self, state: LedgerState) -> Mapping[str, object]:
+        """Return its entries of ``Verdict.summaries``. One with ``describe()`` gets a line."""
+        return {}
