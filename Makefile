@@ -14,6 +14,8 @@ ANVIL_VERSION := 1.7.1
 # titanoboa pins packages that the docs need in other versions, so it has its own environment.
 CONTRACT := $(TOOLS)/contract
 EXTRAS := $(addprefix --extra=,accelerate bench chain docs huggingface lightning lora tensorboard)
+# The tests' processes already use every core, and spinning threads slow them down.
+test test-slow test-oldest: export OMP_NUM_THREADS ?= 1
 unexport PYTHONDONTWRITEBYTECODE  # or each of the tests' many processes compiles the package again
 
 .PHONY: demo test test-slow test-contract test-oldest oldest-pins lint docs bench libraries minilm attacks cometbft chain contract proto clean
@@ -34,7 +36,7 @@ test-oldest: $(OLDEST)/.ready ## a wheel, with the oldest supported version of e
 	rm -rf $(OLDEST)/dist
 	$(BIN)/uv build --quiet --python $(BIN)/python --out-dir $(OLDEST)/dist
 	$(BIN)/uv pip install --quiet --python $(OLDEST)/bin/python --no-deps --reinstall $(OLDEST)/dist/*.whl
-	$(OLDEST)/bin/python -m pytest tests/oldest/check_environment.py @tests/oldest/selection.txt
+	$(OLDEST)/bin/python -m pytest -n 2 --dist loadgroup tests/oldest/check_environment.py @tests/oldest/selection.txt
 
 oldest-pins: $(READY) ## regenerate tests/oldest/pins.txt after changing a lower bound
 	rm -f tests/oldest/pins.txt
@@ -43,7 +45,7 @@ oldest-pins: $(READY) ## regenerate tests/oldest/pins.txt after changing a lower
 
 docs: $(READY) ## regenerate the reference pages and build the site in build/site
 	$(BIN)/python docs/tools/generate_reference.py
-	$(BIN)/mkdocs build --strict --quiet
+	$(BIN)/mkdocs build --strict
 
 lint: $(READY) ## style, types, import direction
 	$(BIN)/ruff check .

@@ -45,6 +45,7 @@ nav:
   - Reference:
       - reference/python-api.md
       - reference/run-file.md
+      - reference/compatibility.md
       - reference/cli.md
       - reference/errors.md
       - reference/rules.md

@@ -36,6 +36,7 @@ from torchbft import attacks
 from torchbft.attacks.adversary import Adversary
 from torchbft.attacks.protocol.byzantine_peer import peer_builder
 from torchbft.bench.baselines import simulate
+from torchbft.bench.in_process import train_round
 from torchbft.node.features.credit import ScoreRequest
 from torchbft.node.model_store import ledger_fields
 from torchbft.primitives.effects import Effect
@@ -180,11 +181,8 @@ class TrainedRun(RoundHarness):
             seed = private_seed(run, name)
             positions = positions or own_positions(feed.samples, number, round_samples(run), seed)
             began = time.process_time()
-            work.begin(RoundStart(number, positions, state))
-            for index, batch in enumerate(feed.batches(positions)):
-                batch = hook.batch(*batch) if hook else batch
-                step(batch, round=number, index=index, base=state.inner_step)
-                work.batch_done()
+            start = RoundStart(number, positions, state)
+            train_round(work, step, start, feed.batches(positions), hook)
             payload = work.finish().payload
             self.seconds["training"] += time.process_time() - began
             (self._directory / f"{number}-{name}").write_bytes(payload)

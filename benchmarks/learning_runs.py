@@ -22,11 +22,11 @@ from torch import nn
 from torchbft import attacks
 from torchbft.attacks.gradient.known import StatefulRule
 from torchbft.attacks.gradient.view import VectorAttack, VectorView
+from torchbft.bench.in_process import next_state
 from torchbft.primitives.ids import PeerId
 from torchbft.pytorch.links.base import RoundOutcome, RoundStart
 from torchbft.pytorch.round.local_round import LocalRound, initial_state
 from torchbft.pytorch.solo import local_run
-from torchbft.tensors.advance import LedgerFields, advance
 from torchbft.tensors.compression.reader import PayloadReader
 from torchbft.tensors.pipeline import UpdatePipeline
 from torchbft.tensors.state import AgreedState
@@ -109,7 +109,7 @@ class Cohort:
         self.learners = [Learner(trial, [each]) for each in range(trial.members - self._attackers)]
         self.state = initial_state(self.learners[0].model, self.run)
         self.trainers = [
-            LocalRound(each.model, each.optimizers, (), self.run, start=self.state, traced=False)
+            LocalRound(each.model, each.optimizers, (), self.run, start=self.state)
             for each in self.learners
         ]
 
@@ -135,15 +135,8 @@ class Cohort:
             forged = self._forge(updates)
             updates += [pipeline.codec.read(forged, before.layout) for _ in range(self._attackers)]
         peers = [PeerId(member.name) for member in self.run.contributors]
-        inner_step = before.inner_step + self.run.training.inner_steps
-        self.state, _ = advance(
-            before,
-            list(zip(peers, updates, strict=True)),
-            rule=pipeline.rule,
-            f=self.run.contributor_faults.f,
-            outer=pipeline.outer,
-            ledger=LedgerFields(before.round + 1, inner_step, 0, 0, bytes(32), bytes(32)),
-        )
+        named, f = list(zip(peers, updates, strict=True)), self.run.contributor_faults.f
+        self.state = next_state(self.run, before, named, pipeline.rule, f)
         for trainer in self.trainers:
             trainer.settle(RoundOutcome(before.round, True, False, "", self.state))
 

@@ -1,4 +1,4 @@
-"""Generate the API, CLI, run file and error references from the code.
+"""Generate the API, CLI, run file, compatibility and error references from the code.
 
 ``make docs`` runs this script, and a test fails if a committed page is out of date.
 """
@@ -22,6 +22,7 @@ from msgspec import inspect as schema
 import torchbft
 from torchbft.cli.main import build
 from torchbft.primitives import runspec
+from torchbft.primitives.features import features
 
 PAGES = Path(__file__).resolve().parents[1] / "reference"
 SOURCE = Path(torchbft.__file__).parent
@@ -223,6 +224,33 @@ def run_file() -> Iterator[str]:
     yield from run_file_table("Top level", msgspec.inspect.type_info(runspec.RunSpec))
 
 
+def compatibility() -> Iterator[str]:
+    """Generate ``compatibility.md``."""
+    named = {feature.name: feature for feature in features()}
+    found = {(x.name, one.other): one for x in named.values() for one in x.conflicts}
+    main = [x for x in named.values() if x.parts or x.conflicts]
+
+    def cell(first: str, second: str) -> str:
+        if one := found.get((first, second)) or found.get((second, first)):
+            return "no" if one.is_inherent else "not yet"
+        return "" if first == second else "yes"
+
+    yield "# Compatibility of features"
+    yield (
+        'A run file with a pair that is marked "no" or "not yet" is rejected. "No" follows from the'
+        ' methods\nthemselves, and "not yet" is possible but not implemented. `[chain]` needs'
+        " `[stake]`."
+    )
+    rows = [[markdown(x.setting), *(cell(x.name, y.name) for y in main)] for x in named.values()]
+    yield table(["", *(x.name.replace("_", " ") for x in main)], rows)
+    yield "## Reasons"
+    rows = [
+        [*map(markdown, (named[name].setting, named[other].setting, one.reason, one.hint))]
+        for (name, other), one in found.items()
+    ]
+    yield table(["Feature", "Conflicts with", "Why", "What to do"], rows)
+
+
 def message_template(node: ast.expr, variables: dict[str, ast.expr]) -> str:
     """Return the literal text of a message expression, with an ellipsis for each value."""
     if isinstance(node, ast.Constant):
@@ -276,7 +304,13 @@ def errors() -> Iterator[str]:
     yield table(["Code", "Example message"], rows)
 
 
-GENERATORS = {"python-api": python_api, "cli": cli, "run-file": run_file, "errors": errors}
+GENERATORS = {
+    "python-api": python_api,
+    "cli": cli,
+    "run-file": run_file,
+    "compatibility": compatibility,
+    "errors": errors,
+}
 
 
 def render(page: str) -> str:

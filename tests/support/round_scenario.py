@@ -142,7 +142,7 @@ class Scenario(RoundHarness):
         )
         self.effects: dict[str, list[object]] = defaultdict(list)
         self.signed_at: dict[int, float] = {}
-        self.events: dict[int, tuple[object, ...]] = {}
+        self.blocks: dict[int, tuple[object, ...]] = {}
         self._persisted: set[tuple[str, bytes]] = set()
 
     # --- Running ----------------------------------------------------------------------------------
@@ -203,11 +203,6 @@ class Scenario(RoundHarness):
         return self.cluster.clock.now
 
     @property
-    def state(self):
-        """The ledger state at the first honest peer that is up."""
-        return self.application(next(filter(self.cluster.is_up, self.honest))).state
-
-    @property
     def decided(self) -> dict[int, tuple[str, ...]]:
         return self.sets.decided
 
@@ -219,7 +214,7 @@ class Scenario(RoundHarness):
         return [effect for effect in self.effects[name] if isinstance(effect, kind)]
 
     def outcome(self, number: int, name: str) -> ev.MemberOutcome:
-        decided = (e for es in self.events.values() for e in es if isinstance(e, ev.RoundDecided))
+        decided = (e for es in self.blocks.values() for e in es if isinstance(e, ev.RoundDecided))
         event = next(event for event in decided if event.round == number)
         return next(one for one in event.outcomes if one.peer == name)
 
@@ -248,7 +243,7 @@ class Scenario(RoundHarness):
         self.effects[peer].append(effect)
         match effect:
             case BlockCommitted():
-                self.events[effect.height] = effect.events
+                self.blocks[effect.height] = effect.events
             case io.RootAgreed() if peer in self.honest:
                 self.signed_at.setdefault(effect.round, now)
             case io.OfferPayload() if not effect.to:

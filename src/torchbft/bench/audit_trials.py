@@ -12,6 +12,7 @@ from pathlib import Path
 import msgspec
 from msgspec.structs import replace
 
+from torchbft.bench.in_process import next_state, train_round
 from torchbft.primitives.digests import payload_root
 from torchbft.primitives.ids import PeerId
 from torchbft.primitives.runspec import RunSpec
@@ -30,8 +31,6 @@ from torchbft.pytorch.round.local_round import initial_state
 from torchbft.pytorch.task import Task, TaskStep, build_model
 from torchbft.storage.audit_files import AuditFiles
 from torchbft.tensors import aggregation
-from torchbft.tensors.advance import LedgerFields, advance
-from torchbft.tensors.pipeline import outer_optimizer_for
 
 
 class Presented(Wire, frozen=True):
@@ -87,24 +86,13 @@ class SoloMember:
         claim = trial_subject(run, state, number, steps or run.training.inner_steps).claim
         positions = [index for part in claim.assignment for index in sample_indices(part)]
         AuditFiles(self._folder).path("states", state.root()).write_bytes(state.encode())
-        work.begin(RoundStart(number, positions, state, last_accepted=number - 1))
-        for index, batch in enumerate(self._feed.batches(positions)):
-            if self._hook is not None and isinstance(batch, tuple | list) and len(batch) == 2:
-                batch = self._hook.batch(*batch)
-            self._step(batch, round=number, index=index, base=state.inner_step)
-            work.batch_done()
+        start = RoundStart(number, positions, state, last_accepted=number - 1)
+        train_round(work, self._step, start, self._feed.batches(positions), self._hook)
         made = work.finish()
         payload = bytes(made.payload)
         (self._folder / payload_root(payload).hex()).write_bytes(payload)
-        inner_step = state.inner_step + run.training.inner_steps
-        self.state, _ = advance(
-            state,
-            [(PeerId(claim.member), work.codec.read(payload, state.layout))],
-            rule=aggregation.get("mean"),
-            f=0,
-            outer=outer_optimizer_for(run),
-            ledger=LedgerFields(number + 1, inner_step, 0, 0, bytes(32), bytes(32)),
-        )
+        updates = [(PeerId(claim.member), work.codec.read(payload, state.layout))]
+        self.state = next_state(run, state, updates, aggregation.get("mean"), 0)
         work.settle(RoundOutcome(number, True, False, "", self.state))
         roots = {"payload_root": payload_root(payload), "trace_root": made.trace_root}
         claim = replace(claim, links=self.links, **roots)

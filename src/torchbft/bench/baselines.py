@@ -17,6 +17,7 @@ import msgspec
 import numpy as np
 from torch import Tensor
 
+from torchbft.bench.in_process import next_state, train_round
 from torchbft.primitives.errors import DecodeError
 from torchbft.primitives.ids import PeerId
 from torchbft.primitives.runspec import NEW_OUTER, Outer, RunSpec
@@ -25,7 +26,7 @@ from torchbft.pytorch.links.base import RoundOutcome, RoundStart, TrainerHook
 from torchbft.pytorch.round.local_round import LocalRound, initial_state
 from torchbft.pytorch.solo import Slices
 from torchbft.pytorch.task import Task, TaskStep, build_model, evaluate
-from torchbft.tensors.advance import LedgerFields, advance, integer_median
+from torchbft.tensors.advance import integer_median
 from torchbft.tensors.aggregation import get
 from torchbft.tensors.agreement import agreement
 from torchbft.tensors.compression import get_codec
@@ -147,9 +148,7 @@ class _Cohort:
         data = self._task.train_set if shards is None else shards[peer]
         return _CohortMember(
             peer,
-            LocalRound(
-                model, [optimizer], (), self._run, start=self.state, hook=hook, traced=False
-            ),
+            LocalRound(model, [optimizer], (), self._run, start=self.state, hook=hook),
             TaskStep(self._task, model, optimizer, self._run, peer),
             Feed(data, self._run.training.batch_size, peer=peer),
             hook,
@@ -168,7 +167,10 @@ class _Cohort:
                     dense = update if isinstance(update, Update) else update.update()
                     publish(round, member.peer, dense.parameters_D)
         accepted = {peer for peer, _ in decoded}
-        self.state = self._aggregate(decoded) if checks else self._plain_mean(decoded)
+        if checks:
+            self.state = next_state(self._run, self.state, decoded, self._rule, self._f)
+        else:
+            self.state = self._plain_mean(decoded)
         for member in self._members:
             member.work.settle(RoundOutcome(round, member.peer in accepted, False, "", self.state))
 
@@ -180,12 +182,8 @@ class _Cohort:
         self, member: _CohortMember, round: int, positions: Sequence[int], *, checks: bool
     ) -> Update | PayloadReader | None:
         """Train one member and return its update, or None if the payload is undecodable."""
-        member.work.begin(RoundStart(round, positions, self.state))
-        for index, batch in enumerate(member.feed.batches(positions)):
-            if member.hook is not None and isinstance(batch, tuple | list) and len(batch) == 2:
-                batch = member.hook.batch(*batch)
-            member.step(batch, round=round, index=index, base=self.state.inner_step)
-            member.work.batch_done()
+        start = RoundStart(round, positions, self.state)
+        train_round(member.work, member.step, start, member.feed.batches(positions), member.hook)
         if not checks:
             update = member.work.update()
             return update if isinstance(update, Update) else None
@@ -193,17 +191,6 @@ class _Cohort:
             return member.work.codec.read(member.work.finish().payload, self.state.layout)
         except DecodeError:
             return None
-
-    def _aggregate(self, decoded: list[tuple[PeerId, Update | PayloadReader]]) -> AgreedState:
-        state, _ = advance(
-            self.state,
-            decoded,
-            rule=self._rule,
-            f=self._f,
-            outer=self._outer,
-            ledger=self._ledger(),
-        )
-        return state
 
     def _plain_mean(self, decoded: list[tuple[PeerId, Update | PayloadReader]]) -> AgreedState:
         layouts = [update.layout or self.state.layout for _, update in decoded]
@@ -227,18 +214,6 @@ class _Cohort:
             int_buffers_I=integer_median(buffer_rows("int_buffer", rows, before)),
             round=before.round + 1,
             inner_step=before.inner_step + self._run.training.inner_steps,
-        )
-
-    def _ledger(self) -> LedgerFields:
-        before = self.state
-        steps = self._run.training.inner_steps
-        return LedgerFields(
-            before.round + 1,
-            before.inner_step + steps,
-            0,
-            0,
-            before.membership_digest,
-            before.credit_digest,
         )
 
     def evaluate(self) -> tuple[float, float | None]:

@@ -15,6 +15,7 @@ from itertools import count
 import msgspec
 
 from torchbft.attacks.rollouts import RolloutAttack
+from torchbft.bench.in_process import next_state, train_round
 from torchbft.primitives import wire
 from torchbft.primitives.digests import sha256
 from torchbft.primitives.errors import DecodeError
@@ -29,9 +30,7 @@ from torchbft.pytorch.rl.sampling import complete
 from torchbft.pytorch.rl.task import Task
 from torchbft.pytorch.round.local_round import LocalRound, initial_state
 from torchbft.pytorch.task import TaskStep, build_model, evaluate
-from torchbft.tensors.advance import LedgerFields, advance
 from torchbft.tensors.aggregation import get
-from torchbft.tensors.pipeline import outer_optimizer_for
 from torchbft.tensors.state import AgreedState
 
 
@@ -110,7 +109,7 @@ def simulate_rl(
     for member in run.contributors:
         own = copy_policy(model)
         optimizer = task.build_optimizer(own)
-        work = LocalRound(own, [optimizer], (), run, start=state, traced=False)
+        work = LocalRound(own, [optimizer], (), run, start=state)
         learners[PeerId(member.name)] = work, TaskStep(task, own, optimizer, run, member.name)
     history: deque[AgreedState] = deque(maxlen=staleness + 1)
     for number in range(run.training.rounds):
@@ -118,16 +117,11 @@ def simulate_rl(
         history[0].load_into(pool.model)
         policy, updates = Policy(history[0].round, history[0].root()), []
         for name, (work, step) in learners.items():
-            work.begin(RoundStart(number, None, state))
-            for index, batch in enumerate(training_batches(pool.share(policy), run)):
-                step(batch, round=number, index=index, base=state.inner_step)
-                work.batch_done()
+            batches = training_batches(pool.share(policy), run)
+            train_round(work, step, RoundStart(number, None, state), batches)
             with suppress(DecodeError):  # an update with NaN
                 updates.append((name, work.codec.read(work.finish().payload, state.layout)))
-        steps = state.inner_step + run.training.inner_steps
-        fields = LedgerFields(number + 1, steps, 0, 0, state.membership_digest, state.credit_digest)
-        outer = outer_optimizer_for(run)
-        state, _ = advance(state, updates, rule=get(rule), f=f, outer=outer, ledger=fields)
+        state = next_state(run, state, updates, get(rule), f)
         for name, (work, _) in learners.items():
             work.settle(RoundOutcome(number, name in dict(updates), False, "", state))
     state.load_into(model)

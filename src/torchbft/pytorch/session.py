@@ -85,8 +85,7 @@ class Swarm:
             end of the run are not logged, since the caller is assumed to display them.
         progress: As for ``join``.
         metrics: As for ``join``.
-        replayable: The loop runs a ``Task``. Commit to a transcript of each round, and leave
-            seeding to the task.
+        replayable: The loop runs a ``Task``, which seeds its own batches.
         residual_folder: Where the error-feedback residual and the optimizers' state are saved.
             Defaults to ``folder``.
         local_round: Creates the object that turns a round's steps into an update.
@@ -178,7 +177,6 @@ class Swarm:
                 run,
                 start=initial,
                 hook=hook,
-                traced=replayable,
                 # Only rank 0 could read the file, and all ranks must take equal scheduler steps.
                 cadence_path=folder / SCHEDULER_CADENCE_FILE
                 if folder and share == (0, 1)

@@ -84,7 +84,7 @@ class Member:
     def restart(self, make=None):
         self.model = build(self.kind)
         self.optimizer = (make or OPTIMIZERS[self.kind])(self.model.parameters())
-        options = {"start": self.initial, "residual_folder": self.folder, "traced": False}
+        options = {"start": self.initial, "residual_folder": self.folder}
         self.work = LocalRound(self.model, [self.optimizer], (), self.run, **options)
         self.work.restore()
         self.work.resume(self.state)

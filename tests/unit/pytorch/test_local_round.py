@@ -1,4 +1,4 @@
-"""A round's contribution: its value, its transcript, and the residual that it leaves."""
+"""A round's contribution: its value, and the residual that it leaves."""
 
 from __future__ import annotations
 
@@ -181,9 +181,7 @@ def test_a_round_ends_with_the_agreed_model_loaded(points: TensorDataset, model:
     assert torch.equal(harness.state.layout.flatten(model).parameters_D, start_D)
 
 
-def test_the_transcript_root_depends_on_the_batches(
-    points: TensorDataset, model: nn.Module
-) -> None:
+def test_the_payload_depends_on_the_batches(points: TensorDataset, model: nn.Module) -> None:
     def root(*batches: tuple[Tensor, Tensor], **options: object) -> Contribution:
         fresh = nn.Sequential(nn.Linear(6, 8), nn.ReLU(), nn.Linear(8, 3))
         fresh.load_state_dict(model.state_dict())
@@ -194,19 +192,7 @@ def test_the_transcript_root_depends_on_the_batches(
     result = root(first, second)
     assert result == root(first, second)
     others = [root(second, first), root(first), root(first, first)]
-    assert len({result.trace_root, *(other.trace_root for other in others)}) == 4
     assert len({result.payload, *(other.payload for other in others)}) == 4
-
-
-def test_the_transcript_has_a_leaf_per_sixteen_optimizer_steps(
-    points: TensorDataset, model: nn.Module
-) -> None:
-    for accumulate, batches in ((1, 40), (2, 80)):
-        run = local_run(1, training={"accumulate": accumulate, "inner_steps": 40})
-        harness = Harness(model, run)
-        harness.round(*halves(points) * (batches // 2))
-        assert harness.work._transcript is not None
-        assert len(harness.work._transcript.leaves) == 1 + 2 + 1
 
 
 class ScalingHook:

@@ -21,7 +21,6 @@ from checks import raises
 from torchbft.primitives.errors import ConfigError, MisuseError
 from torchbft.pytorch.links.base import RoundStart, RunOver
 from torchbft.pytorch.round.local_round import initial_state, standard_tensor_defaults
-from torchbft.pytorch.round.transcript import LEAF_STEPS
 from torchbft.pytorch.session import Swarm
 from torchbft.pytorch.solo import SoloNode, local_run
 from torchbft.tensors.layout import StateLayout
@@ -489,12 +488,12 @@ def test_a_long_round_trains_under_another_default_device(
     points: TensorDataset, loop: Loop, request: pytest.FixtureRequest
 ) -> None:
     """The model has no buffers, and the empty buffer tensors must still be on the CPU."""
-    training = {"rounds": 1, "inner_steps": LEAF_STEPS, "batch_size": BATCH}
+    training = {"rounds": 1, "inner_steps": 16, "batch_size": BATCH}
     mine, run = nn.Linear(6, 3), local_run(1, training=training, data={"samples": 96})
     optimizer = sgd(mine)
     request.getfixturevalue("other_defaults")
     swarm = joined(WithStandardDefaults(run), mine, optimizer)
-    assert loop(swarm, mine, optimizer, points) == LEAF_STEPS
+    assert loop(swarm, mine, optimizer, points) == 16
 
 
 def test_join_rejects_a_model_that_members_cannot_agree_on(model: nn.Module) -> None:

@@ -59,9 +59,7 @@ class AuditedRound(LocalRound):
             hint = "use a torch.optim.Optimizer"
             raise ConfigError(what, where="[audit]", hint=hint, code="not-replayable")
         target.register_step_pre_hook(self._before_step)  # first, so that others see a substitute
-        super().__init__(
-            model, optimizers, (), run, **options | {"traced": False, "residual_folder": None}
-        )
+        super().__init__(model, optimizers, (), run, **options | {"residual_folder": None})
         if self.kept.copies.mirrors:
             what = f"{type(self.optimizer).__name__} keeps weights outside optimizer.state"
             hint = "use an optimizer that keeps its master weights in optimizer.state"
@@ -205,7 +203,7 @@ class AuditedRound(LocalRound):
         if self.substitute is not None:
             self._set_gradient(self.substitute)
 
-    def _trace_root(self, payload: bytes | memoryview, unsent_D: Tensor | None) -> bytes:
+    def _trace_root(self, unsent_D: Tensor | None) -> bytes:
         self.carry = {}
         for kind, values_D in zip(_VECTORS, (unsent_D, self._momentum_D), strict=True):
             if values_D is not None:

@@ -125,7 +125,7 @@ class NodeLink(Protocol):
         Args:
             round: The round's number on the ledger.
             payload: The encoded update. A memoryview is valid until ``outcome`` returns.
-            trace_root: The 32-byte Merkle root of the round's transcript.
+            trace_root: The 32-byte root of the round's transcript, or zeros without audits.
             local_root: Ignored; accepted for compatibility.
             seconds: How long the inner steps took.
         """

@@ -30,7 +30,6 @@ from torch import Tensor, nn
 from torch.optim import Optimizer
 from torch.optim.lr_scheduler import LRScheduler
 
-from torchbft.primitives.digests import payload_root
 from torchbft.primitives.errors import ConfigError
 from torchbft.primitives.filemap import MIN_MAPPED_BYTES, shared_buffer
 from torchbft.primitives.runspec import RunSpec
@@ -44,13 +43,6 @@ from torchbft.pytorch.round.local_tensors import LocalTensors, check_local_patte
 from torchbft.pytorch.round.model_sync import ModelSync
 from torchbft.pytorch.round.parameter_use import ParameterUse
 from torchbft.pytorch.round.residual_store import ResidualStore, RoundResidual
-from torchbft.pytorch.round.transcript import (
-    LEAF_STEPS,
-    TrainingTranscript,
-    inner_root,
-    model_root,
-    residual_root,
-)
 from torchbft.tensors.compression import Codec, PendingResidual, Residual
 from torchbft.tensors.compression.lowbit import LowBitCodec
 from torchbft.tensors.exact import all_finite
@@ -71,7 +63,7 @@ class Contribution:
     Attributes:
         payload: The encoded update. A large one is a view of memory that is shared with the node
             and reused in the next round.
-        trace_root: Merkle root of the round's transcript; zeros if none was recorded.
+        trace_root: The root of the round's transcript. Zeros in a run without audits.
         fault: Why the member should abstain instead of submitting; empty for a valid update.
         is_empty: The update contains no parameter.
     """
@@ -121,7 +113,6 @@ class LocalRound:
         run: The run's settings.
         start: The state before round 0.
         hook: Alters each update, to simulate an attacker.
-        traced: Commit to a transcript of each round.
         cadence_path: See ``InnerState``.
         residual_folder: Where to keep the residual, the optimizers' state and the local tensors for
             a restart. None keeps them only in memory.
@@ -141,7 +132,6 @@ class LocalRound:
         *,
         start: AgreedState,
         hook: TrainerHook | None = None,
-        traced: bool = True,
         cadence_path: Path | None = None,
         residual_folder: Path | None = None,
     ) -> None:
@@ -187,7 +177,7 @@ class LocalRound:
             if training.contribution == "pseudo_gradient"
             else GradientWatch(optimizers, start.layout, model)
         )
-        self._sync, self._traced = ModelSync(model), traced and not training.is_overlapped
+        self._sync = ModelSync(model)
         self._ahead: HeadStart | None = None
         self._state, self._round, self.batches = start, 0, 0
         self._origin = start
@@ -199,7 +189,6 @@ class LocalRound:
         self._submitted: RoundResidual | None = None
         """The round whose outcome is not known yet."""
         self.residual_store = ResidualStore(residual_folder, run.run_id)
-        self._transcript: TrainingTranscript | None = None
         self._buffer: memoryview | None = None
         self._is_unshifted = False
         self._discards = DiscardWarnings(run, self.codec)
@@ -323,9 +312,6 @@ class LocalRound:
         self.kept.copies.release()
         if self._gradients is not None:
             self._gradients.clear()
-        self._transcript = (
-            TrainingTranscript(start.round, start.state.root()) if self._traced else None
-        )
 
     def _start_steps(self) -> None:
         self.batches = 0
@@ -354,12 +340,8 @@ class LocalRound:
         self._inner.fall_back()
 
     def batch_done(self) -> None:
-        """Count a batch, and extend the transcript every ``LEAF_STEPS`` inner steps."""
+        """Count a batch."""
         self.batches += 1
-        step, rest = divmod(self.batches, self._training.accumulate)
-        if self._transcript is not None and rest == 0 and step % LEAF_STEPS == 0:
-            with standard_tensor_defaults():
-                self._transcript.step(step, self._model_root(), inner_root(self._inner.optimizers))
 
     @standard_tensor_defaults()
     def finish(self) -> Contribution:
@@ -396,7 +378,7 @@ class LocalRound:
         if unsent_D is not None or self._residual is not None:
             self.residual_store.submit(self._submitted)
         return Contribution(
-            payload, self._trace_root(payload, unsent_D), is_empty=not layout.parameter_count
+            payload, self._trace_root(unsent_D), is_empty=not layout.parameter_count
         )
 
     @standard_tensor_defaults()
@@ -495,19 +477,8 @@ class LocalRound:
         residual_D = self._residual.values_D if self._residual else None
         self.residual_store.settle(RoundResidual(round, self._sent, residual_D), accepted=accepted)
 
-    def _model_root(self) -> bytes:
-        layout = self._state.layout
-        live = layout.tensors_of(self.model)
-        names = (name for name in layout.specs if name in layout.slices or live[name].requires_grad)
-        return model_root({name: live[name] for name in names})
-
-    def _trace_root(self, payload: bytes | memoryview, unsent_D: Tensor | None) -> bytes:
-        if self._transcript is None:
-            return bytes(32)
-        before = residual_root(self._residual.values_D if self._residual else None)
-        after = residual_root(unsent_D)
-        end = self._model_root()
-        return self._transcript.finish(self.batches, end, before, after, payload_root(payload))
+    def _trace_root(self, unsent_D: Tensor | None) -> bytes:
+        return bytes(32)
 
 
 def _sent_error(pending: PendingResidual, update: Update, layout: StateLayout) -> str | None:

@@ -100,7 +100,7 @@ def test_arriving_bytes_delay_a_suspension_but_not_the_exclusion(version):
     harness = with_huge_openings(version, rate=10**6)
     assert silences(harness) == []
     counted = [number for number, names in harness.sets.decided.items() if "d" in names]
-    assert max(counted) == (7 if version == 3 else 21)
+    assert max(counted) == (8 if version == 3 else 21)
 
 
 @both_versions

@@ -1,16 +1,18 @@
 """Optional features: their genesis, their hooks in the transition function, and the draws."""
 
+from contextlib import ExitStack
+
 import pytest
 from msgspec.structs import asdict, replace
 
 from round_world import World
-from torchbft.primitives.wire import encode
-from torchbft.protocols.round.features.audit.records import AuditSettings
+from torchbft.primitives.features import Feature, registered
+from torchbft.primitives.wire import Wire, encode
 from torchbft.protocols.round.ledger import messages as m
-from torchbft.protocols.round.ledger import rules as features
 from torchbft.protocols.round.ledger.draws import SecretsOpened
 from torchbft.protocols.round.ledger.events import RoundDecided
 from torchbft.protocols.round.ledger.outcomes import delivered
+from torchbft.protocols.round.ledger.rules import FeatureRules, Restriction, Right
 from torchbft.protocols.round.ledger.state import (
     FeaturedGenesis,
     RoundPhase,
@@ -20,18 +22,23 @@ from torchbft.protocols.round.ledger.state import (
 )
 
 
+class Probe(Wire, frozen=True, tag="probe"):
+    pass
+
+
 @pytest.fixture
-def featured(monkeypatch):
+def featured():
     def build(n=4, rounds=8, **hooks):
-        rules = features.FeatureRules(**{"on_events": lambda state, _: (state, []), **hooks})
-        monkeypatch.setitem(features.RULES, AuditSettings, rules)
+        rules = FeatureRules(settings=(Probe,), from_run=lambda run: [], **hooks)
+        feature = Feature("probe", "probe", lambda run: False, parts={"ledger": rules})
+        stack.enter_context(registered(feature))
         world = World(n, rounds=rounds, version=2)
-        settings = AuditSettings(0, 1, 1, False, False, 1)
-        world.genesis = FeaturedGenesis(**asdict(world.genesis), features=(settings,))
+        world.genesis = FeaturedGenesis(**asdict(world.genesis), features=(Probe(),))
         world.state = genesis_state(world.genesis)
         return world.start()
 
-    return build
+    with ExitStack() as stack:
+        yield build
 
 
 def test_genesis_and_state_survive_a_snapshot(featured):
@@ -51,7 +58,9 @@ def test_a_run_without_the_feature_never_calls_its_hooks(featured):
 
 
 def test_members_are_left_out_only_while_enough_updates_remain(featured):
-    world = featured(left_out=lambda state: ["peer-2", "peer-0"])
+    names = ("peer-2", "peer-0")
+    barred = [Restriction(name, Right.AGGREGATED, "suspended", "") for name in names]
+    world = featured(restrictions=lambda state: barred)
     world.play_round(0)
     (event,) = world.events_of(RoundDecided)
     decided = world.state.round_of(0)

@@ -2,19 +2,20 @@
 
 from dataclasses import MISSING, fields
 from dataclasses import replace as replace_field
-from typing import get_args
 
 import pytest
 
 from round_world import World
 from torchbft.protocols.round.ledger import messages as m
-from torchbft.protocols.round.ledger.kinds import CONVICTABLE, KINDS
+from torchbft.protocols.round.ledger.kinds import CONVICTABLE, KINDS, all_kinds
 from torchbft.protocols.round.ledger.rules import Role, StatementKind
 from torchbft.protocols.round.ledger.validation import tx_error
 
 
 def test_every_statement_has_a_row() -> None:
-    assert set(KINDS) == set(get_args(m.Statement)) == set(m._Header.__subclasses__())
+    rows = set(all_kinds())
+    declared = m.Statement.__subclasses__()
+    assert rows == {kind for kind in declared if kind.__module__.startswith("torchbft.")}
 
 
 def test_no_column_has_a_default() -> None:
@@ -43,7 +44,7 @@ def test_validation_follows_the_table(column: dict, monkeypatch: pytest.MonkeyPa
     world = World().start()
     tx = world.commit("peer-0", 0)
     assert tx_error(tx, world.state) is None
-    monkeypatch.setitem(KINDS, m.Commitment, replace_field(KINDS[m.Commitment], **column))
+    monkeypatch.setitem(all_kinds(), m.Commitment, replace_field(KINDS[m.Commitment], **column))
     assert tx_error(tx, world.state) is not None
 
 

@@ -56,7 +56,7 @@ def test_a_declaration_can_only_lower_the_steps_of_its_author_from_the_next_roun
 
 def test_a_declaration_is_invalid_in_other_runs() -> None:
     for world in (World(version=2).start(), paced(adaptive=False, overlap=True)):
-        assert "adaptive_steps" in tx_error(pace(world, "peer-0", 3), world.state)
+        assert "does not enable" in tx_error(pace(world, "peer-0", 3), world.state)
 
 
 @pytest.mark.parametrize("overlap", [False, True])

@@ -58,9 +58,8 @@ def test_learners_train_on_distinct_batches_within_the_staleness_bound(bound):
     ]
     assert len(set(seeds)) == len(seeds) == len(harness.closed(TicketOutcome.PASSED)) == 24
     assert queries.suspended(state) == ()
-    harness.part(Rollouts).trained.append(
-        ("l0", 3, [Order(Ticket(0, "w0", bytes(32), 0), Policy(1, bytes(32)))])
-    )
+    stale = Order(Ticket(0, "w0", bytes(32), 0), Policy(1, bytes(32)))
+    harness.part(Rollouts).check_training("l0", [stale])
     assert len(harness.violations()) == 1
 
 

@@ -72,7 +72,7 @@ def test_a_healthy_round_takes_three_blocks(n: int) -> None:
     assert sorted(run.decided) == [0, 1, 2, 3]
     assert not run.accusations.suspected
     ready_block, last_root_block, slack = 1, 1, 1
-    assert len(run.events) <= ready_block + 3 * 4 + last_root_block + slack
+    assert len(run.blocks) <= ready_block + 3 * 4 + last_root_block + slack
 
 
 @pytest.mark.parametrize("attack", ATTACKS)

@@ -36,7 +36,6 @@ TRICKS = ("cheat", "accuse", "shield", "stall", "hide", "shirk")
 """An attacker may cheat in training, fail honest members, pass its accomplices, never open, name an
 opening that it never serves, and never judge."""
 
-_WHILE_OPEN = 2**62
 _STATES, _CARRY = sha256("sim/states"), sha256("sim/carry")
 _WITNESS = commitments.encode_witness([2.0, 1.5, 1.25, 1.125])
 
@@ -68,8 +67,9 @@ class Audits(JobPart):
         self.tricks: dict[str, set[str]] = {}
         self.cheats = cheats or (lambda claim: "cheat" in self.tricks.get(claim.member, ()))
         self._plans: dict[PeerId, io.AuditPlan] = {}
-        self._barred: dict[str, range] = {}
-        """The rounds in which each member that failed, or is disputed, must be left out."""
+        self._failed: dict[str, int] = {}
+        self._disputed: dict[str, int] = {}
+        """The round from which a member must be left out, until it passes or its dispute ends."""
 
     @staticmethod
     def enable(run: RunSpec, random: Random) -> RunSpec:
@@ -167,14 +167,16 @@ class Audits(JobPart):
             if isinstance(event, RoundDecided) and (decided := state.round_of(event.round)):
                 authors = [item.author for item in event.accepted]
                 for name in authors if len(authors) > decided.m_min else ():
-                    if event.round in self._barred.get(name, ()):
+                    starts = (x[name] for x in (self._failed, self._disputed) if name in x)
+                    if any(start <= event.round for start in starts):
                         self.violations.append(f"{name} was caught, but counts in {event.round}")
             elif isinstance(event, AuditClosed):
                 self._check_verdict(event)
+                self._disputed.pop(event.case.member, None)
                 if event.outcome == AuditOutcome.FAILED:
-                    self._barred[event.case.member] = range(now + 1, now + window)
-                elif self._barred.get(event.case.member, range(0)).stop == _WHILE_OPEN:
-                    del self._barred[event.case.member]
+                    self._failed.setdefault(event.case.member, now + 1)
+                elif event.outcome in (AuditOutcome.PASSED, AuditOutcome.CLEARED):
+                    self._failed.pop(event.case.member, None)
             elif isinstance(event, AuditUnanswered):
                 name, number = event.case.member, event.case.round
                 if name in self.harness.honest and self.is_after_healing(number):
@@ -182,7 +184,7 @@ class Audits(JobPart):
         for case in extension(state, AuditState).cases if self.harness.run.version > 2 else ():
             is_withheld = not self.tricks.get(case.member, set()).isdisjoint(("hide", "stall"))
             if case.stage == Stage.DISPUTE and is_withheld and case.auditor in self.harness.honest:
-                self._barred.setdefault(case.member, range(now + 2 * window, _WHILE_OPEN))
+                self._disputed.setdefault(case.member, now + 2 * window)
 
     def _check_verdict(self, closed: AuditClosed) -> None:
         case, has_cheated = closed.case, self.cheats(closed.case.claim)

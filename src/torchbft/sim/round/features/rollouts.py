@@ -97,7 +97,7 @@ class Rollouts(JobPart):
     def on_effect(self, peer: PeerId, effect: Effect) -> bool:
         """Carry out a plan, and check the batches of a round that begins."""
         if isinstance(effect, StartTraining):
-            self._check_training(peer, [self._orders[number] for number in effect.batches or ()])
+            self.check_training(peer, [self._orders[number] for number in effect.batches or ()])
         if not isinstance(effect, io.RolloutPlan):
             return False
         if (before := self._plans.get(peer, effect).order) != effect.order:
@@ -106,7 +106,8 @@ class Rollouts(JobPart):
         self._carry_out(peer)
         return True
 
-    def _check_training(self, peer: PeerId, orders: list[Order]) -> None:
+    def check_training(self, peer: PeerId, orders: list[Order]) -> None:
+        """Check that a learner trains only on fresh batches that it found correct."""
         assert isinstance(self.harness.run.rl, Rl)
         now = queries.version(self.harness.application(peer).state)
         self.trained.append((peer, now, orders))

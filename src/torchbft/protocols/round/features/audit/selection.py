@@ -152,7 +152,8 @@ def _exempt(state: LedgerState, standings: dict[str, Standing], number: int) -> 
     An update that was aggregated is not exempt, or a member would fall silent just for its draw.
     """
     audited = Counter(case.member for case in audits(state).cases)
-    counted = {name for name in marks(state).accepted if audited[name] < MAX_OPEN_AUDITS}
+    most = MAX_OPEN_AUDITS * len(standings)  # more than can pile up before a suspension
+    counted = {name for name in marks(state).accepted if audited[name] < most}
     resting = (
         one.name
         for one in standings.values()

@@ -1,0 +1,49 @@
+"""The two halves of a round without nodes, for experiments that train their members in turn."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Sequence
+
+from torchbft.primitives.ids import PeerId
+from torchbft.primitives.runspec import RunSpec
+from torchbft.pytorch.data import Batch
+from torchbft.pytorch.hooks import TrainBatch
+from torchbft.pytorch.links.base import RoundStart, TrainerHook
+from torchbft.pytorch.round.local_round import LocalRound
+from torchbft.tensors.advance import LedgerFields, advance
+from torchbft.tensors.aggregation import Rule
+from torchbft.tensors.compression.reader import PayloadReader
+from torchbft.tensors.pipeline import outer_optimizer_for
+from torchbft.tensors.state import AgreedState
+from torchbft.tensors.update import Update
+
+
+def train_round(
+    work: LocalRound,
+    step: TrainBatch,
+    start: RoundStart,
+    batches: Iterable[Batch],
+    hook: TrainerHook | None = None,
+) -> None:
+    """Begin a member's round, and train its batches. An attacker's ``hook`` may alter them."""
+    work.begin(start)
+    for index, batch in enumerate(batches):
+        if hook is not None and isinstance(batch, tuple | list) and len(batch) == 2:
+            batch = hook.batch(*batch)
+        step(batch, round=start.round, index=index, base=start.state.inner_step)
+        work.batch_done()
+
+
+def next_state(
+    run: RunSpec,
+    state: AgreedState,
+    updates: Sequence[tuple[PeerId, Update | PayloadReader]],
+    rule: Rule,
+    f: int,
+) -> AgreedState:
+    """Return the state after a round with these updates."""
+    steps = state.inner_step + run.training.inner_steps
+    fields = LedgerFields(
+        state.round + 1, steps, 0, 0, state.membership_digest, state.credit_digest
+    )
+    return advance(state, updates, rule=rule, f=f, outer=outer_optimizer_for(run), ledger=fields)[0]
