@@ -228,7 +228,8 @@ def compatibility() -> Iterator[str]:
     """Generate ``compatibility.md``."""
     named = {feature.name: feature for feature in features()}
     found = {(x.name, one.other): one for x in named.values() for one in x.conflicts}
-    main = [x for x in named.values() if x.parts or x.conflicts]
+    shown = [x for x in named.values() if x.name != "chain"]
+    main = [x for x in shown if x.parts or x.conflicts]
 
     def cell(first: str, second: str) -> str:
         if one := found.get((first, second)) or found.get((second, first)):
@@ -239,9 +240,9 @@ def compatibility() -> Iterator[str]:
     yield (
         'A run file with a pair that is marked "no" or "not yet" is rejected. "No" follows from the'
         ' methods\nthemselves, and "not yet" is possible but not implemented. `[chain]` needs'
-        " `[stake]`."
+        " `[stake]`,\nand so has its conflicts."
     )
-    rows = [[markdown(x.setting), *(cell(x.name, y.name) for y in main)] for x in named.values()]
+    rows = [[markdown(x.setting), *(cell(x.name, y.name) for y in main)] for x in shown]
     yield table(["", *(x.name.replace("_", " ") for x in main)], rows)
     yield "## Reasons"
     rows = [
