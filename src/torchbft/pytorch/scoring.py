@@ -9,6 +9,8 @@ Shape suffix: D parameter values.
 
 from __future__ import annotations
 
+import logging
+import math
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from functools import partial
@@ -20,11 +22,13 @@ import torch
 from torch import Tensor, nn
 
 from torchbft.node.credit import SCORE_JOB, ScoreRequest
-from torchbft.primitives.errors import MisuseError, StorageError
+from torchbft.primitives.errors import DecodeError, MisuseError, StorageError
+from torchbft.primitives.printable import printable_record
 from torchbft.primitives.runspec import RunSpec
 from torchbft.primitives.wire import decode
 from torchbft.protocols.credit.scores import encode_scores, normalize_gains
 from torchbft.protocols.round.assignment import Slice, sample_indices
+from torchbft.pytorch.blame import blaming_sender
 from torchbft.pytorch.data import Batch, Feed, MapStyle
 from torchbft.pytorch.jobs import JobLink, JobSteps
 from torchbft.pytorch.links.base import NodeLink
@@ -47,6 +51,9 @@ FORWARDS_PER_BATCH = 3
 MIN_BATCHES, MAX_BATCHES = 2, 16
 CANDIDATES = 8
 """Samples drawn for each one that is needed, so that enough remain outside the round's own."""
+
+_log = logging.getLogger(__name__)
+_log.addFilter(printable_record)
 
 
 def scoring_batches(run: RunSpec, updates: int) -> int:
@@ -118,7 +125,8 @@ class UpdateScorer:
     ) -> tuple[int, ...] | None:
         """Return each update's score, or None if the loss does not respond to most of them.
 
-        This changes the state of torch's global generators.
+        An update on which the loss raises gets the lowest score. An error at ``base``, or a local
+        one, is raised instead. This changes the state of torch's global generators.
 
         Args:
             base: The state that the round started from.
@@ -139,11 +147,16 @@ class UpdateScorer:
         gains: list[float] = []
         with self._borrowed(base, live):
             before = self._evaluate(base, live, None, batches, number)
-            for part in parts:
+            for author, part in zip(updates, parts, strict=True):
                 if part.values_D is None:
                     gains.append(0.0)
                     continue
-                gain = before - self._evaluate(base, live, part.values_D, batches, number)
+                try:
+                    with blaming_sender("the loss cannot be evaluated", code="update-not-scorable"):
+                        gain = before - self._evaluate(base, live, part.values_D, batches, number)
+                except DecodeError as error:
+                    _log.warning("the update of %s gets the lowest score: %s", author, error.what)
+                    gain = -math.inf
                 gains.append(gain / part.copies if gain > 0 else gain)
         return normalize_gains(gains)
 
