@@ -23,6 +23,7 @@ from torchbft.protocols.round.rollouts.records import (
     prompt_indices,
     prompts_per_batch,
 )
+from torchbft.pytorch.blame import blaming_sender, is_local
 from torchbft.pytorch.rl.grpo import Group
 from torchbft.pytorch.rl.sampling import Steps, Tokens, complete, forward
 from torchbft.pytorch.rl.task import Task, rewards_of, sampler_of, tokens_of
@@ -90,7 +91,11 @@ class Rollouts:
         return RolloutBatch(self.order, tuple(completions), tuple(rewards))
 
     def verify(self, data: bytes, tolerance: float) -> Steps[Checked]:
-        """Check untrusted bytes, cheapest checks first. Only the task's own errors are raised."""
+        """Check untrusted bytes, cheapest checks first.
+
+        A batch on which the policy, the tokenizer or the reward raises is rejected. The error is
+        raised instead if it is local, or if the task does not work without that batch either.
+        """
         if not data or len(data) > self._limit:
             return Checked(
                 "oversized" if data else "empty", f"it must have 1 to {self._limit} bytes"
@@ -101,15 +106,25 @@ class Rollouts:
             return Checked("malformed", f"{error.what!r:.100}")
         if (problem := self._shape_error(batch)) is not None:
             return problem
-        margins_BL, log_probs_BL = yield from self.sampler.check(
-            self.model, self._prompts, self.order.ticket.seed, batch.completions
-        )
+        ticket = self.model, self._prompts, self.order.ticket.seed
+        try:
+            with blaming_sender("the policy fails on its tokens", code="bad-rollouts"):
+                margins_BL, log_probs_BL = yield from self.sampler.check(*ticket, batch.completions)
+        except DecodeError as error:
+            honest = yield from self.sampler.generate(*ticket)
+            yield from self.sampler.check(*ticket, honest)  # raises if the policy is at fault
+            return Checked("malformed", error.what)
         margin = float(margins_BL.max())
         if margin > tolerance:
             count, total = int((margins_BL > tolerance).sum()), sum(map(len, batch.completions))
             what = f"{count} of {total} tokens are not the sampler's, by up to {margin:.2g}"
             return Checked("wrong-tokens", f"{what} (tolerance {tolerance:g})", margin=margin)
-        rewards = rewards_of(self._task, self._items, batch.completions)
+        try:
+            with blaming_sender("it claims a reward that cannot be computed", code="bad-rollouts"):
+                rewards = rewards_of(self._task, self._items, batch.completions)
+        except DecodeError as error:
+            self._require_any_reward(batch.completions)
+            return Checked("wrong-reward", error.what, margin=margin)
         for claimed, own in zip(batch.rewards, rewards, strict=True):
             if not math.isclose(claimed, own, rel_tol=REWARD_TOLERANCE, abs_tol=REWARD_TOLERANCE):
                 what = f"it claims a reward of {claimed:g} where this learner gets {own:g}"
@@ -131,6 +146,17 @@ class Rollouts:
             Group(prompt, completions[own], rewards_B[own], log_probs_BL[own])
             for prompt, own in zip(self._prompts, rows, strict=True)
         ]
+
+    def _require_any_reward(self, completions: Sequence[Tokens]) -> None:
+        """Raise the task's error if it can reward none of the sampler's own completions."""
+        for row, tokens in enumerate(completions):
+            try:
+                rewards_of(self._task, [self._items[row // self.sampler.group_size]], [tokens])
+            except Exception as error:
+                if is_local(error) or row == len(completions) - 1:
+                    raise
+            else:
+                return
 
     def _shape_error(self, batch: RolloutBatch) -> Checked | None:
         sampler, completions = self.sampler, batch.completions

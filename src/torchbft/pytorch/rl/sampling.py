@@ -150,8 +150,8 @@ class Sampler:
         return [index * size + sample for index in chunk for sample in range(size)]
 
     def _scores(self, logits_BV: Tensor, seed: bytes, chunk: Sequence[int], at: int) -> Tensor:
-        if logits_BV.isnan().any():
-            what, hint = "its logits contain NaN", "lower the learning rate"
+        if not logits_BV.amax(-1).isfinite().all():  # margins would be NaN, and pass any tolerance
+            what, hint = "its logits contain NaN or Inf", "lower the learning rate"
             raise ConfigError(what, where="the policy", hint=hint, code="bad-policy-output")
         blocks = [index * self.max_new_tokens + at for index in chunk]
         noise_BV = gumbel_noise(seed, blocks, self.group_size * logits_BV.shape[1])
