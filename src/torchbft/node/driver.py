@@ -358,8 +358,9 @@ class PeerHost:
         self._node.emit(peers.PeerSuspected(peer, fault or "misbehaviour", reason))
 
     def _on_stored(self, sender: PeerId | None, root: bytes) -> None:
-        """Handle a completed download, which is either a state copy or an update."""
-        if not self._effects.stopped and not self._model.state_sync.on_stored(root):
+        """Handle a completed download in every service: a peer can name any root as its own."""
+        if not self._effects.stopped:
+            self._model.state_sync.on_stored(root)
             self._payloads.validate(root)
             self._audits.on_stored(root)
             self._rollouts.on_stored(root)

@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 from typing import Any
+from unittest.mock import Mock
 
 import msgspec
 import pytest
 import torch
 
+from torchbft.node.driver import PeerHost
 from torchbft.node.state_sync.protocol import StateOffered, StateSyncProtocol, StateWanted
 from torchbft.primitives.errors import StorageError
 from torchbft.primitives.ids import PeerId, Round
@@ -236,3 +238,12 @@ def test_the_start_state_is_requested_as_round_0(holder: Any, initial: AgreedSta
     asked = request(StateSyncProtocol(None, None), -1, initial.root(), [A])[0][1]  # type: ignore[arg-type]
     assert decode(asked, StateWanted) == StateWanted(0, initial.root())
     assert isinstance(server.on_message(C, asked), bytes)
+
+
+def test_a_payload_that_a_holder_offers_as_the_state_still_reaches_its_own_service() -> None:
+    host, root = Mock(), b"u" * 32
+    host._effects.stopped = False
+    PeerHost._on_stored(host, A, root)
+    for service in (host._model.state_sync, host._audits, host._rollouts):
+        service.on_stored.assert_called_once_with(root)
+    host._payloads.validate.assert_called_once_with(root)

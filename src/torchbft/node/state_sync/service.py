@@ -98,8 +98,8 @@ class StateSyncService:
         job = loop.run_in_executor(self._copier, self._protocol.on_message, sender, message)
         job.add_done_callback(answered)
 
-    def on_stored(self, root: bytes) -> bool:
-        """Adopt a completed download if it is an offered state, and return whether it was one."""
+    def on_stored(self, root: bytes) -> None:
+        """Adopt a completed download if it is an offered state."""
 
         def checked(error: str | None) -> None:
             if error is None:
@@ -107,11 +107,9 @@ class StateSyncService:
             else:
                 self._node.notice(f"discarded a fetched state: {error}", logging.WARNING)
 
-        if not self._protocol.expects(root):
-            return False
-        self._is_replaying = True
-        self._node.effects.in_thread(lambda: self._protocol.adopt(root), checked)
-        return True
+        if self._protocol.expects(root):
+            self._is_replaying = True
+            self._node.effects.in_thread(lambda: self._protocol.adopt(root), checked)
 
     def close(self) -> None:
         """Stop retrying, and wait for a copy that is being written."""
