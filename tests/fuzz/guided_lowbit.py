@@ -1,49 +1,52 @@
-"""Fuzz the decoders of ``mask`` and ``sparseloco`` with coverage guidance. CI does not run this.
+"""Fuzz one decoder of peer data, and its consumer, with coverage guidance. CI does not run this.
 
     pip install atheris
-    PYTHONPATH=tests/support python tests/fuzz/guided_lowbit.py build/corpus -max_total_time=120
+    PYTHONPATH=tests/support python tests/fuzz/guided_lowbit.py TARGET -max_total_time=60
 
-The first argument is the corpus directory, and the others go to libFuzzer. The first byte of an
-input selects the codec and the tensors, and whether the rest is a payload or only its parameter
-section.
+Without arguments it lists the targets. The arguments after the target go to libFuzzer. The corpus
+and the failing inputs are kept in build/fuzz/TARGET. Pass a failing input's path to replay it.
 """
 
 from __future__ import annotations
 
-import itertools
+import logging
+import random
 import sys
 from pathlib import Path
 
 import atheris
-import torch
 
-with atheris.instrument_imports(include=["torchbft.tensors.compression"]):
-    import lowbit_payloads as payloads
+from fuzz_input import Choices
 
-CASES = list(itertools.product(payloads.NAMES, range(len(payloads.LAYOUTS)), (False, True)))
+with atheris.instrument_imports(include=["torchbft"]):
+    import test_fuzz_gossip as gossip
+
+    from fuzz_targets import INPUT_BYTES, TARGETS
+
+GOSSIP = {
+    "gossip": gossip.test_no_message_makes_a_member_raise_or_stall,
+    "mixing": gossip.test_a_payload_is_rejected_or_mixes_to_a_finite_model,
+}
+CHECKS = {
+    **{name: lambda data, one=one: one(Choices(data)) for name, one in TARGETS.items()},
+    **{name: test.hypothesis.fuzz_one_input for name, test in GOSSIP.items()},
+}
 
 
-def check(data: bytes) -> None:
-    name, index, is_section = CASES[int.from_bytes(data[:1]) % len(CASES)]
-    layout, payload = payloads.LAYOUTS[index], data[1:]
-    if is_section:
-        update = payloads.update_of(torch.zeros(layout.parameter_count), layout)
-        payload = payloads.framed(name, payload, update)
-    if reader := payloads.read_checked(name, payload):
-        payloads.check_influence(name, reader)
-
-
-def write_seeds(corpus: Path) -> None:
+def main(name: str, *options: str) -> None:
+    corpus = Path("build/fuzz", name, "corpus")
     corpus.mkdir(parents=True, exist_ok=True)
-    for number, (name, index, is_section) in enumerate(CASES):
-        payload = payloads.valid_payload(name, index)
-        body = payloads.section_of(payload, payloads.LAYOUTS[index]) if is_section else payload
-        (corpus / f"seed-{number}").write_bytes(bytes([number]) + body)
+    size = INPUT_BYTES * (1 if name in TARGETS else 16)  # hypothesis discards many bytes
+    for seed in range(8):
+        (corpus / f"seed-{seed}").write_bytes(random.Random(seed).randbytes(size))
+    inputs = [] if any(not option.startswith("-") for option in options) else [str(corpus)]
+    logging.disable(logging.WARNING)
+    arguments = [sys.argv[0], f"-artifact_prefix={corpus.parent}/", *inputs, *options]
+    atheris.Setup(arguments, CHECKS[name])
+    atheris.Fuzz()
 
 
 if __name__ == "__main__":
-    if not sys.argv[1:]:
-        sys.exit(__doc__)
-    write_seeds(Path(sys.argv[1]))
-    atheris.Setup(sys.argv, check)
-    atheris.Fuzz()
+    if not sys.argv[1:] or sys.argv[1] not in CHECKS:
+        sys.exit(f"{__doc__}\nTargets: {', '.join(CHECKS)}")
+    main(*sys.argv[1:])
