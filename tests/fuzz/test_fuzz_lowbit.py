@@ -1,7 +1,7 @@
 """Fuzz ``mask`` and ``sparseloco``.
 
 Any tensor encodes to a payload that decodes, and any bytes decode to a canonical update or raise
-DecodeError, in bounded memory. ``guided_lowbit.py`` applies the same checks with coverage guidance.
+DecodeError, in bounded memory. ``guided.py`` applies the same checks with coverage guidance.
 
 Shape suffix: D parameter values.
 """

@@ -340,8 +340,9 @@ class PeerHost:
         self._node.emit(peers.PeerSuspected(peer, fault or "misbehaviour", reason))
 
     def _on_stored(self, sender: PeerId | None, root: bytes) -> None:
-        """Handle a completed download, which is a state copy, an update or a feature's blob."""
-        if not self._effects.stopped and not self._model.state_sync.on_stored(root):
+        """Handle a completed download in every service: a peer can name any root as its own."""
+        if not self._effects.stopped:
+            self._model.state_sync.on_stored(root)
             self._payloads.validate(root)
             for service in self._features:
                 service.on_stored(root)

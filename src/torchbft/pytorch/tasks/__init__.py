@@ -1,5 +1,7 @@
 """The built-in tasks, which are imported on demand by name."""
 
+from typing import TYPE_CHECKING  # noqa: F401  (released programs could import it from here)
+
 from torchbft.pytorch.task import get_task
 from torchbft.runfile.builtin_tasks import DEFAULT_LANGUAGE_MODEL, names
 
