@@ -5,6 +5,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
+from cometbft_chain import ChainBuilder
 from torchbft.primitives.errors import DecodeError
 from torchbft.primitives.evidence import Evidence
 from torchbft.primitives.ids import PeerId
@@ -26,7 +27,6 @@ from torchbft.protocols.cometbft.messages import (
     address_of,
     decode_record,
 )
-from torchbft.sim.cometbft_chain import ChainBuilder
 
 KEYS = [SigningKey.derive(bytes(32), f"fuzz/{i}") for i in range(4)]
 GENESIS = Genesis(

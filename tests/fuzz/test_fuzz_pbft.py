@@ -7,6 +7,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
+from pbft_scripted import ScriptedValidators
 from torchbft.primitives.errors import DecodeError
 from torchbft.primitives.evidence import Evidence
 from torchbft.primitives.ids import Height
@@ -30,7 +31,6 @@ from torchbft.protocols.pbft.messages import (
     decode_vote_record,
 )
 from torchbft.protocols.pbft.state import Finalized, PbftAccusation
-from torchbft.sim.pbft.scripted import ScriptedValidators
 
 NET = ScriptedValidators()
 BLOCK = NET.block(b"tx", b"another")

@@ -15,6 +15,7 @@ import msgspec
 import pytest
 import torch
 
+from cometbft_chain import ChainBuilder
 from torchbft.attacks import registry
 from torchbft.attacks.protocol.byzantine_peer import peer_builder
 from torchbft.cometbft.genesis import chain_genesis
@@ -42,7 +43,6 @@ from torchbft.protocols.pbft.messages import decode_finalized
 from torchbft.protocols.peer import PbftPeer, create_application
 from torchbft.protocols.round.ledger.state import RoundPhase as LedgerPhase
 from torchbft.protocols.round.roles import interface
-from torchbft.sim.cometbft_chain import ChainBuilder
 from torchbft.sim.runtime.cluster import Cluster, Records
 from torchbft.sim.runtime.network import Network, NetworkConditions
 from torchbft.storage.checkpoints import CheckpointStore

@@ -8,6 +8,7 @@ import msgspec
 import pytest
 
 from checks import raises
+from cometbft_chain import ChainBuilder
 from torchbft.cometbft.rpc.responses import parse_record
 from torchbft.primitives.errors import DecodeError
 from torchbft.primitives.ids import PeerId
@@ -31,7 +32,6 @@ from torchbft.protocols.cometbft.messages import (
     Timestamp,
     decode_record,
 )
-from torchbft.sim.cometbft_chain import ChainBuilder
 
 Chain = tuple[ChainRecord, ...]
 replace = msgspec.structs.replace

@@ -13,6 +13,7 @@ import pytest
 from kvstore_chain import genesis_of
 
 from checks import raises
+from cometbft_chain import ChainBuilder
 from torchbft.cometbft.rpc.responses import (
     parse_commit,
     parse_heights,
@@ -36,7 +37,6 @@ from torchbft.protocols.cometbft.messages import (
     Timestamp,
     decode_record,
 )
-from torchbft.sim.cometbft_chain import ChainBuilder
 from torchbft.storage.wal import AppendLog, read_log
 
 CHAIN_ID = "chain-qgplkr"

@@ -15,9 +15,9 @@ import pytest
 from cryptography.exceptions import InvalidSignature
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PublicKey
 
+from cometbft_chain import crafted_signature
 from torchbft.primitives.keys import SigningKey, verify_bare
 from torchbft.primitives.zip215 import verify_cofactored, verify_zip215
-from torchbft.sim.cometbft_chain import crafted_signature
 
 DATA = Path(__file__).resolve().parents[2] / "data" / "ed25519_edges.json.gz"
 EDGES = [

@@ -14,6 +14,8 @@ from pathlib import Path
 
 import pytest
 
+from pbft_harness import PbftCluster
+from pbft_scripted import ScriptedValidators
 from torchbft.primitives.ids import Height
 from torchbft.primitives.wire import Wire, encode
 from torchbft.protocols.pbft.certificates import double_vote_evidence
@@ -28,8 +30,6 @@ from torchbft.protocols.pbft.messages import (
     VoteKind,
     block_digest,
 )
-from torchbft.sim.pbft.harness import PbftCluster
-from torchbft.sim.pbft.scripted import ScriptedValidators
 
 FROZEN = Path(__file__).parent / "frozen.json"
 NET = ScriptedValidators()

@@ -9,11 +9,11 @@ import pytest
 from comet_swarm import needs_cometbft
 from light_client import verdict
 
+from cometbft_chain import ChainBuilder, crafted_signature
 from torchbft.primitives.keys import SigningKey
 from torchbft.protocols.cometbft.checks import Genesis, link_error, record_error
 from torchbft.protocols.cometbft.hashes import consensus_hash
 from torchbft.protocols.cometbft.messages import ChainRecord, CometValidator, CommitSig, Timestamp
-from torchbft.sim.cometbft_chain import ChainBuilder, crafted_signature
 
 pytestmark = [
     pytest.mark.integration,

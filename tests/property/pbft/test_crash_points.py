@@ -4,6 +4,8 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
+from pbft_harness import PbftCluster
+from pbft_scripted import ScriptedValidators
 from torchbft.primitives.effects import Broadcast, Persist, Send
 from torchbft.primitives.wire import encode
 from torchbft.protocols.pbft.messages import (
@@ -15,8 +17,6 @@ from torchbft.protocols.pbft.messages import (
     decode_message,
 )
 from torchbft.protocols.pbft.safety import are_conflicting
-from torchbft.sim.pbft.harness import PbftCluster
-from torchbft.sim.pbft.scripted import ScriptedValidators
 
 
 def script(net: ScriptedValidators):

@@ -13,6 +13,7 @@ import pytest
 import torch
 
 from checks import raises
+from pbft_scripted import ScriptedValidators
 from torchbft import attacks
 from torchbft.attacks.adversary import Adversary, HonestWitness
 from torchbft.attacks.declaration import Knowledge
@@ -45,7 +46,6 @@ from torchbft.primitives.keys import SigningKey
 from torchbft.primitives.runspec import Aggregation, Data, RunSpec, dump_run, new_member
 from torchbft.primitives.wire import encode
 from torchbft.report.run_view import PeerView, RunView
-from torchbft.sim.pbft.scripted import ScriptedValidators
 from torchbft.tensors import aggregation
 from torchbft.verify.findings import Findings, LedgerFault, Problem, Verdict, VerifiedRound
 from torchbft.verify.logs import LogRecord

@@ -10,6 +10,7 @@ import msgspec
 
 from checks import raises
 from comet_run import NAMES, RUN, VOTING
+from cometbft_chain import ChainBuilder
 from fake_engine import until
 from torchbft.cometbft.genesis import chain_genesis
 from torchbft.cometbft.rpc.client import RpcError
@@ -21,7 +22,6 @@ from torchbft.primitives.errors import HaltError
 from torchbft.primitives.ids import PeerId
 from torchbft.primitives.wire import encode
 from torchbft.protocols.peer import CommitBlock, create_application
-from torchbft.sim.cometbft_chain import ChainBuilder
 
 A, B, C, D = NAMES
 

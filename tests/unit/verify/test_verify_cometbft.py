@@ -11,6 +11,7 @@ from typing import Any
 import msgspec
 import pytest
 
+from cometbft_chain import ChainBuilder, crafted_signature
 from torchbft.cli.main import main
 from torchbft.cometbft.genesis import chain_genesis, genesis_document
 from torchbft.cometbft.sync.block_follower import CHAIN_LOG
@@ -33,7 +34,6 @@ from torchbft.protocols.cometbft.messages import (
 from torchbft.protocols.pbft.messages import decode_finalized
 from torchbft.protocols.peer import create_application, evidence_checks
 from torchbft.protocols.round.ledger import messages as m
-from torchbft.sim.cometbft_chain import ChainBuilder, crafted_signature
 from torchbft.storage.wal import AppendLog, read_log
 from torchbft.tensors.pipeline import UpdatePipeline
 from torchbft.verify.cometbft import CometChain, with_cometbft_powers

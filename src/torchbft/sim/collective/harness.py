@@ -37,8 +37,7 @@ from torchbft.protocols.allreduce.interface import (
 from torchbft.protocols.allreduce.messages import CallSpec, split_leaves
 from torchbft.protocols.allreduce.state import Group
 from torchbft.protocols.collective_peer import CollectivePeer, CollectiveTimeouts
-from torchbft.sim.pbft.harness import peer_names
-from torchbft.sim.runtime.cluster import Cluster, reject_effect
+from torchbft.sim.runtime.cluster import Cluster, peer_names, reject_effect
 from torchbft.sim.runtime.faults import HEALTHY
 from torchbft.sim.runtime.network import Network, NetworkConditions
 

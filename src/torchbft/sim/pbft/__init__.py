@@ -1,1 +1,1 @@
-"""Simulation of PBFT: harness, adversaries and invariants."""
+"""Adversaries and invariants of PBFT."""

@@ -27,9 +27,9 @@ from torchbft.protocols.peer import BlockCommitted
 from torchbft.protocols.round.ledger.changes import Change, Remove
 from torchbft.protocols.round.ledger.events import MembershipChanged, RoundDecided
 from torchbft.protocols.round.roles.interface import RootAgreed, VoidRequested
-from torchbft.sim.pbft.harness import peer_names
 from torchbft.sim.round.adversaries import ATTACKERS, MALFORMED
 from torchbft.sim.round.harness import RoundHarness, SimulatedTrainer, admission_of, simulated_run
+from torchbft.sim.runtime.cluster import peer_names
 from torchbft.sim.runtime.faults import FaultInjector
 from torchbft.sim.runtime.network import NetworkConditions
 

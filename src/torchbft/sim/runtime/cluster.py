@@ -302,3 +302,8 @@ def _fingerprint(event: object) -> bytes:
     if isinstance(event, Received):
         return event.sender.encode() + event.message
     return repr(event).encode()
+
+
+def peer_names(peers: int) -> tuple[PeerId, ...]:
+    """Return the names of the peers in a simulation."""
+    return tuple(PeerId(f"peer-{i:02d}") for i in range(peers))

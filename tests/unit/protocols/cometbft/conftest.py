@@ -4,11 +4,11 @@ from collections.abc import Callable
 
 import pytest
 
+from cometbft_chain import ChainBuilder
 from torchbft.primitives.keys import SigningKey
 from torchbft.protocols.cometbft.checks import Genesis
 from torchbft.protocols.cometbft.hashes import consensus_hash
 from torchbft.protocols.cometbft.messages import CometValidator, Timestamp
-from torchbft.sim.cometbft_chain import ChainBuilder
 
 
 @pytest.fixture

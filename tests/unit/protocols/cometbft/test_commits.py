@@ -6,6 +6,7 @@ from random import Random
 import msgspec
 import pytest
 
+from cometbft_chain import ChainBuilder
 from torchbft.primitives.abci import FinalizeResult, TxResult, ValidatorUpdate
 from torchbft.primitives.errors import MisuseError
 from torchbft.protocols.cometbft.checks import (
@@ -29,7 +30,6 @@ from torchbft.protocols.cometbft.messages import (
     CommitSig,
     Timestamp,
 )
-from torchbft.sim.cometbft_chain import ChainBuilder
 
 replace = msgspec.structs.replace
 MakeChain = Callable[..., ChainBuilder]

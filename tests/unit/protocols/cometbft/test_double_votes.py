@@ -5,6 +5,7 @@ from collections.abc import Callable
 import msgspec
 import pytest
 
+from cometbft_chain import ChainBuilder
 from torchbft.primitives.evidence import Evidence, Fault
 from torchbft.primitives.ids import PeerId
 from torchbft.primitives.keys import SigningKey
@@ -27,7 +28,6 @@ from torchbft.protocols.cometbft.messages import (
     SignedMsgType,
     Timestamp,
 )
-from torchbft.sim.cometbft_chain import ChainBuilder
 
 replace = msgspec.structs.replace
 MakeChain = Callable[..., ChainBuilder]

@@ -3,6 +3,7 @@
 import pytest
 from msgspec.structs import replace
 
+from pbft_scripted import ScriptedValidators
 from torchbft.primitives.evidence import Fault
 from torchbft.primitives.ids import Height, View
 from torchbft.primitives.keys import SigningKey
@@ -19,7 +20,6 @@ from torchbft.protocols.pbft.messages import (
     block_digest,
 )
 from torchbft.protocols.pbft.state import Finalized, PbftAccusation, PbftSuspicion
-from torchbft.sim.pbft.scripted import ScriptedValidators
 
 
 def accused(net: ScriptedValidators) -> list[str]:

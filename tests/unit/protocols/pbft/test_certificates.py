@@ -4,6 +4,7 @@ import pytest
 from msgspec.structs import replace
 
 from checks import raises
+from pbft_scripted import ScriptedValidators
 from torchbft.primitives.abci import ValidatorUpdate
 from torchbft.primitives.errors import DecodeError, PreconditionError
 from torchbft.primitives.evidence import BANNING_FAULTS, Evidence
@@ -30,7 +31,6 @@ from torchbft.protocols.pbft.messages import (
     decode_finalized,
     vote_is_signed,
 )
-from torchbft.sim.pbft.scripted import ScriptedValidators
 
 
 @pytest.fixture

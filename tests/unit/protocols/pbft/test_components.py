@@ -3,6 +3,8 @@
 import pytest
 
 from checks import raises
+from pbft_scripted import ScriptedValidators
+from pbft_toy_app import ToyApplication
 from torchbft.primitives.abci import TxResult
 from torchbft.primitives.effects import Broadcast, Persist, Send
 from torchbft.primitives.errors import MisuseError, PreconditionError
@@ -32,8 +34,6 @@ from torchbft.protocols.pbft.messages import (
 )
 from torchbft.protocols.pbft.outbox import Outbox
 from torchbft.protocols.pbft.state import MAX_BODIES, HeightState, PbftConfig, Tip
-from torchbft.sim.pbft.scripted import ScriptedValidators
-from torchbft.sim.pbft.toy_app import ToyApplication
 
 # -- mempool
 

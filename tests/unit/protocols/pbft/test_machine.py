@@ -3,6 +3,7 @@
 import pytest
 from msgspec.structs import replace
 
+from pbft_scripted import ScriptedValidators
 from torchbft.primitives.abci import FinalizeResult, ValidatorUpdate
 from torchbft.primitives.effects import Broadcast, Persist, Send, Tick
 from torchbft.primitives.errors import MisuseError
@@ -26,7 +27,6 @@ from torchbft.protocols.pbft.messages import (
     vote_is_signed,
 )
 from torchbft.protocols.pbft.state import Finalized
-from torchbft.sim.pbft.scripted import ScriptedValidators
 
 
 def led_by_me(**options) -> ScriptedValidators:

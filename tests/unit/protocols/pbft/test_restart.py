@@ -3,6 +3,7 @@
 import pytest
 
 from checks import raises
+from pbft_scripted import ScriptedValidators
 from torchbft.primitives.effects import Broadcast
 from torchbft.primitives.errors import HaltError, MisuseError, StorageError
 from torchbft.primitives.ids import Height
@@ -19,7 +20,6 @@ from torchbft.protocols.pbft.messages import (
     decode_finalized,
 )
 from torchbft.protocols.pbft.state import Finalized
-from torchbft.sim.pbft.scripted import ScriptedValidators
 
 
 def messages(net: ScriptedValidators) -> list[bytes]:

@@ -7,16 +7,16 @@ from random import Random
 
 import pytest
 
+import pbft_fuzz as fuzz
 from checks import raises
+from pbft_fuzz import PbftFuzzParameters, run
 from torchbft.primitives.effects import Persist
 from torchbft.primitives.errors import HaltError, PreconditionError
 from torchbft.primitives.faults import FaultModel
 from torchbft.protocols.pbft import machine, recovery, safety
 from torchbft.protocols.pbft.messages import PreparedRecord
 from torchbft.protocols.pbft.outbox import Outbox
-from torchbft.sim.pbft import fuzz
 from torchbft.sim.pbft.adversaries import ADVERSARIES
-from torchbft.sim.pbft.fuzz import PbftFuzzParameters, run
 from torchbft.sim.runtime.disk import Disk
 from torchbft.sim.runtime.network import NetworkConditions
 
@@ -44,7 +44,7 @@ def test_a_block_that_a_crash_erased_before_its_sync_is_not_a_fork(seed: int) ->
 @pytest.mark.slow
 def test_the_same_seed_gives_the_same_trace_in_any_process() -> None:
     """The subprocess uses another hash seed, so set order must not affect the trace."""
-    code = "from torchbft.sim.pbft.fuzz import run; print(run(11).trace_hash)"
+    code = "from pbft_fuzz import run; print(run(11).trace_hash)"
     environment = {"PYTHONHASHSEED": "1", "PYTHONPATH": ":".join(sys.path)}
     command = [sys.executable, "-c", code]
     done = subprocess.run(command, env=environment, capture_output=True, text=True, check=True)

@@ -2,6 +2,7 @@
 
 from msgspec.structs import replace
 
+from pbft_scripted import ScriptedValidators
 from torchbft.primitives.ids import Height, PeerId
 from torchbft.primitives.wire import encode
 from torchbft.protocols.pbft.certificates import double_vote_evidence
@@ -17,7 +18,6 @@ from torchbft.sim.pbft.invariants import (
     OneVotePerSlot,
     try_decode_message,
 )
-from torchbft.sim.pbft.scripted import ScriptedValidators
 
 NET = ScriptedValidators()
 A, B = PeerId("p1"), PeerId("p2")

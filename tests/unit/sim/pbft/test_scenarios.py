@@ -5,12 +5,13 @@ from contextlib import contextmanager
 
 import pytest
 
+from pbft_harness import PbftCluster
 from torchbft.primitives.faults import FaultModel
 from torchbft.primitives.ids import PeerId
 from torchbft.protocols.pbft.messages import TimeoutCertificate, decode_message
 from torchbft.protocols.pbft.state import Finalized
 from torchbft.sim.pbft.adversaries import ADVERSARIES
-from torchbft.sim.pbft.harness import PbftCluster, peer_names
+from torchbft.sim.runtime.cluster import peer_names
 from torchbft.sim.runtime.network import NetworkConditions
 
 NAMES = peer_names(7)

@@ -3,6 +3,7 @@
 import pytest
 from msgspec.structs import replace
 
+from pbft_scripted import ScriptedValidators
 from torchbft.primitives.evidence import ContributionOutcome, Evidence, Fault
 from torchbft.primitives.ids import Height, PeerId, Round
 from torchbft.primitives.keys import SigningKey
@@ -25,7 +26,6 @@ from torchbft.protocols.round.ledger.messages import (
 from torchbft.protocols.round.ledger.state import PayloadRef, RoundMember
 from torchbft.protocols.round.roles import interface
 from torchbft.sim.pbft.invariants import Checker
-from torchbft.sim.pbft.scripted import ScriptedValidators
 from torchbft.sim.round.invariants import (
     AcceptedPayloadsAreHeld,
     HaltsAfterVoidRounds,

@@ -8,6 +8,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Sequence
 from typing import TypeVar
 
+from pbft_toy_app import ToyApplication
 from torchbft.primitives.digests import sha256
 from torchbft.primitives.effects import Broadcast, Effect, Persist, Received, Send, Tick
 from torchbft.primitives.ids import Height, PeerId, View
@@ -37,7 +38,6 @@ from torchbft.protocols.pbft.messages import (
     sign_vote,
 )
 from torchbft.protocols.pbft.state import PbftConfig
-from torchbft.sim.pbft.toy_app import ToyApplication
 from torchbft.sim.runtime.cluster import Records
 
 _T = TypeVar("_T")

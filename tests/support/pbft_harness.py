@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from random import Random
 
+from pbft_toy_app import ToyApplication
 from torchbft.primitives.digests import sha256
 from torchbft.primitives.effects import Effect
 from torchbft.primitives.errors import MisuseError
@@ -27,18 +28,18 @@ from torchbft.sim.pbft.invariants import (
     OneVotePerSlot,
     try_decode_message,
 )
-from torchbft.sim.pbft.toy_app import ToyApplication
-from torchbft.sim.runtime.cluster import Cluster, ClusterObserver, Records, SimulatedMachine
+from torchbft.sim.runtime.cluster import (
+    Cluster,
+    ClusterObserver,
+    Records,
+    SimulatedMachine,
+    peer_names,
+)
 from torchbft.sim.runtime.faults import HEALTHY
 from torchbft.sim.runtime.network import Network, NetworkConditions
 
 GATE_TXS = 4
 """A leader proposes without waiting once this many transactions are pending."""
-
-
-def peer_names(peers: int) -> tuple[PeerId, ...]:
-    """Return the names of the peers in a simulation."""
-    return tuple(PeerId(f"peer-{i:02d}") for i in range(peers))
 
 
 class PbftCluster(ClusterObserver):

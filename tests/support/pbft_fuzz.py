@@ -10,13 +10,14 @@ from dataclasses import dataclass
 from functools import partial
 from random import Random
 
+from pbft_harness import PbftCluster
 from torchbft.primitives.effects import Effect
 from torchbft.primitives.errors import PreconditionError
 from torchbft.primitives.faults import FaultModel
 from torchbft.primitives.ids import Height, PeerId
 from torchbft.protocols.pbft.state import Finalized
 from torchbft.sim.pbft.adversaries import ADVERSARIES
-from torchbft.sim.pbft.harness import PbftCluster, peer_names
+from torchbft.sim.runtime.cluster import peer_names
 from torchbft.sim.runtime.faults import FaultInjector
 from torchbft.sim.runtime.network import NetworkConditions
 
