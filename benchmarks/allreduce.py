@@ -42,8 +42,8 @@ from typing import Any
 
 import torch
 import torch.distributed as dist
-from host import Host
-from measuring import run_ranks
+from support.host import Host
+from support.measuring import run_ranks
 
 from torchbft.attacks.protocol import collective as agents
 from torchbft.distributed.process_group import GroupOptions

@@ -19,7 +19,7 @@ from dataclasses import replace
 from typing import Any
 
 import torch
-from measuring import scratch_directory
+from support.measuring import scratch_directory
 
 from torchbft import attacks
 from torchbft.bench.baselines import simulate

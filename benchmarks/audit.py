@@ -21,8 +21,8 @@ from typing import Any
 
 import exact as exact_tier
 import torch
-from host import Host
-from measuring import scratch_directory
+from support.host import Host
+from support.measuring import scratch_directory
 
 from torchbft import attacks
 from torchbft.attacks.protocol.byzantine_peer import peer_builder

@@ -14,7 +14,7 @@ def measure_gas(sizes: tuple[int, ...] = SIZES) -> dict:
     """Return the gas by number of validators and kind of transaction, or why it was skipped."""
     if find_spec("web3") is None:
         return {"skipped": "needs pip install 'torchbft[chain]'"}
-    from local_chain import anvil, find_anvil
+    from support.local_chain import anvil, find_anvil
 
     if find_anvil() is None:
         return {"skipped": "needs anvil: run make chain"}
@@ -24,7 +24,7 @@ def measure_gas(sizes: tuple[int, ...] = SIZES) -> dict:
 
 def _measure(url: str, size: int) -> dict[str, int]:
     from eth_keys.datatypes import PrivateKey
-    from local_chain import address, give_coins, run_of, settlement_of
+    from support.local_chain import address, give_coins, run_of, settlement_of
 
     from torchbft.chain.contract import Contract, ContractCall
     from torchbft.chain.encoding import Checkpoint, Deployment, sign

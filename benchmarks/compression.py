@@ -14,8 +14,8 @@ from collections.abc import Sequence
 from typing import Any
 
 import torch
-from codec_encoding import measure_encoding
-from host import Host
+from parts.compression.encoding import measure_encoding
+from support.host import Host
 
 from torchbft.primitives.errors import ConfigError
 

@@ -27,8 +27,8 @@ from typing import Any
 
 import torch
 from attacks import parse_seeds
-from measuring import scratch_directory
 from msgspec.structs import replace
+from support.measuring import scratch_directory
 from torch import Tensor, nn
 from torch.utils.data import Subset, TensorDataset
 

@@ -27,10 +27,10 @@ from functools import cache, partial
 from statistics import fmean
 from typing import Any
 
-import learning_runs
 import torch
-from host import Host
-from learning_models import LEARNING_RATES
+from parts.learning import runs as learning_runs
+from parts.learning.models import LEARNING_RATES
+from support.host import Host
 from torch import Tensor, nn
 from torch.nn import functional
 from torch.utils.data import Subset

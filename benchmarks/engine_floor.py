@@ -27,9 +27,9 @@ from pathlib import Path
 from typing import Any
 
 from engines import Members, key_value, wait_for_height, wait_until_synced
-from host import Host
-from measuring import scratch_directory
-from replay import children, cpu_of
+from parts.engines.replay import children, cpu_of
+from support.host import Host
+from support.measuring import scratch_directory
 
 from torchbft.cometbft.abci.server import AbciServer
 from torchbft.cometbft.engine import CometBftEngine

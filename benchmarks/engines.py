@@ -4,12 +4,13 @@
 
 Interleaves three setups of real processes on loopback: a run on the embedded PBFT ledger, the same
 run on CometBFT, and CometBFT with its built-in key-value application, which runs inside the
-engine's process. ``--delay-ms`` adds that one-way latency to all three (see ``delayed.py``; needs
+engine's process. ``--delay-ms`` adds that one-way latency to all three (``support/delayed.py``; needs
 Linux and root), and repeats both runs with one validator down.
 
 - ``ms_per_block``: from submitting transactions to an idle chain until their block is committed.
   For torchbft, every member submits its statement of one phase, replayed without training (see
-  ``replay.py``). For the key-value application, one member submits one transaction, and then waits
+  ``parts/engines/replay.py``).
+  For the key-value application, one member submits one transaction, and then waits
   for the empty block that follows each change of the application hash.
 - ``ms_per_block_in_a_run``: the block time that a peer sees during training, which includes waiting
   for the slowest trainer and for payloads.
@@ -39,10 +40,10 @@ from pathlib import Path
 from typing import Any, get_args
 
 import round as rounds
-from delayed import DelayedNetwork, address, support_error
-from host import Host
-from measuring import scratch_directory
-from replay import Blocks, blocks_of, cpu_of, replay
+from parts.engines.replay import Blocks, blocks_of, cpu_of, replay
+from support.delayed import DelayedNetwork, address, support_error
+from support.host import Host
+from support.measuring import scratch_directory
 
 from torchbft.cli import local
 from torchbft.cli.local import SwarmPlan, create_local_run

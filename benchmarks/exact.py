@@ -24,7 +24,7 @@ from contextlib import nullcontext
 from typing import Any
 
 import torch
-from host import Host
+from support.host import Host
 from torch import nn
 
 from torchbft import exact

@@ -25,8 +25,8 @@ from multiprocessing import get_context
 from pathlib import Path
 from typing import Any
 
-from host import Host
-from measuring import scratch_directory
+from support.host import Host
+from support.measuring import scratch_directory
 
 from torchbft.net.tls import client_context, server_context
 from torchbft.primitives.ids import PeerId

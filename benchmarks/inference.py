@@ -45,8 +45,8 @@ from typing import Any
 import numpy as np
 import torch
 import torch.distributed as dist
-from host import Host
-from measuring import run_ranks
+from support.host import Host
+from support.measuring import run_ranks
 from torch import Tensor, nn
 
 from torchbft.attacks.parts import PARTS, one_ulp
@@ -325,7 +325,7 @@ def main() -> int:
     warnings.filterwarnings("ignore", message="rank . does not count")
     torch.set_num_threads(1)
     if not (options.detection or options.attacks or options.tokens):
-        from inference_serving import MODEL, measure
+        from parts.inference.serving import MODEL, measure
 
         measured = measure(options.model or MODEL, options.peers or 4)
         print(json.dumps(host.report() | measured, indent=None if options.json else 2))

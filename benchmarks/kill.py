@@ -36,7 +36,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any, get_args
 
-from measuring import read_status, scratch_directory, traced_blocks
+from support.measuring import read_status, scratch_directory, traced_blocks
 
 from torchbft.cli.local import LocalRun, SwarmPlan, create_local_run, read_peer_phase, run_swarm
 from torchbft.cometbft.genesis import validator_address

@@ -20,9 +20,9 @@ from pathlib import Path
 from typing import Any
 
 import torch
-from host import Host
-from measuring import read_status, scratch_directory
 from msgspec.structs import replace
+from support.host import Host
+from support.measuring import read_status, scratch_directory
 from torch import Tensor, nn
 from torch.utils.data import TensorDataset
 

@@ -30,8 +30,8 @@ from typing import Any
 
 import torch
 import torch.distributed as dist
-from host import Host
-from measuring import read_status, scratch_directory
+from support.host import Host
+from support.measuring import read_status, scratch_directory
 from torch import Tensor, nn
 
 import torchbft

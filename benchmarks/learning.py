@@ -38,10 +38,10 @@ from typing import Any
 
 import msgspec
 import torch
-from host import Host
-from learning_models import LEARNING_RATES
-from learning_report import format_loss, format_report, plot_model
-from learning_runs import NO_ATTACK, Trial, train
+from parts.learning.models import LEARNING_RATES
+from parts.learning.report import format_loss, format_report, plot_model
+from parts.learning.runs import NO_ATTACK, Trial, train
+from support.host import Host
 
 from torchbft.bench.plots import prepare_plots
 from torchbft.primitives.errors import ConfigError

@@ -18,8 +18,8 @@ from collections import defaultdict
 from pathlib import Path
 from typing import Any
 
-from host import Host
-from measuring import read_status, scratch_directory
+from support.host import Host
+from support.measuring import read_status, scratch_directory
 
 from torchbft.cli.local import LocalRun, SwarmPlan, create_local_run, run_swarm
 from torchbft.node.supervisor import Supervisor

@@ -21,7 +21,7 @@ from typing import Any
 
 import torch
 from attacks import BYZANTINE, parse_seeds
-from measuring import scratch_directory
+from support.measuring import scratch_directory
 
 from torchbft.bench.baselines import simulate
 from torchbft.cli.demo import choose_attackers, train_undefended

@@ -23,15 +23,15 @@ from typing import Any
 
 import floor
 import torch
-from host import Host
-from measuring import scratch_directory
+from support.host import Host
+from support.measuring import scratch_directory
 
 from torchbft.cli.demo import choose_attackers, install_attack
 from torchbft.cli.local import LocalRun, SwarmPlan, create_local_run, run_swarm
 from torchbft.node.telemetry.recorder import CONSENSUS_PHASES
 from torchbft.report.run_view import PeerView, load_run_view
 
-TASK = f"{Path(__file__).with_name('cnn.py')}:Cnn"
+TASK = f"{Path(__file__).parent / 'support' / 'cnn.py'}:Cnn"
 PEERS, WITHHOLDERS = 7, 2
 WARM_UP = 5
 """Initial rounds that are not measured, while connections, caches and timeouts settle."""

@@ -39,8 +39,8 @@ import time
 from functools import partial
 from pathlib import Path
 
-from host import Host
-from measuring import scratch_directory
+from support.host import Host
+from support.measuring import scratch_directory
 
 from torchbft.net.aead import ENCRYPTED_CHUNK_BYTES, KEY_BYTES, TrafficKey
 from torchbft.net.endpoint import Contact, Endpoint

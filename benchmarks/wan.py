@@ -25,12 +25,12 @@ from multiprocessing import get_context
 from typing import Any
 
 import torch
-import wan_overlap
-import wan_scaling
-import wan_swarms
-from host import Host
-from wan_network import Link, WideAreaNetwork, probe, support_error
-from wan_swarms import Workload, run_asleep
+from parts.wan import overlap as wan_overlap
+from parts.wan import scaling as wan_scaling
+from parts.wan import swarms as wan_swarms
+from parts.wan.network import Link, WideAreaNetwork, probe, support_error
+from parts.wan.swarms import Workload, run_asleep
+from support.host import Host
 
 SIZES = {4: 4, 16: 7, 64: 7, 256: 7}
 """Contributors, and how many of them are validators."""

@@ -18,8 +18,8 @@ sys.path.insert(0, str(Path(__file__).parent / "cometbft"))
 sys.path.insert(0, str(Path(__file__).parents[2] / "benchmarks"))
 
 from comet_swarm import needs_cometbft
-from wan_network import Link, WideAreaNetwork, address, support_error
-from wan_swarms import ended_rounds, has_one_model, place_members, started
+from parts.wan.network import Link, WideAreaNetwork, address, support_error
+from parts.wan.swarms import ended_rounds, has_one_model, place_members, started
 
 BEHIND_NAT = (2, 3)
 SECONDS = 400.0

@@ -7,8 +7,8 @@ import socket
 import time
 
 import pytest
-from local_chain import address, rpc, settlement_of
 from msgspec.structs import replace
+from support.local_chain import address, rpc, settlement_of
 
 from chain_runs import FOUNDERS, KEYS, SUCCESSORS, local_chain, signed_by
 from checks import raises

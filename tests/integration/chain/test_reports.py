@@ -3,8 +3,8 @@
 from contextlib import nullcontext
 
 import pytest
-from local_chain import address, settlement_of
 from msgspec.structs import replace
+from support.local_chain import address, settlement_of
 
 from chain_runs import FOUNDERS, KEYS, local_chain, signed_by
 from checks import raises

@@ -7,8 +7,8 @@ import sys
 from pathlib import Path
 
 import pytest
-from local_chain import address, rpc
 from msgspec.structs import replace
+from support.local_chain import address, rpc
 
 from chain_runs import FOUNDERS, KEYS, local_chain, signed_by
 from membership import all_want

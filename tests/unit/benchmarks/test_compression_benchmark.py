@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-import codec_encoding
 import torch
+from parts.compression import encoding as codec_encoding
 
 
 def test_the_torch_reference_moves_the_largest_values_out_of_the_residual() -> None:

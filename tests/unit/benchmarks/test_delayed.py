@@ -8,7 +8,7 @@ import sys
 from pathlib import Path
 
 import pytest
-from delayed import address, support_error
+from support.delayed import address, support_error
 
 BENCHMARKS = Path(__file__).parents[3] / "benchmarks"
 needs_root = pytest.mark.skipif(bool(support_error()), reason=support_error())
@@ -18,7 +18,7 @@ needs_root = pytest.mark.skipif(bool(support_error()), reason=support_error())
 @needs_root
 def test_a_round_trip_and_a_handshake_take_twice_the_delay() -> None:
     """Only lower bounds are checked, because load on the machine adds to the delay."""
-    command = [sys.executable, str(BENCHMARKS / "delayed.py"), "--delay-ms", "30"]
+    command = [sys.executable, str(BENCHMARKS / "support" / "delayed.py"), "--delay-ms", "30"]
     done = subprocess.run(command, capture_output=True, text=True, timeout=120, check=True)
     measured = json.loads(done.stdout)
     assert measured["handshake_ms"] >= 60
@@ -30,7 +30,7 @@ def test_a_round_trip_and_a_handshake_take_twice_the_delay() -> None:
 def test_what_is_sent_arrives_unchanged() -> None:
     code = (
         "import hashlib, os, socket\n"
-        "from delayed import DelayedNetwork, address\n"
+        "from support.delayed import DelayedNetwork, address\n"
         "net, data = DelayedNetwork(2, 0.0), os.urandom(1 << 20)\n"
         "read, write = os.pipe()\n"
         "if os.fork() == 0:\n"

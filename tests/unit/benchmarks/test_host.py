@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from host import Host, stolen
+from support.host import Host, stolen
 
 
 def test_idle_time_does_not_count_as_demanded() -> None:

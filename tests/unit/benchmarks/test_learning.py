@@ -7,13 +7,13 @@ from dataclasses import replace
 from pathlib import Path
 
 import learning
-import learning_models
-import learning_runs
 import pytest
 import torch
-import wan_overlap
-from learning_models import CONTEXT, Llama, Workload
-from learning_runs import Trial, train
+from parts.learning import models as learning_models
+from parts.learning import runs as learning_runs
+from parts.learning.models import CONTEXT, Llama, Workload
+from parts.learning.runs import Trial, train
+from parts.wan import overlap as wan_overlap
 
 ALONE = {400: 3.0, 800: 2.0, 3200: 1.5}
 

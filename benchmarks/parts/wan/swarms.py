@@ -14,12 +14,12 @@ from functools import partial
 from typing import Any
 
 import torch
-import wan_network
-from measuring import scratch_directory
 from msgspec.structs import replace
+from parts.wan import network as wan_network
+from parts.wan.network import Link, WideAreaNetwork
+from support.measuring import scratch_directory
 from torch import nn
 from torch.utils.data import TensorDataset
-from wan_network import Link, WideAreaNetwork
 
 from torchbft.cli.local import (
     LocalRun,

@@ -20,7 +20,7 @@ from torchbft.primitives.runspec import LATEST_VERSION, RunSpec, new_member
 from torchbft.protocols.round.features.credit.bridge import Position, Settlement, Signer
 
 CHAIN_ID = 31337
-TOOLS = Path(__file__).resolve().parents[1] / ".tools"
+TOOLS = Path(__file__).resolve().parents[2] / ".tools"
 
 
 def find_anvil() -> str | None:

@@ -22,7 +22,7 @@ import psutil
 import torch
 import torch.distributed as dist
 import transformers
-from measuring import run_ranks, scratch_directory
+from support.measuring import run_ranks, scratch_directory
 
 from torchbft.inference.checkpoint import load_model, locate
 from torchbft.inference.tensor_parallel import kv_cache

@@ -16,7 +16,7 @@ from dataclasses import dataclass, replace
 from typing import Any
 
 import torch
-from learning_models import load_workload, text_loss
+from parts.learning.models import load_workload, text_loss
 from torch import nn
 
 from torchbft import attacks

@@ -9,8 +9,8 @@ from __future__ import annotations
 import statistics
 from typing import Any
 
-from learning_models import load_workload
-from learning_runs import Cohort, Trial
+from parts.learning.models import load_workload
+from parts.learning.runs import Cohort, Trial
 
 MODEL, LEARNING_RATE, MEMBERS, ROUNDS, STEPS = "llama", 4e-3, 7, 50, 10
 DELAYS = (0, 1, 3, STEPS)

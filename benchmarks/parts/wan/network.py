@@ -30,9 +30,9 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import NoReturn, TypeVar
 
-import delayed
-from delayed import BATCH, CLONE_NEWNET, DESTINATION, IFF_NO_PI, IFF_TUN, TUNSETIFF
+from support.delayed import BATCH, CLONE_NEWNET, DESTINATION, IFF_NO_PI, IFF_TUN, TUNSETIFF
 
+from support import delayed
 from torchbft.net.metering import set_congestion_control
 
 MTU = 1500

@@ -5,7 +5,7 @@ from __future__ import annotations
 from pathlib import Path
 from typing import Any
 
-from learning_runs import NO_ATTACK
+from parts.learning.runs import NO_ATTACK
 
 Row = dict[str, Any]
 """One scheme with one number of members and of inner steps, with or without attackers."""

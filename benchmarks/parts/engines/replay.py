@@ -20,7 +20,7 @@ from itertools import pairwise
 from pathlib import Path
 from typing import Any
 
-from measuring import traced_blocks
+from support.measuring import traced_blocks
 
 from torchbft.cli.local import LocalRun, read_peer_phase
 from torchbft.cometbft.sync.block_follower import CHAIN_LOG

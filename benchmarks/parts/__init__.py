@@ -1,0 +1,1 @@
+"""The parts of the larger benchmarks, in one directory per script."""
