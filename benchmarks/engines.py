@@ -4,14 +4,13 @@
 
 Interleaves three setups of real processes on loopback: a run on the embedded PBFT ledger, the same
 run on CometBFT, and CometBFT with its built-in key-value application, which runs inside the
-engine's process. ``--delay-ms`` adds that one-way latency to all three (``support/delayed.py``; needs
-Linux and root), and repeats both runs with one validator down.
+engine's process. ``--delay-ms`` adds that one-way latency to all three (see
+``support/delayed.py``; needs Linux and root), and repeats both runs with one validator down.
 
 - ``ms_per_block``: from submitting transactions to an idle chain until their block is committed.
   For torchbft, every member submits its statement of one phase, replayed without training (see
-  ``parts/engines/replay.py``).
-  For the key-value application, one member submits one transaction, and then waits
-  for the empty block that follows each change of the application hash.
+  ``parts/engines/replay.py``). For the key-value application, one member submits one transaction,
+  and then waits for the empty block that follows each change of the application hash.
 - ``ms_per_block_in_a_run``: the block time that a peer sees during training, which includes waiting
   for the slowest trainer and for payloads.
 - ``cpu_ms_per_block``: CPU time per validator, for its node and for its engine. On an otherwise

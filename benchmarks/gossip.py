@@ -37,7 +37,7 @@ from torchbft.primitives.runspec import Aggregation, Gossip
 from torchbft.protocols.gossip import interface as io
 from torchbft.protocols.gossip.messages import Announcement
 from torchbft.protocols.gossip.mixing import mixing_weight
-from torchbft.protocols.gossip.replica import Replica
+from torchbft.protocols.gossip.replica import GossipReplica
 from torchbft.protocols.gossip.topology import Topology, build_topology
 from torchbft.pytorch.loading.partition import dirichlet_shards
 from torchbft.pytorch.tasks import get_task
@@ -109,7 +109,7 @@ CASES = {
 }
 
 
-class UncompensatedReplica(Replica):
+class UncompensatedReplica(GossipReplica):
     """Compresses each step's change of the model, and forgets what the codec drops."""
 
     _before_D: Tensor | None = None
@@ -177,7 +177,7 @@ def place_attackers(topology: Topology, seed: int) -> frozenset[PeerId]:
 
 
 def consensus_step(
-    replicas: dict[PeerId, Replica],
+    replicas: dict[PeerId, GossipReplica],
     public: dict[PeerId, io.PublicModel],
     topology: Topology,
     step: int,
@@ -216,7 +216,7 @@ def train_case(problem: Problem, case: Case, seed: int) -> dict[str, float]:
     topology = build_topology(settings, NAMES)
     bound = topology.tolerance if case.byzantine < 0 else case.byzantine
     config = io.GossipConfig(bytes(32), settings, topology, {}, bound, problem.rounds, 0)
-    kind = Replica if case.compensated else UncompensatedReplica
+    kind = GossipReplica if case.compensated else UncompensatedReplica
     replicas = {name: kind(config, start, get_codec(case.codec), OuterSGD(1.0)) for name in NAMES}
     public = {name: replica.info.initial for name, replica in replicas.items()}
     attackers = place_attackers(topology, seed) if case.attack else frozenset()

@@ -1,6 +1,6 @@
 """Emulate intercontinental latency between processes on one machine.
 
-    python benchmarks/support/delayed.py --delay-ms 50    measure the emulated latency and throughput
+    python benchmarks/support/delayed.py --delay-ms 50    measure the latency and throughput
 
 Each host is a network namespace whose only link is a TUN device. One process reads the packets of
 all devices and forwards each, in order, after a fixed delay. This adds only latency: packets do not

@@ -15,7 +15,7 @@ from torchbft.primitives.errors import DecodeError
 from torchbft.primitives.runspec import Gossip
 from torchbft.protocols.gossip import interface as io
 from torchbft.protocols.gossip import messages as m
-from torchbft.protocols.gossip.replica import FLOAT32, Replica, publish_whole
+from torchbft.protocols.gossip.replica import FLOAT32, GossipReplica, publish_whole
 from torchbft.tensors.compression import get_codec
 from torchbft.tensors.outer import OuterSGD
 from torchbft.tensors.state import AgreedState
@@ -111,7 +111,7 @@ def test_a_payload_is_rejected_or_mixes_to_a_finite_model(
     codec, version, variant, scale, is_delta, changes
 ):
     sender, receiver = (
-        Replica(config(), start_state(each, version), get_codec(codec), OuterSGD(1.0))
+        GossipReplica(config(), start_state(each, version), get_codec(codec), OuterSGD(1.0))
         for each in (variant, 0)
     )
     values = sender.info.initial.values

@@ -309,8 +309,8 @@ def _complete_run(run: RunSpec, task: str) -> tuple[RunSpec, bool]:
             run = pin_task(run, task, is_draft=True)
         if run.stake and run.is_exact:
             print_status(
-                "note: a member that leaves an audit unanswered for a day loses its stake; to change"
-                " that, set silence_limit, in seconds, under [stake]"
+                "note: a member that leaves an audit unanswered for a day loses its stake; to"
+                " change that, set silence_limit, in seconds, under [stake]"
             )
         if run.audit and not run.is_exact:
             print_status(

@@ -17,7 +17,7 @@ from msgspec import UNSET
 from msgspec.structs import replace
 
 from torchbft.cli.admit import check_own_entry, edited_text, with_member
-from torchbft.cli.founding import FoundingDesk
+from torchbft.cli.invitation.founding import FoundingHandler
 from torchbft.cli.join import (
     ListenAddress,
     MetricsPort,
@@ -343,8 +343,10 @@ def _found(
         write_atomic(path, edited_text(text, run, str(path)))
         record_signed(inviter.directory, run)
 
-    desk = FoundingDesk(inviter.store, draft, inviter.entry, inviter.keys.identity, invitations)
-    run = asyncio.run(desk.serve(address, save))
+    handler = FoundingHandler(
+        inviter.store, draft, inviter.entry, inviter.keys.identity, invitations
+    )
+    run = asyncio.run(handler.serve(address, save))
     print_status(f"all {len(run.members)} members have signed; saved {path}")
     for warning in run_warnings(run):
         print_status(f"warning: {warning}")

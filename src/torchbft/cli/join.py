@@ -13,7 +13,7 @@ from typing import Annotated, Any
 
 import typer
 
-from torchbft.cli.enrolment import GuestOptions, enrol
+from torchbft.cli.invitation.enrolment import GuestOptions, enrol
 from torchbft.cli.leave import interruptible_start
 from torchbft.cli.member_files import find_member
 from torchbft.cli.options import DEFAULT_RUN_FILE, Json, MemberName

@@ -37,7 +37,7 @@ from torchbft.primitives.runspec import load_run
 
 if TYPE_CHECKING:
     from torchbft.inference.checkpoint import ModelFiles
-    from torchbft.inference.lobby import Seat
+    from torchbft.inference.rendezvous import RankIdentity
 
 DEFAULT_PEERS = 4
 NO_SECRET = bytes(32)
@@ -144,7 +144,7 @@ def _conflict(what: str) -> ConfigError:
 
 def _find_seat(
     secret: bytes, peers: int | None, rank: int, meet: str, run: Path | None, name: str, front: str
-) -> Seat:
+) -> RankIdentity:
     if run is None:
         peers = peers or DEFAULT_PEERS
         if name or front:
@@ -157,18 +157,18 @@ def _find_seat(
                 hint="pass both to run one peer, or neither to run all peers on this machine",
             )
     address = parse_address(meet) if meet else None
-    from torchbft.inference.lobby import Seat
+    from torchbft.inference.rendezvous import RankIdentity
 
     if run is None:
         if address and not is_loopback(address[0]):
             print_status("warning: anyone who reaches --meet can pose as a rank; use --run instead")
         address = address or ("127.0.0.1", free_ports(1)[0])
-        return Seat.from_secret(secret, max(rank, 0), peers or DEFAULT_PEERS, address)
+        return RankIdentity.from_secret(secret, max(rank, 0), peers or DEFAULT_PEERS, address)
     spec, (me, directory) = load_run(run), find_member(run, name)
     if rank >= 0 or peers not in (None, len(spec.members)):
         raise _conflict(f"the {len(spec.members)} members of {run} replace --rank and --peers")
     spec.member(me)
-    return Seat.from_run(spec, me, load_key(directory / KEY_FILES[0]), front, address)
+    return RankIdentity.from_run(spec, me, load_key(directory / KEY_FILES[0]), front, address)
 
 
 def _check_options(
@@ -196,7 +196,7 @@ def _check_http_port(host: str, port: int) -> None:
         raise ConfigError(error.what, where=error.where, hint=hint, code=error.code) from None
 
 
-def _load(files: ModelFiles, seat: Seat) -> Any:
+def _load(files: ModelFiles, seat: RankIdentity) -> Any:
     """Load the model, and take this rank's share of the machine's cores."""
     import torch
 
@@ -208,18 +208,18 @@ def _load(files: ModelFiles, seat: Seat) -> Any:
     return Served.load(files)
 
 
-def _follow(files: ModelFiles, seat: Seat, shards_only: bool) -> None:
-    from torchbft.inference.lobby import WorkerLobby
+def _follow(files: ModelFiles, seat: RankIdentity, shards_only: bool) -> None:
+    from torchbft.inference.rendezvous import WorkerRendezvous
     from torchbft.inference.serving import follow
 
     served = _load(files, seat)
-    with closing(WorkerLobby(seat, files.digest)) as lobby:
-        follow(served, lobby, shards_only=shards_only)
+    with closing(WorkerRendezvous(seat, files.digest)) as rendezvous:
+        follow(served, rendezvous, shards_only=shards_only)
 
 
 def _lead(
     files: ModelFiles,
-    seat: Seat,
+    seat: RankIdentity,
     modes: dict[str, Any],
     timeout: float,
     log_dir: Path,
@@ -232,19 +232,19 @@ def _lead(
     with report_if_slow("loading the model"):
         from torchbft.inference import http
         from torchbft.inference.asgi import BackgroundServer
-        from torchbft.inference.jobs import JobQueue
-        from torchbft.inference.lobby import FrontLobby
+        from torchbft.inference.jobs import RequestQueue
         from torchbft.inference.openai_api import Offering
+        from torchbft.inference.rendezvous import FrontRendezvous
         from torchbft.inference.scheduler import Scheduler
         from torchbft.inference.serving_log import ServingLog
 
         offering = Offering(files.name, _load(files, seat), len(seat.publics), **modes)
     if offering.f == 0:
         print_status(f"warning: with {offering.peers} peers, f is 0 and nothing is verified")
-    jobs, log = JobQueue(), ServingLog(log_dir, seat.names)
+    jobs, log = RequestQueue(), ServingLog(log_dir, seat.names)
     app = http.InferenceApp(offering, jobs, api_key, is_exposed=not is_loopback(address[0]))
     with (
-        closing(FrontLobby(seat, files.digest, timeout)) as lobby,
+        closing(FrontRendezvous(seat, files.digest, timeout)) as rendezvous,
         closing(BackgroundServer(app, *address)) as server,
     ):
         origin = f"http://{format_address(address[0], server.port)}"
@@ -256,7 +256,7 @@ def _lead(
         text = f"serving {where}; requests wait until the peers have loaded the model"
         print_result(result, as_json=as_json, text=text)
         try:
-            Scheduler(offering, jobs, lobby, log).run()
+            Scheduler(offering, jobs, rendezvous, log).run()
         finally:
             log.append("stopped")
 
@@ -296,7 +296,7 @@ def _run_child(
 ) -> None:
     # Ctrl-C reaches the whole process group, but rank 0 coordinates the shutdown.
     signal.signal(signal.SIGINT, signal.SIG_IGN)
-    from torchbft.inference.lobby import Seat
+    from torchbft.inference.rendezvous import RankIdentity
 
     def exit_with_parent() -> None:
         parent: Any = multiprocessing.parent_process()
@@ -306,7 +306,7 @@ def _run_child(
     threading.Thread(target=exit_with_parent, daemon=True).start()
     configure_logging()
     try:
-        _follow(files, Seat.from_secret(secret, rank, peers, meet), shards_only)
+        _follow(files, RankIdentity.from_secret(secret, rank, peers, meet), shards_only)
     except TorchbftError as error:
         print_error(error)
         sys.exit(exit_code(error))

@@ -14,7 +14,7 @@ from typing import Any, TypeVar
 
 from torch import Tensor
 
-from torchbft.distributed.bulletins import BULLETIN, Bulletins
+from torchbft.distributed.broadcasts import BROADCAST, Broadcasts
 from torchbft.distributed.mailbox import MAIL, Mailbox
 from torchbft.net.control import ControlChannel
 from torchbft.net.effect_loop import EffectLoop
@@ -101,7 +101,7 @@ class CollectiveHost:
         accused: The faults that were proven.
         suspected: The latest unproven fault of each member.
         mailbox: Point-to-point messages, outside any call.
-        bulletins: Best-effort messages to all members, outside any call.
+        broadcasts: Best-effort messages to all members, outside any call.
     """
 
     def __init__(
@@ -128,7 +128,7 @@ class CollectiveHost:
         self._parts = TensorPlane(endpoint, encrypt)
         self._control = ControlChannel(endpoint, self._receive)
         self.mailbox = Mailbox(me, self._parts, self._control.send)
-        self.bulletins = Bulletins(
+        self.broadcasts = Broadcasts(
             me, lambda message: self._loop.call_soon_threadsafe(self._control.broadcast, message)
         )
         self._control.connect_all()
@@ -220,7 +220,7 @@ class CollectiveHost:
         self._effects.close(wait=False)
 
     def _receive(self, sender: PeerId, message: bytes) -> None:
-        direct = {MAIL: self.mailbox.on_message, BULLETIN: self.bulletins.on_message}
+        direct = {MAIL: self.mailbox.on_message, BROADCAST: self.broadcasts.on_message}
         direct.get(message[:1], self._effects.receive)(sender, message)
 
     def _in_thread(self, call: int, work: Callable[[], _T], then: Callable[[_T], None]) -> None:

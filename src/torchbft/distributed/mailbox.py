@@ -33,7 +33,7 @@ MAX_MAIL_BYTES = 128 * MAX_OFFERS
 RESEND_SECONDS = 0.5
 
 
-class Offer(Wire, frozen=True):
+class MailOffer(Wire, frozen=True):
     """One message. Only its receiver learns ``token``, which is needed to fetch it."""
 
     tag: int
@@ -44,7 +44,7 @@ class Offer(Wire, frozen=True):
 
 class _Offers(Wire, frozen=True, tag="mail.offers"):
     serial: Count
-    offers: Annotated[tuple[Offer, ...], msgspec.Meta(max_length=MAX_OFFERS)]
+    offers: Annotated[tuple[MailOffer, ...], msgspec.Meta(max_length=MAX_OFFERS)]
 
 
 class _Receipt(Wire, frozen=True, tag="mail.receipt"):
@@ -56,13 +56,13 @@ class _Inbox:
     """A sender's latest announcement. ``taken`` maps a token to whether its transfer is over."""
 
     serial: int = 0
-    offers: tuple[Offer, ...] = ()
+    offers: tuple[MailOffer, ...] = ()
     taken: dict[bytes, bool] = field(default_factory=dict)
 
 
-def make_offer(tag: int, data: Buffer) -> Offer:
+def make_offer(tag: int, data: Buffer) -> MailOffer:
     """Describe a message. This hashes it, so call it outside the event loop."""
-    return Offer(tag, len(data), _digest(data), secrets.token_bytes(32))
+    return MailOffer(tag, len(data), _digest(data), secrets.token_bytes(32))
 
 
 class Mailbox:
@@ -79,12 +79,14 @@ class Mailbox:
     ) -> None:
         self._me, self._plane, self._post = me, plane, post
         self._loop, self._serial = asyncio.get_running_loop(), 0
-        self._outgoing: dict[PeerId, dict[bytes, tuple[Offer, asyncio.Event]]] = {}
+        self._outgoing: dict[PeerId, dict[bytes, tuple[MailOffer, asyncio.Event]]] = {}
         self._timers: dict[PeerId, asyncio.TimerHandle] = {}
         self._inboxes: dict[PeerId, _Inbox] = {}
-        self._waiting: dict[asyncio.Future[tuple[PeerId, Offer]], tuple[PeerId | None, int]] = {}
+        self._waiting: dict[
+            asyncio.Future[tuple[PeerId, MailOffer]], tuple[PeerId | None, int]
+        ] = {}
 
-    async def send(self, peer: PeerId, offer: Offer, data: memoryview) -> None:
+    async def send(self, peer: PeerId, offer: MailOffer, data: memoryview) -> None:
         """Return once ``peer`` has received the message. Cancelling withdraws it."""
         key, delivered = _part_key(self._me, offer), asyncio.Event()
         self._plane.hold(*key, data)
@@ -105,7 +107,7 @@ class Mailbox:
         Raises:
             HaltError: The message has another length. It is discarded.
         """
-        matched: asyncio.Future[tuple[PeerId, Offer]] = self._loop.create_future()
+        matched: asyncio.Future[tuple[PeerId, MailOffer]] = self._loop.create_future()
         self._waiting[matched] = peer, tag
         self._match()
         try:
@@ -183,7 +185,7 @@ def _digest(data: Buffer) -> bytes:
     return blake3_digest("backend/message", data)
 
 
-def _part_key(sender: PeerId, offer: Offer) -> tuple[int, bytes]:
+def _part_key(sender: PeerId, offer: MailOffer) -> tuple[int, bytes]:
     """Give a message its own call number, above those of collectives, so it can be freed alone."""
     number = int.from_bytes(sha256("backend/message", sender.encode(), offer.token)[:8], "big")
     return 2**63 + number % 2**62, offer.token

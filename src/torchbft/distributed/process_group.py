@@ -202,7 +202,7 @@ class ProcessGroupBFT(Operations):
         outliers: The ranks that were outvoted in ``vote_among_ranks``; equal at all honest ranks.
         reductions: Starts reductions in the mode that their purpose calls for.
         transfers: Starts point-to-point transfers.
-        bulletins: Best-effort messages to all ranks, without consensus.
+        broadcasts: Best-effort messages to all ranks, without consensus.
         pace: The timeouts.
     """
 
@@ -225,7 +225,8 @@ class ProcessGroupBFT(Operations):
         self._open, self._group_name, self._group_desc = True, "", ""
         self.reductions = Reductions(self, FaultModel(size).f)
         self.transfers = Transfers(self, self._node.mailbox, self._thread.loop, pace.timeout)
-        self.bulletins, self.pace = self._node.bulletins, pace
+        self.broadcasts, self.pace = self._node.broadcasts, pace
+        self.bulletins = self.broadcasts  # released name
         objects.install(_trusted_globals)
         atexit.register(self.shutdown)
 

@@ -12,7 +12,7 @@ import torch
 from torch import Tensor
 
 from torchbft.distributed.host import CallResult
-from torchbft.distributed.mailbox import Mailbox, Offer, make_offer
+from torchbft.distributed.mailbox import Mailbox, MailOffer, make_offer
 from torchbft.distributed.work import Step, Work, write_tensor
 from torchbft.primitives.errors import HaltError, PreconditionError
 from torchbft.protocols.allreduce import arithmetic
@@ -111,7 +111,7 @@ class Transfers:
     async def _exchange(
         self,
         barrier: ThreadFuture[CallResult],
-        messages: Sequence[tuple[Offer, memoryview]],
+        messages: Sequence[tuple[MailOffer, memoryview]],
         lengths: Sequence[int],
         seconds: float,
     ) -> dict[int, Tensor]:
@@ -150,7 +150,7 @@ class Transfers:
             raise PreconditionError(what, where=f"torchbft {operation}", code="invalid-argument")
 
 
-def _message(tag: int, tensor: Tensor) -> tuple[Offer, memoryview]:
+def _message(tag: int, tensor: Tensor) -> tuple[MailOffer, memoryview]:
     data = arithmetic.as_bytes(pooled_cat([arithmetic.flatten_to_cpu(tensor)]))
     return make_offer(tag, data), data
 

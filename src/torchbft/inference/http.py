@@ -25,7 +25,7 @@ from starlette.routing import Route
 from starlette.types import Receive, Scope, Send
 
 from torchbft.inference import openai_api as api
-from torchbft.inference.jobs import Job, JobQueue, RequestError, TextPiece
+from torchbft.inference.jobs import Job, RequestError, RequestQueue, TextPiece
 from torchbft.net.origins import cross_site_error
 
 MAX_BODY_BYTES = 1 << 20
@@ -75,7 +75,7 @@ class InferenceApp:
     def __init__(
         self,
         offering: api.Offering,
-        jobs: JobQueue,
+        jobs: RequestQueue,
         api_key: str | None = None,
         *,
         is_exposed: bool = False,

@@ -161,7 +161,7 @@ class Job:
         return fits and (self.tokens is None) == (first.tokens is None)
 
 
-class JobQueue:
+class RequestQueue:
     """Jobs in order of arrival. The HTTP server bounds their number. Thread-safe."""
 
     def __init__(self) -> None:

@@ -15,9 +15,9 @@ import torch
 from torch import Tensor, nn
 
 from torchbft.inference.decoding import Continuation
-from torchbft.inference.jobs import Assurance, Choice, Job, JobQueue, RequestError, TextPiece
-from torchbft.inference.lobby import HELLO_SECONDS, FrontLobby
+from torchbft.inference.jobs import Assurance, Choice, Job, RequestError, RequestQueue, TextPiece
 from torchbft.inference.openai_api import Offering
+from torchbft.inference.rendezvous import HELLO_SECONDS, FrontRendezvous
 from torchbft.inference.serving import BATCH_ERRORS, Batch, NoAnswerError, ServingRank
 from torchbft.inference.serving_log import ServingLog
 from torchbft.primitives.errors import HaltError, MisuseError, PreconditionError, TorchbftError
@@ -40,14 +40,14 @@ class Scheduler:
     Args:
         offering: The model and the default mode.
         jobs: The queue.
-        lobby: Forms the sessions.
+        rendezvous: Forms the sessions.
         log: Receives the outliers.
     """
 
     def __init__(
-        self, offering: Offering, jobs: JobQueue, lobby: FrontLobby, log: ServingLog
+        self, offering: Offering, jobs: RequestQueue, rendezvous: FrontRendezvous, log: ServingLog
     ) -> None:
-        self._offering, self._jobs, self._lobby, self._log = offering, jobs, lobby, log
+        self._offering, self._jobs, self._rendezvous, self._log = offering, jobs, rendezvous, log
         self._excluded: dict[int, str] = {}
         self._batch: list[Job] = []
 
@@ -69,7 +69,7 @@ class Scheduler:
             for job in self._batch:
                 self._jobs.put(job)
             self._jobs.fail_all(RequestError(503, "shutting_down", "the server has stopped"))
-            self._lobby.stop_all()
+            self._rendezvous.stop_all()
 
     def _while_waiting(self, deadline: float) -> None:
         if time.monotonic() > deadline:
@@ -80,7 +80,7 @@ class Scheduler:
         """Form a session and serve in it. Return its timeout. After ``deadline``, no job waits."""
         offering, group = (
             self._offering,
-            self._lobby.next_group(partial(self._while_waiting, deadline)),
+            self._rendezvous.next_group(partial(self._while_waiting, deadline)),
         )
         timeout = group.pace.timeout
         rank = ServingRank(offering.served, group, shards_only=offering.shards_only)
@@ -125,7 +125,7 @@ class Scheduler:
     def _serve(self, rank: ServingRank, heartbeat: float) -> None:
         """Compute batches until the session should end."""
         due = time.monotonic() + heartbeat
-        while not self._lobby.has_returning_rank():
+        while not self._rendezvous.has_returning_rank():
             self._batch = self._jobs.take(min(HELLO_SECONDS, heartbeat))
             if not self._batch and time.monotonic() < due:
                 continue
@@ -200,7 +200,7 @@ class Scheduler:
             if not job.lengths:
                 self._finish(job)
         turn[0] -= tokens_BS.shape[1]
-        if turn[0] <= 0 and (len(self._jobs) or self._lobby.has_returning_rank()):
+        if turn[0] <= 0 and (len(self._jobs) or self._rendezvous.has_returning_rank()):
             keep = [False] * len(rows)
         rows[:] = [row for row, kept in zip(rows, keep, strict=True) if kept]
         return keep
@@ -211,7 +211,7 @@ class Scheduler:
 
     def _record(self, rank: ServingRank, assurance: Assurance | None = None) -> None:
         """Log the ranks that are newly excluded, and those that a vote has just outvoted."""
-        excluded, jobs = self._lobby.exclude(rank.excluded), self._batch
+        excluded, jobs = self._rendezvous.exclude(rank.excluded), self._batch
         new = {number: why for number, why in excluded.items() if self._excluded.get(number) != why}
         self._excluded = excluded
         mode = "" if not jobs else "redundant" if jobs[0].redundancy else "tensor_parallel"

@@ -22,9 +22,9 @@ from torch import Tensor
 
 from torchbft.inference.decoding import MAX_NEW_TOKENS, Continuation, Decoding
 from torchbft.inference.jobs import MAX_PROMPT_TOKENS, MAX_ROWS, Assurance, request_shape
-from torchbft.inference.lobby import SessionGroup, WorkerLobby
 from torchbft.inference.models import Served
 from torchbft.inference.redundant import vote_among_ranks
+from torchbft.inference.rendezvous import SessionGroup, WorkerRendezvous
 from torchbft.inference.tensor_parallel.module import GroupPeers, TensorParallelRank
 from torchbft.inference.tensor_parallel.sharding import StoredLinear, count_heads
 from torchbft.inference.user_code import call_user_code
@@ -223,15 +223,15 @@ class ServingRank:
                     self.generate(batch) if batch.rows else self.embed(batch)
 
 
-def follow(served: Served, lobby: WorkerLobby, *, shards_only: bool = False) -> None:
+def follow(served: Served, rendezvous: WorkerRendezvous, *, shards_only: bool = False) -> None:
     """Run a rank other than 0, in one session after another, until rank 0 stops.
 
     Raises:
         ConfigError: Rank 0 has other weights.
         HaltError: Rank 0 has gone, and there is no run file by which to recognize it again.
     """
-    while group := lobby.next_group():
-        if lobby.seat.names:
+    while group := rendezvous.next_group():
+        if rendezvous.seat.names:
             _log.info("serving as rank %d of %d", group.rank(), group.size())
         try:
             ServingRank(served, group, shards_only=shards_only).follow()

@@ -43,7 +43,7 @@ PROVEN = (WRONG_PART, FALSE_ACCUSATION, BAD_REVEAL, EQUIVOCATED)
 NOT_PRESENT, OTHER_WEIGHTS = "absent: not connected to rank 0", "has different weights"
 
 
-class Ticket(Wire, frozen=True):
+class SessionTicket(Wire, frozen=True):
     """A rank's public key and address for one session."""
 
     public: Bytes32
@@ -56,13 +56,13 @@ class RankHello(Wire, frozen=True):
 
     weights: Bytes32
     session: Annotated[bytes, Meta(max_length=32)]
-    ticket: Ticket
+    ticket: SessionTicket
 
 
 class ServingSession(Wire, frozen=True):
     """One process group. By rank: a ticket or None, and the reason if it is excluded."""
 
-    tickets: Annotated[tuple[Ticket | None, ...], Meta(max_length=MAX_MEMBERS)]
+    tickets: Annotated[tuple[SessionTicket | None, ...], Meta(max_length=MAX_MEMBERS)]
     reasons: Annotated[tuple[str, ...], Meta(max_length=MAX_MEMBERS)]
     timeout_milliseconds: Annotated[int, Meta(ge=1, le=2**31)]
 
@@ -153,7 +153,7 @@ class Admissions:
         due = any(self._return_at.get(rank, now) <= now for rank in self._returning(now))
         return due and len(self.missing(now)) + len(self._faulty) <= self._faults.f
 
-    def form(self, own: Ticket, now: float) -> ServingSession | None:
+    def form(self, own: SessionTicket, now: float) -> ServingSession | None:
         """Start a new session, or return None if it must wait for ranks.
 
         Raises:

@@ -2,7 +2,7 @@
 
 Each peer listens on one port (``endpoint``). On top of it, ``control`` carries small protocol
 messages, ``payloads`` transfers updates and checkpoints from disk to disk, and ``tensor_plane``
-transfers tensors of collective calls from memory to memory.
+transfers the tensors of collective calls and gossip from memory to memory.
 """
 
 from torchbft.primitives.platforms import check_platform

@@ -1,8 +1,8 @@
-"""Transfers the tensor parts of collective calls between group members, from memory to memory.
+"""Transfers the tensors of collective calls, and the models of gossip, from memory to memory.
 
-A part is identified by its call number and a digest that the group's ledger or a signed reveal
-fixed, so integrity does not depend on the channel. A member that lacks a part asks its holders
-until it has the right bytes or the call is over.
+Each is a *part*, identified by a call number and a digest that a ledger or a signed message fixed,
+so integrity does not depend on the channel. Gossip derives the number from the author and the step.
+A member that lacks a part asks its holders until it has the right bytes or the call is over.
 
 ::
 

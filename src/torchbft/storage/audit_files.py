@@ -28,7 +28,7 @@ STATE_COPIES = 6
 """The most values per model value in one step's state: itself, its gradient, and four of the
 optimizer's."""
 
-Shelf = Literal["own", "states", "openings", "drafts"]
+AuditDirectory = Literal["own", "states", "openings", "drafts"]
 
 
 class AuditJob(Wire, frozen=True):
@@ -58,13 +58,13 @@ class AuditFiles:
     def __init__(self, folder: Path) -> None:
         self._folder = folder
 
-    def path(self, shelf: Shelf, digest: bytes) -> Path:
+    def path(self, name: AuditDirectory, digest: bytes) -> Path:
         """Return the path of a state, an opening or a draft, whether or not it exists."""
-        return self.directory(shelf) / digest.hex()
+        return self.directory(name) / digest.hex()
 
-    def directory(self, shelf: Shelf) -> Path:
+    def directory(self, name: AuditDirectory) -> Path:
         """Return the directory of one kind of file, and create it if it is missing."""
-        path = self._folder / AUDITS / shelf
+        path = self._folder / AUDITS / name
         path.mkdir(parents=True, exist_ok=True)
         return path
 
@@ -81,13 +81,13 @@ class AuditFiles:
                 found.append((int(number), bytes.fromhex(root)))
         return found
 
-    def link(self, shelf: Shelf, digest: bytes, source: Path) -> None:
+    def link(self, name: AuditDirectory, digest: bytes, source: Path) -> None:
         """Keep a file that its owner may delete. A hard link needs no space."""
-        link_file(source, self.path(shelf, digest))
+        link_file(source, self.path(name, digest))
 
-    def prune(self, shelf: Shelf, kept: Collection[bytes]) -> None:
+    def prune(self, name: AuditDirectory, kept: Collection[bytes]) -> None:
         """Delete the finished files of one kind whose digest is not in ``kept``."""
-        prune_by_digest(self.directory(shelf), kept)
+        prune_by_digest(self.directory(name), kept)
 
     def prune_own(self, is_needed: Callable[[int, bytes], bool]) -> None:
         """Delete the member's transcripts for whose round and trace root ``is_needed`` is false."""

@@ -17,8 +17,8 @@ import pytest
 from msgspec.structs import replace
 
 from checks import raises
-from torchbft.cli import enrolment, founding
-from torchbft.cli.founding import FoundingDesk
+from torchbft.cli.invitation import enrolment, founding
+from torchbft.cli.invitation.founding import FoundingHandler
 from torchbft.cli.main import main
 from torchbft.net import admission
 from torchbft.net.ports import free_ports
@@ -65,15 +65,15 @@ class Founder:
         return self.torchbft("join", token, "--dir", self.root / directory, *options)
 
     @contextmanager
-    def serving(self, kind: type[FoundingDesk] = FoundingDesk) -> Iterator[FoundingDesk]:
+    def serving(self, kind: type[FoundingHandler] = FoundingHandler) -> Iterator[FoundingHandler]:
         run, loop = load_run(self.file), asyncio.new_event_loop()
         me = run.members[0]
-        desk = kind(self.store, run, me, self.keys.identity, self.store.load_all())
-        task = loop.create_task(desk.serve((me.host, me.port), lambda run: None))
+        handler = kind(self.store, run, me, self.keys.identity, self.store.load_all())
+        task = loop.create_task(handler.serve((me.host, me.port), lambda run: None))
         thread = threading.Thread(target=loop.run_until_complete, args=[asyncio.wait([task])])
         thread.start()
         try:
-            yield desk
+            yield handler
         finally:
             loop.call_soon_threadsafe(task.cancel)
             thread.join()
@@ -119,21 +119,25 @@ def test_a_guest_sees_the_run_and_signs_only_after_confirming(
     founder: Founder, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     (token,) = founder.tokens("b")
-    with founder.serving() as desk:
+    with founder.serving() as handler:
         answer(monkeypatch, "")
         founder.join(token, "b").assert_error("confirmation-required", "--yes")
         answer(monkeypatch, "n\n")
         declined = founder.join(token, "b")
         assert declined.code == 1
-        for shown in (desk.roster.run_id.hex(), desk.roster.members[0].identity, "rounds = 40"):
+        for shown in (
+            handler.roster.run_id.hex(),
+            handler.roster.members[0].identity,
+            "rounds = 40",
+        ):
             assert shown in declined.err
-        assert "b (declined)" in desk.waiting_for()
+        assert "b (declined)" in handler.waiting_for()
         assert re.search(r"you +b at 127.0.0.1:\d+\n +others +a at", declined.err)
         assert "b has joined" in founder.torchbft("status", founder.file).out
         assert not (founder.root / "b" / "run.toml").exists()
         answer(monkeypatch, "y\n")
         assert founder.join(token, "b").code == 0
-    assert load_run(founder.root / "b" / "run.toml") == desk.final
+    assert load_run(founder.root / "b" / "run.toml") == handler.final
 
 
 def pin(founder: Founder, task: str) -> None:
@@ -159,13 +163,13 @@ def test_a_task_that_may_download_is_loaded_only_after_the_guest_agrees(
     (token,) = founder.tokens("b")
     pin(founder, task)
     monkeypatch.setattr("torchbft.pytorch.task.load_task", load)
-    with founder.serving() as desk:
+    with founder.serving() as handler:
         answer(monkeypatch, "n\n")
         declined = founder.join(token, "b", *options)
         assert ("[loaded]" in declined.err) == loads_first
         assert (DEFAULT_LANGUAGE_MODEL in declined.err) == (task == "lora")
         founder.join(token, "b", "--yes", *options).assert_error("loaded")
-        assert desk.final is None
+        assert handler.final is None
 
 
 @pytest.mark.parametrize(("task", "shown"), [("Net", "Net"), ("Net;echo hello", "Class")])
@@ -199,7 +203,7 @@ def test_an_expired_token_is_rejected_by_both_sides(
     (token,) = founder.tokens("b", "--expires", "5m")
     later = time.time() + 302
 
-    class Open(FoundingDesk):
+    class Open(FoundingHandler):
         async def _collect_signatures(self) -> RunSpec:
             return await asyncio.Future()
 
@@ -259,9 +263,9 @@ def test_a_mistake_of_the_guest_leaves_its_token_unused(founder: Founder) -> Non
     other = founder.root / "other" / "run.toml"
     assert founder.torchbft("init", other, "--name", "b", "--samples", 1).code == 0
     before = other.read_bytes()
-    with founder.serving() as desk:
+    with founder.serving() as handler:
         founder.join(named, "other", "--port", *free_ports(1)).assert_error("run-exists")
-        founder.join(named, "x", "--port", desk.run.members[0].port).assert_error("port-in-use")
+        founder.join(named, "x", "--port", handler.run.members[0].port).assert_error("port-in-use")
         for name in "ab":
             founder.join(anyone, name + "2", "--name", name).assert_error("name-taken")
     assert other.read_bytes() == before
@@ -294,7 +298,7 @@ def with_other_host(run: RunSpec) -> RunSpec:
 def test_a_dishonest_founder_is_noticed(
     founder: Founder, code: str, stage: str, is_after_signing: bool, alter: Callable[..., RunSpec]
 ) -> None:
-    class Dishonest(FoundingDesk):
+    class Dishonest(FoundingHandler):
         def progress(self, invitation: Any, query: Any) -> Any:
             if self.roster is not None and (query.signature or not is_after_signing):
                 return stage, alter(self.roster), ""
@@ -307,7 +311,7 @@ def test_a_dishonest_founder_is_noticed(
 
 
 def test_a_quorum_on_one_file_does_not_hide_a_member_that_signed_another(founder: Founder) -> None:
-    class Equivocating(FoundingDesk):
+    class Equivocating(FoundingHandler):
         def progress(self, invitation: Any, query: Any) -> Any:
             stage, run, waiting_for = super().progress(invitation, query)
             if stage == "signing" and invitation.name == "d":

@@ -9,8 +9,8 @@ import pytest
 import torch
 
 from torchbft.attacks.parts import noise
-from torchbft.distributed import bulletins
-from torchbft.distributed.bulletins import Bulletins
+from torchbft.distributed import broadcasts
+from torchbft.distributed.broadcasts import Broadcasts
 from torchbft.inference.tensor_parallel import direct
 from torchbft.inference.tensor_parallel.module import WRONG_PART, Parallel, TensorParallelRank
 from torchbft.inference.tensor_parallel.sharding import Column, Row
@@ -77,9 +77,9 @@ def test_large_pieces_are_gathered(monkeypatch: pytest.MonkeyPatch) -> None:
     assert run(1) == (True, {}, 0)
 
 
-def test_bulletins_of_an_abandoned_series_are_ignored() -> None:
-    a = Bulletins("a", lambda message: None)
-    b = Bulletins("b", lambda message: a.on_message("b", message))
+def test_broadcasts_of_an_abandoned_series_are_ignored() -> None:
+    a = Broadcasts("a", lambda message: None)
+    b = Broadcasts("b", lambda message: a.on_message("b", message))
     b.swap(b"old", ["b"], 0)
     for member in (a, b):
         member.begin()
@@ -89,10 +89,10 @@ def test_bulletins_of_an_abandoned_series_are_ignored() -> None:
     assert a.swap(b"own", ["a", "b"], 0) is None
 
 
-def test_waiting_bulletins_are_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(bulletins, "MAX_WAITING", 2)
-    a = Bulletins("a", lambda message: None)
-    b = Bulletins("b", lambda message: a.on_message("b", message))
+def test_waiting_broadcasts_are_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(broadcasts, "MAX_WAITING", 2)
+    a = Broadcasts("a", lambda message: None)
+    b = Broadcasts("b", lambda message: a.on_message("b", message))
     for _ in range(3):
         b.swap(b"x", ["b"], 0)
     assert [a.swap(None, ["b"], 0) for _ in range(3)] == [{"b": b"x"}, {"b": b"x"}, None]

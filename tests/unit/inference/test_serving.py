@@ -31,8 +31,8 @@ from torchbft.inference.jobs import (
     MAX_TEXTS,
     Assurance,
     Job,
-    JobQueue,
     RequestError,
+    RequestQueue,
     TextPiece,
 )
 from torchbft.inference.models import (
@@ -76,7 +76,7 @@ def compute(job: Job) -> None:
 @dataclass
 class Client:
     port: int
-    jobs: JobQueue
+    jobs: RequestQueue
     headers: dict[str, str] = field(default_factory=dict)
 
     def send(self, path: str, body: Any = None, **headers: str) -> http.client.HTTPConnection:
@@ -104,7 +104,7 @@ def start_server(
     stack: ExitStack, *, answers: bool = True, peers: int = 4, **access: Any
 ) -> Client:
     model: Any = SimpleNamespace(config=None)
-    encoder, jobs, stopped = TextEncoder(model, tokenize), JobQueue(), threading.Event()
+    encoder, jobs, stopped = TextEncoder(model, tokenize), RequestQueue(), threading.Event()
     encoder.width = 2
     served, is_local = Served(model, encoder, LETTERS), access.pop("is_local", False)
     app = InferenceApp(Offering("org/tiny", served, peers, is_local=is_local), jobs, **access)
@@ -357,7 +357,7 @@ def test_only_similar_jobs_share_a_batch() -> None:
     def job(redundancy: int = 0, tokens: int = 4) -> Job:
         return Job("", redundancy, torch.ones(2, 1, tokens))
 
-    jobs, queue = [job(), job(3), job(), job(0, MAX_PASS_TOKENS), job(3), job()], JobQueue()
+    jobs, queue = [job(), job(3), job(), job(0, MAX_PASS_TOKENS), job(3), job()], RequestQueue()
     for each in jobs:
         queue.put(each)
     queue.cancel(jobs[5])

@@ -11,7 +11,7 @@ from msgspec.structs import replace
 from checks import raises
 from run_directories import make_spec
 from torchbft.inference import serving_log
-from torchbft.inference.lobby import Seat
+from torchbft.inference.rendezvous import RankIdentity
 from torchbft.inference.serving_log import ServingLog, describe_summary, read_summary
 from torchbft.inference.sessions import (
     NOT_PRESENT,
@@ -19,7 +19,7 @@ from torchbft.inference.sessions import (
     Admissions,
     RankHello,
     ServingSession,
-    Ticket,
+    SessionTicket,
 )
 from torchbft.inference.tensor_parallel.module import WRONG_PART
 from torchbft.primitives.errors import ConfigError, HaltError
@@ -31,8 +31,8 @@ WEIGHTS, TIMEOUT = bytes(32), 30.0
 _keys = itertools.count()
 
 
-def ticket() -> Ticket:
-    return Ticket(next(_keys).to_bytes(32, "big"), "host", 1)
+def ticket() -> SessionTicket:
+    return SessionTicket(next(_keys).to_bytes(32, "big"), "host", 1)
 
 
 def greet(front: Admissions, now: float, *ranks: int, inside: bool = True) -> None:
@@ -105,7 +105,7 @@ def test_a_cheating_rank_stays_excluded_after_a_restart(front: Admissions) -> No
 
 
 def test_the_encoding_of_a_session_is_stable() -> None:
-    session = ServingSession((Ticket(bytes(32), "h", 1), None), ("", "late"), 1000)
+    session = ServingSession((SessionTicket(bytes(32), "h", 1), None), ("", "late"), 1000)
     assert encode(session).hex() == "939293c420" + "00" * 32 + "a16801c092a0a46c617465cd03e8"
 
 
@@ -113,16 +113,16 @@ def test_ranks_are_the_members_of_a_signed_run() -> None:
     names = ("a", "b", "c", "d")
     keys, run = {name: SigningKey.derive(bytes(32), name) for name in names}, make_spec(names)
     with raises(ConfigError, "no-address"):
-        Seat.from_run(run, "b", key := keys["b"])
+        RankIdentity.from_run(run, "b", key := keys["b"])
     run = replace(run, members=tuple(replace(m, port=7000 + i) for i, m in enumerate(run.members)))
     with raises(ConfigError, "not-signed"):
-        Seat.from_run(run, "b", key)
+        RankIdentity.from_run(run, "b", key)
     for name in names:
         run = run.signed(name, keys[name])
-    seat = Seat.from_run(run, "b", key, front="c")
+    seat = RankIdentity.from_run(run, "b", key, front="c")
     assert (seat.rank, seat.names, seat.publics[2]) == (2, ("c", "a", "b", "d"), key.public)
     with raises(ConfigError, "rank-key-mismatch"):
-        Seat.from_run(run, "a", key)
+        RankIdentity.from_run(run, "a", key)
 
 
 def test_the_log_survives_damage_and_is_bounded(

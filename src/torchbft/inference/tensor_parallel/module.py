@@ -176,7 +176,7 @@ class GroupPeers:
 
     def begin_direct(self) -> None:
         """See ``DirectPeers.begin_direct``."""
-        self._group.bulletins.begin()
+        self._group.broadcasts.begin()
 
     def swap(self, pieces: NamedTensors, live: Sequence[int]) -> dict[int, NamedTensors] | None:
         """See ``DirectPeers.swap``. It gives up in time for the group's next call."""
@@ -184,7 +184,7 @@ class GroupPeers:
         joined = torch.cat([piece.reshape(-1) for piece in (sent or pieces).values()])
         data = as_bytes(joined).tobytes() if sent else None
         senders, seconds = [names[rank] for rank in live], self._group.pace.timeout / 3
-        found = self._group.bulletins.swap(data, senders, seconds)
+        found = self._group.broadcasts.swap(data, senders, seconds)
         if found is None or any(len(each) != joined.nbytes for each in found.values()):
             return None
         flat = [torch.frombuffer(bytearray(found[name]), dtype=joined.dtype) for name in senders]

@@ -11,7 +11,7 @@ from dataclasses import dataclass
 
 from torchbft.node import ipc
 from torchbft.primitives.errors import HaltError
-from torchbft.protocols.gossip.replica import Replica
+from torchbft.protocols.gossip.replica import GossipReplica
 from torchbft.tensors.state import AgreedState
 
 
@@ -31,7 +31,7 @@ class ClosingResult:
 
 
 def contribute(
-    link: ipc.IpcEndpoint, start: AgreedState, replica: Replica, from_round: int = 0
+    link: ipc.IpcEndpoint, start: AgreedState, replica: GossipReplica, from_round: int = 0
 ) -> ClosingResult:
     """Submit a member's model, again after a void round, and block until the run has ended.
 

@@ -51,7 +51,7 @@ from torchbft.primitives.runspec import RunSpec
 from torchbft.protocols.gossip import interface as io
 from torchbft.protocols.gossip.machine import GossipMachine
 from torchbft.protocols.gossip.messages import LOG
-from torchbft.protocols.gossip.replica import Replica
+from torchbft.protocols.gossip.replica import GossipReplica
 from torchbft.protocols.round.ledger.messages import derive_secret
 from torchbft.protocols.round.ledger.progress import STOPPED_EARLY
 from torchbft.protocols.round.roles.results import RoundResult
@@ -164,7 +164,7 @@ class GossipHost:
         saved = self._load()
         codec, outer = get_codec(run.aggregation.codec), outer_optimizer_for(run)
         is_pinned = bool(run.task.start_root)
-        self._replica = Replica(self._config, start, codec, outer, saved, is_pinned=is_pinned)
+        self._replica = GossipReplica(self._config, start, codec, outer, saved, is_pinned=is_pinned)
         self._stored = self._save(saved or self._replica.state)
         recorder.run_started(run, start.layout.parameter_count)
         recorder.update_status(force=True, phase="ready", round=self._stored.state.round)

@@ -10,7 +10,7 @@ from msgspec.structs import replace
 from torchbft.net.guests import GuestServer
 from torchbft.node.context import NodeContext
 from torchbft.node.invitations.candidates import load_candidates, save_candidates
-from torchbft.node.invitations.desk import (
+from torchbft.node.invitations.handler import (
     MAX_LISTED,
     NEW_TOKEN_HINT,
     InvitationHandler,

@@ -37,7 +37,7 @@ def publish_whole(values: Update) -> io.Published:
     return io.Published(root, None, {root: payload})
 
 
-class Replica:
+class GossipReplica:
     """A member's model. It does no I/O; call its methods from one thread.
 
     The tensors that are exchanged are fixed: those that the initial state stores, except buffers

@@ -1,4 +1,4 @@
-"""Run ``GossipMachine`` and ``Replica`` on the simulated network, up to the closing round.
+"""Run ``GossipMachine`` and ``GossipReplica`` on the simulated network, up to the closing round.
 
 Of that round, only the fact that its nodes send messages to all members is simulated.
 
@@ -25,7 +25,7 @@ from torchbft.primitives.runspec import Gossip
 from torchbft.protocols.gossip import interface as io
 from torchbft.protocols.gossip.machine import GossipMachine
 from torchbft.protocols.gossip.messages import CLOSING, LOG
-from torchbft.protocols.gossip.replica import FLOAT32, Replica
+from torchbft.protocols.gossip.replica import FLOAT32, GossipReplica
 from torchbft.protocols.gossip.topology import build_topology
 from torchbft.sim.runtime.cluster import Cluster, Records
 from torchbft.sim.runtime.faults import HEALTHY
@@ -96,7 +96,7 @@ class GossipWorld:
         self.starts = dict.fromkeys(self.names, AgreedState.initial(model, version=2))
         self.seconds = dict.fromkeys(self.names, 0.1)
         self.machines: dict[PeerId, Callable[..., GossipMachine]] = {}
-        self.replicas: dict[PeerId, Replica] = {}
+        self.replicas: dict[PeerId, GossipReplica] = {}
         self.effects: Mapping[PeerId, list[Effect]] = defaultdict(list)
         self.sent: Counter[PeerId] = Counter()
         self._train, self._codec = train, get_codec(codec)
@@ -135,7 +135,7 @@ class GossipWorld:
 
     def _build(self, name: PeerId, records: Records) -> GossipMachine:
         saved, self._served[name] = self._saved.get(name), {}
-        replica = Replica(self.config, self.starts[name], self._codec, OuterSGD(1.0), saved)
+        replica = GossipReplica(self.config, self.starts[name], self._codec, OuterSGD(1.0), saved)
         self.replicas[name], build = replica, self.machines.get(name, GossipMachine)
         number = saved.round if saved else 0
         return build(self.config, name, self.keys[name], replica.info, records.get(LOG, ()), number)

@@ -13,7 +13,7 @@ from torchbft.primitives.runspec import Gossip
 from torchbft.protocols.gossip import interface as io
 from torchbft.protocols.gossip import mixing
 from torchbft.protocols.gossip.messages import Announcement
-from torchbft.protocols.gossip.replica import FLOAT32, Replica
+from torchbft.protocols.gossip.replica import FLOAT32, GossipReplica
 from torchbft.protocols.gossip.topology import build_topology
 from torchbft.tensors.compression import get_codec
 from torchbft.tensors.outer import OuterSGD
@@ -26,7 +26,9 @@ def replica_of(model, codec="float32", byzantine=0, rule="clip"):
     config = io.GossipConfig(
         bytes(32), settings, build_topology(settings, "abc"), {}, byzantine, 9, 0
     )
-    return Replica(config, AgreedState.initial(model, version=2), get_codec(codec), OuterSGD(1.0))
+    return GossipReplica(
+        config, AgreedState.initial(model, version=2), get_codec(codec), OuterSGD(1.0)
+    )
 
 
 def mix(replica, rows, weight):

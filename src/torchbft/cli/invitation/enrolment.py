@@ -33,13 +33,13 @@ from torchbft.cli.run_summary import (
 )
 from torchbft.net.guests import MAX_REPLY_BYTES, GuestClient, GuestRejectedError
 from torchbft.net.ports import format_address, free_ports, is_loopback
-from torchbft.node.invitations.desk import (
+from torchbft.node.invitations.handler import (
     MAX_LISTED,
     NEW_TOKEN_HINT,
     PROOF_DOMAIN,
-    Offer,
     Query,
     Rejection,
+    RunOffer,
     expired_error,
     text_digest,
 )
@@ -186,7 +186,7 @@ def _own_entry(
 class _InviterLink:
     """Repeats ``query`` until the inviter answers, and keeps its last offer and run file."""
 
-    offer: Offer
+    offer: RunOffer
     run: RunSpec
 
     def __init__(self, token: Token, identity: SigningKey) -> None:
@@ -227,7 +227,8 @@ class _InviterLink:
         """Send the query once. Return a connection error, and raise a rejection."""
         try:
             data = asyncio.run(self._client.ask(wire.encode(self.query)))
-            reply: Offer | Rejection = wire.decode(data, Offer | Rejection, limit=MAX_REPLY_BYTES)  # type: ignore[arg-type]
+            kind: Any = RunOffer | Rejection
+            reply: RunOffer | Rejection = wire.decode(data, kind, limit=MAX_REPLY_BYTES)
         except (OSError, UnicodeError, GuestRejectedError) as error:
             return error
         except DecodeError as error:

@@ -1,7 +1,7 @@
 """The inviter's side of an invitation. See ``docs/protocol/invitations.md``.
 
 The guest repeats one ``Query`` with everything that it has to say so far, and the inviter replies
-with an ``Offer`` or a ``Rejection``. Either side can therefore restart at any point.
+with a ``RunOffer`` or a ``Rejection``. Either side can therefore restart at any point.
 """
 
 from __future__ import annotations
@@ -52,7 +52,7 @@ class Query(wire.Wire, frozen=True, tag="query"):
     declined: bool = False
 
 
-class Offer(wire.Wire, frozen=True, tag="offer"):
+class RunOffer(wire.Wire, frozen=True, tag="offer"):
     """Inviter to guest.
 
     Attributes:
@@ -131,7 +131,7 @@ class InvitationHandler(ABC):
             self._dumped = run, text, text_digest(text)
         return self._dumped[1:]
 
-    def _offer(self, public: bytes, query: Query) -> Offer:
+    def _offer(self, public: bytes, query: Query) -> RunOffer:
         invitation = self._valid_invitation(public, query)
         if query.request:
             request = parse_request(query.request, "request")
@@ -146,7 +146,7 @@ class InvitationHandler(ABC):
         stage, run, waiting_for = self.progress(invitation, query)
         text, digest = self.dumped(run)
         own = tomli_w.dumps(msgspec.to_builtins(self._own))
-        return Offer(stage, "" if digest == query.known else text, own, waiting_for)
+        return RunOffer(stage, "" if digest == query.known else text, own, waiting_for)
 
     def _valid_invitation(self, public: bytes, query: Query) -> Invitation:
         invitation = self.store.load(public)

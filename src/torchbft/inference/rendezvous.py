@@ -25,7 +25,7 @@ from torchbft.inference.sessions import (
     RankHello,
     RankWelcome,
     ServingSession,
-    Ticket,
+    SessionTicket,
     weights_mismatch,
 )
 from torchbft.net.control import ControlChannel
@@ -50,14 +50,14 @@ RECONNECT_SECONDS = 15.0
 STOP_SECONDS = 5.0
 MAX_WELCOME_BYTES = 1 << 16
 FRONT = PeerId("server")
-"""Rank 0's name in the lobby. It sorts last, so the other ranks dial without delay."""
+"""Rank 0's name in the rendezvous. It sorts last, so the other ranks dial without delay."""
 
 _log = logging.getLogger(__name__)
 Address = tuple[str, int]
 
 
 @dataclass(frozen=True)
-class Seat:
+class RankIdentity:
     """One rank's place in a server.
 
     Attributes:
@@ -79,16 +79,16 @@ class Seat:
     addresses: tuple[Address, ...] = ()
 
     @staticmethod
-    def from_secret(secret: bytes, rank: int, peers: int, meet: Address) -> Seat:
+    def from_secret(secret: bytes, rank: int, peers: int, meet: Address) -> RankIdentity:
         """Derive all ranks' keys from a secret. Whoever knows it can pose as any rank."""
         keys = [SigningKey.derive(secret, f"serve/{number}") for number in range(peers)]
         publics = tuple(key.public for key in keys)
-        return Seat(rank, keys[rank], publics, sha256("serve/id", *publics), meet)
+        return RankIdentity(rank, keys[rank], publics, sha256("serve/id", *publics), meet)
 
     @staticmethod
     def from_run(
         run: RunSpec, name: str, key: SigningKey, front: str = "", meet: Address | None = None
-    ) -> Seat:
+    ) -> RankIdentity:
         """Take ranks from a signed run file: ``front`` or the first member, then the rest.
 
         Raises:
@@ -108,7 +108,7 @@ class Seat:
                 code="no-address",
             )
         members = [first, *(member for member in run.members if member != first)]
-        return Seat(
+        return RankIdentity(
             members.index(me),
             key,
             tuple(bytes.fromhex(member.identity) for member in members),
@@ -204,19 +204,19 @@ class SessionGroup(ProcessGroupBFT):
         await asyncio.gather(*tasks, return_exceptions=True)
 
 
-class _Lobby:
+class _Rendezvous:
     """A control channel on its own thread, which keeps running while the rank computes."""
 
-    def __init__(self, seat: Seat, roster: dict[PeerId, Contact]) -> None:
+    def __init__(self, seat: RankIdentity, roster: dict[PeerId, Contact]) -> None:
         self.seat, self._address = seat, seat.own_address()
         self._changed = threading.Condition()
         self._loop = asyncio.new_event_loop()
         self._channel = self._loop.run_until_complete(self._open(roster))
-        threading.Thread(target=self._loop.run_forever, name="lobby", daemon=True).start()
+        threading.Thread(target=self._loop.run_forever, name="rendezvous", daemon=True).start()
 
     async def _open(self, roster: dict[PeerId, Contact]) -> ControlChannel:
         seat = self.seat
-        me = _lobby_name(seat.rank)
+        me = _rendezvous_name(seat.rank)
         endpoint = Endpoint(me, seat.key, roster, run_id=seat.server_id, meter=Meter())
         channel = ControlChannel(endpoint, self._on_message)
         if seat.rank:
@@ -240,7 +240,7 @@ class _Lobby:
         self._loop.call_soon_threadsafe(self._loop.stop)
 
 
-def _lobby_name(rank: int) -> PeerId:
+def _rendezvous_name(rank: int) -> PeerId:
     return PeerId(f"rank-{rank}") if rank else FRONT
 
 
@@ -257,7 +257,7 @@ def _notifier(describe: Callable[[], str]) -> Callable[[], None]:
     return notify
 
 
-class FrontLobby(_Lobby):
+class FrontRendezvous(_Rendezvous):
     """Rank 0's side.
 
     Args:
@@ -269,17 +269,19 @@ class FrontLobby(_Lobby):
         ConfigError: A port is in use.
     """
 
-    def __init__(self, seat: Seat, weights: bytes, timeout: float) -> None:
+    def __init__(self, seat: RankIdentity, weights: bytes, timeout: float) -> None:
         self._admissions = Admissions(len(seat.publics), weights, timeout)
         self._weights, self._is_stopping = weights, False
-        self._ranks = {_lobby_name(rank): rank for rank in range(len(seat.publics))}
+        self._ranks = {_rendezvous_name(rank): rank for rank in range(len(seat.publics))}
         roster = {name: Contact("", 0, seat.publics[rank]) for name, rank in self._ranks.items()}
         super().__init__(seat, roster | {FRONT: Contact(*seat.meet, seat.publics[0])})
 
     def _handle(self, peer: PeerId, data: bytes) -> None:
         hello, rank = decode(data, RankHello), self._ranks[peer]
         if self.seat.addresses:  # so that no rank can direct connections elsewhere
-            hello = replace(hello, ticket=Ticket(hello.ticket.public, *self.seat.addresses[rank]))
+            hello = replace(
+                hello, ticket=SessionTicket(hello.ticket.public, *self.seat.addresses[rank])
+            )
         self._admissions.on_hello(rank, hello, time.monotonic())
         self._channel.send(peer, self._welcome())
 
@@ -292,7 +294,7 @@ class FrontLobby(_Lobby):
         notify = _notifier(
             lambda: f"waiting for ranks {admissions.missing(time.monotonic())} to start and connect"
         )
-        ticket = Ticket(key.public, *self._address)
+        ticket = SessionTicket(key.public, *self._address)
         with self._changed:
             while (session := admissions.form(ticket, time.monotonic())) is None:
                 notify()
@@ -325,7 +327,7 @@ class FrontLobby(_Lobby):
             await asyncio.sleep(HELLO_SECONDS / 10)
 
 
-class WorkerLobby(_Lobby):
+class WorkerRendezvous(_Rendezvous):
     """The side of any other rank.
 
     Args:
@@ -336,7 +338,7 @@ class WorkerLobby(_Lobby):
         ConfigError: Its port is in use.
     """
 
-    def __init__(self, seat: Seat, weights: bytes) -> None:
+    def __init__(self, seat: RankIdentity, weights: bytes) -> None:
         self._weights, self._key = weights, SigningKey.generate()
         self._welcome: RankWelcome | None = None
         self._invitation: tuple[ServingSession, SigningKey] | None = None
@@ -344,12 +346,12 @@ class WorkerLobby(_Lobby):
         self._ended: futures.Future[None] = futures.Future()
         own = Contact("", 0, seat.key.public)
         front = Contact(*seat.meet, seat.publics[0])
-        super().__init__(seat, {_lobby_name(seat.rank): own, FRONT: front})
+        super().__init__(seat, {_rendezvous_name(seat.rank): own, FRONT: front})
         self._loop.call_soon_threadsafe(self._send_hello)
 
     def _send_hello(self) -> None:
         with self._changed:
-            ticket = Ticket(self._key.public, *self._address)
+            ticket = SessionTicket(self._key.public, *self._address)
             hello = RankHello(self._weights, self._session, ticket)
         if self._channel.connected():
             self._channel.send(FRONT, encode(hello))
@@ -357,7 +359,7 @@ class WorkerLobby(_Lobby):
 
     def _handle(self, peer: PeerId, data: bytes) -> None:
         self._welcome = welcome = decode(data, RankWelcome, limit=MAX_WELCOME_BYTES)
-        session, ticket = welcome.session, Ticket(self._key.public, *self._address)
+        session, ticket = welcome.session, SessionTicket(self._key.public, *self._address)
         is_whole = session and len(session.tickets) == len(self.seat.publics)
         if session and is_whole and session.tickets[self.seat.rank] == ticket:
             self._invitation, self._session = (session, self._key), session.id

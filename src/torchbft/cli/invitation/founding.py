@@ -14,7 +14,7 @@ from torchbft.cli.output import print_status
 from torchbft.net.endpoint import Contact, Endpoint
 from torchbft.net.guests import GuestServer
 from torchbft.net.metering import Meter
-from torchbft.node.invitations.desk import (
+from torchbft.node.invitations.handler import (
     MAX_LISTED,
     InvitationHandler,
     Query,
@@ -34,7 +34,7 @@ LINGER_SECONDS = 30.0
 """How long guests have to fetch the signed file. Later ones get it from the founder's node."""
 
 
-class FoundingDesk(InvitationHandler):
+class FoundingHandler(InvitationHandler):
     """Builds the roster from the guests' requests, and collects everyone's signature on it.
 
     Args:

@@ -1,8 +1,8 @@
 """Best-effort messages from each member of a group to all others, without consensus.
 
-A bulletin takes one network hop, but may be lost, and a Byzantine member may send different ones to
-different members. Callers must agree afterwards on what they received. Bulletins are numbered by
-*series* and step, so that one from an abandoned series is never taken for a later one.
+A broadcast takes one network hop, but may be lost, and a Byzantine member may send different ones
+to different members. Callers must agree afterwards on what they received. Broadcasts are numbered
+by *series* and step, so that one from an abandoned series is never taken for a later one.
 """
 
 from __future__ import annotations
@@ -15,16 +15,16 @@ from collections.abc import Callable, Collection
 from torchbft.primitives.ids import PeerId
 from torchbft.primitives.wire import MAX_CONTROL_BYTES
 
-BULLETIN = b"\xfe"
-"""The first byte of a bulletin's control message."""
+BROADCAST = b"\xfe"
+"""The first byte of a broadcast's control message."""
 
 HEADER = struct.Struct(">cQQ")
 MAX_WAITING, MAX_WAITING_BYTES = 1024, 4 * MAX_CONTROL_BYTES
-"""Limits per sender, beyond which its bulletins are dropped."""
+"""Limits per sender, beyond which its broadcasts are dropped."""
 
 
-class Bulletins:
-    """One member's bulletins. One thread calls ``begin`` and ``swap``, and another ``on_message``.
+class Broadcasts:
+    """One member's broadcasts. One thread calls ``begin`` and ``swap``, and another ``on_message``.
 
     Args:
         me: This member.
@@ -40,7 +40,7 @@ class Bulletins:
         self._arrived = threading.Condition()
 
     def on_message(self, sender: PeerId, message: bytes) -> None:
-        """Keep a received bulletin."""
+        """Keep a received broadcast."""
         with self._arrived:
             queue = self._waiting[sender]
             fits = self._bytes[sender] + len(message) <= MAX_WAITING_BYTES
@@ -58,15 +58,15 @@ class Bulletins:
     def swap(
         self, data: bytes | None, senders: Collection[PeerId], seconds: float
     ) -> dict[PeerId, bytes] | None:
-        """Send the next bulletin, and return those of all ``senders``, or None if one is late.
+        """Send the next broadcast, and return those of all ``senders``, or None if one is late.
 
         Args:
-            data: This member's bulletin, or None. It is sent only if this member is a sender.
+            data: This member's broadcast, or None. It is sent only if this member is a sender.
             senders: The members to wait for.
             seconds: How long to wait.
         """
         if data is not None and self._me in senders:
-            message = HEADER.pack(BULLETIN, *self._next) + data
+            message = HEADER.pack(BROADCAST, *self._next) + data
             if len(message) > MAX_CONTROL_BYTES:
                 return None
             self._broadcast(message)
@@ -85,7 +85,7 @@ class Bulletins:
         return message
 
     def _is_complete(self) -> bool:
-        """Drop outdated bulletins, and return whether every wanted sender's next one is here."""
+        """Drop outdated broadcasts, and return whether every wanted sender's next one is here."""
         for sender in self._wanted:
             queue = self._waiting[sender]
             while queue and HEADER.unpack_from(queue[0])[1:] < self._next:

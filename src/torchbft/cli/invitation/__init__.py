@@ -1,0 +1,1 @@
+"""The guest's and the founder's side of an invitation."""
