@@ -8,7 +8,6 @@ Byzantine. Start with ``join`` for a training loop, ``robust`` for the aggregati
 from importlib import import_module
 from typing import TYPE_CHECKING, Any
 
-from torchbft import _aliases
 from torchbft._version import __version__
 
 __all__ = [
@@ -50,8 +49,6 @@ _LAZY = {
     "vote": "inference.redundant",
     "vote_among_ranks": "inference.redundant",
 }
-
-_aliases.install()
 
 
 def __getattr__(name: str) -> Any:

@@ -14,13 +14,21 @@ import torch
 import typer.main
 
 from checks import raises
-from torchbft import _aliases, robust
+from torchbft import robust
 from torchbft.cli.main import build
 from torchbft.primitives.errors import PreconditionError
 
 RELEASES = sorted((Path(__file__).parent / "data").glob("surface-*.json"))
 POSITIONAL = ("POSITIONAL_ONLY", "POSITIONAL_OR_KEYWORD")
 NAMED = ("POSITIONAL_OR_KEYWORD", "KEYWORD_ONLY")
+MOVED_MODULES = {
+    "torchbft.pytorch.backend": "torchbft.distributed.process_group",
+    "torchbft.pytorch.link": "torchbft.pytorch.links.base",
+    "torchbft.pytorch.parallel": "torchbft.inference.tensor_parallel.module",
+    "torchbft.pytorch.voting": "torchbft.inference.redundant",
+    "torchbft.report.verify": "torchbft.verify.run",
+    "torchbft.tensors.tolerance": "torchbft.tensors.verification.tolerance",
+}
 
 
 def incompatibility(key, released):
@@ -80,7 +88,7 @@ def test_released_commands_keep_their_options(release):
         assert set(options) <= offered, line
 
 
-@pytest.mark.parametrize(("old", "new"), _aliases.MOVED_MODULES.items())
+@pytest.mark.parametrize(("old", "new"), MOVED_MODULES.items())
 def test_a_released_module_path_yields_the_current_module(old, new):
     module = importlib.import_module(old)
     assert module is importlib.import_module(new)

@@ -37,6 +37,7 @@ __all__ = [
     "Expectation",
     "HonestWitness",
     "Knowledge",
+    "Leaves",
     "Oracle",
     "VectorAttack",
     "VectorView",
@@ -62,3 +63,6 @@ def __getattr__(name: str) -> Any:
         raise AttributeError(f"module 'torchbft.attacks' has no attribute {name!r}")
     module, attribute = _LAZY_EXPORTS[name]
     return getattr(import_module(f"torchbft.attacks.{module}"), attribute)
+
+
+Leaves = EvidenceKind  # released name

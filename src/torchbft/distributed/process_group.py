@@ -647,3 +647,7 @@ def replicated_sum(
             total = total.to(value.dtype) + outcome.result
     ranks = tuple(rank for rank in range(bft.size()) if rank not in excluded)
     return total.view(value.shape), Result(ranks, excluded, 0.0)
+
+
+StrangersGroup = ProcessGroupBFT  # released name
+strangers = get_process_group  # released name

@@ -112,3 +112,7 @@ INPUT_ERRORS = (
     ValueError,
 )
 """The exceptions with which third-party code rejects input that it cannot handle."""
+
+
+CANNOT_TAKE = INPUT_ERRORS  # released name
+ForeignError = UserCodeError  # released name

@@ -718,3 +718,6 @@ def _check_data_mode(run: RunSpec, private: bool) -> None:
             hint="pass private=True only in runs where each member trains on its own data",
             code="data-mode-mismatch",
         )
+
+
+HABITS = SCHEDULER_CADENCE_FILE  # released name

@@ -386,3 +386,7 @@ def check_source_digest(actual: str, pinned: str, where: str) -> None:
             hint="get the task file that the members signed from one of them",
             code="task-digest-mismatch",
         )
+
+
+rehearse = dry_run  # released name
+seeded = derive_seed  # released name

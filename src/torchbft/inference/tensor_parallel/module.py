@@ -924,3 +924,7 @@ def parallelize(
     if isinstance(peers, ThreadGroup):
         return Parallel(tuple(build(ThreadRank(peers, rank)) for rank in range(peers.size)), peers)
     return Parallel((build(GroupPeers(peers, lies or {})),))
+
+
+Member = TensorParallelRank  # released name
+USUAL = DEFAULT_PLAN  # released name

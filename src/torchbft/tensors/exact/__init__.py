@@ -44,6 +44,7 @@ __all__ = [
     "MAX_MAGNITUDE",
     "QUANTISED_BITS",
     "WORK_VALUES",
+    "Apart",
     "Array",
     "Blocks",
     "Float64s",
@@ -63,6 +64,7 @@ __all__ = [
     "row_norms",
     "row_squares",
     "scale_rows_",
+    "singles",
     "spans",
     "sqrt",
     "sum_in_order",
@@ -72,3 +74,7 @@ __all__ = [
     "working_dtype",
     "workspace",
 ]
+
+
+Apart = RowList  # released name
+singles = float32_blocks  # released name
