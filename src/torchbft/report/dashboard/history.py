@@ -8,7 +8,7 @@ Shapes: R rounds, M members, C columns on the screen, S series.
 from __future__ import annotations
 
 from bisect import bisect_left, bisect_right, insort
-from collections import Counter, defaultdict
+from collections import Counter
 from dataclasses import asdict, dataclass, replace
 from typing import Any
 
@@ -90,8 +90,6 @@ class RunHistory:
         cost = view.cost(number)
         is_measured = cost is not None and cost.consensus is not None
         costs = tuple(getattr(cost, key) if is_measured else None for key in COSTS)
-        if view.spec and view.spec.is_gossip and not ended.members:
-            ended = _with_gossip_weights(view, ended)
         cells = self._encode(ended, view.members_of(ended) if ended.void else ())
         self._rounds[number] = _Round(traces, ended.void, costs, *cells)
         self.void_rounds += ended.void - bool(old and old.void)
@@ -217,17 +215,6 @@ class RunHistory:
                 text = cell_style(cell).label if cell.accepted else describe_cell(cell)
             lines.append(f"{count:,} × {text}" if len(rounds) > 1 else text)
         return lines
-
-
-def _with_gossip_weights(view: RunView, ended: RoundEnded) -> RoundEnded:
-    """Weight each member by the mean factor that its neighbours' mixing rules gave its model."""
-    factors: dict[str, list[float]] = defaultdict(list)
-    for record in filter(None, (peer.gossip.get(ended.round) for peer in view.peers.values())):
-        for name, factor in record.factors.items():
-            factors[name].append(factor)
-    share = 1.0 / max(len(ended.accepted), 1)
-    weights = {name: share * sum(each) / len(each) for name, each in factors.items()}
-    return msgspec.structs.replace(ended, weights=weights)
 
 
 def _starts(count: int, limit: int) -> NDArray[np.int64]:
