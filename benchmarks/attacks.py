@@ -23,9 +23,10 @@ from support.measuring import scratch_directory
 
 from torchbft import attacks
 from torchbft.bench.baselines import simulate
-from torchbft.cli.demo import choose_attackers, run_demo, train_undefended
-from torchbft.cli.local import SwarmPlan, create_local_run
-from torchbft.cli.outcome import References
+from torchbft.local.attackers import choose_attackers, train_undefended
+from torchbft.local.demo import run_demo
+from torchbft.local.outcome import References
+from torchbft.local.swarm import SwarmPlan, create_local_run
 
 MEAN_GAP, MAX_GAP, MIN_REFERENCE, MIN_UNDEFENDED_LOSS = 1.0, 2.0, 97.5, 10.0
 """Bounds for ledger-assigned data, in points of accuracy: the mean and the maximum gap to the

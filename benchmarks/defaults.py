@@ -41,8 +41,7 @@ from torchbft.attacks.gradient.known import StatefulRule
 from torchbft.attacks.oracle import Oracle, create_directory
 from torchbft.bench.baselines import simulate
 from torchbft.bench.rl import simulate_rl
-from torchbft.cli.finetuning import LORA_DEFAULTS
-from torchbft.cli.rl import DEMO_SIZES
+from torchbft.local.presets import DEMO_SIZES, LORA_DEFAULTS
 from torchbft.primitives.runspec import LATEST_VERSION
 from torchbft.pytorch.loading.partition import dirichlet_shards
 from torchbft.pytorch.solo import local_run

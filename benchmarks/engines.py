@@ -44,10 +44,10 @@ from support.delayed import DelayedNetwork, address, support_error
 from support.host import Host
 from support.measuring import scratch_directory
 
-from torchbft.cli import local
-from torchbft.cli.local import SwarmPlan, create_local_run
 from torchbft.cometbft.engine import CometBftEngine
 from torchbft.cometbft.rpc.client import RpcClient, RpcError
+from torchbft.local import swarm as local
+from torchbft.local.swarm import SwarmPlan, create_local_run
 from torchbft.net.ports import free_ports
 from torchbft.node import launch
 from torchbft.node.supervisor import EXIT_FINISHED

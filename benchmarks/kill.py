@@ -38,13 +38,13 @@ from typing import Any, get_args
 
 from support.measuring import read_status, scratch_directory, traced_blocks
 
-from torchbft.cli.local import LocalRun, SwarmPlan, create_local_run, read_peer_phase, run_swarm
 from torchbft.cometbft.genesis import validator_address
 from torchbft.cometbft.home import HOME_DIRNAME, CometBftHome
 from torchbft.cometbft.privval.signer import PRECOMMIT, STEPS, PrivvalSigner
 from torchbft.cometbft.proto import privval_pb2 as pb
 from torchbft.cometbft.rpc.client import RpcClient, RpcError
 from torchbft.cometbft.sync.block_follower import CHAIN_LOG
+from torchbft.local.swarm import LocalRun, SwarmPlan, create_local_run, read_peer_phase, run_swarm
 from torchbft.node.supervisor import Supervisor
 from torchbft.primitives import telemetry
 from torchbft.primitives.ids import PeerId

@@ -26,7 +26,7 @@ from support.measuring import read_status, scratch_directory
 from torch import Tensor, nn
 from torch.utils.data import TensorDataset
 
-from torchbft.cli.local import LocalRun, SwarmPlan, create_local_run, run_swarm
+from torchbft.local.swarm import LocalRun, SwarmPlan, create_local_run, run_swarm
 from torchbft.node.supervisor import Supervisor
 from torchbft.primitives.runspec import Timing, dump_run
 from torchbft.pytorch.task import Task

@@ -21,7 +21,7 @@ from typing import Any
 from support.host import Host
 from support.measuring import read_status, scratch_directory
 
-from torchbft.cli.local import LocalRun, SwarmPlan, create_local_run, run_swarm
+from torchbft.local.swarm import LocalRun, SwarmPlan, create_local_run, run_swarm
 from torchbft.node.supervisor import Supervisor
 
 WARM_UP = 50

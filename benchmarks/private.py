@@ -24,9 +24,9 @@ from attacks import BYZANTINE, parse_seeds
 from support.measuring import scratch_directory
 
 from torchbft.bench.baselines import simulate
-from torchbft.cli.demo import choose_attackers, train_undefended
-from torchbft.cli.local import SwarmPlan, create_local_run
-from torchbft.cli.outcome import PERCENT
+from torchbft.local.attackers import choose_attackers, train_undefended
+from torchbft.local.outcome import PERCENT
+from torchbft.local.swarm import SwarmPlan, create_local_run
 
 BOUND = {0.5: 2.0}
 """The largest acceptable mean gap in points, by Dirichlet parameter."""

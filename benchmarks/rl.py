@@ -32,7 +32,7 @@ from msgspec.structs import replace
 from torchbft import attacks
 from torchbft.bench.rl import RlResult, simulate_rl
 from torchbft.bench.rl_calibration import calibrate_rollouts
-from torchbft.cli.rl import DEMO_SIZES
+from torchbft.local.presets import DEMO_SIZES
 from torchbft.primitives import wire
 from torchbft.primitives.digests import sha256
 from torchbft.primitives.rl import Rl

@@ -26,8 +26,8 @@ import torch
 from support.host import Host
 from support.measuring import scratch_directory
 
-from torchbft.cli.demo import choose_attackers, install_attack
-from torchbft.cli.local import LocalRun, SwarmPlan, create_local_run, run_swarm
+from torchbft.local.attackers import choose_attackers, install_attack
+from torchbft.local.swarm import LocalRun, SwarmPlan, create_local_run, run_swarm
 from torchbft.node.telemetry.recorder import CONSENSUS_PHASES
 from torchbft.report.run_view import PeerView, load_run_view
 

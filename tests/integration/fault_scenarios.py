@@ -16,7 +16,7 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
-from torchbft.cli.local import (
+from torchbft.local.swarm import (
     LocalRun,
     SwarmPlan,
     build_supervisor,

@@ -6,10 +6,10 @@ import signal
 import pytest
 from msgspec.structs import replace
 
-from torchbft.cli import local as local_runs
-from torchbft.cli.demo import run_demo
-from torchbft.cli.local import SwarmPlan
 from torchbft.cli.main import main
+from torchbft.local import swarm as local_runs
+from torchbft.local.demo import run_demo
+from torchbft.local.swarm import SwarmPlan
 from torchbft.primitives.runspec import Audit, Timing
 from torchbft.pytorch.links.ipc import ProcessLink
 from torchbft.verify.run import verify_ledger

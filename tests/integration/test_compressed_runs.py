@@ -6,9 +6,9 @@ import signal
 import pytest
 from msgspec.structs import replace
 
-from torchbft.cli import local as local_runs
-from torchbft.cli.demo import run_demo
-from torchbft.cli.local import SwarmPlan, create_local_run, run_swarm
+from torchbft.local import swarm as local_runs
+from torchbft.local.demo import run_demo
+from torchbft.local.swarm import SwarmPlan, create_local_run, run_swarm
 from torchbft.primitives.runspec import Timing
 from torchbft.pytorch.links.ipc import ProcessLink
 from torchbft.pytorch.round.residual_store import ResidualStore

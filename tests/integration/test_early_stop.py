@@ -8,9 +8,9 @@ from pathlib import Path
 import pytest
 from msgspec.structs import replace
 
-from torchbft.cli.local import SwarmPlan, create_local_run
 from torchbft.cli.main import main
 from torchbft.cli.status import status_data
+from torchbft.local.swarm import SwarmPlan, create_local_run
 from torchbft.primitives.runspec import Task, Timing, dump_run
 from torchbft.report.run_view import load_run_view
 from torchbft.verify.run import verify

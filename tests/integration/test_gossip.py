@@ -9,10 +9,10 @@ import pytest
 from msgspec.structs import replace
 
 from report_page import Page
-from torchbft.cli.demo import install_attack
-from torchbft.cli.local import SwarmPlan, create_local_run, preload, run_swarm, wait_for_peers
 from torchbft.cli.main import main
-from torchbft.cli.outcome import assess_run
+from torchbft.local.attackers import install_attack
+from torchbft.local.outcome import assess_run
+from torchbft.local.swarm import SwarmPlan, create_local_run, preload, run_swarm, wait_for_peers
 from torchbft.node.gossip.host import STARVED
 from torchbft.node.launch import run_node
 from torchbft.node.supervisor import Supervisor

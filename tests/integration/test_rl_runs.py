@@ -11,9 +11,9 @@ import pytest
 from msgspec.structs import replace
 
 import tiny_models
-from torchbft.cli import local as local_runs
-from torchbft.cli.demo import format_summary, run_demo
-from torchbft.cli.local import SwarmPlan
+from torchbft.local import swarm as local_runs
+from torchbft.local.demo import format_summary, run_demo
+from torchbft.local.swarm import SwarmPlan
 from torchbft.primitives.runspec import Timing, load_run
 from torchbft.pytorch.links.ipc import ProcessLink
 

@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from torchbft.cli.local import SwarmPlan, create_local_run, wait_for_peers
+from torchbft.local.swarm import SwarmPlan, create_local_run, wait_for_peers
 from torchbft.node.ipc import IpcEndpoint
 from torchbft.primitives.ids import PeerId
 from torchbft.primitives.runspec import EngineName, Timing

@@ -22,8 +22,8 @@ from typing import Any
 
 from support.measuring import traced_blocks
 
-from torchbft.cli.local import LocalRun, read_peer_phase
 from torchbft.cometbft.sync.block_follower import CHAIN_LOG
+from torchbft.local.swarm import LocalRun, read_peer_phase
 from torchbft.node import launch
 from torchbft.node.supervisor import EXIT_FINISHED, Supervisor
 from torchbft.primitives.effects import Effect, Tick

@@ -21,7 +21,7 @@ from support.measuring import scratch_directory
 from torch import nn
 from torch.utils.data import TensorDataset
 
-from torchbft.cli.local import (
+from torchbft.local.swarm import (
     LocalRun,
     SwarmPlan,
     create_local_run,

@@ -13,7 +13,6 @@ import typer
 from torchbft.cli.member_files import find_member, read_untrusted, write_atomic
 from torchbft.cli.options import DEFAULT_RUN_FILE, Json, MemberName, RunFile
 from torchbft.cli.output import print_result, print_status
-from torchbft.cli.pinning import draft_error, refresh_pin
 from torchbft.cli.run_summary import (
     changed_settings,
     format_run,
@@ -35,6 +34,7 @@ from torchbft.primitives.runspec import (
     read_run_text,
 )
 from torchbft.primitives.toml import decode_toml
+from torchbft.pytorch.pinning import draft_error, refresh_pin
 from torchbft.runfile.runnable import run_warnings
 from torchbft.storage.run_archive import belongs_to_run
 

@@ -9,7 +9,7 @@ import typer
 
 from torchbft.cli.options import Jobs, Json, check_choice
 from torchbft.cli.output import ExitCode, print_result, print_status
-from torchbft.cli.user_code import user_code_errors
+from torchbft.primitives.user_code import user_code_errors
 
 if TYPE_CHECKING:
     from torchbft.bench.grid import Grid

@@ -8,9 +8,10 @@ from typing import TYPE_CHECKING, Annotated, Any
 import typer
 
 from torchbft.cli.options import TASK_CHOICES, Json, check_choice
-from torchbft.cli.output import ExitCode, print_result, print_status, report_if_slow
-from torchbft.cli.user_code import user_code_errors
+from torchbft.cli.output import ExitCode, print_result, print_status
+from torchbft.primitives.console import report_if_slow
 from torchbft.primitives.errors import ConfigError
+from torchbft.primitives.user_code import user_code_errors
 
 if TYPE_CHECKING:
     from torchbft.bench.calibration import Calibration

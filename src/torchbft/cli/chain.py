@@ -14,7 +14,8 @@ import typer
 from torchbft.chain import require_web3
 from torchbft.cli.member_files import find_member
 from torchbft.cli.options import DEFAULT_RUN_FILE, Json, MemberName, RunFile
-from torchbft.cli.output import print_result, print_status, report_if_slow
+from torchbft.cli.output import print_result, print_status
+from torchbft.primitives.console import report_if_slow
 from torchbft.primitives.errors import ConfigError
 from torchbft.primitives.runspec import load_run
 

@@ -21,13 +21,13 @@ from torchbft.cli.forecast import Forecast, ModelSize
 from torchbft.cli.member_files import find_member
 from torchbft.cli.options import DEFAULT_RUN_FILE, Json, MemberName, RunFile
 from torchbft.cli.output import ExitCode, print_result
-from torchbft.cli.pinning import OTHER_START_ROOT, check_pinned_task
-from torchbft.cli.user_code import user_code_errors
 from torchbft.net.ports import bind_host, check_port, is_loopback
 from torchbft.node.launch import PeerKeys
 from torchbft.primitives.errors import ConfigError, CorruptLogError, TorchbftError
 from torchbft.primitives.runspec import EngineName, Member, RunSpec, load_run
 from torchbft.primitives.topology import are_neighbours
+from torchbft.primitives.user_code import user_code_errors
+from torchbft.pytorch.pinning import OTHER_START_ROOT, check_pinned_task
 from torchbft.report.formatting import format_bytes as size
 from torchbft.report.run_view import load_run_view
 from torchbft.runfile.runnable import builtin_task, check_runnable, repin_command, run_warnings

@@ -9,7 +9,8 @@ from typing import TYPE_CHECKING, Annotated
 import typer
 
 from torchbft.cli.options import Json, RunDirectory
-from torchbft.cli.output import print_result, print_status, report_if_slow
+from torchbft.cli.output import print_result, print_status
+from torchbft.primitives.console import report_if_slow
 from torchbft.primitives.errors import ConfigError, DecodeError, MisuseError, StorageError
 
 if TYPE_CHECKING:

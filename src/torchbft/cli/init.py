@@ -5,62 +5,47 @@ from __future__ import annotations
 import secrets
 import unicodedata
 from collections.abc import Iterable
+from dataclasses import asdict
 from typing import Annotated, Any
 
 import typer
 from msgspec import UNSET
 from msgspec.structs import replace
 
-from torchbft.cli.audits import AuditRate, AuditTolerances, Exact, audit_table
-from torchbft.cli.gossip import TopologyOption, parse_topology, with_gossip
 from torchbft.cli.member_files import to_toml, write_atomic
 from torchbft.cli.options import (
-    DEFAULT_CODEC,
-    DEFAULT_RULE,
     DEFAULT_RUN_FILE,
     TASK_CHOICES,
-    AdaptiveSteps,
-    CodecName,
-    InnerSteps,
     Json,
-    LocalTensors,
-    Overlap,
-    Rounds,
-    RuleName,
+    Role,
     RunFile,
-    WithCredit,
-    WithStake,
+    check_role,
     parse_engine,
+    role_fields,
 )
-from torchbft.cli.output import print_result, print_status, report_if_slow
-from torchbft.cli.pinning import draft_error, pin_task
+from torchbft.cli.output import print_result, print_status
 from torchbft.cli.quantities import parse_bytes
-from torchbft.cli.rl import MaxStaleness, Role, check_role, rl_table, role_fields
+from torchbft.cli.run_options import RunOptions, with_run_options
 from torchbft.cli.run_summary import record_signed
 from torchbft.net.ports import is_loopback
 from torchbft.node.launch import PeerKeys
+from torchbft.primitives.console import report_if_slow
 from torchbft.primitives.errors import ConfigError
 from torchbft.primitives.features import check_conflicts
 from torchbft.primitives.ids import parse_peer_id
-from torchbft.primitives.incentives import default_tables
 from torchbft.primitives.printable import shell_path
 from torchbft.primitives.runspec import (
-    LATEST_VERSION,
     MAX_CONTRIBUTORS,
-    NEW_MAX_PAYLOAD_BYTES,
-    NEW_OUTER,
-    Aggregation,
     Data,
-    Ledger,
     Member,
     RunSpec,
     Storage,
-    Training,
-    Transport,
     dump_run,
     load_run,
     new_member,
 )
+from torchbft.pytorch.pinning import draft_error, pin_task
+from torchbft.runfile.new_run import DEFAULT_RULE, RunSettings
 from torchbft.runfile.runnable import (
     DEFAULT_RULE_MEMBERS,
     LARGE_RUN_RULE,
@@ -69,16 +54,16 @@ from torchbft.runfile.runnable import (
 
 DEFAULT_PORT = 7700
 RUN_OPTIONS = (
-    *("title", "task", "private", "samples", "rounds", "inner_steps", "batch_size", "rule"),
-    *("codec", "ledger", "disk_budget", "archive", "members"),
-    *("audit_rate", "exact", "audit_tolerances"),
-    *("credit", "stake", "max_staleness", "topology", "overlap", "adaptive_steps", "local"),
+    *("title", "task", "private", "samples", "ledger", "disk_budget", "archive", "members"),
+    *("local", *asdict(RunOptions())),
 )
 """Options that configure a new run, as opposed to this member."""
 
 
+@with_run_options
 def init(
     context: typer.Context,
+    *,
     name: Annotated[str, typer.Option(help="This member's name: a-z, 0-9 and '-'.")],
     run_file: RunFile = DEFAULT_RUN_FILE,
     host: Annotated[
@@ -97,10 +82,7 @@ def init(
     samples: Annotated[
         int, typer.Option(help="Size of the shared dataset, for a loop without --task.", min=0)
     ] = 0,
-    rounds: Rounds = 40,
-    inner_steps: InnerSteps = 20,
-    rule: RuleName = DEFAULT_RULE,
-    codec: CodecName = DEFAULT_CODEC,
+    options: RunOptions,
     ledger: Annotated[
         str,
         typer.Option(
@@ -115,7 +97,6 @@ def init(
         bool, typer.Option(help="Be a validator. With --no-vote, only contribute updates.")
     ] = True,
     as_json: Json = False,
-    batch_size: Annotated[int, typer.Option(help="Samples per batch.", min=1)] = 32,
     disk_budget: Annotated[
         str,
         typer.Option(
@@ -140,17 +121,15 @@ def init(
             max=MAX_CONTRIBUTORS,
         ),
     ] = 1,
-    audit_rate: AuditRate = None,
-    exact: Exact = False,
-    audit_tolerances: AuditTolerances = "",
-    credit: WithCredit = False,
-    stake: WithStake = False,
-    topology: TopologyOption = "",
-    overlap: Overlap = False,
-    adaptive_steps: AdaptiveSteps = False,
     role: Role = None,
-    max_staleness: MaxStaleness = None,
-    local: LocalTensors = None,
+    local: Annotated[
+        list[str] | None,
+        typer.Option(
+            metavar="PATTERN",
+            help="Tensors or modules that each member keeps to itself, such as head or"
+            " '*.running_*'. Repeat the option for several.",
+        ),
+    ] = None,
 ) -> None:
     """Create this member's keys, and a run file if there is none.
 
@@ -177,26 +156,14 @@ def init(
         _reject_run_options(context, run, str(run_file))
         _check_entry(run, member)
     else:
-        training = Training(inner_steps, batch_size=batch_size, rounds=rounds, inner_state="keep")
-        options = {"overlap": overlap, "adaptive_steps": adaptive_steps, "local": (*(local or ()),)}
-        draft = RunSpec(
-            name=unicodedata.normalize("NFC", title),
-            seed=secrets.token_hex(32),
-            members=(member,),
-            version=LATEST_VERSION,
-            data=Data(mode="private") if private else Data(samples=samples),
-            training=replace(training, **{key: value or UNSET for key, value in options.items()}),
-            outer=NEW_OUTER,
-            aggregation=Aggregation(rule=rule, codec=codec),
-            ledger=Ledger(kind=engine),
-            transport=Transport(max_payload_bytes=NEW_MAX_PAYLOAD_BYTES),
-            storage=storage,
-            audit=audit_table(audit_rate, exact, audit_tolerances),
-            rl=rl_table(max_staleness),
-            **default_tables(credit=credit, stake=stake),
-        )
+        settings = RunSettings(kind=engine, local=tuple(local or ()), **options.settings())
+        mode = Data(mode="private") if private else Data(samples=samples)
+        title = unicodedata.normalize("NFC", title)
+        run = settings.draft(title, secrets.token_bytes(32), (member,), mode)
         is_large = members > DEFAULT_RULE_MEMBERS and not _given(context, ["rule"])
-        run, is_runnable = _complete_run(_with_presets(draft, topology, is_large=is_large), task)
+        if is_large and not run.is_gossip and run.aggregation.rule == DEFAULT_RULE:
+            run = replace(run, aggregation=replace(run.aggregation, rule=LARGE_RUN_RULE))
+        run, is_runnable = _complete_run(replace(run, storage=storage), task)
     check_role(run, member)
     directory = run_file.parent / "peers" / name
     keys = PeerKeys.create(directory)
@@ -231,19 +198,6 @@ def init(
         "ledger": run.ledger.kind,
     }
     print_result(data, as_json=as_json, text=f"{name} {member.identity}")
-
-
-def _with_presets(run: RunSpec, topology: str, *, is_large: bool) -> RunSpec:
-    """Apply the settings that go with the topology, the codec and the size of a new run."""
-    if gossip := parse_topology(topology):
-        return with_gossip(run, gossip)
-    if run.aggregation.codec != DEFAULT_CODEC:  # the default need not load torch
-        from torchbft.tensors.compression.presets import with_codec_preset
-
-        run = with_codec_preset(run)
-    if is_large and run.aggregation.rule == DEFAULT_RULE:
-        return replace(run, aggregation=replace(run.aggregation, rule=LARGE_RUN_RULE))
-    return run
 
 
 def _storage_settings(disk_budget: str, archive: bool) -> Storage:

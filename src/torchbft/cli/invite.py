@@ -31,7 +31,6 @@ from torchbft.cli.join import (
 from torchbft.cli.member_files import find_member, write_atomic
 from torchbft.cli.options import DEFAULT_RUN_FILE, Json, MemberName, installed_engine
 from torchbft.cli.output import print_result, print_status
-from torchbft.cli.pinning import refresh_pin
 from torchbft.cli.quantities import parse_seconds
 from torchbft.cli.run_summary import format_settings, last_signed, record_signed
 from torchbft.net.ports import check_port, is_loopback
@@ -48,6 +47,7 @@ from torchbft.primitives.runspec import (
     new_member,
     read_run_text,
 )
+from torchbft.pytorch.pinning import refresh_pin
 from torchbft.report.run_view import read_status
 from torchbft.runfile.runnable import builtin_task, check_runnable, run_warnings, task_class
 from torchbft.storage.keystore import member_entry

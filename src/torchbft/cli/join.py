@@ -16,18 +16,18 @@ import typer
 from torchbft.cli.invitation.enrolment import GuestOptions, enrol
 from torchbft.cli.leave import interruptible_start
 from torchbft.cli.member_files import find_member
-from torchbft.cli.options import DEFAULT_RUN_FILE, Json, MemberName
-from torchbft.cli.output import ExitCode, print_result, print_status, report_if_slow
-from torchbft.cli.pinning import check_pinned_task
-from torchbft.cli.rl import Role, check_role
-from torchbft.cli.user_code import user_code_errors
+from torchbft.cli.options import DEFAULT_RUN_FILE, Json, MemberName, Role, check_role
+from torchbft.cli.output import ExitCode, print_result, print_status
 from torchbft.net.ports import bind_host, check_port, parse_address
 from torchbft.node.invitations.token import is_token, parse_token
 from torchbft.node.launch import PeerKeys
+from torchbft.primitives.console import report_if_slow
 from torchbft.primitives.errors import ConfigError, StorageError
 from torchbft.primitives.ids import PeerId
 from torchbft.primitives.printable import shell_path
 from torchbft.primitives.runspec import Member, RunSpec, load_run
+from torchbft.primitives.user_code import user_code_errors
+from torchbft.pytorch.pinning import check_pinned_task
 from torchbft.report.formatting import without_countdown
 from torchbft.report.run_view import PeerView, RunView
 from torchbft.runfile.builtin_tasks import DOWNLOADS

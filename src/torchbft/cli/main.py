@@ -17,14 +17,8 @@ from functools import cache
 import typer
 
 from torchbft._version import __version__
-from torchbft.cli.output import (
-    DEBUG_VARIABLE,
-    ExitCode,
-    configure_logging,
-    exit_code,
-    print_error,
-    print_status,
-)
+from torchbft.cli.output import ExitCode, configure_logging, exit_code, print_error, print_status
+from torchbft.primitives.console import DEBUG_VARIABLE
 from torchbft.primitives.errors import ConfigError, TorchbftError, as_storage_error
 from torchbft.primitives.platforms import check_platform
 

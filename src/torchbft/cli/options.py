@@ -2,15 +2,18 @@
 
 from __future__ import annotations
 
+from collections.abc import Mapping
 from pathlib import Path
 from typing import Annotated, cast, get_args
 
 import typer
+from msgspec import UNSET
 
 from torchbft.primitives.errors import ConfigError
-from torchbft.primitives.runspec import MAX_MEMBERS, EngineName
+from torchbft.primitives.runspec import MAX_MEMBERS, EngineName, Member, RunSpec
 from torchbft.primitives.spelling import choices_hint
 from torchbft.runfile.builtin_tasks import names
+from torchbft.runfile.new_run import needs_rl_error
 
 # These three lists repeat the registries in ``tensors`` so that ``--help`` need not load torch.
 # Tests keep them in sync.
@@ -28,8 +31,13 @@ CODECS = (
 
 ENGINES: tuple[str, ...] = get_args(EngineName)
 TASK_CHOICES = f"{', '.join(names())}, or your own as file.py:Class"
-DEFAULT_RULE, DEFAULT_CODEC = "norm_scaling+min_covariance", "float32"
 DEFAULT_RUN_FILE = Path("run.toml")
+ROLES: Mapping[str, Mapping[str, bool]] = {
+    "both": {},
+    "learner": {"rollouts": False},
+    "worker": {"contributor": False},
+}
+"""The fields of a ``Member`` for each value of ``--role``."""
 
 Json = Annotated[bool, typer.Option("--json", help="Print the result as JSON on stdout.")]
 RunFile = Annotated[Path, typer.Argument(metavar="RUN.TOML", help="The run file.")]
@@ -44,39 +52,24 @@ RunDirectory = Annotated[
 MemberName = Annotated[
     str, typer.Option(help="Member to act as. Needed only if peers/ has keys of several members.")
 ]
-TaskName = Annotated[str, typer.Option(help=f"Task to train: {TASK_CHOICES}.")]
-Overlap = Annotated[
-    bool, typer.Option("--overlap", help="Keep training while the previous round is agreed.")
-]
-AdaptiveSteps = Annotated[
-    bool, typer.Option("--adaptive-steps", help="Assign fewer steps to slower members.")
-]
-LocalTensors = Annotated[
-    list[str] | None,
-    typer.Option(
-        metavar="PATTERN",
-        help="Tensors or modules that each member keeps to itself, such as head or '*.running_*'."
-        " Repeat the option for several.",
-    ),
-]
 Peers = Annotated[int, typer.Option(help="Number of peers.", min=1, max=MAX_MEMBERS)]
-Rounds = Annotated[int, typer.Option(help="Number of training rounds.", min=1)]
-InnerSteps = Annotated[int, typer.Option(help="Local optimizer steps per round (H).", min=1)]
 Seed = Annotated[int, typer.Option(help="Seed for all randomness except keys.", min=0)]
 Jobs = Annotated[int, typer.Option(help="Worker processes; 0 means one per core.", min=0)]
-RuleName = Annotated[
-    str,
+Role = Annotated[
+    str | None,
+    typer.Option(help="In reinforcement learning: learner, worker, or both (the default)."),
+]
+Workers = Annotated[
+    int | None,
     typer.Option(
-        help=f"Aggregation rule: {', '.join(RULES)}. Prefix it with pre-aggregation stages, joined"
-        f" by '+': {', '.join(STAGES)}.",
+        help="In reinforcement learning: how many of the peers only generate rollouts, and open no"
+        " port. The others learn and generate. Default: 0, or all but 4 in a demo of an attack by"
+        " workers.",
+        min=0,
     ),
 ]
-CodecName = Annotated[str, typer.Option(help=f"Codec for updates: {', '.join(CODECS)}.")]
-WithCredit = Annotated[
-    bool, typer.Option("--credit", help="Score how much each member's updates lower the loss.")
-]
-WithStake = Annotated[
-    bool, typer.Option("--stake", help="Also bond stake, pay by credit, and slash proven faults.")
+NewRunDirectory = Annotated[
+    Path | None, typer.Option(help="Run directory. Default: a new one in runs/.")
 ]
 LedgerName = Annotated[
     str, typer.Option(help="Consensus engine: embedded (the built-in PBFT) or cometbft.")
@@ -107,3 +100,15 @@ def installed_engine(name: str) -> EngineName:
 
         find_binary()
     return parse_engine(name)
+
+
+def role_fields(role: str | None) -> Mapping[str, bool]:
+    """Return the fields of a member entry for ``--role``. Raises ConfigError if it is unknown."""
+    check_choice("--role", role or "both", tuple(ROLES))
+    return ROLES[role or "both"]
+
+
+def check_role(run: RunSpec, member: Member) -> None:
+    """Raise ConfigError if a member has a role that only reinforcement learning knows."""
+    if run.rl is UNSET and (member.rollouts is False or not member.contributor):
+        raise needs_rl_error("--role")

@@ -9,20 +9,16 @@ import json
 import logging
 import os
 import re
-import sys
-from contextlib import AbstractContextManager
+from collections.abc import Mapping
 from enum import IntEnum
+from typing import Any
 
 import msgspec
 
+from torchbft.primitives.console import DEBUG_VARIABLE
+from torchbft.primitives.console import print_status as print_status
 from torchbft.primitives.errors import HaltError, StorageError, TorchbftError
 from torchbft.primitives.printable import printable_lines
-from torchbft.primitives.timers import warn_if_slow
-
-DEBUG_VARIABLE = "TORCHBFT_DEBUG"
-"""Environment variable that enables debug logs and tracebacks of unexpected exceptions."""
-SLOW_SECONDS = 4.0
-"""A step that takes longer prints a progress message, so that it does not look like a hang."""
 
 
 class ExitCode(IntEnum):
@@ -50,6 +46,16 @@ def exit_code(error: TorchbftError) -> ExitCode:
     return ExitCode.STORAGE if isinstance(error, StorageError) else ExitCode.USAGE
 
 
+def outcome_exit_code(result: Mapping[str, Any]) -> ExitCode:
+    """Return the exit code for a result of ``assess_run``. A fork takes precedence over a halt."""
+    if result["finalized_wrong"]:
+        return ExitCode.CHECK_FAILED
+    if result["status"] != "finished" or result["rounds_counted"] == 0:
+        return ExitCode.HALTED
+    is_sound = result["honest_roots_equal"] and result["ledger_verified"]
+    return ExitCode.OK if is_sound else ExitCode.CHECK_FAILED
+
+
 def print_result(data: object, *, as_json: bool, text: str = "") -> None:
     """Print a command's result to stdout: ``data`` as JSON, or else ``text`` if there is any."""
     if as_json:
@@ -65,22 +71,11 @@ def _escape_unprintable(match: re.Match[str]) -> str:
     return match[0] if match[0].isprintable() else json.dumps(match[0])[1:-1]
 
 
-def print_status(message: str) -> None:
-    """Print a progress message, note or warning to stderr."""
-    sys.stderr.write(printable_lines(message) + "\n")
-    sys.stderr.flush()
-
-
 def print_error(error: TorchbftError) -> None:
     """Print ``error: WHERE: WHAT [code]`` to stderr, and ``hint: ...`` if the error has one."""
     print_status(f"error: {' '.join(str(error).split())} [{error.code}]")
     if error.hint:
         print_status(f"hint: {' '.join(error.hint.split())}")
-
-
-def report_if_slow(activity: str) -> AbstractContextManager[None]:
-    """Print ``activity`` if the ``with`` block takes longer than ``SLOW_SECONDS``."""
-    return warn_if_slow(SLOW_SECONDS, lambda: print_status(f"{activity}…"))
 
 
 def configure_logging() -> None:

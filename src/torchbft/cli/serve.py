@@ -25,11 +25,11 @@ from torchbft.cli.output import (
     print_error,
     print_result,
     print_status,
-    report_if_slow,
 )
 from torchbft.net.ports import check_port, format_address, free_ports, is_loopback, parse_address
 from torchbft.node.launch import KEY_FILES
 from torchbft.primitives.children import safe_child_imports
+from torchbft.primitives.console import report_if_slow
 from torchbft.primitives.errors import ConfigError, TorchbftError
 from torchbft.primitives.faults import FaultModel
 from torchbft.primitives.keys import load_key

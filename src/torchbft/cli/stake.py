@@ -14,10 +14,11 @@ import typer
 
 from torchbft.cli.member_files import find_member, read_untrusted, to_toml, write_atomic
 from torchbft.cli.options import Json, MemberName, RunFile
-from torchbft.cli.output import print_result, print_status, report_if_slow
+from torchbft.cli.output import print_result, print_status
 from torchbft.node.admin import ADMIN_SIGNAL
 from torchbft.node.launch import PeerKeys
 from torchbft.primitives import wire
+from torchbft.primitives.console import report_if_slow
 from torchbft.primitives.errors import ConfigError, DecodeError
 from torchbft.primitives.incentives import Stake
 from torchbft.primitives.printable import shell_path

@@ -7,62 +7,41 @@ from typing import Annotated
 
 import typer
 
-from torchbft.cli.audits import AuditRate, AuditTolerances, Exact, audit_table
-from torchbft.cli.gossip import TopologyOption, parse_topology
-from torchbft.cli.local import SwarmPlan, create_local_run, new_run_directory, run_swarm
 from torchbft.cli.options import (
-    DEFAULT_CODEC,
-    DEFAULT_RULE,
-    AdaptiveSteps,
-    CodecName,
-    InnerSteps,
+    TASK_CHOICES,
     Json,
     LedgerName,
-    Overlap,
+    NewRunDirectory,
     Peers,
-    Rounds,
-    RuleName,
     Seed,
-    TaskName,
-    WithCredit,
-    WithStake,
+    Workers,
     installed_engine,
 )
-from torchbft.cli.outcome import assess_run, describe_compression, outcome_exit_code
-from torchbft.cli.output import print_result, print_status
-from torchbft.cli.rl import MaxStaleness, Workers, rl_table
+from torchbft.cli.output import outcome_exit_code, print_result, print_status
+from torchbft.cli.run_options import RunOptions, with_run_options
+from torchbft.local.outcome import assess_run, describe_compression
+from torchbft.local.swarm import SwarmPlan, create_local_run, new_run_directory, run_swarm
 from torchbft.primitives.errors import ConfigError
+from torchbft.runfile.new_run import DEFAULT_CODEC
 
 TIME_LIMIT_SECONDS = 7 * 86_400.0
 """One week, so that a forgotten run stops eventually."""
 
 
+@with_run_options
 def up(
-    task: TaskName = "digits",
+    *,
+    task: Annotated[str, typer.Option(help=f"Task to train: {TASK_CHOICES}.")] = "digits",
     peers: Peers = 4,
-    rounds: Rounds = 40,
-    inner_steps: InnerSteps = 20,
     seed: Seed = 0,
-    rule: RuleName = DEFAULT_RULE,
-    codec: CodecName = DEFAULT_CODEC,
+    options: RunOptions,
     ledger: LedgerName = "embedded",
     voters: Annotated[
         int, typer.Option(help="Number of peers that are also validators; 0 means all.", min=0)
     ] = 0,
-    out: Annotated[
-        Path | None, typer.Option(help="Run directory. Default: a new one in runs/.")
-    ] = None,
+    out: NewRunDirectory = None,
     as_json: Json = False,
-    audit_rate: AuditRate = None,
-    exact: Exact = False,
-    audit_tolerances: AuditTolerances = "",
-    credit: WithCredit = False,
-    stake: WithStake = False,
-    topology: TopologyOption = "",
-    overlap: Overlap = False,
-    adaptive_steps: AdaptiveSteps = False,
     workers: Workers = None,
-    max_staleness: MaxStaleness = None,
 ) -> None:
     """Train a task with several honest peers on this machine.
 
@@ -77,29 +56,20 @@ def up(
     if voters > peers:
         what, hint = f"must be at most --peers ({peers}), got {voters}", "omit it to let all vote"
         raise ConfigError(what, code="too-many-voters", where="--voters", hint=hint)
+    out = out or new_run_directory("up")
     plan = SwarmPlan(
-        out=out or new_run_directory("up"),
-        task=task,
-        peers=peers,
-        seed=seed,
-        rounds=rounds,
-        inner_steps=inner_steps,
-        rule=rule,
-        codec=codec,
+        out,
+        task,
+        peers,
+        seed,
         kind=engine,
         voters=voters,
-        audit=audit_table(audit_rate, exact, audit_tolerances),
-        credit=credit,
-        stake=stake,
-        gossip=parse_topology(topology),
-        overlap=overlap,
-        adaptive_steps=adaptive_steps,
         workers=workers or 0,
-        rl=rl_table(max_staleness),
+        **options.settings(),
     )
     local = create_local_run(plan)
     status, _ = run_swarm(local, local.names, seconds=TIME_LIMIT_SECONDS)
-    settings = {"peers": peers, "folder": str(plan.out), "rounds": rounds, "seed": seed}
+    settings = {"peers": peers, "folder": str(out), "rounds": plan.rounds, "seed": seed}
     result = assess_run(local, settings | {"engine": ledger}, (), status, None, verify(plan.out))
     text = f"{status}: {result['rounds_counted']} rounds"
     if status == "finished":
@@ -108,7 +78,7 @@ def up(
         text += f", accuracy {result['accuracy']:.1f} %"
     if result.get("reward") is not None:
         text += f", reward {result['reward']:.3f}\nrollouts: {result['rollout_result']}"
-    if codec != DEFAULT_CODEC:
+    if plan.codec != DEFAULT_CODEC:
         text += f"\ncompression: {describe_compression(result)}"
     if "audit_result" in result:
         text += f"\naudits: {result['audit_result']}"

@@ -8,10 +8,11 @@ from typing import TYPE_CHECKING, Annotated
 import typer
 
 from torchbft.cli.options import Json
-from torchbft.cli.output import ExitCode, print_error, print_result, print_status, report_if_slow
-from torchbft.cli.user_code import user_code_errors
+from torchbft.cli.output import ExitCode, print_error, print_result, print_status
+from torchbft.primitives.console import report_if_slow
 from torchbft.primitives.errors import ConfigError, DecodeError
 from torchbft.primitives.runspec import RunSpec, load_run
+from torchbft.primitives.user_code import user_code_errors
 from torchbft.runfile.runnable import builtin_task
 
 if TYPE_CHECKING:

@@ -14,8 +14,8 @@ from chain_runs import local_chain
 from torchbft.chain.contract import Contract
 from torchbft.chain.encoding import Deployment
 from torchbft.chain.wallet import KEY_FILE, load_key
-from torchbft.cli.local import SwarmPlan, create_local_run, run_swarm
 from torchbft.cli.main import main
+from torchbft.local.swarm import SwarmPlan, create_local_run, run_swarm
 from torchbft.primitives.runspec import dump_run
 
 out, url = Path(sys.argv[1]), sys.argv[2]

@@ -11,13 +11,14 @@ from safetensors.torch import load_file
 
 from torchbft.bench.baselines import simulate
 from torchbft.cli import demo
-from torchbft.cli.finetuning import (
+from torchbft.local.outcome import finite_loss
+from torchbft.local.presets import (
     LORA_DEFAULTS,
     add_final_evaluation,
-    finite_loss,
     format_loss,
+    train_references,
 )
-from torchbft.cli.local import SwarmPlan, create_local_run
+from torchbft.local.swarm import SwarmPlan, create_local_run
 from torchbft.primitives.telemetry import RoundEnded
 from torchbft.pytorch.solo import local_run
 from torchbft.pytorch.task import evaluate
@@ -192,7 +193,7 @@ def test_a_diverged_reference_has_a_finite_loss_that_compares_as_worse(tiny_gpt2
         tmp_path, "lora", 4, rounds=2, inner_steps=1, batch_size=1, model=str(tiny_gpt2)
     )
     local = create_local_run(plan)
-    found = demo.train_references(local, "sign_flip", local.names[:1], 1e38)
+    found = train_references(local, "sign_flip", local.names[:1], 1e38)
     assert found.undefended_loss == finite_loss(math.nan) == finite_loss(math.inf)
     assert found.reference_loss < found.undefended_loss < math.inf
     assert format_loss(found.undefended_loss) == "diverged"

@@ -10,8 +10,8 @@ from torch import Tensor, nn
 from torch.utils.data import Subset, TensorDataset
 
 from torchbft.bench.alone import train_alone
-from torchbft.cli.demo import train_references
-from torchbft.cli.local import LocalRun, SwarmPlan
+from torchbft.local.presets import train_references
+from torchbft.local.swarm import LocalRun, SwarmPlan
 from torchbft.pytorch.data import Batch
 from torchbft.pytorch.solo import local_run
 from torchbft.pytorch.task import Task

@@ -17,8 +17,8 @@ from torchbft.bench import grid
 from torchbft.bench.libraries import BUILDERS
 from torchbft.bench.setting import parse_setting
 from torchbft.bench.training import _Training, check, train
-from torchbft.cli.user_code import user_code_errors
 from torchbft.primitives.errors import ConfigError, PreconditionError
+from torchbft.primitives.user_code import user_code_errors
 from torchbft.pytorch.loading.partition import similarity_shards
 
 

@@ -11,9 +11,9 @@ from typing import Any
 import pytest
 
 from run_directories import attacked, away, copied, proven  # noqa: F401
-from torchbft.cli import output
 from torchbft.cli.main import main
 from torchbft.net.ports import free_ports
+from torchbft.primitives import console
 
 
 @dataclass(frozen=True)
@@ -42,7 +42,7 @@ Torchbft = Callable[..., CommandResult]
 @pytest.fixture
 def torchbft(capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch) -> Torchbft:
     """Run a command, as in ``torchbft("init", "--name", "a")``."""
-    monkeypatch.setattr(output, "SLOW_SECONDS", 3600.0)  # these messages depend on the machine
+    monkeypatch.setattr(console, "SLOW_SECONDS", 3600.0)  # these messages depend on the machine
 
     def run(*arguments: object) -> CommandResult:
         capsys.readouterr()

@@ -12,7 +12,6 @@ import audit_tasks
 from checks import raises
 from torchbft.attacks.cheats.training import ForeignPayload, Interpolated, LowPrecision
 from torchbft.bench.audit_trials import SoloMember, audit
-from torchbft.cli.pinning import pin_task
 from torchbft.primitives.errors import ConfigError, DecodeError
 from torchbft.primitives.keys import SigningKey
 from torchbft.primitives.runspec import Data, Task, dump_run, load_run, new_member, parse_run
@@ -22,6 +21,7 @@ from torchbft.protocols.round.ledger import messages as m
 from torchbft.pytorch.audit.evidence import read_evidence, write_evidence
 from torchbft.pytorch.audit.member import MemberAudits
 from torchbft.pytorch.audit.replica import Subject, run_to_end
+from torchbft.pytorch.pinning import pin_task
 from torchbft.report.audits import audit_view
 from torchbft.report.run_view import RunView
 from torchbft.storage.audit_files import AuditFiles

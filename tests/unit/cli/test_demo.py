@@ -19,25 +19,20 @@ from torchbft.attacks.adversary import Adversary, HonestWitness
 from torchbft.attacks.declaration import Knowledge
 from torchbft.attacks.gradient.view import VectorAttack
 from torchbft.attacks.protocol.agent import Agent
-from torchbft.cli import demo as module
-from torchbft.cli.demo import (
-    choose_attackers,
-    format_summary,
-    install_attack,
-    run_demo,
-    train_undefended,
-)
-from torchbft.cli.finetuning import DIVERGED_LOSS
-from torchbft.cli.local import LocalRun, SwarmPlan, create_local_run
-from torchbft.cli.outcome import (
+from torchbft.cli.output import outcome_exit_code
+from torchbft.local import demo as module
+from torchbft.local.attackers import choose_attackers, install_attack, train_undefended
+from torchbft.local.demo import format_summary, run_demo
+from torchbft.local.outcome import (
+    DIVERGED_LOSS,
     References,
     assess_run,
     final_accuracy,
     flagged_peers,
     halt_reason,
     has_safety_violation,
-    outcome_exit_code,
 )
+from torchbft.local.swarm import LocalRun, SwarmPlan, create_local_run
 from torchbft.primitives import telemetry
 from torchbft.primitives.digests import sha256
 from torchbft.primitives.errors import ConfigError
@@ -730,7 +725,7 @@ def calls(monkeypatch: pytest.MonkeyPatch) -> list[Any]:
         calls.append((given, options))
         return RESULT
 
-    monkeypatch.setattr(module, "run_demo", run)
+    monkeypatch.setattr("torchbft.cli.demo.run_demo", run)
     return calls
 
 

@@ -16,8 +16,8 @@ import pytest
 import torch
 
 from checks import raises
-from torchbft.cli import local as module
-from torchbft.cli.local import (
+from torchbft.local import swarm as module
+from torchbft.local.swarm import (
     GRACE_SECONDS,
     POLL_SECONDS,
     LocalRun,

@@ -18,12 +18,12 @@ import pytest
 import typer
 
 import torchbft.cli.main as entry_point
-import torchbft.cli.output as output
 from torchbft import __version__, attacks
 from torchbft.cli.chain import chain
 from torchbft.cli.main import COMMANDS, build, main
 from torchbft.cli.options import RULES, STAGES
 from torchbft.cli.output import ExitCode, exit_code, print_error, print_result, print_status
+from torchbft.primitives import console
 from torchbft.primitives.errors import (
     ConfigError,
     CorruptLogError,
@@ -251,12 +251,12 @@ def test_output_has_no_control_characters(capsys: pytest.CaptureFixture[str]) ->
 
 def test_a_slow_step_prints_a_progress_message(monkeypatch: pytest.MonkeyPatch) -> None:
     messages: queue.SimpleQueue[str] = queue.SimpleQueue()
-    monkeypatch.setattr(output, "print_status", messages.put)
-    with output.report_if_slow("quick work"):
+    monkeypatch.setattr(console, "print_status", messages.put)
+    with console.report_if_slow("quick work"):
         pass
-    monkeypatch.setattr(output, "SLOW_SECONDS", 0.0)
+    monkeypatch.setattr(console, "SLOW_SECONDS", 0.0)
     threads = threading.active_count()
-    with output.report_if_slow("slow work"):
+    with console.report_if_slow("slow work"):
         assert messages.get(timeout=60) == "slow work…"
     assert messages.empty()
     assert threading.active_count() == threads
@@ -268,7 +268,7 @@ def test_log_records_go_to_stderr_once_and_without_control_characters(
     logger = logging.getLogger("torchbft.example")
     with monkeypatch.context() as patch:
         patch.setattr(logging.getLogger(), "handlers", [])
-        patch.delenv(output.DEBUG_VARIABLE, raising=False)
+        patch.delenv(console.DEBUG_VARIABLE, raising=False)
         torchbft("--version")
         torchbft("--version")
         logger.info("from a peer: \x1b[2J")

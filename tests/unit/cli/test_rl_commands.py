@@ -5,8 +5,8 @@ from pathlib import Path
 import pytest
 
 from checks import raises
-from torchbft.cli import rl
-from torchbft.cli.local import SwarmPlan, create_local_run
+from torchbft.local.attackers import demo_workers, suspects
+from torchbft.local.swarm import SwarmPlan, create_local_run
 from torchbft.primitives.errors import ConfigError
 from torchbft.primitives.runspec import load_run
 
@@ -65,10 +65,10 @@ def test_a_local_run_needs_a_learner(tmp_path):
 
 
 def test_a_demo_puts_its_attackers_in_the_role_that_the_attack_needs():
-    plan = SwarmPlan(Path(), task="rl", workers=rl.demo_workers("rl", "truncated", 7, None))
-    assert rl.suspects(plan, "truncated", 2) == plan.names[4:]
-    assert rl.suspects(plan, "byzantine_learner", 1) == plan.names[:4]
-    assert rl.demo_workers("rl", "sign_flip", 7, None) == 0
+    plan = SwarmPlan(Path(), task="rl", workers=demo_workers("rl", "truncated", 7, None))
+    assert suspects(plan, "truncated", 2) == plan.names[4:]
+    assert suspects(plan, "byzantine_learner", 1) == plan.names[:4]
+    assert demo_workers("rl", "sign_flip", 7, None) == 0
 
 
 @pytest.mark.slow

@@ -18,10 +18,10 @@ from safetensors.torch import save_file
 
 from checks import raises
 from torchbft.cli import join as join_command
-from torchbft.cli import local
 from torchbft.cli import up as up_command
 from torchbft.cli import void as void_command
-from torchbft.cli.local import SwarmPlan
+from torchbft.local import swarm as local
+from torchbft.local.swarm import SwarmPlan
 from torchbft.net.ports import free_ports
 from torchbft.node.admin import pop_void_request
 from torchbft.node.launch import PeerKeys

@@ -14,11 +14,11 @@ from checks import raises
 from torchbft import attacks
 from torchbft.bench.rl import simulate_rl, train_rl_alone
 from torchbft.bench.rl_calibration import measure_drift, sample_group
-from torchbft.cli.pinning import pin_task
 from torchbft.primitives import wire
 from torchbft.primitives.errors import ConfigError
 from torchbft.primitives.rl import Rl
 from torchbft.protocols.round.features.rollouts.records import Order, Policy, Ticket
+from torchbft.pytorch.pinning import pin_task
 from torchbft.pytorch.rl.batches import Rollouts
 from torchbft.pytorch.rl.grpo import MAX_RATIO, MIN_SPREAD
 from torchbft.pytorch.rl.member import try_rl_task

@@ -21,9 +21,8 @@ from msgspec.structs import replace
 
 from torchbft.cli.init import DEFAULT_PORT
 from torchbft.cli.member_files import to_toml, write_atomic
-from torchbft.cli.options import DEFAULT_RUN_FILE, installed_engine
+from torchbft.cli.options import DEFAULT_RUN_FILE, installed_engine, role_fields
 from torchbft.cli.output import ExitCode, print_status
-from torchbft.cli.rl import role_fields
 from torchbft.cli.run_summary import (
     changed_settings,
     format_run,

@@ -2,29 +2,29 @@
 
 from __future__ import annotations
 
+import math
 import statistics
 from collections.abc import Mapping, Sequence
 from dataclasses import asdict, dataclass
+from pathlib import Path
 from typing import Any
 
-from msgspec import to_builtins
+from msgspec import structs, to_builtins
 
-from torchbft.cli.audits import audit_results
-from torchbft.cli.finetuning import finite_loss
-from torchbft.cli.gossip import gossip_results
-from torchbft.cli.local import LocalRun, read_peer_phase
-from torchbft.cli.output import ExitCode
-from torchbft.cli.rl import rl_results
+from torchbft.local.swarm import LocalRun, read_peer_phase
 from torchbft.primitives.faults import FaultModel
 from torchbft.primitives.ids import PeerId
 from torchbft.report.accusations import unverified_reports
 from torchbft.report.compression import compression_stats
 from torchbft.report.formatting import format_bytes
+from torchbft.report.gossip import gossip_view
 from torchbft.report.run_view import DOWN_WEIGHT_THRESHOLD, RunView, load_run_view
 from torchbft.verify.findings import Verdict
 
 PERCENT = 100.0
 """Accuracies are reported in percent, and their differences in percentage points."""
+DIVERGED_LOSS = 3.4e38
+"""Reported for a loss that is NaN or Inf: JSON has neither, and it must still compare as worse."""
 FORK_MARKER = "both certified"
 """Appears in the verifier's message when two blocks at one height both have a certificate."""
 
@@ -91,14 +91,69 @@ def assess_run(
         "payload_bytes": max(sizes, default=0),
         **asdict(compression_stats(view)),
         **flagged_peers(view, verdict, honest),
-        **audit_results(verdict, [local.peer_directory(name) for name in honest]),
-        **rl_results(view, verdict, honest),
+        **_audit_results(verdict, [local.peer_directory(name) for name in honest]),
+        **_rl_results(view, verdict, honest),
         "convicted": list(verdict.convicted),
         "report": str(local.plan.out / "report.html"),
         "halted_because": halt_reason(view, honest),
         **({"accounts": to_builtins(verdict.accounts.accounts)} if verdict.accounts else {}),
     }
-    return result | gossip_results(view, attackers, result)
+    return result | _gossip_results(view, attackers, result)
+
+
+def _audit_results(verdict: Verdict, directories: list[Path]) -> dict[str, Any]:
+    """Return the ``--json`` keys about audits. ``directories`` are those of the honest peers."""
+    if verdict.audits is None:
+        return {"suspended": [], "audit_overhead": 0.0}
+    summary = verdict.audits.summary
+    results: dict[str, Any] = {
+        "suspended": summary.with_status("suspended", "silent"),
+        "flagged_auditors": [member.name for member in summary.members if member.flagged],
+        "audit_overhead": summary.overhead,
+        "audits": summary,
+        "audit_result": summary.describe(),
+    }
+    if summary.exact:  # every honest panel member wrote the same file
+        copies = (path for folder in directories for path in folder.glob("evidence/*.evidence"))
+        results["evidence_files"] = sorted({path.name: str(path) for path in copies}.values())
+    return results
+
+
+def _rl_results(view: RunView, verdict: Verdict, honest: Sequence[PeerId]) -> dict[str, Any]:
+    """Return the ``--json`` keys about rollouts, or none if the run has no rollouts."""
+    if (record := verdict.rollouts) is None:
+        return {}
+    latest = (view.peers[name].last_evaluation for name in honest if name in view.peers)
+    losses = [(one.round, one.loss) for one in latest if one and one.loss is not None]
+    return {
+        "reward": -max(losses)[1] + 0.0 if losses else None,
+        "suspended": list(record.suspended),
+        "max_staleness": record.max_staleness,
+        "max_staleness_seen": record.max_staleness_seen,
+        "rollouts": {member.name: structs.asdict(member) for member in record.members},
+        "rollout_result": record.describe(),
+    }
+
+
+def _gossip_results(
+    view: RunView, attackers: Sequence[PeerId], result: Mapping[str, Any]
+) -> dict[str, Any]:
+    """Return the keys that a gossip run adds to, or changes in, the ``result`` of a local run."""
+    if (gossip := gossip_view(view, attackers)) is None:
+        return {}
+    low = {name for name, share in gossip.relative_weights.items() if share < DOWN_WEIGHT_THRESHOLD}
+    return {
+        "topology": gossip.topology,
+        "consensus_distance": next((far for _, far in reversed(gossip.consensus_distance)), None),
+        "rounds_counted": result["rounds_counted"] and gossip.rounds,
+        "down_weighted": sorted(low),
+        "gossip": {k: v for k, v in asdict(gossip).items() if not isinstance(v, list | dict)},
+    }
+
+
+def finite_loss(loss: float) -> float:
+    """Return ``loss``, or ``DIVERGED_LOSS`` if it is NaN or Inf."""
+    return loss if math.isfinite(loss) else DIVERGED_LOSS
 
 
 def describe_compression(result: Mapping[str, Any]) -> str:
@@ -112,16 +167,6 @@ def describe_compression(result: Mapping[str, Any]) -> str:
         f"{result['compression_ratio']:.1f}× ({payload} per update, {sent} sent per peer in total)"
     )
     return text + ("; bounded influence, not robust" if result["bounded_influence"] else "")
-
-
-def outcome_exit_code(result: Mapping[str, Any]) -> ExitCode:
-    """Return the exit code for a result of ``assess_run``. A fork takes precedence over a halt."""
-    if result["finalized_wrong"]:
-        return ExitCode.CHECK_FAILED
-    if result["status"] != "finished" or result["rounds_counted"] == 0:
-        return ExitCode.HALTED
-    is_sound = result["honest_roots_equal"] and result["ledger_verified"]
-    return ExitCode.OK if is_sound else ExitCode.CHECK_FAILED
 
 
 def final_accuracy(view: RunView, peers: Sequence[PeerId]) -> float | None:

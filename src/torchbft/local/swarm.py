@@ -10,44 +10,23 @@ import threading
 import time
 from collections.abc import Callable, Collection, Mapping, Sequence
 from contextlib import nullcontext
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Literal
+from typing import TYPE_CHECKING, Any
 
 import msgspec
 
-from torchbft.cli.gossip import with_gossip
-from torchbft.cli.options import DEFAULT_CODEC, DEFAULT_RULE
-from torchbft.cli.output import print_status, report_if_slow
-from torchbft.cli.pinning import pin_task
-from torchbft.cli.rl import check_workers
-from torchbft.cli.user_code import user_code_errors
 from torchbft.net.ports import free_ports
 from torchbft.node.launch import PeerKeys
+from torchbft.primitives.console import print_status, report_if_slow
 from torchbft.primitives.errors import INPUT_ERRORS, ConfigError
 from torchbft.primitives.ids import PeerId
-from torchbft.primitives.incentives import Stake, default_tables
-from torchbft.primitives.rl import Rl
-from torchbft.primitives.runspec import (
-    LATEST_VERSION,
-    NEW_MAX_PAYLOAD_BYTES,
-    NEW_OUTER,
-    Aggregation,
-    Audit,
-    Data,
-    EngineName,
-    Gossip,
-    Ledger,
-    Member,
-    Outer,
-    RunSpec,
-    Storage,
-    Training,
-    Transport,
-    dump_run,
-    new_member,
-)
+from torchbft.primitives.incentives import Stake
+from torchbft.primitives.runspec import Data, Member, RunSpec, dump_run, new_member
+from torchbft.primitives.user_code import user_code_errors
+from torchbft.pytorch.pinning import pin_task
 from torchbft.report.run_view import read_status
+from torchbft.runfile.new_run import RunSettings, needs_rl_error
 
 if TYPE_CHECKING:
     from torchbft.node.driver import BuildPeer
@@ -66,21 +45,17 @@ POLL_SECONDS = 0.1
 
 
 @dataclass(frozen=True)
-class SwarmPlan:
+class SwarmPlan(RunSettings):
     """Settings of a local run.
 
     Attributes:
         out: The run directory.
         seed: Determines the data order, the initial model and the demo's attackers.
-        kind: The consensus engine.
         voters: How many peers, from the first, are validators; 0 means all. All peers contribute.
         alpha: Dirichlet concentration of private shards; 0 means shared data.
         replace: Overwrite an earlier demo in ``out``, once all settings have been validated.
         model: Pretrained model for the task ``lora``; None means its default.
         text: Text file for the task ``lora``; None means its default.
-        credit: Add a ``[credit]`` table with its defaults.
-        stake: Add ``[credit]`` and ``[stake]``.
-        gossip: Makes it a gossip run.
         workers: How many peers, from the last, only generate rollouts. They open no port.
     """
 
@@ -88,27 +63,12 @@ class SwarmPlan:
     task: str = "digits"
     peers: int = 7
     seed: int = 0
-    rounds: int = 40
-    inner_steps: int = 20
-    batch_size: int = 32
-    contribution: Literal["pseudo_gradient", "momentum", "gradient"] = "pseudo_gradient"
-    rule: str = DEFAULT_RULE
-    codec: str = DEFAULT_CODEC
-    encrypt: bool = True
-    kind: EngineName = "embedded"
     voters: int = 0
     alpha: float = 0.0
     replace: bool = False
     model: str | None = None
     text: Path | None = None
-    audit: Audit | msgspec.UnsetType = msgspec.UNSET
-    credit: bool = False
-    stake: bool = False
-    gossip: Gossip | None = None
-    overlap: bool = False
-    adaptive_steps: bool = False
     workers: int = 0
-    rl: Rl | msgspec.UnsetType = msgspec.UNSET
 
     @property
     def names(self) -> tuple[PeerId, ...]:
@@ -174,7 +134,7 @@ def create_local_run(plan: SwarmPlan) -> LocalRun:
             f" torchbft join {run_file} --name NAME",
         )
     task = _load_task(plan)
-    check_workers(plan, task)
+    _check_workers(plan, task)
     keys = {name: PeerKeys.generate() for name in plan.names}
     learners = plan.names[: plan.peers - plan.workers]
     validators = learners[: plan.voters or plan.peers]
@@ -210,6 +170,17 @@ def _load_task(plan: SwarmPlan) -> Task:
         return LoraFineTuning(**{key: value for key, value in options.items() if value is not None})
 
 
+def _check_workers(plan: SwarmPlan, task: object) -> None:
+    """Raise ConfigError if a local run cannot have its workers."""
+    from torchbft.pytorch.rl.task import Task
+
+    if plan.workers and not isinstance(task, Task):
+        raise needs_rl_error("--workers")
+    if plan.workers >= plan.peers:
+        what = f"must be less than --peers ({plan.peers}), got {plan.workers}"
+        raise ConfigError(what, code="no-members", where="--workers", hint="one peer must learn")
+
+
 def _ports(plan: SwarmPlan) -> list[dict[str, int]]:
     """Return free ports for each member's node and, if it has one, its CometBFT process."""
     if plan.kind == "embedded":
@@ -219,36 +190,14 @@ def _ports(plan: SwarmPlan) -> list[dict[str, int]]:
 
 
 def _run_spec(plan: SwarmPlan, members: tuple[Member, ...]) -> RunSpec:
-    from torchbft.tensors.compression.presets import with_codec_preset
-
-    rule = plan.rule if plan.peers - plan.workers > 3 else "mean"  # up to three tolerate no faults
-    run = RunSpec(
-        name=f"local-{plan.task.rpartition(':')[2].lower().replace('_', '-')}",
-        seed=plan.seed.to_bytes(32, "big").hex(),
-        members=members,
-        version=LATEST_VERSION,
-        data=Data(mode="private" if plan.alpha else "assigned"),
-        training=Training(
-            inner_steps=plan.inner_steps,
-            batch_size=plan.batch_size,
-            rounds=plan.rounds,
-            contribution=plan.contribution,
-            inner_state="keep",
-            overlap=plan.overlap or msgspec.UNSET,
-            adaptive_steps=plan.adaptive_steps or msgspec.UNSET,
-        ),
-        outer=NEW_OUTER if plan.contribution == "pseudo_gradient" else Outer(),
-        aggregation=Aggregation(rule=rule, codec=plan.codec),
-        ledger=Ledger(kind=plan.kind),
-        transport=Transport(encrypt_payloads=plan.encrypt, max_payload_bytes=NEW_MAX_PAYLOAD_BYTES),
-        storage=Storage(),
-        audit=plan.audit,
-        rl=plan.rl,
-        **default_tables(credit=plan.credit, stake=plan.stake),
-    )
+    if plan.peers - plan.workers <= 3:  # up to three tolerate no faults
+        plan = replace(plan, rule="mean")
+    name = f"local-{plan.task.rpartition(':')[2].lower().replace('_', '-')}"
+    data = Data(mode="private" if plan.alpha else "assigned")
+    run = plan.draft(name, plan.seed.to_bytes(32, "big"), members, data)
     if run.stake and run.is_exact:
         run = msgspec.structs.replace(run, stake=Stake(silence_limit=LOCAL_SILENCE_LIMIT))
-    return with_gossip(run, plan.gossip) if plan.gossip else with_codec_preset(run)
+    return run
 
 
 def _private_shards(plan: SwarmPlan, task: Task) -> Mapping[str, MapStyle]:

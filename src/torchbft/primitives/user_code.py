@@ -8,7 +8,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
 
-from torchbft.cli.output import DEBUG_VARIABLE
+from torchbft.primitives.console import DEBUG_VARIABLE
 from torchbft.primitives.errors import ConfigError, TorchbftError
 
 

@@ -8,11 +8,11 @@ import msgspec
 from msgspec import UNSET
 from msgspec.structs import replace
 
-from torchbft.cli.output import print_status, report_if_slow
-from torchbft.cli.user_code import user_code_errors
+from torchbft.primitives.console import print_status, report_if_slow
 from torchbft.primitives.errors import ConfigError
 from torchbft.primitives.rl import Rl
 from torchbft.primitives.runspec import RUN_FILE_VERSION, Data, RunSpec, Task
+from torchbft.primitives.user_code import user_code_errors
 from torchbft.runfile.runnable import (
     NEEDS_MORE_MEMBERS,
     builtin_task,

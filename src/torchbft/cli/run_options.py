@@ -1,0 +1,153 @@
+"""The options that configure a new run, shared by ``init``, ``up`` and ``demo``."""
+
+from __future__ import annotations
+
+import inspect
+from collections.abc import Callable
+from dataclasses import asdict, dataclass
+from functools import wraps
+from typing import Annotated, Any, get_args
+
+import msgspec
+import typer
+
+from torchbft.cli.options import CODECS, RULES, STAGES, check_choice
+from torchbft.primitives.errors import ConfigError
+from torchbft.primitives.rl import MAX_STALENESS, Rl
+from torchbft.primitives.runspec import Audit, Gossip, TopologyName
+from torchbft.runfile.new_run import RunSettings
+
+TOPOLOGIES = tuple(name for name in get_args(TopologyName) if name != "edges")
+
+
+@dataclass(frozen=True)
+class RunOptions:
+    """The values on the command line. ``with_run_options`` makes each field an option."""
+
+    rounds: Annotated[int, typer.Option(help="Number of training rounds.", min=1)] = (
+        RunSettings.rounds
+    )
+    inner_steps: Annotated[
+        int, typer.Option(help="Local optimizer steps per round (H).", min=1)
+    ] = RunSettings.inner_steps
+    batch_size: Annotated[int, typer.Option(help="Samples per batch.", min=1)] = (
+        RunSettings.batch_size
+    )
+    rule: Annotated[
+        str,
+        typer.Option(
+            help=f"Aggregation rule: {', '.join(RULES)}. Prefix it with pre-aggregation stages,"
+            f" joined by '+': {', '.join(STAGES)}.",
+        ),
+    ] = RunSettings.rule
+    codec: Annotated[str, typer.Option(help=f"Codec for updates: {', '.join(CODECS)}.")] = (
+        RunSettings.codec
+    )
+    audit_rate: Annotated[
+        float | None,
+        typer.Option(help="Audit this fraction of the updates by replaying them, such as 0.05."),
+    ] = None
+    exact: Annotated[
+        bool,
+        typer.Option(
+            "--exact",
+            help="With --audit-rate: train in exact arithmetic, so that audits can convict.",
+        ),
+    ] = False
+    audit_tolerances: Annotated[
+        str,
+        typer.Option(
+            metavar="STEP,ROUND", help="With --audit-rate: the result of torchbft calibrate audit."
+        ),
+    ] = ""
+    credit: Annotated[
+        bool, typer.Option("--credit", help="Score how much each member's updates lower the loss.")
+    ] = False
+    stake: Annotated[
+        bool,
+        typer.Option("--stake", help="Also bond stake, pay by credit, and slash proven faults."),
+    ] = False
+    topology: Annotated[
+        str,
+        typer.Option(
+            metavar="NAME",
+            help="Average with neighbours in a graph, without a ledger until the last round:"
+            f" {', '.join(TOPOLOGIES)}. Default: every round is on the ledger.",
+        ),
+    ] = ""
+    overlap: Annotated[
+        bool, typer.Option("--overlap", help="Keep training while the previous round is agreed.")
+    ] = False
+    adaptive_steps: Annotated[
+        bool, typer.Option("--adaptive-steps", help="Assign fewer steps to slower members.")
+    ] = False
+    max_staleness: Annotated[
+        int | None,
+        typer.Option(
+            help="In reinforcement learning: how many rounds old a rollout's policy may be."
+            f" Default: {Rl().max_staleness}.",
+            min=0,
+            max=MAX_STALENESS,
+        ),
+    ] = None
+
+    def settings(self) -> dict[str, Any]:
+        """Return the arguments of ``RunSettings``. Raises ConfigError for invalid options."""
+        settings = {key: value for key, value in asdict(self).items() if hasattr(RunSettings, key)}
+        settings["audit"] = _audit_table(self.audit_rate, self.exact, self.audit_tolerances)
+        if self.topology:
+            check_choice("--topology", self.topology, TOPOLOGIES)
+            settings["gossip"] = msgspec.convert({"topology": self.topology}, Gossip)
+        if self.max_staleness is not None:  # otherwise, pinning a task adds a default table
+            settings["rl"] = Rl(max_staleness=self.max_staleness)
+        return settings
+
+
+def with_run_options(command: Callable[..., None]) -> Callable[..., None]:
+    """Replace a command's parameter ``options`` by one option per field of ``RunOptions``.
+
+    A parameter of the command hides the field of the same name, which then keeps its default.
+    """
+    own = inspect.signature(command, eval_str=True).parameters
+    fields = inspect.signature(RunOptions, eval_str=True).parameters
+    shared = {name: field for name, field in fields.items() if name not in own}
+
+    @wraps(command)
+    def wrapper(**given: Any) -> None:
+        options = RunOptions(**{name: given.pop(name) for name in shared})
+        command(options=options, **given)
+
+    parameters = [
+        each.replace(kind=each.KEYWORD_ONLY)
+        for name, parameter in own.items()
+        for each in (shared.values() if name == "options" else [parameter])
+    ]
+    wrapper.__signature__ = inspect.Signature(parameters)  # type: ignore[attr-defined]
+    wrapper.__annotations__ = {each.name: each.annotation for each in parameters}
+    return wrapper
+
+
+def _audit_table(rate: float | None, exact: bool, tolerances: str) -> Audit | msgspec.UnsetType:
+    """Return the run file's ``[audit]`` table. Raises ConfigError for invalid options."""
+    if rate is not None and not 0 <= rate <= 1:
+        what, hint = f"must be between 0 and 1, got {rate}", "0.05 audits 5 % of the updates"
+        raise ConfigError(what, code="invalid-audit-rate", where="--audit-rate", hint=hint)
+    if (exact or tolerances) and not rate:
+        what, hint = "has no effect without audits", "add --audit-rate 0.05"
+        where = "--exact" if exact else "--audit-tolerances"
+        raise ConfigError(what, code="conflicting-options", where=where, hint=hint)
+    if not rate:
+        return msgspec.UNSET
+    try:
+        values = map(float, tolerances.split(","))
+        keys = (
+            dict(zip(("tolerance", "round_tolerance"), values, strict=True)) if tolerances else {}
+        )
+        return msgspec.convert({"rate": rate, "exact": exact, **keys}, Audit)
+    except (ValueError, msgspec.ValidationError):
+        raise ConfigError(
+            f"must be two numbers between 0 and 1, got {tolerances[:40]!r}",
+            code="invalid-audit-tolerances",
+            where="--audit-tolerances",
+            hint="for example 2e-4,1e-4; torchbft calibrate audit measures them",
+        ) from None

@@ -1,0 +1,192 @@
+"""Choose the Byzantine peers of a local run, and install their attack."""
+
+from __future__ import annotations
+
+import random
+from collections.abc import Callable, Sequence
+from functools import partial
+from typing import TYPE_CHECKING, Any, TypeVar
+
+from torchbft import attacks
+from torchbft.local.swarm import LocalRun, SwarmPlan
+from torchbft.primitives.console import print_status
+from torchbft.primitives.errors import ConfigError
+from torchbft.primitives.ids import PeerId
+from torchbft.primitives.runspec import RunSpec
+
+if TYPE_CHECKING:
+    from torchbft.attacks.adversary import Adversary
+    from torchbft.attacks.gradient.view import VectorAttack
+    from torchbft.attacks.oracle import Oracle
+
+NO_ATTACK = ("none", "")
+DEMO_LEARNERS = 4
+_T = TypeVar("_T")
+
+
+def _is_by_workers(attack: str) -> bool:
+    return attack in NO_ATTACK or hasattr(attacks.get(attack), "forge_rollouts")
+
+
+def demo_workers(data: str, attack: str, peers: int, given: int | None) -> int:
+    """Return how many peers of a demo only generate. Attacks by learners need them to learn."""
+    if given is not None:
+        return given
+    return max(peers - DEMO_LEARNERS, 0) if data == "rl" and _is_by_workers(attack) else 0
+
+
+def suspects(plan: SwarmPlan, attack: str, byzantine: int) -> Sequence[PeerId]:
+    """Return the peers among which a demo chooses its attackers.
+
+    Raises:
+        ConfigError: The attack does not fit the task.
+    """
+    is_supervised = plan.task != "rl" and ".py:" not in plan.task
+    if is_supervised and attacks.get(attack).kind == "rollout":
+        what, hint = f"{attack} attacks reinforcement learning", "add --data rl"
+        raise ConfigError(what, code="unsupported-attack", where="--attack", hint=hint)
+    learners = max(plan.peers - plan.workers, 0)
+    wanted = plan.names[learners:] if _is_by_workers(attack) else plan.names[:learners]
+    return wanted if len(wanted) >= byzantine else plan.names
+
+
+def choose_attackers(names: Sequence[PeerId], byzantine: int, seed: int) -> tuple[PeerId, ...]:
+    """Select ``byzantine`` of the peers by ``seed``. Raises ConfigError if there are too few."""
+    if byzantine > len(names):
+        what = f"must be at most --peers ({len(names)}), got {byzantine}"
+        raise ConfigError(what, code="too-many-byzantine", where="--byzantine")
+    # Changing this seed string would change which peers attack in every published result.
+    return tuple(sorted(random.Random(f"liars/{seed}").sample(list(names), byzantine)))
+
+
+def check_topology(plan: SwarmPlan, kind: str, attackers: Sequence[PeerId]) -> None:
+    """Raise ConfigError unless a demo's graph can tolerate its attackers, of this attack kind."""
+    if plan.gossip is None:
+        if kind == "gossip":
+            what, hint = "this attack works only in gossip runs", "add --topology exponential"
+            raise ConfigError(what, where="--attack", code="unsupported-attack", hint=hint)
+        return
+    from torchbft.protocols.gossip.topology import build_topology
+
+    topology = build_topology(plan.gossip, plan.names, plan.seed)
+    honest = (others for name, others in topology.neighbours.items() if name not in attackers)
+    try:
+        topology.check_bound(max((len({*others} & {*attackers}) for others in honest), default=0))
+    except ConfigError as error:
+        hint = "use fewer attackers, --attack none, or a denser --topology such as exponential"
+        raise ConfigError(error.what, where="--byzantine", code=error.code, hint=hint) from None
+
+
+def install_attack(
+    local: LocalRun, attack: str, attackers: Sequence[PeerId], strength: float | None
+) -> Oracle | None:
+    """Install an attack in the attackers' nodes (protocol attack) or trainers (gradient attack).
+
+    Returns:
+        For an omniscient attack, the oracle that exposes the honest updates. The caller must
+        close it.
+    """
+    from torchbft.attacks.adversary import HonestWitness
+    from torchbft.attacks.cheats.training import Cheat
+    from torchbft.attacks.dissensus import Dissensus
+    from torchbft.attacks.gradient.known import StatefulRule
+    from torchbft.attacks.gradient.view import VectorAttack
+    from torchbft.attacks.protocol.agent import Agent
+    from torchbft.attacks.protocol.byzantine_peer import peer_builder
+    from torchbft.tensors import aggregation
+
+    kind = attacks.get(attack)
+    if issubclass(kind, Dissensus):
+        local.gossip_builds.update(dict.fromkeys(attackers, kind(strength, attackers).build))
+        return None
+    if issubclass(kind, Agent):
+        seed = local.plan.seed.to_bytes(8, "big")
+        build: Any = peer_builder(kind, seed=seed, attackers=attackers, strength=strength)
+        local.builds.update(dict.fromkeys(attackers, build))
+        return None
+    if issubclass(kind, Cheat):
+        local.hooks.update({name: kind(strength) for name in attackers})
+        return None
+    if not issubclass(kind, VectorAttack):
+        what = f"{attack} is neither a gradient attack nor an attack on the round protocol"
+        raise ConfigError(what, code="unsupported-attack", where="--attack")
+    rule, f = local.run.aggregation.rule, local.run.contributor_faults.f
+    adversaries, oracle = _adversaries(
+        local, kind, attackers, strength, lambda: StatefulRule(aggregation.get(rule), f)
+    )
+    local.hooks.update(adversaries)
+    if oracle is not None:
+        local.hooks.update({name: HonestWitness(name, oracle) for name in local.without(attackers)})
+        print_status(
+            f"note: {attack} is given its neighbours' updates, which a peer can wait for"
+            if local.run.is_gossip
+            else f"note: {attack} is given all honest updates outside the protocol; in a real run,"
+            " a peer must commit to its update before it sees any other"
+        )
+    return oracle
+
+
+def _adversaries(
+    local: LocalRun,
+    kind: type[VectorAttack],
+    attackers: Sequence[PeerId],
+    strength: float | None,
+    make_rule: Callable[[], Any] = lambda: None,
+) -> tuple[dict[PeerId, Adversary], Oracle | None]:
+    """Return each attacker's trainer hook, and their shared oracle if the attack is omniscient."""
+    from torchbft.attacks.adversary import Adversary
+    from torchbft.attacks.declaration import Knowledge
+    from torchbft.attacks.oracle import Oracle, create_directory
+
+    oracle = None
+    # With credit, the question is what a real copycat earns, and commit-reveal gives it no oracle.
+    knowledge = Knowledge.HISTORY if local.run.scoring and kind.name == "copycat" else None
+    attack = partial(kind, strength, knowledge=knowledge) if knowledge else partial(kind, strength)
+    if attack().knowledge is Knowledge.OMNISCIENT:
+        oracle = Oracle(create_directory(), local.without(attackers))
+    seed = local.plan.seed.to_bytes(8, "big")
+    adversary = partial(Adversary, n=len(local.names), f=len(attackers))
+    return {
+        name: adversary(
+            attack(),
+            seed=seed + name.encode(),
+            rule=make_rule(),
+            oracle=_oracle_for(local.run, name, oracle),
+        )
+        for name in attackers
+    }, oracle
+
+
+def _oracle_for(run: RunSpec, attacker: PeerId, oracle: Oracle | None) -> Oracle | None:
+    """Return an attacker's oracle. In gossip it shows the updates of its own honest neighbours."""
+    if oracle is None or not run.is_gossip:
+        return oracle
+    from torchbft.protocols.gossip.topology import topology_of
+
+    return type(oracle)(oracle.folder, {*oracle.honest} & {*topology_of(run).neighbours[attacker]})
+
+
+def train_undefended(
+    local: LocalRun,
+    attack: str,
+    attackers: Sequence[PeerId],
+    strength: float | None,
+    train: Callable[..., _T],
+) -> _T | None:
+    """Call ``train`` with the ``simulate`` options for an unchecked plain mean under attack.
+
+    Returns:
+        The result of ``train``. None without attackers, or unless the attack is a gradient attack.
+    """
+    from torchbft.attacks.gradient.view import VectorAttack
+
+    if not attackers or not issubclass(kind := attacks.get(attack), VectorAttack):
+        return None
+    adversaries, oracle = _adversaries(local, kind, attackers, strength)
+    try:
+        return train(
+            attackers=adversaries, publish=oracle.publish if oracle else None, checks=False
+        )
+    finally:
+        if oracle is not None:
+            oracle.close()

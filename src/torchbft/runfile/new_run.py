@@ -1,0 +1,100 @@
+"""The run file of a new run. With the default codec, nothing here imports torch."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from typing import Literal
+
+from msgspec import UNSET, UnsetType
+from msgspec.structs import replace
+
+from torchbft.primitives import runspec
+from torchbft.primitives.errors import ConfigError, PreconditionError
+from torchbft.primitives.incentives import default_tables
+from torchbft.primitives.rl import Rl
+from torchbft.primitives.runspec import Audit, Data, EngineName, Gossip, Member, Outer, RunSpec
+
+DEFAULT_RULE, DEFAULT_CODEC = "norm_scaling+min_covariance", "float32"
+
+
+@dataclass(frozen=True, kw_only=True)
+class RunSettings:
+    """What the creator of a run chooses.
+
+    Attributes:
+        kind: The consensus engine.
+        credit: Add a ``[credit]`` table with its defaults.
+        stake: Add ``[credit]`` and ``[stake]``.
+        gossip: Makes it a gossip run.
+        local: Patterns of the tensors that each member keeps to itself.
+    """
+
+    rounds: int = 40
+    inner_steps: int = 20
+    batch_size: int = 32
+    contribution: Literal["pseudo_gradient", "momentum", "gradient"] = "pseudo_gradient"
+    rule: str = DEFAULT_RULE
+    codec: str = DEFAULT_CODEC
+    encrypt: bool = True
+    kind: EngineName = "embedded"
+    audit: Audit | UnsetType = UNSET
+    credit: bool = False
+    stake: bool = False
+    gossip: Gossip | None = None
+    overlap: bool = False
+    adaptive_steps: bool = False
+    rl: Rl | UnsetType = UNSET
+    local: tuple[str, ...] = ()
+
+    def draft(self, name: str, seed: bytes, members: tuple[Member, ...], data: Data) -> RunSpec:
+        """Return the run, with the presets of its topology and codec. It is not yet checked."""
+        run = RunSpec(
+            name=name,
+            seed=seed.hex(),
+            members=members,
+            version=runspec.LATEST_VERSION,
+            data=data,
+            training=runspec.Training(
+                inner_steps=self.inner_steps,
+                batch_size=self.batch_size,
+                rounds=self.rounds,
+                contribution=self.contribution,
+                inner_state="keep",
+                overlap=self.overlap or UNSET,
+                adaptive_steps=self.adaptive_steps or UNSET,
+                local=self.local or UNSET,
+            ),
+            outer=runspec.NEW_OUTER if self.contribution == "pseudo_gradient" else Outer(),
+            aggregation=runspec.Aggregation(rule=self.rule, codec=self.codec),
+            ledger=runspec.Ledger(kind=self.kind),
+            transport=runspec.Transport(
+                encrypt_payloads=self.encrypt, max_payload_bytes=runspec.NEW_MAX_PAYLOAD_BYTES
+            ),
+            storage=runspec.Storage(),
+            audit=self.audit,
+            rl=self.rl,
+            **default_tables(credit=self.credit, stake=self.stake),
+        )
+        if self.gossip:  # a member's local steps apply to its model as they are
+            run = replace(run, gossip=self.gossip, outer=Outer(1.0, 0.0, nesterov=False))
+        return run if self.codec == DEFAULT_CODEC else _with_codec(run)
+
+
+def _with_codec(run: RunSpec) -> RunSpec:
+    from torchbft.tensors.compression import get_codec
+    from torchbft.tensors.compression.presets import with_codec_preset
+
+    if not run.is_gossip:
+        return with_codec_preset(run)
+    try:
+        codec = get_codec(run.aggregation.codec)
+    except PreconditionError:  # reported when the run is checked
+        return run
+    return replace(run, aggregation=replace(run.aggregation, codec=codec.name))
+
+
+def needs_rl_error(option: str) -> ConfigError:
+    """Return the error for an option of reinforcement learning in another kind of run."""
+    hint = "omit it, or use a torchbft.rl.Task, such as the built-in task rl"
+    what = "applies only to reinforcement learning"
+    return ConfigError(what, code="conflicting-options", where=option, hint=hint)
