@@ -27,10 +27,10 @@ from functools import cache, partial
 from statistics import fmean
 from typing import Any
 
-import learning_runs
 import torch
-from host import Host
-from learning_models import LEARNING_RATES
+from parts.learning import runs as learning_runs
+from parts.learning.models import LEARNING_RATES
+from support.host import Host
 from torch import Tensor, nn
 from torch.nn import functional
 from torch.utils.data import Subset
@@ -41,8 +41,7 @@ from torchbft.attacks.gradient.known import StatefulRule
 from torchbft.attacks.oracle import Oracle, create_directory
 from torchbft.bench.baselines import simulate
 from torchbft.bench.rl import simulate_rl
-from torchbft.cli.finetuning import LORA_DEFAULTS
-from torchbft.cli.rl import DEMO_SIZES
+from torchbft.local.presets import DEMO_SIZES, LORA_DEFAULTS
 from torchbft.primitives.runspec import LATEST_VERSION
 from torchbft.pytorch.loading.partition import dirichlet_shards
 from torchbft.pytorch.solo import local_run

@@ -4,13 +4,13 @@
 
 Interleaves three setups of real processes on loopback: a run on the embedded PBFT ledger, the same
 run on CometBFT, and CometBFT with its built-in key-value application, which runs inside the
-engine's process. ``--delay-ms`` adds that one-way latency to all three (see ``delayed.py``; needs
-Linux and root), and repeats both runs with one validator down.
+engine's process. ``--delay-ms`` adds that one-way latency to all three (see
+``support/delayed.py``; needs Linux and root), and repeats both runs with one validator down.
 
 - ``ms_per_block``: from submitting transactions to an idle chain until their block is committed.
   For torchbft, every member submits its statement of one phase, replayed without training (see
-  ``replay.py``). For the key-value application, one member submits one transaction, and then waits
-  for the empty block that follows each change of the application hash.
+  ``parts/engines/replay.py``). For the key-value application, one member submits one transaction,
+  and then waits for the empty block that follows each change of the application hash.
 - ``ms_per_block_in_a_run``: the block time that a peer sees during training, which includes waiting
   for the slowest trainer and for payloads.
 - ``cpu_ms_per_block``: CPU time per validator, for its node and for its engine. On an otherwise
@@ -39,15 +39,15 @@ from pathlib import Path
 from typing import Any, get_args
 
 import round as rounds
-from delayed import DelayedNetwork, address, support_error
-from host import Host
-from measuring import scratch_directory
-from replay import Blocks, blocks_of, cpu_of, replay
+from parts.engines.replay import Blocks, blocks_of, cpu_of, replay
+from support.delayed import DelayedNetwork, address, support_error
+from support.host import Host
+from support.measuring import scratch_directory
 
-from torchbft.cli import local
-from torchbft.cli.local import SwarmPlan, create_local_run
 from torchbft.cometbft.engine import CometBftEngine
 from torchbft.cometbft.rpc.client import RpcClient, RpcError
+from torchbft.local import swarm as local
+from torchbft.local.swarm import SwarmPlan, create_local_run
 from torchbft.net.ports import free_ports
 from torchbft.node import launch
 from torchbft.node.supervisor import EXIT_FINISHED

@@ -20,13 +20,13 @@ from pathlib import Path
 from typing import Any
 
 import torch
-from host import Host
-from measuring import read_status, scratch_directory
 from msgspec.structs import replace
+from support.host import Host
+from support.measuring import read_status, scratch_directory
 from torch import Tensor, nn
 from torch.utils.data import TensorDataset
 
-from torchbft.cli.local import LocalRun, SwarmPlan, create_local_run, run_swarm
+from torchbft.local.swarm import LocalRun, SwarmPlan, create_local_run, run_swarm
 from torchbft.node.supervisor import Supervisor
 from torchbft.primitives.runspec import Timing, dump_run
 from torchbft.pytorch.task import Task

@@ -13,7 +13,7 @@ from rich.console import Console
 from checks import raises
 from torchbft.cli.admit import with_member
 from torchbft.cli.main import main
-from torchbft.cli.request import parse_request
+from torchbft.node.invitations.request import parse_request
 from torchbft.primitives.errors import ConfigError
 from torchbft.primitives.keys import SigningKey
 from torchbft.primitives.printable import printable

@@ -34,14 +34,17 @@ from torchbft.chain.signatures import (
     find_conflicts,
     newest_certified,
 )
-from torchbft.cli.enrolment import _InviterLink
+from torchbft.cli.invitation.enrolment import _InviterLink
 from torchbft.cli.founding import FoundingDesk
 from torchbft.distributed import mailbox as mail
 from torchbft.distributed.object_decoder import decode_object
 from torchbft.inference.decoding import Continuation, Sampling
 from torchbft.inference.models import CharacterModel, Served
 from torchbft.inference.serving import BATCH_ERRORS, Batch, ServingRank, decode_batch
-from torchbft.inference.sessions import Admissions, RankHello, RankWelcome, Ticket
+from torchbft.inference.sessions import Admissions
+from torchbft.inference.sessions import RankHello
+from torchbft.inference.sessions import RankWelcome
+from torchbft.protocols.round.features.rollouts.records import Ticket
 from torchbft.inference.user_code import call_user_code
 from torchbft.net import guests, tunnel
 from torchbft.net.challenge import NAME_BYTES
@@ -51,7 +54,10 @@ from torchbft.net.metering import Meter
 from torchbft.net.tls import server_context
 from torchbft.node.fingerprints import Fingerprint, Fingerprints
 from torchbft.node.invitations import token as tokens
-from torchbft.node.invitations.desk import PROOF_DOMAIN, Offer, Query, Rejection
+from torchbft.node.invitations.handler import PROOF_DOMAIN
+from torchbft.net.messages import Offer
+from torchbft.node.invitations.handler import Query
+from torchbft.node.invitations.handler import Rejection
 from torchbft.node.invitations.records import Invitation, InvitationStore, format_time
 from torchbft.node.invitations.request import REQUEST_DOMAIN, JoinRequest, sign_request
 from torchbft.node.model_store import ModelStore

@@ -17,7 +17,7 @@ from msgspec import UNSET
 from msgspec.structs import replace
 
 from torchbft.cli.admit import check_own_entry, edited_text, with_member
-from torchbft.cli.founding import FoundingDesk
+from torchbft.cli.invitation.founding import FoundingHandler
 from torchbft.cli.join import (
     ListenAddress,
     MetricsPort,
@@ -31,7 +31,6 @@ from torchbft.cli.join import (
 from torchbft.cli.member_files import find_member, write_atomic
 from torchbft.cli.options import DEFAULT_RUN_FILE, Json, MemberName, installed_engine
 from torchbft.cli.output import print_result, print_status
-from torchbft.cli.pinning import refresh_pin
 from torchbft.cli.quantities import parse_seconds
 from torchbft.cli.run_summary import format_settings, last_signed, record_signed
 from torchbft.net.ports import check_port, is_loopback
@@ -48,6 +47,7 @@ from torchbft.primitives.runspec import (
     new_member,
     read_run_text,
 )
+from torchbft.pytorch.pinning import refresh_pin
 from torchbft.report.run_view import read_status
 from torchbft.runfile.runnable import builtin_task, check_runnable, run_warnings, task_class
 from torchbft.storage.keystore import member_entry
@@ -343,8 +343,10 @@ def _found(
         write_atomic(path, edited_text(text, run, str(path)))
         record_signed(inviter.directory, run)
 
-    desk = FoundingDesk(inviter.store, draft, inviter.entry, inviter.keys.identity, invitations)
-    run = asyncio.run(desk.serve(address, save))
+    handler = FoundingHandler(
+        inviter.store, draft, inviter.entry, inviter.keys.identity, invitations
+    )
+    run = asyncio.run(handler.serve(address, save))
     print_status(f"all {len(run.members)} members have signed; saved {path}")
     for warning in run_warnings(run):
         print_status(f"warning: {warning}")

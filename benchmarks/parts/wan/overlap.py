@@ -1,0 +1,48 @@
+"""The part of ``wan.py`` that measures what overlap costs in validation loss.
+
+Seven members train the Llama of ``learning.py``, with the trainer's own code for a head start. The
+runs of one seed have the same batches, and differ only in when the agreed model arrives.
+"""
+
+from __future__ import annotations
+
+import statistics
+from typing import Any
+
+from parts.learning.models import load_workload
+from parts.learning.runs import Cohort, Trial
+
+MODEL, LEARNING_RATE, MEMBERS, ROUNDS, STEPS = "llama", 4e-3, 7, 50, 10
+DELAYS = (0, 1, 3, STEPS)
+"""The steps that a member takes before the previous round's outcome arrives. 0 is no overlap."""
+
+
+def final_loss(codec: str, delay: int, seed: int, rounds: int = ROUNDS) -> float:
+    """Return the validation loss at the end of one run."""
+    training = {"inner_steps": STEPS, "rounds": rounds, "overlap": delay > 0}
+    settings = {"aggregation": {"codec": codec}, "training": training}
+    cohort = Cohort(Trial(MODEL, LEARNING_RATE, rounds * STEPS, seed, MEMBERS, settings))
+    for round in range(1, rounds + 1):
+        payloads = cohort.train_round(STEPS - delay if round > 1 else STEPS)
+        if delay and round < rounds:
+            for trainer in cohort.trainers:
+                trainer.run_ahead()
+            cohort.take_steps(delay)
+        cohort.settle(payloads)
+    model = cohort.learners[0].model
+    cohort.state.load_into(model)
+    return load_workload(MODEL).validation_loss(model)
+
+
+def overlap_costs(codec: str, seeds: int) -> list[dict[str, Any]]:
+    """Return the losses for each delay, and their mean's increase over that without overlap."""
+    losses = {delay: [final_loss(codec, delay, seed) for seed in range(seeds)] for delay in DELAYS}
+    return [
+        {
+            "codec": codec,
+            "exchange_share": delay / STEPS,
+            "losses": each,
+            "cost": statistics.mean(each) / statistics.mean(losses[0]) - 1,
+        }
+        for delay, each in losses.items()
+    ]
