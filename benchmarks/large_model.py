@@ -36,8 +36,8 @@ from torch import Tensor, nn
 
 import torchbft
 from torchbft.net.ports import free_ports
-from torchbft.node.launch import PeerKeys
 from torchbft.primitives import runspec, telemetry
+from torchbft.storage.peer_keys import PeerKeys
 
 INNER_STEPS, BATCH_SIZE, SAMPLES, TOKENS = 2, 2, 256, 16
 WIDTHS = {"tiny": 8, "mlp": 2048}

@@ -19,8 +19,8 @@ from checks import raises
 from torchbft.primitives.errors import DecodeError
 from torchbft.tensors.compression import Residual, get_codec, max_payload_bytes
 from torchbft.tensors.compression.wire import HEADER
-from torchbft.tensors.state import AgreedState
 from torchbft.tensors.layout import StateLayout
+from torchbft.tensors.state import AgreedState
 from torchbft.tensors.update import Update
 
 NAMES = ["float32", "bfloat16", "int8", "topk:64:9", "topk:128:5:float32", "topk:64:64:int8"]

@@ -13,13 +13,13 @@ import msgspec
 import pytest
 import torch
 
-from torchbft.cli.init import pin_task
 from torchbft.cli.main import main
 from torchbft.net.ports import free_ports
-from torchbft.node.launch import PeerKeys
 from torchbft.primitives.runspec import RunSpec, Training, dump_run, new_member
+from torchbft.pytorch.pinning import pin_task
 from torchbft.pytorch.tasks import digits
 from torchbft.storage.lock import lock_holder
+from torchbft.storage.peer_keys import PeerKeys
 from torchbft.storage.wal import AppendLog
 
 NAMES = ("bank-a", "bank-b", "clinic-c", "clinic-d")

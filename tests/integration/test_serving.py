@@ -26,9 +26,9 @@ import tiny_models
 from torchbft.cli.main import main
 from torchbft.inference.tensor_parallel.module import WRONG_PART
 from torchbft.net.ports import free_ports
-from torchbft.node.launch import PeerKeys
 from torchbft.primitives.runspec import RunSpec, dump_run, new_member
 from torchbft.pytorch.task import load_task
+from torchbft.storage.peer_keys import PeerKeys
 
 openai = pytest.importorskip("openai")
 psutil = pytest.importorskip("psutil")

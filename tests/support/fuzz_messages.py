@@ -35,16 +35,13 @@ from torchbft.chain.signatures import (
     newest_certified,
 )
 from torchbft.cli.invitation.enrolment import _InviterLink
-from torchbft.cli.founding import FoundingDesk
+from torchbft.cli.invitation.founding import FoundingHandler
 from torchbft.distributed import mailbox as mail
 from torchbft.distributed.object_decoder import decode_object
 from torchbft.inference.decoding import Continuation, Sampling
 from torchbft.inference.models import CharacterModel, Served
 from torchbft.inference.serving import BATCH_ERRORS, Batch, ServingRank, decode_batch
-from torchbft.inference.sessions import Admissions
-from torchbft.inference.sessions import RankHello
-from torchbft.inference.sessions import RankWelcome
-from torchbft.protocols.round.features.rollouts.records import Ticket
+from torchbft.inference.sessions import Admissions, RankHello, RankWelcome, SessionTicket
 from torchbft.inference.user_code import call_user_code
 from torchbft.net import guests, tunnel
 from torchbft.net.challenge import NAME_BYTES
@@ -54,10 +51,7 @@ from torchbft.net.metering import Meter
 from torchbft.net.tls import server_context
 from torchbft.node.fingerprints import Fingerprint, Fingerprints
 from torchbft.node.invitations import token as tokens
-from torchbft.node.invitations.handler import PROOF_DOMAIN
-from torchbft.net.messages import Offer
-from torchbft.node.invitations.handler import Query
-from torchbft.node.invitations.handler import Rejection
+from torchbft.node.invitations.handler import PROOF_DOMAIN, Query, Rejection, RunOffer
 from torchbft.node.invitations.records import Invitation, InvitationStore, format_time
 from torchbft.node.invitations.request import REQUEST_DOMAIN, JoinRequest, sign_request
 from torchbft.node.model_store import ModelStore
@@ -135,8 +129,10 @@ def inviter(c):
         return "rejected"
     with tempfile.TemporaryDirectory() as folder, contextlib.redirect_stderr(io.StringIO()):
         (store := InvitationStore(Path(folder), HOST)).save(INVITATION)
-        desk = FoundingDesk(store, DRAFT, INVITER, HOST, [INVITATION])
-        reply = wire.decode(desk.answer(public, body), Offer | Rejection, limit=MAX_RUN_FILE_BYTES)
+        desk = FoundingHandler(store, DRAFT, INVITER, HOST, [INVITATION])
+        reply = wire.decode(
+            desk.answer(public, body), RunOffer | Rejection, limit=MAX_RUN_FILE_BYTES
+        )
         assert store.load(public) is not None
     if isinstance(reply, Rejection):
         return "rejected"
@@ -150,7 +146,9 @@ def guest(c):
     texts = [dump_run(run), tomli_w.dumps(msgspec.to_builtins(INVITER))]
     part = c.pick((0, 0, 0, 1))
     texts[part] = mutated_toml(texts[part], c)
-    reply = Rejection("token-used", "used", "ask") if c.rarely() else Offer("signing", *texts, "b")
+    reply = (
+        Rejection("token-used", "used", "ask") if c.rarely() else RunOffer("signing", *texts, "b")
+    )
 
     async def ask(query):
         return mutated_message(reply, c, WORDS) if c.rarely() else wire.encode(reply)
@@ -326,7 +324,9 @@ def mailbox(c):
 def hellos(c):
     """One rank's hello cannot keep the others from forming a session."""
     admissions, weights = Admissions(4, bytes(32), 1.0), bytes(32)
-    tickets = [Ticket(key_of(str(rank)).public, "127.0.0.1", 23000 + rank) for rank in range(4)]
+    tickets = [
+        SessionTicket(key_of(str(rank)).public, "127.0.0.1", 23000 + rank) for rank in range(4)
+    ]
     for rank in (1, 2):
         admissions.on_hello(rank, RankHello(weights, b"", tickets[rank]), 0.0)
     with contextlib.suppress(DecodeError):

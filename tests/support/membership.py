@@ -8,11 +8,11 @@ import msgspec
 import tomli_w
 
 from node_swarm import LocalSwarm, free_ports
-from torchbft.node.launch import PeerKeys
 from torchbft.primitives.ids import PeerId
 from torchbft.primitives.runspec import VOTED_DOMAIN, Member, new_member, voted_body
 from torchbft.protocols.round.ledger.changes import Admit, Change, Remove, Rotate
 from torchbft.storage import keystore
+from torchbft.storage.peer_keys import PeerKeys
 
 
 def newcomer(swarm: LocalSwarm, name: PeerId) -> Admit:

@@ -28,7 +28,6 @@ from torchbft.node.ipc import (
     TrainerHello,
     endpoint_pair,
 )
-from torchbft.node.launch import PeerKeys
 from torchbft.node.supervisor import EXIT_FINISHED
 from torchbft.primitives import telemetry
 from torchbft.primitives.errors import HaltError
@@ -45,6 +44,7 @@ from torchbft.primitives.runspec import (
     new_member,
 )
 from torchbft.protocols.peer import create_peer
+from torchbft.storage.peer_keys import PeerKeys
 from torchbft.tensors.compression import get_codec
 from torchbft.tensors.state import AgreedState
 from torchbft.tensors.update import Update

@@ -12,7 +12,7 @@ import typer
 
 from torchbft.cli.member_files import find_member, read_untrusted, write_atomic
 from torchbft.cli.options import DEFAULT_RUN_FILE, Json, MemberName, RunFile
-from torchbft.cli.output import print_result, print_status
+from torchbft.cli.output import print_result
 from torchbft.cli.run_summary import (
     changed_settings,
     format_run,
@@ -21,7 +21,7 @@ from torchbft.cli.run_summary import (
     signed_settings,
 )
 from torchbft.node.invitations.request import MAX_REQUEST_BYTES, JoinRequest, parse_request
-from torchbft.node.launch import PeerKeys
+from torchbft.primitives.console import print_status
 from torchbft.primitives.errors import ConfigError
 from torchbft.primitives.faults import FaultModel
 from torchbft.primitives.printable import shell_path
@@ -36,6 +36,7 @@ from torchbft.primitives.runspec import (
 from torchbft.primitives.toml import decode_toml
 from torchbft.pytorch.pinning import draft_error, refresh_pin
 from torchbft.runfile.runnable import run_warnings
+from torchbft.storage.peer_keys import PeerKeys
 from torchbft.storage.run_archive import belongs_to_run
 
 

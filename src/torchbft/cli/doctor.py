@@ -22,7 +22,6 @@ from torchbft.cli.member_files import find_member
 from torchbft.cli.options import DEFAULT_RUN_FILE, Json, MemberName, RunFile
 from torchbft.cli.output import ExitCode, print_result
 from torchbft.net.ports import bind_host, check_port, is_loopback
-from torchbft.node.launch import PeerKeys
 from torchbft.primitives.errors import ConfigError, CorruptLogError, TorchbftError
 from torchbft.primitives.runspec import EngineName, Member, RunSpec, load_run
 from torchbft.primitives.topology import are_neighbours
@@ -33,6 +32,7 @@ from torchbft.report.run_view import load_run_view
 from torchbft.runfile.runnable import builtin_task, check_runnable, repin_command, run_warnings
 from torchbft.storage.keystore import member_entry
 from torchbft.storage.lock import lock_holder
+from torchbft.storage.peer_keys import PeerKeys
 from torchbft.storage.wal import read_log
 
 OK, WARN, FAIL = "ok", "warn", "fail"

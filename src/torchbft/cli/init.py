@@ -23,13 +23,12 @@ from torchbft.cli.options import (
     parse_engine,
     role_fields,
 )
-from torchbft.cli.output import print_result, print_status
+from torchbft.cli.output import print_result
 from torchbft.cli.quantities import parse_bytes
 from torchbft.cli.run_options import RunOptions, with_run_options
 from torchbft.cli.run_summary import record_signed
 from torchbft.net.ports import is_loopback
-from torchbft.node.launch import PeerKeys
-from torchbft.primitives.console import report_if_slow
+from torchbft.primitives.console import print_status, report_if_slow
 from torchbft.primitives.errors import ConfigError
 from torchbft.primitives.features import check_conflicts
 from torchbft.primitives.ids import parse_peer_id
@@ -51,6 +50,7 @@ from torchbft.runfile.runnable import (
     LARGE_RUN_RULE,
     check_readable,
 )
+from torchbft.storage.peer_keys import PeerKeys
 
 DEFAULT_PORT = 7700
 RUN_OPTIONS = (

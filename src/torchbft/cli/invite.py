@@ -30,12 +30,12 @@ from torchbft.cli.join import (
 )
 from torchbft.cli.member_files import find_member, write_atomic
 from torchbft.cli.options import DEFAULT_RUN_FILE, Json, MemberName, installed_engine
-from torchbft.cli.output import print_result, print_status
+from torchbft.cli.output import print_result
 from torchbft.cli.quantities import parse_seconds
 from torchbft.cli.run_summary import format_settings, last_signed, record_signed
 from torchbft.net.ports import check_port, is_loopback
 from torchbft.node.invitations.records import Invitation, InvitationStore, format_time
-from torchbft.node.launch import PeerKeys
+from torchbft.primitives.console import print_status
 from torchbft.primitives.errors import ConfigError
 from torchbft.primitives.ids import parse_peer_id
 from torchbft.primitives.runspec import (
@@ -52,6 +52,7 @@ from torchbft.report.run_view import read_status
 from torchbft.runfile.runnable import builtin_task, check_runnable, run_warnings, task_class
 from torchbft.storage.keystore import member_entry
 from torchbft.storage.lock import lock_holder
+from torchbft.storage.peer_keys import PeerKeys
 from torchbft.storage.run_archive import belongs_to_run
 
 DEFAULT_GUESTS = 3

@@ -17,11 +17,10 @@ from torchbft.cli.invitation.enrolment import GuestOptions, enrol
 from torchbft.cli.leave import interruptible_start
 from torchbft.cli.member_files import find_member
 from torchbft.cli.options import DEFAULT_RUN_FILE, Json, MemberName, Role, check_role
-from torchbft.cli.output import ExitCode, print_result, print_status
+from torchbft.cli.output import ExitCode, print_result
 from torchbft.net.ports import bind_host, check_port, parse_address
 from torchbft.node.invitations.token import is_token, parse_token
-from torchbft.node.launch import PeerKeys
-from torchbft.primitives.console import report_if_slow
+from torchbft.primitives.console import print_status, report_if_slow
 from torchbft.primitives.errors import ConfigError, StorageError
 from torchbft.primitives.ids import PeerId
 from torchbft.primitives.printable import shell_path
@@ -34,6 +33,7 @@ from torchbft.runfile.builtin_tasks import DOWNLOADS
 from torchbft.runfile.runnable import builtin_task, check_runnable, task_class
 from torchbft.storage.keystore import member_entry
 from torchbft.storage.lock import DirectoryLock
+from torchbft.storage.peer_keys import PeerKeys
 
 QUIET_SECONDS, MAX_QUIET_SECONDS = 10.0, 300.0
 """A round that takes longer is reported. The interval then doubles, up to the limit."""

@@ -9,12 +9,12 @@ from pathlib import Path
 import msgspec
 import tomli_w
 
-from torchbft.node.launch import KEY_FILES
 from torchbft.primitives.errors import ConfigError, DecodeError
 from torchbft.primitives.filesync import sync_file
 from torchbft.primitives.ids import PeerId, parse_peer_id
 from torchbft.primitives.toml import read_text
 from torchbft.storage.lock import lock_holder
+from torchbft.storage.peer_keys import KEY_FILES
 
 
 def find_member(run_file: Path, name: str = "") -> tuple[PeerId, Path]:

@@ -13,12 +13,12 @@ import typer
 
 from torchbft.cli.member_files import find_member, read_untrusted, to_toml, write_atomic
 from torchbft.cli.options import Json, MemberName, RunFile
-from torchbft.cli.output import print_result, print_status
+from torchbft.cli.output import print_result
 from torchbft.node import admin
 from torchbft.node.invitations.candidates import find_candidate, is_candidate_name
 from torchbft.node.invitations.request import MAX_REQUEST_BYTES, parse_request
-from torchbft.node.launch import PeerKeys
 from torchbft.primitives import wire
+from torchbft.primitives.console import print_status
 from torchbft.primitives.errors import ConfigError, DecodeError
 from torchbft.primitives.keys import SigningKey
 from torchbft.primitives.runspec import VOTED_DOMAIN, Hex32, Hex64, RunSpec, load_run, voted_body
@@ -27,6 +27,7 @@ from torchbft.protocols.round.ledger.changes import Admit, Change, Remove, Rotat
 from torchbft.report.run_view import read_status
 from torchbft.storage import keystore
 from torchbft.storage.lock import lock_holder
+from torchbft.storage.peer_keys import PeerKeys
 
 
 class MembershipAction(StrEnum):

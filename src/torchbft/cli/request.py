@@ -11,19 +11,20 @@ import typer
 
 from torchbft.cli.member_files import find_member, read_untrusted, to_toml, write_atomic
 from torchbft.cli.options import DEFAULT_RUN_FILE, Json, MemberName, RunFile
-from torchbft.cli.output import print_result, print_status
+from torchbft.cli.output import print_result
 from torchbft.node.invitations.request import (
     MAX_REQUEST_BYTES,
     JoinRequest,
     parse_request,
     sign_request,
 )
-from torchbft.node.launch import PeerKeys
+from torchbft.primitives.console import print_status
 from torchbft.primitives.errors import ConfigError, DecodeError
 from torchbft.primitives.printable import shell_path
 from torchbft.primitives.runspec import Member, RunSpec, load_run
 from torchbft.primitives.toml import decode_toml, read_text
 from torchbft.storage.keystore import create_rotated_key, save_contact
+from torchbft.storage.peer_keys import PeerKeys
 
 
 def request(

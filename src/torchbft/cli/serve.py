@@ -19,21 +19,15 @@ import typer
 
 from torchbft.cli.member_files import find_member
 from torchbft.cli.options import Json, MemberName
-from torchbft.cli.output import (
-    configure_logging,
-    exit_code,
-    print_error,
-    print_result,
-    print_status,
-)
+from torchbft.cli.output import configure_logging, exit_code, print_error, print_result
 from torchbft.net.ports import check_port, format_address, free_ports, is_loopback, parse_address
-from torchbft.node.launch import KEY_FILES
 from torchbft.primitives.children import safe_child_imports
-from torchbft.primitives.console import report_if_slow
+from torchbft.primitives.console import print_status, report_if_slow
 from torchbft.primitives.errors import ConfigError, TorchbftError
 from torchbft.primitives.faults import FaultModel
 from torchbft.primitives.keys import load_key
 from torchbft.primitives.runspec import load_run
+from torchbft.storage.peer_keys import KEY_FILES
 
 if TYPE_CHECKING:
     from torchbft.inference.checkpoint import ModelFiles

@@ -14,11 +14,10 @@ import typer
 
 from torchbft.cli.member_files import find_member, read_untrusted, to_toml, write_atomic
 from torchbft.cli.options import Json, MemberName, RunFile
-from torchbft.cli.output import print_result, print_status
+from torchbft.cli.output import print_result
 from torchbft.node.admin import ADMIN_SIGNAL
-from torchbft.node.launch import PeerKeys
 from torchbft.primitives import wire
-from torchbft.primitives.console import report_if_slow
+from torchbft.primitives.console import print_status, report_if_slow
 from torchbft.primitives.errors import ConfigError, DecodeError
 from torchbft.primitives.incentives import Stake
 from torchbft.primitives.printable import shell_path
@@ -26,10 +25,11 @@ from torchbft.primitives.runspec import VOTED_DOMAIN, RunSpec, load_run, voted_b
 from torchbft.primitives.toml import decode_toml
 from torchbft.protocols.round.features.credit.accounts import MAX_UNITS
 from torchbft.protocols.round.features.credit.claims import Seat, StakeOrder, is_signed, sign_claim
-from torchbft.protocols.round.features.credit.records import Claim
+from torchbft.protocols.round.features.credit.records import SeatClaim
 from torchbft.protocols.round.ledger.changes import Admit
 from torchbft.storage import keystore
 from torchbft.storage.lock import lock_holder
+from torchbft.storage.peer_keys import PeerKeys
 from torchbft.storage.stake_orders import order_result, save_order
 
 MAX_APPLICATION_BYTES = 8 * 1024
@@ -46,7 +46,7 @@ class StakeAction(StrEnum):
 
 
 class ApplicationFile(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """``NAME.seat.toml``: an encoded ``Claim`` that asks for a seat."""
+    """``NAME.seat.toml``: an encoded ``SeatClaim`` that asks for a seat."""
 
     application: bytes
 
@@ -128,7 +128,7 @@ def own_claim(run_file: Path, name: str, address: bytes, *, applies: bool = True
     return wire.encode(_claim(run, directory, address, applies=applies and is_open and is_new))
 
 
-def _claim(run: RunSpec, directory: Path, address: bytes, *, applies: bool) -> Claim:
+def _claim(run: RunSpec, directory: Path, address: bytes, *, applies: bool) -> SeatClaim:
     identity = PeerKeys.load(directory).identity
     if not applies:
         return sign_claim(run.run_id, identity, address, None)
@@ -184,11 +184,11 @@ def _parse_amount(text: str) -> int:
     raise ConfigError(what, where="TARGET", code="invalid-amount")
 
 
-def _read_application(run: RunSpec, path: str) -> Claim:
+def _read_application(run: RunSpec, path: str) -> SeatClaim:
     hint = "the newcomer creates one beside the signed run file: torchbft stake run.toml apply"
     try:
         file = decode_toml(read_untrusted(Path(path), MAX_APPLICATION_BYTES), ApplicationFile)
-        claim = wire.decode(file.application, Claim)
+        claim = wire.decode(file.application, SeatClaim)
     except DecodeError as error:
         what = f"not a valid application: {error}"
         raise ConfigError(what, where=path, hint=hint, code="invalid-application") from None

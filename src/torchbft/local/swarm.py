@@ -17,7 +17,6 @@ from typing import TYPE_CHECKING, Any
 import msgspec
 
 from torchbft.net.ports import free_ports
-from torchbft.node.launch import PeerKeys
 from torchbft.primitives.console import print_status, report_if_slow
 from torchbft.primitives.errors import INPUT_ERRORS, ConfigError
 from torchbft.primitives.ids import PeerId
@@ -27,6 +26,7 @@ from torchbft.primitives.user_code import user_code_errors
 from torchbft.pytorch.pinning import pin_task
 from torchbft.report.run_view import read_status
 from torchbft.runfile.new_run import RunSettings, needs_rl_error
+from torchbft.storage.peer_keys import PeerKeys
 
 if TYPE_CHECKING:
     from torchbft.node.driver import BuildPeer

@@ -25,7 +25,7 @@ from typing import Annotated, cast
 
 import msgspec
 
-from torchbft import __version__
+from torchbft._version import __version__
 from torchbft.net.endpoint import CONTROL, Endpoint, UnreachableError
 from torchbft.net.framing import FrameDecoder, OversizedError, frame
 from torchbft.net.link import MeteredLink

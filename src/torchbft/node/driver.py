@@ -31,10 +31,7 @@ from torchbft.cometbft.sync.state_sync import TrustedHead
 from torchbft.net.control import ControlChannel
 from torchbft.net.effect_loop import EffectLoop
 from torchbft.net.endpoint import Endpoint
-from torchbft.net.http import HttpServer
-from torchbft.net.metering import Meter
 from torchbft.net.payloads.plane import DataPlane
-from torchbft.net.ports import bind_host
 from torchbft.node.admin import ADMIN_SIGNAL, pop_void_request
 from torchbft.node.context import HostedPeer, NodeContext
 from torchbft.node.feature_service import FeatureService
@@ -47,10 +44,10 @@ from torchbft.node.membership import MembershipService, contacts, is_voted_out
 from torchbft.node.model_service import ModelService
 from torchbft.node.model_store import ModelStore
 from torchbft.node.payload_service import PayloadService
+from torchbft.node.shell import NodeShell
 from torchbft.node.shutdown import FINISHED
 from torchbft.node.state_sync.service import STATE
 from torchbft.node.telemetry.events import StatusChanged
-from torchbft.node.telemetry.recorder import TelemetryRecorder
 from torchbft.node.telemetry.subscriber import TelemetrySubscriber
 from torchbft.node.trainer_session import TrainerSession
 from torchbft.primitives import telemetry
@@ -66,8 +63,6 @@ from torchbft.storage.atomic_file import load_value, save_value
 from torchbft.storage.keystore import load_contacts, load_keyring, member_entry
 from torchbft.storage.lock import DirectoryLock
 from torchbft.storage.payloads import PayloadStore
-from torchbft.storage.run_archive import archive_previous_run
-from torchbft.storage.wal import AppendLog
 from torchbft.tensors.pipeline import UpdatePipeline
 
 LOGS = ("votes", "blocks", "statements")
@@ -120,11 +115,11 @@ class PeerHost:
     ) -> None:
         self._run, self._me, self._folder = run, me, folder
         self._identity, self._voting, self._secret = identity, voting, secret
-        self._link, self._build, self._listen = link, build, listen
-        self._engine, self._head, self._metrics_port = engine, head, metrics_port
+        self._link, self._build, self._engine, self._head = link, build, engine, head
+        self._shell = NodeShell(run, me, folder, listen, metrics_port)
         self._orderer: cometbft.ConsensusAdapter | None = None
         self._features: list[FeatureService] = []
-        self._pipeline, self._meter = UpdatePipeline.from_run(run), Meter()
+        self._pipeline, self._meter = UpdatePipeline.from_run(run), self._shell.meter
         self._effects = EffectLoop(lambda error: self._lifecycle.fail(error))
 
     async def run(self) -> int:
@@ -133,10 +128,9 @@ class PeerHost:
         Raises:
             TorchbftError: The node cannot start, for example because its port is in use.
         """
-        async with AsyncExitStack() as stack:
-            lock = stack.enter_context(DirectoryLock(self._folder))
-            stack.callback(self._effects.close, wait=True)  # the lock outlasts the last write
-            self._open_storage(stack)
+        async with self._shell.stack as stack:
+            lock = self._shell.lock(self._effects)
+            self._open_storage()
             self._create_services(stack, lock)
             for create in parts("node", self._run):
                 self._features.append(service := create(self._node))
@@ -145,20 +139,12 @@ class PeerHost:
             await self._start(stack)
             return await self._lifecycle.exit_code
 
-    def _open_storage(self, stack: AsyncExitStack) -> None:
+    def _open_storage(self) -> None:
         """Open the trace and the logs, and restore the machine from them."""
         run, folder = self._run, self._folder
-        archive = archive_previous_run(folder, run.run_id)
-        self._recorder = TelemetryRecorder(folder, self._me, self._meter)
-        stack.callback(self._recorder.close)
-        if archive is not None:
-            self._recorder.notice(f"moved the files of another run to {archive}")
-        self._logs: dict[str, AppendLog] = {}
-        for name in LOGS if run.ledger.kind == "embedded" else COMETBFT_LOGS:
-            log = self._logs[name] = AppendLog(folder / f"{name}.log")
-            stack.callback(log.close)
-            if log.dropped:
-                self._recorder.notice(f"{name}.log: dropped a torn last record", logging.WARNING)
+        self._recorder = self._shell.open_trace()
+        names = LOGS if run.ledger.kind == "embedded" else COMETBFT_LOGS
+        self._logs = {name: self._shell.open_log(name) for name in names}
         if self._engine is None and cometbft.has_no_chain(run, self._me, folder):
             (folder / APPLICATION_FILE).unlink(missing_ok=True)
         saved = load_value(folder / APPLICATION_FILE, "remove it; CometBFT replays its blocks")
@@ -233,17 +219,11 @@ class PeerHost:
         }
 
     async def _start(self, stack: AsyncExitStack) -> None:
-        node, member, loop = self._node, self._member, asyncio.get_running_loop()
-        address = self._listen or (bind_host(member.host), member.port)
-        if not member.is_behind_nat:
-            await node.control.endpoint.listen(*address)
-        node.control.connect_all()
+        node, loop = self._node, asyncio.get_running_loop()
+        await self._shell.connect(node.control, self._member)
         loop.add_signal_handler(signal.SIGTERM, self._lifecycle.stop, "received SIGTERM")
         loop.add_signal_handler(ADMIN_SIGNAL, self._on_admin_signal)
-        if self._metrics_port:
-            server = HttpServer(self._recorder.metrics.respond)
-            await server.open(self._metrics_port)
-            stack.push_async_callback(server.close)
+        await self._shell.serve_metrics()
         self._trainer.listen()
         self._model.resume()
         node.emit(StatusChanged({"phase": "starting", "round": 0}, urgent=True))
@@ -275,7 +255,7 @@ class PeerHost:
             send=self._node.control.send,
             certified=certified,
             head=self._head,
-            metrics_port=self._metrics_port and self._metrics_port + 1,
+            metrics_port=self._shell.metrics_port and self._shell.metrics_port + 1,
             engine=self._engine,
         )
         stack.push_async_callback(self._orderer.stop)

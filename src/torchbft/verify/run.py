@@ -114,6 +114,15 @@ def verify_ledger(run_dir: Path) -> Verdict:
     return _verify(run_dir, with_models=False)
 
 
+def _checked_chain(run: RunSpec, folders: list[Path], findings: Findings) -> MergedChain:
+    """Load the members' blocks, and convict whoever voted against one of them."""
+    chain = load_chain(run, folders, findings)
+    if isinstance(chain, PbftChain):
+        logs = (folder / "votes.log" for folder in folders)
+        chain.convict([tc for log in logs for tc in check_votes(log, run, chain.sets, findings)])
+    return chain
+
+
 def _verify(run_dir: Path, *, with_models: bool) -> Verdict:
     findings = Findings()
 
@@ -135,10 +144,7 @@ def _verify(run_dir: Path, *, with_models: bool) -> Verdict:
     holders = folders if with_models else []
     # List the checkpoints before reading the logs, because a running node adds to both.
     saved = {path for folder in holders for path in folder.glob("checkpoints/*.safetensors")}
-    chain = load_chain(run, folders, findings)
-    if isinstance(chain, PbftChain):
-        logs = (folder / "votes.log" for folder in folders)
-        chain.convict([tc for log in logs for tc in check_votes(log, run, chain.sets, findings)])
+    chain = _checked_chain(run, folders, findings)
     is_unclosed = run.is_gossip and not chain.places
     if is_unclosed:
         findings.problem(str(run_dir / "peers"), describe_unclosed(run, folders))

@@ -19,7 +19,6 @@ from torchbft.cometbft.privval.sign_state import SignState, state_path
 from torchbft.net import clock_skew
 from torchbft.net.clock_skew import ClockReading
 from torchbft.net.ports import free_ports
-from torchbft.node.launch import PeerKeys
 from torchbft.primitives.keys import SigningKey, load_key
 from torchbft.primitives.runspec import (
     Aggregation,
@@ -33,6 +32,7 @@ from torchbft.primitives.runspec import (
 )
 from torchbft.primitives.telemetry import Notice, TraceWriter
 from torchbft.storage.lock import DirectoryLock
+from torchbft.storage.peer_keys import PeerKeys
 from torchbft.storage.wal import AppendLog
 
 Torchbft = Callable[..., Any]

@@ -73,7 +73,7 @@ def test_forged_traces_change_nothing_that_the_report_takes_from_the_ledger(
     forge(run_dir, FORGED)
     data, page = report()
     verified = {key for key, source in data["sources"].items() if source == "ledger"}
-    assert verified == {"accusations", "matrix", "model"}
+    assert verified == {"accusations", "matrix", "model", "standings"}
     for key in (*verified, "ledger_verified"):
         assert data[key] == honest[key]
     assert data["ordering"]["evidence"] == 1
@@ -110,7 +110,8 @@ def test_status_checks_a_claim_of_proof_against_the_ledger(
     assert data["ledger_verified"] is True
     assert named(data) == [(GUILTY, "malformed-payload", [1])]
     assert INNOCENT not in {item["peer"] for item in data["accusations"]}
-    assert [key for key, source in data["sources"].items() if source == "ledger"] == ["accusations"]
+    verified = {key for key, source in data["sources"].items() if source == "ledger"}
+    assert verified == {"accusations", "standings"}
     unsigned, _, verified = torchbft("status", run_dir).out.partition("unsigned traces")
     assert f"unverified {INNOCENT}" in unsigned
     assert "proven" not in unsigned

@@ -26,12 +26,12 @@ from torchbft.node.invitations.candidates import find_candidate, save_candidates
 from torchbft.node.invitations.records import InvitationStore
 from torchbft.node.invitations.request import candidate_id, sign_request
 from torchbft.node.invitations.token import is_token, parse_token
-from torchbft.node.launch import PeerKeys
 from torchbft.primitives.errors import ConfigError
 from torchbft.primitives.runspec import RunSpec, Task, dump_run, load_run, new_member
 from torchbft.pytorch.tasks import DEFAULT_LANGUAGE_MODEL
 from torchbft.runfile.runnable import repin_command
 from torchbft.storage.keystore import load_proposals
+from torchbft.storage.peer_keys import PeerKeys
 
 Torchbft = Callable[..., Any]
 SECONDS = 60.0

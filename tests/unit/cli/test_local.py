@@ -29,13 +29,13 @@ from torchbft.local.swarm import (
     read_peer_phase,
     wait_for_peers,
 )
-from torchbft.node.launch import PeerKeys
 from torchbft.primitives.errors import ConfigError
 from torchbft.primitives.faults import FaultModel
 from torchbft.primitives.ids import PeerId
 from torchbft.primitives.keys import load_key
 from torchbft.primitives.runspec import load_run
 from torchbft.pytorch.task import start_state
+from torchbft.storage.peer_keys import PeerKeys
 
 TASK = """
 import torch

@@ -12,10 +12,10 @@ from msgspec.structs import replace
 
 from torchbft.cli import members as module
 from torchbft.node import admin
-from torchbft.node.launch import PeerKeys
 from torchbft.primitives.runspec import dump_run, load_run
 from torchbft.protocols.round.ledger.changes import Admit, Remove, Rotate, is_certified
 from torchbft.storage import keystore
+from torchbft.storage.peer_keys import PeerKeys
 
 Make = Callable[[int], list[Path]]
 

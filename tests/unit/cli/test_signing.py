@@ -16,7 +16,6 @@ from checks import raises
 from torchbft.cli.admit import with_member
 from torchbft.cli.join import _WaitReporter
 from torchbft.net.ports import free_ports
-from torchbft.node.launch import PeerKeys
 from torchbft.primitives.errors import ConfigError
 from torchbft.primitives.keys import SigningKey
 from torchbft.primitives.runspec import Aggregation, RunSpec, dump_run, load_run, new_member
@@ -27,6 +26,7 @@ from torchbft.pytorch.solo import local_run
 from torchbft.pytorch.task import build_model, load_task
 from torchbft.report.run_view import PeerView, RunView
 from torchbft.runfile import runnable
+from torchbft.storage.peer_keys import PeerKeys
 from torchbft.tensors import aggregation
 from torchbft.tensors.pipeline import UpdatePipeline
 

@@ -16,7 +16,7 @@ from torchbft.primitives.incentives import Stake
 from torchbft.primitives.runspec import Audit, Task, dump_run, load_run, parse_run
 from torchbft.primitives.wire import decode
 from torchbft.protocols.round.features.credit.claims import is_signed
-from torchbft.protocols.round.features.credit.records import Claim
+from torchbft.protocols.round.features.credit.records import SeatClaim
 from torchbft.storage.stake_orders import end_order, load_orders, order_result, save_order
 
 ADDRESSES = {name: "0x" + (name.encode() * 20).hex() for name in NAMES}
@@ -91,7 +91,7 @@ def test_bad_orders_are_rejected_and_leave_nothing(run_file, capsys, arguments, 
 
 
 def test_only_a_newcomer_applies_with_its_deposit(run_file: Path) -> None:
-    founder, newcomer = (decode(own_claim(run_file, name, b"x" * 20), Claim) for name in "ae")
+    founder, newcomer = (decode(own_claim(run_file, name, b"x" * 20), SeatClaim) for name in "ae")
     assert (founder.admit, newcomer.admit.name) == (None, "e")
     assert is_signed(newcomer, load_run(run_file).run_id)
     assert not is_signed(replace(newcomer, address=b"y" * 20), load_run(run_file).run_id)

@@ -24,7 +24,6 @@ from torchbft.local import swarm as local
 from torchbft.local.swarm import SwarmPlan
 from torchbft.net.ports import free_ports
 from torchbft.node.admin import pop_void_request
-from torchbft.node.launch import PeerKeys
 from torchbft.primitives.errors import ConfigError
 from torchbft.primitives.runspec import Task, dump_run, load_run
 from torchbft.primitives.telemetry import Evaluated, Notice, RoundEnded, TraceWriter
@@ -32,6 +31,7 @@ from torchbft.pytorch.links.base import RunOver
 from torchbft.pytorch.solo import SoloNode, local_run
 from torchbft.storage import lock as locks
 from torchbft.storage.lock import DirectoryLock
+from torchbft.storage.peer_keys import PeerKeys
 
 Torchbft = Callable[..., Any]
 Members = Callable[[int], list[Path]]

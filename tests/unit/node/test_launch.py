@@ -16,12 +16,13 @@ from checks import raises
 from node_swarm import LocalSwarm, Trainee, honest
 from torchbft.node import launch
 from torchbft.node.ipc import EndRun, IpcEndpoint, endpoint_pair
-from torchbft.node.launch import PeerKeys, peer_name, run_node
+from torchbft.node.launch import run_node
 from torchbft.node.supervisor import EXIT_FINISHED, EXIT_REJECTED
 from torchbft.primitives.errors import ConfigError, StorageError
 from torchbft.primitives.ids import PeerId
 from torchbft.primitives.runspec import RunSpec, Training, dump_run
 from torchbft.storage.lock import DirectoryLock, lock_holder
+from torchbft.storage.peer_keys import PeerKeys, peer_name
 
 A, B = PeerId("peer-a"), PeerId("peer-b")
 LIMIT = 60.0

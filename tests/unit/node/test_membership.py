@@ -15,7 +15,6 @@ from checks import raises
 from membership import all_want, newcomer, replace_the_founder, returning, rotation
 from node_swarm import LocalSwarm, run_swarm
 from torchbft.node import admin
-from torchbft.node.launch import PeerKeys, peer_name
 from torchbft.node.membership import MembershipService, contacts, is_voted_out
 from torchbft.primitives import telemetry
 from torchbft.primitives.errors import ConfigError
@@ -32,6 +31,7 @@ from torchbft.protocols.round.ledger.state import (
 )
 from torchbft.storage import keystore
 from torchbft.storage.fsync import storage_error
+from torchbft.storage.peer_keys import PeerKeys, peer_name
 from torchbft.verify.run import verify
 
 A, B, C, D, E = (PeerId(f"peer-{letter}") for letter in "abcde")

@@ -8,11 +8,11 @@ from pathlib import Path
 import pytest
 
 from checks import raises
-from torchbft.node.launch import PeerKeys
 from torchbft.primitives.errors import ConfigError
 from torchbft.primitives.keys import KeyRing, SigningKey
 from torchbft.protocols.round.ledger.changes import Remove
 from torchbft.storage import fsync, keystore
+from torchbft.storage.peer_keys import PeerKeys
 
 
 def holds(path: Path, key: SigningKey) -> bool:

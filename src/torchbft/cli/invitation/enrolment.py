@@ -22,7 +22,7 @@ from msgspec.structs import replace
 from torchbft.cli.init import DEFAULT_PORT
 from torchbft.cli.member_files import to_toml, write_atomic
 from torchbft.cli.options import DEFAULT_RUN_FILE, installed_engine, role_fields
-from torchbft.cli.output import ExitCode, print_status
+from torchbft.cli.output import ExitCode
 from torchbft.cli.run_summary import (
     changed_settings,
     format_run,
@@ -44,8 +44,8 @@ from torchbft.node.invitations.handler import (
 )
 from torchbft.node.invitations.request import candidate_id, sign_request
 from torchbft.node.invitations.token import Token
-from torchbft.node.launch import KEY_FILES, PeerKeys
 from torchbft.primitives import wire
+from torchbft.primitives.console import print_status
 from torchbft.primitives.errors import ConfigError, DecodeError
 from torchbft.primitives.ids import parse_peer_id
 from torchbft.primitives.keys import SigningKey
@@ -63,6 +63,7 @@ from torchbft.primitives.toml import decode_toml
 from torchbft.runfile.builtin_tasks import DOWNLOADS
 from torchbft.runfile.runnable import builtin_task, check_runnable, run_warnings
 from torchbft.storage.keystore import own_entry, rotated_keys, save_contact
+from torchbft.storage.peer_keys import KEY_FILES, PeerKeys
 
 POLL_SECONDS = 1.0
 """Pause between two queries. The inviter allows one handshake per second."""

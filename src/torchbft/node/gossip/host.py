@@ -13,10 +13,10 @@ import signal
 import socket
 import time
 from collections.abc import Awaitable, Callable, Sequence
-from contextlib import AsyncExitStack, closing, suppress
+from contextlib import AsyncExitStack, suppress
 from dataclasses import replace
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import msgspec
 
@@ -24,16 +24,13 @@ from torchbft.cometbft.binary import find_binary
 from torchbft.net.control import ControlChannel
 from torchbft.net.effect_loop import EffectLoop
 from torchbft.net.endpoint import Contact, Endpoint
-from torchbft.net.http import HttpServer
-from torchbft.net.metering import Meter
-from torchbft.net.ports import bind_host
 from torchbft.net.tensor_plane import TensorPlane
 from torchbft.node import ipc
 from torchbft.node.gossip.closing import contribute
 from torchbft.node.gossip.trace import GossipTrace, sketch
 from torchbft.node.model_store import StoredState
+from torchbft.node.shell import NodeShell
 from torchbft.node.supervisor import EXIT_FAILED, EXIT_FINISHED, EXIT_HALTED, log_error
-from torchbft.node.telemetry.recorder import TelemetryRecorder
 from torchbft.node.trainer_port import TrainerPort, TrainingAssignment
 from torchbft.primitives import telemetry
 from torchbft.primitives.digests import payload_root
@@ -55,15 +52,11 @@ from torchbft.protocols.gossip.replica import GossipReplica
 from torchbft.protocols.round.ledger.messages import derive_secret
 from torchbft.protocols.round.ledger.progress import STOPPED_EARLY
 from torchbft.protocols.round.roles.results import RoundResult
-from torchbft.storage.lock import DirectoryLock
-from torchbft.storage.run_archive import archive_previous_run
+from torchbft.storage.peer_keys import PeerKeys
 from torchbft.storage.wal import AppendLog
 from torchbft.tensors.compression import get_codec
 from torchbft.tensors.pipeline import outer_optimizer_for
 from torchbft.tensors.state import AgreedState
-
-if TYPE_CHECKING:
-    from torchbft.node.launch import PeerKeys
 
 MODEL_FILE = "gossip.safetensors"
 """The member's own model after its latest round, and in the end the agreed one."""
@@ -113,8 +106,8 @@ class GossipHost:
     ) -> None:
         self._run, self._me, self._folder = run, me, folder
         self._keys, self._run_closing, self._build = keys, run_closing, build or GossipMachine
-        self._listen, self._metrics_port = listen, metrics_port
-        self._config, self._meter = io.GossipConfig.from_run(run), Meter()
+        self._shell = NodeShell(run, me, folder, listen, metrics_port)
+        self._config, self._meter = io.GossipConfig.from_run(run), self._shell.meter
         self._loop, self._effects = asyncio.get_running_loop(), EffectLoop(self._fail)
         self._hello: asyncio.Future[ipc.IpcDelivery | None] = self._loop.create_future()
         self._outcome: asyncio.Future[io.GossipOver | int] = self._loop.create_future()
@@ -134,13 +127,12 @@ class GossipHost:
         Raises:
             TorchbftError: The node cannot start, for example because its port is in use.
         """
-        async with AsyncExitStack() as stack:
-            self._lock = stack.enter_context(DirectoryLock(self._folder))
-            stack.callback(self._effects.close, wait=True)  # the lock outlasts the last write
+        async with self._shell.stack as stack:
+            self._lock = self._shell.lock(self._effects)
             self._port.listen(self._on_delivery)
             if (hello := await self._hello) is None:
                 return EXIT_FINISHED
-            machine, log = self._open_storage(stack, hello)
+            machine, log = self._open_storage(hello)
             control = await self._connect(stack)
             stack.callback(self._effects.stop)
             self._loop.add_signal_handler(signal.SIGTERM, self._stop, "received SIGTERM")
@@ -149,16 +141,11 @@ class GossipHost:
             outcome = await self._outcome
         return outcome if isinstance(outcome, int) else await self._close(outcome)
 
-    def _open_storage(
-        self, stack: AsyncExitStack, hello: ipc.IpcDelivery
-    ) -> tuple[GossipMachine, AppendLog]:
-        run, folder, me = self._run, self._folder, self._me
+    def _open_storage(self, hello: ipc.IpcDelivery) -> tuple[GossipMachine, AppendLog]:
+        run, me = self._run, self._me
         if run.ledger.kind == "cometbft" and run.member(me).validator:
             find_binary()  # fail now, and not after the last round
-        archive = archive_previous_run(folder, run.run_id)
-        recorder = stack.enter_context(closing(TelemetryRecorder(folder, me, self._meter)))
-        if archive is not None:
-            recorder.notice(f"moved the files of another run to {archive}")
+        recorder = self._shell.open_trace()
         self._trace = GossipTrace(recorder, me, self._meter)
         self._start = start = AgreedState.decode(hello.view(), trusted=True)
         saved = self._load()
@@ -168,7 +155,7 @@ class GossipHost:
         self._stored = self._save(saved or self._replica.state)
         recorder.run_started(run, start.layout.parameter_count)
         recorder.update_status(force=True, phase="ready", round=self._stored.state.round)
-        log = stack.enter_context(closing(AppendLog(folder / f"{LOG}.log")))
+        log = self._shell.open_log(LOG)
         info, number = self._replica.info, self._stored.state.round
         return self._build(self._config, me, self._keys.voting, info, log, number), log
 
@@ -218,12 +205,8 @@ class GossipHost:
         stack.push_async_callback(control.close)
         self._plane = TensorPlane(endpoint, run.transport.encrypt_payloads)
         stack.push_async_callback(self._plane.close)
-        await endpoint.listen(*(self._listen or (bind_host(roster[me].host), roster[me].port)))
-        control.connect_all()
-        if self._metrics_port:
-            server = HttpServer(recorder.metrics.respond)
-            await server.open(self._metrics_port)
-            stack.push_async_callback(server.close)
+        await self._shell.connect(control, run.member(me))
+        await self._shell.serve_metrics()
         return control
 
     # Effects

@@ -101,6 +101,7 @@ class GossipMachine:
         self._config, self._me, self._key, self._info = config, me, key, info
         self._steps, self._staleness = config.settings.steps, config.settings.staleness
         self.neighbours = {name: Neighbour(info.initial) for name in config.topology.neighbours[me]}
+        self._transfer = info.model_bytes * len(self.neighbours) / SLOWEST_LINK
         self._distant = {
             name: Neighbour(info.initial, heard_at=-math.inf)
             for name in (config.keys if config.quorum else ())
@@ -340,9 +341,6 @@ class GossipMachine:
                 effects.append(request)
         return effects
 
-    def _transfer(self) -> float:
-        return self._info.model_bytes * len(self.neighbours) / SLOWEST_LINK
-
     def _on_fetched(self, event: io.ModelFetched | io.FetchFailed) -> list[Effect]:
         author = PeerId(event.request.announcement.author)
         neighbour = self.neighbours[author]
@@ -394,8 +392,8 @@ class GossipMachine:
         """Wait until enough members are done, and for one timeout for the others that are up."""
         awaited = [name for name, other in self._others.items() if not other.is_done]
         if len(self._others) + 1 - len(awaited) >= self._config.m_min:
-            is_early = now < self._since + self._patience + self._transfer()
-            awaited = [n for n in awaited if is_early and self._is_up(self._others[n], now)]
+            is_early = now < self._since + self._patience + self._transfer
+            awaited = [n for n in awaited if is_early and _is_up(self._others[n], now)]
         if awaited and not self._is_closing():
             return self._notice(awaited, now)
         assert self._done is not None
@@ -408,9 +406,6 @@ class GossipMachine:
         last = self.round if done.early else config.rounds - 1
         slack = max(RECENT_ROUNDS, last // 10) + self._staleness
         return io.GossipOver(done.early, self._has_signed and mixed // self._steps >= last - slack)
-
-    def _is_up(self, neighbour: Neighbour, now: float, seconds: float = SILENCE_SECONDS) -> bool:
-        return not neighbour.excluded and (neighbour.is_done or now < neighbour.heard_at + seconds)
 
     def _leading_round(self) -> int:
         """Return the latest round that b + 1 neighbours, and so an honest one, have reached."""
@@ -431,14 +426,14 @@ class GossipMachine:
             is_arriving = has_announced and not neighbour.has_failed
             # A neighbour that sits out a timeout of its own must not set off the next one.
             timeouts = (self._patience + HEARTBEAT_SECONDS) * neighbour.is_waiting + self._patience
-            until = self._since + timeouts + is_arriving * self._transfer()
-            if now < until and self._is_up(neighbour, now):
+            until = self._since + timeouts + is_arriving * self._transfer
+            if now < until and _is_up(neighbour, now):
                 awaited.append(name)
         return awaited
 
     def _cut_off_from(self, now: float) -> list[PeerId]:
         """Return the silent neighbours if at most b others are left, and otherwise none."""
-        silent = [k for k, n in self.neighbours.items() if not self._is_up(n, now, CONTACT_SECONDS)]
+        silent = [k for k, n in self.neighbours.items() if not _is_up(n, now, CONTACT_SECONDS)]
         return silent if len(self.neighbours) - len(silent) <= self._config.byzantine else []
 
     def _try_mix(self, now: float) -> list[Effect]:
@@ -446,7 +441,7 @@ class GossipMachine:
             return self._notice(awaited, now)
         if silent := self._cut_off_from(now):
             # With a quorum in reach, the fault is the neighbours', and they may never be back.
-            reached = 1 + sum(self._is_up(n, now, CONTACT_SECONDS) for n in self._others.values())
+            reached = 1 + sum(_is_up(n, now, CONTACT_SECONDS) for n in self._others.values())
             if not 0 < self._config.m_min <= reached:
                 return self._notice(silent, now)
         effects: list[Effect] = []
@@ -496,3 +491,7 @@ class GossipMachine:
             return []
         self._notice_after += min(self._notice_after, MAX_NOTICE_GAP)
         return [io.GossipWaiting(self.round, str(self.phase), tuple(names))]
+
+
+def _is_up(neighbour: Neighbour, now: float, seconds: float = SILENCE_SECONDS) -> bool:
+    return not neighbour.excluded and (neighbour.is_done or now < neighbour.heard_at + seconds)

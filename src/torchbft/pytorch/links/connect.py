@@ -12,6 +12,7 @@ from torchbft.primitives.runspec import RunSpec
 from torchbft.pytorch.links.base import NodeLink
 from torchbft.pytorch.links.ipc import ProcessLink
 from torchbft.runfile.runnable import check_runnable
+from torchbft.storage.peer_keys import PeerKeys, peer_name
 from torchbft.tensors.state import AgreedState
 
 PEERS = "peers"
@@ -53,7 +54,7 @@ def check_member(run: RunSpec, folder: Path) -> None:
         )
     run.check_signed()
     check_runnable(run)
-    launch.PeerKeys.load(folder).check(run, launch.peer_name(run, folder), folder)
+    PeerKeys.load(folder).check(run, peer_name(run, folder), folder)
 
 
 def connect(

@@ -8,7 +8,7 @@ The run is short, and must end once the faults have.
 from __future__ import annotations
 
 import dataclasses
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from contextlib import suppress
 
 from torchbft.primitives.digests import sha256
@@ -18,8 +18,10 @@ from torchbft.primitives.ids import PeerId
 from torchbft.primitives.runspec import LATEST_VERSION, RunSpec
 from torchbft.primitives.spelling import did_you_mean
 from torchbft.protocols.round.ledger.changes import Change, Remove
+from torchbft.protocols.round.ledger.messages import ParsedTx
+from torchbft.sim.pbft.invariants import Checker
 from torchbft.sim.round.adversaries import ATTACKERS, MALFORMED
-from torchbft.sim.round.fuzz import RoundFuzzer, RoundSimResult
+from torchbft.sim.round.fuzz import SAFETY_SECONDS, RoundFuzzer, RoundSimResult
 from torchbft.sim.round.harness import RoundHarness, admission_of
 from torchbft.sim.round.invariants import RuleToleratesAttackers
 from torchbft.sim.round.mutator import draw_mixed
@@ -38,6 +40,8 @@ that is admitted is not a founder, so that its admission can raise f."""
 
 MIXED_SHARE = 0.75
 """The share of attackers that mix behaviours. The others play one attack from the start."""
+
+TRIGGERED_SHARE = 0.7
 
 RUN_FILE_KEYS = {"audit": "audits", "rl": "rollouts"}
 
@@ -63,6 +67,22 @@ def parse_features(text: str) -> tuple[str, ...]:
     return tuple(name for name in known if name in names or "all" in names)
 
 
+class _Trigger(Checker):
+    """Runs an action once, at the latest when an honest peer first sends one kind of statement."""
+
+    def __init__(self, kind: type, action: Callable[[], None]) -> None:
+        super().__init__()
+        self._kind, self._pending = kind, [action]
+
+    def on_message(self, peer: PeerId, message: object) -> None:
+        if isinstance(message, ParsedTx) and isinstance(message.statement, self._kind):
+            self.fire()
+
+    def fire(self) -> None:
+        if self._pending:
+            self._pending.pop()()
+
+
 class FeatureFuzzer(RoundFuzzer):
     """The run of one seed, with some of the ``allowed`` features, under a version's rules."""
 
@@ -71,6 +91,7 @@ class FeatureFuzzer(RoundFuzzer):
     ) -> None:
         self._allowed, self._version = allowed, version
         super().__init__(seed, peers, byzantine)
+        self._job_faults_last = self.random.choice([0.0, 20.0, 20.0])
 
     def build(self, names: Sequence[PeerId], attackers: tuple[PeerId, ...]) -> RoundHarness:
         """Draw the features, the changes of membership and the attackers."""
@@ -126,6 +147,16 @@ class FeatureFuzzer(RoundFuzzer):
                     run = wider
         return run
 
+    def schedule_changes(self) -> None:
+        """In most runs, begin during a feature's work, which a random time rarely hits."""
+        kinds = [kind for rules in parts("ledger", self.harness.run) for kind in rules.statements]
+        if not kinds or self.random.random() >= TRIGGERED_SHARE:
+            return super().schedule_changes()
+        clock = self.cluster.clock
+        trigger = _Trigger(self.random.choice(kinds), lambda: clock.after(0.0, self.propose_next))
+        self.harness.checkers.append(trigger)
+        return clock.at(1.5 * SAFETY_SECONDS, trigger.fire)
+
     def change_for(self, what: str) -> Change:
         """Also admit or remove the last attacker."""
         if what == "admit-attacker":
@@ -135,10 +166,14 @@ class FeatureFuzzer(RoundFuzzer):
         )
 
     def liveness_phase(self) -> list[str]:
-        """Also end the faults of the side jobs."""
+        """Also end the faults of the side jobs, which may outlast those of the network.
+
+        A halt is a failure only the second time, since its void rounds may precede the healing.
+        """
         for part in self.harness.parts:
-            part.heal()
-        return super().liveness_phase()
+            self.cluster.clock.after(self._job_faults_last, part.heal)
+        failures = super().liveness_phase()
+        return super().liveness_phase() if failures and self.harness.halted else failures
 
     def has_progressed(self, core: Sequence[PeerId], before: int) -> bool:
         """Return whether the run has ended at every honest peer."""

@@ -279,9 +279,13 @@ class RoundFuzzer:
             for _ in range(count):
                 clock.at(random.random() * SAFETY_SECONDS, partial(self.run_if_faults_active, act))
         if drawn.changes:
-            clock.at(random.random() * SAFETY_SECONDS / 4, self.propose_next)
+            self.schedule_changes()
         for name in random.sample(self.harness.honest, drawn.slips):
             self.harness.models[name].incorrect_from = random.randint(0, SAFETY_ROUNDS)
+
+    def schedule_changes(self) -> None:
+        """Choose when the first membership change is proposed."""
+        self.cluster.clock.at(self.random.random() * SAFETY_SECONDS / 4, self.propose_next)
 
     def run_if_faults_active(self, act: Callable[[], None]) -> None:
         """Run an action only during the safety phase."""

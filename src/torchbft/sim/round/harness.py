@@ -24,6 +24,7 @@ from torchbft.primitives.runspec import (
     VOTED_DOMAIN,
     Data,
     Ledger,
+    Member,
     RunSpec,
     Timing,
     Training,
@@ -180,6 +181,11 @@ def simulated_run(
     return run
 
 
+def _are_linked(members: Mapping[str, Member], count: int, one: PeerId, other: PeerId) -> bool:
+    first, second = members.get(one), members.get(other)
+    return first is None or second is None or are_neighbours(first, second, count)
+
+
 class FeaturePart:
     """A feature's part in the simulator: its side jobs, their faults, and its invariants.
 
@@ -301,8 +307,8 @@ class RoundHarness(ClusterObserver):
             watcher=self,
             sync_seconds=sync_seconds,
         )
-        self._members = {member.name: member for member in run.members}
-        self.cluster.are_neighbours = self._are_neighbours
+        members = {member.name: member for member in run.members}
+        self.cluster.are_neighbours = partial(_are_linked, members, len(self.names))
         self.plane = SimulatedDataPlane(self.cluster, self._on_stored, self._serves)
         self.models = {
             name: SimulatedModel(name, self.cluster, self.plane, is_honest=name in self.honest)
@@ -360,10 +366,6 @@ class RoundHarness(ClusterObserver):
             self.accusations,
             self.items,
         ]
-
-    def _are_neighbours(self, one: PeerId, other: PeerId) -> bool:
-        first, second = self._members.get(one), self._members.get(other)
-        return first is None or second is None or are_neighbours(first, second, len(self.names))
 
     def _build(self, name: PeerId, records: Records) -> SimulatedMachine:
         secret = sha256("sim/secret", name.encode())
@@ -554,21 +556,20 @@ class RoundHarness(ClusterObserver):
 
     def _fetch(self, peer: PeerId, effect: rounds.FetchPayload) -> None:
         root, number = effect.payload_root, effect.round
+
+        def is_wanted() -> bool:
+            return self.application(peer).state.round_of(number) is not None
+
         if self.plane.has(peer, root):
             self._report_payloads(peer, root)
-            if not self._needs_payloads(peer, number):  # a round that was missed during a copy
+            if not is_wanted():  # a round that was missed during a copy
                 item = PayloadRef(effect.author, root, effect.length, TRACE_ROOT)
                 self.cluster.feed(peer, self._inspect(peer, number, item))
         elif effect.length > self.trainer.payload_bytes:
             rejected = rounds.PayloadRejected(number, effect.author, root, "oversized")
             self.cluster.feed(peer, rejected)
         else:
-            wanted = partial(self._needs_payloads, peer, number)
-            self.plane.fetch(peer, root, effect.length, effect.holders, wanted)
-
-    def _needs_payloads(self, peer: PeerId, number: int) -> bool:
-        """Return whether the peer still needs payloads of a round."""
-        return self.application(peer).state.round_of(number) is not None
+            self.plane.fetch(peer, root, effect.length, effect.holders, is_wanted)
 
     def _on_stored(self, peer: PeerId, root: bytes) -> None:
         if self.models[peer].is_syncing(root):

@@ -12,19 +12,32 @@ from torchbft.sim.round.harness import FeaturePart
 
 @dataclass(slots=True)
 class JobFaults:
-    """The probabilities that an honest peer's job fails, and that it takes ``delay`` s longer."""
+    """The probabilities that an honest peer's job fails, and that it takes ``delay`` s longer.
 
-    failing: float = 0.0
-    slow: float = 0.0
+    Each kind of job draws its own from these choices, so that one can be slow while others work.
+    """
+
+    failing: Sequence[float] = (0.0,)
+    slow: Sequence[float] = (0.0,)
     delay: float = 0.0
     random: Random = field(default_factory=lambda: Random(0))
+    _drawn: dict[str, tuple[float, float]] = field(default_factory=dict)
+
+    def draw(self, kind: str) -> tuple[bool, float]:
+        """Return whether a job fails, and how much longer it takes."""
+        random = self.random
+        if kind not in self._drawn:
+            self._drawn[kind] = random.choice(self.failing), random.choice(self.slow)
+        failing, slow = self._drawn[kind]
+        return random.random() < failing, self.delay * (random.random() < slow)
 
 
 def draw_tricks(tricks: Sequence[str], names: Iterable[str], random: Random) -> dict[str, set[str]]:
     """Return some tricks for each attacker. They often play the same ones."""
 
     def draw() -> set[str]:
-        return {trick for trick in tricks if random.random() < 0.4}
+        some = {trick for trick in tricks if random.random() < 0.4}
+        return random.choice([some, {random.choice(tricks)}])
 
     shared = draw()
     return {name: random.choice([shared, shared, draw()]) for name in names}
@@ -45,8 +58,8 @@ class JobPart(FeaturePart):
 
     def disturb(self, random: Random) -> None:
         """Draw the faults of the jobs."""
-        chances = random.choice([0.0, 0.0, 0.3]), random.choice([0.0, 0.3, 0.8])
-        self.faults = JobFaults(*chances, random.choice([2.0, 40.0]), random)
+        delay = random.choice([2.0, 40.0, 40.0])
+        self.faults = JobFaults((0.0, 0.0, 0.0, 0.3), (0.0, 0.0, 0.3, 1.0), delay, random)
 
     def heal(self) -> None:
         """End the faults once the slowest job is done."""
@@ -54,7 +67,7 @@ class JobPart(FeaturePart):
         def healed() -> None:
             self.healed_at = self.harness.state.current.number
 
-        delay, self.faults = self.faults.delay, JobFaults(random=self.faults.random)
+        delay, self.faults = self.faults.delay, JobFaults()
         self.harness.cluster.clock.after(delay, healed)
 
     def is_after_healing(self, number: int) -> bool:
@@ -73,14 +86,12 @@ class JobPart(FeaturePart):
         self._started.discard((peer, self.harness.cluster.nodes[peer].life, work))
 
     def run_job(
-        self, peer: PeerId, seconds: float, done: Callable[[], None], failure: object
+        self, peer: PeerId, kind: str, seconds: float, done: Callable[[], None], failure: object
     ) -> None:
         """Call ``done`` after a delay, or give the peer the input ``failure`` instead."""
-        cluster, faults = self.harness.cluster, self.faults
-        is_honest = peer in self.harness.honest
-        if is_honest and faults.slow and faults.random.random() < faults.slow:
-            seconds += faults.delay
-        if is_honest and faults.failing and faults.random.random() < faults.failing:
-            cluster.feed(peer, failure, seconds)
+        cluster = self.harness.cluster
+        fails, delay = self.faults.draw(kind) if peer in self.harness.honest else (False, 0.0)
+        if fails:
+            cluster.feed(peer, failure, seconds + delay)
         else:
-            cluster.call_later(peer, seconds, done)
+            cluster.call_later(peer, seconds + delay, done)

@@ -289,3 +289,12 @@ def test_a_conviction_takes_the_escrow_that_a_root_in_its_block_would_release():
 def test_settings_that_would_weaken_slashing_are_rejected(stake, version, code):
     with raises(ConfigError, code):
         staked_run(4, version=version, **stake)
+
+
+def test_a_timeout_that_shrinks_leaves_the_validators_time_to_fetch_the_opening():
+    """It falls from 16 rounds to 6 when training ends. An audit by d is then 7 rounds old."""
+    run = audited_run("abcdefg", rounds=9, rate=1e-6, probation=1, timeout=0.1)
+    run = replace(run, aggregation=replace(run.aggregation, codec="int8"))
+    harness = simulate(Audits, run, byzantine=agent("d", {}))
+    harness.part(Audits).tricks["d"] = {"shirk"}
+    assert set(silences(finish(harness))) <= {"d"}

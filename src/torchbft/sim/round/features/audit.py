@@ -126,9 +126,8 @@ class Audits(JobPart):
         for task in plan.tasks if peer not in self.stalled else ():
             if self.is_new(peer, task):
                 seconds = 0.0 if task.duty == io.Duty.ANSWER else self.harness.trainer.seconds
-                self.run_job(
-                    peer, seconds, partial(self.finish, peer, task), io.AuditDone(task, None)
-                )
+                done = partial(self.finish, peer, task)
+                self.run_job(peer, task.duty, seconds, done, io.AuditDone(task, None))
 
     def _report_progress(self, peer: PeerId, opening: io.WantedOpening) -> None:
         root, plane, cluster = opening.root, self.harness.plane, self.harness.cluster

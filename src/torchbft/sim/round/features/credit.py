@@ -13,7 +13,7 @@ from torchbft.primitives.effects import Effect
 from torchbft.primitives.ids import PeerId
 from torchbft.primitives.incentives import Credit, Stake
 from torchbft.primitives.runspec import RunSpec
-from torchbft.protocols.round.features.credit.bridge import Claim, sign_claim, stake_state
+from torchbft.protocols.round.features.credit.bridge import SeatClaim, sign_claim, stake_state
 from torchbft.protocols.round.features.credit.claims import Seat, StakeOrder
 from torchbft.protocols.round.features.credit.events import RoundRated
 from torchbft.protocols.round.features.credit.interface import (
@@ -44,7 +44,7 @@ ENDLESS_PROBATION = 1000
 """An attacker that completed its probation would count, and the attackers would exceed f."""
 
 
-def application_of(run: RunSpec, name: str, address: bytes = b"") -> Claim:
+def application_of(run: RunSpec, name: str, address: bytes = b"") -> SeatClaim:
     """Return a simulated peer's application for a seat by stake."""
     key, identity = key_of(name), identity_of(name)
     certificate = certificate_of(run, name, key)
@@ -102,7 +102,7 @@ class Scores(JobPart):
         """Start to score a round."""
         if isinstance(effect, ScoreUpdates) and peer not in self.mute:
             done = partial(self._finish, peer, effect)
-            self.run_job(peer, SCORING_SECONDS, done, Scored(effect.round, None))
+            self.run_job(peer, "score", SCORING_SECONDS, done, Scored(effect.round, None))
         return isinstance(effect, ScoreUpdates)
 
     def score(self, peer: PeerId, effect: ScoreUpdates) -> tuple[int, ...] | None:

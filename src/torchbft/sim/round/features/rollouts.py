@@ -127,7 +127,7 @@ class Rollouts(JobPart):
         if plan.order and self.is_new(peer, plan.order):
             seconds = self.generation_seconds * self.slowdowns.get(peer, 1.0)
             done = partial(self.generated, peer, plan.order)
-            self.run_job(peer, seconds, done, io.Generated(plan.order))
+            self.run_job(peer, "generate", seconds, done, io.Generated(plan.order))
         for batch in plan.batches:
             if plane.has(peer, batch.root) and self.is_new(peer, batch.root):
                 cluster.feed(peer, io.BatchStored(batch.root))
@@ -138,7 +138,8 @@ class Rollouts(JobPart):
             self._orders[number := check.order.ticket.number] = check.order
             checked = io.BatchChecked(number, self._findings(peer, check.order))
             done = partial(cluster.feed, peer, checked)
-            self.run_job(peer, self.generation_seconds / 10, done, io.BatchChecked(number, None))
+            failure = io.BatchChecked(number, None)
+            self.run_job(peer, "check", self.generation_seconds / 10, done, failure)
 
     def generated(self, peer: PeerId, order: Order) -> None:
         """Give a worker the batch for an order."""

@@ -69,6 +69,8 @@ class AuditRole(FeatureRole):
         self._stored_at: dict[tuple[bytes, int], float] = {}
         self._turns: dict[tuple[int, int], float] = {}
         """When each open audit's current turn began."""
+        self._late_at: dict[tuple[int, int], float] = {}
+        """When this peer first found a turn late, and so began to fetch its opening."""
         self._silences: dict[int, tuple[float, float | None]] = {}
         """For each audit: how long its earlier silences lasted, and when the present one began."""
         self._plan: AuditPlan | None = None
@@ -121,6 +123,7 @@ class AuditRole(FeatureRole):
                 self._durations.append((now - self._round[1]) / (number - self._round[0]))
             self._round = number, now
         self._turns = {(c.number, c.turn): self._turns.get((c.number, c.turn), now) for c in cases}
+        self._late_at = {turn: at for turn, at in self._late_at.items() if turn in self._turns}
         numbers, roots = {case.number for case in cases}, {case.opening for case in cases}
         self._results = {key: one for key, one in self._results.items() if key[0] in numbers}
         self._retries = {key: one for key, one in self._retries.items() if key[0] in numbers}
@@ -206,7 +209,9 @@ class AuditRole(FeatureRole):
 
     def _is_late(self, case: Case, seconds: float, now: float) -> bool:
         due = self._turns[case.number, case.turn] + seconds
-        return due < math.inf and not self._ctx.wait_until(due, now)
+        if is_late := due < math.inf and not self._ctx.wait_until(due, now):
+            self._late_at.setdefault((case.number, case.turn), now)
+        return is_late
 
     def _lacks_answer(self, state: LedgerState, case: Case) -> bool:
         if case.needs_opening(settings_of(state)):
@@ -217,10 +222,13 @@ class AuditRole(FeatureRole):
         """Return when the turn times out. Only bytes that have arrived extend it.
 
         The judges get half the timeout after the opening arrives, so that a member cannot have an
-        honest one replaced by serving it at the last moment.
+        honest one replaced by serving it at the last moment. A validator gets as long to fetch it,
+        also when the timeout has just shrunk.
         """
         start, limit = self._turns[case.number, case.turn], feature(state, SilenceSettings)
-        due, (earlier, since) = start + patience, self._silences[case.number]
+        late_at = self._late_at.get((case.number, case.turn), start)
+        due = max(start + patience, late_at + patience / 2)
+        earlier, since = self._silences[case.number]
         if limit is not None and since is not None:  # all silences in one audit add up
             due = max(due, since + limit.seconds - earlier)
         due += 2 * self._received.get(case.opening, 0) / SLOWEST_LINK

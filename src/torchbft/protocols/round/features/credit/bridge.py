@@ -13,8 +13,8 @@ from torchbft.protocols.round.features.credit.claims import is_signed, sign_clai
 from torchbft.protocols.round.features.credit.records import (
     MAX_CLAIM_BYTES,
     ChainEvent,
-    Claim,
     Position,
+    SeatClaim,
     Settlement,
     Signer,
     StakeSettings,
@@ -33,8 +33,8 @@ from torchbft.protocols.round.ledger.state import (
 __all__ = [
     "MAX_CLAIM_BYTES",
     "ChainEvent",
-    "Claim",
     "Position",
+    "SeatClaim",
     "Settlement",
     "Signer",
     "address_error",

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from torchbft.primitives.keys import SigningKey, verify
 from torchbft.primitives.wire import Wire, encode
-from torchbft.protocols.round.features.credit.records import Claim
+from torchbft.protocols.round.features.credit.records import SeatClaim
 from torchbft.protocols.round.ledger.changes import Admit
 
 CLAIM_DOMAIN = "credit/claim"
@@ -13,7 +13,7 @@ CLAIM_DOMAIN = "credit/claim"
 class Seat(Wire, frozen=True):
     """An application that this peer relays. If ``sponsored``, its balance pays the stake."""
 
-    claim: Claim
+    claim: SeatClaim
     sponsored: bool
 
 
@@ -21,7 +21,9 @@ StakeOrder = int | Seat
 """What an operator can ask for: a new amount of own stake, or a seat for an applicant."""
 
 
-def sign_claim(run_id: bytes, identity: SigningKey, address: bytes, admit: Admit | None) -> Claim:
+def sign_claim(
+    run_id: bytes, identity: SigningKey, address: bytes, admit: Admit | None
+) -> SeatClaim:
     """Sign a claim for one run.
 
     Args:
@@ -31,10 +33,10 @@ def sign_claim(run_id: bytes, identity: SigningKey, address: bytes, admit: Admit
         admit: Its member entry, if it applies for a seat.
     """
     signature = identity.sign(CLAIM_DOMAIN, encode((run_id, address, admit)))
-    return Claim(identity.public, address, admit, signature)
+    return SeatClaim(identity.public, address, admit, signature)
 
 
-def is_signed(claim: Claim, run_id: bytes) -> bool:
+def is_signed(claim: SeatClaim, run_id: bytes) -> bool:
     """Return whether a claim, and the member entry in it, are from its identity for this run."""
     if claim.admit is not None and claim.admit.identity != claim.identity:
         return False

@@ -11,7 +11,7 @@ from torchbft.primitives.wire import decode
 from torchbft.protocols.round.features.credit import accounts, staking
 from torchbft.protocols.round.features.credit.bridge import is_signed, next_chain_event, stake_state
 from torchbft.protocols.round.features.credit.events import Slashed
-from torchbft.protocols.round.features.credit.records import ChainEvent, Claim
+from torchbft.protocols.round.features.credit.records import ChainEvent, SeatClaim
 from torchbft.protocols.round.features.credit.statements import DepositVote
 from torchbft.protocols.round.ledger.events import Event
 from torchbft.protocols.round.ledger.rules import Step
@@ -50,16 +50,16 @@ def _attested(state: LedgerState, index: int) -> ChainEvent | None:
     return next((event for event, names in voters.items() if state.current.is_quorum(names)), None)
 
 
-def _claim_in(event: ChainEvent, run_id: bytes) -> Claim | None:
+def _claim_in(event: ChainEvent, run_id: bytes) -> SeatClaim | None:
     try:
-        claim = decode(event.data, Claim)
+        claim = decode(event.data, SeatClaim)
     except DecodeError:
         return None
     return claim if claim.address == event.address and is_signed(claim, run_id) else None
 
 
 def _account_for(
-    state: LedgerState, event: ChainEvent, claim: Claim | None
+    state: LedgerState, event: ChainEvent, claim: SeatClaim | None
 ) -> accounts.Account | None:
     """Return the account that has the depositor's address or can be given it, if there is one."""
     books = stake_state(state).books

@@ -16,7 +16,7 @@ from torchbft.protocols.round.features.credit.accounts import Accounts
 from torchbft.protocols.round.ledger.changes import Admit
 
 MAX_CLAIM_BYTES = 1024
-"""Enough for an encoded ``Claim`` with the longest name and host."""
+"""Enough for an encoded ``SeatClaim`` with the longest name and host."""
 
 Address = Annotated[bytes, msgspec.Meta(min_length=20, max_length=20)]
 AddressOrNone = Annotated[bytes, msgspec.Meta(max_length=20)]
@@ -124,7 +124,7 @@ class CreditState(Wire, frozen=True, tag="credit"):
 # --- Stake ----------------------------------------------------------------------------------------
 
 
-class Claim(Wire, frozen=True):
+class SeatClaim(Wire, frozen=True):
     """An identity key's consent to be bound to a chain address, to be seated by stake, or both."""
 
     identity: Bytes32
@@ -138,7 +138,7 @@ class ChainEvent(Wire, frozen=True):
 
     Attributes:
         kind: A deposit of stake, a deposit into the reward pool, or a slashing by the contract.
-        data: For a deposit of stake, an encoded ``Claim`` or nothing.
+        data: For a deposit of stake, an encoded ``SeatClaim`` or nothing.
     """
 
     index: Count

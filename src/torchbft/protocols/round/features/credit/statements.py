@@ -7,7 +7,7 @@ from typing import Annotated
 import msgspec
 
 from torchbft.primitives.wire import MAX_ITEM_BYTES, Bytes32, Count
-from torchbft.protocols.round.features.credit.records import ChainEvent, Claim
+from torchbft.protocols.round.features.credit.records import ChainEvent, SeatClaim
 from torchbft.protocols.round.ledger.messages import Secret, Statement
 
 
@@ -44,7 +44,7 @@ class ScoreTimeout(Statement, frozen=True, tag="score-timeout"):
 class SeatRequest(Statement, frozen=True, tag="seat"):
     """A member relays an application for a seat by stake. If ``sponsored``, it pays the stake."""
 
-    claim: Claim
+    claim: SeatClaim
     sponsored: bool
 
     @property

@@ -1,0 +1,73 @@
+"""What every kind of node opens in the same way. Each resource closes with the node's stack."""
+
+from __future__ import annotations
+
+import logging
+from contextlib import AsyncExitStack, closing
+from dataclasses import dataclass, field
+from pathlib import Path
+
+from torchbft.net.control import ControlChannel
+from torchbft.net.effect_loop import EffectLoop
+from torchbft.net.http import HttpServer
+from torchbft.net.metering import Meter
+from torchbft.net.ports import bind_host
+from torchbft.node.telemetry.recorder import TelemetryRecorder
+from torchbft.primitives.ids import PeerId
+from torchbft.primitives.runspec import Member, RunSpec
+from torchbft.storage.lock import DirectoryLock
+from torchbft.storage.run_archive import archive_previous_run
+from torchbft.storage.wal import AppendLog
+
+
+@dataclass
+class NodeShell:
+    """A node's lock, trace, logs and ports. Call the methods in this order.
+
+    Attributes:
+        listen: The address to bind, or None for the member's port on all interfaces.
+        metrics_port: The loopback port for Prometheus, or 0 for none.
+    """
+
+    run: RunSpec
+    me: PeerId
+    folder: Path
+    listen: tuple[str, int] | None
+    metrics_port: int
+    stack: AsyncExitStack = field(default_factory=AsyncExitStack)
+    meter: Meter = field(default_factory=Meter)
+
+    def lock(self, effects: EffectLoop) -> DirectoryLock:
+        """Lock the peer directory until the last of these effects has been written."""
+        lock = self.stack.enter_context(DirectoryLock(self.folder))
+        self.stack.callback(effects.close, wait=True)
+        return lock
+
+    def open_trace(self) -> TelemetryRecorder:
+        """Set the files of another run aside, and open the trace."""
+        archive = archive_previous_run(self.folder, self.run.run_id)
+        self._recorder = TelemetryRecorder(self.folder, self.me, self.meter)
+        self.stack.callback(self._recorder.close)
+        if archive is not None:
+            self._recorder.notice(f"moved the files of another run to {archive}")
+        return self._recorder
+
+    def open_log(self, name: str) -> AppendLog:
+        """Open a write-ahead log."""
+        log = self.stack.enter_context(closing(AppendLog(self.folder / f"{name}.log")))
+        if log.dropped:
+            self._recorder.notice(f"{name}.log: dropped a torn last record", logging.WARNING)
+        return log
+
+    async def connect(self, control: ControlChannel, member: Member) -> None:
+        """Listen unless the member is behind NAT, and dial the others."""
+        if not member.is_behind_nat:
+            await control.endpoint.listen(*(self.listen or (bind_host(member.host), member.port)))
+        control.connect_all()
+
+    async def serve_metrics(self) -> None:
+        """Serve the metrics, if they have a port."""
+        if self.metrics_port:
+            server = HttpServer(self._recorder.metrics.respond)
+            await server.open(self.metrics_port)
+            self.stack.push_async_callback(server.close)

@@ -1,0 +1,94 @@
+"""The fuzzer of features: a short sweep, the faults that it finds, and mutants that it catches."""
+
+import json
+from dataclasses import replace
+
+import pytest
+from msgspec import structs
+
+from checks import raises
+from torchbft.cli.main import main
+from torchbft.primitives.errors import ConfigError
+from torchbft.protocols.round.features.audit import rules as audit
+from torchbft.protocols.round.features.credit.bridge import stake_state
+from torchbft.protocols.round.ledger import rules
+from torchbft.protocols.round.ledger.state import with_extension
+from torchbft.sim.round.feature_fuzz import FeatureFuzzer, parse_features, run
+from torchbft.sim.round.features.audit import Audits, audited_run
+from torchbft.sim.round.features.credit import books_violations
+from torchbft.sim.round.harness import RoundHarness
+
+ALL = parse_features("all")
+
+
+def sim(capsys, *options):
+    code = main(["sim", "--jobs", "1", "--json", *options])
+    return code, json.loads(capsys.readouterr().out)
+
+
+@pytest.mark.slow
+def test_a_short_sweep_runs_every_feature_and_finds_nothing(capsys):
+    code, data = sim(capsys, "--features", "all", "--seeds", "24", "--peers=4", "--byzantine=1")
+    assert (code, data["failures"]) == (0, [])
+    assert tuple(data["features"]) == ALL
+    assert min(data["features"].values()) > 0
+
+
+def test_a_seed_repeats_and_draws_only_the_listed_features(capsys):
+    options = "--features", "overlap,adaptive-steps", "--seeds", "2", "--peers=2", "--byzantine=0"
+    code, data = sim(capsys, *options)
+    assert (code, set(data["features"])) == (0, {"overlap", "adaptive_steps"})
+    assert sum(data["features"].values()) >= 2
+    assert sim(capsys, *options)[1]["trace_hash"] == data["trace_hash"]
+
+
+@pytest.mark.parametrize("text", ["", "audits,stak", "gossip"])
+def test_an_unknown_feature_is_rejected(text):
+    with raises(ConfigError, "unknown-feature"):
+        parse_features(text)
+
+
+@pytest.mark.parametrize(
+    ("feature", "seed", "peers", "fault"),
+    [
+        ("stake", 21, 4, "but the rule's f is 0"),
+        ("rollouts", 15, 4, "is suspended for its honest batch"),
+        pytest.param("audits", 1960, 7, "failed an audit of its honest", marks=pytest.mark.slow),
+    ],
+)
+def test_it_finds_the_faults_of_version_2_and_not_in_version_3(feature, seed, peers, fault):
+    """After a change to what a seed draws, find new seeds with ``sim --run-version 2``."""
+    old, new = (run(seed, peers, (peers - 1) // 3, [feature], version) for version in (2, 3))
+    assert any(fault in text for text in old.safety_violations)
+    assert new.safety_violations + new.liveness_failures == []
+
+
+def test_a_cheater_that_keeps_counting_is_a_violation(monkeypatch):
+    mutant = replace(audit.RULES, restrictions=lambda state: ())
+    monkeypatch.setattr(rules, "all_rules", lambda: (mutant,))
+    part = Audits(lambda claim: claim.member == "d")
+    harness = RoundHarness(audited_run("abcd", rounds=10, rate=1.0), parts=[part])
+    harness.start()
+    assert harness.cluster.run(600.0, lambda: 9 in harness.sets.decided)
+    assert any("d was caught, but counts" in text for text in part.violations)
+
+
+def test_a_run_that_never_ends_is_a_failure(monkeypatch):
+    mutant = replace(audit.RULES, is_busy=lambda state: True)
+    monkeypatch.setattr(rules, "all_rules", lambda: (mutant,))
+    assert run(0, 1, 0, ["audits"]).liveness_failures
+
+
+def test_a_lost_unit_and_an_honest_members_slash_are_violations():
+    fuzzer = FeatureFuzzer(0, 2, 0, ["stake"], 3)
+    state, honest = fuzzer.harness.state, fuzzer.harness.honest
+    staked = stake_state(state)
+    assert books_violations(state, honest) == []
+
+    def violations(**fields):
+        books = structs.replace(staked.books, **fields)
+        return books_violations(with_extension(state, structs.replace(staked, books=books)), honest)
+
+    assert "were issued" in violations(pool=staked.books.pool + 1)[0]
+    accounts = tuple(structs.replace(account, slashed=1) for account in staked.books.accounts)
+    assert "is honest but was slashed" in violations(accounts=accounts)[-1]
