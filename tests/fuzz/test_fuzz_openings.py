@@ -77,6 +77,7 @@ def test_only_a_local_cause_excuses_the_sender(error, is_local):
 
     one = Forger(Failing, {})
     claim, short, _ = one.forged([])
+    assert not one.judge(short, claim, Duty.REPLAY).is_failure
     Failing.fails = True
     if is_local:
         with pytest.raises((MemoryError, OSError, RuntimeError)):

@@ -16,7 +16,12 @@ from torchbft.primitives.runspec import Audit
 from torchbft.primitives.wire import WIRE_VERSION, decode, encode
 from torchbft.protocols.pbft.messages import decode_finalized
 from torchbft.protocols.peer import TRANSACTION, create_application
-from torchbft.protocols.round.features.audit.statements import AuditTimeout, AuditVerdict, Finding
+from torchbft.protocols.round.features.audit.statements import (
+    AuditReceipt,
+    AuditTimeout,
+    AuditVerdict,
+    Finding,
+)
 from torchbft.protocols.round.features.audit.summary import summarize
 from torchbft.protocols.round.features.credit.bridge import next_chain_event
 from torchbft.protocols.round.features.credit.claims import sign_claim
@@ -125,6 +130,7 @@ def unprompted(run, state, author, c):
             DepositVote(*head, ChainEvent(0, "pool", ADDRESS, 1)),
             ScoreTimeout(*head, number, False),
             AuditTimeout(*head, case, turn, False),
+            AuditReceipt(*head, case, turn),
             AuditVerdict(*head, case, turn, "fail", 1, b""),
             RolloutVerdict(*head, case, "unavailable"),
         )

@@ -40,6 +40,7 @@ def verify(
 
     Example: torchbft verify ./run --json
     """
+    from torchbft.report.standings import describe_standings
     from torchbft.verify.run import verify as verify_run
 
     check_holds_run(run_dir)
@@ -70,6 +71,7 @@ def verify(
         "signed_round": last.round if last else None,
         "signed_root": last.root if last else "",
         "audits": verdict.audits,
+        "standings": verdict.standings,
     }
     data |= {key: one for key, one in verdict.summaries.items() if hasattr(one, "describe")}
     if verdict.accounts is not None:
@@ -80,6 +82,7 @@ def verify(
         text = f"{what}: run {verdict.run_id}: {counts}\n{verdict.model_summary}"
         for key, one in verdict.summaries.items():
             text += f"\n{key}: {one.describe()}" if hasattr(one, "describe") else ""
+        text += "".join(f"\n{line}" for line in describe_standings(verdict.standings))
         text += f"\n{anchored.summary}" if anchored else ""
     if anchor:
         data["anchor"] = anchored

@@ -206,7 +206,7 @@ class MemberStanding(msgspec.Struct, frozen=True):
         counted: Whether it is one of the n contributors that f and the thresholds refer to.
         aggregated: Whether its updates are. A counted member's stay in if a round needs them.
         paid: Whether its work earns rewards, in a run that has any.
-        may_judge: Whether it is given other members' work to check.
+        may_judge: Whether it is drawn to check other members' work.
         reasons: Everything that restricts it.
     """
 

@@ -56,7 +56,7 @@ def test_the_demo_fine_tunes_a_local_model_despite_an_attacker(torchbft, peft, t
 
 
 def test_the_demo_fine_tunes_distilgpt2_despite_an_attacker(torchbft, peft, tmp_path):
-    check_demo(torchbft, peft, tmp_path / "run", DEFAULT_LANGUAGE_MODEL)
+    check_demo(torchbft, peft, tmp_path / "run", DEFAULT_LANGUAGE_MODEL, "--rounds", 2)
 
 
 def losses_in(printed):

@@ -20,7 +20,7 @@ from torchbft.primitives.wire import encode
 from torchbft.protocols.round.ledger import events as ev
 from torchbft.protocols.round.ledger import transition, validation
 from torchbft.protocols.round.ledger.changes import Change, Remove, Rotate
-from torchbft.protocols.round.ledger.kinds import KINDS
+from torchbft.protocols.round.ledger.kinds import KINDS, all_kinds
 from torchbft.protocols.round.ledger.messages import PayloadStatus, VoidVote
 from torchbft.protocols.round.ledger.outcomes import attestations_with_status
 from torchbft.protocols.round.ledger.state import RoundPhase, decode_state
@@ -363,7 +363,7 @@ def _patch(name: str, value: object) -> Callable[[pytest.MonkeyPatch], None]:
 def _patch_kinds(*classes: type, **columns: object) -> Callable[[pytest.MonkeyPatch], None]:
     def patch(monkeypatch: pytest.MonkeyPatch) -> None:
         for cls in classes:
-            monkeypatch.setitem(KINDS, cls, replace(KINDS[cls], **columns))
+            monkeypatch.setitem(all_kinds(), cls, replace(KINDS[cls], **columns))
 
     return patch
 

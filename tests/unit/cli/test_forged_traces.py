@@ -111,7 +111,7 @@ def test_status_checks_a_claim_of_proof_against_the_ledger(
     assert named(data) == [(GUILTY, "malformed-payload", [1])]
     assert INNOCENT not in {item["peer"] for item in data["accusations"]}
     verified = {key for key, source in data["sources"].items() if source == "ledger"}
-    assert verified == {"accusations", "standings"}
+    assert verified == {"accusations"}
     unsigned, _, verified = torchbft("status", run_dir).out.partition("unsigned traces")
     assert f"unverified {INNOCENT}" in unsigned
     assert "proven" not in unsigned

@@ -43,6 +43,9 @@ MIXED_SHARE = 0.75
 
 TRIGGERED_SHARE = 0.7
 
+CALM_ROUNDS = 4
+"""Odd seeds have this many more rounds, and end all faults at once, to check the recovery."""
+
 RUN_FILE_KEYS = {"audit": "audits", "rl": "rollouts"}
 
 
@@ -62,7 +65,7 @@ def parse_features(text: str) -> tuple[str, ...]:
     names = [RUN_FILE_KEYS.get(word, word) for word in words]
     for name in (name for name in names or [text] if name not in (*known, "all")):
         hint = f"{did_you_mean(name, known)}use all, or some of {', '.join(known)}"
-        what = f"unknown feature {name[:40]!r}"
+        what = f"the simulator has no feature {name[:40]!r}"
         raise ConfigError(what, where="--features", hint=hint, code="unknown-feature")
     return tuple(name for name in known if name in names or "all" in names)
 
@@ -91,7 +94,7 @@ class FeatureFuzzer(RoundFuzzer):
     ) -> None:
         self._allowed, self._version = allowed, version
         super().__init__(seed, peers, byzantine)
-        self._job_faults_last = self.random.choice([0.0, 20.0, 20.0])
+        self._job_faults_last = self.random.choice([0.0, 20.0, 20.0]) * (1 - seed % 2)
 
     def build(self, names: Sequence[PeerId], attackers: tuple[PeerId, ...]) -> RoundHarness:
         """Draw the features, the changes of membership and the attackers."""
@@ -99,7 +102,7 @@ class FeatureFuzzer(RoundFuzzer):
         changes = tuple(x for x in random.choice(CHANGES) if attackers or "attacker" not in x)
         self.parameters = dataclasses.replace(
             self.parameters,
-            rounds=random.choice([5, 7, 10]),
+            rounds=random.choice([5, 7, 10]) + CALM_ROUNDS * (self.seed % 2),
             version=self._version,
             changes=changes,
             stop_share=self.parameters.stop_share * (random.random() < 0.3),
@@ -149,7 +152,8 @@ class FeatureFuzzer(RoundFuzzer):
 
     def schedule_changes(self) -> None:
         """In most runs, begin during a feature's work, which a random time rarely hits."""
-        kinds = [kind for rules in parts("ledger", self.harness.run) for kind in rules.statements]
+        rows = (x for rules in parts("ledger", self.harness.run) for x in rules.statements.items())
+        kinds = [kind for kind, row in rows if row.min_version <= self._version]
         if not kinds or self.random.random() >= TRIGGERED_SHARE:
             return super().schedule_changes()
         clock = self.cluster.clock

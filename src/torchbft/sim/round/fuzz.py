@@ -188,7 +188,7 @@ class RoundFuzzer:
     def __init__(self, seed: int, peers: int, byzantine: int) -> None:
         if not 0 <= byzantine <= (f := FaultModel(peers).f):
             message = f"{peers} peers tolerate between 0 and {f} Byzantine peers, got {byzantine}"
-            raise PreconditionError(message, code="too-many-byzantine")
+            raise PreconditionError(message, hint=f"use --byzantine {f}", code="too-many-byzantine")
         self.seed, self.random = seed, Random(f"swarm/{seed}")
         self.parameters = RoundScenario.draw(self.random, byzantine, f - byzantine)
         names, self.joiner = peer_names(peers), peer_names(peers + 1)[-1]

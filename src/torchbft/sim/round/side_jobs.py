@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass, field
+from functools import cache, partial
 from random import Random
 
 from torchbft.primitives.ids import PeerId
@@ -54,6 +55,7 @@ class JobPart(FeaturePart):
         super().__init__()
         self.faults = JobFaults()
         self.healed_at: int | None = None
+        self._delayed: list[tuple[PeerId, int, Callable[[], None]]] = []
         self._started: set[tuple[PeerId, int, object]] = set()
 
     def disturb(self, random: Random) -> None:
@@ -62,13 +64,11 @@ class JobPart(FeaturePart):
         self.faults = JobFaults((0.0, 0.0, 0.0, 0.3), (0.0, 0.0, 0.3, 1.0), delay, random)
 
     def heal(self) -> None:
-        """End the faults once the slowest job is done."""
-
-        def healed() -> None:
-            self.healed_at = self.harness.state.current.number
-
-        delay, self.faults = self.faults.delay, JobFaults()
-        self.harness.cluster.clock.after(delay, healed)
+        """End the faults, and the jobs that they delay."""
+        self.faults, self.healed_at = JobFaults(), self.harness.state.current.number
+        for peer, life, end in self._delayed:
+            if self.harness.cluster.nodes[peer].life == life:
+                self.harness.cluster.call_later(peer, 0.0, end)
 
     def is_after_healing(self, number: int) -> bool:
         """Return whether no fault can have affected a round."""
@@ -91,7 +91,7 @@ class JobPart(FeaturePart):
         """Call ``done`` after a delay, or give the peer the input ``failure`` instead."""
         cluster = self.harness.cluster
         fails, delay = self.faults.draw(kind) if peer in self.harness.honest else (False, 0.0)
-        if fails:
-            cluster.feed(peer, failure, seconds + delay)
-        else:
-            cluster.call_later(peer, seconds + delay, done)
+        end = cache(partial(cluster.feed, peer, failure) if fails else done)  # runs only once
+        cluster.call_later(peer, seconds + delay, end)
+        if delay:
+            self._delayed.append((peer, cluster.nodes[peer].life, end))

@@ -268,6 +268,15 @@ def test_an_accuser_that_stalls_does_not_keep_an_honest_member_out():
     assert any(event.case.stage == "dispute" for event in harness.closed("passed"))
 
 
+def test_a_silent_auditor_does_not_keep_an_honest_member_out():
+    run = audited_run("abcd", rounds=10, rate=1e-6, probation=1, window=2)
+    run = replace(run, aggregation=replace(run.aggregation, codec="int8"))
+    harness = simulate(Audits, run, byzantine=agent("d", {}))
+    harness.part(Audits).tricks["d"] = {"shirk"}
+    assert set(finish(harness).sets.decided.values()) == {tuple("abcd")}
+    assert any("d" in event.case.replaced for event in harness.closed("passed"))
+
+
 def test_a_conviction_takes_the_escrow_that_a_root_in_its_block_would_release():
     state = finish(simulate(Audits, exact_and_staked())).state
     identity = state.member("d").identity

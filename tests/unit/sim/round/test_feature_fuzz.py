@@ -51,7 +51,7 @@ def test_an_unknown_feature_is_rejected(text):
 @pytest.mark.parametrize(
     ("feature", "seed", "peers", "fault"),
     [
-        ("stake", 21, 4, "but the rule's f is 0"),
+        ("stake", 38, 4, "but the rule's f is 0"),
         ("rollouts", 15, 4, "is suspended for its honest batch"),
         pytest.param("audits", 1960, 7, "failed an audit of its honest", marks=pytest.mark.slow),
     ],

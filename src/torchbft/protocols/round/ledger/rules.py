@@ -131,7 +131,7 @@ class Right(Flag):
     """Without this, its update stays in only where the round would have fewer than ``m_min``."""
     PAID = auto()
     JUDGE = auto()
-    """It is given others' work to check, and can start a review of it."""
+    """It is drawn to check others' work. Without this it still scores, and fills a panel last."""
     WORK = auto()
     """It is given work that others train on."""
 

@@ -61,5 +61,5 @@ def _combine(member: LedgerMember, own: list[Restriction], is_uncounted: bool) -
         aggregated=is_counted and Right.AGGREGATED not in denied,
         paid=Right.PAID not in denied and (member.contributor or Right.WORK not in denied),
         may_judge=is_counted and Right.JUDGE not in denied,
-        reasons=tuple(one.reason for one in found),
+        reasons=tuple(dict.fromkeys(one.reason for one in found)),
     )

@@ -60,7 +60,8 @@ MAX_VOID_STREAK = 5
 
 
 def _roles_of(state: LedgerState) -> list[type[FeatureRole]]:
-    enabled = (x for x in features() if x.part("ledger") in enabled_rules(state))
+    held = {rules.settings for rules in enabled_rules(state)}
+    enabled = (x for x in features() if "ledger" in x.parts and x.part("ledger").settings in held)
     return list(dict.fromkeys(x.part("role") for x in enabled if "role" in x.parts))
 
 

@@ -69,7 +69,8 @@ class Audits(JobPart):
         self._plans: dict[PeerId, io.AuditPlan] = {}
         self._failed: dict[str, int] = {}
         self._disputed: dict[str, int] = {}
-        """The round from which a member must be left out, until it passes or its dispute ends."""
+        self._silent: dict[str, int] = {}
+        """The round from which a member must be left out, until it passes, is judged or answers."""
 
     @staticmethod
     def enable(run: RunSpec, random: Random) -> RunSpec:
@@ -164,11 +165,7 @@ class Audits(JobPart):
         window, now = self.harness.run.audit.window, state.current.number
         for event in events:
             if isinstance(event, RoundDecided) and (decided := state.round_of(event.round)):
-                authors = [item.author for item in event.accepted]
-                for name in authors if len(authors) > decided.m_min else ():
-                    starts = (x[name] for x in (self._failed, self._disputed) if name in x)
-                    if any(start <= event.round for start in starts):
-                        self.violations.append(f"{name} was caught, but counts in {event.round}")
+                self._check_round(event, decided.m_min)
             elif isinstance(event, AuditClosed):
                 self._check_verdict(event)
                 self._disputed.pop(event.case.member, None)
@@ -178,12 +175,25 @@ class Audits(JobPart):
                     self._failed.pop(event.case.member, None)
             elif isinstance(event, AuditUnanswered):
                 name, number = event.case.member, event.case.round
+                if "stall" in self.tricks.get(name, ()):
+                    self._silent.setdefault(name, now + 1)
                 if name in self.harness.honest and self.is_after_healing(number):
                     self.violations.append(f"{name} is suspended for its honest round {number}")
         for case in extension(state, AuditState).cases if self.harness.run.version > 2 else ():
             is_withheld = not self.tricks.get(case.member, set()).isdisjoint(("hide", "stall"))
             if case.stage == Stage.DISPUTE and is_withheld and case.auditor in self.harness.honest:
                 self._disputed.setdefault(case.member, now + 2 * window)
+
+    def _check_round(self, decided: RoundDecided, m_min: int) -> None:
+        number, authors = decided.round, [item.author for item in decided.accepted]
+        for name in authors if len(authors) > m_min else ():
+            starts = (x[name] for x in (self._failed, self._disputed, self._silent) if name in x)
+            if any(start <= number for start in starts):
+                self.violations.append(f"{name} was caught, but counts in {number}")
+        for one in decided.outcomes if self.is_after_healing(number - 1) else ():
+            is_honest = one.peer in self.harness.honest and one.peer not in self._failed
+            if is_honest and one.outcome == "suspended":
+                self.violations.append(f"{one.peer} is honest, but is left out of round {number}")
 
     def _check_verdict(self, closed: AuditClosed) -> None:
         case, has_cheated = closed.case, self.cheats(closed.case.claim)

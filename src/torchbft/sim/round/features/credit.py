@@ -126,10 +126,9 @@ class Scores(JobPart):
             for name, credit in rated.credits:
                 scores = self._honest_scores.get((rated.round, name), ())
                 worth = [min(x, MAX_CREDIT) * (x >= MIN_CREDIT) for x in scores]
-                most = (
-                    math.inf if self.harness.run.rl else max(worth, default=0)
-                )  # workers earn more
-                if worth and not min(worth) <= credit <= most:
+                is_worker = bool(self.harness.run.rl)  # which earns for its batches too
+                most = math.inf if is_worker else max(worth, default=0)
+                if not min(worth, default=0) <= credit <= most:
                     what = f"{name}'s credit for round {rated.round}, {credit}, is outside {worth}"
                     self.violations.append(what)
 

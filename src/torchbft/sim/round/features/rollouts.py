@@ -67,6 +67,7 @@ class Rollouts(JobPart):
         self.tricks: dict[str, set[str]] = {}
         self.trained: list[tuple[str, int, list[Order]]] = []
         self._orders: dict[int, Order] = {}
+        self._passed: set[tuple[PeerId, int]] = set()
         self._plans: dict[PeerId, io.RolloutPlan] = {}
 
     @staticmethod
@@ -113,7 +114,7 @@ class Rollouts(JobPart):
         self.trained.append((peer, now, orders))
         for order in orders:
             is_stale = now - order.policy.version > self.harness.run.rl.max_staleness
-            if is_stale or self._findings(peer, order) != "pass":
+            if is_stale or (peer, order.ticket.number) not in self._passed:
                 self.violations.append(f"{peer} trained policy {now} on {order}")
 
     def on_stored(self, peer: PeerId, root: bytes) -> bool:
@@ -137,9 +138,14 @@ class Rollouts(JobPart):
         for check in (check for check in plan.checks if self.is_new(peer, check)):
             self._orders[number := check.order.ticket.number] = check.order
             checked = io.BatchChecked(number, self._findings(peer, check.order))
-            done = partial(cluster.feed, peer, checked)
+            done = partial(self._checked, peer, checked)
             failure = io.BatchChecked(number, None)
             self.run_job(peer, "check", self.generation_seconds / 10, done, failure)
+
+    def _checked(self, peer: PeerId, checked: io.BatchChecked) -> None:
+        if checked.finding == "pass":
+            self._passed.add((peer, checked.number))
+        self.harness.cluster.feed(peer, checked)
 
     def generated(self, peer: PeerId, order: Order) -> None:
         """Give a worker the batch for an order."""

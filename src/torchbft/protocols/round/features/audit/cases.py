@@ -46,6 +46,7 @@ from torchbft.protocols.round.features.audit.records import Case, Stage, Standin
 from torchbft.protocols.round.features.audit.statements import (
     AuditAnswer,
     AuditOpening,
+    AuditReceipt,
     AuditTimeout,
     AuditVerdict,
 )
@@ -119,6 +120,25 @@ def timeout_error(vote: AuditTimeout, state: LedgerState) -> str | None:
         return None if owes else f"{case.member} owes no answer, or is suspended for it already"
     owes = case.stage == Stage.CONFIRM or (needs_opening and not case.opening_root)
     return f"{case.member} has not answered" if owes else None
+
+
+def receipt_error(receipt: AuditReceipt, state: LedgerState) -> str | None:
+    """Return why a validator's receipt is invalid, or None."""
+    case, known = case_of(state, receipt.case), marks(state)
+    if case is None or case.turn != receipt.turn or case.number not in dict(known.deadlines):
+        return _STALE
+    if not case.opening_root:
+        return f"{case.member} has not answered"
+    return "already on the ledger" if (case.number, receipt.author) in known.receipts else None
+
+
+def apply_receipt(receipt: AuditReceipt, state: LedgerState) -> _Step:
+    """Once an honest validator holds the opening, a silent judge cannot make its member overdue."""
+    receipts = (*marks(state).receipts, (receipt.case, receipt.author))
+    holders = {name for number, name in receipts if number == receipt.case}
+    if state.current.power(holders) > state.current.voting.f:
+        return with_deadline(state, receipt.case, is_owed=False), []
+    return with_marks(state, receipts=receipts), []
 
 
 def apply_verdict(verdict: AuditVerdict, state: LedgerState) -> _Step:

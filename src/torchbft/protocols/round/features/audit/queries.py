@@ -18,6 +18,7 @@ from torchbft.protocols.round.features.audit.records import (
 )
 from torchbft.protocols.round.features.credit.records import SilenceSettings
 from torchbft.protocols.round.ledger.jury import judges_of
+from torchbft.protocols.round.ledger.rules import Right, lacking
 from torchbft.protocols.round.ledger.state import LedgerState, extension, feature, with_extension
 
 
@@ -42,7 +43,15 @@ def with_deadline(state: LedgerState, number: int, *, is_owed: bool) -> LedgerSt
     """Begin or end the wait for an audit's opening. It is longer than a turn usually is."""
     others = {key: last for key, last in marks(state).deadlines if key != number}
     last = state.current.number + settings_of(state).window * 3 // 2
-    return with_marks(state, deadlines=(others | ({number: last} if is_owed else {})).items())
+    deadlines = others | ({number: last} if is_owed else {})
+    receipts = (one for one in marks(state).receipts if one[0] != number)
+    return with_marks(state, deadlines=deadlines.items(), receipts=receipts)
+
+
+def is_urgent(state: LedgerState, case: Case) -> bool:
+    """Return whether half of the wait for an audit's opening has passed."""
+    last = dict(marks(state).deadlines).get(case.number)
+    return last is not None and state.current.number >= last - settings_of(state).window * 3 // 4
 
 
 def resting(state: LedgerState) -> list[str]:
@@ -147,6 +156,6 @@ def candidates(state: LedgerState, case: Case) -> list[str]:
     """Return who may judge a case, in random order. Those least likely to do so come last."""
     seed = sha256("audit/candidates", state.beacons[0], case.claim.digest())
     unlikely = {m.name for m in state.members if m.absent or m.since > case.round}
-    unlikely.update(suspended(state), resting(state) if settings_of(state).exact else ())
+    unlikely.update(lacking(state, Right.JUDGE))
     names = set(judges_of(state, case.round).members).intersection(eligible(state)) - {case.member}
     return sorted(names, key=lambda name: (name in unlikely, rank(seed, name)))

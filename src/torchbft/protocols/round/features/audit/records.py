@@ -230,9 +230,11 @@ class AuditMarks(Wire, frozen=True, tag="audit-marks"):
         accepted: The members whose undrawn claims were aggregated.
         deadlines: For each audit whose opening is not known to have arrived, the last round in
             which its member counts.
+        receipts: The validators that hold such an opening, each with the audit's number.
     """
 
     repeats: tuple[Name, ...] = ()
     accusers: tuple[tuple[Name, Count], ...] = ()
     accepted: tuple[Name, ...] = ()
     deadlines: tuple[tuple[Count, Count], ...] = ()
+    receipts: tuple[tuple[Count, Name], ...] = ()

@@ -12,7 +12,11 @@ from collections import deque
 
 from torchbft.primitives.effects import Effect
 from torchbft.primitives.ids import PeerId, Round
-from torchbft.protocols.round.features.audit.cases import awaited_judges, timeout_error
+from torchbft.protocols.round.features.audit.cases import (
+    awaited_judges,
+    receipt_error,
+    timeout_error,
+)
 from torchbft.protocols.round.features.audit.interface import (
     AuditDone,
     AuditPlan,
@@ -23,11 +27,17 @@ from torchbft.protocols.round.features.audit.interface import (
     OpeningProgress,
     WantedOpening,
 )
-from torchbft.protocols.round.features.audit.queries import audits, is_pending, settings_of
+from torchbft.protocols.round.features.audit.queries import (
+    audits,
+    is_pending,
+    is_urgent,
+    settings_of,
+)
 from torchbft.protocols.round.features.audit.records import AuditSettings, Case, Stage
 from torchbft.protocols.round.features.audit.statements import (
     AuditAnswer,
     AuditOpening,
+    AuditReceipt,
     AuditTimeout,
     AuditVerdict,
     Finding,
@@ -101,8 +111,12 @@ class AuditRole(FeatureRole):
         for case in cases:
             task, is_late = self._task(case, settings), self._is_late(case, patience / 2, now)
             is_party = self._ctx.me in (case.member, case.auditor, *case.panel)
-            if case.opening_root and (is_party or is_late or case.opening in self._stored):
-                openings.append(self._wanted(state, case, is_late))
+            is_due = is_urgent(state, case) and self._ctx.is_validator(state.current)
+            is_needed = is_party or is_late or is_due or case.opening in self._stored
+            if case.opening_root and is_needed:
+                openings.append(self._wanted(state, case, is_late or is_due))
+            if is_due and self._stored.get(case.opening):
+                effects += self._sign_receipt(state, case)
             if task is not None and self._has_result(case, task.duty, now):
                 effects += self._sign(state, self._statement(state, case, task.duty))
             elif task is not None and (not task.opening_root or self._stored.get(case.opening)):
@@ -233,6 +247,10 @@ class AuditRole(FeatureRole):
             due = max(due, since + limit.seconds - earlier)
         due += 2 * self._received.get(case.opening, 0) / SLOWEST_LINK
         return max(due, self._stored_at.get(case.opening, start) + patience / 2)
+
+    def _sign_receipt(self, state: LedgerState, case: Case) -> list[Effect]:
+        receipt = AuditReceipt(*self._ctx.header(state.current.number), case.number, case.turn)
+        return [] if receipt_error(receipt, state) else self._sign(state, receipt)
 
     def _vote_timeout(self, state: LedgerState, case: Case) -> list[Effect]:
         head = self._ctx.header(state.current.number)

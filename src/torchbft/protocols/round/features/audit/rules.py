@@ -46,6 +46,9 @@ RULES = FeatureRules(
             Role.CONTRIBUTOR, cases.opening_error, cases.apply_opening
         ),
         s.AuditTimeout: feature_statement(Role.VALIDATOR, cases.timeout_error, cases.apply_timeout),
+        s.AuditReceipt: feature_statement(
+            Role.VALIDATOR, cases.receipt_error, cases.apply_receipt, min_version=3
+        ),
     },
     order=10,
     on_events=selection.on_events,

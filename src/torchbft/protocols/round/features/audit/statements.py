@@ -68,3 +68,15 @@ class AuditTimeout(Statement, frozen=True, tag="audit-timeout"):
     def slot(self) -> str:
         """One slot per turn and opinion: the answer may still arrive."""
         return f"audit-timeout-{self.case}-{self.turn}-{self.is_silent:d}"
+
+
+class AuditReceipt(Statement, frozen=True, tag="audit-receipt"):
+    """A validator holds an opening on which no judge has given a verdict yet. From version 3 on."""
+
+    case: Count
+    turn: Count
+
+    @property
+    def slot(self) -> str:
+        """One slot per turn."""
+        return f"audit-receipt-{self.case}-{self.turn}"

@@ -64,11 +64,10 @@ def on_events(state: LedgerState, events: Sequence[ev.Event]) -> Step:
 
 def _pay(state: LedgerState, rated: RoundRated) -> LedgerState:
     settings, books = staking.stake_settings(state), stake_state(state).books
-    # ``payable`` has the probations from before the rating, and those are the ones that apply.
     unpaid = {
         one.name
         for one in restrictions(state)
-        if Right.PAID in one.denies and one.since <= rated.round and one.status != "probation"
+        if Right.PAID in one.denies and one.since <= rated.round
     }
     eligible, credits = set(rated.payable) - unpaid, dict(rated.credits)
     weights = {

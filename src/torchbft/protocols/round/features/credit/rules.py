@@ -29,8 +29,9 @@ from torchbft.protocols.round.ledger.state import LedgerState
 
 def _on_probation(state: LedgerState) -> Iterator[Restriction]:
     reason = "it is new, or its updates have not been lowering the loss"
+    since = state.current.number + 1  # a rating's ``payable`` covers the rounds that have opened
     for name in sheets.left_out(state):
-        yield Restriction(name, Right.AGGREGATED | Right.PAID, "probation", reason)
+        yield Restriction(name, Right.AGGREGATED | Right.PAID, "probation", reason, since=since)
 
 
 def _stake_restrictions(state: LedgerState) -> Iterator[Restriction]:

@@ -26,7 +26,7 @@ def _restrictions(state: LedgerState) -> Iterator[Restriction]:
     now = queries.version(state)
     for one in extension(state, RolloutState).standings:
         if one.suspended_until > now:
-            reason = f"it gets no tickets for {one.suspended_until - now} rounds: {one.reason}"
+            reason = f"it gets no tickets before policy {one.suspended_until} ({one.reason} batch)"
             yield Restriction(one.name, Right.WORK, "suspended", reason)
         if one.ignored_until > now:
             reason = "it rejected rollouts that f + 1 learners passed"
