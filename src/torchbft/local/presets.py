@@ -137,10 +137,12 @@ class FineTuningPreset(LanguagePreset):
         return results | {"loss": finite_loss(loss), "accuracy": percent, "gap": gap}
 
     def complete_view(self, view: RunView, result: Mapping[str, Any]) -> None:
+        """Add the final model's loss."""
         add_final_evaluation(view, result)
 
     @classmethod
     def rows(cls, result: Mapping[str, Any]) -> Rows:
+        """Show the loss before and after, and the size of an update."""
         payload, trainable = result["payload_bytes"], result["trainable_bytes"]
         size = f"{payload:,} bytes per peer and round ({trainable:,} bytes trainable)"
         return [
@@ -161,6 +163,7 @@ class RolloutPreset(Preset):
     def train_baselines(
         self, attack: str, attackers: Sequence[PeerId], strength: float | None
     ) -> None:
+        """Train the baselines of reinforcement learning."""
         from torchbft.bench.rl import simulate_rl, train_rl_alone
 
         task = cast("RlTask", self.local.task)
@@ -170,6 +173,7 @@ class RolloutPreset(Preset):
         self._alone = train_rl_alone(task, self.local.run)
 
     def results(self, references: References | None) -> dict[str, Any]:
+        """Report rewards, and what became of the rollouts."""
         from torchbft.pytorch.task import build_model, evaluate
 
         loss, _ = evaluate(self.local.task, build_model(self.local.task, self.local.run))
@@ -178,6 +182,7 @@ class RolloutPreset(Preset):
 
     @classmethod
     def rows(cls, result: Mapping[str, Any]) -> Rows:
+        """Show the rewards."""
         labels = {
             "reward": "torchbft",
             "reward_before": "before training",

@@ -146,10 +146,9 @@ def _verify(run_dir: Path, *, with_models: bool) -> Verdict:
     saved = {path for folder in holders for path in folder.glob("checkpoints/*.safetensors")}
     chain = _checked_chain(run, folders, findings)
     is_unclosed = run.is_gossip and not chain.places
-    if is_unclosed:
-        findings.problem(str(run_dir / "peers"), describe_unclosed(run, folders))
-    elif not chain.places:
-        findings.problem(str(run_dir / "peers"), "no log holds a finalized block")
+    if not chain.places:
+        what = describe_unclosed(run, folders) if is_unclosed else "no log holds a finalized block"
+        findings.problem(str(run_dir / "peers"), what)
     payloads: dict[bytes, Path] = {}
     for folder in holders:
         payloads |= check_payloads(folder / "payloads", findings, run.transport.max_payload_bytes)

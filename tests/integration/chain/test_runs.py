@@ -22,7 +22,7 @@ from torchbft.node.features import chain_bridge as bridge
 from torchbft.primitives.runspec import dump_run, load_run
 from torchbft.primitives.wire import decode
 from torchbft.protocols.round.features.credit.bridge import (
-    Claim,
+    SeatClaim,
     is_signed,
     next_chain_event,
     settlement,
@@ -151,7 +151,7 @@ def test_a_double_signer_is_slashed_and_a_dead_run_refunds(url, tmp_path, torchb
     newcomer = chain("key", "new")["address"]
     rpc(contract, "anvil_setBalance", newcomer, hex(10**18))
     chain("deposit", "new", "--rpc", url)
-    claim = decode(contract.read("messages", 2)[-1], Claim)
+    claim = decode(contract.read("messages", 2)[-1], SeatClaim)
     assert is_signed(claim, run.run_id)
     assert checksum(claim.address) == newcomer
     honest = local_chain.settlement_of(1, keys)
