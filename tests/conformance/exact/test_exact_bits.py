@@ -11,7 +11,7 @@ import torch
 import exact_cases
 from torchbft import exact
 
-FROZEN = {(1, "2.15"): "821387a919138511"}
+FROZEN = {(1, "2.7"): "de6a60c1bf5253b3", (1, "2.15"): "821387a919138511"}
 """By ``exact.VERSION`` and torch release. A change of any bit needs a new version."""
 
 CPU_PATHS = [

@@ -176,5 +176,5 @@ def test_a_mutant_is_reported(
         train_spread=0.5,
     )
     monkeypatch.setattr(RoundScenario, "draw", classmethod(lambda cls, *drawn: harsh))
-    monkeypatch.setattr(fuzz._RoundFuzzer, "liveness_phase", lambda self: [])
+    monkeypatch.setattr(fuzz.RoundFuzzer, "liveness_phase", lambda self: [])
     assert any(symptom in violations([seed]) for seed in range(8))
