@@ -111,11 +111,11 @@ class AuditRole(FeatureRole):
         for case in cases:
             task, is_late = self._task(case, settings), self._is_late(case, patience / 2, now)
             is_party = self._ctx.me in (case.member, case.auditor, *case.panel)
-            is_due = is_urgent(state, case) and self._ctx.is_validator(state.current)
-            is_needed = is_party or is_late or is_due or case.opening in self._stored
+            owes_receipt = is_urgent(state, case) and self._ctx.is_validator(state.current)
+            is_needed = is_party or is_late or owes_receipt or case.opening in self._stored
             if case.opening_root and is_needed:
-                openings.append(self._wanted(state, case, is_late or is_due))
-            if is_due and self._stored.get(case.opening):
+                openings.append(self._wanted(state, case, is_late or owes_receipt))
+            if owes_receipt and self._stored.get(case.opening):
                 effects += self._sign_receipt(state, case)
             if task is not None and self._has_result(case, task.duty, now):
                 effects += self._sign(state, self._statement(state, case, task.duty))

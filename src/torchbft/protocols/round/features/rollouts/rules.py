@@ -26,7 +26,8 @@ def _restrictions(state: LedgerState) -> Iterator[Restriction]:
     now = queries.version(state)
     for one in extension(state, RolloutState).standings:
         if one.suspended_until > now:
-            reason = f"it gets no tickets before policy {one.suspended_until} ({one.reason} batch)"
+            until = f"it gets no tickets until policy version {one.suspended_until}"
+            reason = f"a batch of its rollouts was rejected ({one.reason}), so {until}"
             yield Restriction(one.name, Right.WORK, "suspended", reason)
         if one.ignored_until > now:
             reason = "it rejected rollouts that f + 1 learners passed"
