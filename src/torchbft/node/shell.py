@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+import asyncio
 import logging
 from contextlib import AsyncExitStack, closing
 from dataclasses import dataclass, field
 from pathlib import Path
+from typing import Any
 
 from torchbft.net.control import ControlChannel
 from torchbft.net.effect_loop import EffectLoop
@@ -18,6 +20,25 @@ from torchbft.primitives.runspec import Member, RunSpec
 from torchbft.storage.lock import DirectoryLock
 from torchbft.storage.run_archive import archive_previous_run
 from torchbft.storage.wal import AppendLog
+
+
+class _ShieldedStack(AsyncExitStack):
+    """Closes everything before a cancellation takes effect.
+
+    A callback that is interrupted would leave its sockets open, or CometBFT running.
+    """
+
+    async def __aexit__(self, *exception: Any) -> bool:
+        task, cancellation = asyncio.ensure_future(super().__aexit__(*exception)), None
+        while not task.done():
+            try:
+                await asyncio.wait([task])
+            except asyncio.CancelledError as error:
+                cancellation = error
+        is_handled = bool(task.result())
+        if cancellation is not None:
+            raise cancellation
+        return is_handled
 
 
 @dataclass
@@ -34,7 +55,7 @@ class NodeShell:
     folder: Path
     listen: tuple[str, int] | None
     metrics_port: int
-    stack: AsyncExitStack = field(default_factory=AsyncExitStack)
+    stack: AsyncExitStack = field(default_factory=_ShieldedStack)
     meter: Meter = field(default_factory=Meter)
 
     def lock(self, effects: EffectLoop) -> DirectoryLock:
