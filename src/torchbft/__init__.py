@@ -21,6 +21,7 @@ __all__ = [
     "rl",
     "robust",
     "robust_hook",
+    "save_weights",
     "train",
     "vote",
     "vote_among_ranks",
@@ -33,6 +34,7 @@ if TYPE_CHECKING:
     from torchbft.inference.redundant import vote, vote_among_ranks
     from torchbft.inference.tensor_parallel.module import parallelize
     from torchbft.pytorch.links.base import RunOver
+    from torchbft.pytorch.round.start_state import save_weights
     from torchbft.pytorch.session import Swarm, join
     from torchbft.pytorch.task import Task
     from torchbft.pytorch.train import train
@@ -43,6 +45,7 @@ _LAZY = {
     "parallelize": "inference.tensor_parallel.module",
     "robust_hook": "distributed.comm_hook",
     "RunOver": "pytorch.links.base",
+    "save_weights": "pytorch.round.start_state",
     "Swarm": "pytorch.session",
     "Task": "pytorch.task",
     "train": "pytorch.train",

@@ -86,7 +86,7 @@ def test_a_killed_member_sends_the_same_bytes_as_an_uninterrupted_one(tmp_path, 
     expected = payloads(tmp_path / "steady", codec, monkeypatch)
     assert payloads(tmp_path / "killed", codec, monkeypatch, CRASHES) == expected
     if codec == "mask":
-        monkeypatch.setattr(ResidualStore, "decode", lambda *_: None)
+        monkeypatch.setattr(ResidualStore, "read", lambda *_: None)
         forgetful = payloads(tmp_path / "forgetful", codec, monkeypatch, CRASHES[:1])
         assert forgetful[0] == expected[0]
         assert forgetful[1] != expected[1]

@@ -6,7 +6,8 @@ import secrets
 import unicodedata
 from collections.abc import Iterable
 from dataclasses import asdict
-from typing import Annotated, Any
+from pathlib import Path
+from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 from msgspec import UNSET
@@ -50,12 +51,15 @@ from torchbft.runfile.runnable import (
     LARGE_RUN_RULE,
     check_readable,
 )
-from torchbft.storage.peer_keys import PeerKeys
+from torchbft.storage.peer_keys import WEIGHTS_FILE, PeerKeys
+
+if TYPE_CHECKING:
+    from torchbft.tensors.state import AgreedState
 
 DEFAULT_PORT = 7700
 RUN_OPTIONS = (
     *("title", "task", "private", "samples", "ledger", "disk_budget", "archive", "members"),
-    *("local", *asdict(RunOptions())),
+    *("local", "weights", "weights_dtype", *asdict(RunOptions())),
 )
 """Options that configure a new run, as opposed to this member."""
 
@@ -130,6 +134,17 @@ def init(
             " '*.running_*'. Repeat the option for several.",
         ),
     ] = None,
+    weights: Annotated[
+        Path | None,
+        typer.Option(
+            metavar="PATH",
+            help="Pin the initial weights: a safetensors file or a transformers model directory."
+            " The other members fetch them, so they can join with a model on the meta device.",
+        ),
+    ] = None,
+    weights_dtype: Annotated[
+        str, typer.Option(help="The members' parameter dtype, if it is not that of --weights.")
+    ] = "",
 ) -> None:
     """Create this member's keys, and a run file if there is none.
 
@@ -163,13 +178,16 @@ def init(
         is_large = members > DEFAULT_RULE_MEMBERS and not _given(context, ["rule"])
         if is_large and not run.is_gossip and run.aggregation.rule == DEFAULT_RULE:
             run = replace(run, aggregation=replace(run.aggregation, rule=LARGE_RUN_RULE))
-        run, is_runnable = _complete_run(replace(run, storage=storage), task)
+        run, start = _with_weights(replace(run, storage=storage), context, run_file.parent)
+        run, is_runnable = _complete_run(run, task)
     check_role(run, member)
     directory = run_file.parent / "peers" / name
     keys = PeerKeys.create(directory)
     member = new_member(name, keys.identity, keys.voting, validator=vote, **fields)
     write_atomic(directory / "member.toml", to_toml(member))
     if existing is None:
+        if start is not None:
+            start.save(directory / WEIGHTS_FILE)
         run = replace(run, members=(member,))
         run = run.signed(name, keys.identity) if is_runnable else run
         write_atomic(run_file, dump_run(run))
@@ -253,6 +271,27 @@ def _reject_run_options(context: typer.Context, run: RunSpec, where: str) -> Non
             where=where,
             hint=f"omit {options} to create only keys, or name another file for a new run",
         )
+
+
+def _with_weights(
+    run: RunSpec, context: typer.Context, directory: Path
+) -> tuple[RunSpec, AgreedState | None]:
+    """Pin the weights that the options name, and return the start state that they make."""
+    path, dtype = context.params["weights"], context.params["weights_dtype"]
+    if (path is not None and context.params["task"]) or (path is None and dtype):
+        raise ConfigError(
+            "--weights-dtype needs --weights" if path is None else "a task builds its own weights",
+            code="conflicting-options",
+            hint="use --weights for a training loop of your own, or --task for a Task",
+        )
+    if path is None:
+        return run, None
+    run.check_training()
+    with report_if_slow(f"hashing the weights of {path}"):
+        from torchbft.pytorch.start_weights import pin_weights
+
+        directory.mkdir(parents=True, exist_ok=True)
+        return pin_weights(run, Path(path), dtype, directory)
 
 
 def _complete_run(run: RunSpec, task: str) -> tuple[RunSpec, bool]:

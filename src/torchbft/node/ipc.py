@@ -53,6 +53,8 @@ class TrainerHello(wire.Wire, frozen=True, tag="hello"):
     """Trainer to node: the first message. Blob: the trainer's initial ``AgreedState``."""
 
     root: wire.Bytes32
+    has_weights: bool = True
+    """False if the blob has only the header, and the node must fetch the pinned start state."""
 
 
 class SubmitUpdate(wire.Wire, frozen=True, tag="submit"):

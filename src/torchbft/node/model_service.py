@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import logging
+from collections.abc import Callable
 
 from torchbft.node.context import NodeContext
 from torchbft.node.model_store import AppliedRound, ledger_fields
@@ -25,7 +26,8 @@ class ModelService:
         self._node, self._model, self._payloads = node, node.model, payloads
         self._pending: rounds.Advance | None = None
         """A round that was decided before the model was loaded."""
-        self.state_sync = StateSyncService(node, self.publish_state)
+        self._on_start: Callable[[], None] | None = None
+        self.state_sync = StateSyncService(node, self._on_adopted)
 
     def resume(self) -> None:
         """Load the newest readable checkpoint, if there is one."""
@@ -33,6 +35,15 @@ class ModelService:
         self._model.resume()
         for error in self._model.load_errors:
             self._node.notice(f"skipped an unreadable checkpoint: {error}", logging.WARNING)
+
+    def fetch_start(self, then: Callable[[], None]) -> None:
+        """Fetch the pinned start state for a trainer without weights. See ``publish_state``."""
+        self._on_start = then
+        self.publish_state()
+
+    def _on_adopted(self) -> None:
+        then, self._on_start = self._on_start or self.publish_state, None
+        then()
 
     def publish_state(self) -> None:
         """Report a state that was loaded, restored or fetched, and resume the work that needs it.
@@ -42,18 +53,21 @@ class ModelService:
         Raises:
             ConfigError: There is nobody to fetch it from.
         """
-        node, state = self._node, self._model.current()
+        node = self._node
         if (start_root := self._model.missing_start_root) is not None:
             others = tuple(name for name in node.control.endpoint.roster if name != node.me)
             if not others:
                 raise ConfigError(
-                    "the initial model differs from the run file's start_root, and there is no"
-                    " other member to fetch it from",
-                    hint="run torchbft admit run.toml --repin [--task file.py:Class]",
+                    "this member does not have the initial model of the run file's start_root, and"
+                    " there is no other member to fetch it from",
+                    hint=f"load the weights of {node.run.task.weights} into the model"
+                    if node.run.task.weights
+                    else "run torchbft admit run.toml --repin [--task file.py:Class]",
                     code="stale-start-root",
                 )
             self.state_sync.request(rounds.CatchUp(rounds.GENESIS_ROUND, start_root, others))
             return
+        state = self._model.current()
         node.data.limit(self._model.max_payload_bytes)
         node.effects.feed(rounds.StateAdvanced(Round(state.round - 1), state.root()))
         self._payloads.validate_all()

@@ -27,8 +27,10 @@ from torchbft.protocols.round.ledger.state import LedgerSummary
 from torchbft.storage.checkpoints import CheckpointStore
 from torchbft.storage.fsync import storage_error
 from torchbft.storage.payloads import PayloadStore
+from torchbft.storage.peer_keys import WEIGHTS_FILE
 from torchbft.tensors.advance import Advanced, LedgerFields, advance
 from torchbft.tensors.compression.reader import PayloadReader
+from torchbft.tensors.layout import StateLayout, first_difference
 from torchbft.tensors.pipeline import UpdatePipeline
 from torchbft.tensors.state import AgreedState
 from torchbft.tensors.state_file import START_FILE
@@ -91,6 +93,8 @@ class ModelStore:
         self._start: StoredState | None = None
         self._previous: AgreedState | None = None
         self._current: StoredState | None = None
+        self.expected: StateLayout | None = None
+        """The model of a trainer that has no weights."""
         self.load_errors: list[str] = []
         """One message for each saved state that could not be read."""
 
@@ -180,14 +184,36 @@ class ModelStore:
             is_start = self._run.task.start_root in ("", initial.root().hex())  # caches the root
             self._set_start(initial, self._start_path if is_start else self._own_start_path)
             return True
-        if initial.layout.architecture != self.state.layout.architecture:
-            raise ConfigError(
-                "the model's architecture differs from the one in this run's checkpoints",
-                hint="a new model needs a new run: change the seed in run.toml, sign it with"
-                " torchbft admit, and start again",
-                code="model-mismatch",
-            )
+        self._check_architecture(self.state.layout, initial.layout)
         return False
+
+    def expect(self, layout: StateLayout) -> bool:
+        """Like ``attach``, for a trainer without weights.
+
+        Unless this member has resumed or pinned the start state itself, it is not ``ready`` until
+        that has been fetched.
+        """
+        is_first, self.expected = self.state is None, layout
+        pinned = self._load(self._start_path.with_name(WEIGHTS_FILE)) if is_first else None
+        if pinned is not None and pinned.root().hex() == self._run.task.start_root:
+            self._check_architecture(pinned.layout, layout)
+            self._set_start(pinned, self._start_path)
+        elif self.state is not None:
+            self._check_architecture(self.state.layout, layout)
+        return is_first
+
+    def _check_architecture(self, agreed: StateLayout, own: StateLayout) -> None:
+        if own.architecture == agreed.architecture:
+            return
+        hint = (
+            "build the model whose weights the run pins, in the same dtype. To pin others, create a"
+            " new run with torchbft init --weights and --weights-dtype"
+            if self._run.task.weights
+            else "a new model needs a new run: change the seed in run.toml, sign it with torchbft"
+            " admit, and start again"
+        )
+        what = f"the model's architecture is not the run's: {first_difference(agreed, own)}"
+        raise ConfigError(what, hint=hint, code="model-mismatch")
 
     @property
     def missing_start_root(self) -> bytes | None:
@@ -197,7 +223,9 @@ class ModelStore:
         type of CPU.
         """
         named, state = self._run.task.start_root, self.state
-        if not named or state is None or state.round or state.root().hex() == named:
+        if state is None:
+            return bytes.fromhex(named) if named and self.expected else None
+        if not named or state.round or state.root().hex() == named:
             return None
         return bytes.fromhex(named)
 
@@ -257,6 +285,9 @@ class ModelStore:
         self._previous = None
 
     def _check_same_model(self, state: AgreedState) -> None:
+        if self.state is None and self.expected is not None:
+            self._check_architecture(state.layout, self.expected)
+            return
         if self.state is not None and state.layout.architecture != self.state.layout.architecture:
             raise HaltError(
                 "the model's architecture differs from the other members'",

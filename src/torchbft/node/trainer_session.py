@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import logging
 from dataclasses import replace
+from functools import partial
 
 from torchbft.node import ipc
 from torchbft.node.context import NodeContext
@@ -17,6 +18,7 @@ from torchbft.protocols.round.ledger.assignment import Assignment, sample_count,
 from torchbft.protocols.round.ledger.messages import derive_secret
 from torchbft.protocols.round.roles import interface as rounds
 from torchbft.storage.lock import DirectoryLock
+from torchbft.tensors import state_file
 from torchbft.tensors.state import AgreedState
 
 
@@ -82,7 +84,7 @@ class TrainerSession:
             return
         match message := delivery.message:
             case ipc.TrainerHello():
-                self._on_hello(delivery.view())
+                self._on_hello(delivery.view(), has_weights=message.has_weights)
             case ipc.SubmitUpdate():
                 self._on_update(message, delivery)
             case ipc.Abstain():
@@ -101,7 +103,7 @@ class TrainerSession:
             case ipc.Leave() if not lifecycle.is_over:
                 lifecycle.stop("this peer left")
 
-    def _on_hello(self, encoded: memoryview) -> None:
+    def _on_hello(self, encoded: memoryview, *, has_weights: bool) -> None:
         node = self._node
 
         def attached(is_first: bool) -> None:
@@ -114,9 +116,18 @@ class TrainerSession:
             self._model.publish_state()
             self._lifecycle.exit_when_idle()
 
-        node.effects.in_thread(
-            lambda: node.model.attach(AgreedState.decode(encoded, trusted=True)), attached
-        )
+        def expected(is_first: bool) -> None:
+            if node.model.ready:
+                attached(is_first)
+            else:
+                self._model.fetch_start(then=lambda: attached(True))
+
+        if has_weights:
+            decode = partial(AgreedState.decode, encoded, trusted=True)
+            node.effects.in_thread(lambda: node.model.attach(decode()), attached)
+        else:
+            layout = state_file.decode(encoded).header.layout
+            node.effects.in_thread(lambda: node.model.expect(layout), expected)
 
     def _on_update(self, message: ipc.SubmitUpdate, delivery: ipc.IpcDelivery) -> None:
         round_, payload = Round(message.round), delivery.view()

@@ -189,6 +189,12 @@ class Task(_Table, frozen=True):
     """The root of the initial model state, which depends on ``seed``."""
     start_checksum: str | msgspec.UnsetType = msgspec.UNSET
     """A digest of ``start_root`` and the settings that it depends on, to detect a stale root."""
+    weights: Annotated[str, msgspec.Meta(min_length=1, max_length=200)] | msgspec.UnsetType = (
+        msgspec.UNSET
+    )
+    """The name of the file that ``init --weights`` computed ``start_root`` from. Every member then
+    starts from those weights, whatever its own model holds. Needs version 3.
+    """
 
 
 class Ledger(_Table, frozen=True):

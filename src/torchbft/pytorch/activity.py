@@ -56,9 +56,12 @@ class ActivityHooks:
         self._saw_forward = self._saw_backward = False
         # Only the DDP wrapper is called by all ranks alike.
         modules = [model] if isinstance(model, DistributedDataParallel) else model.modules()
+        # A round must open before FSDP2's own hook gathers the weights.
         self._on_modules = {
             id(module): [
-                module.register_forward_pre_hook(_Hook(self._enter), with_kwargs=True),
+                module.register_forward_pre_hook(
+                    _Hook(self._enter), prepend=True, with_kwargs=True
+                ),
                 module.register_forward_hook(_Hook(self._exit), always_call=True),
             ]
             for module in modules

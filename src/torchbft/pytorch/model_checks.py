@@ -19,6 +19,7 @@ from torch.optim.lr_scheduler import LRScheduler
 from torchbft.primitives.errors import ConfigError, MisuseError
 from torchbft.pytorch.round.optimizer_state import hookable, max_abs, optimizer_chain
 from torchbft.pytorch.round.weight_copies import find_mirrors, has_modes, is_in_train_mode
+from torchbft.tensors.dtensors import local_values
 from torchbft.tensors.layout import FLOAT_DTYPES, INT_DTYPES
 
 MAX_WATCHED_VALUES = 1 << 16
@@ -36,6 +37,7 @@ def check_model(
     schedulers: Sequence[LRScheduler],
     *,
     is_followed: bool = False,
+    has_values: bool = True,
 ) -> None:
     """Check the state of a model, its optimizers and its schedulers, without copying the model.
 
@@ -47,10 +49,11 @@ def check_model(
         optimizers: Its inner optimizers.
         schedulers: Their learning-rate schedulers.
         is_followed: The optimizers' copies of the weights will follow the agreed model.
+        has_values: The model's own weights matter.
 
     Raises:
         MisuseError: A tensor is lazy, on the meta device, or of an unsupported dtype.
-        ConfigError: Anything else cannot work, such as a sparse, sharded or non-finite tensor.
+        ConfigError: Anything else cannot work, such as a sparse, flattened or non-finite tensor.
     """
     tensors = dict(_shared_tensors(model))
     for name, tensor in tensors.items():
@@ -65,7 +68,8 @@ def check_model(
             " to itself need a separate optimizer that is not passed to join",
             code="foreign-parameters",
         )
-    _check_values(tensors)
+    if has_values:
+        _check_values(tensors)
     of_optimizers = _optimizer_warnings(optimizers, schedulers, is_followed=is_followed)
     for warning in (*_model_warnings(model), *of_optimizers):
         _log.warning("%s", warning)
@@ -97,12 +101,12 @@ def _check_kind(name: str, tensor: Tensor) -> None:
             else "load the weights onto a real device before join, without CPU or disk offloading",
             code="uninitialized-tensor",
         )
-    if hasattr(tensor, "placements") or getattr(tensor, "_is_flat_param", False):
+    is_flat = getattr(tensor, "_is_flat_param", False) or hasattr(tensor, "_fsdp_flattened")
+    if is_flat or hasattr(tensor, "ds_id"):
         raise ConfigError(
-            f"tensor {name!r} is sharded across processes",
+            f"tensor {name!r} is flattened by FSDP1 or DeepSpeed, which hides its shape",
             where="join",
-            hint="each process needs the whole model: use DistributedDataParallel with"
-            " process_group= instead of FSDP or tensor parallelism",
+            hint="shard the model with torch.distributed.fsdp.fully_shard (FSDP2) instead",
             code="sharded-tensor",
         )
     if tensor.layout != torch.strided or tensor.is_nested:
@@ -128,12 +132,12 @@ def _check_kind(name: str, tensor: Tensor) -> None:
 
 
 def _check_values(tensors: dict[str, Tensor]) -> None:
-    weights = {t.data_ptr() for t in tensors.values() if isinstance(t, nn.Parameter)}
+    weights = {local_values(t).data_ptr() for t in tensors.values() if isinstance(t, nn.Parameter)}
     for name, tensor in tensors.items():
-        if not tensor.is_floating_point() or tensor.numel() == 0:
+        if not tensor.is_floating_point() or local_values(tensor).numel() == 0:
             continue
         is_buffer = not isinstance(tensor, nn.Parameter)
-        if is_buffer and tensor.data_ptr() in weights:
+        if is_buffer and local_values(tensor).data_ptr() in weights:
             raise ConfigError(
                 f"buffer {name!r} shares the memory of a parameter, but is averaged separately",
                 where="join",

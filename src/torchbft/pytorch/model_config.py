@@ -17,6 +17,7 @@ from torch import Tensor, nn
 
 from torchbft.primitives.errors import INPUT_ERRORS, DecodeError
 from torchbft.primitives.nesting import decode_json
+from torchbft.tensors.dtensors import local_values
 
 MODEL_CONFIG = "model_config.json"
 MAX_CONFIG_BYTES = 1 << 26
@@ -92,7 +93,8 @@ def _describe(model: Any) -> ModelConfig | None:
     if not hasattr(getattr(model, "config", None), "to_json_string"):
         return None
     config = json.loads(model.config.to_json_string())
-    config |= {"architectures": [type(model).__name__], "dtype": str(model.dtype).split(".")[-1]}
+    kind = type(model).__name__.removeprefix("FSDP")  # fully_shard swaps in a subclass
+    config |= {"architectures": [kind], "dtype": str(model.dtype).split(".")[-1]}
     files: dict[ConfigName, str] = {"config.json": _to_json(config)}
     if getattr(model, "generation_config", None) is not None:
         files["generation_config.json"] = model.generation_config.to_json_string()
@@ -111,13 +113,18 @@ def _describe_adapter(model: Any) -> ModelConfig:
             model, adapter_name=adapter, save_embedding_layers=False
         )
     tensors = model.state_dict()
-    by_address = {tensor.data_ptr(): name for name, tensor in tensors.items()}
+    by_address = {_address(tensor): name for name, tensor in tensors.items()}
     keys = {
-        prefix + key: by_address.get(tensor.data_ptr()) or _name_of_copy(key, tensor, tensors)
+        prefix + key: by_address.get(_address(tensor)) or _name_of_copy(key, tensor, tensors)
         for key, tensor in saved.items()
     }
     content = _to_json(config.to_dict() | {"inference_mode": True})
     return ModelConfig("peft", {"adapter_config.json": content}, keys, prefix)
+
+
+def _address(tensor: Tensor) -> int:
+    """Identify a tensor's memory. Rank 0's shard is never empty."""
+    return local_values(tensor).data_ptr()
 
 
 def _name_of_copy(key: str, copy: Tensor, tensors: dict[str, Tensor]) -> str:
@@ -125,7 +132,8 @@ def _name_of_copy(key: str, copy: Tensor, tensors: dict[str, Tensor]) -> str:
     names = [
         name
         for name, tensor in tensors.items()
-        if tensor.shape == copy.shape and torch.equal(tensor.cpu(), copy.cpu())
+        if tensor.shape == copy.shape
+        and torch.equal(local_values(tensor).cpu(), local_values(copy).cpu())
     ]
     if len(names) != 1:
         raise ValueError(f"peft computes {key!r} from other tensors when it saves")

@@ -21,7 +21,7 @@ import torch
 from torch import Tensor, nn
 
 from torchbft.node.features.credit import SCORE_JOB, ScoreRequest
-from torchbft.primitives.errors import DecodeError, StorageError
+from torchbft.primitives.errors import ConfigError, DecodeError, StorageError
 from torchbft.primitives.printable import printable_record
 from torchbft.primitives.runspec import RunSpec
 from torchbft.primitives.wire import decode
@@ -32,8 +32,9 @@ from torchbft.pytorch.data import Batch, Feed
 from torchbft.pytorch.extension import LossFunction, LossMeasure, TrainerExtension
 from torchbft.pytorch.jobs import JobLink, JobSteps
 from torchbft.pytorch.links.base import NodeLink
-from torchbft.pytorch.links.ddp import DdpLink
+from torchbft.pytorch.links.ranks import RankLink
 from torchbft.pytorch.round.local_round import standard_tensor_defaults
+from torchbft.pytorch.sharding.job_checks import is_sharded
 from torchbft.tensors.compression import get_codec
 from torchbft.tensors.compression.reader import PayloadReader
 from torchbft.tensors.layout import StateLayout, local_tensors
@@ -234,13 +235,20 @@ class ScoringExtension(TrainerExtension):
         """Register the job. In a DDP job rank 0 scores, with its usual batch size."""
         self._peer, self._warn = peer, warn
         self._batch_size = self._run.training.batch_size // ranks
-        node = link.node if isinstance(link, DdpLink) else link
+        node = link.node if isinstance(link, RankLink) else link
         self._jobs = node.jobs if isinstance(node, JobLink) else None
         if self._jobs is not None:
             self._jobs.register(SCORE_JOB, self._decline)
 
     def use(self, model: nn.Module, how: LossMeasure, initial_values: Mapping[str, Tensor]) -> None:
-        """Score from now on."""
+        """Score from now on. Raises ConfigError for a sharded model."""
+        if is_sharded(model):
+            raise ConfigError(
+                "a sharded model cannot score updates, because rank 0 scores alone",
+                where="swarm.score_with",
+                hint="remove the call: this member still trains and is paid, and the others score",
+                code="sharded-scoring",
+            )
         feed = Feed(how.dataset, self._batch_size, how.collate, peer=self._peer)
         if self._jobs is not None:
             scorer = UpdateScorer(self._run, model, how.loss, feed, initial_values)

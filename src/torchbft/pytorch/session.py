@@ -26,7 +26,6 @@ from typing import Any, Literal
 
 import torch
 from torch import Tensor, nn
-from torch.nn.parallel import DistributedDataParallel
 from torch.optim import Optimizer
 from torch.optim.lr_scheduler import LRScheduler
 from torch.utils.data import get_worker_info
@@ -38,8 +37,9 @@ from torchbft.pytorch.activity import ActivityHooks, TrainingObserver
 from torchbft.pytorch.data import Batch, MapStyle, part_of
 from torchbft.pytorch.data import check_dataset as check_dataset
 from torchbft.pytorch.extension import LossFunction, LossMeasure, TrainerExtension
-from torchbft.pytorch.links import connect, ddp
+from torchbft.pytorch.links import connect
 from torchbft.pytorch.links.base import NodeLink, RunOver, TrainerHook
+from torchbft.pytorch.links.ranks import RankLink
 from torchbft.pytorch.loading.member_data import MemberData, RoundReader
 from torchbft.pytorch.loading.prefetch import GuardedBatches, PrefetchGuard, reject_worker_process
 from torchbft.pytorch.loading.sampling import RoundBatchSampler
@@ -49,7 +49,10 @@ from torchbft.pytorch.notices import Notices
 from torchbft.pytorch.progress import Metrics, MetricsSink, ProgressBar
 from torchbft.pytorch.round.cycle import Measured, Reporters, RoundCycle
 from torchbft.pytorch.round.kept_state import follows_optimizers
-from torchbft.pytorch.round.local_round import LocalRound, initial_state
+from torchbft.pytorch.round.local_round import LocalRound
+from torchbft.pytorch.round.start_state import materialize_, offered_state
+from torchbft.pytorch.sharding.job_checks import check_job, data_share, unwrap
+from torchbft.pytorch.sharding.ranks import Ranks
 from torchbft.runfile.weaknesses import known_weaknesses
 from torchbft.tensors.layout import StateLayout
 from torchbft.tensors.state import AgreedState
@@ -80,7 +83,7 @@ class Swarm:
         private: Whether the member trains on its own data. Must match the run's data mode.
         peer: The member's name.
         hook: Alters batches and updates, to simulate an attacker.
-        share: (rank, world size) of this process within the member.
+        share: (index, count) of this process among the member's that train on different samples.
         folder: The member's directory, where scheduler state is saved. If it is None, waits and the
             end of the run are not logged, since the caller is assumed to display them.
         progress: As for ``join``.
@@ -90,6 +93,8 @@ class Swarm:
             Defaults to ``folder``.
         local_round: Creates the object that turns a round's steps into an update.
         member_data: Creates the object that reads a round's batches.
+        extensions: The features' parts. By default they are created from the run.
+        ranks: The member's processes, if it has several. Only rank 0 opens ``link``.
 
     Attributes:
         run: The run's settings.
@@ -146,30 +151,29 @@ class Swarm:
         local_round: Callable[..., LocalRound] = LocalRound,
         member_data: Callable[..., MemberData] = MemberData,
         extensions: Sequence[TrainerExtension] | None = None,
+        ranks: Ranks | None = None,
     ) -> None:
-        self.run, self.peer, self.private = run, peer, private
-        self.model = model.module if isinstance(model, DistributedDataParallel) else model
-        self._hook, self._share = hook, share
+        self.run, self.peer, self.private, self.model = run, peer, private, unwrap(model)
+        self._hook, self._ranks = hook, ranks or Ranks()
         self._loop_style: Literal["", "batches", "step"] = ""
         self._looping, self._thread = False, threading.get_ident()
         self._sampler: RoundBatchSampler | None = None
-        is_first = share[0] == 0
+        ranks = self._ranks
+        is_first = ranks.is_first if ranks.size > 1 else share[0] == 0
         self._notices = Notices(run, peer, folder, WAIT_SECONDS, quiet=not is_first)
         for weakness in known_weaknesses(run) if is_first else ():
             self._notices.once(f"warning: {weakness}")
         with ExitStack() as on_failure:
             if not callable(link):
                 on_failure.callback(link.leave)
-            _check_data_mode(run, private)
-            if not replayable:
-                check_without(run, "plain_loop")
-            part_of((), run.training.batch_size, *share)  # raises unless ranks share evenly
-            check_model(self.model, optimizers, schedulers, is_followed=follows_optimizers(run))
-            initial = initial_state(self.model, run, folder if folder and folder.is_dir() else None)
+            _check_run(run, private, share, replayable=replayable)
+            initial = self._offer(model, optimizers, schedulers, folder)
             # Before LocalRound: the round must open before its optimizer hooks read gradients.
             self._opener = _RoundOpener(self._open, self.model, self._notices.once)
             self._hooks = ActivityHooks(model, optimizers, self._opener)
             on_failure.callback(self._hooks.remove)
+            # Only rank 0 could read the file, and all ranks must take equal scheduler steps.
+            is_alone = share == (0, 1) and ranks.size == 1
             self._work = local_round(
                 self.model,
                 optimizers,
@@ -177,21 +181,22 @@ class Swarm:
                 run,
                 start=initial,
                 hook=hook,
-                # Only rank 0 could read the file, and all ranks must take equal scheduler steps.
-                cadence_path=folder / SCHEDULER_CADENCE_FILE
-                if folder and share == (0, 1)
-                else None,
+                cadence_path=folder / SCHEDULER_CADENCE_FILE if folder and is_alone else None,
                 residual_folder=residual_folder or folder,
+                **({"ranks": ranks} if ranks.size > 1 else {}),
             )
-            sink = MetricsSink(metrics if is_first else None)
-            on_failure.callback(sink.close)
-            if callable(link):
-                link = link(initial.layout)
-                on_failure.callback(link.leave)
+            with ranks.together():
+                sink = MetricsSink(metrics if is_first else None)
+                on_failure.callback(sink.close)
+                if callable(link) and ranks.is_first:
+                    link = link(initial.layout)
+                    on_failure.callback(link.leave)
+            if ranks.size > 1 or callable(link):
+                link = RankLink(None if callable(link) else link, ranks, self._work.splits)
             with self._notices.waiting():
                 state = link.start(initial)
             del initial
-            self._work.restore(link.broadcast if isinstance(link, ddp.DdpLink) else None)
+            self._work.restore()
             bar = ProgressBar(run.training.rounds, progress if is_first else False)
             reporters = Reporters(self._notices, bar, sink)
             self._cycle = self._opener.cycle = RoundCycle(
@@ -204,9 +209,29 @@ class Swarm:
             extension.attach(link, peer, share[1], self._notices.once)
         atexit.register(self.leave)
 
+    def _offer(
+        self,
+        model: nn.Module,
+        optimizers: Sequence[Optimizer],
+        schedulers: Sequence[LRScheduler],
+        folder: Path | None,
+    ) -> AgreedState:
+        """Check the model on every rank, and return the state that it starts from."""
+        run, ranks = self.run, self._ranks
+        with ranks.together():
+            has_weights = materialize_(self.model, run)
+            has_values, is_followed = has_weights and not run.task.weights, follows_optimizers(run)
+            check_model(
+                self.model, optimizers, schedulers, is_followed=is_followed, has_values=has_values
+            )
+        has_weights = not ranks.any([not has_weights])[0]
+        check_job(model, ranks, has_values=has_weights and not run.task.weights)
+        directory = folder if folder and folder.is_dir() else None
+        return offered_state(self.model, run, ranks, directory, has_weights=has_weights)
+
     @property
     def state(self) -> AgreedState:
-        """The latest agreed state."""
+        """The latest agreed state. With a sharded model, only rank 0 can read its tensors."""
         return self._cycle.state
 
     @property
@@ -419,7 +444,7 @@ class Swarm:
 
         Raises:
             MisuseError: ``loss_fn`` is not callable, or the dataset is not map-style.
-            ConfigError: The dataset is empty.
+            ConfigError: The dataset is empty, or the model is sharded.
         """
         with self._leaving_on_error():
             how = LossMeasure(loss_fn, dataset, collate_fn)
@@ -438,7 +463,7 @@ class Swarm:
         """Vote to end the run early; it ends once n - f members have voted. Does not block.
 
         Keep looping: every member's loop then ends with the final model. A member that leaves
-        after voting first waits up to a minute for the other votes. Under DDP, call it on all
+        after voting first waits up to a minute for the other votes. In a job, call it on all
         ranks.
 
         Raises:
@@ -610,6 +635,7 @@ def join(
     name: str | None = None,
     progress: bool | None = None,
     metrics: Metrics | None = None,
+    data_parallel: tuple[int, int] | None = None,
 ) -> Swarm:
     """Join a run: start this member's node and load the agreed weights into ``model``.
 
@@ -619,18 +645,22 @@ def join(
 
     Args:
         run: Path of the run file. With ``link``, also a ``RunSpec``.
-        model: The model, or its ``DistributedDataParallel`` wrapper. Its architecture must be the
-            same at every member.
+        model: The model, or its ``DistributedDataParallel`` wrapper. It may be sharded with FSDP2
+            or tensor parallelism. Its architecture must be the same at every member. If the run
+            pins its initial weights, it may be on the meta device.
         optimizer: The inner optimizer, or several.
         scheduler: A learning-rate scheduler, or several. They are advanced to the agreed step.
         private: Train on this member's own data. Must match the run file's data mode.
-        process_group: Makes a DDP job one member. Every rank calls ``join``.
+        process_group: Makes a DDP or sharded job one member. Every rank calls ``join``, and only
+            rank 0 needs the member's directory.
         link: A node to use instead of starting one, such as a ``SoloNode``.
         folder: The member's directory; by default the one in ``peers`` beside the run file.
         name: The member's name, if ``peers`` holds several.
         progress: Show a progress bar on stderr. By default only on a terminal.
         metrics: Receives each round's metrics: a TensorBoard ``SummaryWriter``, a log directory, or
             a callable that takes a dict.
+        data_parallel: (index, count) of this process among those that train on different samples.
+            By default they are the ranks of DDP or of FSDP2's mesh.
 
     Returns:
         The session. Loop over ``Swarm.batches``, or call ``Swarm.step`` from your own loop.
@@ -639,7 +669,7 @@ def join(
         ConfigError: The run file, keys, port, model or optimizer do not fit.
         MisuseError: ``model`` is not a module, or has lazy, meta or unsupported tensors.
         StorageError: Another node uses the member's directory.
-        HaltError: The node exited before it joined.
+        HaltError: The node exited before it joined, or another rank did.
 
     Example:
         This runs one member inside the process. In a real run, pass ``"run.toml"`` and no ``link``.
@@ -665,24 +695,28 @@ def join(
             hint="put several modules into one nn.ModuleDict",
             code="not-a-module",
         )
-    spec = run if isinstance(run, RunSpec) else load_run(Path(run))
-    spawns = link is None and ddp.is_first(process_group)
-    directory = connect.member_directory(run, folder, name) if spawns else None
+    ranks, directory = Ranks(process_group), None
 
     def open_link(layout: StateLayout) -> NodeLink:
-        node = link
-        if directory is not None:
-            connect.check_member(spec, directory)
-            node = connect.connect(run, directory)
-            on_failure.callback(connect.stop_node, node)
-        if process_group is not None:
-            return ddp.DdpLink(node, process_group, layout)
-        assert node is not None
+        if link is not None:
+            return link
+        assert directory is not None
+        connect.check_member(spec, directory)
+        node = connect.connect(run, directory)
+        on_failure.callback(connect.stop_node, node)
         return node
 
     with ExitStack() as on_failure:
         if link is not None:
             on_failure.callback(link.leave)
+        with ranks.together():
+            spec = run if isinstance(run, RunSpec) else load_run(Path(run))
+            if link is not None and not ranks.is_first:
+                raise MisuseError(
+                    "pass link= on rank 0 and on no other rank", where="process_group"
+                )
+            if link is None and ranks.is_first:
+                directory = connect.member_directory(run, folder, name)
         swarm = Swarm(
             spec,
             open_link,
@@ -690,11 +724,12 @@ def join(
             _as_tuple(optimizer),
             _as_tuple(scheduler),
             private=private,
-            peer=directory.name if directory is not None else name or "",
-            share=(0, 1) if process_group is None else (process_group.rank(), process_group.size()),
+            peer=ranks.broadcast(directory.name if directory is not None else name or ""),
+            share=data_parallel or data_share(model, ranks),
             folder=directory,
             progress=progress,
             metrics=metrics,
+            ranks=ranks,
         )
         on_failure.pop_all()
     if directory is not None:
@@ -708,7 +743,7 @@ def _as_tuple(value: Any) -> tuple[Any, ...]:
     return tuple(value) if isinstance(value, list | tuple) else (value,)
 
 
-def _check_data_mode(run: RunSpec, private: bool) -> None:
+def _check_run(run: RunSpec, private: bool, share: tuple[int, int], *, replayable: bool) -> None:
     if private != (run.data.mode == "private"):
         raise ConfigError(
             f"the run's data mode is {run.data.mode!r}, but private={private}",
@@ -716,6 +751,12 @@ def _check_data_mode(run: RunSpec, private: bool) -> None:
             hint="pass private=True only in runs where each member trains on its own data",
             code="data-mode-mismatch",
         )
+    if not replayable:
+        check_without(run, "plain_loop")
+    if not 0 <= share[0] < share[1]:
+        what = f"must be (index, count) with 0 <= index < count, got {share}"
+        raise ConfigError(what, where="data_parallel", code="out-of-range")
+    part_of((), run.training.batch_size, *share)  # raises unless ranks share evenly
 
 
 HABITS = SCHEDULER_CADENCE_FILE  # released name

@@ -29,6 +29,7 @@ from torchbft.protocols.fingerprints import mismatch_warning
 from torchbft.protocols.round.roles.machine import MAX_VOID_STREAK
 from torchbft.pytorch.data import permutation, round_samples
 from torchbft.pytorch.links.base import RoundOutcome, RoundStart, RunOver
+from torchbft.pytorch.sharding.state_shard import StateShard
 from torchbft.tensors.advance import LedgerFields, advance
 from torchbft.tensors.compression.presets import with_codec_preset
 from torchbft.tensors.compression.reader import PayloadReader
@@ -180,7 +181,11 @@ class LocalSwarm:
         self._initial[peer] = initial
         self._wait(lambda: self.active <= self._initial.keys())
         if self._state is None:
-            self._state = self._initial[min(self._initial)]
+            offers = (self._initial[name] for name in sorted(self._initial))
+            self._state = next((x for x in offers if not isinstance(x, StateShard)), None)
+        if self._state is None:
+            what, hint = "no member has the initial weights", "pass them as resume=..."
+            raise MisuseError(what, hint=hint, code="uninitialized-tensor")
         if self._state.layout.architecture != initial.layout.architecture:
             raise MisuseError(
                 f"the model of {peer} differs from the others'", code="model-mismatch"

@@ -210,6 +210,13 @@ def _idle(run: RunSpec) -> str:
 _SETTINGS = (
     Feature("local", "training.local", lambda run: bool(run.training.local), min_version=3),
     Feature("adaptive_outer", "outer.adaptive", lambda run: run.outer.adaptive, min_version=3),
+    Feature(
+        "pinned_weights",
+        "task.weights (--weights)",
+        lambda run: bool(run.task.weights),
+        min_version=3,
+        check=tables.check_weights,
+    ),
     Feature("private_data", "private data", lambda run: run.data.mode == "private"),
     Feature(
         "plain_loop",

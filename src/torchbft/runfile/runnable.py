@@ -190,7 +190,8 @@ def start_checksum(run: RunSpec) -> str:
         except PreconditionError as error:
             where = "aggregation.rule"
             raise ConfigError(error.what, code=error.code, where=where, hint=error.hint) from None
-    inputs = (run.seed, run.version, rule_state, run.task.digest, run.task.start_root)
+    seed = "" if run.task.weights else run.seed  # which draws a task's weights
+    inputs = (seed, run.version, rule_state, run.task.digest, run.task.start_root)
     optional = ["exact"] * run.is_exact + [f"local/{x}" for x in run.training.local_patterns]
     return sha256("run/start", wire.encode((*inputs, *optional))).hex()
 
@@ -203,6 +204,13 @@ def has_stale_start_root(run: RunSpec) -> bool:
 
 def stale_start_root_error(run: RunSpec) -> ConfigError:
     """Return the error for a start root that no member's initial model can have."""
+    if run.task.weights:
+        return ConfigError(
+            "is out of date: the version, rule or local tensors have changed since",
+            code="stale-start-root",
+            where="task.start_root",
+            hint="undo that change, or create the run again with torchbft init --weights",
+        )
     return ConfigError(
         "is out of date: the seed, version, rule, task or audit.exact has changed since",
         code="stale-start-root",

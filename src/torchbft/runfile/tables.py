@@ -18,6 +18,13 @@ MIN_ANCHORS_PER_TIMEOUT = 4
 """So that a few checkpoints that fail do not close the contract."""
 
 
+def check_weights(run: RunSpec) -> None:
+    """Raise ConfigError unless a run with ``task.weights`` has their root, and no task."""
+    if run.task.digest or not run.task.start_root:
+        what = "task.weights needs task.start_root, and excludes task.digest"
+        raise _invalid(what, "create the run with torchbft init --weights", code="bad-weights")
+
+
 def check_stake(run: RunSpec) -> None:
     """Raise ConfigError if a run's ``[stake]`` table does not fit it."""
     stake, credit = run.stake, run.scoring

@@ -22,6 +22,8 @@ from torchbft.storage.keystore import (
 
 KEY_FILES = ("identity.key", VOTING_KEY, "secret.key")
 """The key files of a peer directory, in the order of the fields of ``PeerKeys``."""
+WEIGHTS_FILE = "weights.safetensors"
+"""The start state that ``init --weights`` leaves beside the keys of the member that pins it."""
 
 
 @dataclass(frozen=True)

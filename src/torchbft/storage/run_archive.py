@@ -30,6 +30,7 @@ NOT_ARCHIVED = (
     "starting",
     "node.log",
     "trainer.log",
+    "weights.safetensors",
     RUN_ID_FILE,
     ARCHIVE_DIR,
 )

@@ -7,7 +7,8 @@ Tensors are sorted by name and flattened into three groups:
 * Integer and bool buffers, as int64, including scalars such as ``num_batches_tracked``.
 
 Tied weights are stored once, under the smallest of their names. The prefix that ``torch.compile``
-adds to names is removed. Buffers with ``persistent=False`` are ignored.
+adds to names is removed, and in version 3 that of activation checkpointing. Buffers with
+``persistent=False`` are ignored. A sharded tensor counts with its whole shape.
 
 A version 1 layout stores every tensor. A version 2 layout records a digest of each tensor's initial
 values and may omit tensors from the flat groups by listing them as ``frozen``. The layout of an
@@ -36,6 +37,7 @@ from torch.nn.parameter import is_lazy
 
 from torchbft.primitives.digests import blake3_digest
 from torchbft.primitives.errors import DecodeError, MisuseError
+from torchbft.tensors.dtensors import is_dtensor, reshard
 from torchbft.tensors.workspace import lazy_zeros
 
 Kind = Literal["parameter", "float_buffer", "int_buffer"]
@@ -61,6 +63,8 @@ INT_DTYPES = {
     "uint8": torch.uint8,
     "bool": torch.bool,
 }
+
+_COMPILED, _CHECKPOINTED = "_orig_mod", "_checkpoint_wrapped_module"
 
 MAX_TENSORS = 1 << 16
 """Limit on the names in an untrusted layout: ten times as many as the largest public models have.
@@ -156,8 +160,16 @@ class StateLayout:
     idle: bytes = field(default=b"", repr=False)
 
     @staticmethod
-    def from_module(model: nn.Module, local: tuple[str, ...] = ()) -> StateLayout:
+    def from_module(
+        model: nn.Module,
+        local: tuple[str, ...] = (),
+        *,
+        version: int = 2,
+        allows_meta: bool = False,
+    ) -> StateLayout:
         """Return the layout of ``model``, which stores every tensor but the ``local`` ones.
+
+        The format ``version`` decides the names. ``allows_meta`` accepts the meta device.
 
         Raises:
             MisuseError: A tensor is lazy, on the meta device, or has an unsupported dtype.
@@ -165,8 +177,9 @@ class StateLayout:
         first: dict[tuple[object, ...], str] = {}
         specs: list[TensorSpec] = []
         aliases: list[tuple[str, str]] = []
-        for name, (tensor, owner) in sorted(_shared_tensors(model, local).items()):
-            place = _tie_key(name, tensor, owner)
+        for name, (tensor, owner) in sorted(_shared_tensors(model, local, version).items()):
+            is_meta = allows_meta and tensor.is_meta
+            place = (id(tensor), id(owner)) if is_meta else _tie_key(name, tensor, owner)
             if place in first:
                 aliases.append((name, first[place]))
                 continue
@@ -285,13 +298,14 @@ class StateLayout:
         ]
         mean_V = [i for mean, _ in pairs for i in range(mean.start, mean.stop)]
         variance_V = [i for _, variance in pairs for i in range(variance.start, variance.stop)]
-        return torch.tensor(mean_V, dtype=torch.int64), torch.tensor(variance_V, dtype=torch.int64)
+        both_2V = torch.tensor([mean_V, variance_V], dtype=torch.int64, device="cpu")
+        return both_2V[0], both_2V[1]
 
     @cached_property
     def integer_limits(self) -> tuple[Tensor, Tensor]:
         """The minimum and the maximum that each integer buffer value can hold, as int64 (I,)."""
-        low_I = torch.zeros(self.int_buffer_count, dtype=torch.int64)
-        high_I = torch.ones(self.int_buffer_count, dtype=torch.int64)
+        low_I = torch.zeros(self.int_buffer_count, dtype=torch.int64, device="cpu")
+        high_I = torch.ones(self.int_buffer_count, dtype=torch.int64, device="cpu")
         for spec, place in self.group("int_buffer"):
             low_I[place], high_I[place] = spec.integer_range
         return low_I, high_I
@@ -344,15 +358,24 @@ class StateLayout:
         Raises:
             MisuseError: The model has a different layout.
         """
-        found = StateLayout.from_module(model, self.local)
+        version = 2 if self._names_wrappers else 3
+        found = StateLayout.from_module(model, self.local, version=version)
         if found != self.architecture:
             raise MisuseError(
-                "the model differs from the agreed layout:"
-                f" {_first_difference(self.architecture, found)}",
+                f"the model differs from the agreed layout: {first_difference(self, found)}",
                 code="layout-mismatch",
                 hint="build the model exactly as when it joined the run",
             )
-        return {name: tensor for name, (tensor, _) in _shared_tensors(model, self.local).items()}
+        return self.find(model)
+
+    def find(self, model: nn.Module) -> dict[str, Tensor]:
+        """Like ``tensors_of``, but without checking the model."""
+        found = _shared_tensors(model, self.local, 2 if self._names_wrappers else 3)
+        return {name: tensor for name, (tensor, _) in found.items()}
+
+    @cached_property
+    def _names_wrappers(self) -> bool:
+        return any(_CHECKPOINTED in name for name in (*self.specs, *dict(self.aliases)))
 
     def flatten(self, model: nn.Module) -> FlatModel:
         """Copy the stored tensors of ``model`` to flat CPU tensors.
@@ -386,26 +409,34 @@ class StateLayout:
 
 
 @lru_cache(maxsize=1 << 16)
-def _is_match(name: str, patterns: tuple[str, ...]) -> bool:
+def is_local_name(name: str, patterns: tuple[str, ...]) -> bool:
+    """Return whether a tensor's name, or that of a module above it, matches a pattern."""
     return any(fnmatchcase(name, each) or fnmatchcase(name, f"{each}.*") for each in patterns)
 
 
 def local_tensors(model: nn.Module, patterns: tuple[str, ...]) -> dict[str, Tensor]:
     """Return the tensors whose name or module matches a pattern, under all of their names."""
-    named = {name: tensor for name, (tensor, _) in _named_tensors(model).items()}
-    matched = {id(tensor) for name, tensor in named.items() if _is_match(name, patterns)}
+    named = named_tensors(model)
+    matched = {id(tensor) for name, tensor in named.items() if is_local_name(name, patterns)}
     return {name: tensor for name, tensor in named.items() if id(tensor) in matched}
 
 
+def named_tensors(model: nn.Module) -> dict[str, Tensor]:
+    """Return every persistent tensor under all of its version 3 names."""
+    return {name: tensor for name, (tensor, _) in _named_tensors(model, 3).items()}
+
+
 def _shared_tensors(
-    model: nn.Module, local: tuple[str, ...]
+    model: nn.Module, local: tuple[str, ...], version: int
 ) -> dict[str, tuple[Tensor, nn.Module | None]]:
     left_out = local_tensors(model, local) if local else ()
-    return {name: found for name, found in _named_tensors(model).items() if name not in left_out}
+    named = _named_tensors(model, version)
+    return {name: found for name, found in named.items() if name not in left_out}
 
 
-def _named_tensors(model: nn.Module) -> dict[str, tuple[Tensor, nn.Module | None]]:
+def _named_tensors(model: nn.Module, version: int) -> dict[str, tuple[Tensor, nn.Module | None]]:
     """Map every name of a persistent tensor to the tensor and, for a buffer, its module."""
+    reshard(model)
     found: dict[str, tuple[Tensor, nn.Module | None]] = {}
     for prefix, module in model.named_modules(remove_duplicate=False):
         unsaved = module._non_persistent_buffers_set
@@ -415,15 +446,16 @@ def _named_tensors(model: nn.Module) -> dict[str, tuple[Tensor, nn.Module | None
         ]
         for name, tensor, owner in owned:
             if tensor is not None:
-                full = _without_wrappers(f"{prefix}.{name}" if prefix else name)
+                full = _without_wrappers(f"{prefix}.{name}" if prefix else name, version)
                 if full in found and found[full][0] is not tensor:
                     raise MisuseError(f"two tensors are named {full!r}", code="unsupported-tensor")
                 found[full] = (tensor, owner)
     return found
 
 
-def _without_wrappers(name: str) -> str:
-    return ".".join(part for part in name.split(".") if part != "_orig_mod")
+def _without_wrappers(name: str, version: int) -> str:
+    wrappers = (_COMPILED, _CHECKPOINTED) if version > 2 else (_COMPILED,)
+    return ".".join(part for part in name.split(".") if part not in wrappers)
 
 
 def _tie_key(name: str, tensor: Tensor, owner: nn.Module | None) -> tuple[object, ...]:
@@ -439,6 +471,8 @@ def _tie_key(name: str, tensor: Tensor, owner: nn.Module | None) -> tuple[object
         )
     if tensor.numel() == 0:
         return (name,)
+    if is_dtensor(tensor):  # the addresses of empty shards are all equal
+        return id(tensor), id(owner)
     where = (tensor.device, tensor.untyped_storage().data_ptr(), tensor.storage_offset())
     return (*where, tensor.shape, tensor.stride(), tensor.dtype, id(owner))
 
@@ -467,12 +501,15 @@ def _validate_spec(spec: TensorSpec) -> None:
         raise DecodeError(f"tensor {shown} has an invalid shape")
 
 
-def _first_difference(agreed: StateLayout, found: StateLayout) -> str:
-    for ours, theirs in zip(agreed.tensors, found.tensors, strict=False):
-        if ours != theirs:
-            return f"{ours.name} {ours.dtype}{list(ours.shape)} is now {theirs.name} " + (
-                f"{theirs.dtype}{list(theirs.shape)}"
-            )
-    if len(agreed.tensors) != len(found.tensors):
-        return f"{len(agreed.tensors)} tensors are now {len(found.tensors)}"
+def first_difference(agreed: StateLayout, found: StateLayout) -> str:
+    """Describe how the architecture of a model, ``found``, differs from the agreed one."""
+
+    def describe(spec: TensorSpec | None) -> str:
+        return (
+            f"a {spec.dtype}{list(spec.shape)} {spec.kind.replace('_', ' ')}" if spec else "absent"
+        )
+
+    for name in sorted({*agreed.specs, *found.specs}):
+        if (ours := agreed.specs.get(name)) != (theirs := found.specs.get(name)):
+            return f"{name[:80]} is {describe(theirs)} here, but {describe(ours)} in the run"
     return "the tied weights differ"

@@ -15,7 +15,7 @@ from __future__ import annotations
 
 import os
 import tempfile
-from collections.abc import Collection, Iterator, Mapping
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from functools import cached_property
@@ -53,11 +53,17 @@ MAX_STATE_BYTES = 1 << 40
 _VALUES_KEY = blake3_digest("state/values")
 
 
-def values_digest(tensor: Tensor, dtype: torch.dtype) -> bytes:
-    """Return the 32-byte digest of a tensor's values as ``dtype``, for a tensor on any device."""
-    digest = blake3(key=_VALUES_KEY)
-    for block in stream(tensor, dtype):
-        digest.update(block)
+def values_hasher() -> blake3:
+    """Return a hasher that, given a tensor's bytes, computes its ``values_digest``."""
+    return blake3(key=_VALUES_KEY)
+
+
+def values_digest(tensor: Tensor | Iterable[Tensor], dtype: torch.dtype) -> bytes:
+    """Return the 32-byte digest of the values of a tensor, or of its blocks, as ``dtype``."""
+    digest = values_hasher()
+    for part in [tensor] if isinstance(tensor, Tensor) else tensor:
+        for block in stream(part, dtype):
+            digest.update(block)
     return digest.digest()
 
 
@@ -150,11 +156,12 @@ class AgreedState:
             MisuseError: A tensor is lazy, on the meta device, or has an unsupported dtype.
             StorageError: The snapshot cannot be written.
         """
-        layout = StateLayout.from_module(model, local if version > 2 else ())
+        layout = StateLayout.from_module(model, local if version > 2 else (), version=version)
         if version > 1:
             layout = replace(layout, format_version=version)
             header = StateHeader(layout, (0, 0, 0, 0), membership_digest, credit_digest)
-            return _snapshot(model, header, list(rule.init(0)) if rule else [], directory)
+            live = layout.tensors_of(model)
+            return snapshot(header, lambda name: [live[name]], frozen_names(live), rule, directory)
         flat = layout.flatten(model)
         return AgreedState(
             layout,
@@ -490,21 +497,46 @@ def _from_content(
     return replace(state, initial_values={**initial_values, **stored, **content.frozen})
 
 
-def _snapshot(
-    model: nn.Module, header: StateHeader, rule_keys: list[str], directory: Path | None
+def frozen_names(tensors: Mapping[str, Tensor]) -> set[str]:
+    """Return the names of the parameters that do not require a gradient."""
+    return {n for n, t in tensors.items() if isinstance(t, nn.Parameter) and not t.requires_grad}
+
+
+def snapshot(
+    header: StateHeader,
+    blocks_of: Callable[[str], Iterable[Tensor]],
+    frozen: Collection[str],
+    rule: Rule | None,
+    directory: Path | None,
 ) -> AgreedState:
-    """Stream the model into a version 2 start state on disk, without a copy in memory."""
-    whole, live = header.layout, header.layout.tensors_of(model)
-    digests = tuple(_digest_of(spec, live[spec.name]) for spec in whole.tensors)
-    frozen = {n for n, t in live.items() if isinstance(t, nn.Parameter) and not t.requires_grad}
+    """Stream a model into a start state of version 2 or later on disk, without a copy in memory.
+
+    Args:
+        header: Has the model's layout, with its ``format_version``.
+        blocks_of: Returns the consecutive values of a tensor. It is called twice for each.
+        frozen: The tensors that the flat groups omit.
+        rule: The aggregation rule, whose initial state is included.
+        directory: See ``AgreedState.initial``.
+
+    Raises:
+        StorageError: The snapshot cannot be written.
+    """
+
+    def blocks(*specs: TensorSpec) -> Iterator[Tensor]:
+        return (block for spec in specs for block in blocks_of(spec.name))
+
+    whole = header.layout
+    digests = tuple(values_digest(blocks(s), AGREED_DTYPES[s.kind]) for s in whole.tensors)
     layout = replace(whole, initial_digests=digests).select(whole.specs.keys() - frozen)
     entries = {
-        state_file.FROZEN + spec.name: TensorEntry.of(live[spec.name]) for spec in layout.frozen
+        state_file.FROZEN + spec.name: TensorEntry(spec.torch_dtype, spec.shape, blocks(spec))
+        for spec in layout.frozen
     }
     for name, (kind, dtype) in zip(FIXED_TENSORS, AGREED_DTYPES.items(), strict=False):
-        parts = [live[spec.name] for spec, _ in layout.group(kind)]
-        entries[name] = TensorEntry(dtype, (layout.count(kind),), parts)
-    for name in (FIXED_TENSORS[-1], *(state_file.RULE + key for key in rule_keys)):
+        specs = (spec for spec, _ in layout.group(kind))
+        entries[name] = TensorEntry(dtype, (layout.count(kind),), blocks(*specs))
+    rule_names = [state_file.RULE + key for key in (rule.init(0) if rule else ())]
+    for name in (FIXED_TENSORS[-1], *rule_names):
         entries[name] = TensorEntry.of(lazy_zeros(layout.parameter_count))
     try:
         with tempfile.TemporaryFile(dir=directory) as file:

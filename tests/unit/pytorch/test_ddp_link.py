@@ -18,9 +18,9 @@ from torch.utils.data import DataLoader, TensorDataset
 
 import torchbft
 from torchbft.primitives.runspec import RunSpec
-from torchbft.pytorch.links.ddp import DdpLink
 from torchbft.pytorch.round import state_files
 from torchbft.pytorch.session import Swarm
+from torchbft.pytorch.sharding.ranks import Ranks
 from torchbft.pytorch.solo import SoloNode, local_run
 from torchbft.tensors.layout import StateLayout
 from torchbft.tensors.state import AgreedState
@@ -164,9 +164,12 @@ def restarting_rank(rank: int, folder: Path, points: TensorDataset, run: RunSpec
         model = DistributedDataParallel(build(seed=5))
         optimizer = torch.optim.AdamW(model.parameters(), lr=0.1)
         node = SoloNode(run, resume=resume) if rank == 0 else None
-        link = DdpLink(node, dist.group.WORLD, StateLayout.from_module(model.module))
-        options = {"share": (rank, 2), "residual_folder": folder if rank == 0 else None}
-        with Swarm(run, link, model, [optimizer], private=True, **options) as swarm:
+        options = {
+            "share": (rank, 2),
+            "ranks": Ranks(dist.group.WORLD),
+            "residual_folder": folder if rank == 0 else None,
+        }
+        with Swarm(run, lambda _: node, model, [optimizer], private=True, **options) as swarm:
             while swarm.begin() and swarm.round < until:
                 x, y = points[rank::2]
                 optimizer.zero_grad()
@@ -175,7 +178,6 @@ def restarting_rank(rank: int, folder: Path, points: TensorDataset, run: RunSpec
                 swarm.step()
         return swarm.state
 
-    state_files.SHARED_BYTES = 256
     assert session(4).root() == session(4, session(2)).root()
     dist.destroy_process_group()
 
@@ -188,9 +190,12 @@ def sharded_rank(rank: int, folder: Path, points: TensorDataset, run: RunSpec) -
     model = DistributedDataParallel(build(seed=5))
     optimizer = ZeroRedundancyOptimizer(model.parameters(), torch.optim.AdamW, lr=0.1)
     node = SoloNode(run, void={1}) if rank == 0 else None
-    link = DdpLink(node, dist.group.WORLD, StateLayout.from_module(model.module))
-    options = {"share": (rank, 2), "residual_folder": folder if rank == 0 else None}
-    with Swarm(run, link, model, [optimizer], private=True, **options) as swarm:
+    options = {
+        "share": (rank, 2),
+        "ranks": Ranks(dist.group.WORLD),
+        "residual_folder": folder if rank == 0 else None,
+    }
+    with Swarm(run, lambda _: node, model, [optimizer], private=True, **options) as swarm:
         while swarm.begin():
             x, y = points[rank::2]
             optimizer.zero_grad()

@@ -15,9 +15,11 @@ from torch.utils.data import TensorDataset
 
 import torchbft
 from torchbft.pytorch.links.base import RoundOutcome
-from torchbft.pytorch.round.inner_optimizer import GradientWatch
+from torchbft.pytorch.round.gradients import GradientWatch
 from torchbft.pytorch.round.local_round import initial_state
+from torchbft.pytorch.round.model_sync import ModelSync
 from torchbft.pytorch.session import Swarm
+from torchbft.pytorch.sharding.ranks import Ranks
 from torchbft.pytorch.solo import SoloNode, local_run
 from torchbft.tensors.layout import StateLayout
 from torchbft.tensors.state import AgreedState
@@ -261,9 +263,15 @@ def test_a_plateau_scheduler_is_not_stepped_for_rounds_it_did_not_see(model: nn.
     assert optimizer.param_groups[0]["lr"] == 0.1
 
 
+def taken(watch: GradientWatch, model: nn.Module) -> torch.Tensor:
+    layout = StateLayout.from_module(model)
+    changes = watch.take(layout, Ranks())
+    return layout.gather("parameter", lambda name: changes(name, slice(None)))
+
+
 def watched(model: nn.Module) -> tuple[GradientWatch, torch.optim.Optimizer]:
     optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
-    return GradientWatch([optimizer], StateLayout.from_module(model), model), optimizer
+    return GradientWatch([optimizer], StateLayout.from_module(model), ModelSync(model)), optimizer
 
 
 def test_gradients_computed_by_a_closure_are_captured(
@@ -282,7 +290,7 @@ def test_gradients_computed_by_a_closure_are_captured(
     expected = StateLayout.from_module(model).gradients(model)
     optimizer.zero_grad()
     optimizer.step(closure)
-    assert torch.equal(watch.take(), expected)
+    assert torch.equal(taken(watch, model), expected)
 
 
 def test_gradients_are_read_before_the_step_whatever_the_loop_does_after(
@@ -294,8 +302,8 @@ def test_gradients_are_read_before_the_step_whatever_the_loop_does_after(
     expected = StateLayout.from_module(model).gradients(model)
     optimizer.step()
     optimizer.zero_grad()
-    assert torch.equal(watch.take(), expected)
-    assert not watch.take().any()
+    assert torch.equal(taken(watch, model), expected)
+    assert not taken(watch, model).any()
 
 
 def test_each_optimizer_counts_for_its_own_parameters(
@@ -303,14 +311,14 @@ def test_each_optimizer_counts_for_its_own_parameters(
 ) -> None:
     first = torch.optim.SGD(model[0].parameters(), lr=0.1)  # type: ignore[index,operator]
     second = torch.optim.SGD(model[2].parameters(), lr=0.1)  # type: ignore[index,operator]
-    watch = GradientWatch([first, second], StateLayout.from_module(model), model)
+    watch = GradientWatch([first, second], StateLayout.from_module(model), ModelSync(model))
     x, y = points.tensors
     functional.cross_entropy(model(x), y).backward()
     expected = StateLayout.from_module(model).gradients(model)
     first.step()
     model[0].zero_grad()  # type: ignore[index,operator]
     second.step()
-    assert torch.equal(watch.take(), expected)
+    assert torch.equal(taken(watch, model), expected)
 
 
 @pytest.mark.parametrize("fused", [False, True])
@@ -321,14 +329,14 @@ def test_scaled_gradients_are_unscaled_and_skipped_steps_leave_zeros(
     functional.cross_entropy(model(x), y).backward()
     expected = StateLayout.from_module(model).gradients(model)
     optimizer = torch.optim.SGD(model.parameters(), lr=0.0, fused=fused)
-    watch = GradientWatch([optimizer], StateLayout.from_module(model), model)
+    watch = GradientWatch([optimizer], StateLayout.from_module(model), ModelSync(model))
     scaler = torch.amp.GradScaler("cpu", init_scale=1024.0)
     for factor in (1.0, float("inf")):
         optimizer.zero_grad()
         scaler.scale(functional.cross_entropy(model(x), y) * factor).backward()
         scaler.step(optimizer)
         scaler.update()
-        found = watch.take()
+        found = taken(watch, model)
         if factor == 1.0:
             torch.testing.assert_close(found, expected)
         else:

@@ -26,10 +26,12 @@ from paced_link import ScriptedNode
 from torchbft.primitives.errors import ConfigError
 from torchbft.pytorch.links.base import RoundOutcome, RoundStart
 from torchbft.pytorch.round import state_files
-from torchbft.pytorch.round.inner_optimizer import GradientWatch
+from torchbft.pytorch.round.gradients import GradientWatch
 from torchbft.pytorch.round.local_round import LocalRound, initial_state
+from torchbft.pytorch.round.model_sync import ModelSync
 from torchbft.pytorch.round.optimizer_state import optimizer_chain
 from torchbft.pytorch.session import Swarm
+from torchbft.pytorch.sharding.ranks import Ranks
 from torchbft.pytorch.solo import SoloNode, local_run
 from torchbft.pytorch.train import train_with
 from torchbft.tensors.advance import LedgerFields, advance
@@ -429,6 +431,8 @@ def test_optimizers_are_found_wherever_a_wrapper_holds_them():
 def test_gradients_are_read_from_every_wrapped_optimizer(points):
     model = build()
     optimizer = two_optimizers(model.parameters())
-    watch = GradientWatch([optimizer], initial_state(model, run_of()).layout, model)
+    watch = GradientWatch([optimizer], initial_state(model, run_of()).layout, ModelSync(model))
     step(model, optimizer, *batch(points, 0))
-    assert watch.take().count_nonzero() == len(weights(model))
+    layout = initial_state(model, run_of()).layout
+    taken = watch.take(layout, Ranks())
+    assert all(taken(spec.name, slice(None)).all() for spec, _ in layout.group("parameter"))

@@ -48,8 +48,8 @@ class Harness:
         self.number += 1
 
     def residual(self) -> Tensor:
-        residual = self.work._residual
-        return torch.zeros(()) if residual is None else residual.values_D
+        values = [*self.work.feedback.values.values()]
+        return torch.cat(values) if values else torch.zeros(())
 
     def decoded(self, result: Contribution) -> Update:
         return self.work.codec.decode(result.payload, self.state.layout)

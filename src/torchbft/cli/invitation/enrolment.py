@@ -438,6 +438,8 @@ def _summary(run: RunSpec, me: Member) -> str:
     data = "private data" if run.data.mode == "private" else f"{run.data.samples:,} shared samples"
     length = f"{training.rounds:,} rounds of {training.inner_steps:,} steps"
     code = f"task {run.task.name!r}" if run.task.name else "your own script"
+    if run.task.weights:
+        code += f", from the weights of {run.task.weights!r} that the founder chose"
     others = [describe(member) for member in run.members if member.name != me.name]
     rows = {
         "you": describe(me),

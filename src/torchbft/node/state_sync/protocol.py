@@ -182,8 +182,9 @@ class StateSyncProtocol:
         return offered if request is self._request else None
 
     def _max_state_bytes(self) -> int:
-        if not self._model.ready:
-            return 0
+        if not self._model.ready:  # 8 bytes hold a weight and its momentum, or an integer
+            specs = self._model.expected.all_tensors if self._model.expected else ()
+            return 8 * sum(spec.size for spec in specs) * GROWTH + HEADER_SLACK * bool(specs)
         saved = self._model.saved()
         frozen = sum(spec.size for spec in saved.state.layout.frozen)  # may have been unfrozen
         return (os.fstat(saved.file.fileno()).st_size + 8 * frozen) * GROWTH + HEADER_SLACK

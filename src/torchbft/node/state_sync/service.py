@@ -55,7 +55,9 @@ class StateSyncService:
         if self._protocol.vouched() is None:
             self._send_requests()
         source = f"with root {root.hex()[:16]}… from {', '.join(effect.holders) or 'nobody'}"
-        if effect.round == GENESIS_ROUND:
+        if effect.round == GENESIS_ROUND and not self._node.model.ready:
+            text = f"waiting for the pinned initial weights {source}; one that has them must join"
+        elif effect.round == GENESIS_ROUND:
             text = (
                 "the initial weights differ from the run file's, which another CPU type or torch"
                 f" version can cause: fetching the state {source}; if no member has it, use the"

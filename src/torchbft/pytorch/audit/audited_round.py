@@ -24,7 +24,6 @@ from torchbft.pytorch.links.base import RoundStart
 from torchbft.pytorch.round.local_round import LocalRound, standard_tensor_defaults
 from torchbft.pytorch.round.optimizer_state import hookable
 from torchbft.pytorch.task import derive_seed
-from torchbft.tensors.compression import Residual
 from torchbft.tensors.layout import StateLayout
 
 _VECTORS = ("residual", "momentum")
@@ -90,7 +89,7 @@ class AuditedRound(LocalRound):
             for name in trained
             if name in layout.slices or live[name].requires_grad
         }
-        self._submitted, self._digests, self._losses, self.transcript = None, [], [], None
+        self._digests, self._losses, self.transcript = [], [], None
         self._load_carry(carry, layout)
         for group, rate in zip(self.optimizer.param_groups, self._rates, strict=True):
             group["lr"] = rate
@@ -101,23 +100,27 @@ class AuditedRound(LocalRound):
     def _load_carry(self, carry: Snapshot, layout: StateLayout) -> None:
         self._inner.reset()
         self.kept.discard()
+        self.feedback.forget()
         names = {name.partition("/")[2] for name in carry if name.startswith(_VECTORS)}
         self._sent = layout.select(names & self._parameters.keys())
         is_used = (not self.codec.lossless, self._training.contribution == "momentum")
-        vectors, used = [], 0
+        vectors: list[Snapshot] = []
+        used = 0
         for kind, wanted in zip(_VECTORS, is_used, strict=True):
             parts = [carry.get(f"{kind}/{spec.name}") for spec in self._sent.tensors]
             sizes = [(torch.float32, (spec.size,)) for spec in self._sent.tensors]
             found = [(part.dtype, part.shape) for part in parts if part is not None]
             is_present = wanted and bool(found) and found == sizes
-            vectors.append(torch.cat([p for p in parts if p is not None]) if is_present else None)
+            present = self._sent.slices if is_present else {}
+            vectors.append({name: carry[f"{kind}/{name}"] for name in present})
             used += len(parts) * is_present
         if self._training.inner_state == "keep":
             used += self._load_optimizer(carry)
         if used != len(carry):
             raise DecodeError("the carried state does not fit the run", code="opening-malformed")
-        self._residual = None if vectors[0] is None else Residual(vectors[0])
-        self._momentum_D = vectors[1]
+        self.feedback.adopt(self._sent, vectors[0])
+        if self._gradients is not None:
+            self._gradients.average = vectors[1]
 
     def _load_optimizer(self, carry: Snapshot) -> int:
         """Load the optimizer's part of a carry, and return the number of its entries."""
@@ -203,12 +206,12 @@ class AuditedRound(LocalRound):
         if self.substitute is not None:
             self._set_gradient(self.substitute)
 
-    def _trace_root(self, unsent_D: Tensor | None) -> bytes:
+    def _trace_root(self) -> bytes:
         self.carry = {}
-        for kind, values_D in zip(_VECTORS, (unsent_D, self._momentum_D), strict=True):
-            if values_D is not None:
-                parts = self._sent.group("parameter")
-                self.carry |= {f"{kind}/{spec.name}": values_D[place] for spec, place in parts}
+        unsent = {} if self.codec.lossless else self.feedback.values
+        average = self._gradients.average if self._gradients else {}
+        for kind, tensors in zip(_VECTORS, (unsent, average), strict=True):
+            self.carry |= {f"{kind}/{name}": values for name, values in tensors.items()}
         if self._training.inner_state == "keep":
             self.carry |= self._optimizer_carry()
         losses = self._losses or [torch.tensor(math.nan)]

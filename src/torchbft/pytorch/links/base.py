@@ -107,7 +107,10 @@ class NodeLink(Protocol):
     """A trainer's connection to its node."""
 
     def start(self, initial: AgreedState) -> AgreedState:
-        """Offer this member's initial state, and return the agreed state to continue from."""
+        """Offer this member's initial state, and return the agreed state to continue from.
+
+        A member without weights offers a ``StateShard``, which has only the layout.
+        """
 
     def next_round(self) -> RoundStart | RunOver:
         """Wait for the next round that this member takes part in."""

@@ -22,6 +22,7 @@ from torchbft.primitives.ids import PeerId
 from torchbft.primitives.printable import printable_record
 from torchbft.pytorch.jobs import JobRunner
 from torchbft.pytorch.links.base import RoundOutcome, RoundPlan, RoundStart, RunOver
+from torchbft.pytorch.sharding.state_shard import StateShard, encode_header
 from torchbft.tensors.state import AgreedState
 
 NODE_ENDED = "this member's node has exited"
@@ -46,7 +47,10 @@ class ProcessLink:
 
     def start(self, initial: AgreedState) -> AgreedState:
         """See ``NodeLink.start``. Raises the node's own error if it could not join."""
-        self._send(ipc.TrainerHello(initial.root()), initial.mapped or initial.encode())
+        if isinstance(initial, StateShard):
+            self._send(ipc.TrainerHello(initial.root(), has_weights=False), encode_header(initial))
+        else:
+            self._send(ipc.TrainerHello(initial.root()), initial.mapped or initial.encode())
         delivery = self._receive()
         if delivery is None:
             raise HaltError(NODE_ENDED, where="join", hint="see node.log", code="node-exited")

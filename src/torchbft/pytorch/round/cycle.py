@@ -73,7 +73,7 @@ class RoundCycle:
         work: Computes the model's update in each round.
         state: What ``link.start`` returned.
         reporters: Outputs for the user.
-        rank: This process's rank in a DDP job; ranks draw different random numbers.
+        rank: This process's index among those with different samples, which draw different numbers.
         seeded: Seed the global generators in each round. False for a Task, which seeds itself.
 
     Attributes:
@@ -388,7 +388,7 @@ class RoundCycle:
         self._work.local.load(over.state.inner_step)
         self._trained = False
         if over.status == "finished":
-            self._work.residual_store.clear()
+            self._work.feedback.forget()
             self._work.kept.files.clear()
         if over.status == "finished" and over.state.inner_step:
             if self._run.version > 1:

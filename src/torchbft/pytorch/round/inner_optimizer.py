@@ -6,8 +6,6 @@ rewound after a void round, and fast-forwarded over rounds that this process mis
 step on a metric cannot be fast-forwarded, and are restored from a file instead (``plateau``).
 
 A scheduler's *cadence* is the number of times that the training loop steps it per round.
-
-Shape suffix: D parameter values.
 """
 
 from __future__ import annotations
@@ -22,23 +20,18 @@ from pathlib import Path
 from typing import Any
 
 import msgspec
-import torch
-from torch import Tensor, nn
 from torch.optim import Optimizer
 from torch.optim.lr_scheduler import LRScheduler
 
-from torchbft.primitives.errors import ConfigError
 from torchbft.primitives.nesting import decode_json
 from torchbft.pytorch.model_checks import unwrap_scheduler
 from torchbft.pytorch.round import plateau
 from torchbft.pytorch.round.optimizer_state import (
     OPTIONS,
     OptimizerState,
-    has_closure,
     hookable,
-    hookables,
 )
-from torchbft.tensors.layout import StateLayout
+from torchbft.pytorch.sharding.ranks import Ranks
 from torchbft.tensors.state import AgreedState
 
 NEVER_STEPPED = (
@@ -62,6 +55,7 @@ class InnerState:
         cadence_path: File that keeps the observed cadences across restarts. Without it, a scheduler
             that steps once per round is wrong in the first round after a restart. Schedulers that
             step on a metric are saved in the same directory.
+        ranks: The member's processes, which all reset their state if one must.
     """
 
     def __init__(
@@ -72,7 +66,9 @@ class InnerState:
         steps: int,
         reset: bool,
         cadence_path: Path | None = None,
+        ranks: Ranks | None = None,
     ) -> None:
+        self._ranks = ranks or Ranks()
         self.optimizers = tuple(optimizers)
         self.schedulers = tuple(map(unwrap_scheduler, schedulers))
         self._steps, self._reset, self._cadence_path = steps, reset, cadence_path
@@ -185,7 +181,7 @@ class InnerState:
                     " starts with empty state",
                     state.name,
                 )
-            if not state.is_finite():
+            if self._ranks.any([not state.is_finite()])[0]:
                 _log.warning("the state of %s contains NaN or Inf and was reset", state.name)
                 state.reset()
 
@@ -323,70 +319,3 @@ def _infer_cadence(taken: int, guess: int) -> int:
 def _step(scheduler: LRScheduler, times: int) -> None:
     for _ in range(times):
         scheduler.step()
-
-
-class GradientWatch:
-    """Captures the gradients that optimizers step with, for ``gradient`` and ``momentum`` runs.
-
-    They are read just before the step, so they include clipping and unscaling, or after it if a
-    closure computes them. A step that a GradScaler skips contributes zeros.
-
-    Raises:
-        ConfigError: An optimizer does not support step hooks.
-    """
-
-    def __init__(
-        self, optimizers: Sequence[Optimizer], layout: StateLayout, model: nn.Module
-    ) -> None:
-        self._layout, self._model = layout, model
-        self._optimizers = optimizers
-        self._gradients: dict[str, Tensor] = {}
-        for optimizer in optimizers:
-            if not (targets := hookables(optimizer)):
-                raise ConfigError(
-                    f"{type(optimizer).__name__} has no step hooks to read gradients with",
-                    where="join",
-                    hint='use a torch.optim.Optimizer, or contribution = "pseudo_gradient"',
-                    code="optimizer-without-hooks",
-                )
-            for target in targets:
-                target.register_step_pre_hook(self._before_step)
-                target.register_step_post_hook(self._after_step)
-
-    def trainable(self) -> set[str]:
-        """Return the names of the parameters that an optimizer steps."""
-        groups = [group for optimizer in self._optimizers for group in optimizer.param_groups]
-        own = {id(p) for group in groups for p in group["params"] if p.requires_grad}
-        live = self._layout.tensors_of(self._model)
-        return {name for name in self._layout.specs if id(live[name]) in own}
-
-    def take(self, layout: StateLayout | None = None) -> Tensor:
-        """Return the flat float32 gradient since the last call; zero where nothing stepped."""
-        layout, found = layout or self._layout, self._gradients
-        self.clear()
-        return layout.gather("parameter", lambda name: found.get(name, torch.zeros(1)))
-
-    def clear(self) -> None:
-        """Forget the gradients read so far."""
-        self._gradients = {}
-
-    def _before_step(self, optimizer: Optimizer, args: Any, kwargs: Any) -> None:
-        if not has_closure(args, kwargs):
-            self.read(optimizer)
-
-    def _after_step(self, optimizer: Optimizer, args: Any, kwargs: Any) -> None:
-        if has_closure(args, kwargs):
-            self.read(optimizer)
-
-    def read(self, optimizer: Optimizer) -> None:
-        """Capture the gradients that an optimizer's parameters hold now."""
-        scale = getattr(optimizer, "grad_scale", None)  # set by a GradScaler on fused optimizers
-        found_inf = getattr(optimizer, "found_inf", None)
-        if found_inf is not None and float(found_inf) > 0:
-            return
-        own = {id(p) for group in optimizer.param_groups for p in group["params"]}
-        live = self._layout.tensors_of(self._model)
-        for name in self._layout.specs:
-            if id(live[name]) in own and (gradient := live[name].grad) is not None:
-                dense = gradient.detach().to_dense().to("cpu", torch.float32, copy=True)
-                self._gradients[name] = dense if scale is None else dense / float(scale)

@@ -16,8 +16,9 @@ from torch.optim import Optimizer
 
 from torchbft.primitives.runspec import RunSpec
 from torchbft.pytorch.round.optimizer_image import OptimizerImages
-from torchbft.pytorch.round.state_files import RoundFiles, Share
+from torchbft.pytorch.round.state_files import RoundFiles
 from torchbft.pytorch.round.weight_copies import WeightCopies
+from torchbft.pytorch.sharding.ranks import Ranks
 
 _log = logging.getLogger(__name__)
 
@@ -38,20 +39,25 @@ class KeptState:
         optimizers: Its inner optimizers.
         run: The run's settings.
         folder: The member's directory. Without one, a void round can restore only empty state.
+        ranks: The member's processes. ``begin`` and ``finish`` are collective.
 
     Attributes:
         copies: The optimizers' copies of the weights.
         files: The saved state.
-        share: In a DDP job, passes the saved state from rank 0 to all ranks.
     """
 
     def __init__(
-        self, model: nn.Module, optimizers: Sequence[Optimizer], run: RunSpec, folder: Path | None
+        self,
+        model: nn.Module,
+        optimizers: Sequence[Optimizer],
+        run: RunSpec,
+        folder: Path | None,
+        ranks: Ranks,
     ) -> None:
         followed = [*optimizers] if follows_optimizers(run) else []
         self.copies = WeightCopies(model, followed)
-        self.files = RoundFiles(folder, "optimizer", run.run_id)
-        self.share: Share | None = None
+        self.files = RoundFiles(folder, "optimizer", run.run_id, ranks)
+        self._ranks = ranks
         self._images = OptimizerImages(model, followed, self.copies)
         self._steps = run.training.inner_steps
         self._is_kept = bool(followed) and run.training.inner_state == "keep"
@@ -59,7 +65,7 @@ class KeptState:
         """The inner step that the state in memory belongs to. None during a round."""
         self._empty_at: int | None = None
         """The inner step at which there was no state, and so there is no file."""
-        self._is_first, self._has_folder = True, folder is not None
+        self._is_first = True
 
     def begin(self, inner_step: int) -> bool:
         """Load the state that belongs to an agreed step. Return whether it was read from a file."""
@@ -69,7 +75,7 @@ class KeptState:
             self.copies.adopt()
         if is_current or not self._is_kept:
             return False
-        image = self.files.load(inner_step, self.share)
+        image = self.files.load(inner_step)
         if image is not None and not self._images.fits(image):
             _log.warning("the saved optimizer state is of another optimizer, and is ignored")
             self.files.clear()
@@ -89,7 +95,7 @@ class KeptState:
         """Save the state after the round that began at ``inner_step``."""
         self.copies.hold()
         self._finished_at = inner_step + self._steps
-        if self._is_kept and (self._has_folder or self.share):
+        if self._is_kept and self.files.is_enabled:
             self._save(inner_step, self._finished_at)
 
     def discard(self) -> None:
@@ -99,12 +105,19 @@ class KeptState:
         self.copies.adopt()
 
     def _save(self, start: int, end: int) -> None:
+        image, problem = None, ""
         try:
             image = self._images.capture()
         except (TypeError, RecursionError) as error:
-            self.files.discard(str(error))
-            return
-        if image is None:
+            problem = str(error)
+        shapes = image and [tuple(values.shape) for values in image[1].values()]
+        if self._ranks.size > 1:
+            found = self._ranks.gather([problem, str(shapes)])
+            is_equal = all(each == found[0] for each in found)
+            problem = problem or ("" if is_equal else "it differs between the ranks")
+        if problem:
+            self.files.discard(problem)
+        elif image is None:
             self._empty_at = end
         else:
-            self.files.save(start, end, *image)
+            self.files.save(start, end, *image, self.copies.offsets)

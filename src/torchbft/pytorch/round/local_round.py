@@ -20,38 +20,41 @@ Shape suffix: D parameter values.
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable, Iterator, Sequence
-from contextlib import contextmanager
-from dataclasses import dataclass, replace
+from collections.abc import Sequence
+from dataclasses import dataclass
+from itertools import compress
 from pathlib import Path
 
-import torch
 from torch import Tensor, nn
 from torch.optim import Optimizer
 from torch.optim.lr_scheduler import LRScheduler
 
 from torchbft.primitives.errors import ConfigError
-from torchbft.primitives.filemap import MIN_MAPPED_BYTES, shared_buffer
+from torchbft.primitives.filemap import MIN_MAPPED_BYTES
 from torchbft.primitives.runspec import RunSpec
 from torchbft.pytorch.hooks import HookRunner
 from torchbft.pytorch.links.base import RoundOutcome, RoundStart, TrainerHook
 from torchbft.pytorch.round.discarded import DiscardWarnings
+from torchbft.pytorch.round.encoder import UpdateEncoder
+from torchbft.pytorch.round.error_feedback import ErrorFeedback
+from torchbft.pytorch.round.gradients import GradientWatch
 from torchbft.pytorch.round.head_start import HeadStart
-from torchbft.pytorch.round.inner_optimizer import GradientWatch, InnerState
+from torchbft.pytorch.round.inner_optimizer import InnerState
 from torchbft.pytorch.round.kept_state import KeptState
-from torchbft.pytorch.round.local_tensors import LocalTensors, check_local_patterns
-from torchbft.pytorch.round.model_sync import ModelSync
+from torchbft.pytorch.round.local_tensors import LocalTensors
+from torchbft.pytorch.round.model_sync import Changes, ModelSync, Origin
 from torchbft.pytorch.round.parameter_use import ParameterUse
-from torchbft.pytorch.round.residual_store import ResidualStore, RoundResidual
-from torchbft.tensors.compression import Codec, PendingResidual, Residual
+from torchbft.pytorch.round.start_state import initial_state as initial_state
+from torchbft.pytorch.round.start_state import standard_tensor_defaults as standard_tensor_defaults
+from torchbft.pytorch.sharding.ranks import Ranks
+from torchbft.tensors.compression import Codec, Residual
 from torchbft.tensors.compression.lowbit import LowBitCodec
-from torchbft.tensors.exact import all_finite
+from torchbft.tensors.dtensors import local_values
 from torchbft.tensors.layout import StateLayout
 from torchbft.tensors.pipeline import UpdatePipeline
 from torchbft.tensors.state import AgreedState
-from torchbft.tensors.tensor_file import evict_tensor
-from torchbft.tensors.update import NON_FINITE_PARAMETERS, Update, buffers_error, difference
-from torchbft.tensors.workspace import pooled_empty
+from torchbft.tensors.update import Update
+from torchbft.tensors.workspace import lazy_zeros
 
 _log = logging.getLogger(__name__)
 
@@ -74,37 +77,13 @@ class Contribution:
     is_empty: bool = False
 
 
-@contextmanager
-def standard_tensor_defaults() -> Iterator[None]:
-    """Create tensors as float32 on the CPU, whatever defaults the training script has set.
-
-    Usable as a context manager or as a decorator.
-    """
-    before = torch.get_default_dtype()
-    torch.set_default_dtype(torch.float32)
-    try:
-        with torch.device("cpu"):
-            yield
-    finally:
-        torch.set_default_dtype(before)
-
-
-@standard_tensor_defaults()
-def initial_state(model: nn.Module, run: RunSpec, directory: Path | None = None) -> AgreedState:
-    """Return the state before round 0, with ``model``'s values. See ``AgreedState.initial``."""
-    rule, local = UpdatePipeline.from_run(run).rule, run.training.local_patterns
-    check_local_patterns(model, run)
-    return AgreedState.initial(
-        model, rule=rule, version=run.version, directory=directory, local=local
-    )
-
-
 class LocalRound:
     """Turns the training steps of each round into a contribution.
 
     In each round call ``begin``, then ``batch_done`` after every batch, then ``finish``, then
     ``settle``. A round that ends without a contribution skips ``finish``. With overlap,
     ``run_ahead`` and batches of the next round come before ``settle``, and ``begin`` keeps them.
+    In a job of several ranks all must make those calls; loading weights needs no other rank.
 
     Args:
         model: The model that is trained.
@@ -116,6 +95,11 @@ class LocalRound:
         cadence_path: See ``InnerState``.
         residual_folder: Where to keep the residual, the optimizers' state and the local tensors for
             a restart. None keeps them only in memory.
+        ranks: The member's processes. Only rank 0 has a ``residual_folder``, and gets the payload.
+
+    Attributes:
+        splits: How each tensor is split among the ranks.
+        feedback: The error-feedback residual.
 
     Raises:
         ConfigError: The contribution type needs ``inner_steps = 1``, or an update would exceed the
@@ -134,8 +118,51 @@ class LocalRound:
         hook: TrainerHook | None = None,
         cadence_path: Path | None = None,
         residual_folder: Path | None = None,
+        ranks: Ranks | None = None,
     ) -> None:
-        training = run.training
+        training = self._training = run.training
+        ranks = self._ranks = ranks or Ranks()
+        pipeline, layout, folder = UpdatePipeline.from_run(run), start.layout, residual_folder
+        self.model, self.codec, self._sync = model, pipeline.codec, ModelSync(model)
+        self._max_payload = run.transport.max_payload_bytes
+        self._check_settings(layout)
+        self._hook = None if hook is None else HookRunner(hook, pipeline)
+        steps, reset = training.inner_steps, training.inner_state == "reset"
+        self._inner = InnerState(
+            optimizers, schedulers, steps=steps, reset=reset, cadence_path=cadence_path, ranks=ranks
+        )
+        self.kept = KeptState(model, optimizers, run, folder, ranks)
+        self.local = LocalTensors(model, run, folder, ranks)
+        self._use: ParameterUse | None = None
+        if run.version > 2 and not run.is_gossip:
+            mirrors = self.kept.copies.mirrors
+            self._use = ParameterUse(optimizers, mirrors, reads_gradients=not run.audit)
+        beta = training.momentum if training.contribution == "momentum" else None
+        self._gradients: GradientWatch | None = None
+        if training.contribution != "pseudo_gradient":
+            self._gradients = GradientWatch(optimizers, layout, self._sync, beta)
+        live = self._sync.live(layout)
+        self.splits = dict(
+            zip(layout.specs, ranks.splits([live[n] for n in layout.specs]), strict=True)
+        )
+        self._encoder = UpdateEncoder(self.codec, ranks, self.splits, folder)
+        # A rejected update must not enter the residual if it will be sent again anyway: assigned
+        # samples are reassigned, and a momentum already includes earlier gradients.
+        keeps_rejected = run.data.mode != "assigned" and beta is None
+        self.feedback = ErrorFeedback(
+            self.codec, self._sync, layout, ranks, self.splits,
+            folder=folder, run_id=run.run_id, keeps_rejected=keeps_rejected,
+        )  # fmt: skip
+        self._ahead: HeadStart | None = None
+        self._origin, self._round, self.batches = Origin(start), 0, 0
+        self._sent = layout
+        """The tensors of the latest update."""
+        self._is_unshifted = False
+        self._discards = DiscardWarnings(run, self.codec) if ranks.is_first else None
+        self._suspended: dict[str, Tensor] | None = None
+
+    def _check_settings(self, layout: StateLayout) -> None:
+        training = self._training
         if training.contribution != "pseudo_gradient" and training.inner_steps != 1:
             raise ConfigError(
                 f"contribution {training.contribution!r} needs inner_steps = 1,"
@@ -144,61 +171,23 @@ class LocalRound:
                 hint='use contribution = "pseudo_gradient" for more inner steps',
                 code="contribution-needs-one-step",
             )
-        pipeline = UpdatePipeline.from_run(run)
-        self.model, self.codec = model, pipeline.codec
-        self._max_payload = run.transport.max_payload_bytes
-        if reason := self._size_error(start.layout):
+        if reason := self._size_error(layout):
             raise ConfigError(
                 reason,
                 where="join",
                 hint="raise max_payload_bytes under [transport], or choose a smaller codec",
                 code="update-too-large",
             )
-        self._training = training
-        self._hook = None if hook is None else HookRunner(hook, pipeline)
-        # A rejected update must not enter the residual if it will be sent again anyway: assigned
-        # samples are reassigned, and a momentum already includes earlier gradients.
-        self._drops_rejected = run.data.mode == "assigned" or training.contribution == "momentum"
-        self._inner = InnerState(
-            optimizers,
-            schedulers,
-            steps=training.inner_steps,
-            reset=training.inner_state == "reset",
-            cadence_path=cadence_path,
-        )
-        self.kept = KeptState(model, optimizers, run, residual_folder)
-        self.local = LocalTensors(model, run, residual_folder)
-        self._use: ParameterUse | None = None
-        if run.version > 2 and not run.is_gossip:
-            mirrors = self.kept.copies.mirrors
-            self._use = ParameterUse(optimizers, mirrors, reads_gradients=not run.audit)
-        self._gradients = (
-            None
-            if training.contribution == "pseudo_gradient"
-            else GradientWatch(optimizers, start.layout, model)
-        )
-        self._sync = ModelSync(model)
-        self._ahead: HeadStart | None = None
-        self._state, self._round, self.batches = start, 0, 0
-        self._origin = start
-        """What the model held when it was last loaded: the agreed state, or a shifted copy."""
-        self._sent = start.layout
-        """The tensors of the latest update. The next two fields are aligned with them."""
-        self._residual: Residual | None = None
-        self._momentum_D: Tensor | None = None
-        self._submitted: RoundResidual | None = None
-        """The round whose outcome is not known yet."""
-        self.residual_store = ResidualStore(residual_folder, run.run_id)
-        self._buffer: memoryview | None = None
-        self._is_unshifted = False
-        self._discards = DiscardWarnings(run, self.codec)
-        self._suspended: dict[str, Tensor] | None = None
+
+    @property
+    def _state(self) -> AgreedState:
+        return self._origin.state
 
     @standard_tensor_defaults()
     def resume(self, state: AgreedState) -> None:
         """Continue from an agreed state that this process did not help to compute."""
-        self._state = self._origin = state
-        self._load_weights(state)
+        self._origin = Origin(state)
+        self._load_weights(self._origin)
         self.local.load(state.inner_step)
         self._inner.resume(state)
         if (
@@ -211,74 +200,49 @@ class LocalRound:
             )
 
     @standard_tensor_defaults()
-    def restore(self, share: Callable[[memoryview], memoryview] | None = None) -> None:
-        """Read the residual that an earlier process saved. Call it before the first ``begin``.
-
-        Args:
-            share: Passes a file's contents from the rank of a DDP job that has them to all ranks.
-        """
-        self.kept.share = self.local.share = share
-        store, layout = self.residual_store, self._state.layout
-        contents = map(share, store.read()) if share else store.read()
-        settled, submitted = (store.decode(data, layout) for data in contents)
-        if settled is not None and settled.residual_D is not None:
-            self._residual, self._sent = Residual(settled.residual_D), settled.layout
-        if submitted is not None and (settled is None or settled.round < submitted.round):
-            self._submitted = submitted
+    def restore(self) -> None:
+        """Read the residual that an earlier process saved. Call it before the first ``begin``."""
+        self.feedback.restore()
 
     @standard_tensor_defaults()
     def load(self, state: AgreedState) -> None:
         """Load the agreed weights into the model, discarding local progress."""
-        self._load(state, state)
+        self._load(Origin(state))
 
     @standard_tensor_defaults()
     def restart(self) -> None:
         """Load the weights that the open round started from, discarding local progress."""
-        self._load(self._state, self._origin)
+        self._load(self._origin)
         self.kept.copies.release()
 
-    def _load(self, state: AgreedState, origin: AgreedState) -> None:
-        if self._hook is not None and state.round != self._state.round:
-            self._hook.record(self._state, state)
-        if state is not self._state:  # the start state stays mapped, for its frozen tensors
-            evict_tensor(self._state.parameters_D)
-        self._state, self._origin, self._suspended = state, origin, None
-        self._is_unshifted = False
+    def _load(self, origin: Origin) -> None:
+        if self._hook is not None and origin.state.round != self._state.round:
+            self._hook.record(self._state, origin.state)
+        self._origin, self._suspended, self._is_unshifted = origin, None, False
         self._load_weights(origin)
 
-    def _load_weights(self, state: AgreedState) -> None:
+    def _load_weights(self, origin: Origin) -> None:
         self.kept.copies.hold()
-        self._sync.load(state)
+        self._sync.load(origin)
         self.kept.copies.follow()
-
-    def _shifted(self, state: AgreedState) -> AgreedState:
-        """Return the state to train from: the agreed one, with some of the unsent progress."""
-        keep = self.codec.keep if isinstance(self.codec, LowBitCodec) else 0.0
-        is_attacker = self._hook is not None and self._hook.has_altered
-        if not keep or self._residual is None or self._gradients is not None or is_attacker:
-            return state
-        unsent_D = state.layout.realign(self._residual.values_D, self._sent)
-        kept_D = torch.mul(unsent_D, keep, out=pooled_empty(len(unsent_D), unsent_D))
-        for name in self._sent.followers & state.layout.slices.keys():
-            kept_D[state.layout.slices[name]] = unsent_D[state.layout.slices[name]]
-        return replace(state, parameters_D=torch.sub(state.parameters_D, kept_D, out=kept_D))
 
     @standard_tensor_defaults()
     def suspend(self) -> None:
         """Load the agreed weights into the model, and set the round's progress aside."""
         self.kept.copies.hold()
-        live, changed = self._state.layout.tensors_of(self.model), self._sync.changed(self._state)
-        progress = {name: live[name].detach().to("cpu", copy=True) for name in changed}
+        agreed, live = Origin(self._state), self._sync.live(self._sent)
+        changed = self._sync.changed(agreed)
+        progress = {name: local_values(live[name]).to("cpu", copy=True) for name in changed}
         self._suspended = (self._suspended or {}) | progress
-        self._load_weights(self._state)
+        self._load_weights(agreed)
 
     @standard_tensor_defaults()
     def unshift(self) -> None:
         """Like ``suspend``, but only before the first batch, where it is usually free."""
         if self._ahead is not None and not self.batches:
             self.suspend()
-        elif (self._origin is not self._state or self.kept.copies.modal) and not self.batches:
-            self._load_weights(self._state)
+        elif (self._origin.shifts or self.kept.copies.modal) and not self.batches:
+            self._load_weights(Origin(self._state))
             self._is_unshifted = True
 
     def unsuspend(self) -> None:
@@ -287,19 +251,22 @@ class LocalRound:
             self.restart()
         if self._suspended is not None:
             self.kept.copies.hold()
-            live = self._state.layout.tensors_of(self.model)
+            live = self._sync.live(self._sent)
             for name, values in self._suspended.items():
-                live[name].detach().copy_(values)
+                local_values(live[name]).copy_(values)
             self._suspended = None
             self.kept.copies.release()
 
     @standard_tensor_defaults()
     def begin(self, start: RoundStart) -> None:
         """Load the agreed state, and prepare the optimizers and schedulers for the round."""
-        if (earlier := self._submitted) is not None and earlier.round < start.round:
-            self._settle_residual(earlier.round, accepted=start.last_accepted == earlier.round)
-        self._round, self._submitted = start.round, None
-        self._load(start.state, self._shifted(start.state))
+        self.feedback.catch_up(start.round, start.last_accepted)
+        self._round = start.round
+        is_attacker = self._hook is not None and self._hook.has_altered
+        is_shifted = self._gradients is None and not is_attacker
+        self._load(
+            Origin(start.state, self.feedback.shifts(start.state.layout) if is_shifted else {})
+        )
         ahead, self._ahead = self._ahead, None
         if ahead is not None:
             ahead.restore()
@@ -317,7 +284,7 @@ class LocalRound:
         self.batches = 0
         self.local.start_training()
         if self._use is not None:
-            self._use.begin(self._sent, self._sent.tensors_of(self.model))
+            self._use.begin(self._sent, self._sync.live(self._sent))
 
     def end_steps(self) -> None:
         """End a round's steps. With fewer than the run's, the schedulers skip the rest."""
@@ -328,7 +295,7 @@ class LocalRound:
     def run_ahead(self) -> None:
         """After ``finish``, begin the next round from the model's own weights."""
         self.kept.copies.hold()
-        self._ahead = HeadStart(self.model, self._sent)
+        self._ahead = HeadStart(self._sync, self._sent)
         self._start_steps()
         self._inner.run_ahead()
         self.kept.run_ahead()
@@ -350,48 +317,43 @@ class LocalRound:
         layout = self._select()
         if reason := self._size_error(layout):
             return Contribution(b"", fault=reason)
-        codec, buffer, out_D = self.codec, None, None
-        if isinstance(codec, Codec) and self._hook is None:
-            buffer = self._buffer_for(layout)
-            if codec.lossless and self._residual is None:
-                out_D = codec.parameters_view(buffer, layout)
-        update = self._update(out_D)
-        if isinstance(update, bytes):
-            return Contribution(update)
-        payload: bytes | memoryview
-        if isinstance(codec, Codec) and buffer is not None:
-            payload, pending = codec.encode_into(buffer, update, self._residual)
-            payload = bytes(payload) if self._buffer is None else payload
+        origin, live, changes = self._origin, self._sync.live(layout), self._changes(layout)
+        self._origin = Origin(origin.state)  # the residual is about to change
+        turn = self._state.inner_step // self._training.inner_steps
+        if self._hook is not None:
+            update = self._alter(self._encoder.gather(layout, live, changes))
+            if isinstance(update, bytes):
+                return Contribution(update)
+            payload, values_D = self._encode_whole(update, turn), update.parameters_D
         else:
-            turn = self._state.inner_step // self._training.inner_steps
-            payload, pending = codec.encode(update, self._residual, turn=turn)
-        if self._hook is None and (fault := _sent_error(pending, update, layout)):
-            self._inner.reset()  # with inner_state = "keep" NaN would reach the next round
-            self.kept.discard()
-            if self._origin is not self._state:  # so would a residual that made training diverge
-                self._residual = None
-            return Contribution(b"", fault=fault)
+            totals = self.feedback.add(self._round, layout, changes)
+            view, fault = self._encoder.encode(
+                layout, live, changes if totals is None else totals, turn
+            )
+            if fault:
+                self._inner.reset()  # with inner_state = "keep" NaN would reach the next round
+                self.kept.discard()
+                # So would a residual that made training diverge.
+                (self.feedback.forget if origin.shifts else self.feedback.undo)()
+                return Contribution(b"", fault=fault)
+            payload, values_D = bytes(view) if len(view) < MIN_MAPPED_BYTES else view, None
+            if isinstance(self.codec, Codec) and self.codec.lossless and self._ranks.is_first:
+                values_D = self.codec.parameters_view(view, layout)
         self.local.save(self._state.inner_step)
-        unsent_D = None if codec.lossless else pending.settled(True).values_D
-        carried_D = None if self._drops_rejected else update.parameters_D
-        self._submitted = RoundResidual(self._round, layout, unsent_D, carried_D)
-        if unsent_D is not None or self._residual is not None:
-            self.residual_store.submit(self._submitted)
-        return Contribution(
-            payload, self._trace_root(unsent_D), is_empty=not layout.parameter_count
-        )
+        self.feedback.submit(values_D)
+        return Contribution(payload, self._trace_root(), is_empty=not layout.parameter_count)
 
     @standard_tensor_defaults()
     def settle(self, outcome: RoundOutcome) -> None:
         """Load the state that the round ended with, and update the error-feedback residual."""
         self.kept.copies.hold()
-        self._settle_residual(outcome.round, accepted=outcome.accepted)
+        self.feedback.settle(accepted=outcome.accepted)
         if self._ahead is None:
             self._inner.end(void=outcome.void)
             self.local.load(outcome.state.inner_step)
         else:
             self._ahead.set_aside()
-        if outcome.accepted:
+        if outcome.accepted and self._discards is not None:
             self._discards.check(self._sent, self._state, outcome.state)
         self.load(outcome.state)
 
@@ -399,33 +361,28 @@ class LocalRound:
     def update(self) -> Update | bytes:
         """Return the update since ``begin`` without encoding it. Replaces ``finish``."""
         self.kept.finish(self._state.inner_step)
-        self._select()
-        return self._update(None)
+        layout = self._select()
+        return self._alter(
+            self._encoder.gather(layout, self._sync.live(layout), self._changes(layout))
+        )
 
     def _select(self) -> StateLayout:
-        """Choose the tensors to send. One that has stopped training loses its residual."""
-        before, layout = self._sent, self._state.layout
+        """Choose the tensors to send."""
+        layout, live = self._state.layout, self._sync.live(self._sent)
         if layout.version > 1:
-            names = self._sync.changed(self._origin)
+            own = self._sync.changed(self._origin)
+            names = set(compress(layout.specs, self._ranks.any([n in own for n in layout.specs])))
             if self._gradients is not None:
                 buffers = {name for name in names if layout.specs[name].kind != "parameter"}
                 names = buffers | self._gradients.trainable()
-            elif self._residual is not None and isinstance(self.codec, LowBitCodec):
+            elif isinstance(self.codec, LowBitCodec):
                 # Their residual holds many rounds, which must survive one without a gradient.
-                live = layout.tensors_of(self.model)
-                names |= {name for name in before.slices if live[name].requires_grad}
+                names |= {name for name in self.feedback.values if live[name].requires_grad}
             layout = layout.select(names)
         if self._use is not None and self._gradients is None:
-            layout = self._use.mark(layout, self._origin, layout.tensors_of(self.model))
-        self._realign(layout)
+            layout = self._use.mark(layout, self._origin, live, self._ranks)
+        self._sent = layout
         return layout
-
-    def _realign(self, layout: StateLayout) -> None:
-        before, self._sent = self._sent, layout
-        if self._residual is not None:
-            self._residual = Residual(layout.realign(self._residual.values_D, before))
-        if self._momentum_D is not None:
-            self._momentum_D = layout.realign(self._momentum_D, before)
 
     def _size_error(self, layout: StateLayout) -> str:
         size = self.codec.payload_bytes(layout)
@@ -436,53 +393,34 @@ class LocalRound:
             f" and the run file allows {self._max_payload:,}"
         )
 
-    def _buffer_for(self, layout: StateLayout) -> memoryview:
-        size = self.codec.payload_bytes(layout)
-        if size < MIN_MAPPED_BYTES:
-            self._buffer = None
-            return memoryview(bytearray(size))
-        if self._buffer is None or self._buffer.nbytes != size:
-            self._buffer = shared_buffer(size)
-        return self._buffer
-
-    def _update(self, out_D: Tensor | None) -> Update | bytes:
-        layout = self._sent
-        update = difference(self._origin, self.model, layout, out_D)
+    def _changes(self, layout: StateLayout) -> Changes:
         if self._gradients is not None:
-            update.parameters_D.copy_(self._with_momentum(self._gradients.take(layout)))
-        if self._hook is None:
-            return update
-        return self._hook.alter(self._round, update, layout)
+            return self._gradients.take(layout, self._ranks)
+        return self._sync.changes(self._origin)
 
-    def _with_momentum(self, gradient_D: Tensor) -> Tensor:
-        if self._training.contribution != "momentum" or not all_finite(gradient_D):
-            return gradient_D
-        beta = self._training.momentum
-        before_D = torch.zeros_like(gradient_D) if self._momentum_D is None else self._momentum_D
-        self._momentum_D = before_D * beta + gradient_D * (1 - beta)
-        return self._momentum_D
+    def _alter(self, update: Update) -> Update | bytes:
+        return update if self._hook is None else self._hook.alter(self._round, update, self._sent)
 
-    def _settle_residual(self, round: int, *, accepted: bool) -> None:
-        submitted, self._submitted = self._submitted, None
-        if submitted is None:
-            round -= 1  # this round may be trained again, and its file must then count as newer
-        else:
-            self._realign(submitted.layout)
-            if accepted:
-                unsent_D = submitted.residual_D
-                self._residual = None if unsent_D is None else Residual(unsent_D)
-            elif submitted.update_D is not None:
-                before = self._residual or Residual.zero(self._sent)
-                self._residual = before.rejected(submitted.update_D)
-        residual_D = self._residual.values_D if self._residual else None
-        self.residual_store.settle(RoundResidual(round, self._sent, residual_D), accepted=accepted)
+    def _encode_whole(self, update: Update, turn: int) -> bytes | memoryview:
+        """Encode an update that a hook has seen, and which therefore may hold anything."""
+        layout, feedback, live = self._sent, self.feedback, self._sync.live(self._sent)
+        before_D = lazy_zeros(layout.parameter_count) if feedback.values else None
+        for name in feedback.values.keys() & layout.slices:
+            before_D[layout.slices[name]] = feedback.values[name].cpu()  # type: ignore[index]
+        residual = None if before_D is None else Residual(before_D)
+        payload, pending = self.codec.encode(update, residual, turn=turn)
+        is_whole = len(update.parameters_D) == layout.parameter_count
+        values_D = update.parameters_D if is_whole else lazy_zeros(layout.parameter_count)
 
-    def _trace_root(self, unsent_D: Tensor | None) -> bytes:
+        def changes(name: str, span: slice) -> Tensor:
+            return values_D[layout.slices[name]][span].to(live[name].device)
+
+        totals = feedback.add(self._round, layout, changes)
+        if totals is not None and is_whole and not self.codec.lossless:
+            unsent_D = pending.settled(True).values_D
+            for name, total in totals.items():
+                total.copy_(unsent_D[layout.slices[name]])
+        return payload
+
+    def _trace_root(self) -> bytes:
         return bytes(32)
-
-
-def _sent_error(pending: PendingResidual, update: Update, layout: StateLayout) -> str | None:
-    """Return why the other members would reject an encoded update, or None."""
-    if not all_finite(pending.sent_D):
-        return NON_FINITE_PARAMETERS
-    return buffers_error(layout, update.read)

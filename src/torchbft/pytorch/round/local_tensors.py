@@ -14,7 +14,8 @@ from torch import Tensor, nn
 from torchbft.primitives.errors import ConfigError
 from torchbft.primitives.runspec import RunSpec
 from torchbft.primitives.spelling import did_you_mean
-from torchbft.pytorch.round.state_files import RoundFiles, Share
+from torchbft.pytorch.round.state_files import RoundFiles
+from torchbft.pytorch.sharding.ranks import Ranks
 from torchbft.tensors.layout import local_tensors
 
 _KIND = "local"
@@ -44,8 +45,8 @@ def check_local_patterns(model: nn.Module, run: RunSpec) -> None:
 
 def saved_local_tensors(folder: Path, run: RunSpec, inner_step: int) -> dict[str, Tensor]:
     """Return the local tensors that a member saved up to an agreed step, if any."""
-    found = RoundFiles(folder, _KIND, run.run_id).load(inner_step, None)
-    return {name: values.clone() for name, values in found[1].items()} if found else {}
+    found = RoundFiles(folder, _KIND, run.run_id).load(inner_step)
+    return {name: values.clone() for name, values in found.tensors.items()} if found else {}
 
 
 class LocalTensors:
@@ -55,15 +56,13 @@ class LocalTensors:
         model: The model that is trained.
         run: The run's settings.
         folder: The member's directory. Without one, the tensors are never rolled back.
-
-    Attributes:
-        share: In a DDP job, passes the saved tensors from rank 0 to all ranks.
+        ranks: The member's processes. ``load`` and ``save`` are collective.
     """
 
-    def __init__(self, model: nn.Module, run: RunSpec, folder: Path | None) -> None:
+    def __init__(self, model: nn.Module, run: RunSpec, folder: Path | None, ranks: Ranks) -> None:
         self._model, self._patterns = model, run.training.local_patterns
-        self._files, self._steps = RoundFiles(folder, _KIND, run.run_id), run.training.inner_steps
-        self.share: Share | None = None
+        self._files = RoundFiles(folder, _KIND, run.run_id, ranks)
+        self._steps = run.training.inner_steps
         self._valid_from: int | None = None
         """The inner step that the tensors in the model belong to. None during a round."""
 
@@ -76,14 +75,14 @@ class LocalTensors:
         """
         if not self._patterns or (self._valid_from is not None and self._valid_from <= inner_step):
             return
-        live, found = self._live(), self._files.load(inner_step, self.share)
+        live, found = self._live(), self._files.load(inner_step)
         self._valid_from = inner_step
         if found is None:
             self._files.save(inner_step, inner_step, None, live)
             return
-        saved = found[1]
+        saved = found.forms
         for name in sorted(live.keys() | saved.keys()):
-            if name not in live or name not in saved or live[name].shape != saved[name].shape:
+            if name not in live or name not in saved or live[name].shape != saved[name][1]:
                 raise ConfigError(
                     f"the local tensor {name!r} differs from the saved one in its name or shape",
                     where="join",
@@ -92,7 +91,7 @@ class LocalTensors:
                     code="local-mismatch",
                 )
         for name, tensor in live.items():
-            tensor.copy_(saved[name])
+            found.copy_to(name, tensor)
 
     def start_training(self) -> None:
         """Note that the tensors are about to change."""

@@ -1,51 +1,161 @@
-"""Loads the agreed state into a live model, and finds the tensors that training has changed."""
+"""Loads the agreed state into a live model, and measures what training has changed.
+
+Everything here works on this rank's box of each tensor, block by block on its device, and needs no
+other rank.
+
+Shape suffix: B values of one block.
+"""
 
 from __future__ import annotations
+
+from collections.abc import Callable, Iterator, Mapping
+from dataclasses import dataclass, field
+from functools import lru_cache
 
 import torch
 from torch import Tensor, nn
 
+from torchbft.pytorch.sharding.box import Box, block_values
+from torchbft.pytorch.sharding.state_shard import StateShard, agreed_box
+from torchbft.tensors.dtensors import is_dtensor, local_values
 from torchbft.tensors.exact import spans
-from torchbft.tensors.layout import AGREED_DTYPES, TensorSpec
-from torchbft.tensors.state import AgreedState
+from torchbft.tensors.layout import AGREED_DTYPES, StateLayout, TensorSpec, named_tensors
+from torchbft.tensors.state import AgreedState, values_digest
+from torchbft.tensors.tensor_file import evict_tensor
 
-COMPARED_VALUES = 1 << 16
-"""Values compared at once. A tensor that trains almost always differs in its first block."""
+FIRST_COMPARED_VALUES = 1 << 10
+"""A tensor that trains almost always differs within this many values."""
+
+Changes = Callable[[str, slice], Tensor]
+"""Returns a span of the flat float32 values in this rank's box of a named tensor."""
+
+
+@dataclass(frozen=True, eq=False)
+class Origin:
+    """The weights that a round starts from. They are computed when needed, and never kept.
+
+    Attributes:
+        state: The agreed state.
+        shifts: By tensor, a flat residual and the fraction of it to subtract.
+    """
+
+    state: AgreedState
+    shifts: Mapping[str, tuple[Tensor, float]] = field(default_factory=dict)
+
+    def reader(self, name: str, tensor: Tensor) -> Callable[[slice], Tensor]:
+        """Return a function that computes a span of a tensor's box, with its dtype and device.
+
+        Raises:
+            MisuseError: The tensor is frozen, and its initial values are missing.
+        """
+        agreed, device = agreed_box(self.state, name, Box.of(tensor)), local_values(tensor).device
+
+        def read(span: slice) -> Tensor:
+            values_B = agreed[span].to(device, copy=True)
+            evict_tensor(agreed[span])
+            return self.shift_(name, span, values_B).to(tensor.dtype)
+
+        return read
+
+    def shift_(self, name: str, span: slice, values_B: Tensor) -> Tensor:
+        """Subtract the residual's share from float32 agreed values, in place."""
+        if name in self.shifts:
+            residual, keep = self.shifts[name]
+            values_B.sub_((residual[span] * keep).to(values_B.device))
+        return values_B
 
 
 class ModelSync:
     """Keeps one model in step with the agreed state.
 
-    A frozen tensor is compared with the agreed digest once. After that a checksum, computed on the
-    tensor's own device, shows whether it has changed. ``requires_grad`` cannot show that: code such
-    as a moving average of weights changes tensors without gradients.
+    A checksum, computed on a tensor's own device, shows whether it still has the values that were
+    loaded. So a frozen tensor is compared with the agreed digest only once, and weights are not
+    copied to an accelerator that has them. ``requires_grad`` cannot show that: code such as a
+    moving average of weights changes tensors without gradients.
     """
 
     def __init__(self, model: nn.Module) -> None:
         self._model = model
+        self._sharded = {n: x for n, x in named_tensors(model).items() if is_dtensor(x)}
         self._verified: dict[str, tuple[bytes, int]] = {}
         """By name of frozen tensor: its agreed digest, and its checksum when it had that digest."""
+        self._uploaded: tuple[AgreedState | None, dict[str, int]] = (None, {})
+        """The state that was loaded last, and the checksums of its tensors on an accelerator."""
 
-    def load(self, state: AgreedState) -> None:
-        """Make the model equal to ``state``. Raises MisuseError as ``load_into`` does."""
-        live = state.layout.tensors_of(self._model)
+    def live(self, layout: StateLayout) -> dict[str, Tensor]:
+        """Return the model's tensors. Raises MisuseError if it has another layout."""
+        if not self._sharded:
+            return layout.tensors_of(self._model)
+        # After an exception in its forward pass, FSDP2 keeps the whole parameters in the modules.
+        return {name: self._sharded.get(name, x) for name, x in layout.find(self._model).items()}
+
+    def load(self, origin: AgreedState | Origin) -> None:
+        """Overwrite the model. Raises MisuseError as ``AgreedState.load_into`` does."""
+        origin = origin if isinstance(origin, Origin) else Origin(origin)
+        state, layout = origin.state, origin.state.layout
+        live = self.live(layout)
         intact = self._intact(state, live)
-        state.load_into(self._model, skip=intact)
+        unknown = (spec for spec in layout.frozen if spec.name not in intact)
+        stale = [spec.name for spec in unknown if not _is_initial(state, spec, live[spec.name])]
+        for name in () if isinstance(state, StateShard) else stale:
+            state.value(name)  # raises before anything is overwritten
+        before = self._uploaded[1] if self._uploaded[0] is state else {}
+        for name in (*stale, *layout.slices):
+            tensor = live[name]
+            is_there = name in before and before[name] == _checksum(tensor)
+            if is_there and name in origin.shifts and tensor.dtype == torch.float32:
+                flat = local_values(tensor).reshape(-1)
+                _fill(tensor, lambda span: origin.shift_(name, span, flat[span]))  # noqa: B023
+            elif not is_there or name in origin.shifts:
+                _fill(tensor, origin.reader(name, tensor))
+        uploaded = (n for n in layout.slices.keys() - origin.shifts if not live[n].is_cpu)
+        self._uploaded = state, {name: _checksum(live[name]) for name in uploaded}
         self._verified = {
             name: self._verified[name] if name in intact else _fingerprint(state, name, live[name])
-            for name in (spec.name for spec in state.layout.frozen)
+            for name in (spec.name for spec in layout.frozen)
         }
 
-    def changed(self, state: AgreedState) -> set[str]:
-        """Return the names of the tensors that differ from ``state``, which was loaded last."""
-        live = state.layout.tensors_of(self._model)
-        intact = self._intact(state, live)
-        specs = (spec for spec in state.layout.all_tensors if spec.name not in intact)
-        return {s.name for s in specs if _differs(s, live[s.name], state.value(s.name))}
+    def changed(self, origin: Origin) -> set[str]:
+        """Return the tensors whose box differs from ``origin``, which was loaded last."""
+        live = self.live(origin.state.layout)
+        intact = self._intact(origin.state, live)
+        specs = (spec for spec in origin.state.layout.all_tensors if spec.name not in intact)
+        return {spec.name for spec in specs if _differs(spec, live[spec.name], origin)}
+
+    def changes(self, origin: Origin) -> Changes:
+        """Return the pseudo-gradient, start − end, as ``difference`` computes it."""
+        live = self.live(origin.state.layout)
+
+        @lru_cache(maxsize=1)
+        def operands(name: str) -> tuple[Callable[[slice], Tensor], Tensor]:
+            return origin.reader(name, live[name]), local_values(live[name]).reshape(-1)
+
+        def change(name: str, span: slice) -> Tensor:
+            start, end = operands(name)
+            return start(span).float().sub_(end[span].float())
+
+        return change
 
     def _intact(self, state: AgreedState, live: dict[str, Tensor]) -> set[str]:
         known = (spec.name for spec in state.layout.frozen if spec.name in self._verified)
         return {n for n in known if self._verified[n] == _fingerprint(state, n, live[n])}
+
+
+def _fill(tensor: Tensor, read: Callable[[slice], Tensor]) -> None:
+    values = local_values(tensor)
+    if not values.is_contiguous():
+        values.copy_(read(slice(0, values.numel())).view(values.shape))
+        return
+    flat = values.view(-1)
+    for span in spans(len(flat), block_values(flat.device)):
+        flat[span].copy_(read(span))
+
+
+def _is_initial(state: AgreedState, spec: TensorSpec, tensor: Tensor) -> bool:
+    """Only a whole tensor can be compared with its digest."""
+    return not is_dtensor(tensor) and state.layout.is_initial(
+        spec, values_digest(tensor, AGREED_DTYPES[spec.kind])
+    )
 
 
 def _fingerprint(state: AgreedState, name: str, tensor: Tensor) -> tuple[bytes, int]:
@@ -54,17 +164,26 @@ def _fingerprint(state: AgreedState, name: str, tensor: Tensor) -> tuple[bytes, 
 
 def _checksum(tensor: Tensor) -> int:
     """The sum of a tensor's bytes as 64-bit words: one pass over memory, and no copy."""
-    raw = tensor.detach().contiguous().reshape(-1).view(torch.uint8)
+    if not (values := local_values(tensor)).numel():
+        return 0
+    raw = values.contiguous().reshape(-1).view(torch.uint8)
     start = min(-raw.storage_offset() % 8, len(raw))
     stop = len(raw) - (len(raw) - start) % 8
     words = int(raw[start:stop].view(torch.int64).sum()) if stop > start else 0
     return hash((words, *raw[:start].tolist(), *raw[stop:].tolist()))
 
 
-def _differs(spec: TensorSpec, live: Tensor, agreed: Tensor) -> bool:
-    """Whether ``live`` differs from ``agreed`` as rounded to the model's precision."""
-    flat, dtype = live.detach().reshape(-1), AGREED_DTYPES[spec.kind]
+def _differs(spec: TensorSpec, tensor: Tensor, origin: Origin) -> bool:
+    """Whether a box differs from its start as rounded to the model's precision."""
+    flat, dtype = local_values(tensor).reshape(-1), AGREED_DTYPES[spec.kind]
+    start = origin.reader(spec.name, tensor)
     return not all(
-        torch.equal(flat[span].to("cpu", dtype), agreed[span].to(spec.torch_dtype).to(dtype))
-        for span in spans(spec.size, COMPARED_VALUES)
+        torch.equal(flat[span].to(dtype), start(span).to(dtype)) for span in _growing_spans(flat)
     )
+
+
+def _growing_spans(flat: Tensor) -> Iterator[slice]:
+    start, width = 0, FIRST_COMPARED_VALUES
+    while start < len(flat):
+        yield slice(start, start := min(start + width, len(flat)))
+        width = min(16 * width, block_values(flat.device))

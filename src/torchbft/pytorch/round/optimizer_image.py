@@ -10,7 +10,7 @@ offsets (``weight_copies``), so an image fits any agreed model.
 from __future__ import annotations
 
 from collections.abc import Mapping
-from typing import Any
+from typing import Any, cast
 
 import torch
 from torch import Tensor, nn
@@ -22,7 +22,9 @@ from torchbft.pytorch.round.optimizer_state import (
     optimizer_chain,
     param_groups,
 )
+from torchbft.pytorch.round.state_files import SavedState
 from torchbft.pytorch.round.weight_copies import WeightCopies
+from torchbft.tensors.dtensors import is_dtensor, local_values
 from torchbft.tensors.layout import FLOAT_DTYPES, INT_DTYPES
 
 Image = tuple[dict[str, Any], dict[str, Tensor]]
@@ -51,6 +53,8 @@ class OptimizerImages:
     def capture(self) -> Image | None:
         """Return the state without copying it, or None if there is none.
 
+        A tensor that has an offset in ``copies`` must be saved as that.
+
         Raises:
             TypeError: The state cannot be saved.
         """
@@ -66,6 +70,13 @@ class OptimizerImages:
             ],
             "counters": [*map(_changed, map(_counters, self._chain), self._initial_counters)],
         }
+        for parameter, state in (item for each in parts["states"] for item in each.items()):
+            if (
+                is_dtensor(parameter)
+                and isinstance(state, dict)
+                and any(map(_is_local, state.values()))
+            ):
+                raise TypeError("it has plain tensors for a sharded parameter")
         if not self._copies.mirrors and not any(map(any, parts.values())):
             return None
         tensors: dict[str, Tensor] = {}
@@ -73,15 +84,15 @@ class OptimizerImages:
         body["mirrors"] = [self._pack_tensor(each, tensors) for each in self._copies.mirrors]
         return body | {"signature": self._signature, "copies": sorted(self._copies.keys)}, tensors
 
-    def fits(self, image: Image) -> bool:
+    def fits(self, image: SavedState) -> bool:
         """Return whether an image is of the same kinds of optimizer."""
-        body, mirrors = image[0], self._copies.mirrors
+        body, mirrors = image.body, self._copies.mirrors
         return body["signature"] == self._signature and len(body["mirrors"]) == len(mirrors)
 
     @torch.no_grad()
-    def load(self, image: Image | None) -> None:
-        """Replace the state with a copy of what ``capture`` returned."""
-        body, tensors = image or ({}, {})
+    def load(self, image: SavedState | None) -> None:
+        """Replace the state with a saved ``capture``. Collective."""
+        body, tensors = (image.body, image) if image else ({}, cast(SavedState, None))
 
         def part(name: str) -> dict[int, Any]:
             return dict(enumerate(self._unpack(body[name], tensors, None) if body else ()))
@@ -102,7 +113,7 @@ class OptimizerImages:
                 setattr(owner, name, value)
         mirrors = dict(zip(self._copies.mirrors, body.get("mirrors", ()), strict=False))
         for mirror, node in mirrors.items():
-            mirror.copy_(tensors[node[1]])
+            tensors.copy_to(node[1], mirror)
         self._copies.adopt({(index, key) for index, key in body.get("copies", ())}, mirrors)
 
     def _groups(self) -> list[dict[str, Any]]:
@@ -126,27 +137,28 @@ class OptimizerImages:
         raise TypeError(f"it contains a {type(value).__name__}")
 
     def _pack_tensor(self, value: Tensor, tensors: dict[str, Tensor]) -> list[Any]:
-        if type(value) not in (Tensor, nn.Parameter) or value.dtype not in _DTYPES:
+        is_partial = any(each.is_partial() for each in getattr(value, "placements", ()))
+        is_plain = type(getattr(value, "_local_tensor", value)) in (Tensor, nn.Parameter)
+        if is_partial or not is_plain or value.dtype not in _DTYPES:
             raise TypeError(f"it contains a {type(value).__name__} of dtype {value.dtype}")
         if value.is_sparse:
             parts = [value._indices(), value._values(), list(value.shape)]
             return ["sparse", *(self._pack(each, tensors) for each in parts)]
         name = str(len(tensors))
-        tensors[name] = (self._copies.offsets or {}).get(value, value)
+        tensors[name] = value
         return ["tensor", name, value.is_cpu]
 
-    def _unpack(self, node: Any, tensors: Mapping[str, Tensor], parameter: Tensor | None) -> Any:
-        """Tensors get the device and the memory format of the parameter that they belong to."""
+    def _unpack(self, node: Any, tensors: SavedState, parameter: Tensor | None) -> Any:
+        """Tensors get the device, memory format and sharding of the parameter they belong to."""
         match node:
             case ["float", text]:
                 return float.fromhex(text)
             case ["known", index]:
                 return self._known[index]
             case ["tensor", name, is_cpu]:
-                saved, like = tensors[name], self._known[0] if parameter is None else parameter
-                template = like if like.shape == saved.shape else saved
-                device = "cpu" if is_cpu else like.device
-                return torch.empty_like(template, dtype=saved.dtype, device=device).copy_(saved)
+                like = self._known[0] if parameter is None else parameter
+                like = local_values(like) if parameter is None else like
+                return tensors.copy_to(name, _empty(like, *tensors.forms[name], is_cpu=is_cpu))
             case ["dict", *items]:
                 keys = [self._unpack(key, tensors, None) for key, _ in items]
                 return {
@@ -161,6 +173,23 @@ class OptimizerImages:
                     return torch.sparse_coo_tensor(*values, check_invariants=True)
                 return _SEQUENCES[kind](values)
         return node
+
+
+def _empty(like: Tensor, dtype: torch.dtype, shape: tuple[int, ...], *, is_cpu: bool) -> Tensor:
+    if is_dtensor(like) and shape:  # of another shape than its parameter, it is replicated
+        is_alike = like.shape == shape
+        return (
+            torch.empty_like(like, dtype=dtype) if is_alike else like.new_empty(shape, dtype=dtype)
+        )
+    device = "cpu" if is_cpu else like.device
+    if like.shape == shape and not is_dtensor(like):
+        return torch.empty_like(like, dtype=dtype, device=device)
+    return torch.empty(shape, dtype=dtype, device=device)
+
+
+def _is_local(value: object) -> bool:
+    """Whether state may belong to one rank's shard, although it does not say so."""
+    return isinstance(value, Tensor) and value.ndim > 0 and not is_dtensor(value)
 
 
 def _is_blank(state: object) -> bool:

@@ -15,6 +15,8 @@ import torch
 from torch import Tensor, nn
 from torch.optim import SGD, Adagrad, Optimizer
 
+from torchbft.tensors.dtensors import local_values
+
 OPTIONS = frozenset({"lr", "initial_lr", "momentum", "betas", "weight_decay", "eps"})
 """Entries of a param group that the script or a scheduler sets, and that are never state."""
 
@@ -89,10 +91,10 @@ def has_closure(args: Any, kwargs: Any) -> bool:
 
 
 def max_abs(tensor: Tensor) -> float:
-    """Return the largest magnitude in a dense real tensor, or NaN, without copying the tensor."""
-    if tensor.numel() == 0:
+    """Return the largest magnitude in this rank's part of a dense real tensor, or NaN."""
+    if not (values := local_values(tensor)).numel():
         return 0.0
-    low, high = torch.aminmax(tensor.detach())
+    low, high = torch.aminmax(values)
     return float(torch.maximum(low.abs(), high.abs()))
 
 

@@ -15,19 +15,21 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
+from itertools import compress
 from typing import Any
 
-import numpy as np
 import torch
 from torch import Tensor
 from torch.optim import Optimizer
 
-from torchbft.pytorch.round.model_sync import COMPARED_VALUES
+from torchbft.pytorch.round.model_sync import Origin
 from torchbft.pytorch.round.optimizer_state import has_closure, hookables, param_groups
-from torchbft.tensors.exact import Array, spans
+from torchbft.pytorch.sharding.box import Box, block_values
+from torchbft.pytorch.sharding.ranks import Ranks
+from torchbft.tensors.dtensors import local_values
+from torchbft.tensors.exact import spans
 from torchbft.tensors.idle_rows import with_idle_rows
-from torchbft.tensors.layout import StateLayout, TensorSpec
-from torchbft.tensors.state import AgreedState
+from torchbft.tensors.layout import StateLayout
 
 
 class ParameterUse:
@@ -50,8 +52,8 @@ class ParameterUse:
         self._optimizers, self._mirrors = optimizers, mirrors
         self._watched: dict[str, Tensor] = {}
         """The parameters that may still have an idle row."""
-        self._seen: dict[str, Tensor] = {}
-        """For each parameter with a ``grad``, the rows in which it was ever non-zero."""
+        self._seen: dict[str, tuple[slice, Tensor]] = {}
+        """For each parameter with a ``grad``: this rank's rows, and which were ever non-zero."""
         self._reads = 0
         for optimizer in optimizers if reads_gradients else ():
             for target in hookables(optimizer):
@@ -64,29 +66,33 @@ class ParameterUse:
         self._seen, self._reads = {}, 0
 
     def mark(
-        self, layout: StateLayout, origin: AgreedState, live: Mapping[str, Tensor]
+        self, layout: StateLayout, origin: Origin, live: Mapping[str, Tensor], ranks: Ranks
     ) -> StateLayout:
-        """Return an update's layout with its followers and idle rows.
+        """Return an update's layout with its followers and idle rows. Collective.
 
         Args:
             layout: The tensors that the update contains.
             origin: What the model held at the start of the round.
             live: The model's tensors.
+            ranks: The member's processes.
         """
-        rates, idle_R, followers = self._rates(), np.zeros(layout.row_count, np.bool_), set()
-        for spec in (spec for spec in layout.all_tensors if spec.rows):
-            tensor, rows = live[spec.name], layout.rows[spec.name]
+        names = [spec.name for spec in layout.all_tensors if spec.rows]
+        seen = set(compress(names, ranks.any([name in self._seen for name in names])))
+        used = torch.zeros(layout.row_count, dtype=torch.uint8)
+        for name in layout.slices.keys() & names:
+            own = self._seen.get(name) if name in seen else _changed_rows(name, live[name], origin)
+            if own is not None:
+                used[layout.rows[name]][own[0]] = own[1].cpu()
+        ranks.reduce_(used, "MAX")
+        rates, idle_R, followers = self._rates(), used.numpy() == 0, set()
+        for name in names:
+            tensor, rows = live[name], layout.rows[name]
             is_stepped = tensor.requires_grad and tensor in rates
-            if spec.name not in layout.slices:
+            if name not in layout.slices:
                 idle_R[rows] = is_stepped and bool(rates[tensor] != 0)
-            elif spec.name in self._seen:
-                idle_R[rows] = ~self._seen[spec.name].cpu().numpy()
-            else:
-                unchanged_R = _unchanged_rows(spec, tensor, origin.value(spec.name))
-                if is_stepped and (not self._seen or unchanged_R.all()):
-                    idle_R[rows] = unchanged_R
-                else:
-                    followers.add(spec.name)
+            elif name not in seen and not (is_stepped and (not seen or idle_R[rows].all())):
+                idle_R[rows] = False
+                followers.add(name)
         return with_idle_rows(replace(layout, followers=frozenset(followers)), idle_R)
 
     def _rates(self) -> dict[Tensor, Any]:
@@ -106,16 +112,20 @@ class ParameterUse:
     def _read(self) -> None:
         for name, parameter in self._watched.items():
             if (gradient := parameter.grad) is not None:
-                found_R = _nonzero_rows(gradient)
-                self._seen[name] = found_R | self._seen[name] if name in self._seen else found_R
+                rows, found_R = Box.of(gradient).rows, _nonzero_rows(local_values(gradient))
+                if name in self._seen:
+                    found_R |= self._seen[name][1]
+                self._seen[name] = rows, found_R
         self._reads += 1
         if self._reads.bit_count() == 1:  # rarely, because it waits for the device
             for name in [name for name in self._watched if name in self._seen]:
-                if self._seen[name].all():
+                if self._seen[name][1].all():
                     del self._watched[name]
 
 
 def _nonzero_rows(gradient: Tensor) -> Tensor:
+    if not gradient.numel():
+        return torch.zeros(0, dtype=torch.bool, device=gradient.device)
     if gradient.is_sparse and gradient.dim() > 1:
         found_R = torch.zeros(len(gradient), dtype=torch.bool, device=gradient.device)
         return found_R.index_fill_(0, gradient._indices()[0], True)
@@ -124,11 +134,15 @@ def _nonzero_rows(gradient: Tensor) -> Tensor:
     return (values.amax(others) != 0) | (values.amin(others) != 0)
 
 
-def _unchanged_rows(spec: TensorSpec, live: Tensor, agreed: Tensor) -> Array:
-    """Return the rows that equal ``agreed`` as rounded to the model's precision."""
-    now_RC, before_RC = live.detach().reshape(spec.rows, -1), agreed.view(spec.rows, -1)
-    found_R = now_RC[:, 0].cpu() == before_RC[:, 0].to(spec.torch_dtype)
-    for span in spans(spec.rows, max(COMPARED_VALUES // now_RC.shape[1], 1)):
-        if found_R[span].any():
-            found_R[span] = (now_RC[span].cpu() == before_RC[span].to(spec.torch_dtype)).all(1)
-    return found_R.numpy()
+def _changed_rows(name: str, tensor: Tensor, origin: Origin) -> tuple[slice, Tensor] | None:
+    """Return this rank's rows, and which differ from their start in the model's precision."""
+    box, start = Box.of(tensor), origin.reader(name, tensor)
+    if not box.size:
+        return None
+    now_RC = local_values(tensor).reshape(box.rows.stop - box.rows.start, -1)
+    width, found = now_RC.shape[1], []
+    for span in spans(len(now_RC), max(block_values(now_RC.device) // width, 1)):
+        before_RC = start(slice(span.start * width, span.stop * width)).view(-1, width)
+        is_moved_R = now_RC[span, 0] != before_RC[:, 0]
+        found.append(is_moved_R if is_moved_R.all() else (now_RC[span] != before_RC).any(1))
+    return box.rows, torch.cat(found)

@@ -2,8 +2,11 @@
 
 The next residual depends on whether the round accepts the update, and the process may die before
 it learns that. So there are two files. ``SUBMITTED_FILE`` is written before an update is handed to
-the node, and holds what either outcome needs. If the update is accepted, it is renamed to
-``SETTLED_FILE``. A restart that finds both asks the node how the round ended.
+the node. If the update is accepted, it is renamed to ``SETTLED_FILE``. A restart that finds both
+asks the node how the round ended. Where a rejected update must be added to the residual, it is in
+``UPDATE_FILE`` or, as older releases wrote it, in the submitted file.
+
+The files hold whole tensors, so they fit any number of ranks.
 
 Shape suffix: D parameter values.
 """
@@ -11,7 +14,7 @@ Shape suffix: D parameter values.
 from __future__ import annotations
 
 import logging
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass, replace
 from pathlib import Path
@@ -19,18 +22,21 @@ from pathlib import Path
 from torch import Tensor
 
 from torchbft.primitives.errors import INPUT_ERRORS, DecodeError, StorageError
+from torchbft.primitives.filemap import map_file
 from torchbft.pytorch.round.state_files import FileHeader, decode_tensors, write_tensors
 from torchbft.tensors.layout import StateLayout
+from torchbft.tensors.tensor_file import TensorEntry
 
 SETTLED_FILE = "residual.safetensors"
 SUBMITTED_FILE = "residual-submitted.safetensors"
+UPDATE_FILE = "residual-update.safetensors"
 
 _log = logging.getLogger(__name__)
 
 
 @dataclass(frozen=True, eq=False)
 class RoundResidual:
-    """What a round leaves for later ones.
+    """The contents of one file. The vectors are mapped.
 
     Attributes:
         round: The round's number on the ledger.
@@ -64,84 +70,53 @@ class ResidualStore:
     """
 
     def __init__(self, folder: Path | None, run_id: bytes) -> None:
-        self._folder, self._run_id = folder, run_id
-        self._submitted: int | None = None
-        """The round in the submitted file, if this process wrote it."""
-        self._has_files = self._has_warned = False
+        self._folder, self._run_id, self._has_warned = folder, run_id, False
 
-    def read(self) -> list[memoryview]:
-        """Return the contents of the settled and the submitted file; empty for a missing one."""
-        contents = [memoryview(b""), memoryview(b"")]
-        for index, name in enumerate((SETTLED_FILE, SUBMITTED_FILE)):
-            if self._folder is not None and (self._folder / name).exists():
-                self._has_files = True
-                try:
-                    contents[index] = memoryview(bytearray((self._folder / name).read_bytes()))
-                except OSError as error:
-                    _log.warning(
-                        "cannot read %s (%s); it is ignored", error.filename, error.strerror
-                    )
-        return contents
-
-    def decode(self, data: memoryview, layout: StateLayout) -> RoundResidual | None:
-        """Parse one result of ``read``. Return None if it is empty, damaged or of another run."""
-        if not data.nbytes:
+    def read(self, name: str, layout: StateLayout) -> RoundResidual | None:
+        """Return a file's contents, or None if it is missing, damaged or of another run."""
+        if self._folder is None or not (path := self._folder / name).exists():
             return None
         try:
-            if (found := decode_tensors(data, "residual", _Header, self._run_id)) is None:
+            if (found := decode_tensors(map_file(path), "residual", _Header, self._run_id)) is None:
                 return None
             header, tensors = found
             own = replace(layout.select(header.names), followers=frozenset(header.followers))
             if any(values.shape != (own.parameter_count,) for values in tensors.values()):
                 raise DecodeError("it belongs to another model")
-        except (DecodeError, *INPUT_ERRORS) as error:
+        except (DecodeError, OSError, *INPUT_ERRORS) as error:
             _log.warning(
-                "a saved error-feedback residual in %s is damaged (%s), so this member loses the"
-                " progress that it had not sent yet",
-                self._folder or "the member's directory", error,
+                "%s is damaged (%s), so this member loses the progress that it had not sent yet",
+                path, error,
             )  # fmt: skip
             return None
         return RoundResidual(header.round, own, tensors.get("residual"), tensors.get("update"))
 
-    def submit(self, entry: RoundResidual) -> None:
-        """Save a round durably, before its update leaves this process."""
-        with self._clearing_on_failure():
-            self._write(SUBMITTED_FILE, entry)
-            self._submitted = entry.round
+    def write(
+        self, name: str, round: int, layout: StateLayout, vectors: Mapping[str, TensorEntry]
+    ) -> bool:
+        """Save the ``residual`` or the ``update`` of a round durably; return whether it is."""
+        if self._folder is not None:
+            fields = _Header(self._run_id, round, [*layout.slices], (*sorted(layout.followers),))
+            with self._clearing_on_failure():
+                write_tensors(self._folder / name, "residual", fields, vectors)
+                return True
+        return False
 
-    def settle(self, entry: RoundResidual, *, accepted: bool) -> None:
-        """Save the residual after a round."""
-        if self._folder is None or (entry.residual_D is None and not self._has_files):
-            return
-        with self._clearing_on_failure():
-            if accepted and self._submitted == entry.round:
+    def accept(self) -> bool:
+        """Make the submitted residual the settled one. Return whether that worked."""
+        if self._folder is not None:
+            with self._clearing_on_failure():
                 # Needs no fsync: if a power cut undoes it, the restart settles the round again.
                 (self._folder / SUBMITTED_FILE).replace(self._folder / SETTLED_FILE)
-            else:
-                self._write(SETTLED_FILE, entry)
-                (self._folder / SUBMITTED_FILE).unlink(missing_ok=True)
-        self._submitted = None
-        if entry.residual_D is None:
-            self.clear()
+                return True
+        return False
 
-    def clear(self) -> None:
-        """Delete the files."""
-        self._submitted, self._has_files = None, False
-        for name in (SETTLED_FILE, SUBMITTED_FILE):
+    def clear(self, *names: str) -> None:
+        """Delete some files, by default all."""
+        for name in names or (SUBMITTED_FILE, SETTLED_FILE, UPDATE_FILE):
             if self._folder is not None:
                 with suppress(OSError):
                     (self._folder / name).unlink()
-
-    def _write(self, name: str, entry: RoundResidual) -> None:
-        if self._folder is None:
-            return
-        vectors = {"residual": entry.residual_D, "update": entry.update_D}
-        tensors = {key: values for key, values in vectors.items() if values is not None}
-        fields = _Header(
-            self._run_id, entry.round, [*entry.layout.slices], (*sorted(entry.layout.followers),)
-        )
-        write_tensors(self._folder / name, "residual", fields, tensors)
-        self._has_files = True
 
     @contextmanager
     def _clearing_on_failure(self) -> Iterator[None]:

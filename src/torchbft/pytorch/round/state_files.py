@@ -1,34 +1,36 @@
 """Files in which a trainer keeps local tensors across restarts.
 
 Each is a safetensors file with a JSON header and a checksum, and is replaced atomically. Losing one
-costs a member some local state and nothing else, so callers log damage and continue.
+costs a member some local state and nothing else, so callers log damage and continue. Rank 0
+keeps the files, and they hold whole tensors, so a member can restart with any number of ranks.
 """
 
 from __future__ import annotations
 
 import logging
 import os
-from collections.abc import Callable, Mapping
+from collections.abc import Iterator, Mapping
 from contextlib import suppress
+from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any, TypeVar
 
 import msgspec
+import torch
 from torch import Tensor
 
 from torchbft.primitives.digests import blake3_digest
 from torchbft.primitives.errors import INPUT_ERRORS, DecodeError, StorageError
 from torchbft.primitives.filemap import map_file
 from torchbft.primitives.nesting import decode_json
+from torchbft.pytorch.sharding.ranks import Ranks
+from torchbft.pytorch.sharding.whole import Shard, WholeTensor, assemble
 from torchbft.storage.fsync import replace_file
 from torchbft.tensors import tensor_file
-from torchbft.tensors.state import values_digest
-
-Share = Callable[[memoryview], memoryview]
-"""Returns rank 0's argument on every rank of a DDP job."""
-
-SHARED_BYTES = 64 << 20
-"""Bytes per broadcast. With NCCL they pass through the GPU."""
+from torchbft.tensors.dtensors import local_values
+from torchbft.tensors.state import values_digest, values_hasher
+from torchbft.tensors.state_root import tensor_view
+from torchbft.tensors.tensor_file import TensorEntry
 
 _log = logging.getLogger(__name__)
 
@@ -49,15 +51,27 @@ class RoundHeader(FileHeader):
 _H = TypeVar("_H", bound=FileHeader)
 
 
-def write_tensors(path: Path, kind: str, fields: FileHeader, tensors: Mapping[str, Tensor]) -> None:
-    """Stream tensors on any device to a file that only its owner can read. Raises StorageError."""
-    header = msgspec.json.encode(fields).decode()
-    entries = {key: tensor_file.TensorEntry.of(values) for key, values in tensors.items()}
-    metadata = {"header": header, "digest": _digest(kind, header, tensors)}
+def write_tensors(
+    path: Path, kind: str, fields: FileHeader, entries: Mapping[str, TensorEntry]
+) -> None:
+    """Stream blocks on the CPU to a file that only its owner can read. Raises StorageError."""
+    header, hashers = msgspec.json.encode(fields).decode(), {k: values_hasher() for k in entries}
+
+    def hashed(key: str) -> Iterator[Tensor]:
+        for block in entries[key].parts:
+            hashers[key].update(tensor_view(block))
+            yield block
+
+    def chunks() -> Iterator[memoryview]:
+        digest = _digest(kind, header, {key: each.digest() for key, each in hashers.items()})
+        tapped = {key: replace(entry, parts=hashed(key)) for key, entry in entries.items()}
+        return tensor_file.encode(tapped, {"header": header, "digest": digest})
 
     def fill(draft: Path) -> None:
         with open(draft, "wb", opener=lambda name, flags: os.open(name, flags, 0o600)) as file:
-            file.writelines(tensor_file.encode(entries, metadata))
+            file.writelines(chunks())
+            file.seek(0)
+            file.write(next(chunks()))  # the header again, now that the checksum is known
 
     replace_file(path, fill)
 
@@ -77,14 +91,41 @@ def decode_tensors(
         raise DecodeError(str(error)) from None
     if header.run_id != run_id:
         return None
-    if metadata.get("digest") != _digest(kind, metadata["header"], tensors):
+    digests = {key: values_digest(values, values.dtype) for key, values in tensors.items()}
+    if metadata.get("digest") != _digest(kind, metadata["header"], digests):
         raise DecodeError("its checksum is wrong")
     return header, tensors
 
 
-def _digest(kind: str, header: str, tensors: Mapping[str, Tensor]) -> str:
-    parts = (k.encode() + values_digest(tensors[k], tensors[k].dtype) for k in sorted(tensors))
+def _digest(kind: str, header: str, digests: Mapping[str, bytes]) -> str:
+    parts = (key.encode() + digests[key] for key in sorted(digests))
     return blake3_digest(f"{kind}/file", header.encode(), *parts).hex()
+
+
+@dataclass(frozen=True)
+class SavedState:
+    """One ``RoundFiles`` file.
+
+    Attributes:
+        body: Its owner's JSON.
+        forms: Each tensor's dtype and whole shape.
+        tensors: On rank 0, views of the file.
+    """
+
+    body: Any
+    forms: Mapping[str, tuple[torch.dtype, tuple[int, ...]]]
+    tensors: Mapping[str, Tensor]
+    ranks: Ranks
+
+    def copy_to(self, name: str, target: Tensor) -> Tensor:
+        """Overwrite and return a tensor of the saved shape, which may be sharded. Collective."""
+        values = local_values(target)
+        contiguous = values.contiguous()
+        shards = {name: Shard.over(self.ranks.splits([target])[0], contiguous)}
+        assemble(self.ranks, shards, lambda whole: whole[name].fill(self.tensors[name]))
+        if contiguous is not values:
+            values.copy_(contiguous)
+        return target
 
 
 class RoundFiles:
@@ -99,48 +140,63 @@ class RoundFiles:
         kind: Names the files, ``KIND-0.safetensors`` and ``KIND-1.safetensors``, and the state in
             warnings.
         run_id: Files of another run are ignored.
+        ranks: The member's processes. Only rank 0 has a ``folder``, and all take part in creating
+            this object, ``save`` and ``load``.
+
+    Attributes:
+        is_enabled: Whether there is a directory.
     """
 
-    def __init__(self, folder: Path | None, kind: str, run_id: bytes) -> None:
+    def __init__(
+        self, folder: Path | None, kind: str, run_id: bytes, ranks: Ranks | None = None
+    ) -> None:
+        self._ranks = ranks or Ranks()
+        self.is_enabled = self._ranks.broadcast(folder is not None)
         self._paths = [folder / f"{kind}-{slot}.safetensors" for slot in (0, 1)] if folder else []
         self._kind, self._run_id = kind, run_id
         self._steps: dict[Path, int] = {}
         self._has_warned = False
 
-    def save(self, start: int, end: int, body: Any, tensors: Mapping[str, Tensor]) -> None:
-        """Save the state at inner step ``end``, and keep the file that applies at ``start``."""
-        kept = self._newest(start)
-        if (path := next((each for each in self._paths if each != kept), None)) is None:
-            return
-        try:
-            write_tensors(path, self._kind, RoundHeader(self._run_id, end, body), tensors)
-            self._steps[path] = end
-        except (OSError, StorageError) as error:
-            self.discard(str(error))
+    def save(
+        self,
+        start: int,
+        end: int,
+        body: Any,
+        tensors: Mapping[str, Tensor],
+        substitutes: Mapping[Tensor, Tensor] | None = None,
+    ) -> None:
+        """Save the state at inner step ``end``, and keep the file that applies at ``start``.
 
-    def load(self, inner_step: int, share: Share | None) -> tuple[Any, dict[str, Tensor]] | None:
-        """Return the latest body and tensors up to a step. With ``share``, every rank must call it.
-
-        The tensors are views of the file, to be copied.
+        ``substitutes`` has the local values to save in place of some of the tensors.
         """
-        files, self._steps = {}, {}
-        for path in filter(Path.exists, self._paths):
+
+        def write(whole: dict[str, WholeTensor]) -> None:
+            path = next(each for each in self._paths if each != self._newest(start))
+            entries = {name: tensor.entry() for name, tensor in whole.items()}
             try:
-                if found := self._decode(data := map_file(path)):
-                    files[path], self._steps[path] = (data, found), found[0].inner_step
-            except (OSError, DecodeError) as error:
-                _log.warning("%s is damaged (%s) and is ignored", path, error)
-                with suppress(OSError):
-                    path.unlink()
-        newest = self._newest(inner_step)
-        data, found = files[newest] if newest else (memoryview(b""), None)
-        if share is not None:
-            received, offset = bytearray(), 0
-            while piece := share(data[offset : offset + SHARED_BYTES]):
-                received += b"" if data else piece
-                offset += SHARED_BYTES
-            found = self._decode(memoryview(received)) if received else found
-        return (found[0].body, found[1]) if found else None
+                write_tensors(path, self._kind, RoundHeader(self._run_id, end, body), entries)
+                self._steps[path] = end
+            except (OSError, StorageError) as error:
+                self.discard(str(error))
+
+        if self.is_enabled:
+            pairs = zip(tensors.items(), self._ranks.splits([*tensors.values()]), strict=True)
+            shards = {
+                n: Shard.over(split, (substitutes or {}).get(x, x)) for (n, x), split in pairs
+            }
+            assemble(self._ranks, shards, write)
+
+    def load(self, inner_step: int) -> SavedState | None:
+        """Return the latest state up to a step, if there is one."""
+        header, tensors = self._ranks.lead(lambda: self._find(inner_step)) or (None, {})
+        forms = {name: (str(x.dtype), tuple(x.shape)) for name, x in tensors.items()}
+        if (found := self._ranks.broadcast((header.body, forms) if header else None)) is None:
+            return None
+        typed = {
+            name: (getattr(torch, dtype.removeprefix("torch.")), tuple(shape))
+            for name, (dtype, shape) in found[1].items()
+        }
+        return SavedState(found[0], typed, tensors, self._ranks)
 
     def discard(self, reason: str) -> None:
         """Delete the files because the state cannot be saved, and warn the first time."""
@@ -160,8 +216,17 @@ class RoundFiles:
                 with suppress(OSError):
                     each.unlink()
 
-    def _decode(self, data: memoryview) -> tuple[RoundHeader, dict[str, Tensor]] | None:
-        return decode_tensors(data, self._kind, RoundHeader, self._run_id)
+    def _find(self, inner_step: int) -> tuple[RoundHeader, dict[str, Tensor]] | None:
+        files, self._steps = {}, {}
+        for path in filter(Path.exists, self._paths):
+            try:
+                if found := decode_tensors(map_file(path), self._kind, RoundHeader, self._run_id):
+                    files[path], self._steps[path] = found, found[0].inner_step
+            except (OSError, DecodeError) as error:
+                _log.warning("%s is damaged (%s) and is ignored", path, error)
+                with suppress(OSError):
+                    path.unlink()
+        return files[newest] if (newest := self._newest(inner_step)) else None
 
     def _newest(self, inner_step: int) -> Path | None:
         reached = (path for path, step in self._steps.items() if step <= inner_step)

@@ -25,6 +25,7 @@ from torchbft.pytorch.round.optimizer_state import (
     optimizer_chain,
     param_groups,
 )
+from torchbft.tensors.dtensors import local_values
 
 MAX_DISTANCE, MIN_VALUES = 0.5, 8
 """State with an unknown name is a copy if, over all parameters, it is this close to the weights
@@ -80,7 +81,7 @@ class WeightCopies:
         owners: The optimizers and those that they wrap.
         mirrors: See ``find_mirrors``.
         keys: The state that is known to copy the weights.
-        offsets: On the CPU, by copy; zero if missing. None once an optimizer has stepped.
+        offsets: This rank's part of each copy's, on the CPU; zero if missing. None after a step.
         modal: The optimizers that have a train mode.
     """
 
@@ -114,16 +115,17 @@ class WeightCopies:
             }
         for copy, _ in self._pairs():
             if copy not in self.offsets:
-                self.offsets[copy] = torch.zeros_like(copy, device="cpu")
+                self.offsets[copy] = torch.zeros_like(local_values(copy), device="cpu")
 
     @torch.no_grad()
     def follow(self) -> None:
         """Put each copy at its offset from the weights that the model holds now."""
         assert self.offsets is not None, "hold has been called"
         for copy, weight in self._pairs():
-            copy.copy_(weight.reshape(copy.shape))
+            values = local_values(copy)
+            values.copy_(local_values(weight).reshape(values.shape))
             if copy in self.offsets:
-                copy.add_(self.offsets[copy].to(copy.device))
+                values.add_(self.offsets[copy].to(values.device))
 
     def release(self) -> None:
         """Follow the weights, and return to train mode."""
@@ -141,7 +143,7 @@ class WeightCopies:
         """Take newly loaded state and mirrors as holding offsets. All other offsets become zero."""
         self.keys = {*self._initial_keys, *keys}
         loaded = [*(copy for key, copy, _ in self._entries() if key in keys), *mirrors]
-        self.offsets = {copy: copy.detach().to("cpu", copy=True) for copy in loaded}
+        self.offsets = {copy: local_values(copy).to("cpu", copy=True) for copy in loaded}
 
     def _pairs(self) -> Iterator[tuple[Tensor, Tensor]]:
         yield from self.mirrors.items()
@@ -155,7 +157,7 @@ class WeightCopies:
                 weight = self.mirrors.get(stepped, stepped)
                 if weight in self._parameters and isinstance(state, dict):
                     for key, value in state.items():
-                        if _is_dense(value) and value.numel() == weight.numel():
+                        if _is_dense(value) and _is_alike(value, weight):
                             yield (index, str(key)), value, weight
 
     @torch.no_grad()
@@ -169,7 +171,8 @@ class WeightCopies:
             if _COPIES.search(name) or (is_schedule_free and name in ("x", "y", "z")):
                 self.keys.add(key)
             else:
-                norms = (float(each.float().norm()) for each in (_offset(value, weight), weight))
+                pair = _offset(value, weight), local_values(weight)
+                norms = (float(each.float().norm()) for each in pair)
                 sums[key] += torch.tensor([*(norm**2 for norm in norms), value.numel()])
         for key, (distance, size, count) in sums.items():
             if count >= MIN_VALUES and distance < MAX_DISTANCE**2 * size:
@@ -177,11 +180,24 @@ class WeightCopies:
 
 
 def _offset(copy: Tensor, weight: Tensor) -> Tensor:
-    return copy - weight.to(copy.device).reshape(copy.shape)
+    values = local_values(copy)
+    return values - local_values(weight).to(values.device).reshape(values.shape)
+
+
+def _is_alike(value: Tensor, weight: Tensor) -> bool:
+    """Whether state has one value for each of a weight's, and is sharded in the same way."""
+    is_sharded_alike = getattr(value, "placements", None) == getattr(weight, "placements", None)
+    return is_sharded_alike and value.numel() == weight.numel()
+
+
+def _rounds_to(copy: Tensor, weight: Tensor) -> bool:
+    if copy.shape != weight.shape or not _is_alike(copy, weight):
+        return False
+    return torch.equal(local_values(copy).to(local_values(weight)), local_values(weight))
 
 
 def _is_dense(value: Any) -> bool:
-    is_plain = type(value) in (Tensor, nn.Parameter)
+    is_plain = type(getattr(value, "_local_tensor", value)) in (Tensor, nn.Parameter)
     return bool(is_plain and value.is_floating_point() and value.layout == torch.strided)
 
 
@@ -200,9 +216,10 @@ def _paired(copies: Sequence[Tensor], weights: Sequence[Tensor]) -> dict[Tensor,
     """Pair every copy with a weight of its own that it rounds to, or return nothing."""
     left, pairs = dict.fromkeys(weights), {}
     for copy in copies:
-        equal = (w for w in left if w.shape == copy.shape and torch.equal(copy.to(w), w))
+        equal = (w for w in left if _rounds_to(copy, w))
         if (weight := next(equal, None)) is None:
             return {}
         pairs[copy] = weight
         del left[weight]
-    return pairs if any(copy.any() for copy in pairs) else {}  # zeros may be any accumulator
+    # Zeros may be any accumulator.
+    return pairs if any(local_values(copy).any() for copy in pairs) else {}

@@ -3,8 +3,11 @@
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
+from collections.abc import Callable
 from pathlib import Path
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, NamedTuple
+
+from torch import Tensor
 
 from torchbft.primitives.errors import DecodeError, PreconditionError
 from torchbft.tensors.compression import wire
@@ -15,6 +18,20 @@ from torchbft.tensors.update import Update
 
 SPARSE_SAFE_RULES = frozenset({"norm_clipping+mean"})
 """Rules that still bound an attacker's influence on sparse updates. They are not robust."""
+
+
+class SectionStream(NamedTuple):
+    """Where a codec reads an update and writes its section, when neither is in memory.
+
+    Attributes:
+        read: Returns a span of the flat float32 values to encode, residual included.
+        on_sent: Takes a span and what its values decode to. A lossless codec does not call it.
+        write: Takes an offset within the parameter section, and the bytes there.
+    """
+
+    read: Callable[[slice], Tensor]
+    on_sent: Callable[[slice, Tensor], None]
+    write: Callable[[int, bytes | memoryview], object]
 
 
 class BaseCodec(ABC):
@@ -59,6 +76,19 @@ class BaseCodec(ABC):
 
         Raises:
             MisuseError: The residual and the update differ in size.
+        """
+
+    @property
+    @abstractmethod
+    def header_fields(self) -> tuple[int, ...]:
+        """The payload header's selector, quantiser, reserved, chunk and k fields."""
+
+    @abstractmethod
+    def stream_section(self, stream: SectionStream, layout: StateLayout, turn: int) -> int | None:
+        """Encode a parameter section block by block, with the same bytes as ``encode``.
+
+        Returns:
+            Its length, or None if it would hold NaN or Inf.
         """
 
     @abstractmethod

@@ -8,7 +8,7 @@ Shape suffixes: D parameter values, B values of one block.
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from dataclasses import dataclass
 from functools import cached_property
 from itertools import chain
@@ -19,7 +19,7 @@ from torch import Tensor
 from torchbft.primitives.errors import MisuseError, PreconditionError
 from torchbft.primitives.spelling import did_you_mean
 from torchbft.tensors.compression import wire
-from torchbft.tensors.compression.base import BaseCodec
+from torchbft.tensors.compression.base import BaseCodec, SectionStream
 from torchbft.tensors.compression.mask import MaskCodec
 from torchbft.tensors.compression.quantiser import QUANTISERS, Quantiser
 from torchbft.tensors.compression.reader import SectionReader, Source
@@ -27,7 +27,7 @@ from torchbft.tensors.compression.residual import PendingResidual, Residual
 from torchbft.tensors.compression.section import SectionFormat
 from torchbft.tensors.compression.selector import MAX_CHUNK, ChunkTopK
 from torchbft.tensors.compression.sparseloco import SparseLoCoCodec
-from torchbft.tensors.exact import spans
+from torchbft.tensors.exact import all_finite, spans
 from torchbft.tensors.layout import StateLayout
 from torchbft.tensors.state_root import tensor_view
 from torchbft.tensors.tensor_file import tensor_from_bytes
@@ -70,6 +70,11 @@ class Codec(BaseCodec):
         """Whether the payload holds the plain float32 values."""
         return self._section.lossless
 
+    @property
+    def header_fields(self) -> tuple[int, ...]:
+        """The payload header's selector, quantiser, reserved, chunk and k fields."""
+        return self._section.header_fields
+
     def payload_bytes(self, layout: StateLayout) -> int:
         """Return the payload size for the tensors that ``layout`` stores; a bound if sparse."""
         return wire.frame_bytes(layout) + self._section.max_bytes(layout.parameter_count)
@@ -100,22 +105,39 @@ class Codec(BaseCodec):
             raise MisuseError("the residual and the update differ in size", where="codec")
         start = wire.head_bytes(update.layout)
         sent_D = _float32_view(buffer, start, size) if self.lossless else lazy_zeros(size)
-        # Dense codes go straight to their known offset. Other columns are written at the end.
-        end, columns = start + self._section.scale_bytes(size), []
-        for span in spans(size, self._section.block_values):
-            total_B = update_D[span] if residual is None else update_D[span] + before_D[span]
-            parts, sent_B = self._section.encode(total_B)
-            if not self.lossless:
-                sent_D[span] = sent_B
-            if self.selector is None:
-                end, parts = _write_parts(buffer, end, parts[-1:]), parts[:-1]
-            columns.append(parts)
-        end = max(end, _write_parts(buffer, start, chain.from_iterable(zip(*columns, strict=True))))
-        head = wire.encode_head(self._section.header_fields, end - start, update)
-        _write_parts(buffer, 0, [head])
+
+        def read(span: slice) -> Tensor:
+            return update_D[span] if residual is None else update_D[span] + before_D[span]
+
+        def write(offset: int, data: bytes | memoryview) -> None:
+            buffer[offset : offset + len(data)] = data
+
+        stream = SectionStream(read, sent_D.__setitem__, lambda at, data: write(start + at, data))
+        length, _ = self._write_section(stream, size)
+        write(0, wire.encode_head(self.header_fields, length, update))
         model_buffers = update.float_buffers_B, update.int_buffers_I
-        end = _write_parts(buffer, end, map(tensor_view, model_buffers))
+        end = _write_parts(write, start + length, map(tensor_view, model_buffers))
         return buffer[:end], PendingResidual(before_D, update_D, sent_D)
+
+    def stream_section(self, stream: SectionStream, layout: StateLayout, turn: int) -> int | None:
+        """See ``BaseCodec.stream_section``."""
+        length, is_finite = self._write_section(stream, layout.parameter_count)
+        return length if is_finite else None
+
+    def _write_section(self, stream: SectionStream, size: int) -> tuple[int, bool]:
+        """Return the section's length, and whether its values are finite."""
+        # Dense codes go straight to their known offset. Other columns are written at the end.
+        end, columns, is_finite = self._section.scale_bytes(size), [], True
+        for span in spans(size, self._section.block_values):
+            parts, sent_B = self._section.encode(stream.read(span))
+            is_finite = is_finite and all_finite(sent_B)
+            if not self.lossless:
+                stream.on_sent(span, sent_B)
+            if self.selector is None:
+                end, parts = _write_parts(stream.write, end, parts[-1:]), parts[:-1]
+            columns.append(parts)
+        rest = chain.from_iterable(zip(*columns, strict=True))
+        return max(end, _write_parts(stream.write, 0, rest)), is_finite
 
     def _reader(self, source: Source, layout: StateLayout) -> SectionReader:
         return SectionReader(self._section, source, layout)
@@ -125,10 +147,12 @@ def _float32_view(buffer: memoryview, offset: int, size: int) -> Tensor:
     return tensor_from_bytes(buffer[offset : offset + 4 * size], torch.float32)
 
 
-def _write_parts(buffer: memoryview, offset: int, parts: Iterable[bytes | memoryview]) -> int:
+def _write_parts(
+    write: Callable[[int, memoryview], object], offset: int, parts: Iterable[memoryview]
+) -> int:
     """Write ``parts`` consecutively from ``offset``, and return the end offset."""
     for part in parts:
-        buffer[offset : offset + len(part)] = part
+        write(offset, part)
         offset += len(part)
     return offset
 

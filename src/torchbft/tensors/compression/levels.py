@@ -180,10 +180,7 @@ def _fit(
     """Return the scale codes of some groups, and mark their outer values in ``outer_B``."""
     starts_G, counts_G = edges_E[:-1], np.diff(edges_E)
     magnitudes_B = np.abs(values_B)
-    largest_G = np.maximum.reduceat(magnitudes_B.view(np.int32), starts_G)
-    is_sent_G = largest_G >= SMALLEST_MAGNITUDE
-    # A power of two that brings the largest magnitude to [2^15, 2^16).
-    factors_G = (np.where(is_sent_G, 269 - (largest_G >> 23), 127) << 23).view(np.float32)
+    factors_G = step_factors(np.maximum.reduceat(magnitudes_B.view(np.int32), starts_G))
     magnitudes_B *= np.repeat(factors_G, counts_G)
     steps_B = magnitudes_B.astype(np.int32)
     products_G = np.add.reduceat(steps_B, starts_G, dtype=np.int32).astype(np.int64)
@@ -194,6 +191,21 @@ def _fit(
         steps_B *= outer_B
         products_G += 2 * np.add.reduceat(steps_B, starts_G, dtype=np.int32)
         squares_G = used_G + 8 * np.add.reduceat(outer_B, starts_G, dtype=np.int16)
+    return scale_codes(products_G, squares_G, factors_G)
+
+
+def step_factors(largest_G: Array) -> Array:
+    """Return the power of two that brings each group's largest magnitude to [2^15, 2^16).
+
+    The magnitudes are float32 bits as int32. A value times its factor, truncated, is its *steps*.
+    """
+    exponents_G = np.where(largest_G >= SMALLEST_MAGNITUDE, 269 - (largest_G >> 23), 127)
+    factors_G: Array = (exponents_G << 23).view(np.float32)
+    return factors_G
+
+
+def scale_codes(products_G: Array, squares_G: Array, factors_G: Array) -> Array:
+    """Return each group's scale code, from its sums of steps × level and of squared levels."""
     scales_G = (products_G / squares_G / factors_G).astype(np.float32)
     codes_G: Array = np.minimum((scales_G.view(np.uint32) + 0x8000) >> 16, _LARGEST_SCALE)
     return codes_G

@@ -18,7 +18,7 @@ from torch import Tensor
 
 from torchbft.primitives.errors import MisuseError, PreconditionError
 from torchbft.tensors.compression import wire
-from torchbft.tensors.compression.base import BaseCodec
+from torchbft.tensors.compression.base import BaseCodec, SectionStream
 from torchbft.tensors.compression.levels import (
     GROUP,
     NAN_SCALE,
@@ -112,11 +112,6 @@ class LowBitCodec(BaseCodec):
         """Return whether a tensor of this many values sends all of them in every round."""
         return size <= self.dense
 
-    @property
-    @abstractmethod
-    def header_fields(self) -> tuple[int, ...]:
-        """The payload header's selector, quantiser, reserved, chunk and k fields."""
-
     @abstractmethod
     def _max_counts(self, layout: StateLayout) -> list[int]:
         """Return the most values that each parameter sends."""
@@ -163,13 +158,13 @@ class LowBitCodec(BaseCodec):
                 hint="pass layout=state.layout to Update",
             )
         total_D = pooled_bytes(4 * len(update_D)).view(np.float32)
-        positions_M, values_M, counts, is_finite = self._gather(
-            _float32s(before_D), _float32s(update_D), total_D, layout, turn
-        )
-        cut = self.outer_quarters if self.bits > 1 else None
-        levels = quantise(
-            values_M, group_edges(counts), cut, idle_bits(layout, lambda: positions_M)
-        )
+        before, change = _float32s(before_D), _float32s(update_D)
+
+        def read(spec: TensorSpec, at: slice) -> Array | None:
+            decay = self.decay_of(spec.name, layout)
+            return total_D[at] if decayed_sum(before[at], decay, change[at], total_D[at]) else None
+
+        positions_M, values_M, levels, is_finite = self._quantise(read, layout, turn)
         if not is_finite:
             levels.codes_G[:] = NAN_SCALE
         scales_G = levels.scales()
@@ -184,13 +179,33 @@ class LowBitCodec(BaseCodec):
         pending = PendingRemainder(before_D, update_D, *map(torch.from_numpy, (values_M, total_D)))
         return b"".join((head, section, *buffers)), pending
 
-    def _gather(
-        self, before_D: Array, update_D: Array, total_D: Array, layout: StateLayout, turn: int
-    ) -> tuple[Array, Array, list[int], bool]:
-        """Compute ``total_D``, and return what to send of it.
+    def decay_of(self, name: str, layout: StateLayout) -> float:
+        """Return the factor on the residual of one tensor of an update."""
+        return 1.0 if name in layout.followers else self.decay
+
+    def stream_section(self, stream: SectionStream, layout: StateLayout, turn: int) -> int | None:
+        """See ``BaseCodec.stream_section``."""
+
+        def read(spec: TensorSpec, at: slice) -> Array | None:
+            total_B = stream.read(at)
+            return _float32s(total_B) if all_finite(total_B) else None
+
+        positions_M, _, levels, is_finite = self._quantise(read, layout, turn)
+        if not is_finite:
+            return None
+        sent = Scattered(positions_M, levels.values(levels.scales()))
+        for span in spans(layout.parameter_count, BLOCK_VALUES):
+            stream.on_sent(span, sent.read("parameter", span))
+        stream.write(0, section := self._section(positions_M, levels, layout, turn))
+        return len(section)
+
+    def _quantise(
+        self, read: Callable[[TensorSpec, slice], Array | None], layout: StateLayout, turn: int
+    ) -> tuple[Array, Array, Levels, bool]:
+        """Select and quantise what to send. ``read`` returns a block, or None if it is not finite.
 
         Returns:
-            The positions, the values, their number in each tensor, and whether the total is finite.
+            The positions, the values, their levels, and whether all blocks are finite.
         """
         most = sum(self._max_counts(layout))
         positions_M = pooled_bytes(8 * most).view(np.int64)
@@ -198,12 +213,11 @@ class LowBitCodec(BaseCodec):
         counts, end, is_finite = [], 0, True
         idle_E = value_edges(layout, idle_rows(layout))
         for spec, place in layout.group("parameter"):
-            first, decay = end, 1.0 if spec.name in layout.followers else self.decay
+            first = end
             for span in spans(spec.size, self._block_values):
                 at = slice(place.start + span.start, place.start + span.stop)
-                total_B = total_D[at]
-                if not decayed_sum(before_D[at], decay, update_D[at], total_B):
-                    total_B, is_finite = np.ones_like(total_B), False
+                if (total_B := read(spec, at)) is None:
+                    total_B, is_finite = np.ones(at.stop - at.start, np.float32), False
                 if len(idle_E) and (idle_B := covered_span(idle_E, at)) is not None:
                     total_B = np.where(idle_B, np.float32(0), total_B)
                 found = self._select(total_B, spec, span, turn)
@@ -211,7 +225,10 @@ class LowBitCodec(BaseCodec):
                 total_B.take(found, out=values_M[sent], mode="clip")  # "raise" buffers
                 np.add(found, at.start, out=positions_M[sent])
             counts.append(end - first)
-        return positions_M[:end], values_M[:end], counts, is_finite
+        cut = self.outer_quarters if self.bits > 1 else None
+        idle = idle_bits(layout, lambda: positions_M[:end])
+        levels = quantise(values_M[:end], group_edges(counts), cut, idle)
+        return positions_M[:end], values_M[:end], levels, is_finite
 
 
 def idle_bits(layout: StateLayout, positions: Callable[[], Array]) -> Array | None:

@@ -85,12 +85,12 @@ class MaskCodec(LowBitCodec):
         depends only on the tensor's name. Freezing a tensor therefore does not affect the others.
         """
         pieces = (
-            self._indices(spec, slice(0, spec.size), part) + place.start
+            self.indices(spec, slice(0, spec.size), part) + place.start
             for spec, place in layout.group("parameter")
         )
         return np.concatenate([np.zeros(0, np.int64), *pieces])
 
-    def _indices(self, spec: TensorSpec, span: slice, part: int) -> Array:
+    def indices(self, spec: TensorSpec, span: slice, part: int) -> Array:
         """Return a part's indices within a span of a tensor, which starts with a whole stripe."""
         size = span.stop - span.start
         if self.is_dense(spec.size):
@@ -123,7 +123,7 @@ class MaskCodec(LowBitCodec):
         return BLOCK_VALUES // self.parts * self.parts
 
     def _select(self, values_B: Array, spec: TensorSpec, span: slice, turn: int) -> Array:
-        return self._indices(spec, span, turn % self.parts)
+        return self.indices(spec, span, turn % self.parts)
 
     def _section(self, positions_M: Array, levels: Levels, layout: StateLayout, turn: int) -> bytes:
         return _encode_section(turn % self.parts, levels, self.bits)

@@ -114,6 +114,15 @@ def encode_head(codec_fields: tuple[int, ...], parameter_bytes: int, update: Upd
     return HEADER.pack(MAGIC, version, *codec_fields, len(update.parameters_D), *lengths) + rest
 
 
+def encode_layout_head(
+    codec_fields: tuple[int, ...], parameter_bytes: int, layout: StateLayout
+) -> bytes:
+    """Like ``encode_head``, for an update of exactly the tensors that ``layout`` stores."""
+    version, rest = _describe(layout)
+    lengths = (parameter_bytes, 4 * layout.float_buffer_count, 8 * layout.int_buffer_count)
+    return HEADER.pack(MAGIC, version, *codec_fields, layout.parameter_count, *lengths) + rest
+
+
 def decode_head(
     head: memoryview, length: int, expected: tuple[int, ...], layout: StateLayout
 ) -> tuple[StateLayout, dict[Kind, range]]:

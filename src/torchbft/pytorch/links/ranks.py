@@ -1,0 +1,242 @@
+"""Make a job of several ranks one member: rank 0 talks to the node and passes its replies on.
+
+With each new agreed state, every other rank receives what it needs into a temporary file, and maps
+that. So loading the agreed weights is never collective, and a rank can leave by itself.
+"""
+
+from __future__ import annotations
+
+import os
+import tempfile
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import contextmanager
+from functools import partial
+from itertools import accumulate
+from typing import Any, cast
+
+import torch
+from torch import Tensor
+
+from torchbft.primitives.errors import StorageError
+from torchbft.primitives.filemap import map_file
+from torchbft.pytorch.links.base import (
+    ControlLink,
+    NodeLink,
+    PacedLink,
+    RoundOutcome,
+    RoundPlan,
+    RoundStart,
+    RunOver,
+)
+from torchbft.pytorch.sharding.box import Split
+from torchbft.pytorch.sharding.ranks import Ranks
+from torchbft.pytorch.sharding.state_shard import StateShard, encode_header
+from torchbft.pytorch.sharding.whole import Shard, WholeTensor, assemble
+from torchbft.tensors import state_file
+from torchbft.tensors.layout import AGREED_DTYPES
+from torchbft.tensors.state import AgreedState
+from torchbft.tensors.state_root import tensor_view
+from torchbft.tensors.tensor_file import tensor_from_bytes
+
+_REPLY_TYPES = {kind.__name__: kind for kind in (RoundStart, RoundOutcome, RunOver)}
+
+
+class RankLink:
+    """Implements ``NodeLink``, ``ControlLink`` and ``PacedLink`` on every rank of a job.
+
+    Calls that return something are collective. The others take effect on rank 0 only. If some
+    tensor is sharded, the other ranks get a ``StateShard``, and otherwise the whole state.
+
+    Args:
+        link: The link to the node on rank 0, and None on all other ranks.
+        ranks: The job's processes.
+        splits: How each tensor of the model is split.
+
+    Attributes:
+        node: ``link``.
+    """
+
+    def __init__(self, link: NodeLink | None, ranks: Ranks, splits: Mapping[str, Split]) -> None:
+        self.node, self._ranks, self._splits = link, ranks, splits
+        self._control = link if isinstance(link, ControlLink) else None
+        self._paced = link if isinstance(link, PacedLink) else None
+        self._is_sharded = not all(split.is_replicated for split in splits.values())
+        self._state: AgreedState | None = None
+        self._frozen: dict[str, Tensor] = {}
+        self._frozen_digests: dict[str, bytes] = {}
+
+    def start(self, initial: AgreedState) -> AgreedState:
+        """See ``NodeLink.start``."""
+        return self._share_state(self._wait(lambda node: node.start(initial)))
+
+    def next_round(self) -> RoundStart | RunOver:
+        """See ``NodeLink.next_round``."""
+        reply = self._wait(lambda node: node.next_round())
+        return cast(RoundStart | RunOver, self._share_reply(reply))
+
+    def submit(self, *args: Any, **kwargs: Any) -> None:
+        """See ``NodeLink.submit``."""
+        if self.node:
+            self.node.submit(*args, **kwargs)
+
+    def outcome(self, round: int) -> RoundOutcome | RunOver:
+        """See ``NodeLink.outcome``."""
+        reply = self._wait(lambda node: node.outcome(round))
+        return cast(RoundOutcome | RunOver, self._share_reply(reply))
+
+    def report(self, *args: Any, **kwargs: Any) -> None:
+        """See ``NodeLink.report``."""
+        if self.node:
+            self.node.report(*args, **kwargs)
+
+    def abstain(self, round: int, reason: str) -> None:
+        """See ``ControlLink.abstain``."""
+        if self._control:
+            self._control.abstain(round, reason)
+
+    def give_up(self, round: int, steps: int) -> None:
+        """See ``PacedLink.give_up``."""
+        if self._paced:
+            self._paced.give_up(round, steps)
+
+    def signals(self) -> tuple[bool, int]:
+        """See ``PacedLink.signals``. It costs one small broadcast."""
+        has_outcome, cut = self._ranks.broadcast(self._paced.signals() if self._paced else (0, -1))
+        return bool(has_outcome), cut
+
+    def vote_stop(self) -> None:
+        """See ``ControlLink.vote_stop``."""
+        if self._control:
+            self._control.vote_stop()
+
+    def announce_data(self, digest: bytes) -> None:
+        """See ``ControlLink.announce_data``."""
+        if self._control:
+            self._control.announce_data(digest)
+
+    def poll(self, timeout: float = 0.0) -> RunOver | None:
+        """See ``ControlLink.poll``. Without a timeout, always return None.
+
+        A broadcast after every step would cost more than learning of the run's end at the next
+        exchange. With a timeout, every rank must call this.
+        """
+        if not timeout:
+            return None
+        over = self._wait(lambda _: self._control.poll(timeout) if self._control else None)
+        return self._share_reply(over) if self._ranks.broadcast(over is not None) else None
+
+    def leave(self) -> None:
+        """See ``NodeLink.leave``."""
+        if self.node:
+            self.node.leave()
+
+    def _wait(self, call: Callable[[NodeLink], Any]) -> Any:
+        """Return the node's reply on rank 0. Losing a rank ends the wait, by leaving the run."""
+        return self._ranks.lead(lambda: call(cast(NodeLink, self.node)), on_loss=self.leave)
+
+    def _share_reply(self, reply: RoundStart | RoundOutcome | RunOver | None) -> Any:
+        """Return rank 0's reply on every rank."""
+        fields = _plain_fields(reply) | {"state": None} if reply else {}
+        kind, fields = self._ranks.broadcast((type(reply).__name__, fields))
+        state = self._share_state(reply.state if reply else None)
+        if reply is not None:
+            return reply
+        fields = {k: tuple(v) if isinstance(v, list) else v for k, v in fields.items()}
+        if fields.get("ahead"):
+            fields["ahead"] = RoundPlan(**fields["ahead"])
+        return _REPLY_TYPES[kind](**fields | {"state": state})
+
+    def _share_state(self, state: AgreedState | None) -> AgreedState:
+        """Return each rank's form of rank 0's state. It is sent only if it is new."""
+        ranks = self._ranks
+        if ranks.broadcast(state is self._state) and self._state is not None:
+            return self._state
+        data = ranks.broadcast_bytes(encode_header(state) if state else b"")
+        header = state_file.decode(memoryview(bytearray(data))).header
+        layout, known = header.layout, self._frozen_digests
+        new = [s for s in layout.frozen if known.get(s.name) != layout.initial_digest[s.name]]
+        self._frozen = self._frozen | self._share_boxes(state, {s.name: s.torch_dtype for s in new})
+        known.update((spec.name, layout.initial_digest[spec.name]) for spec in new)
+        if self._is_sharded:
+            boxes = self._share_boxes(
+                state, {s.name: AGREED_DTYPES[s.kind] for s in layout.tensors}
+            )
+            root = ranks.broadcast(ranks.lead(lambda: cast(AgreedState, state).root()))
+            self._state = state or StateShard(header, cast(bytes, root), self._frozen | boxes)
+        else:
+            self._state = self._share_whole(state)
+        return self._state
+
+    def _share_boxes(
+        self, state: AgreedState | None, dtypes: Mapping[str, torch.dtype]
+    ) -> dict[str, Tensor]:
+        """Return the flat boxes of some tensors of rank 0's state; nothing on rank 0 itself."""
+
+        def fill(tensors: dict[str, WholeTensor]) -> None:
+            for name, tensor in tensors.items():
+                tensor.fill(cast(AgreedState, state).value(name))
+
+        if state is not None or not dtypes:
+            shards = {n: Shard(self._splits[n], x, write=_discard) for n, x in dtypes.items()}
+            if shards:
+                assemble(self._ranks, shards, fill)
+            return {}
+        sizes = {name: self._splits[name].own.size * x.itemsize for name, x in dtypes.items()}
+        edges = accumulate((size + -size % 8 for size in sizes.values()), initial=0)
+        starts = dict(zip(sizes, edges, strict=False))
+        with _temporary_file() as file:
+            writers = {name: partial(_write_at, file, start) for name, start in starts.items()}
+            shards = {n: Shard(self._splits[n], x, write=writers[n]) for n, x in dtypes.items()}
+            assemble(self._ranks, shards, fill)
+            data = map_file(file)
+        return {
+            name: tensor_from_bytes(data[starts[name] : starts[name] + sizes[name]], dtype)
+            for name, dtype in dtypes.items()
+        }
+
+    def _share_whole(self, state: AgreedState | None) -> AgreedState:
+        """Send the state's file in pieces, ending with an empty one."""
+        if state is not None:
+            for piece in state.encode_chunks(frozen=False):
+                self._ranks.broadcast_bytes(piece)
+            self._ranks.broadcast_bytes(b"")
+            return state
+        with _temporary_file() as file, open(file, "wb", closefd=False) as writer:
+            writer.writelines(iter(lambda: self._ranks.broadcast_bytes(b""), b""))
+            writer.flush()
+            return AgreedState.decode(map_file(file), initial_values=self._frozen, trusted=True)
+
+
+def _plain_fields(reply: object) -> dict[str, Any]:
+    def plain(value: object) -> object:
+        if isinstance(value, RoundPlan):
+            return _plain_fields(value)
+        is_listed = isinstance(value, Sequence) and not isinstance(value, str | bytes)
+        return [*cast(Sequence[object], value)] if is_listed else value
+
+    return {name: plain(value) for name, value in vars(reply).items()}
+
+
+def _discard(span: slice, values: Tensor) -> None:
+    """Rank 0 reads its boxes from the node's checkpoint."""
+
+
+def _write_at(file: int, start: int, span: slice, values: Tensor) -> None:
+    data, at = tensor_view(values), start + span.start * values.itemsize
+    while data.nbytes:
+        written = os.pwrite(file, data, at)
+        data, at = data[written:], at + written
+
+
+@contextmanager
+def _temporary_file() -> Iterator[int]:
+    try:
+        with tempfile.TemporaryFile() as file:
+            yield file.fileno()
+    except OSError as error:
+        raise StorageError(
+            f"cannot store this rank's part of the agreed state: {error.strerror}",
+            where=tempfile.gettempdir(),
+            hint="free disk space there, or set TMPDIR",
+            code="state-write-failed",
+        ) from error

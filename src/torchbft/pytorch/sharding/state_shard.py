@@ -1,0 +1,81 @@
+"""The agreed state as a rank of a sharded job holds it: its description, and that rank's boxes."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Any, NoReturn
+
+import torch
+from torch import Tensor
+
+from torchbft.primitives.errors import MisuseError
+from torchbft.pytorch.sharding.box import Box
+from torchbft.tensors import state_file
+from torchbft.tensors.state import AgreedState
+from torchbft.tensors.state_file import FIXED_TENSORS, NO_DIGEST, StateHeader
+from torchbft.tensors.tensor_file import TensorEntry, evict_tensor
+
+_COUNTERS = ("round", "inner_step", "pass_index", "cursor")
+_VECTORS = ("parameters_D", "float_buffers_B", "int_buffers_I", "outer_momentum_D", "rule_state")
+
+
+class StateShard(AgreedState):
+    """An ``AgreedState`` with its layout, counters and root, but without its whole tensors.
+
+    Without any boxes, it describes the model of a member that joins without weights.
+
+    Attributes:
+        boxes: The flat values of this rank's box of each tensor.
+    """
+
+    boxes: Mapping[str, Tensor]
+
+    def __init__(
+        self,
+        header: StateHeader,
+        root: bytes = NO_DIGEST,
+        boxes: Mapping[str, Tensor] | None = None,
+    ) -> None:
+        fields = {name: value for name, value in vars(header).items() if name != "counters"}
+        vars(self).update(fields, **dict(zip(_COUNTERS, header.counters, strict=True)))
+        vars(self).update(boxes=boxes or {}, initial_values={}, _root=root)
+
+    def __getattr__(self, name: str) -> Any:
+        if name in _VECTORS:
+            self.value(name)
+        raise AttributeError(name)
+
+    def __repr__(self) -> str:
+        return f"StateShard(round={self.round}, root={self.root().hex()})"
+
+    def value(self, name: str) -> NoReturn:
+        """Raise MisuseError, since no tensor is here whole."""
+        raise MisuseError(
+            f"this rank holds only its shards of the agreed state, and not {name!r}",
+            where="swarm.state",
+            hint="read the tensors on rank 0, or use the model, which holds the agreed weights",
+            code="state-on-rank-0",
+        )
+
+
+def encode_header(state: AgreedState) -> bytes:
+    """Return a state file without values. ``state_file.decode`` reads its header."""
+    round, inner_step, pass_index, cursor = (getattr(state, name) for name in _COUNTERS)
+    digests = state.membership_digest, state.credit_digest
+    header = StateHeader(
+        state.layout, (round, inner_step, pass_index, cursor), *digests, state.statistics
+    )
+    entries = dict.fromkeys(FIXED_TENSORS, TensorEntry(torch.float32, (0,), ()))
+    return b"".join(state_file.encode(header, entries))
+
+
+def agreed_box(state: AgreedState, name: str, box: Box) -> Tensor:
+    """Return the flat agreed values in this rank's box of a tensor. Do not write to them."""
+    if isinstance(state, StateShard):
+        return state.boxes[name]
+    values = state.value(name)
+    if box.is_contiguous:
+        return values[box.extent]
+    picked = values.view(box.whole)[box.index].reshape(-1)
+    evict_tensor(values)
+    return picked

@@ -1,0 +1,32 @@
+"""Recognize DTensors and FSDP2 modules without importing ``torch.distributed.tensor``."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from torch import Tensor, nn
+
+
+def is_dtensor(value: object) -> bool:
+    """Return whether a value is a tensor that is laid out over a device mesh."""
+    return hasattr(value, "_local_tensor")
+
+
+def local_values(tensor: Tensor) -> Tensor:
+    """Return a detached view of the values that this process holds of a tensor."""
+    values: Tensor = getattr(tensor, "_local_tensor", tensor)
+    return values.detach()
+
+
+def fsdp_modules(model: nn.Module) -> list[Any]:
+    """Return the modules to which ``fully_shard`` was applied."""
+    return [module for module in model.modules() if hasattr(type(module), "_get_fsdp_state")]
+
+
+def reshard(model: nn.Module) -> None:
+    """Make FSDP2 drop the whole parameters that a forward pass without a backward pass leaves.
+
+    They hide the shards, and the next forward pass would use them even if the shards have changed.
+    """
+    for module in fsdp_modules(model):
+        module.reshard()
