@@ -21,6 +21,7 @@ import numpy as np
 import torch
 
 from torchbft.primitives.errors import TorchbftError
+from torchbft.pytorch.round.randomness import forked_generators
 
 JobSteps = Generator[None, None, bytes]
 JobHandler = Callable[[bytes], JobSteps]
@@ -116,10 +117,9 @@ class JobLink(Protocol):
 @contextmanager
 def _isolated() -> Iterator[None]:
     """Enable gradients, and leave the global random generators as they were."""
-    devices = range(torch.cuda.device_count() if torch.cuda.is_initialized() else 0)  # type: ignore[no-untyped-call]
     python, numpy = random.getstate(), np.random.get_state()
     try:
-        with torch.random.fork_rng(devices=list(devices)), torch.enable_grad():
+        with forked_generators(), torch.enable_grad():
             yield
     finally:
         random.setstate(python)

@@ -34,6 +34,7 @@ from torchbft.pytorch.jobs import JobLink, JobSteps
 from torchbft.pytorch.links.base import NodeLink
 from torchbft.pytorch.links.ddp import DdpLink
 from torchbft.pytorch.round.local_round import standard_tensor_defaults
+from torchbft.pytorch.round.randomness import seed_torch
 from torchbft.tensors.compression import get_codec
 from torchbft.tensors.compression.reader import PayloadReader
 from torchbft.tensors.layout import StateLayout, local_tensors
@@ -133,7 +134,7 @@ class UpdateScorer:
         """
         count = scoring_batches(self._run, len(updates)) * self._feed.batch_size
         number = int.from_bytes(seed[:8], "big") >> 1
-        _seed(number)  # datasets may augment at random
+        seed_torch(number)  # datasets may augment at random
         batches = list(self._feed.batches(draw_positions(self._feed.samples, count, seed, trained)))
         live = base.layout.tensors_of(self._model)
         with standard_tensor_defaults():
@@ -211,7 +212,7 @@ class UpdateScorer:
             if update_D is not None and spec.kind == "parameter":
                 values = values.sub(update_D[base.layout.slices[spec.name]], alpha=self._step)
             live[spec.name].copy_(values.view(spec.shape))
-        _seed(seed)
+        seed_torch(seed)
         return sum(float(self._loss(self._model, batch)) for batch in batches)
 
 
@@ -219,12 +220,6 @@ class UpdateScorer:
 def _read(reader: PayloadReader, layout: StateLayout) -> Tensor:
     values_D = reader.read("parameter", slice(0, reader.layout.parameter_count))
     return layout.realign(values_D, reader.layout)
-
-
-def _seed(seed: int) -> None:
-    torch.default_generator.manual_seed(seed)
-    if torch.cuda.is_initialized():  # type: ignore[no-untyped-call]
-        torch.cuda.manual_seed_all(seed)
 
 
 class ScoringExtension(TrainerExtension):

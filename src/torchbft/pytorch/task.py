@@ -30,6 +30,7 @@ from torchbft.primitives.runspec import RunSpec
 from torchbft.primitives.spelling import did_you_mean
 from torchbft.pytorch.data import Batch, Feed, MapStyle
 from torchbft.pytorch.round.local_tensors import check_local_patterns
+from torchbft.pytorch.round.randomness import forked_generators, noting_draws, seed_torch
 from torchbft.runfile.builtin_tasks import BUILTIN_TASKS, DOWNLOADS
 from torchbft.tensors import aggregation
 from torchbft.tensors.state import AgreedState
@@ -42,8 +43,8 @@ class Task(ABC):
 
     Subclass it in a file of its own, and run it with ``torchbft.train`` or ``torchbft join``. A
     task must not keep state that training changes. It takes randomness only from the ``rng``
-    argument of ``loss`` or from torch's global generator, both of which are seeded before each
-    batch.
+    argument of ``loss`` or from torch's global generators, those of accelerators included. All are
+    seeded before each batch.
 
     Attributes:
         train_set: A map-style dataset. It must be the same at every member, unless the run uses
@@ -139,9 +140,15 @@ def derive_seed(run: RunSpec, purpose: str, *numbers: int, peer: str = "") -> in
     return int.from_bytes(digest[:8], "big") >> 1
 
 
+def seed_step(run: RunSpec, round: int, index: int, peer: str) -> int:
+    """Seed torch's generators for a member's training on one batch, and return the seed."""
+    seed_torch(seed := derive_seed(run, "batch", round, index, peer=peer))
+    return seed
+
+
 def build_model(task: Task, run: RunSpec) -> nn.Module:
-    """Build the task's model from the run's seed, leaving torch's generator unchanged."""
-    with torch.random.fork_rng():
+    """Build the task's model from the run's seed, leaving torch's generators unchanged."""
+    with forked_generators():
         torch.manual_seed(derive_seed(run, "model"))
         with _arithmetic(run), safe_child_imports():  # the rl task may start python -m
             model = task.build_model()
@@ -193,8 +200,7 @@ class TaskStep:
         step, part = divmod(index, accumulate)
         if part == 0:
             self._optimizer.zero_grad(set_to_none=True)
-        seed = derive_seed(self._run, "batch", round, index, peer=self._peer)
-        _seed_torch(seed)
+        seed = seed_step(self._run, round, index, self._peer)
         with _arithmetic(self._run):
             loss = self._task.loss(self._model, batch, self._rng.manual_seed(seed))
             (loss / accumulate if accumulate > 1 else loss).backward()  # type: ignore[no-untyped-call]
@@ -217,13 +223,6 @@ class TaskStep:
                 group["lr"] = rate
 
 
-def _seed_torch(seed: int) -> None:
-    """Like ``torch.manual_seed``, but without its millisecond of overhead when CUDA is unused."""
-    torch.default_generator.manual_seed(seed)
-    if torch.cuda.is_initialized():  # type: ignore[no-untyped-call]
-        torch.cuda.manual_seed_all(seed)
-
-
 def evaluate(task: Task, model: nn.Module) -> tuple[float, float | None]:
     """Call ``task.evaluate`` in eval mode without gradients, then restore the modes."""
     modes = [(module, module.training) for module in model.modules()]
@@ -235,27 +234,32 @@ def evaluate(task: Task, model: nn.Module) -> tuple[float, float | None]:
     return measured
 
 
-def dry_run(task: Task, run: RunSpec) -> None:
+def dry_run(task: Task, run: RunSpec) -> set[str]:
     """Compute one batch's loss and one evaluation, to find a broken task before a run starts.
 
     There is no backward pass: on a machine with accelerators, a process that has run one can no
     longer fork trainers. Exceptions from the task's own code propagate.
 
+    Returns:
+        The types of the accelerators on which the batch and its loss drew random numbers.
+
     Raises:
         ConfigError: ``loss`` or ``evaluate`` returns the wrong type.
     """
-    with torch.random.fork_rng():
+    with forked_generators():
         model = build_model(task, run)
         TaskStep(task, model, task.build_optimizer(model), run, "")
         first = range(min(run.training.batch_size, len(task.train_set)))
-        batch = next(Feed(task.train_set, len(first)).batches(first))
-        with _arithmetic(run):
-            loss = task.loss(model, batch, torch.Generator().manual_seed(0))
+        with noting_draws() as drawn:
+            batch = next(Feed(task.train_set, len(first)).batches(first))
+            with _arithmetic(run):
+                loss = task.loss(model, batch, torch.Generator().manual_seed(0))
         if not isinstance(loss, Tensor) or loss.ndim or not loss.requires_grad:
             raise _return_type_error(task, "loss", "a scalar tensor with a gradient", loss)
         measured: object = evaluate(task, model)
         if not _is_evaluation(measured):
             raise _return_type_error(task, "evaluate", "numbers (loss, accuracy or None)", measured)
+    return drawn
 
 
 def _is_evaluation(value: object) -> bool:

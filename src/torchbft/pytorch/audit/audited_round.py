@@ -23,6 +23,7 @@ from torchbft.pytorch.audit.snapshots import GRADIENT, OPTIMIZER, Snapshot
 from torchbft.pytorch.links.base import RoundStart
 from torchbft.pytorch.round.local_round import LocalRound, standard_tensor_defaults
 from torchbft.pytorch.round.optimizer_state import hookable
+from torchbft.pytorch.round.randomness import seed_torch
 from torchbft.pytorch.task import derive_seed
 from torchbft.tensors.compression import Residual
 from torchbft.tensors.layout import StateLayout
@@ -137,9 +138,8 @@ class AuditedRound(LocalRound):
         return carry
 
     def seed_batch(self) -> None:
-        """Seed torch's generator for reading the next batch, in case the dataset augments it."""
-        seed = derive_seed(self._run, "read", self._round, self.batches, peer=self.member)
-        torch.default_generator.manual_seed(seed)
+        """Seed torch's generators for reading the next batch, in case the dataset augments it."""
+        seed_torch(derive_seed(self._run, "read", self._round, self.batches, peer=self.member))
 
     def record(self, loss: Tensor) -> None:
         """Note the loss of the batch in progress, for the witness."""

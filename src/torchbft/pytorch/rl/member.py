@@ -40,6 +40,7 @@ from torchbft.pytorch.rl.task import Task, sampler_of
 from torchbft.pytorch.round.cycle import RoundCycle
 from torchbft.pytorch.round.local_round import initial_state
 from torchbft.pytorch.round.model_sync import ModelSync
+from torchbft.pytorch.round.randomness import forked_generators
 from torchbft.storage.keystore import member_entry
 from torchbft.tensors.state import AgreedState
 
@@ -79,7 +80,7 @@ def try_rl_task(task: Task, run: RunSpec) -> None:
     training = replace(run.training, inner_steps=1, accumulate=1, batch_size=2)
     small = replace(run, training=training, rl=replace(run.rl, batches_per_round=1))
     order = Order(Ticket(0, "trial", bytes(32), 0), Policy(0, bytes(32)))
-    with torch.random.fork_rng():
+    with forked_generators():
         model = supervised.build_model(task, run).eval()
         task.build_optimizer(model)
         work = Rollouts(task, small, order, model)

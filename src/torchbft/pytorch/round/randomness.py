@@ -1,16 +1,17 @@
-"""Seed the global random generators for a round, and restore the script's own state afterwards."""
+"""Seed the global random generators of the CPU and the accelerators, and restore them."""
 
 from __future__ import annotations
 
 import random
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 from functools import partial
 from types import ModuleType
 from typing import Any
 
 import numpy as np
 import torch
-from torch import nn
+from torch import Tensor, nn
 
 from torchbft.primitives.digests import sha256
 
@@ -87,6 +88,59 @@ class RoundRandomness:
             device: getattr(torch, device.type, None) for device in devices if device.type != "cpu"
         }
         return {device: each for device, each in backends.items() if hasattr(each, "manual_seed")}
+
+
+def seed_torch(seed: int) -> None:
+    """Like ``torch.manual_seed``, but without its millisecond of overhead for unused backends."""
+    torch.default_generator.manual_seed(seed)
+    for backend in _active_backends().values():
+        getattr(backend, "manual_seed_all", backend.manual_seed)(seed)
+
+
+@contextmanager
+def forked_generators() -> Iterator[None]:
+    """Restore torch's generators after the block: the CPU's, and those of accelerators in use.
+
+    Unlike ``torch.random.fork_rng``, it does not initialize CUDA, after which a process cannot fork
+    trainers.
+    """
+    cpu, states = torch.get_rng_state(), _accelerator_states()
+    try:
+        yield
+    finally:
+        torch.set_rng_state(cpu)
+        for device, state in states.items():
+            getattr(torch, device.type).set_rng_state(state, device)
+
+
+@contextmanager
+def noting_draws() -> Iterator[set[str]]:
+    """Yield a set that receives the types of the accelerators whose generators the block moves."""
+    before, drawn = _accelerator_states(), set[str]()
+    yield drawn
+    after = _accelerator_states()
+    drawn.update(key.type for key, state in before.items() if not torch.equal(state, after[key]))
+
+
+def _active_backends() -> dict[str, Any]:
+    """Return the modules, such as ``torch.cuda``, of the accelerators that this process may use."""
+    accelerator, active = torch.accelerator.current_accelerator(), {}
+    for name in {"cuda", accelerator.type if accelerator else "cuda"}:
+        backend: Any = getattr(torch, name, None)
+        if not hasattr(backend, "manual_seed") or getattr(backend, "_is_in_bad_fork", bool)():
+            continue
+        if getattr(backend, "is_initialized", backend.is_available)():  # MPS has only the latter
+            active[name] = backend
+    return active
+
+
+def _accelerator_states() -> dict[torch.device, Tensor]:
+    return {
+        torch.device(name, index): backend.get_rng_state(torch.device(name, index))
+        for name, backend in _active_backends().items()
+        if hasattr(backend, "get_rng_state")
+        for index in range(backend.device_count())
+    }
 
 
 def _apply(snapshot: Snapshot) -> None:
