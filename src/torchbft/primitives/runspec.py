@@ -74,6 +74,7 @@ Hex32 = Annotated[str, msgspec.Meta(pattern=r"^[0-9a-f]{64}\Z")]
 Hex64 = Annotated[str, msgspec.Meta(pattern=r"^[0-9a-f]{128}\Z")]
 RecipeName = Annotated[str, msgspec.Meta(max_length=256)]
 """The name of an aggregation rule, with its pre-aggregations and parameters, or of a codec."""
+GeneratorName = Annotated[str, msgspec.Meta(pattern=r"^[a-z][a-z0-9_]{0,31}/[0-9a-f]{16}\Z")]
 MAX_LOCAL_PATTERNS = 64
 LocalPatterns = Annotated[
     tuple[Annotated[str, msgspec.Meta(min_length=1, max_length=256)], ...],
@@ -259,6 +260,11 @@ class Audit(_Table, frozen=True):
     exact_version: Annotated[str, msgspec.Meta(max_length=64)] = ""
     """The versions of the exact arithmetic and of torch that all members need. Pinned with the
     task.
+    """
+    generator: GeneratorName | msgspec.UnsetType = msgspec.UNSET
+    """The accelerator on which the task draws random numbers, as its type and a digest of its
+    output. Every member needs one that matches. Without it, the task may draw only on the CPU.
+    Pinned with the task. Needs ``version = 3``.
     """
 
 
@@ -539,6 +545,7 @@ class RunSpec(_Table, frozen=True):
             ("outer.adaptive", outer.adaptive, 3),
             ("outer.orthogonalize", outer.orthogonalize, 3),
             ("stake.silence_limit", self.stake and self.stake.silence_limit, 3),
+            ("audit.generator", self.audit and self.audit.generator, 3),
         ):
             if value is not unset:  # an older release does not even read the key
                 check_version(key, self.version, needed)

@@ -60,6 +60,7 @@ def pin_task(
     Raises:
         ConfigError: The task is broken, or the result cannot be run.
     """
+    from torchbft.pytorch.audit.generators import pin_generator
     from torchbft.pytorch.data import dataset_digest
     from torchbft.pytorch.rl import member as rl
     from torchbft.pytorch.rl.task import Task as RlTask
@@ -78,7 +79,7 @@ def pin_task(
         if ".py:" in spec and isinstance(task, RlTask):
             rl.try_rl_task(task, run)
         elif ".py:" in spec:
-            dry_run(task, run)
+            run = pin_generator(run, dry_run(task, run))
         state, data = start_state(task, run), Data(mode=run.data.mode)
         if data.mode == "assigned":
             data = Data(samples=len(task.train_set), digest=dataset_digest(task.train_set))

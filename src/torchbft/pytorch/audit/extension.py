@@ -5,6 +5,7 @@ from __future__ import annotations
 from typing import Any
 
 from torchbft.primitives.errors import MisuseError
+from torchbft.pytorch.audit.generators import check_generator
 from torchbft.pytorch.audit.member import MemberAudits
 from torchbft.pytorch.audit.trial import check_exact_version, check_replayable
 from torchbft.pytorch.data import check_dataset
@@ -23,7 +24,8 @@ class AuditExtension(TrainerExtension):
         """Audit the task's own steps, and register the jobs.
 
         Raises:
-            ConfigError: The task cannot be replayed, or the exact arithmetic is not the run's.
+            ConfigError: The task cannot be replayed, or the exact arithmetic or the accelerator's
+                generator is not the run's.
             MisuseError: The member has no directory.
         """
         run, task, train_set = self._run, member.task, member.train_set
@@ -33,6 +35,7 @@ class AuditExtension(TrainerExtension):
             what, hint = "a run with audits needs the member's directory", "pass folder=..."
             raise MisuseError(what, where="train_with", hint=hint, code="missing-member-directory")
         check_exact_version(run)
+        check_generator(run, member.model)
         dataset = task.train_set if train_set is None else train_set
         check_dataset(dataset, samples=run.data.samples, digest="")
         self._audits = MemberAudits(task, run, member.name, member.folder, train_set, member.hook)

@@ -28,6 +28,7 @@ from torchbft.pytorch.audit import snapshots
 from torchbft.pytorch.audit.audited_round import AuditedRound
 from torchbft.pytorch.audit.bundle import BundleWriter, read_sections, read_snapshot
 from torchbft.pytorch.audit.evidence import write_evidence
+from torchbft.pytorch.audit.generators import checking_step
 from torchbft.pytorch.audit.opening import (
     Opening,
     OpeningHeader,
@@ -40,7 +41,7 @@ from torchbft.pytorch.audit.snapshots import Snapshot
 from torchbft.pytorch.data import Batch, MapStyle
 from torchbft.pytorch.hooks import TrainBatch
 from torchbft.pytorch.links.base import RoundStart, TrainerHook
-from torchbft.pytorch.round.local_round import Contribution
+from torchbft.pytorch.round.local_round import Contribution, standard_tensor_defaults
 from torchbft.pytorch.task import Task
 from torchbft.storage.audit_files import AuditFiles, AuditJob
 from torchbft.storage.fsync import replace_file
@@ -195,7 +196,8 @@ class MemberAudits:
 
         def recorded(batch: Batch, *, round: int, index: int, base: int) -> Tensor:
             assert self._round is not None, "local_round has been called"
-            self._round.record(loss := train(batch, round=round, index=index, base=base))
+            with checking_step(self._run, round, index, self._name, self._hook):
+                self._round.record(loss := train(batch, round=round, index=index, base=base))
             return loss
 
         return recorded
@@ -223,6 +225,7 @@ class MemberAudits:
             return (yield from self._replay(task.claim, state, data, payload))
         return (yield from self._judge(task, state, data))
 
+    @standard_tensor_defaults()
     def _start_state(self, claim: Claim) -> AgreedState:
         known = self._round.state if self._round else self.replica.initial
         path = self._files.path("states", claim.start_root)
@@ -274,6 +277,7 @@ class MemberAudits:
             writer.add_snapshot(replica.state())
             yield
 
+    @standard_tensor_defaults()
     def _read(self, data: memoryview, claim: Claim, state: AgreedState, *, full: bool) -> Opening:
         return read_opening(data, claim, state.layout, is_full=full, is_exact=self._settings.exact)
 

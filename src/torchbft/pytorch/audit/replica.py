@@ -23,13 +23,14 @@ from torchbft.protocols.round.ledger.assignment import sample_indices
 from torchbft.pytorch.audit import snapshots
 from torchbft.pytorch.audit.audited_round import AuditedRound
 from torchbft.pytorch.audit.bundle import read_snapshot
+from torchbft.pytorch.audit.generators import checking_draws, checking_step
 from torchbft.pytorch.audit.opening import Opening, Transcript
 from torchbft.pytorch.audit.snapshots import GRADIENT, Snapshot
 from torchbft.pytorch.blame import blaming_sender
 from torchbft.pytorch.data import Feed, MapStyle
 from torchbft.pytorch.hooks import hooked_step
 from torchbft.pytorch.links.base import RoundStart, TrainerHook
-from torchbft.pytorch.round.local_round import Contribution, initial_state
+from torchbft.pytorch.round.local_round import Contribution, initial_state, standard_tensor_defaults
 from torchbft.pytorch.task import Task, TaskStep, build_model
 from torchbft.tensors.state import AgreedState
 from torchbft.tensors.update import Update
@@ -116,17 +117,21 @@ class Replica:
 
         Raises:
             DecodeError: The step raises on a state that the member supplied.
+            ConfigError: It draws from an accelerator that the run does not pin.
         """
         work, claim, size = self.work, self._subject.claim, self._feed.batch_size
         for _ in range(self._run.training.accumulate):
             index = work.batches
             work.seed_batch()
-            batch = next(self._feed.batches(self._positions[index * size : (index + 1) * size]))
+            with checking_draws(self._run):
+                batch = next(self._feed.batches(self._positions[index * size : (index + 1) * size]))
             if self._hook is not None and isinstance(batch, tuple | list) and len(batch) == 2:
                 batch = self._hook.batch(*batch)
-            with self._evaluating():
+            checking = checking_step(self._run, claim.round, index, claim.member, self._hook)
+            with checking, self._evaluating():  # in this order, a mismatch is not blamed on anyone
                 base = self._subject.state.inner_step
                 work.record(self._train(batch, round=claim.round, index=index, base=base))
+            with self._evaluating():
                 work.batch_done()
             yield
 
@@ -142,6 +147,7 @@ class Replica:
         with self._evaluating():
             return self.work.finish()
 
+    @standard_tensor_defaults()
     def payload_distance(self, claimed: memoryview, own: Contribution) -> float:
         """Return how far a payload is from a replayed one, relative to the replayed update."""
         state, codec = self._subject.state, self.work.codec
