@@ -29,6 +29,7 @@ from torchbft.protocols.fingerprints import mismatch_warning
 from torchbft.protocols.round.roles.machine import MAX_VOID_STREAK
 from torchbft.pytorch.data import permutation, round_samples
 from torchbft.pytorch.links.base import RoundOutcome, RoundStart, RunOver
+from torchbft.pytorch.round.local_round import standard_tensor_defaults
 from torchbft.tensors.advance import LedgerFields, advance
 from torchbft.tensors.compression.presets import with_codec_preset
 from torchbft.tensors.compression.reader import PayloadReader
@@ -272,6 +273,7 @@ class LocalSwarm:
     def _submitted(self, round: int) -> dict[PeerId, bytes]:
         return {peer: data for (number, peer), data in self.payloads.items() if number == round}
 
+    @standard_tensor_defaults()
     def _close(self) -> None:
         """Decode and aggregate the submitted updates, and record every member's outcome."""
         number, before = self._round, self._agreed()

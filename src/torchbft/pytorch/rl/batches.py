@@ -140,7 +140,8 @@ class Rollouts:
         self, completions: Sequence[Tokens], rewards: Sequence[float], log_probs_BL: torch.Tensor
     ) -> list[Group]:
         """Split the rollouts by prompt."""
-        size, rewards_B = self.sampler.group_size, torch.tensor(rewards, dtype=torch.float64)
+        size = self.sampler.group_size
+        rewards_B = torch.tensor(rewards, dtype=torch.float64, device="cpu")
         rows = (slice(index * size, (index + 1) * size) for index in range(len(self._prompts)))
         return [
             Group(prompt, completions[own], rewards_B[own], log_probs_BL[own])

@@ -57,9 +57,9 @@ def grpo_loss(model: nn.Module, groups: Sequence[Group], temperature: float, cli
     """
     rollouts = [(group.prompt, tokens) for group in groups for tokens in group.completions]
     tokens_BT = padded([prompt + tokens for prompt, tokens in rollouts])
-    spans_B2 = torch.tensor([(len(prompt) - 1, len(tokens)) for prompt, tokens in rollouts])
+    spans_B2 = tokens_BT.new_tensor([(len(prompt) - 1, len(tokens)) for prompt, tokens in rollouts])
     width = int(spans_B2[:, 1].max())
-    offsets_L = torch.arange(width)
+    offsets_L = torch.arange(width, device="cpu")
     places_BL = (spans_B2[:, :1] + offsets_L).clamp(max=tokens_BT.shape[1] - 2)
     old_BL = torch.cat([nn.functional.pad(g.log_probs_GL, (0, width))[:, :width] for g in groups])
     logits_BTV = forward(model, tokens_BT[:, :-1])[0]

@@ -97,7 +97,7 @@ class Sampler:
         for chunk in self._chunks(prompts):
             rows, cache = self._rows(chunk), dict[str, Any]()
             tokens_BT = padded([prompts[row // self.group_size] for row in rows])
-            start, is_over_B = tokens_BT.shape[1], torch.zeros(len(rows), dtype=torch.bool)
+            start, is_over_B = tokens_BT.shape[1], tokens_BT.new_zeros(len(rows), dtype=torch.bool)
             for position in range(self.max_new_tokens):
                 with torch.no_grad():
                     new_BT = tokens_BT[:, -1:] if cache else tokens_BT
@@ -117,7 +117,7 @@ class Sampler:
         self, model: nn.Module, prompts: Sequence[Tokens], seed: bytes, claimed: Sequence[Tokens]
     ) -> Steps[tuple[Tensor, Tensor]]:
         """Return the margin and the log-probability of each claimed token, padded with zeros."""
-        margins_BL = torch.zeros(len(claimed), max(map(len, claimed)))
+        margins_BL = torch.zeros(len(claimed), max(map(len, claimed)), device="cpu")
         log_probs_BL = torch.zeros_like(margins_BL)
         for chunk in self._chunks(prompts):
             rows, start = self._rows(chunk), len(prompts[chunk[0]])
@@ -132,8 +132,8 @@ class Sampler:
             margins_BL[place] = torch.stack(margins, dim=1).float()
             log_probs_BL[place] = log_probs(logits_BLV, targets_BL, self.temperature).cpu()
             yield
-        lengths_B = torch.tensor([len(tokens) for tokens in claimed])
-        is_padding_BL = torch.arange(margins_BL.shape[1]) >= lengths_B[:, None]
+        lengths_B = torch.tensor([len(tokens) for tokens in claimed], device="cpu")
+        is_padding_BL = torch.arange(margins_BL.shape[1], device="cpu") >= lengths_B[:, None]
         return margins_BL.masked_fill(is_padding_BL, 0), log_probs_BL.masked_fill(is_padding_BL, 0)
 
     def _chunks(self, prompts: Sequence[Tokens]) -> Iterator[list[int]]:
