@@ -140,7 +140,8 @@ def combined_by(name: str, f: int) -> Callable[[Sequence[Any]], Tensor | None]:
         if len(valid) <= f:
             return None
         invalid = len(answers) - len(valid)  # Byzantine, since more than f are valid
-        result: Tensor = rule(torch.stack(valid), f=max(0, f - invalid))
+        rows_ND = torch.stack([row.to(valid[0].device) for row in valid])
+        result: Tensor = rule(rows_ND, f=max(0, f - invalid))
         return result.view(shape)
 
     return combine

@@ -35,6 +35,7 @@ from torchbft.tensors.aggregation.validation import (
     as_rows,
     check_dense,
     check_values,
+    has_float64,
     make_not_dense_error,
     materialise,
     stack_updates,
@@ -394,7 +395,8 @@ class Rule(Stage):
             state: The rule's state and extra inputs. It is only read; use ``aggregate`` to get the
                 next state.
             mode: ``"deterministic"`` computes on the CPU and is bitwise identical on every machine.
-                ``"fast"`` uses ordinary products on the device of the updates.
+                ``"fast"`` uses ordinary products on the device of the updates, or on the CPU if
+                that device has no float64.
             out: Receives the result, and must have its shape and dtype. It may be one of the
                 updates, but must not overlap ``state`` or the tensors behind ``Rows``. After an
                 error it may be partly written.
@@ -475,7 +477,8 @@ class Rule(Stage):
         exact = mode == "deterministic"
         result = validate_out(out, updates.shape[1:], updates)
         device = home = rows_ND.device
-        if exact and device != _CPU:  # deterministic mode always runs on the CPU
+        if device != _CPU and (exact or not has_float64(device)):
+            exact = exact or not isinstance(rows_ND, Tensor)  # only it copies blocks to the CPU
             rows_ND, device = rows_ND.cpu() if isinstance(rows_ND, Tensor) else rows_ND, _CPU
         d = rows_ND.shape[1]
         out_D = output_buffer(result, (d,), device, rows_ND)

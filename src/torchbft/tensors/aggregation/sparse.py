@@ -53,7 +53,9 @@ class SparseRows:
 
 
 def _check_finite(rows_E: Tensor, coordinates_E: Tensor, values_E: Tensor) -> None:
-    bad_E = ~torch.isfinite(values_E) | (values_E.abs().double() > MAX_MAGNITUDE)
+    bad_E = ~torch.isfinite(values_E)
+    if values_E.dtype == torch.float64:  # no other dtype reaches the limit
+        bad_E |= values_E.abs() > MAX_MAGNITUDE
     if bool(bad_E.any()):
         entry = int(bad_E.to(torch.uint8).argmax())
         raise MisuseError(

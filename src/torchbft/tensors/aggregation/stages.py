@@ -27,7 +27,7 @@ from torchbft.tensors.aggregation.rule import (
     validate_out,
     write_result,
 )
-from torchbft.tensors.aggregation.validation import as_rows, check_values
+from torchbft.tensors.aggregation.validation import as_rows, check_values, has_float64
 from torchbft.tensors.exact import (
     Float64s,
     Mixer,
@@ -79,6 +79,8 @@ def pre_aggregate(
     n, d = rows_ND.shape
     stage.check(n=n, f=f)
     result = validate_out(out, (stage.rows_after(n, f), *updates.shape[1:]), updates)
+    if isinstance(rows_ND, Tensor) and not has_float64(rows_ND.device):
+        rows_ND = rows_ND.cpu()
     use_exact_path = exact or kernels_for(rows_ND) is not None
     if (reads := stage.reads) == "nothing":
         check_values(rows_ND, ())

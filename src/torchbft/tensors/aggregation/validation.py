@@ -143,6 +143,16 @@ def materialise(what: str, values: Tensor) -> Tensor:
     return values
 
 
+def has_float64(device: torch.device) -> bool:
+    """Return whether a device computes in float64. MPS and some of Intel's GPUs do not."""
+    if device.type != "cpu":
+        try:
+            torch.ones(1, dtype=torch.float64, device=device).add_(1)
+        except (TypeError, RuntimeError):
+            return False
+    return True
+
+
 def allocate(shape: tuple[int, ...], dtype: torch.dtype, device: torch.device) -> Tensor:
     """Return an empty tensor with real storage, or raise ``MisuseError`` if there can be none."""
     found = torch.empty(shape, dtype=dtype, device=device)

@@ -5,7 +5,8 @@ width and dtype. Two outputs count as equal if their distance is at most some ε
 calibrate distance`` measures.
 
 Every distance is symmetric and is 0 for equal outputs. Either output may come from an attacker, so
-no input raises: mismatched shapes and non-finite values give an infinite distance.
+no input raises: mismatched shapes and non-finite values give an infinite distance. Outputs may be
+on any device, and are compared on the CPU.
 
 Shape suffixes: T token positions, V vocabulary size.
 """
@@ -110,7 +111,7 @@ def top_k(one_TV: Tensor, other_TV: Tensor, k: int = DEFAULT_TOP_K) -> float:
     if not one_TV.numel():
         return 0.0
     k = min(k, one_TV.shape[-1])
-    a, b = (logits.topk(k, dim=-1).indices for logits in (one_TV, other_TV))
+    a, b = (logits.topk(k, dim=-1).indices.cpu() for logits in (one_TV, other_TV))
     return 1 - (a[..., :, None] == b[..., None, :]).sum().item() / a.numel()
 
 
@@ -138,18 +139,18 @@ def text_and_logits(
 
 def _divergence(one_TV: Tensor, other_TV: Tensor) -> Tensor:
     """Return (KL(p‖q) + KL(q‖p)) / 2 per position, ignoring tokens that both sides mask."""
-    log_p, log_q = (logits.double().log_softmax(-1) for logits in (one_TV, other_TV))
+    log_p, log_q = (logits.cpu().double().log_softmax(-1) for logits in (one_TV, other_TV))
     divergence = (log_p.exp() - log_q.exp()) * (log_p - log_q)
     both_impossible = log_p.isneginf() & log_q.isneginf()
     return divergence.masked_fill(both_impossible, 0.0).sum(-1) / 2
 
 
 def _bytes(tensor: Tensor) -> Tensor:
-    return tensor.detach().contiguous().reshape(-1).view(torch.uint8)
+    return tensor.detach().cpu().contiguous().reshape(-1).view(torch.uint8)
 
 
 def _flat_float64(tensor: Tensor) -> Tensor:
-    return tensor.detach().double().reshape(-1)
+    return tensor.detach().cpu().double().reshape(-1)
 
 
 def _ratio(part: float, whole: float) -> float:
