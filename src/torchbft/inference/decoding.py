@@ -64,7 +64,7 @@ class Continuation(msgspec.Struct, forbid_unknown_fields=True):
 
     def choose(self, logits_V: Tensor) -> int:
         """Return the next token."""
-        how, scores_V = self.sampling, logits_V.double().cpu()
+        how, scores_V = self.sampling, logits_V.cpu().double()
         if how.presence_penalty or how.frequency_penalty:
             counts_V = torch.tensor(self.tokens, dtype=torch.int64).bincount(None, len(scores_V))
             scores_V -= how.frequency_penalty * counts_V + how.presence_penalty * (counts_V > 0)
@@ -157,11 +157,15 @@ class Decoding:
     ) -> Tensor:
         """Fill the cache up to column ``end`` of ``columns``; return the logits (B, V) there."""
         generator, texts = self._generator, [row.prompt + row.tokens for row in rows]
+        device = next((weight.device for weight in generator.model.parameters()), "cpu")
         if not isinstance(generator, LanguageModel):
             windows = [torch.tensor(text[-generator.context :]) for text in texts]
-            logits_BTV: Tensor = model(nn.utils.rnn.pad_sequence(windows, batch_first=True))
+            padded_BT = nn.utils.rnn.pad_sequence(windows, batch_first=True)
+            logits_BTV: Tensor = model(padded_BT.to(device))
             return logits_BTV[range(len(rows)), [len(window) - 1 for window in windows]]
-        ids_BT = torch.tensor([[-1] * (columns - len(text)) + text for text in texts])
+        ids_BT = torch.tensor(
+            [[-1] * (columns - len(text)) + text for text in texts], device=device
+        )
         mask_BT = (ids_BT >= 0).long()
         # A row that has ended may run past the context until the others in its draft end.
         positions_BT = (mask_BT.cumsum(1) - 1).clamp(0, generator.context - 1)

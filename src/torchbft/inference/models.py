@@ -286,7 +286,7 @@ def _load_task_model(path: Path, name: str) -> Served:
             hint="use --task kjv",
             code="not-a-text-task",
         )
-    model = task.build_model().eval()
+    model = task.build_model().cpu().eval()
     with library_errors(path, "check that the run trained this task"):
         if (tensors := load_file(path)).keys() == model.state_dict().keys():
             model.load_state_dict(tensors)

@@ -901,7 +901,7 @@ def parallelize(
 
     Raises:
         PreconditionError: The plan does not match the model, the number of heads is unknown or does
-            not divide a layer, or a layer is not float32.
+            not divide a layer, a layer is not float32, or the model is not on the CPU.
         MisuseError: The process group belongs to another backend.
 
     Example:

@@ -248,9 +248,17 @@ def shard_layers(
     """Return the linear layers that ``plan``, or the model's own, matches, by name.
 
     Raises:
-        PreconditionError: There is no column layer or no row layer, a layer is not float32, or its
-            size is not a multiple of ``heads``.
+        PreconditionError: There is no column layer or no row layer, a layer is not float32, its
+            size is not a multiple of ``heads``, or the model is on an accelerator.
     """
+    for name, tensor in (*module.named_parameters(), *module.named_buffers()):
+        if not (tensor.is_cpu or tensor.is_meta):
+            raise PreconditionError(
+                f"tensor parallelism runs only on the CPU, but {name!r} is on {tensor.device}",
+                where="parallelize",
+                hint="pass model.cpu(); to verify a model on an accelerator, use torchbft.vote",
+                code="unsupported-device",
+            )
     layers: dict[str, ShardedLayer] = {}
     for name, (layer, kind) in planned_layers(module, plan).items():
         if layer.weight.dtype != torch.float32 and not isinstance(layer, StoredLinear):
