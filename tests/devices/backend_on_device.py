@@ -11,6 +11,8 @@ import torchbft
 from torchbft.distributed.process_group import GroupOptions, ProcessGroupBFT
 from torchbft.protocols.collective_peer import CollectiveTimeouts
 
+pytestmark = pytest.mark.gpu
+
 RANKS = 4
 
 

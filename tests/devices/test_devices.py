@@ -1,4 +1,7 @@
-"""Run the device tests in a subprocess, because torch cannot unregister a simulated device."""
+"""Run the device tests in a subprocess, because torch cannot unregister a simulated device.
+
+To run some of them, name their file: ``pytest tests/devices/training_on_device.py``.
+"""
 
 import subprocess
 import sys

@@ -1,6 +1,6 @@
 """Results computed from tensors on an accelerator stay on it, and match the CPU's.
 
-Every registered rule and attack is covered. Run directly: ``pytest tests/devices/on_device.py``.
+Every registered rule and attack is covered.
 """
 
 from collections.abc import Callable
@@ -8,18 +8,18 @@ from typing import Any
 
 import pytest
 import torch
-from torch import Tensor, nn
-from torch.nn import functional
+from torch import Tensor
 from torch.utils._pytree import tree_leaves
-from torch.utils.data import TensorDataset
 
-import torchbft
 from checks import raises
+from simulated_device import NAME
 from torchbft import attacks, robust
 from torchbft.attacks.gradient.known import StatefulRule
 from torchbft.primitives.errors import MisuseError
-from torchbft.pytorch.solo import SoloNode, local_run
 from torchbft.tensors.aggregation.compose import _PRE_AGGREGATIONS, _RULES, STANDARD
+from torchbft.tensors.aggregation.validation import has_float64
+
+pytestmark = pytest.mark.gpu
 
 N, D = 12, 60
 X_ND = torch.randn(N, D, generator=torch.Generator().manual_seed(0)) + 1.0
@@ -38,6 +38,12 @@ def compare(call: Callable[[Tensor], Any], device: torch.device, mode: str = "fa
         here, there = torch.as_tensor(other), torch.as_tensor(one).cpu()
         close = 0.0 if mode != "fast" else 2.0**-7 if here.dtype == torch.bfloat16 else 1e-4
         torch.testing.assert_close(there, here, atol=close, rtol=close)
+
+
+def require(dtype: torch.dtype, device: torch.device) -> None:
+    """Skip a test whose inputs a real device cannot hold. The simulated one holds all."""
+    if dtype == torch.float64 and device.type != NAME and not has_float64(device):
+        pytest.skip(f"{device.type} has no float64")
 
 
 def ready(name: str, x_ND: Tensor) -> tuple[robust.Rule, int, dict[str, Tensor]]:
@@ -72,6 +78,8 @@ def test_code_for_the_cpu_alone_is_caught(device: torch.device, careless: Any) -
 def test_a_rule_matches_the_cpu(
     device: torch.device, name: str, dtype: torch.dtype, mode: str
 ) -> None:
+    require(dtype, device)
+
     def call(x_ND: Tensor) -> Any:
         x_ND = x_ND.to(dtype)
         rule, f, state = ready(name, x_ND)
@@ -102,6 +110,8 @@ def test_non_finite_values_are_rejected_with_their_position(
 def test_a_pre_aggregation_matches_the_cpu(
     device: torch.device, stage: str, dtype: torch.dtype, mode: str
 ) -> None:
+    require(dtype, device)
+
     def call(x_ND: Tensor) -> Any:
         x_ND = x_ND.to(dtype)
         new = robust.pre_aggregate(stage, x_ND, 2, mode=mode)
@@ -132,6 +142,8 @@ def test_buckets_drawn_from_the_rows(device: torch.device) -> None:
 def test_state_dicts_match_the_cpu(
     device: torch.device, name: str, per: str | int, mode: str
 ) -> None:
+    require(torch.float64, device)
+
     def call(x_ND: Tensor) -> Any:
         models = [{"a": x[:40].view(5, 8), "b": x[40:].double(), "n": x[0].long()} for x in x_ND]
         x_ND[4, 17] = torch.nan
@@ -152,6 +164,8 @@ def test_a_stream_matches_the_cpu(device: torch.device, name: str, mode: str) ->
 @pytest.mark.parametrize("rule", ["trimmed_mean", "multi_krum"])
 @pytest.mark.parametrize("name", attacks.known("vector"))
 def test_an_attack_matches_the_cpu(device: torch.device, name: str, rule: str) -> None:
+    require(torch.float64, device)
+
     def call(x_ND: Tensor) -> Any:
         attack, known = attacks.get(name)(), StatefulRule(robust.get(rule), 3)
         views = [
@@ -163,21 +177,26 @@ def test_an_attack_matches_the_cpu(device: torch.device, name: str, rule: str) -
     compare(call, device)
 
 
-@pytest.mark.parametrize("contribution", ["gradient", "momentum", "pseudo_gradient"])
-def test_a_model_trains_on_its_device(device: torch.device, contribution: str) -> None:
+@pytest.mark.parametrize("name", NAMES)
+def test_a_rule_needs_no_float64(device: torch.device, probes: Any, name: str) -> None:
     def call(x_ND: Tensor) -> Any:
-        torch.manual_seed(0)
-        model = nn.Sequential(nn.Linear(D, 8), nn.BatchNorm1d(8), nn.Linear(8, 2)).to(x_ND.device)
-        training = {"rounds": 3, "inner_steps": 1, "batch_size": 4, "contribution": contribution}
-        run = local_run(1, training=training, data={"samples": N})
-        optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
-        swarm = torchbft.join(run, model, optimizer, link=SoloNode(run))
-        for x, y in swarm.batches(TensorDataset(X_ND, torch.arange(N) % 2)):
-            optimizer.zero_grad()
-            functional.cross_entropy(model(x.to(x_ND.device)), y.to(x_ND.device)).backward()
-            optimizer.step()
-        trained_D = torch.cat([values.flatten() for _, values in sorted(model.named_parameters())])
-        assert torch.equal(trained_D.cpu(), swarm.state.parameters_D)
-        return dict(model.state_dict())
+        rule, f, state = ready(name, x_ND)
+        result_D, after, info = rule.aggregate(x_ND, f, state, "fast")
+        return result_D, after, info.norms_N, rule(x_ND, f, state=state)
 
-    compare(call, device)
+    with probes.without_float64():
+        compare(call, device)
+
+
+@every_mode
+def test_the_other_entry_points_need_no_float64(
+    device: torch.device, probes: Any, mode: str
+) -> None:
+    def call(x_ND: Tensor) -> Any:
+        mixed = [robust.pre_aggregate(stage, x_ND, 2, mode=mode) for stage in STAGES]
+        streamed = robust.stream("multi_krum", x_ND.split(25, 1), n=N, f=2, mode=mode)
+        models = robust.aggregate("centred_clipping", [{"a": x} for x in x_ND], 3, mode=mode)
+        return mixed, [*streamed], models.parameters, models.state
+
+    with probes.without_float64():
+        compare(call, device, mode)
