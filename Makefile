@@ -15,10 +15,10 @@ ANVIL_VERSION := 1.7.1
 CONTRACT := $(TOOLS)/contract
 EXTRAS := $(addprefix --extra=,accelerate bench chain docs huggingface lightning lora tensorboard)
 # The tests' processes already use every core, and spinning threads slow them down.
-test test-slow test-oldest: export OMP_NUM_THREADS ?= 1
+test test-slow test-gpu test-oldest: export OMP_NUM_THREADS ?= 1
 unexport PYTHONDONTWRITEBYTECODE  # or each of the tests' many processes compiles the package again
 
-.PHONY: demo test test-slow test-contract test-oldest oldest-pins lint docs bench libraries minilm attacks cometbft chain contract proto clean
+.PHONY: demo test test-slow test-gpu test-contract test-oldest oldest-pins lint docs bench libraries minilm attacks cometbft chain contract proto clean
 
 demo: $(READY) ## seven processes, two of them Byzantine, one model
 	$(BIN)/torchbft demo --out runs/demo --force
@@ -28,6 +28,9 @@ test: $(READY) ## the quick tests; they need no network, Go or root
 
 test-slow: $(READY) cometbft chain test-contract ## all other tests: CometBFT, pretrained models, long sweeps
 	$(BIN)/python -m pytest -n 2 --dist loadgroup -m slow
+
+test-gpu: $(READY) ## the device tests, on this machine's CUDA, MPS or XPU accelerator
+	$(BIN)/python -m pytest -m gpu --accelerator $(wildcard tests/devices/*_on_device.py)
 
 test-contract: $(CONTRACT)/.ready ## the unit tests of the smart contract
 	$(CONTRACT)/bin/python -m pytest tests/contract/check_contract.py
