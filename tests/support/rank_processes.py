@@ -32,7 +32,7 @@ def run_ranks(count: int, function: Callable[[int], Any], timeout: float = 60) -
                     timedelta(seconds=timeout)
                 )
                 result = (function(rank), "")
-            except BaseException:
+            except BaseException:  # noqa: BLE001
                 result = (None, traceback.format_exc())
             (directory / str(rank)).write_bytes(pickle.dumps(result))
             os._exit(0)
