@@ -191,7 +191,7 @@ def test_a_task_without_audits_copies_nothing_between_steps(device, probes):
 @pytest.mark.parametrize("overlap", [False, True])
 def test_a_mask_round_copies_almost_nothing_to_the_host(device, probes, overlap):
     def measure(rounds):
-        run = small_run("mask", rounds=rounds, overlap=overlap)
+        run = small_run("mask:parts=4", rounds=rounds, overlap=overlap)
         with probes.counting() as traffic:
             start_D, _, _ = train_loop(
                 device, run, lambda: wide_model(1024), optimizer=torch.optim.SGD
