@@ -29,11 +29,13 @@ from torchbft.pytorch.task import Task, TaskStep, build_model, evaluate
 from torchbft.tensors.advance import integer_median
 from torchbft.tensors.aggregation import get
 from torchbft.tensors.agreement import agreement
+from torchbft.tensors.columns import Columns
 from torchbft.tensors.compression import get_codec
 from torchbft.tensors.compression.lowbit import LowBitCodec
 from torchbft.tensors.compression.reader import PayloadReader
 from torchbft.tensors.exact import all_finite
 from torchbft.tensors.outer import AdaptiveOuterSGD
+from torchbft.tensors.outer_step import Aggregate, OuterStep
 from torchbft.tensors.pipeline import outer_optimizer_for
 from torchbft.tensors.state import AgreedState
 from torchbft.tensors.update import Update
@@ -202,7 +204,8 @@ class _Cohort:
         mean_D, outer = updates_ND.mean(dim=0), self._outer
         if isinstance(outer, AdaptiveOuterSGD) and all_finite(mean_D):
             no_rows_R = np.zeros(before.layout.row_count, np.bool_)
-            stepped = outer.adaptive_step(before, mean_D, agreement(updates_ND), no_rows_R)
+            mean = Aggregate(Columns(before.layout), mean_D, agreement(updates_ND), no_rows_R)
+            stepped = OuterStep(before, mean, outer).vectors()
         else:
             stepped = outer.step(before.parameters_D, before.outer_momentum_D, mean_D)
         parameters_D, momentum_D = stepped

@@ -1,8 +1,9 @@
 """Hold the agreed state of one node: validate payloads, apply rounds and write checkpoints.
 
 The slow methods run on the worker thread, so that tensor work never delays a vote. Payloads are
-validated and aggregated block by block from their files, and between rounds the state is only a
-memory map of its checkpoint. Memory use therefore does not grow with the number of members.
+validated and aggregated block by block from their files, and the next state goes block by block
+to its checkpoint. A state is only ever a memory map of that file, so a round needs little more
+memory than its aggregate.
 """
 
 from __future__ import annotations
@@ -27,11 +28,13 @@ from torchbft.protocols.round.ledger.state import LedgerSummary
 from torchbft.storage.checkpoints import CheckpointStore
 from torchbft.storage.fsync import storage_error
 from torchbft.storage.payloads import PayloadStore
-from torchbft.tensors.advance import Advanced, LedgerFields, advance
+from torchbft.tensors.advance import Advanced, LedgerFields, advance_stream
 from torchbft.tensors.compression.reader import PayloadReader
+from torchbft.tensors.exact import spans
 from torchbft.tensors.pipeline import UpdatePipeline
 from torchbft.tensors.state import AgreedState
 from torchbft.tensors.state_file import START_FILE
+from torchbft.tensors.tensor_file import STREAMED_VALUES, evict_tensor
 from torchbft.tensors.workspace import lazy_zeros
 
 START = START_FILE
@@ -345,7 +348,7 @@ class ModelStore:
                 if self._store.has(root):
                     raise
                 return None
-        after, advanced = advance(
+        stream, advanced = advance_stream(
             before,
             updates,
             rule=self._pipeline.rule,
@@ -353,8 +356,11 @@ class ModelStore:
             outer=self._pipeline.outer,
             ledger=ledger,
         )
-        root = after.root()
-        self._save(after)
+        path = self._checkpoints.save(Round(ledger.round), stream.write)
+        after = stream.load(path)
+        root = after.root()  # cached before the event loop can ask for it
+        self._set_current(after, path)
+        self._validated.clear()
         self._previous = before
         return AppliedRound(round_, root, advanced)
 
@@ -384,11 +390,8 @@ def _differs_only_by_rounding(own: AgreedState, other: AgreedState) -> bool:
     Without this check, the author of the run file could name initial weights of their own choosing.
     """
     for spec in own.layout.all_tensors:
-        mine, theirs = own.value(spec.name), other.value(spec.name)
-        if not spec.size or spec.kind == "int_buffer":
-            if not torch.equal(mine.long(), theirs.long()):
-                return False
-        elif not (mine.float() - theirs).abs().max() <= START_ROUNDING * mine.abs().max():
+        tolerance = 0.0 if spec.kind == "int_buffer" else START_ROUNDING
+        if not _is_close(own.value(spec.name), other.value(spec.name), tolerance):
             return False
     zeros_D = lazy_zeros(other.layout.parameter_count)
     alike = replace(
@@ -401,6 +404,20 @@ def _differs_only_by_rounding(own: AgreedState, other: AgreedState) -> bool:
         rule_state=dict.fromkeys(own.rule_state, zeros_D),
     )
     return alike.root() == other.root()
+
+
+def _is_close(mine: torch.Tensor, theirs: torch.Tensor, tolerance: float) -> bool:
+    """Compare flat tensors in blocks, relative to the largest of ``mine``, or as integers."""
+    errors, largest = [], []
+    for span in spans(len(mine), STREAMED_VALUES):
+        if tolerance:
+            errors.append((mine[span].float() - theirs[span]).abs().max())
+            largest.append(mine[span].abs().max())
+        elif not torch.equal(mine[span].long(), theirs[span].long()):
+            return False
+        evict_tensor(mine[span])
+        evict_tensor(theirs[span])
+    return not errors or bool(torch.stack(errors).max() <= tolerance * torch.stack(largest).max())
 
 
 def _open(path: Path) -> BufferedReader:

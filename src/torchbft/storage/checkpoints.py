@@ -7,12 +7,14 @@ one round beyond it.
 from __future__ import annotations
 
 import re
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from pathlib import Path
 
 from torchbft.primitives.errors import MisuseError
 from torchbft.primitives.ids import Round
 from torchbft.storage.fsync import replace_file, storage_error
+
+_Content = bytes | Iterable[memoryview] | Callable[[Path], object]
 
 CHECKPOINTS_KEPT = 3
 """The round in progress, the signed round before it, and one spare."""
@@ -59,12 +61,12 @@ class CheckpointStore:
         names = (_NAME.fullmatch(path.name) for path in self.folder.iterdir())
         return sorted(Round(int(match[1])) for match in names if match)
 
-    def save(self, round: Round, content: bytes | Iterable[memoryview]) -> Path:
+    def save(self, round: Round, content: _Content) -> Path:
         """Write a checkpoint durably, delete the oldest ones, and return its path.
 
         Args:
             round: The number of rounds before this state.
-            content: The encoded state, whole or in chunks.
+            content: The encoded state, whole or in chunks, or a function that writes it to a path.
         """
         path = self.path(round)
         replace_file(path, lambda temporary: _write(temporary, content))
@@ -74,6 +76,9 @@ class CheckpointStore:
         return path
 
 
-def _write(path: Path, content: bytes | Iterable[memoryview]) -> None:
+def _write(path: Path, content: _Content) -> None:
+    if callable(content):
+        content(path)
+        return
     with path.open("wb") as file:
         file.writelines([content] if isinstance(content, bytes) else content)

@@ -1,7 +1,8 @@
 """Compute the next agreed state from a round's updates.
 
-``advance`` is a pure function that the node, the offline verifier and the simulator all call. Its
-sums run in float64 in a fixed order, so the result is bitwise identical on every CPU.
+``advance_stream`` is a pure function that yields the next state in blocks. The node writes them to
+its checkpoint, and ``advance`` collects them in memory for the offline verifier and the simulator.
+Sums run in float64 in a fixed order, so the result is bitwise identical on every CPU.
 
 Only parameters go through the aggregation rule and the outer optimizer. Buffers stay out of both: a
 running variance in the thousands would dominate every distance, and outer momentum could drive it
@@ -25,14 +26,14 @@ Payloads of ``mask`` and ``sparseloco`` must be passed as readers, from ``codec.
 ``codec.open``; see ``parameter_step``.
 
 Shape suffixes: N updates in order of peer id, M updates left after trimming, D parameter values, B
-float buffer values, I integer buffer values, V BatchNorm variances.
+float buffer values, I integer buffer values, V BatchNorm variances, P values that were sent.
 """
 
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Mapping, Sequence
-from dataclasses import dataclass, field
+from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import dataclass, field, replace
 
 import torch
 from torch import Tensor
@@ -40,16 +41,21 @@ from torch import Tensor
 from torchbft.primitives.errors import MisuseError, PreconditionError
 from torchbft.primitives.ids import PeerId
 from torchbft.tensors.aggregation import Rule
+from torchbft.tensors.columns import Columns
 from torchbft.tensors.compression.reader import PayloadReader
-from torchbft.tensors.exact import refuse_flushed_subnormals, sum_in_order
+from torchbft.tensors.exact import refuse_flushed_subnormals, spans, sum_in_order
 from torchbft.tensors.idle_rows import unused_tensors
-from torchbft.tensors.layout import StateLayout
+from torchbft.tensors.layout import StateLayout, TensorSpec
 from torchbft.tensors.outer import STEP_VALUES as STEP_VALUES
 from torchbft.tensors.outer import OuterOptimizer
+from torchbft.tensors.outer_step import OuterStep
 from torchbft.tensors.parameter_step import RoundUpdates
-from torchbft.tensors.spectral_norm import fit_singular_vectors_
+from torchbft.tensors.spectral_norm import fit_singular_vectors_, singular_vector_names
 from torchbft.tensors.state import AgreedState
+from torchbft.tensors.state_file import RULE, StateHeader
+from torchbft.tensors.state_stream import MOMENTUM, VALUES, Block, StateStream
 from torchbft.tensors.tensor_file import STREAMED_VALUES as STREAMED_VALUES
+from torchbft.tensors.tensor_file import evict_tensor
 from torchbft.tensors.update import WRONG_SHAPE, Update, update_error
 from torchbft.tensors.update_rows import buffer_rows
 
@@ -136,43 +142,127 @@ def advance(
         >>> state.round, state.parameters_D
         (1, tensor([-1., -1.]))
     """
+    stream, advanced = advance_stream(state, updates, rule=rule, f=f, outer=outer, ledger=ledger)
+    return stream.collect(), advanced
+
+
+def advance_stream(
+    state: AgreedState,
+    updates: Sequence[tuple[PeerId, Update | PayloadReader]],
+    *,
+    rule: Rule,
+    f: int,
+    outer: OuterOptimizer,
+    ledger: LedgerFields,
+) -> tuple[StateStream, Advanced]:
+    """Like ``advance``, but take the outer step only as the next state is consumed.
+
+    The stream holds the aggregate and the buffers, and no longer reads the updates.
+    """
     refuse_flushed_subnormals("advance")
     ordered = _validate_and_sort(updates, state.layout, f)
     peers = [peer for peer, _ in ordered]
     updates_of_round = RoundUpdates(state, ordered, rule, f, ledger.inner_step, ledger.steps)
     rows = updates_of_round.rows
-    trained, followers = _moving_tensors([layout for _, layout in rows], f)
-    moving = state.select(trained) if state.layout.version > 1 else state
-    step = updates_of_round.step(moving, outer)
-    moved = AgreedState(
-        moving.layout,
-        step.parameters_D,
-        pool_float_buffers(list(buffer_rows("float_buffer", rows, moving)), moving.layout, f),
-        integer_median(buffer_rows("int_buffer", rows, moving)),
-        step.momentum_D,
-        step.rule_state,
-        ledger.round,
-        ledger.inner_step,
-        ledger.pass_index,
-        ledger.cursor,
-        ledger.membership_digest,
-        ledger.credit_digest,
-        state.initial_values,
-        step.statistics,
+    moving = layout = state.layout
+    followers: set[str] = set()
+    if layout.version > 1:
+        trained, followers = _moving_tensors([own for _, own in rows], f)
+        moving = layout.select(trained)
+        if moving is not layout or followers:  # keep the tensors that were trained earlier
+            layout = layout.select(state.trained() | trained | followers)
+    aggregate, statistics, info = updates_of_round.aggregate(moving, outer)
+    parts = _NextTensors(
+        state,
+        moving,
+        OuterStep(state, aggregate, outer),
+        updates_of_round.pool(layout.select(followers)) if followers else None,
+        _pooled_buffers(state, rows, moving, f),
+        (MOMENTUM, *(RULE + key for key in aggregate.rule_state)),
     )
-    if moving is not state or followers:  # keep the tensors that were trained earlier
-        moved = moved.select(state.trained() | trained | followers, source=state)
-    if followers:
-        layout = state.layout.select(followers)
-        change_D = updates_of_round.pool(layout)
-        for name, place in layout.slices.items():
-            moved.value(name).sub_(change_D[place])
-    if state.layout.version > 2:
-        fit_singular_vectors_(moved, trained)
-    return moved, Advanced(
-        dict(zip(peers, step.info.weights_N, strict=True)),
-        tuple(peers[row] for row in step.info.refused_by_norm),
-        dict(zip(peers, step.info.norms_N, strict=True)),
+    counters = ledger.round, ledger.inner_step, ledger.pass_index, ledger.cursor
+    stream = StateStream(
+        StateHeader(layout, counters, ledger.membership_digest, ledger.credit_digest, statistics),
+        {key: values_P.dtype for key, values_P in aggregate.rule_state.items()},
+        state.initial_values,
+        parts.blocks(layout),
+    )
+    return stream, Advanced(
+        dict(zip(peers, info.weights_N, strict=True)),
+        tuple(peers[row] for row in info.refused_by_norm),
+        dict(zip(peers, info.norms_N, strict=True)),
+    )
+
+
+@dataclass(frozen=True, eq=False)
+class _NextTensors:
+    """The sources of the next state's tensors.
+
+    Attributes:
+        state: The state before the round.
+        moving: Stores the trained parameters and the buffers that move.
+        step: Moves those parameters.
+        followers: The pooled change of the followers that move, if any do.
+        buffers: Stores those buffers, pooled.
+        histories: The vectors of the momentum and of the rule's state.
+    """
+
+    state: AgreedState
+    moving: StateLayout
+    step: OuterStep
+    followers: tuple[Columns, Tensor] | None
+    buffers: AgreedState
+    histories: tuple[str, ...]
+
+    def blocks(self, layout: StateLayout) -> Iterator[Block]:
+        """Yield what ``layout`` stores. The buffers come last: some depend on the new weights."""
+        normalized = singular_vector_names(self.moving) if layout.version > 2 else {}
+        for spec in sorted(layout.tensors, key=lambda spec: spec.kind != "parameter"):
+            if spec.name not in self.moving.slices:
+                yield from self._not_stepped(spec)
+            elif spec.kind != "parameter":
+                values = self.buffers.value(spec.name)
+                yield Block(VALUES[spec.kind], spec, slice(0, spec.size), values)
+            elif spec.name in normalized:
+                yield from self._normalized(spec, normalized[spec.name])
+            else:
+                yield from self.step.blocks(spec)
+
+    def _normalized(self, spec: TensorSpec, vectors: list[str]) -> Iterator[Block]:
+        weight = torch.empty(spec.shape, dtype=torch.float32, device="cpu")
+        for block in self.step.blocks(spec):
+            if block.vector == VALUES["parameter"]:
+                weight.view(-1)[block.span] = block.values_B
+            yield block
+        fit_singular_vectors_(weight, *map(self.buffers.value, vectors))
+
+    def _not_stepped(self, spec: TensorSpec) -> Iterator[Block]:
+        """Yield a follower or a tensor that does not move. Neither has momentum or rule state."""
+        values = self.state.value(spec.name)
+        for span in spans(spec.size, STEP_VALUES):
+            block = values[span].to(self.state.flat(spec.kind).dtype)
+            if self.followers and spec.name in self.followers[0].places:
+                columns, change_P = self.followers
+                block = block - columns.scatter(change_P, spec, span)
+            yield Block(VALUES[spec.kind], spec, span, block)
+            evict_tensor(values[span])
+            for vector in self.histories if spec.kind == "parameter" else ():
+                yield Block(vector, spec, span, torch.zeros_like(block))
+
+
+def _pooled_buffers(
+    state: AgreedState,
+    rows: Sequence[tuple[Update | PayloadReader, StateLayout]],
+    moving: StateLayout,
+    f: int,
+) -> AgreedState:
+    """Return a state that stores only the buffers that move, with their new values."""
+    before = state.select({spec.name for spec in moving.tensors if spec.kind != "parameter"})
+    floats_NB = buffer_rows("float_buffer", rows, before)
+    return replace(
+        before,
+        float_buffers_B=pool_float_buffers(list(floats_NB), before.layout, f),
+        int_buffers_I=integer_median(buffer_rows("int_buffer", rows, before)),
     )
 
 

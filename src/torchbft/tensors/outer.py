@@ -3,7 +3,7 @@
 ``torch.optim`` is not used because it fuses multiplications and additions differently for each SIMD
 width. Here every operation is rounded separately, so the result is bitwise identical on every CPU.
 
-Shape suffixes: D parameter values, R rows of the model, B values of one block.
+Shape suffixes: D parameter values, B values of one block.
 """
 
 from __future__ import annotations
@@ -15,11 +15,6 @@ from typing import Protocol
 from torch import Tensor
 
 from torchbft.primitives.errors import PreconditionError
-from torchbft.tensors.exact import Array, spans
-from torchbft.tensors.orthogonalize import orthogonalize_
-from torchbft.tensors.state import AgreedState
-from torchbft.tensors.tensor_file import evict_tensor
-from torchbft.tensors.workspace import pooled_empty
 
 STEP_VALUES = 1 << 17
 """Block size of the outer step, chosen so that its temporaries fit in a core's cache."""
@@ -97,7 +92,7 @@ class AdaptiveOuterSGD(OuterSGD):
 
         μ = momentum · (1 − agreement),    m ← μ·m + O(g),    θ ← θ − lr·(g + w·μ·m)
 
-    O is ``orthogonalize_``, or the identity. Without Nesterov momentum the last m is the one from
+    O is ``orthogonalized``, or the identity. Without Nesterov momentum the last m is the one from
     before the round. The term μ·m is a guess that the next round corrects, so w falls from 1 to 0
     over the last ``FADING_ROUNDS`` rounds. With one member μ is 0.
 
@@ -120,28 +115,26 @@ class AdaptiveOuterSGD(OuterSGD):
         return momentum, momentum * min(max(rounds_left / FADING_ROUNDS, 0.0), 1.0)
 
     def adaptive_step(
-        self, state: AgreedState, gradient_D: Tensor, agreement: float, rare_R: Array
+        self,
+        parameters_B: Tensor,
+        momentum_B: Tensor,
+        gradient_B: Tensor,
+        orthogonal_B: Tensor | None,
+        factors: tuple[float, float],
     ) -> tuple[Tensor, Tensor]:
-        """Return the new parameters, which overwrite ``gradient_D``, and the new momentum.
+        """Return the new parameters and momentum of a block, without modifying the arguments.
 
         Args:
-            state: The state before the round, with the tensors that move.
-            gradient_D: The aggregate, which must be finite.
-            agreement: The updates' ``agreement``.
-            rare_R: The rows that are not orthogonalized, since that would amplify them.
+            parameters_B: θ.
+            momentum_B: m.
+            gradient_B: g.
+            orthogonal_B: O(g), or None if O is the identity.
+            factors: The result of ``factors``.
         """
-        decay, ahead = self.factors(agreement, state.inner_step)
-        momentum_D = pooled_empty(len(gradient_D), gradient_D).copy_(gradient_D)
-        if self.orthogonalize and decay:
-            orthogonalize_(momentum_D, state.layout, rare_R)
-        for span in spans(len(gradient_D), STEP_VALUES):
-            parameters_B, before_B = state.parameters_D[span], state.outer_momentum_D[span]
-            after_B = momentum_D[span].add_(before_B * decay)
-            direction_B = ((after_B if self.nesterov else before_B) * ahead).add_(gradient_D[span])
-            gradient_D[span] = parameters_B - direction_B * self.lr
-            evict_tensor(parameters_B)
-            evict_tensor(before_B)
-        return gradient_D, momentum_D
+        decay, ahead = factors
+        after_B = (momentum_B * decay).add_(gradient_B if orthogonal_B is None else orthogonal_B)
+        direction_B = ((after_B if self.nesterov else momentum_B) * ahead).add_(gradient_B)
+        return parameters_B - direction_B.mul_(self.lr), after_B
 
 
 DILOCO = OuterSGD(lr=0.7, momentum=0.5, nesterov=True)

@@ -9,12 +9,10 @@ Shape suffixes: H rows of the matrix, W its columns.
 
 from __future__ import annotations
 
-from collections.abc import Collection
-
 from torch import Tensor
 
 from torchbft.tensors.exact import all_finite, row_norms, weighted_sum
-from torchbft.tensors.state import AgreedState
+from torchbft.tensors.layout import StateLayout
 
 MAX_ITERATIONS, TOLERANCE = 64, 1e-4
 """The iterations stop once the singular value grows by less than this fraction."""
@@ -22,19 +20,23 @@ _SUFFIXES = ((".original", ".0._u", ".0._v"), ("_orig", "_u", "_v"))
 """The weight and its vectors in ``torch.nn.utils.parametrizations`` and in ``torch.nn.utils``."""
 
 
-def fit_singular_vectors_(state: AgreedState, moved: Collection[str]) -> None:
-    """Update the vectors of a new state in place, where they and their weight have moved."""
-    specs = state.layout.specs
-    for name in moved:
+def singular_vector_names(moving: StateLayout) -> dict[str, list[str]]:
+    """Return the names of u and v by that of their weight, where all three tensors move."""
+    found = {}
+    buffers = {spec.name for spec, _ in moving.group("float_buffer")}
+    for spec, _ in moving.group("parameter") if buffers else ():
         for of_weight, *of_vectors in _SUFFIXES:
-            vectors = [name.removesuffix(of_weight) + suffix for suffix in of_vectors]
-            are_buffers = all(x in moved and specs[x].kind == "float_buffer" for x in vectors)
-            if name.endswith(of_weight) and specs[name].kind == "parameter" and are_buffers:
-                _fit_(state.value(name).view(specs[name].shape), *map(state.value, vectors))
+            vectors = [spec.name.removesuffix(of_weight) + suffix for suffix in of_vectors]
+            if spec.name.endswith(of_weight) and buffers.issuperset(vectors):
+                found[spec.name] = vectors
+    return found
 
 
-def _fit_(weight: Tensor, u_H: Tensor, v_W: Tensor) -> None:
-    """The rows may be any dimension of u's size. The vectors fit the right one best."""
+def fit_singular_vectors_(weight: Tensor, u_H: Tensor, v_W: Tensor) -> None:
+    """Update the vectors in place.
+
+    The rows may be any dimension of u's size. The vectors fit the right one best.
+    """
     dimensions = [dim for dim, size in enumerate(weight.shape) if size == len(u_H)]
     if not dimensions or not weight.numel() or len(u_H) * len(v_W) != weight.numel():
         return

@@ -42,7 +42,7 @@ from torchbft.tensors.state_file import (
     StateHeader,
 )
 from torchbft.tensors.state_root import root_of_bytes, tensor_root, tensor_view
-from torchbft.tensors.tensor_file import TensorEntry, stream
+from torchbft.tensors.tensor_file import TensorEntry, evict_tensor, stream
 from torchbft.tensors.workspace import lazy_zeros
 
 __all__ = ["AgreedState", "FlatModel", "StateLayout", "TensorSpec"]
@@ -53,9 +53,14 @@ MAX_STATE_BYTES = 1 << 40
 _VALUES_KEY = blake3_digest("state/values")
 
 
+def values_hasher() -> blake3:
+    """Return a hasher that gives ``values_digest`` when it is fed a tensor's bytes."""
+    return blake3(key=_VALUES_KEY)
+
+
 def values_digest(tensor: Tensor, dtype: torch.dtype) -> bytes:
     """Return the 32-byte digest of a tensor's values as ``dtype``, for a tensor on any device."""
-    digest = blake3(key=_VALUES_KEY)
+    digest = values_hasher()
     for block in stream(tensor, dtype):
         digest.update(block)
     return digest.digest()
@@ -289,18 +294,26 @@ class AgreedState:
             for spec, place in self.layout.group(kind):
                 piece = flat[place.start * size : place.stop * size]
                 yield root_of_bytes(f"{group}/{spec.name}", piece, values.dtype, spec.shape)
+                evict_tensor(values[place])
         for key in sorted(self.rule_state):
             yield tensor_root(f"rule/{key}", self.rule_state[key])
 
     def _leaves_v2(self) -> Iterator[bytes]:
         keys = sorted(self.rule_state)
         yield blake3_digest("state/rule", *(key.encode() for key in keys))
-        histories = (self.outer_momentum_D, *(self.rule_state[key] for key in keys))
-        for spec in self.layout.all_tensors:
-            place = self.layout.slices.get(spec.name) if spec.kind == "parameter" else None
-            values = self._value_digests.get(spec.name) or self.layout.initial_digest[spec.name]
-            history = (_digest_unless_zero(h[place]) if place else NO_DIGEST for h in histories)
+        no_history = (NO_DIGEST,) * (1 + len(keys))
+        for name in self.layout.specs:
+            values = self._value_digests.get(name) or self.layout.initial_digest[name]
+            history = self._history_digests.get(name, no_history)
             yield blake3_digest("state/tensor", values, *history)
+
+    @cached_property
+    def _history_digests(self) -> dict[str, tuple[bytes, ...]]:
+        vectors = (self.outer_momentum_D, *(self.rule_state[k] for k in sorted(self.rule_state)))
+        return {
+            spec.name: tuple(_digest_unless_zero(vector_D[place]) for vector_D in vectors)
+            for spec, place in self.layout.group("parameter")
+        }
 
     @cached_property
     def _value_digests(self) -> dict[str, bytes]:
@@ -342,6 +355,7 @@ class AgreedState:
         *,
         initial_values: Mapping[str, Tensor] | None = None,
         trusted: bool = False,
+        copy: bool = True,
     ) -> AgreedState:
         """Parse the bytes that ``encode`` returns.
 
@@ -351,15 +365,18 @@ class AgreedState:
             initial_values: The source of frozen tensors, unless ``data`` contains them.
             trusted: ``data`` is this member's own and never changes. A large state then remains a
                 view of it, and frozen tensors are not checked until they are used.
+            copy: With False, a large state remains a view even of untrusted ``data``, which must
+                then not change.
 
         Raises:
             DecodeError: ``data`` is not a valid state, or does not match ``layout``.
         """
         view = memoryview(data).cast("B")
         copied = view.readonly or view.nbytes < MIN_MAPPED_BYTES
+        is_view = (trusted or not copy) and not copied
         try:
             content = state_file.decode(memoryview(bytearray(view)) if copied else view)
-            state = _from_content(content, initial_values or {}, clone=not (copied or trusted))
+            state = _from_content(content, initial_values or {}, clone=not (copied or is_view))
             if not trusted and content.frozen:
                 for name in content.frozen:
                     state.value(name)
@@ -367,7 +384,7 @@ class AgreedState:
             raise DecodeError(f"not a valid model state: {error}") from error
         if layout is not None and state.layout.architecture != layout.architecture:
             raise DecodeError("the state's layout differs from the model's", code="layout-mismatch")
-        if trusted and not copied:
+        if is_view:
             object.__setattr__(state, "mapped", view)
         return state
 
@@ -413,6 +430,7 @@ class AgreedState:
         max_bytes: int = MAX_STATE_BYTES,
         initial_values: Mapping[str, Tensor] | None = None,
         trusted: bool = False,
+        copy: bool = True,
     ) -> AgreedState:
         """Read a state file, which may be untrusted. Compare ``root()`` to authenticate it.
 
@@ -423,6 +441,7 @@ class AgreedState:
             initial_values: The source of frozen tensors. By default they come from the start state
                 in the file's directory or its parent.
             trusted: See ``decode``.
+            copy: See ``decode``.
 
         Raises:
             StorageError: The file cannot be read.
@@ -443,12 +462,28 @@ class AgreedState:
                 code="state-too-large",
             )
         try:
-            state = AgreedState.decode(data, layout, initial_values=initial_values, trusted=trusted)
+            state = AgreedState.decode(
+                data, layout, initial_values=initial_values, trusted=trusted, copy=copy
+            )
         except DecodeError as error:
             raise DecodeError(error.what, where=str(path), code=error.code) from error
         if initial_values is None and state.layout.version > 1 and state.inner_step:
             object.__setattr__(state, "initial_values", _initial_values_near(Path(path)))
         return state
+
+
+def cache_digests(
+    state: AgreedState, values: Mapping[str, bytes], histories: Mapping[str, tuple[bytes, ...]]
+) -> None:
+    """Give a state the digests that were computed while it was written. They are not checked.
+
+    Args:
+        state: A state of version 2 or later.
+        values: The ``values_digest`` of each stored tensor.
+        histories: For each stored parameter, that of its momentum and then of its rule state in
+            order of key, with ``NO_DIGEST`` for zeros.
+    """
+    vars(state).update(_value_digests=values, _history_digests=histories)
 
 
 def _initial_values_near(checkpoint: Path) -> Mapping[str, Tensor]:

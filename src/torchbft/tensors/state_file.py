@@ -104,6 +104,11 @@ _METADATA = {b"2": _MetadataV2, b"3": _MetadataV3}
 
 def encode(header: StateHeader, entries: Mapping[str, TensorEntry]) -> Iterator[memoryview]:
     """Yield a state file in chunks."""
+    return tensor_file.encode(entries, metadata_of(header))
+
+
+def metadata_of(header: StateHeader) -> dict[str, str]:
+    """Return the safetensors metadata of a state file."""
     layout = header.layout
     fields = (
         layout.version,
@@ -120,7 +125,7 @@ def encode(header: StateHeader, entries: Mapping[str, TensorEntry]) -> Iterator[
         metadata = _MetadataV2(*fields, initial)
     if layout.version > 2:
         metadata = _MetadataV3(*fields, initial, layout.local, wire.encode(header.statistics))
-    return tensor_file.encode(entries, {"torchbft": msgspec.json.encode(metadata).decode()})
+    return {"torchbft": msgspec.json.encode(metadata).decode()}
 
 
 def decode(data: memoryview) -> StateFileContent:

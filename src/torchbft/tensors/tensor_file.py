@@ -83,21 +83,30 @@ def evict_tensor(tensor: Tensor) -> None:
 
 def encode(entries: Mapping[str, TensorEntry], metadata: Mapping[str, str]) -> Iterator[memoryview]:
     """Yield a safetensors file in chunks."""
+    head, offsets = encode_head(entries, metadata)
+    yield memoryview(head)
+    for name in offsets:
+        for part in entries[name].parts:
+            yield from stream(part, entries[name].dtype)
+
+
+def encode_head(
+    entries: Mapping[str, TensorEntry], metadata: Mapping[str, str]
+) -> tuple[bytes, dict[str, int]]:
+    """Return the bytes before the first tensor, and each tensor's offset in the file, in order."""
     order = list(_NAMES)
     names = sorted(entries, key=lambda name: (order.index(entries[name].dtype), name))
     header: dict[str, object] = {_METADATA: metadata}
-    offset = 0
+    offset, starts = 0, {}
     for name in names:
         entry = entries[name]
         end = offset + math.prod(entry.shape) * entry.dtype.itemsize
         header[name] = _Stored(_NAMES[entry.dtype], entry.shape, (offset, end))
-        offset = end
+        starts[name], offset = offset, end
     text = msgspec.json.encode(header)
     text += b" " * (-len(text) % 8)
-    yield memoryview(len(text).to_bytes(8, "little") + text)
-    for name in names:
-        for part in entries[name].parts:
-            yield from stream(part, entries[name].dtype)
+    head = len(text).to_bytes(8, "little") + text
+    return head, {name: len(head) + start for name, start in starts.items()}
 
 
 def decode(data: memoryview) -> tuple[dict[str, Tensor], dict[str, str]]:

@@ -14,10 +14,11 @@ from torchbft.primitives.errors import ConfigError
 from torchbft.pytorch.hooks import HookRunner
 from torchbft.pytorch.solo import local_run
 from torchbft.tensors import agreement as agreement_module
+from torchbft.tensors import orthogonalize
 from torchbft.tensors.advance import LedgerFields, advance
 from torchbft.tensors.agreement import agreement
-from torchbft.tensors.layout import StateLayout, TensorSpec
-from torchbft.tensors.orthogonalize import BLOCK_SIDE, EVEN_ENOUGH, orthogonalize_
+from torchbft.tensors.layout import TensorSpec
+from torchbft.tensors.orthogonalize import BLOCK_SIDE, EVEN_ENOUGH
 from torchbft.tensors.outer import AdaptiveOuterSGD
 from torchbft.tensors.pipeline import UpdatePipeline
 from torchbft.tensors.state import AgreedState
@@ -79,10 +80,12 @@ def test_the_agreement_of_long_updates_is_sampled_from_their_whole_length(monkey
 
 
 def orthogonalized(matrix, skipped=()):
-    layout = StateLayout((TensorSpec("w", tuple(matrix.shape), "float32", "parameter"),))
-    values = matrix.flatten().clone()
-    orthogonalize_(values, layout, np.isin(np.arange(layout.row_count), skipped))
-    return values.view(matrix.shape)
+    spec, values = TensorSpec("w", tuple(matrix.shape), "float32", "parameter"), matrix.flatten()
+    if not orthogonalize.is_matrix(spec):
+        return matrix
+    is_skipped = np.isin(np.arange(spec.rows), skipped)
+    blocks = orthogonalize.orthogonalized(values.__getitem__, spec, is_skipped)
+    return torch.cat([block.clone() for _, block in blocks]).view(matrix.shape)
 
 
 @pytest.mark.parametrize("shape", [(8, 300), (300, 8), (BLOCK_SIDE, 5000), (12, 3, 5, 5)])

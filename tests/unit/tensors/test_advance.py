@@ -285,3 +285,14 @@ def test_negative_zero_does_not_depend_on_the_order_of_a_sort() -> None:
 )
 def test_integer_median(column: list[int], median: int) -> None:
     assert integer_median(torch.tensor(column)[:, None]).tolist() == [median]
+
+
+def test_an_outer_optimizer_must_return_whole_float32_vectors():
+    class Truncating:
+        def step(self, parameters, momentum, gradient):
+            return parameters[1:], momentum
+
+    state = AgreedState.initial(torch.nn.Linear(2, 2))
+    update = Update(torch.ones(6), state.float_buffers_B, state.int_buffers_I)
+    with pytest.raises(MisuseError):
+        advance(state, peers([update]), rule=MEAN, f=0, outer=Truncating(), ledger=LEDGER)

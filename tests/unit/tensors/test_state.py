@@ -310,3 +310,13 @@ def test_steps_below_bf16_resolution_accumulate_in_the_master() -> None:
         )
     state.load_into(model)
     assert model.weight.item() == 1.0 + 2.0**-6
+
+
+def test_an_untrusted_view_still_has_its_frozen_tensors_checked():
+    model = torch.nn.Linear(1024, 1024)
+    model.weight.requires_grad_(False)
+    data = bytearray(AgreedState.initial(model, version=2).encode())
+    assert AgreedState.decode(data, copy=False).mapped is not None
+    data[len(data) // 2] ^= 1
+    with pytest.raises(DecodeError):
+        AgreedState.decode(data, copy=False)

@@ -19,18 +19,19 @@ from torch import Tensor
 
 from torchbft.primitives.digests import blake3_digest
 from torchbft.primitives.errors import DecodeError
+from torchbft.tensors.columns import Columns
 from torchbft.tensors.compression import wire
-from torchbft.tensors.compression.levels import Levels, group_count, group_edges
+from torchbft.tensors.compression.levels import Levels, group_count, group_edges, pack
 from torchbft.tensors.compression.lowbit import (
     BLOCK_VALUES,
     LowBitCodec,
     LowBitReader,
-    idle_bits,
     parameter_sizes,
     ranked_norms,
 )
 from torchbft.tensors.compression.reader import Source
-from torchbft.tensors.exact import Array
+from torchbft.tensors.exact import Array, spans
+from torchbft.tensors.idle_rows import covered_span, idle_rows, value_edges
 from torchbft.tensors.kernels import active
 from torchbft.tensors.layout import Kind, StateLayout, TensorSpec
 from torchbft.tensors.update_rows import UpdateRows
@@ -164,7 +165,7 @@ class MaskReader(LowBitReader):
         signs = 1 + 2 * (len(edges_E) - 1)
         codes, negative, outer = np.split(section, (signs, signs - (-edges_E[-1] // 8)))
         outer = outer if codec.bits > 1 else np.zeros_like(negative)
-        idle = idle_bits(self.layout, self.positions)
+        idle = PartColumns(codec, self.layout, self.part).idle_bits()
         self.levels = Levels(edges_E, codes[1:].copy().view("<u2"), negative, outer, idle)
 
     def positions(self) -> Array:
@@ -190,8 +191,8 @@ class _PartValues:
 
 def part_rows(
     readers: Sequence[MaskReader], layout: StateLayout, turn: int, f: int
-) -> tuple[Tensor, UpdateRows]:
-    """Return the positions of a round's part, and the updates' values there as a matrix (N, M).
+) -> tuple[Columns, UpdateRows]:
+    """Return the columns of a round's part, and the updates' values there as a matrix (N, M).
 
     With f > 0, each group is rescaled to the median of the members' norms of that group, so that an
     attacker cannot spend its whole norm on a few coordinates. A payload that holds another part
@@ -223,9 +224,38 @@ def part_rows(
         own = columns if reader.layout == layout else _part_layout(codec, reader.layout, part)
         return _PartValues(reader.levels, scales[reader]), own
 
-    return torch.from_numpy(codec.positions(layout, part)), UpdateRows(
-        [*map(row, readers)], columns
-    )
+    return PartColumns(codec, layout, part), UpdateRows([*map(row, readers)], columns)
+
+
+class PartColumns(Columns):
+    """The values of one part. Their positions are computed for one span at a time."""
+
+    def __init__(self, codec: MaskCodec, layout: StateLayout, part: int) -> None:
+        super().__init__(layout, codec.counts(layout, part))
+        self._codec, self._part = codec, part
+
+    def locate(self, spec: TensorSpec, span: slice) -> tuple[slice, Array | None]:
+        """See ``Columns.locate``. The span may begin and end inside a stripe."""
+        parts = self._codec.parts
+        if parts == 1 or self._codec.is_dense(spec.size):
+            return super().locate(spec, span)
+        stripe, before = divmod(span.start, parts)
+        stripes = slice(span.start - before, min(span.stop + -span.stop % parts, spec.size))
+        indices_S = self._codec._indices(spec, stripes, self._part)
+        low, high = map(int, np.searchsorted(indices_S, (before, span.stop - stripes.start)))
+        first, indices_S = self.places[spec.name].start + stripe, indices_S[low:high]
+        return slice(first + low, first + high), indices_S - before if before else indices_S
+
+    def idle_bits(self) -> Array | None:
+        """Return ``Levels.idle`` for the rows that the layout marks."""
+        edges_E = self.edges(value_edges(self.layout, idle_rows(self.layout)))
+        if not len(edges_E):
+            return None
+        packed = np.zeros(-(-self.count // 8), np.uint8)
+        for span in spans(self.count, 8 * BLOCK_VALUES):
+            if (idle_B := covered_span(edges_E, span)) is not None:
+                packed[span.start // 8 : -(-span.stop // 8)] = pack(idle_B)
+        return packed
 
 
 def _part_layout(codec: MaskCodec, layout: StateLayout, part: int) -> StateLayout:
