@@ -8,6 +8,7 @@ import os
 import tempfile
 import threading
 import weakref
+from collections.abc import Iterator
 from pathlib import Path
 
 MIN_MAPPED_BYTES = 4 << 20
@@ -99,3 +100,12 @@ def evict(address: int, size: int) -> None:
             if size and 0 <= offset < len(mapping):
                 slack = offset % _FAULT_BYTES
                 mapping.madvise(mmap.MADV_DONTNEED, offset - slack, size + slack)
+
+
+def evicted_blocks(view: memoryview, size: int) -> Iterator[memoryview]:
+    """Yield a view of bytes in blocks, and ``evict`` each one when the next is requested."""
+    for start in range(0, view.nbytes, size):
+        block = view[start : start + size]
+        yield block
+        if isinstance(view.obj, FileMap) and not view.readonly:
+            evict(ctypes.addressof(ctypes.c_char.from_buffer(block)), block.nbytes)

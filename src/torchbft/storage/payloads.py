@@ -38,6 +38,7 @@ from torchbft.primitives.digests import (
     root_of_chunks,
 )
 from torchbft.primitives.errors import StorageError
+from torchbft.primitives.filemap import evicted_blocks
 from torchbft.primitives.filesync import sync_data
 from torchbft.primitives.ids import Round
 from torchbft.storage.fsync import replace_file, storage_error, sync_directory, write_all
@@ -56,8 +57,8 @@ READ_BYTES = 1024 * 1024
 """Block size for hashing and sending a payload: a multiple of the chunk size that fits a CPU cache.
 """
 
-WRITE_BYTES = 1024 * READ_BYTES
-"""Largest single write: macOS rejects writes of 2 GiB and more."""
+WRITE_BYTES = 4 * READ_BYTES
+"""Largest single write, and so the most of a mapped payload that ``put`` keeps resident."""
 
 
 class IncomingPayload:
@@ -221,14 +222,15 @@ class PayloadStore:
             transient: Delete the file when its round is released, as for a copy of the state.
         """
         view = memoryview(payload).cast("B")
-        chunks = chunk_digests(view)
+        blocks = evicted_blocks(view, READ_BYTES)
+        chunks = [digest for block in blocks for digest in chunk_digests(block)]
         root = root_of_chunks(view.nbytes, chunks)
         if self.keep(root, round):
             return root
         incoming = IncomingPayload(self, root, view.nbytes)
         try:
-            for offset in range(0, view.nbytes, WRITE_BYTES):
-                incoming.write(offset, view[offset : offset + WRITE_BYTES])
+            for index, block in enumerate(evicted_blocks(view, WRITE_BYTES)):
+                incoming.write(index * WRITE_BYTES, block)
             incoming.finish(round, chunks, transient=transient)
         except StorageError:
             incoming.drop()

@@ -269,7 +269,7 @@ class ModelReplay:
         roots: dict[Path, str] = {}
         for path in starts:
             try:
-                roots[path] = AgreedState.load(path).root().hex()
+                roots[path] = AgreedState.load(path, copy=False).root().hex()
                 self.findings.count("start states")
             except TorchbftError as error:
                 self.findings.problem(str(path), error.what)
@@ -397,7 +397,7 @@ class ModelReplay:
             if not path.exists():
                 continue
             try:
-                root = AgreedState.load(path).root()
+                root = AgreedState.load(path, copy=False).root()
             except TorchbftError as error:
                 self.findings.problem(str(path), error.what)
                 continue

@@ -37,7 +37,8 @@ class SignedCheckpoint:
 
     Attributes:
         run: The run that it belongs to.
-        state: The state. ``state.round`` is the number of ledger rounds before it.
+        state: The state, as a view of its file if that is large.
+            ``state.round`` is the number of ledger rounds before it.
         folder: The directory of the member that stored it.
         is_final: The run is finished and this is its last signed state.
         skipped: Why checkpoints that were tried first were not used.
@@ -99,7 +100,7 @@ def _matching(
         if not path.exists():
             continue
         try:
-            state = AgreedState.load(path)
+            state = AgreedState.load(path, copy=False)
         except TorchbftError as error:
             skipped.append(str(error))
             continue

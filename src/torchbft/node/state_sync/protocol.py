@@ -21,8 +21,6 @@ from collections.abc import Callable, Sequence, Set
 from dataclasses import dataclass
 from typing import cast
 
-import torch
-
 from torchbft.node.model_store import ModelStore
 from torchbft.primitives.errors import DecodeError, StorageError
 from torchbft.primitives.ids import PeerId, Round
@@ -30,7 +28,6 @@ from torchbft.primitives.wire import Bytes32, Count, Wire, decode, encode
 from torchbft.protocols.round.roles.state_follower import MAX_BACKLOG
 from torchbft.storage.payloads import PayloadStore
 from torchbft.tensors.state import AgreedState
-from torchbft.tensors.tensor_file import evict_tensor
 
 
 class StateWanted(Wire, frozen=True, tag="state.wanted"):
@@ -196,8 +193,6 @@ class StateSyncProtocol:
                 return None
             data = state.mapped or state.encode()
             known = (self._store.put(data, Round(state.round), transient=True), len(data))
-            if isinstance(data, memoryview):
-                evict_tensor(torch.frombuffer(data, dtype=torch.uint8))
         offers = self._offers | {wanted.root: (*known, time.monotonic())}
         pinned = [root for root, (_, _, at) in offers.items() if now - at < PIN_SECONDS]
         kept = {*pinned[:OFFERS_PINNED], *list(offers)[-OFFERS_KEPT:]}
@@ -214,7 +209,7 @@ class StateSyncProtocol:
         if request is None:
             return "it is no longer needed"
         try:
-            state = AgreedState.load(self._store.path(payload_root), initial_values={})
+            state = AgreedState.load(self._store.path(payload_root), initial_values={}, copy=False)
         except (DecodeError, StorageError) as error:
             return error.what
         if state.root() != request.root:
