@@ -1,8 +1,8 @@
-"""``torchbft export``: write the agreed model as named safetensors."""
+"""``torchbft export``: write the agreed model as safetensors or a distributed checkpoint."""
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from enum import StrEnum
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated
 
@@ -11,20 +11,27 @@ import typer
 from torchbft.cli.options import Json, RunDirectory
 from torchbft.cli.output import print_result, print_status
 from torchbft.primitives.console import report_if_slow
-from torchbft.primitives.errors import ConfigError, DecodeError, MisuseError, StorageError
+from torchbft.primitives.errors import ConfigError, DecodeError
 
 if TYPE_CHECKING:
     from torch import Tensor
 
     from torchbft.pytorch.model_config import ModelConfig
-    from torchbft.tensors.state import AgreedState
     from torchbft.verify.signed_checkpoint import SignedCheckpoint
 
 _LOAD_WITH = {
     "state_dict": "model.load_state_dict(safetensors.torch.load_file({weights!r}))",
     "transformers": "the model class's from_pretrained({folder!r})",
     "peft": "peft.PeftModel.from_pretrained(base_model, {folder!r})",
+    "dcp": "torch.distributed.checkpoint.load(model.state_dict(), checkpoint_id={weights!r})",
 }
+
+
+class ExportFormat(StrEnum):
+    """The file format of the weights."""
+
+    SAFETENSORS = "safetensors"
+    DCP = "dcp"
 
 
 def export(
@@ -39,17 +46,22 @@ def export(
     name: Annotated[str, typer.Option(help="Use only this member's checkpoints and config.")] = "",
     force: Annotated[bool, typer.Option("--force", help="Overwrite existing files.")] = False,
     as_json: Json = False,
+    file_format: Annotated[
+        ExportFormat,
+        typer.Option("--format", help="dcp writes a torch.distributed.checkpoint, as for FSDP2."),
+    ] = ExportFormat.SAFETENSORS,
 ) -> None:
     """Export the trained model for PyTorch, transformers or peft.
 
     Exports the newest checkpoint whose root a quorum signed on the ledger. A peft model becomes
     adapter_model.safetensors and adapter_config.json, a transformers model model.safetensors and
     config.json, and any other model a model.safetensors for load_state_dict. If the run has local
-    tensors, those of one member are included.
+    tensors, those of one member are included. The model need not fit in memory.
 
     Example: torchbft export runs/demo --out adapter
     """
     with report_if_slow("checking the ledger and the checkpoint"):
+        from torchbft.verify.exported_model import ExportedModel
         from torchbft.verify.run_directory import member_directories, member_name
         from torchbft.verify.signed_checkpoint import signed_checkpoint
 
@@ -59,30 +71,26 @@ def export(
     folders = [checkpoint.folder] if name else member_directories(run_dir, checkpoint.run.run_id)
     config = _common_config(folders)
     local = _local_tensors(checkpoint, folders)
-    kind = config.library if config else "state_dict"
-    weights, texts = _targets(out or run_dir / "export", config)
-    if not force and (existing := [path for path in (weights, *texts) if path.exists()]):
+    is_dcp = file_format == ExportFormat.DCP
+    kind = "dcp" if is_dcp else config.library if config else "state_dict"
+    weights, texts = _targets(out or run_dir / "export", config, is_dcp=is_dcp)
+    if not force and (existing := [p for p in (*_files(weights, is_dcp), *texts) if p.exists()]):
         hint = "choose another --out, or add --force"
         raise ConfigError("already exists", code="output-exists", where=str(existing[0]), hint=hint)
     with report_if_slow(f"writing {weights}"):
-        try:
-            tensors = _tensors(checkpoint.state, config, local)
-        except MisuseError as error:
-            raise StorageError(
-                error.what,
-                code="missing-frozen-tensors",
-                where=str(checkpoint.folder),
-                hint="its start.safetensors is missing or damaged; pick another member with --name",
-            ) from error
-        root = checkpoint.state.root().hex()
-        _write(weights, tensors, texts, {"run_id": checkpoint.run.run_id.hex(), "root": root})
+        model = ExportedModel(checkpoint, None if is_dcp else config, local)
+        (weights if is_dcp else weights.parent).mkdir(parents=True, exist_ok=True)
+        (model.save_dcp if is_dcp else model.save_safetensors)(weights)
+        for path, content in texts.items():
+            path.write_text(content, encoding="utf-8")
+    root = checkpoint.state.root().hex()
     if not checkpoint.is_final:
         print_status("warning: this is not the final model of a finished run")
     result = {
         "format": kind,
         "weights": str(weights),
-        "files": [str(path) for path in (weights, *texts)],
-        "tensors": len(tensors),
+        "files": [str(path) for path in (*_files(weights, is_dcp), *texts)],
+        "tensors": len(model.entries),
         "run_id": checkpoint.run.run_id.hex(),
         "round": checkpoint.state.round,
         "root": root,
@@ -90,7 +98,7 @@ def export(
         "member": member_name(checkpoint.folder),
     }
     text = f"wrote {weights}: the model after round {checkpoint.state.round}, signed root {root}"
-    if texts or config is None:
+    if texts or config is None or is_dcp:
         usage = _LOAD_WITH[kind].format(weights=str(weights), folder=str(weights.parent))
         text += f"\nload it with {usage}"
     print_result(result, as_json=as_json, text=text)
@@ -129,69 +137,28 @@ def _common_config(directories: list[Path]) -> ModelConfig | None:
     return max(configs, key=configs.count, default=None)
 
 
-def _targets(out: Path, config: ModelConfig | None) -> tuple[Path, dict[Path, str]]:
+def _targets(
+    out: Path, config: ModelConfig | None, *, is_dcp: bool
+) -> tuple[Path, dict[Path, str]]:
     """Return the path of the weights, and the content of each config file by its path."""
-    if out.suffix == ".safetensors" and not out.is_dir():
+    is_weights_file = out.suffix == ".safetensors" and not out.is_dir()
+    if is_weights_file and not is_dcp:
         return out, {}
-    if out.exists() and not out.is_dir():
-        hint = "--out must be a directory or a .safetensors file"
+    if is_weights_file or (out.exists() and not out.is_dir()):
+        other = "with --format dcp" if is_dcp else "or a .safetensors file"
+        hint = f"--out must be a directory {other}"
         raise ConfigError("not a directory", code="bad-path", where=str(out), hint=hint)
-    if config is None:
-        return out / "model.safetensors", {}
-    weights = "adapter_model.safetensors" if config.library == "peft" else "model.safetensors"
-    return out / weights, {out / name: content for name, content in config.files.items()}
+    texts = {out / name: content for name, content in config.files.items()} if config else {}
+    if is_dcp:
+        return out, texts
+    is_adapter = config is not None and config.library == "peft"
+    return out / ("adapter_model.safetensors" if is_adapter else "model.safetensors"), texts
 
 
-def _tensors(
-    state: AgreedState, config: ModelConfig | None, local: dict[str, Tensor] | None = None
-) -> dict[str, Tensor]:
-    """Return the tensors to write, under the keys that the library expects."""
-    local = local or {}
-    if config is None or config.library != "peft":
-        return state.state_dict() | local
-    tensors = state.state_dict(frozen=False) | local
-    adapter = set(config.adapter_keys.values())
-    # Base weights that were trained beside the adapter are part of the result; peft loads them.
-    others = {config.key_prefix + name: name for name in tensors.keys() - adapter}
-    if not adapter <= tensors.keys():  # only then is the frozen base model read
-        tensors = state.state_dict() | local
-    if unknown := sorted(adapter - tensors.keys()):
-        raise DecodeError(
-            f"the stored adapter config names {unknown[0]!r}, which the agreed model lacks",
-            code="adapter-mismatch",
-            hint="use another member's config (--name), or delete model_config.json in peers/*/",
-        )
-    return {key: tensors[name] for key, name in (others | config.adapter_keys).items()}
+def _files(weights: Path, is_dcp: bool) -> list[Path]:
+    """Return the files that hold the weights."""
+    if not is_dcp:
+        return [weights]
+    from torchbft.storage.distributed_checkpoint import checkpoint_files
 
-
-def _write(
-    weights: Path, tensors: Mapping[str, Tensor], texts: Mapping[Path, str], origin: dict[str, str]
-) -> None:
-    from safetensors import SafetensorError
-    from safetensors.torch import save_file
-
-    from torchbft.storage.fsync import replace_file
-
-    # safetensors rejects shared memory, and a strict load needs every name of a tied weight.
-    storages: set[int] = set()
-    separate = {}
-    for key, tensor in tensors.items():
-        address = tensor.untyped_storage().data_ptr()
-        separate[key] = (tensor.clone() if address in storages else tensor).contiguous()
-        storages.add(address)
-    metadata = {"format": "pt", **{f"torchbft_{key}": value for key, value in origin.items()}}
-
-    def fill(path: Path) -> None:
-        path.touch()
-        mode = path.stat().st_mode  # from the umask; save_file would leave the file owner-only
-        save_file(separate, path, metadata)
-        path.chmod(mode)
-
-    weights.parent.mkdir(parents=True, exist_ok=True)
-    try:
-        replace_file(weights, fill)
-    except SafetensorError as error:
-        what, hint = f"cannot write the file: {error}", "check free space and permissions"
-        raise StorageError(what, code="disk-error", where=str(weights), hint=hint) from error
-    for path, content in texts.items():
-        path.write_text(content, encoding="utf-8")
+    return checkpoint_files(weights)
