@@ -1,15 +1,17 @@
-"""Round time and memory with real models, compared with trusted DiLoCo over gloo.
+"""CPU time and memory of a round with large models, compared with trusted DiLoCo over gloo.
 
-    python benchmarks/large_model.py [--cases mlp:4,mlp:8,distilgpt2:4,lora:4] [--rounds 6] [--json]
+    python benchmarks/large_model.py [--cases mlp25:4:mask,...] [--rounds 6] [--json]
 
-Each case is MODEL:MEMBERS. ``mlp`` has 25M parameters, ``distilgpt2`` is fine-tuned in full and
-``lora`` trains adapters on it; the last two need the ``lora`` extra and download the model. Every
-member is a plain training script with its own node. Rounds have two small inner steps, so that
-communication dominates them.
+Each case is MODEL:MEMBERS:CODEC. ``mlpN`` has about N million parameters, ``distilgpt2`` is
+fine-tuned in full and ``lora`` trains adapters on it; the last two need the ``lora`` extra and
+download the model. MEMBERS may be ``1x2``, for one member that is an FSDP2 job of two ranks. Every
+member is a plain training script with plain SGD, its own node, and the settings that ``init``
+writes for a long run. Rounds have two small inner steps.
 
-Memory is the peak resident set (Linux), including mapped files, in multiples of the model's size M.
-The trainer's is relative to the same loop without torchbft, and the node's to a node with a tiny
-model.
+CPU time is user plus system time of the trainer and its node, per member and round, without the
+inner steps and the first two rounds. Memory is the peak resident set (Linux), including mapped
+files, in bytes per parameter of the whole model. The trainer's is relative to the same loop without
+torchbft, and the node's to a node with a tiny model.
 """
 
 from __future__ import annotations
@@ -17,6 +19,7 @@ from __future__ import annotations
 import argparse
 import json
 import os
+import re
 import signal
 import statistics
 import subprocess
@@ -24,10 +27,11 @@ import sys
 import time
 from collections.abc import Callable
 from contextlib import suppress
-from itertools import pairwise
+from dataclasses import astuple, dataclass, replace
 from pathlib import Path
 from typing import Any
 
+import msgspec
 import torch
 import torch.distributed as dist
 from support.host import Host
@@ -37,22 +41,35 @@ from torch import Tensor, nn
 import torchbft
 from torchbft.net.ports import free_ports
 from torchbft.primitives import runspec, telemetry
+from torchbft.pytorch.solo import local_run
 from torchbft.storage.peer_keys import PeerKeys
 
 INNER_STEPS, BATCH_SIZE, SAMPLES, TOKENS = 2, 2, 256, 16
-WIDTHS = {"tiny": 8, "mlp": 2048}
-PRETRAINED = "distilbert/distilgpt2"
+WIDTH, PRETRAINED = 2048, "distilbert/distilgpt2"
+CASES = "mlp25:4:mask,mlp25:1x2:mask,mlp25:4:float32,mlp25:4:sparseloco,lora:4:float32"
 WARM_UP_ROUNDS = 2
-TIMEOUT_SECONDS = 600
+TIMEOUT_SECONDS = 1800
+
+
+@dataclass(frozen=True)
+class Case:
+    """What to run. ``ranks`` is the number of processes in each member."""
+
+    model: str
+    members: int
+    ranks: int
+    codec: str
+    rounds: int
+    fixed_outer: bool = False
 
 
 def build(name: str) -> tuple[nn.Module, Tensor, Callable[[Tensor], Tensor]]:
     """Return the model, its samples and its loss function."""
     torch.manual_seed(0)
-    if name in WIDTHS:
-        width = WIDTHS[name]
-        layers = [layer for _ in range(6) for layer in (nn.Linear(width, width), nn.Tanh())]
-        mlp = nn.Sequential(*layers)
+    if name.startswith("mlp"):
+        depth = round(int(name[3:]) * 1e6 / WIDTH**2)
+        width = WIDTH if depth else 8
+        mlp = nn.Sequential(*(nn.Linear(width, width) for _ in range(depth or 6)))
         return mlp, torch.randn(SAMPLES, width), lambda x: (mlp(x) - x).square().mean()
     from transformers import AutoModelForCausalLM
 
@@ -72,40 +89,74 @@ def peak_bytes(pid: int) -> int:
     return next(int(line.split()[1]) * 1024 for line in lines if line.startswith("VmHWM"))
 
 
-def worker(mode: str, name: str, rank: int, members: int, rounds: int, directory: Path) -> None:
+def cpu_seconds(pid: int) -> float:
+    """Return a process's user and system time."""
+    fields = Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()
+    return (int(fields[11]) + int(fields[12])) / os.sysconf("SC_CLK_TCK")
+
+
+def shard(model: nn.Module, case: Case, index: int, directory: Path) -> dist.ProcessGroup | None:
+    """Shard the model among the ranks of this process's member, and return their group."""
+    if case.ranks == 1:
+        return None
+    from torch.distributed.fsdp import fully_shard
+
+    member, rank = divmod(index, case.ranks)
+    store = f"file://{directory / f'ranks-{member}'}"
+    dist.init_process_group("gloo", init_method=store, rank=rank, world_size=case.ranks)
+    mesh = dist.init_device_mesh("cpu", (case.ranks,))
+    for module in (*model.children(), model):
+        fully_shard(module, mesh=mesh)
+    return dist.group.WORLD
+
+
+def worker(mode: str, case: Case, index: int, directory: Path) -> None:
     """Train as a member, as a rank of trusted DiLoCo, or alone, and print the measurements."""
     torch.set_num_threads(1)
-    model, samples, loss_of = build(name)
+    model, samples, loss_of = build(case.model)
+    group, name = shard(model, case, index, directory), f"m{index // case.ranks}"
     trainable = [parameter for parameter in model.parameters() if parameter.requires_grad]
     optimizer = torch.optim.SGD(trainable, lr=1e-3)
     Path("/proc/self/clear_refs").write_text("5")  # the peak of loading the model does not count
-    ends: list[float] = []
-    node_peak = 0
+    marks: list[tuple[float, float]] = []
+    training, node = 0.0, 0
 
     def step(batch: Tensor) -> None:
+        nonlocal training
+        began = time.process_time()
         optimizer.zero_grad()
         loss_of(batch).backward()
         optimizer.step()
+        training += time.process_time() - began
+
+    def mark(_: int) -> None:
+        marks.append((time.process_time() - training, cpu_seconds(node) if node else 0.0))
 
     if mode == "torchbft":
-        swarm = torchbft.join(directory / "run.toml", model, optimizer, name=f"m{rank}")
-        swarm.on_round(lambda _: ends.append(time.perf_counter()))
+        run_file = directory / "run.toml"
+        swarm = torchbft.join(run_file, model, optimizer, name=name, process_group=group)
+        while not (node := read_status(directory / "peers" / name).get("pid", 0)):
+            time.sleep(0.1)
+        swarm.on_round(mark)
         for batch in swarm.batches(samples):
             step(batch)
-        node_peak = peak_bytes(read_status(directory / "peers" / f"m{rank}")["pid"])
     else:
-        exchange = diloco(trainable, rank, members, directory) if mode == "gloo" else lambda: None
-        for _ in range(rounds):
+        exchange = diloco(trainable, index, case.members, directory) if mode == "gloo" else None
+        for round in range(case.rounds):
             for _ in range(INNER_STEPS):
-                step(samples[torch.randint(SAMPLES, (BATCH_SIZE,))])
-            exchange()
-            ends.append(time.perf_counter())
+                step(samples[torch.randint(SAMPLES, (BATCH_SIZE // case.ranks,))])
+            if exchange is not None:
+                exchange()
+            mark(round)
+    first = min(WARM_UP_ROUNDS, case.rounds - 1) - 1
+    costs = zip(marks[first], marks[-1], strict=True)
+    trainer_cpu, node_cpu = ((b - a) / (case.rounds - 1 - first) for a, b in costs)
     result = {
-        "round_seconds": statistics.median(b - a for a, b in pairwise(ends[WARM_UP_ROUNDS - 1 :])),
+        "trainer_cpu": trainer_cpu,
+        "node_cpu": node_cpu,
         "peak_bytes": peak_bytes(os.getpid()),
-        "node_peak_bytes": node_peak,
-        "model_bytes": sum(parameter.nbytes for parameter in model.parameters()),
-        "trainable_bytes": sum(parameter.nbytes for parameter in trainable),
+        "node_peak_bytes": peak_bytes(node) if node else 0,
+        "parameters": sum(parameter.numel() for parameter in model.parameters()),
     }
     print(json.dumps(result))
 
@@ -135,47 +186,49 @@ def diloco(
     return exchange
 
 
-def create_run(directory: Path, members: int, rounds: int) -> None:
-    """Write the keys and a signed run file, with the defaults of ``torchbft init``."""
-    keys = {
-        f"m{rank}": PeerKeys.create(directory / "peers" / f"m{rank}") for rank in range(members)
-    }
+def create_run(directory: Path, case: Case) -> None:
+    """Write the keys and a signed run file whose timeouts a busy machine does not reach."""
+    names = sorted(f"m{index}" for index in range(case.members))
+    keys = {name: PeerKeys.create(directory / "peers" / name) for name in names}
     roster = [
         runspec.new_member(name, own.identity, own.voting, port=port)
-        for (name, own), port in zip(sorted(keys.items()), free_ports(members), strict=True)
+        for (name, own), port in zip(keys.items(), free_ports(case.members), strict=True)
     ]
-    run = runspec.RunSpec(
-        name="large-model",
-        seed="00" * 32,
-        members=tuple(roster),
-        version=runspec.LATEST_VERSION,
-        data=runspec.Data(samples=SAMPLES),
-        training=runspec.Training(inner_steps=INNER_STEPS, batch_size=BATCH_SIZE, rounds=rounds),
+    floors = ("commit_floor", "open_floor", "attest_floor", "root_floor", "first_round")
+    run = local_run(
+        training={"inner_steps": INNER_STEPS, "batch_size": BATCH_SIZE, "rounds": 100},
+        data={"samples": SAMPLES},
+        aggregation={"codec": case.codec},
+        timing=dict.fromkeys(floors, float(TIMEOUT_SECONDS)),
+        **({"outer": {}} if case.fixed_outer else {}),
     )
+    training = msgspec.structs.replace(run.training, rounds=case.rounds)
+    run = msgspec.structs.replace(run, members=tuple(roster), training=training)
     for name, own in keys.items():
         run = run.signed(name, own.identity)
     (directory / "run.toml").write_text(runspec.dump_run(run))
 
 
-def launch(mode: str, name: str, members: int, rounds: int) -> dict[str, Any]:
-    """Run the workers of one mode, and return the median round time and the largest peaks."""
-    print(f"{name}, {members} x {mode}...", file=sys.stderr, flush=True)
+def launch(mode: str, case: Case) -> dict[str, Any]:
+    """Run the workers of one mode, and return the mean CPU times and the largest peaks."""
+    print(f"{case.model}, {case.members} x {case.ranks} x {mode}...", file=sys.stderr, flush=True)
     with scratch_directory() as directory:
-        create_run(directory, members, rounds)
-        jobs = [[mode, name, rank, members, rounds, str(directory)] for rank in range(members)]
+        create_run(directory, case)
+        indices = range(case.members * case.ranks)
+        jobs = [json.dumps([mode, astuple(case), index, str(directory)]) for index in indices]
         command = [sys.executable, __file__, "--worker"]
-        workers = [
-            subprocess.Popen([*command, json.dumps(j)], stdout=subprocess.PIPE) for j in jobs
-        ]
+        workers = [subprocess.Popen([*command, job], stdout=subprocess.PIPE) for job in jobs]
         try:
             outputs = [each.communicate(timeout=TIMEOUT_SECONDS)[0] for each in workers]
             results = [json.loads(output.splitlines()[-1]) for output in outputs]
-            result = results[0] | {
-                "round_seconds": statistics.median(each["round_seconds"] for each in results),
-                "peak_bytes": max(each["peak_bytes"] for each in results),
-                "node_peak_bytes": max(each["node_peak_bytes"] for each in results),
-            }
-            return result | (node_figures(directory) if mode == "torchbft" else {})
+            result = {key: max(each[key] for each in results) for key in results[0]}
+            result["trainer_cpu"] = sum(each["trainer_cpu"] for each in results) / case.members
+            result["node_cpu"] = statistics.mean(each["node_cpu"] for each in results)
+            if mode == "torchbft":
+                records = telemetry.read_trace(directory / "peers/m0/trace.jsonl")
+                ended = (each for each in records if isinstance(each, telemetry.RoundEnded))
+                result["accepted"] = [len(each.accepted) for each in ended]
+            return result
         finally:
             for each in workers:
                 each.kill()
@@ -184,72 +237,64 @@ def launch(mode: str, name: str, members: int, rounds: int) -> dict[str, Any]:
                     os.kill(read_status(status.parent)["pid"], signal.SIGKILL)
 
 
-def node_figures(directory: Path) -> dict[str, Any]:
-    """Return the payload size, accepted counts and phase times from the first node's trace."""
-    records = telemetry.read_trace(directory / "peers/m0/trace.jsonl")
-    ended = [record for record in records if isinstance(record, telemetry.RoundEnded)]
-    phases: dict[str, list[float]] = {}
-    for record in records:
-        if isinstance(record, telemetry.PhaseTimed) and record.round >= WARM_UP_ROUNDS:
-            phases.setdefault(record.name, []).append(record.seconds)
-    return {
-        "payload_bytes": max(record.payload_bytes for record in ended),
-        "accepted": [len(record.accepted) for record in ended],
-        "phase_seconds": {name: round(statistics.median(s), 3) for name, s in phases.items()},
-    }
-
-
-def measure(name: str, members: int, rounds: int, idle_node_bytes: int) -> dict[str, Any]:
+def measure(case: Case, idle_node_bytes: int, *, has_gloo: bool) -> dict[str, Any]:
     """Run one case alone, over gloo and with torchbft, and compare the three."""
-    plain = launch("plain", name, 1, rounds)
-    gloo = launch("gloo", name, members, rounds)
-    ours = launch("torchbft", name, members, rounds)
-    size = ours["model_bytes"]
-    return {
-        "model": name,
-        "members": members,
-        "model_bytes": size,
-        "round_seconds": round(ours["round_seconds"], 3),
-        "gloo_round_seconds": round(gloo["round_seconds"], 3),
-        "round_over_gloo": round(ours["round_seconds"] / gloo["round_seconds"], 2),
+    plain = launch("plain", replace(case, members=1))
+    ours = launch("torchbft", case)
+    size, cpu = ours["parameters"], ours["trainer_cpu"] + ours["node_cpu"]
+    row = vars(case) | {
+        "parameters": size,
+        "trainer_cpu_seconds": round(ours["trainer_cpu"], 3),
+        "node_cpu_seconds": round(ours["node_cpu"], 3),
         "trainer_memory": round((ours["peak_bytes"] - plain["peak_bytes"]) / size, 2),
-        "gloo_trainer_memory": round((gloo["peak_bytes"] - plain["peak_bytes"]) / size, 2),
         "node_memory": round((ours["node_peak_bytes"] - idle_node_bytes) / size, 2),
-        "payload_over_trainable": round(ours["payload_bytes"] / ours["trainable_bytes"], 4),
         "accepted": ours["accepted"],
-        "phase_seconds": ours["phase_seconds"],
     }
+    if has_gloo and case.ranks == 1 and case.members > 1:
+        gloo = launch("gloo", case)
+        row["gloo_cpu_seconds"] = round(gloo["trainer_cpu"], 3)
+        row["cpu_over_gloo"] = round(cpu / gloo["trainer_cpu"], 2)
+        row["gloo_memory"] = round((gloo["peak_bytes"] - plain["peak_bytes"]) / size, 2)
+    return row
 
 
 def main() -> None:
     """Run the benchmark, or one of its workers."""
     parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
-    parser.add_argument("--cases", default="mlp:4,mlp:8,distilgpt2:4,lora:4")
+    parser.add_argument("--cases", default=CASES)
     parser.add_argument("--rounds", type=int, default=6)
+    parser.add_argument("--fixed-outer", action="store_true", help="use the baseline's outer step")
+    parser.add_argument("--no-gloo", action="store_true", help="skip it, for lack of memory")
     parser.add_argument("--json", action="store_true")
     parser.add_argument("--worker", help=argparse.SUPPRESS)
-    options = parser.parse_args()
+    options, cases = parser.parse_args(), []
     if options.worker:
-        *job, directory = json.loads(options.worker)
-        worker(*job, Path(directory))
+        mode, fields, index, directory = json.loads(options.worker)
+        worker(mode, Case(*fields), index, Path(directory))
         return
-    if options.rounds <= WARM_UP_ROUNDS:
-        parser.error(f"--rounds must be above {WARM_UP_ROUNDS}, got {options.rounds}")
-    cases = [case.partition(":")[::2] for case in options.cases.split(",")]
-    for name, members in cases:
-        if name not in (*WIDTHS, "distilgpt2", "lora") or not members.isdigit():
-            parser.error(f"a case is mlp:N, distilgpt2:N or lora:N, got {name}:{members}")
+    if options.rounds < 2:
+        parser.error(f"--rounds must be at least 2, got {options.rounds}")
+    for text in options.cases.split(","):
+        if not (found := re.fullmatch(r"(mlp\d+|distilgpt2|lora):(\d+)(?:x([12]))?:(\w+)", text)):
+            parser.error(
+                f"a case is like mlp25:4:mask, lora:4:float32 or mlp25:1x2:mask, got {text}"
+            )
+        model, members, ranks, codec = found.groups("1")
+        cases.append(
+            Case(model, int(members), int(ranks), codec, options.rounds, options.fixed_outer)
+        )
     host = Host()
-    idle = launch("torchbft", "tiny", 4, options.rounds)["node_peak_bytes"]
-    rows = [measure(name, int(members), options.rounds, idle) for name, members in cases]
+    idle = launch("torchbft", Case("mlp0", 1, 1, "mask", 2))["node_peak_bytes"]
+    rows = [measure(case, idle, has_gloo=not options.no_gloo) for case in cases]
     if options.json:
         print(json.dumps({"host": host.report(), "idle_node_bytes": idle, "cases": rows}, indent=2))
         return
     for row in rows:
         print(
-            f"{row['model']}, {row['members']} members: round {row['round_seconds']} s"
-            f" ({row['round_over_gloo']} x gloo), trainer +{row['trainer_memory']} M,"
-            f" node +{row['node_memory']} M, payload {row['payload_over_trainable']} x trainable"
+            f"{row['model']}, {row['members']} x {row['ranks']}, {row['codec']}:"
+            f" trainer {row['trainer_cpu_seconds']} s and {row['trainer_memory']} B/p,"
+            f" node {row['node_cpu_seconds']} s and {row['node_memory']} B/p"
+            + (f", {row['cpu_over_gloo']} x gloo's CPU time" if "cpu_over_gloo" in row else "")
         )
 
 
