@@ -23,6 +23,7 @@ nav:
       - guides/training-loop.md
       - guides/learning.md
       - guides/integrations.md
+      - guides/sharded-training.md
       - guides/finetuning.md
       - guides/choosing-a-rule.md
       - guides/compression.md

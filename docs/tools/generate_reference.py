@@ -30,7 +30,7 @@ NOTICE = "<!-- Generated from the code by `make docs`. Do not edit. -->"
 
 API = {
     "Training": {
-        "torchbft": "join Swarm RunOver Task train",
+        "torchbft": "join Swarm RunOver save_weights Task train",
         "torchbft.pytorch.solo": "local_run SoloNode",
     },
     "Framework callbacks": {

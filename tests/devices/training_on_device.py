@@ -203,5 +203,6 @@ def test_a_mask_round_copies_almost_nothing_to_the_host(device, probes, overlap)
     to_device = (long.to_device - short.to_device) / 2 / size
     callers = {key: round(n / 2 / size, 3) for key, n in (long.callers - short.callers).items()}
     found = f"bytes per parameter and round: {to_host=:.3f}, {to_device=:.3f}, {callers}"
+    print(found)
     assert 0 < to_host <= 0.1, found
     assert to_device <= 8.5, found

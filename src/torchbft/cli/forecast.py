@@ -17,18 +17,18 @@ from torchbft.primitives.runspec import RunSpec
 from torchbft.storage.checkpoints import CHECKPOINTS_KEPT, checkpoint_name
 from torchbft.storage.payloads import ROUNDS_NEEDED
 
-TRAINER_MEMORY_T = 2.0
-"""Trainer memory above the plain loop, in units of T."""
-LOSSY_TRAINER_MEMORY_T = 6.0
-"""The same with a lossy codec, which keeps a residual."""
-NODE_MEMORY_T = 3.0
-"""Node memory above an idle node, in units of T, for any n."""
+RESIDUAL_T = 1.0
+"""A lossy codec's residual, in units of T. It is on the model's devices, and sharded with it."""
+WORKING_MEMORY_T = 0.25
+"""What the trainer and the node each need besides whole vectors, in units of T."""
+GOSSIP_NODE_MEMORY_T = 3
+"""A gossip node steps whole vectors in memory."""
 START_FILE_T = 1.0
 """The start file holds M and this many T."""
 CHECKPOINT_T = 2.0
 """A checkpoint holds the parameters and the outer momentum."""
-RESIDUAL_FILES_T = {"assigned": 2.0, "private": 4.0}
-"""With a lossy codec: two residual files, which with private data also hold an update each."""
+RESIDUAL_FILES_T = {"assigned": 2.0, "private": 3.0}
+"""With a lossy codec: two residual files, and with private data one for the update."""
 OPTIMIZER_FILES_T = 4.0
 """Two files of kept optimizer state, assuming Adam's two moments."""
 
@@ -77,7 +77,7 @@ def forecast(run: RunSpec, size: ModelSize) -> Forecast:
     payload = get_codec(run.aggregation.codec).payload_bytes(StateLayout((trained,)))
     trainable = FLOAT32_BYTES * count
     is_lossless = run.aggregation.codec == "float32"
-    trainer_factor = TRAINER_MEMORY_T if is_lossless else LOSSY_TRAINER_MEMORY_T
+    trainer_memory, node_memory = _memory(run, trainable, payload)
     rounds, per_round = run.training.rounds, len(run.contributors) * payload
     kept, payloads = rounds, rounds * per_round
     if run.payload_budget is not None:
@@ -102,14 +102,31 @@ def forecast(run: RunSpec, size: ModelSize) -> Forecast:
         model_bytes=size.model_bytes,
         trainable_bytes=trainable,
         payload_bytes=payload,
-        trainer_memory_bytes=int(trainer_factor * trainable),
-        node_memory_bytes=int(NODE_MEMORY_T * trainable),
+        trainer_memory_bytes=trainer_memory,
+        node_memory_bytes=node_memory,
         disk_bytes_per_round=per_round,
         disk_bytes=states + payloads,
         rounds_kept=kept,
         traffic_bytes_per_round=traffic,
         traffic_bytes=rounds * traffic,
     )
+
+
+def _memory(run: RunSpec, trainable: int, payload: int) -> tuple[int, int]:
+    """Return the bytes that the trainer, with all its ranks, and the node need."""
+    from torchbft.tensors import aggregation
+    from torchbft.tensors.compression import get_codec
+    from torchbft.tensors.compression.lowbit import LowBitCodec
+    from torchbft.tensors.compression.mask import MaskCodec
+
+    codec, working = get_codec(run.aggregation.codec), WORKING_MEMORY_T * trainable
+    copies = RESIDUAL_T * (not codec.lossless) + run.training.is_overlapped
+    aggregate = trainable / (codec.parts if isinstance(codec, MaskCodec) else 1)
+    vectors = 1 + 2 * len(aggregation.get(run.aggregation.rule).init(0))
+    if run.is_gossip:
+        aggregate, vectors = trainable, GOSSIP_NODE_MEMORY_T
+    parsed = 2 * len(run.contributors) * payload * isinstance(codec, LowBitCodec)
+    return int(copies * trainable + payload + working), int(vectors * aggregate + parsed + working)
 
 
 def size_from_options(parameters: str, trainable: str) -> ModelSize | None:
@@ -138,11 +155,12 @@ def size_from_directory(directory: Path) -> ModelSize | None:
         TorchbftError: The file cannot be read or is damaged.
     """
     from torchbft.node.model_store import START
+    from torchbft.storage.peer_keys import WEIGHTS_FILE
     from torchbft.tensors.state import AgreedState
 
     checkpoints = directory.glob("checkpoints/round-*.safetensors")
     rounds = [int(n) for path in checkpoints if (n := path.stem.removeprefix("round-")).isdecimal()]
-    path = directory / START
+    path = directory / (START if (directory / START).exists() else WEIGHTS_FILE)
     if rounds:
         path = directory / "checkpoints" / checkpoint_name(Round(max(rounds)))
     if not path.exists():

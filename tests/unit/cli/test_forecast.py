@@ -52,7 +52,15 @@ def test_traffic_and_disk_grow_with_the_members_and_memory_does_not() -> None:
         assert found.traffic_bytes_per_round == (n - 1) * found.payload_bytes
         assert found.traffic_bytes == 50 * found.traffic_bytes_per_round
         assert found.disk_bytes_per_round == n * found.payload_bytes
-    assert four.node_memory_bytes == eight.node_memory_bytes == forecasts.NODE_MEMORY_T * T
+    assert four.node_memory_bytes == eight.node_memory_bytes
+    assert T < four.node_memory_bytes < 2 * T
+
+
+def test_a_mask_needs_memory_for_one_part_at_the_node() -> None:
+    halves, eighths = (
+        forecast(run_of(aggregation=Aggregation(codec=f"mask:parts={n}")), MILLION) for n in (2, 8)
+    )
+    assert eighths.node_memory_bytes < T / 2 < halves.node_memory_bytes < T
 
 
 def test_a_lossy_codec_trades_traffic_for_trainer_memory() -> None:

@@ -18,7 +18,7 @@ from torchbft.primitives.runspec import NEW_OUTER, Aggregation, Outer
 from torchbft.pytorch.solo import local_run
 from torchbft.tensors import kernels
 from torchbft.tensors.advance import LedgerFields, advance
-from torchbft.tensors.compression import Residual, get_codec, rice
+from torchbft.tensors.compression import Residual, get_codec, levels, rice
 from torchbft.tensors.compression.lowbit import BLOCK_VALUES
 from torchbft.tensors.compression.presets import ADAPTIVE_PRESETS, PRESETS, with_codec_preset
 from torchbft.tensors.compression.wire import HEADER
@@ -384,3 +384,18 @@ def test_readers_cannot_be_mixed_with_dense_updates(state):
     first, *readers = readers_of(MASK, state)
     with raises(MisuseError, "invalid-update"):
         step(state, [first.update(), *readers], 1)
+
+
+@pytest.mark.parametrize("has_idle_values", [False, True])
+@pytest.mark.parametrize("outer_share", [0.0, 0.02, 0.5])
+def test_kernels_decode_any_span_as_the_reference_does(outer_share, has_idle_values):
+    rng, edges = np.random.default_rng(0), levels.group_edges([3, 700, 0, 256, 41])
+    negative, outer, idle = (levels.pack(rng.random(1000) < p) for p in (0.5, outer_share, 0.03))
+    scales = rng.random(len(edges) - 1, np.float32) * (np.arange(len(edges) - 1) != 2)
+    coded = levels.Levels(edges, scales, negative, outer, idle if has_idle_values else None)
+    spans = [slice(0, 1000), *(slice(*sorted(rng.integers(1001, size=2))) for _ in range(40))]
+    results = set()
+    for chosen in (None, *kernels.built()):
+        with use_kernels(chosen):
+            results.add(tuple(coded.values(scales, span).tobytes() for span in spans))
+    assert len(results) == 1

@@ -16,6 +16,7 @@ import numpy as np
 
 from torchbft.primitives.errors import DecodeError
 from torchbft.tensors.exact import Array, spans
+from torchbft.tensors.kernels import active
 from torchbft.tensors.update import NON_FINITE_PARAMETERS
 
 GROUP = 256
@@ -114,7 +115,16 @@ class Levels:
         start, stop = (0, self.count) if span is None else (span.start, span.stop)
         if start == stop:
             return np.zeros(0, np.float32)
-        first, last = np.searchsorted(self.edges_E, (start + 1, stop))
+        first, last = self.edges_E.searchsorted((start + 1, stop))
+        if (kernels := active()) is not None and 0 <= start < stop <= self.count:
+            values_B, bits = (
+                np.empty(stop - start, np.float32),
+                (self.negative, self.outer, self.idle),
+            )
+            edges_E = np.ascontiguousarray(self.edges_E[first - 1 : last + 1], np.int64)
+            own_G = np.ascontiguousarray(scales_G[first - 1 : last], np.float32)
+            kernels.level_values(bits, edges_E, own_G, slice(start, stop), values_B)
+            return values_B
         counts = np.diff(np.minimum(np.maximum(self.edges_E[first - 1 : last + 1], start), stop))
         levels_B = 1 - 2 * _unpack(self.negative, start, stop)
         if self.outer[start >> 3 : (stop + 7) >> 3].any():

@@ -32,7 +32,7 @@ from torch.autograd.graph import increment_version
 from torchbft.primitives.errors import MisuseError
 from torchbft.tensors.workspace import scratch
 
-VERSION = 12
+VERSION = 13
 """The interface version of ``kernels.c``. A stale library with another version is ignored."""
 LEVELS = ("baseline", "avx2", "avx512")
 """SIMD levels, narrowest first: the compiler's baseline, AVX2 with FMA, and AVX-512 (F, BW, DQ,
@@ -174,6 +174,7 @@ class Kernels:
         self._eigenpairs = bind("top_eigenpairs", None, _I, _P, _I, _I, _I, _I, _P, _P)
         self._decayed_sum = bind("decayed_sum", _I, _I, _P, _D, _P, _L, _P)
         self._stripe_indices = bind("stripe_indices", None, _P, _L, _P, _L, _P)
+        self._level_values = bind("level_values", None, _P, _P, _P, _P, _P, _L, _L, _P)
         self._top_k = bind("top_k", _L, _I, _P, _L, _I, _I, _I, _P, _P)
 
     def ranks(
@@ -363,6 +364,22 @@ class Kernels:
         found = np.empty(len(stream), np.int64)
         self._stripe_indices(stream, len(stream), offsets, width, _address(found))
         return found
+
+    def level_values(
+        self,
+        bits: tuple[NDArray[np.uint8], NDArray[np.uint8], NDArray[np.uint8] | None],
+        edges_E: NDArray[np.int64],
+        scales_G: Float32s,
+        span: slice,
+        out_B: Float32s,
+    ) -> None:
+        """Compute ``Levels.values`` from the negative, outer and idle bits, which may be read-only.
+
+        All arrays are contiguous. The edges and the scales begin with the span's first group.
+        """
+        arrays = (*bits, edges_E, scales_G)
+        given = [x if x is None else x.__array_interface__["data"][0] for x in arrays]
+        self._level_values(*given, span.start, span.stop, _address(out_B))
 
     def top_k(self, rows_ND: Float32s, k: int, least: int) -> NDArray[np.int64]:
         """Compute ``sparseloco.top_k``. ``least`` is the bit pattern of the smallest magnitude."""

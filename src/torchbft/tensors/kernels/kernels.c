@@ -10,12 +10,13 @@
  * unless they are exact. */
 #include <stddef.h>
 #include <stdint.h>
+#include <string.h>
 #if defined(__x86_64__) && !defined(TB_PORTABLE) /* tests define TB_PORTABLE */
 #define TB_X86
 #include <immintrin.h>
 #endif
 
-#define TB_VERSION 12 /* of the interface and arithmetic; must equal kernels.VERSION */
+#define TB_VERSION 13 /* of the interface and arithmetic; must equal kernels.VERSION */
 
 #if !defined(__GNUC__)
 #error "GCC or Clang vector extensions are required; without them torchbft uses its reference code"
@@ -339,4 +340,36 @@ EXPORT void tb_stripe_indices(const uint8_t *stream, int64_t n, const uint8_t *o
                               int64_t width, int64_t *restrict out) {
     for (int64_t stripe = 0; stripe < n; stripe++)
         out[stripe] = stripe * width + offsets[stream[stripe]];
+}
+
+#define SIGN(nibble, k) ((nibble) >> (k) & 1 ? -1.0f : 1.0f)
+#define SIGNS_OF(n) {SIGN(n, 0), SIGN(n, 1), SIGN(n, 2), SIGN(n, 3)}
+#define SIGNS_FROM(n) SIGNS_OF(n), SIGNS_OF(n + 1), SIGNS_OF(n + 2), SIGNS_OF(n + 3)
+static const float SIGNS[16][4] = {SIGNS_FROM(0), SIGNS_FROM(4), SIGNS_FROM(8), SIGNS_FROM(12)};
+
+/* Decode the values start..stop of a low-bit payload, as Levels.values does without kernels.
+ * edges and scales begin with the group of the first value. idle may be NULL. */
+EXPORT void tb_level_values(const uint8_t *negative, const uint8_t *outer, const uint8_t *idle,
+                            const int64_t *edges, const float *scales, int64_t start, int64_t stop,
+                            float *restrict out) {
+    for (int64_t at = start; at < stop; edges++, scales++) {
+        const int64_t end = edges[1] < stop ? edges[1] : stop;
+        const float scale = *scales;
+        while (at < end) {
+            const int64_t byte = at >> 3;
+            const int signs = negative[byte], wide = outer[byte], unused = idle ? idle[byte] : 0;
+            if (!(at & 7) && at + 8 <= end && !(wide | unused)) {
+                float low[4], high[4];
+                for (int k = 0; k < 4; k++) low[k] = scale * SIGNS[signs & 15][k];
+                for (int k = 0; k < 4; k++) high[k] = scale * SIGNS[signs >> 4][k];
+                memcpy(out + (at - start), low, sizeof low);
+                memcpy(out + (at - start) + 4, high, sizeof high);
+                at += 8;
+            } else {
+                const int shift = at & 7, sign = 1 - 2 * (signs >> shift & 1);
+                const int level = sign * (1 + 2 * (wide >> shift & 1)) * (~unused >> shift & 1);
+                out[at++ - start] = scale * (float)level;
+            }
+        }
+    }
 }
