@@ -17,7 +17,8 @@ from torch import Tensor, nn
 
 from torchbft.primitives.errors import INPUT_ERRORS, DecodeError
 from torchbft.primitives.nesting import decode_json
-from torchbft.tensors.dtensors import local_values
+from torchbft.tensors.dtensors import is_dtensor, local_values
+from torchbft.tensors.layout import named_tensors
 
 MODEL_CONFIG = "model_config.json"
 MAX_CONFIG_BYTES = 1 << 26
@@ -48,7 +49,8 @@ def save_model_config(model: nn.Module, folder: Path) -> None:
     """Store the config of a transformers or peft model in a member's directory.
 
     Other models need none. A config that cannot be stored is logged, not raised: training does not
-    depend on it, and ``export`` then writes a plain state dict.
+    depend on it, and ``export`` then writes a plain state dict. Only rank 0 of a sharded job calls
+    this, so it must not start a collective.
 
     Args:
         model: The model that joins the run.
@@ -108,16 +110,20 @@ def _describe_adapter(model: Any) -> ModelConfig:
         raise ValueError(f"an adapter file holds one adapter, not {len(model.peft_config)}")
     ((adapter, config),) = model.peft_config.items()
     prefix = "" if isinstance(model, peft.PeftModel) else _PEFT_PREFIX  # transformers' add_adapter
+    tensors = named_tensors(model)
+    if config.is_prompt_learning and any(map(is_dtensor, tensors.values())):
+        raise ValueError("peft saves a prompt by a forward pass, which needs every rank")
+    # Given DTensors, peft would gather them.
+    shards = {key: local_values(x) for key, x in model.state_dict().items() if torch.is_tensor(x)}
     with torch.no_grad():
         saved = peft.get_peft_model_state_dict(
-            model, adapter_name=adapter, save_embedding_layers=False
+            model, shards, adapter_name=adapter, save_embedding_layers=False
         )
-    tensors = model.state_dict()
     by_address = {_address(tensor): name for name, tensor in tensors.items()}
-    keys = {
-        prefix + key: by_address.get(_address(tensor)) or _name_of_copy(key, tensor, tensors)
-        for key, tensor in saved.items()
-    }
+    keys = {}
+    for key, tensor in saved.items():
+        name = by_address.get(_address(tensor)) or _name_of_copy(key, tensor, tensors)
+        keys[prefix + key.replace("_orig_mod.", "")] = name  # peft keeps it for a compiled layer
     content = _to_json(config.to_dict() | {"inference_mode": True})
     return ModelConfig("peft", {"adapter_config.json": content}, keys, prefix)
 
