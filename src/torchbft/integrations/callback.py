@@ -23,7 +23,6 @@ from torchbft.pytorch.extension import LossFunction
 from torchbft.pytorch.round.cycle import Measured
 from torchbft.pytorch.session import Swarm, join
 
-SHARDED_HINT = "each process needs the whole model: train on one device or with DDP"
 RESUME_HINT = (
     "remove it: a member resumes from the agreed model in its own directory. To start a new run"
     " from a checkpoint, load its weights into the model first"
@@ -59,8 +58,8 @@ class BaseSwarmCallback:
     Args:
         run: Path of the run file. With ``link``, also a RunSpec.
         **options: Keyword arguments of ``torchbft.join``, such as ``name`` and ``metrics``.
-            ``private`` defaults to the run file's data mode, and ``process_group`` to all
-            processes of a DDP job.
+            ``private`` defaults to the run file's data mode, ``process_group`` to all processes
+            of the job, and ``data_parallel`` to how the framework divides a batch among them.
 
     Attributes:
         run: The run.
@@ -78,7 +77,7 @@ class BaseSwarmCallback:
         self._scoring: Callable[[Swarm], None] = lambda swarm: None
         self._loader: Any = None
         self._repeated: Generator[Any, None, None] | None = None
-        self._batch_size, self._accumulate = 0, 1
+        self._batch_size, self._accumulate, self._share = 0, 1, (0, 1)
 
     def on_round(self, function: Callable[[int], Measured]) -> Callable[[int], Measured]:
         """Register a callback for the end of each round. May be called before training starts.
@@ -148,8 +147,13 @@ class BaseSwarmCallback:
             setting, training.rounds, training.inner_steps,
         )  # fmt: skip
 
-    def _use_loader(self, loader: Any, accumulate: int, ranks: int) -> None:
-        """Choose the batch size and the accumulation for the user's loader and settings."""
+    def _use_loader(self, loader: Any, accumulate: int, share: tuple[int, int]) -> None:
+        """Choose the batch size and the accumulation for the user's loader and settings.
+
+        ``share`` is this process's (index, count) among those that train on different samples.
+        """
+        self._share = self._options.get("data_parallel") or share
+        ranks = self._share[1]
         if not self._private:
             loaders.check_assignable(loader)
         training, size = self.run.training, loaders.loader_batch_size(loader)
@@ -163,8 +167,8 @@ class BaseSwarmCallback:
             self._batch_size, self._accumulate = training.batch_size // ranks, training.accumulate
             outcome = "Using the run's settings; any others with the same product are kept"
         _log.warning(
-            "an optimizer step takes %d samples (batch size %d x accumulation %d x %d processes),"
-            " but the run file has %d (batch_size %d x accumulate %d). %s",
+            "an optimizer step takes %d samples (batch size %d x accumulation %d x %d data-parallel"
+            " ranks), but the run file has %d (batch_size %d x accumulate %d). %s",
             samples, size, accumulate, ranks, wanted, training.batch_size, training.accumulate,
             outcome,
         )  # fmt: skip
@@ -174,10 +178,11 @@ class BaseSwarmCallback:
         model: nn.Module,
         optimizers: Sequence[Optimizer],
         schedulers: Sequence[LRScheduler],
-        ranks: int,
+        world_size: int,
     ) -> Swarm:
         """Join the run and open the first round, if there is one left."""
-        options = {"process_group": dist.group.WORLD if ranks > 1 else None, **self._options}
+        group = dist.group.WORLD if world_size > 1 else None
+        options = {"process_group": group, **self._options, "data_parallel": self._share}
         swarm = self.swarm = join(self._source, model, optimizers, schedulers, **options)
         for function in self._round_callbacks:
             swarm.on_round(function)

@@ -17,7 +17,6 @@ from torch import Tensor
 
 from torchbft.integrations.callback import (
     RESUME_HINT,
-    SHARDED_HINT,
     BaseSwarmCallback,
     missing_extra,
     reject_conflicts,
@@ -30,6 +29,11 @@ try:
 except ImportError as error:
     raise missing_extra("huggingface", error) from error
 
+_FSDP2_HINT = (
+    'use FSDP2: fsdp=True with fsdp_config={"version": 2}, or fsdp_version: 2 in the Accelerate'
+    " config"
+)
+
 _log = logging.getLogger(__name__)
 
 
@@ -41,11 +45,14 @@ class SwarmCallback(BaseSwarmCallback, TrainerCallback):  # type: ignore[misc]
     exception. One epoch is one round, and ``global_step`` follows the agreed step. The run file
     overrides ``max_steps`` and ``num_train_epochs``.
 
+    A job of several processes is one member, with DDP, FSDP2 or tensor parallelism. Every process
+    needs the callback, and its data-parallel ranks divide each batch.
+
     Args:
         run: Path of the run file. With ``link``, also a ``RunSpec``.
         **options: Keyword arguments of ``torchbft.join``, such as ``name`` and ``metrics``.
-            ``private`` defaults to the run file's data mode, and ``process_group`` to all processes
-            of a DDP job.
+            ``private`` defaults to the run file's data mode, ``process_group`` to all processes of
+            the job, and ``data_parallel`` to how the Trainer divides a batch among them.
 
     Attributes:
         run: The run's settings.
@@ -54,7 +61,7 @@ class SwarmCallback(BaseSwarmCallback, TrainerCallback):  # type: ignore[misc]
     Raises:
         TypeError: An option is not an argument of ``join``.
         ConfigError: The run file is invalid. Also raised by ``train`` if a setting conflicts with
-            the run, such as FSDP, DeepSpeed, ``resume_from_checkpoint`` or
+            the run, such as FSDP1, DeepSpeed, ``resume_from_checkpoint`` or
             ``load_best_model_at_end``.
 
     Example:
@@ -170,7 +177,7 @@ class SwarmCallback(BaseSwarmCallback, TrainerCallback):  # type: ignore[misc]
 
     def _epochs(self, loader: Any) -> _RoundEpochs:
         args = self._trainer.args
-        self._use_loader(loader, args.gradient_accumulation_steps, args.world_size)
+        self._use_loader(loader, args.gradient_accumulation_steps, _data_share(self._trainer))
         args.gradient_accumulation_steps = self._accumulate
         return _RoundEpochs(self._round_batches, getattr(loader, "dataset", None))
 
@@ -203,13 +210,26 @@ def _wrapping(trainer: Trainer, name: str, convert: Callable[[Any], Any]) -> Ite
             delattr(trainer, name)
 
 
+def _data_share(trainer: Trainer) -> tuple[int, int]:
+    """Return this process's (index, count) among the ranks that train on different samples.
+
+    Tensor-, context- and sequence-parallel ranks need the same samples. They are the innermost
+    dimensions of Accelerate's mesh. FSDP2's own mesh would count the context-parallel ranks too.
+    """
+    config = getattr(trainer.accelerator, "parallelism_config", None)  # absent in older versions
+    alike = 1 if config is None else config.non_data_parallel_size
+    return trainer.args.process_index // alike, trainer.args.world_size // alike
+
+
 def _check_settings(trainer: Trainer, checkpoint: object) -> None:
     args = trainer.args
+    is_fsdp1 = trainer.is_fsdp_enabled and not getattr(trainer.accelerator, "is_fsdp2", False)
     reject_conflicts(
         [
             (checkpoint, "resume_from_checkpoint", RESUME_HINT),
-            (args.fsdp or trainer.is_fsdp_enabled, "FSDP", SHARDED_HINT),
-            (args.deepspeed or trainer.is_deepspeed_enabled, "DeepSpeed", SHARDED_HINT),
+            (is_fsdp1, "FSDP1", _FSDP2_HINT),
+            (trainer.is_fsdp_xla_enabled, "FSDP on XLA", _FSDP2_HINT),
+            (args.deepspeed or trainer.is_deepspeed_enabled, "DeepSpeed", _FSDP2_HINT),
             (
                 args.load_best_model_at_end,
                 "load_best_model_at_end",

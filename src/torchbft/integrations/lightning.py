@@ -9,7 +9,6 @@ from typing import Any
 
 from torchbft.integrations.callback import (
     RESUME_HINT,
-    SHARDED_HINT,
     BaseSwarmCallback,
     missing_extra,
     reject_conflicts,
@@ -42,11 +41,14 @@ class SwarmCallback(BaseSwarmCallback, Callback):  # type: ignore[misc]
     exception. One epoch is one round, so validation and checkpoints at the end of an epoch use the
     agreed model. The run file overrides ``max_steps`` and ``max_epochs``.
 
+    A job of several processes is one member, with DDP or with ``ModelParallelStrategy`` (FSDP2,
+    tensor parallelism or both). Its data-parallel ranks divide each batch.
+
     Args:
         run: Path of the run file. With ``link``, also a ``RunSpec``.
         **options: Keyword arguments of ``torchbft.join``, such as ``name`` and ``metrics``.
-            ``private`` defaults to the run file's data mode, and ``process_group`` to all processes
-            of a DDP job.
+            ``private`` defaults to the run file's data mode, ``process_group`` to all processes of
+            the job, and ``data_parallel`` to how the Trainer divides a batch among them.
 
     Attributes:
         run: The run's settings.
@@ -55,8 +57,8 @@ class SwarmCallback(BaseSwarmCallback, Callback):  # type: ignore[misc]
     Raises:
         TypeError: An option is not an argument of ``join``.
         ConfigError: The run file is invalid. Also raised by ``fit`` if a setting conflicts with the
-            run, such as a sharding strategy, ``ckpt_path``, ``limit_train_batches`` or weight
-            averaging.
+            run, such as ``FSDPStrategy``, DeepSpeed, ``ckpt_path``, ``limit_train_batches`` or
+            weight averaging.
 
     Example:
         >>> callback = SwarmCallback("run.toml", name="clinic-a")  # doctest: +SKIP
@@ -141,7 +143,8 @@ class SwarmCallback(BaseSwarmCallback, Callback):  # type: ignore[misc]
             loader = _prepare_private(trainer, loader)
         automatic = trainer.lightning_module.automatic_optimization
         accumulate = trainer.accumulate_grad_batches if automatic else self.run.training.accumulate
-        self._use_loader(loader, accumulate, trainer.world_size)
+        sampling = trainer.distributed_sampler_kwargs or {"rank": 0, "num_replicas": 1}
+        self._use_loader(loader, accumulate, (sampling["rank"], sampling["num_replicas"]))
         if automatic:
             trainer.accumulate_grad_batches = self._accumulate
         return loader, self._round_length
@@ -177,7 +180,7 @@ class _CombinedBatches:
 
 
 def _prepare_private(trainer: Trainer, loader: Any) -> Any:
-    """Do what Lightning does with training data: combine several loaders, and shard under DDP."""
+    """Do what Lightning does with training data: combine several loaders, and shard the samples."""
     is_combined = isinstance(loader, CombinedLoader)
     combined = loader if is_combined else CombinedLoader(loader, "max_size_cycle")
     combined.flattened = [
@@ -189,16 +192,20 @@ def _prepare_private(trainer: Trainer, loader: Any) -> Any:
 
 
 def _check_settings(trainer: Trainer) -> None:
-    whole_model = strategies.SingleDeviceStrategy | strategies.DDPStrategy
-    strategy, limit = trainer.strategy, trainer.limit_train_batches
-    is_sharded = isinstance(strategy, strategies.DeepSpeedStrategy) or not isinstance(
-        strategy, whole_model
+    supported = (
+        strategies.SingleDeviceStrategy | strategies.DDPStrategy | strategies.ModelParallelStrategy
     )
+    strategy, limit = trainer.strategy, trainer.limit_train_batches
+    is_deepspeed = isinstance(strategy, strategies.DeepSpeedStrategy)  # a DDPStrategy
     one_epoch = "remove it: one epoch is one round, whose length the run file sets"
     kinds = {kind.__name__ for each in trainer.callbacks for kind in type(each).__mro__}
     reject_conflicts(
         [
-            (is_sharded, type(strategy).__name__, SHARDED_HINT),
+            (
+                is_deepspeed or not isinstance(strategy, supported),
+                type(strategy).__name__,
+                "use DDP, or FSDP2: ModelParallelStrategy, with fully_shard in configure_model",
+            ),
             (
                 trainer.fast_dev_run,
                 "fast_dev_run",

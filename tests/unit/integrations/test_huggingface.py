@@ -115,7 +115,6 @@ def test_checkpoints_inside_a_round_are_reported(caplog: pytest.LogCaptureFixtur
     [
         ("load_best_model_at_end", True),
         ("auto_find_batch_size", True),
-        ("fsdp", True),
         ("deepspeed", "zero3.json"),
         ("train_sampling_strategy", "group_by_length"),
     ],

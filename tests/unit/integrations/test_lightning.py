@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 import torch
 from lightning.pytorch import LightningDataModule, callbacks
-from lightning.pytorch.strategies import ModelParallelStrategy
+from lightning.pytorch.strategies import FSDPStrategy
 from torch.utils.data import DataLoader, SubsetRandomSampler
 
 from checks import raises
@@ -161,12 +161,13 @@ def test_a_conflicting_setting_is_rejected_before_joining(setting: dict[str, Any
     assert member.callback.swarm is None
 
 
-def test_a_sharding_strategy_is_rejected() -> None:
+def test_fsdp1_is_rejected_with_a_hint_at_fsdp2() -> None:
     member = Member()
-    trainer = lightning_trainer(member, strategy=ModelParallelStrategy(), devices=1)
+    trainer = lightning_trainer(member)
+    trainer._accelerator_connector.strategy = FSDPStrategy()  # Lightning accepts it only on a GPU
     with raises(ConfigError, "conflicting-setting") as caught:
         member.callback.setup(trainer, Module(member), "fit")
-    assert "ModelParallelStrategy" in str(caught.value)
+    assert "FSDP2" in caught.value.hint
 
 
 def test_a_sampler_that_selects_samples_is_not_silently_replaced() -> None:
