@@ -2,6 +2,8 @@
 
 python examples/accelerate_loop.py                             # alone, in this process
 accelerate launch examples/accelerate_loop.py run.toml [NAME]  # a member of the run in run.toml
+
+With an FSDP2 config, ``accelerate launch`` runs the same script with a sharded model.
 """
 
 from __future__ import annotations
@@ -38,7 +40,7 @@ model = torch.nn.Sequential(torch.nn.Linear(64, 64), torch.nn.ReLU(), torch.nn.L
 optimizer = torch.optim.SGD(model.parameters(), lr=0.5)
 steps = training.rounds * training.inner_steps
 scheduler = torch.optim.lr_scheduler.CosineAnnealingLR(optimizer, T_max=steps)
-model, optimizer = accelerator.prepare(model, optimizer)
+model, optimizer = accelerator.prepare(model, optimizer)  # FSDP2 needs both in one call
 
 # All processes of one launch act as a single member.
 group = torch.distributed.group.WORLD if accelerator.num_processes > 1 else None
@@ -60,7 +62,7 @@ with swarm:
                 if not swarm.step(loss):
                     break
 
-with torch.no_grad():
+with torch.no_grad():  # on every process, since a sharded model's forward pass needs them all
     x, y = (tensor.to(accelerator.device) for tensor in test_set.tensors)
     accuracy = (accelerator.unwrap_model(model)(x).argmax(1) == y).float().mean().item()
 accelerator.print(
