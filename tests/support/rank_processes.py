@@ -13,6 +13,7 @@ from pathlib import Path
 from typing import Any
 
 import torch
+import torch._dynamo  # which each rank would otherwise import for its optimizer
 import torch.distributed as dist
 
 PATIENCE_SECONDS = 120

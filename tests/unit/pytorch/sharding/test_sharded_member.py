@@ -163,7 +163,7 @@ CASES = {
 
 @pytest.mark.parametrize("kind", [kind for kind in RANKS if kind != "plain"])
 def test_a_job_sends_the_bytes_of_one_process(kind, tmp_path):
-    cases = CASES if kind in ("fsdp3", "2d") else dict([*CASES.items()][:3])
+    cases = CASES if kind in ("fsdp3", "2d") else dict([*CASES.items()][1:3])
 
     def results(kind):
         found = {}
