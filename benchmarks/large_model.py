@@ -63,13 +63,21 @@ class Case:
     fixed_outer: bool = False
 
 
+class SideBySide(nn.ModuleList):
+    """Layers whose outputs are added. In a deep stack, most would get no gradient."""
+
+    def forward(self, x: Tensor) -> Tensor:
+        """Return the mean of the layers' outputs."""
+        return sum((layer(x) for layer in self), torch.zeros(())) / len(self)
+
+
 def build(name: str) -> tuple[nn.Module, Tensor, Callable[[Tensor], Tensor]]:
     """Return the model, its samples and its loss function."""
     torch.manual_seed(0)
     if name.startswith("mlp"):
         depth = round(int(name[3:]) * 1e6 / WIDTH**2)
         width = WIDTH if depth else 8
-        mlp = nn.Sequential(*(nn.Linear(width, width) for _ in range(depth or 6)))
+        mlp = SideBySide(nn.Linear(width, width) for _ in range(depth or 6))
         return mlp, torch.randn(SAMPLES, width), lambda x: (mlp(x) - x).square().mean()
     from transformers import AutoModelForCausalLM
 
@@ -116,7 +124,7 @@ def worker(mode: str, case: Case, index: int, directory: Path) -> None:
     model, samples, loss_of = build(case.model)
     group, name = shard(model, case, index, directory), f"m{index // case.ranks}"
     trainable = [parameter for parameter in model.parameters() if parameter.requires_grad]
-    optimizer = torch.optim.SGD(trainable, lr=1e-3)
+    optimizer = torch.optim.SGD(trainable, lr=0.1)
     Path("/proc/self/clear_refs").write_text("5")  # the peak of loading the model does not count
     marks: list[tuple[float, float]] = []
     training, node = 0.0, 0
@@ -140,6 +148,8 @@ def worker(mode: str, case: Case, index: int, directory: Path) -> None:
         swarm.on_round(mark)
         for batch in swarm.batches(samples):
             step(batch)
+        if swarm.state.layout.parameter_count != sum(each.numel() for each in trainable):
+            raise SystemExit("some parameters did not change, so the figures would be too low")
     else:
         exchange = diloco(trainable, index, case.members, directory) if mode == "gloo" else None
         for round in range(case.rounds):
