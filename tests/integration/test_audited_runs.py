@@ -12,7 +12,7 @@ from torchbft.local.demo import run_demo
 from torchbft.local.swarm import SwarmPlan
 from torchbft.primitives.runspec import Audit, Timing
 from torchbft.pytorch.links.ipc import ProcessLink
-from torchbft.verify.run import verify_ledger
+from torchbft.verify.run import verify, verify_ledger
 
 pytestmark = [pytest.mark.integration, pytest.mark.slow, pytest.mark.xdist_group("features")]
 
@@ -49,7 +49,12 @@ def test_a_compressed_run_suspends_a_cheater_and_survives_a_crash(tmp_path, monk
     assert result["audits"].opened_bytes > 0
     honest = [m for m in result["audits"].members if m.name not in result["byzantine_peers"]]
     assert all(member.passed >= 3 for member in honest)
-    assert "detection probability" in (plan.out / "report.html").read_text()
+    page = (plan.out / "report.html").read_text()
+    assert "detection probability" in page
+    (exposure,) = verify(plan.out).audits.exposures
+    assert ([exposure.member], exposure.rounds[0]) == (result["byzantine_peers"], 0)
+    assert exposure.clean_model.endswith("start.safetensors")
+    assert exposure.describe() in page
 
 
 def test_an_exact_run_on_cometbft_convicts_with_evidence(tmp_path):

@@ -8,7 +8,7 @@ import msgspec
 
 from torchbft.primitives.telemetry import AuditSummary
 from torchbft.report.run_view import LEDGER, UNSIGNED, RunView
-from torchbft.verify.findings import Verdict, VerifiedAudit
+from torchbft.verify.findings import Exposure, Verdict, VerifiedAudit
 
 
 @dataclass(frozen=True, slots=True)
@@ -20,6 +20,7 @@ class AuditView:
         overhead: Optimizer steps repeated for audits per step of training.
         audits: Every audit. Empty without a verified ledger.
         source: ``LEDGER`` or ``UNSIGNED``.
+        exposures: What each member that failed an audit may have changed.
     """
 
     note: str = ""
@@ -27,13 +28,14 @@ class AuditView:
     overhead: float | None = None
     audits: tuple[VerifiedAudit, ...] = ()
     source: str = UNSIGNED
+    exposures: tuple[Exposure, ...] = ()
 
 
 def audit_view(view: RunView, verdict: Verdict | None = None) -> AuditView:
     """Return the audits of a run. Without a verdict, take the median node's status."""
     if verdict is not None and verdict.audits is not None:
-        summary = verdict.audits.summary
-        return AuditView("", summary, summary.overhead, verdict.audits.audits, LEDGER)
+        known, summary = verdict.audits, verdict.audits.summary
+        return AuditView("", summary, summary.overhead, known.audits, LEDGER, known.exposures)
     statuses = (peer.status for peer in view.peers.values() if peer.status)
     found = sorted((s.audits for s in statuses if s.audits), key=lambda one: one.replayed_steps)
     if found and (view.spec is None or view.spec.audit is not msgspec.UNSET):

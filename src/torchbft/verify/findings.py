@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Sequence
 from dataclasses import dataclass, field
+from itertools import groupby
 from typing import TYPE_CHECKING
 
 from torchbft.primitives.telemetry import AuditSummary, MemberStanding
@@ -125,16 +126,56 @@ class VerifiedAudit:
 
 
 @dataclass(frozen=True, slots=True)
+class Exposure:
+    """What a member that failed an audit may have changed.
+
+    Attributes:
+        member: Its name.
+        rounds: The rounds that aggregated an update of it which passed no audit.
+        clean_rounds: The number of rounds before the last stored model that precedes all of those.
+        clean_model: That model's file, or empty if no directory has one, or models were not read.
+    """
+
+    member: str
+    rounds: tuple[int, ...]
+    clean_rounds: int = 0
+    clean_model: str = ""
+
+    def describe(self) -> str:
+        """Return the exposure as one line."""
+        if not self.rounds:
+            return f"{self.member} failed an audit, but none of its unaudited updates counted"
+        runs = [[number for _, number in run] for _, run in groupby(enumerate(self.rounds), _gap)]
+        listed = ", ".join(f"{run[0]}-{run[-1]}" if run[1:] else str(run[0]) for run in runs)
+        text = (
+            f"{self.member} failed an audit. Its updates counted without passing one in"
+            f" round{'s' if self.rounds[1:] else ''} {listed} (numbered from 0)"
+        )
+        model = f". The last stored model before them is {self.clean_model}"
+        return text + (model if self.clean_model else "")
+
+
+def _gap(item: tuple[int, int]) -> int:
+    return item[1] - item[0]
+
+
+@dataclass(frozen=True, slots=True)
 class VerifiedAudits:
-    """A run's audits. ``voting_keys`` has every key of each convicted member, in hex."""
+    """A run's audits.
+
+    Attributes:
+        voting_keys: Every key of each convicted member, in hex.
+        exposures: One for each member that failed an audit.
+    """
 
     summary: AuditSummary
     audits: tuple[VerifiedAudit, ...]
     voting_keys: dict[str, tuple[str, ...]] = field(hash=False)
+    exposures: tuple[Exposure, ...] = ()
 
     def describe(self) -> str:
-        """Return the audits as one line."""
-        return self.summary.describe()
+        """Return the audits as one line, and one more for each exposure."""
+        return "\n".join([self.summary.describe(), *(each.describe() for each in self.exposures)])
 
 
 @dataclass(frozen=True, slots=True)
@@ -283,6 +324,10 @@ class Findings:
     problems: list[Problem] = field(default_factory=list)
     not_replayed: list[int] = field(default_factory=list)
     pruned: list[int] = field(default_factory=list)
+    aggregated: dict[int, tuple[str, ...]] = field(default_factory=dict)
+    """The members whose updates each round aggregated, if it was not void."""
+    models: dict[int, str] = field(default_factory=dict)
+    """A file with the signed state after each number of rounds, where one is stored."""
     _per_file: Counter[str] = field(default_factory=Counter)
 
     def count(self, what: str, number: int = 1) -> None:

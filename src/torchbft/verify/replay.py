@@ -283,6 +283,8 @@ class ModelReplay:
         for path in (path for path, root in roots.items() if root != expected):
             self.findings.problem(str(path), what)
         chosen = next((path for path, root in roots.items() if root == expected), None)
+        if chosen is not None:
+            self.findings.models[0] = str(chosen)
         self.state = AgreedState.load(chosen or next(iter(roots)))
         self.layout = self.state.layout
 
@@ -408,6 +410,8 @@ class ModelReplay:
                 )
                 continue
             self.findings.count("saved states")
+            if signed:
+                self.findings.models.setdefault(number + 1, str(path))
             if self.model is None or self.model.round < number:
                 member = member_name(path.parents[1])
                 self.model = CheckedModel(member, str(path), number, root.hex(), signed, replayed)

@@ -16,7 +16,10 @@ from torchbft.protocols.round.features.audit.records import Case, Stage
 from torchbft.protocols.round.features.audit.summary import describe_step, summarize
 from torchbft.protocols.round.ledger.state import LedgerState
 from torchbft.verify.feature_log import FeatureLog
-from torchbft.verify.findings import LedgerFault, VerifiedAudit, VerifiedAudits
+from torchbft.verify.findings import Exposure, LedgerFault, VerifiedAudit, VerifiedAudits
+
+_PASSES = (AuditOutcome.PASSED, AuditOutcome.CLEARED)
+_FAILURES = (AuditOutcome.FAILED, AuditOutcome.CONVICTED)
 
 
 @dataclass
@@ -66,7 +69,18 @@ class AuditLog(FeatureLog):
             for member in state.members
             if member.convicted
         }
-        return {"audits": VerifiedAudits(summary, tuple(ordered), keys)}
+        cheaters = sorted({one.member for one in self.closed if one.outcome in _FAILURES})
+        exposures = tuple(map(self._exposure, cheaters))
+        return {"audits": VerifiedAudits(summary, tuple(ordered), keys, exposures)}
+
+    def _exposure(self, member: str) -> Exposure:
+        own, models = [one for one in self.closed if one.member == member], self.findings.models
+        passed = {one.round for one in own if one.outcome in _PASSES}
+        passed -= {one.round for one in own if one.outcome in _FAILURES}  # by an accomplice
+        counted = (n for n, members in self.findings.aggregated.items() if member in members)
+        rounds = tuple(sorted(set(counted) - passed))
+        clean = max((count for count in models if rounds and count <= rounds[0]), default=None)
+        return Exposure(member, rounds, clean or 0, "" if clean is None else models[clean])
 
 
 def _verified(case: Case, outcome: str) -> VerifiedAudit:

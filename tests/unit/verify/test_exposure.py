@@ -1,0 +1,27 @@
+"""What a member that failed an audit may have changed."""
+
+import pytest
+
+from torchbft.verify.features.audit import AuditLog
+from torchbft.verify.findings import Findings, VerifiedAudit
+
+AGGREGATED = {n: ("a", "b") for n in (0, 1, 2, 3, 5, 6, 8)} | {7: ("b",)}
+
+
+def exposure(outcomes, models):
+    log = AuditLog(Findings(aggregated=AGGREGATED, models=models))
+    log.closed += [VerifiedAudit(n, "a", "b", outcome, "", (), ()) for n, outcome in outcomes]
+    log.closed.append(VerifiedAudit(3, "b", "a", "passed", "", (), ()))
+    return log._exposure("a")
+
+
+def test_only_a_passed_audit_of_that_member_clears_a_round():
+    outcomes = [(0, "passed"), (1, "cleared"), (2, "expired"), (5, "passed"), (5, "failed")]
+    found = exposure([*outcomes, (6, "dropped")], {0: "start", 2: "two", 3: "three"})
+    assert (found.rounds, found.clean_rounds, found.clean_model) == ((2, 3, 5, 6, 8), 2, "two")
+    assert "2-3, 5-6, 8" in found.describe()
+
+
+@pytest.mark.parametrize(("models", "clean"), [({0: "start", 1: "one"}, "start"), ({7: "x"}, "")])
+def test_a_model_that_the_member_may_have_touched_is_never_named(models, clean):
+    assert exposure([(8, "convicted")], models).clean_model == clean
