@@ -134,6 +134,36 @@ def test_a_flipped_relu_does_not_fail_but_would_without_probing():
     assert run_to_end(auditor.worst_step(trial.subject, trial.read(), 2e-4)) is None
 
 
+@pytest.mark.parametrize("audit_table", [{}, EXACT])
+@pytest.mark.parametrize("version", [2, 3])
+def test_only_version_2_hashes_the_steps_of_an_undisputed_round(
+    version, audit_table, tmp_path, monkeypatch
+):
+    def digests(steps):
+        run = replace(tiny_run(inner_steps=steps, audit=audit_table), version=version)
+        member = SoloMember(Plain(), run, tmp_path / str(steps))
+        calls, digest = [], snapshots.digest
+        with monkeypatch.context() as patch:
+            patch.setattr(snapshots, "digest", lambda x: calls.append(1) or digest(x))
+            claim = member.train()
+        auditor = MemberAudits(Plain(), run, "auditor", tmp_path / str(steps))
+        assert not do(auditor, Duty.LOCATE, member.present(claim)).is_failure
+        return len(calls)
+
+    assert (digests(2) == digests(5)) == (version == 3)
+
+
+@pytest.mark.parametrize("version", [2, 3])
+def test_a_member_that_cannot_repeat_its_round_does_not_answer(version, tmp_path):
+    task = Plain()
+    member = SoloMember(task, replace(tiny_run(), version=version), tmp_path)
+    claim, loss = member.train(), task.loss
+    member.present(claim)
+    task.loss = lambda *arguments: loss(*arguments) * 1.001
+    with raises(StorageError, "not-reproducible"):
+        member.present(claim)
+
+
 def forge_carry(member, claim, change, *, commit):
     """Replace what a round left behind. With ``commit``, the ledger holds the forged root."""
     record, carry = member.work.own.load(claim.trace_root)

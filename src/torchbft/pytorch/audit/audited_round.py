@@ -1,4 +1,4 @@
-"""A round of local training that commits to every step. Members and auditors run the same class.
+"""A round of local training that others can replay. Members and auditors run the same class.
 
 Such a round depends only on the agreed state, the assignment, and the *carry*: the residual, the
 gradient average and any kept optimizer state that the member's last accepted update left behind.
@@ -33,7 +33,7 @@ _OFFSET = "offset/"
 
 
 class AuditedRound(LocalRound):
-    """A ``LocalRound`` whose trace root commits to the state after each step, and to its carry.
+    """A ``LocalRound`` whose trace root commits to its carry, and in version 2 to every step.
 
     Args:
         model: The task's model.
@@ -43,7 +43,9 @@ class AuditedRound(LocalRound):
 
     Attributes:
         member: The member whose batches are seeded.
-        transcript: The transcript of the last finished round.
+        transcript: What the trace root of the last finished round commits to.
+        digests_steps: Compute ``step_digests``, which costs a pass over the state in each step.
+        step_digests: The ``step_digest`` of each step since the round began.
         carry: What that round leaves behind if it is accepted. Valid until the next round begins.
         keeps_gradient: Copy each step's gradient to ``gradient``.
         substitute: A gradient that the optimizer gets instead of the computed one.
@@ -68,7 +70,8 @@ class AuditedRound(LocalRound):
         self._rates = [group["lr"] for group in self.optimizer.param_groups]
         self._parameters: Snapshot = {}
         self._buffers: list[str] = []
-        self._digests: list[bytes] = []
+        self.digests_steps = run.version < 3
+        self.step_digests: list[bytes] = []
         self._losses: list[Tensor] = []
         self._gradient_digest = snapshots.digest({})
         self.transcript: Transcript | None = None
@@ -90,7 +93,7 @@ class AuditedRound(LocalRound):
             for name in trained
             if name in layout.slices or live[name].requires_grad
         }
-        self._digests, self._losses, self.transcript = [], [], None
+        self.step_digests, self._losses, self.transcript = [], [], None
         self._load_carry(carry, layout)
         for group, rate in zip(self.optimizer.param_groups, self._rates, strict=True):
             group["lr"] = rate
@@ -149,17 +152,17 @@ class AuditedRound(LocalRound):
         self._losses.append(loss)
 
     def batch_done(self) -> None:
-        """Count a batch, and commit to the state if it ends an optimizer step."""
+        """Count a batch, and digest the state if it ends an optimizer step."""
         super().batch_done()
-        if self.batches % self._training.accumulate == 0:
+        if self.digests_steps and self.batches % self._training.accumulate == 0:
             state = snapshots.digest(self.snapshot())
-            self._digests.append(snapshots.join_digests(self._gradient_digest, state))
+            self.step_digests.append(snapshots.join_digests(self._gradient_digest, state))
         self.seed_batch()
 
     @property
     def last_digest(self) -> bytes:
         """The ``step_digest`` of the last step."""
-        return self._digests[-1]
+        return self.step_digests[-1]
 
     def snapshot(self) -> Snapshot:
         """Return the live weights, buffers and optimizer state."""
@@ -201,7 +204,8 @@ class AuditedRound(LocalRound):
             for name, parameter in self._parameters.items()
             if (values := parameter.grad) is not None
         }
-        self._gradient_digest = snapshots.digest(gradient)
+        if self.digests_steps:
+            self._gradient_digest = snapshots.digest(gradient)
         self.gradient = snapshots.copied(gradient) if self.keeps_gradient else {}
         if self.substitute is not None:
             self._set_gradient(self.substitute)
@@ -216,5 +220,6 @@ class AuditedRound(LocalRound):
             self.carry |= self._optimizer_carry()
         losses = self._losses or [torch.tensor(math.nan)]
         witness = encode_witness([float(losses[i]) for i in witness_batches(len(losses))])
-        self.transcript = Transcript(tuple(self._digests), witness, snapshots.digest(self.carry))
+        whole = Transcript(tuple(self.step_digests), witness, snapshots.digest(self.carry))
+        self.transcript = whole.committed(self._run.version)
         return self.transcript.root()

@@ -25,7 +25,8 @@ class Transcript(Wire, frozen=True):
     """The preimage of a trace root.
 
     Attributes:
-        states: The ``step_digest`` after each optimizer step.
+        states: The ``step_digest`` after each optimizer step. From version 3 on, a trace root
+            commits to none: the member computes them in a dispute, and signs them with its opening.
         witness: See ``commitments.witness_batches``.
         carry_root: The digest of the state that an accepted update leaves for the next round.
     """
@@ -41,6 +42,10 @@ class Transcript(Wire, frozen=True):
     def root(self) -> bytes:
         """Return the trace root."""
         return commitments.trace_root(self.steps_root(), self.carry_root)
+
+    def committed(self, version: int) -> Transcript:
+        """Return the part that the trace root of a run with this version covers."""
+        return self if version < 3 else Transcript((), self.witness, self.carry_root)
 
 
 class OpeningHeader(Wire, frozen=True):
@@ -104,7 +109,7 @@ def read_opening(
     if carry and commitments.trace_root(header.link, snapshots.digest(carry)) not in claim.links:
         what = "the carried state is not the one that the last accepted update committed to"
         raise DecodeError(what, code="opening-not-chained")
-    if transcript is not None and transcript.root() != claim.trace_root:
+    if transcript is not None and transcript.committed(layout.version).root() != claim.trace_root:
         what = "the transcript does not have the trace root that is on the ledger"
         raise DecodeError(what, code="opening-not-committed")
     for step, section in enumerate(sections[1:], 1):
@@ -116,7 +121,7 @@ def read_opening(
 def check_state(
     section: memoryview, transcript: Transcript, step: int, layout: StateLayout | None = None
 ) -> Snapshot:
-    """Return the state after a step. Raises DecodeError unless the transcript commits to it."""
+    """Return the state after a step. Raises DecodeError unless the transcript has its digest."""
     state = _checked_snapshot(section, f"the state after step {step}", layout)
     if snapshots.step_digest(state) != transcript.states[step - 1]:
         what = f"the state after step {step} is not the one in the transcript"

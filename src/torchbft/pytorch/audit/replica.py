@@ -95,6 +95,7 @@ class Replica:
         self._positions = [index for part in claim.assignment for index in sample_indices(part)]
         self._honest = TaskStep(self._task, self._model, work.optimizer, self._run, claim.member)
         self._train = hooked_step(self._honest, hook, self._model, work.optimizer)
+        work.digests_steps = True
         work.keeps_gradient, work.substitute, self._is_opened = False, None, bool(subject.carry)
         with self._evaluating():
             work.begin_with(RoundStart(claim.round, self._positions, subject.state), subject.carry)
@@ -142,6 +143,7 @@ class Replica:
     def replay(self, subject: Subject) -> Steps[Contribution]:
         """Replay a whole round, and return what an honest member sends for it."""
         self.begin(subject)
+        self.work.digests_steps = self._run.version < 3
         for _ in range(subject.claim.steps):
             yield from self.step()
         with self._evaluating():

@@ -64,7 +64,9 @@ def train_trial(
     made = work.finish()
     if made.fault:
         return None
-    writer.add([wire.encode(OpeningHeader(b"", work.transcript))])
+    assert work.transcript is not None, "the round has finished"
+    transcript = msgspec.structs.replace(work.transcript, states=tuple(work.step_digests))
+    writer.add([wire.encode(OpeningHeader(b"", transcript))])
     writer.close()
     roots = {"payload_root": payload_root(made.payload), "trace_root": made.trace_root}
     claim = msgspec.structs.replace(subject.claim, **roots)
@@ -81,7 +83,7 @@ def check_replayable(replica: Replica, run: RunSpec) -> None:
     subject = trial_subject(run, replica.initial, 0, min(TRIAL_STEPS, run.training.inner_steps))
     if (trial := train_trial(replica, subject)) is None:
         return
-    if run_to_end(replica.replay(subject)).trace_root != trial.subject.claim.trace_root:
+    if (again := train_trial(replica, subject)) is None or again.opening != trial.opening:
         raise _not_replayable(
             "training on the same batches twice gives different results",
             "take randomness only from torch's generator or the rng argument of loss, and keep no"
