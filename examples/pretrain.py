@@ -26,9 +26,10 @@ from transformers import AutoConfig, AutoModelForCausalLM, AutoTokenizer, LlamaC
 from transformers.optimization import get_cosine_schedule_with_warmup
 
 import torchbft
-from torchbft.primitives.errors import TorchbftError
+from torchbft.primitives.errors import ConfigError, TorchbftError
 from torchbft.primitives.runspec import RunSpec, load_run
 from torchbft.pytorch.solo import SoloNode, local_run
+from torchbft.pytorch.textfile import MAX_TEXT_BYTES, read_text
 
 SMALL = {"hidden_size": 128, "intermediate_size": 384, "num_hidden_layers": 2, "vocab_size": 256}
 Encode = Callable[[str], Sequence[int]]
@@ -38,12 +39,14 @@ class Windows(torch.utils.data.Dataset[torch.Tensor]):
     """Evenly spaced windows of a text file. By default there are enough to cover it once."""
 
     def __init__(self, path: Path, encode: Encode | None, length: int, count: int) -> None:
-        if encode is None:
+        if encode is None and path.stat().st_size > MAX_TEXT_BYTES:
             self.tokens = np.memmap(path, np.uint8, "r")
         else:
-            self.tokens = np.array(encode(path.read_text(encoding="utf-8-sig")))
+            self.tokens = np.array([*(encode or str.encode)(read_text(path))])
         if len(self.tokens) < length:
-            raise ValueError(f"{path} has fewer tokens than --length {length}")
+            raise ConfigError(
+                f"has fewer than {length} tokens", where=str(path), hint="lower --length"
+            )
         self.length, self.count = length, count or len(self.tokens) // length
 
     def __len__(self) -> int:
@@ -60,6 +63,14 @@ class Packed:
     def __init__(self, documents: Any, encode: Encode | None, length: int) -> None:
         self.documents, self.encode, self.length = documents, encode or str.encode, length
 
+    def keep_part(self, member: str, members: list[str]) -> None:
+        """Read only one founder's part of the documents. A member that came later reads all."""
+        from datasets.distributed import split_dataset_by_node
+
+        if member in members:
+            index = members.index(member)
+            self.documents = split_dataset_by_node(self.documents, index, len(members))
+
     def set_epoch(self, epoch: int) -> None:
         """Shuffle anew. After a restart the swarm passes the round, so the order is new too."""
         self.documents.set_epoch(epoch)
@@ -73,18 +84,18 @@ class Packed:
                 del tokens[: self.length]
 
 
-def load_data(args: argparse.Namespace, run: RunSpec, member: str) -> Windows | Packed:
-    """Return the text file's windows, or this member's part of a dataset."""
-    encode = AutoTokenizer.from_pretrained(args.tokenizer).encode if args.tokenizer else None
+def load_data(args: argparse.Namespace, run: RunSpec, vocabulary: int) -> Windows | Packed:
+    """Return the text file's windows, or the dataset's stream."""
+    tokenizer = AutoTokenizer.from_pretrained(args.tokenizer) if args.tokenizer else None
+    if (tokens := len(tokenizer) if tokenizer else 256) > vocabulary:
+        what = f"the model has {vocabulary} tokens, but the data {tokens}"
+        raise ConfigError(what, hint="pass a --config whose vocab_size is that large")
+    encode = tokenizer.encode if tokenizer else None
     if args.text:
         return Windows(args.text, encode, args.length, run.data.samples)
     from datasets import load_dataset
-    from datasets.distributed import split_dataset_by_node
 
     documents = load_dataset(*args.dataset.split(":"), split="train", streaming=True)
-    names = [each.name for each in run.contributors]
-    if member in names:
-        documents = split_dataset_by_node(documents, names.index(member), len(names))
     return Packed(documents.shuffle(seed=0), encode, args.length)
 
 
@@ -121,6 +132,7 @@ def train(args: argparse.Namespace, device: torch.device) -> int:
     alone = local_run(training={"rounds": args.rounds}, data={"mode": "private"})
     run = load_run(args.run) if args.run else alone
     model = build_model(args, device, has_weights=not run.task.weights)
+    data = load_data(args, run, model.config.vocab_size)
     optimizer = torch.optim.AdamW(model.parameters(), lr=args.lr, betas=(0.9, 0.95))
     steps = run.training.rounds * run.training.inner_steps
     scheduler = get_cosine_schedule_with_warmup(optimizer, steps // 20, steps)
@@ -140,8 +152,10 @@ def train(args: argparse.Namespace, device: torch.device) -> int:
         link=SoloNode(run) if is_first and not args.run else None,
         metrics=log,
     )
+    if isinstance(data, Packed):
+        data.keep_part(swarm.peer, [member.name for member in run.contributors])
     accumulate = run.training.accumulate
-    for tokens in swarm.batches(load_data(args, run, swarm.peer)):
+    for tokens in swarm.batches(data):
         loss = model(tokens.to(device), labels=tokens.to(device), use_cache=False).loss
         (loss / accumulate).backward()
         swarm.record(loss)
@@ -175,8 +189,14 @@ def parse(arguments: Sequence[str] | None) -> argparse.Namespace:
     args = parser.parse_args(arguments)
     if "RANK" not in os.environ:
         parser.error("start this script with torchrun --nproc_per_node N")
-    if args.text and not (args.text.is_file() and args.text.stat().st_size >= args.length):
-        parser.error(f"--text must be a file of at least {args.length} bytes, got {args.text}")
+    if args.text and not args.text.is_file():
+        parser.error(f"--text must be a file, got {args.text}")
+    if args.text and args.tokenizer and args.text.stat().st_size > MAX_TEXT_BYTES:
+        parser.error(
+            "--text is tokenized in memory; put so large a file in a directory for --dataset"
+        )
+    if args.config and args.config.endswith(".json") and not Path(args.config).is_file():
+        parser.error(f"--config {args.config} does not exist")
     return args
 
 

@@ -150,6 +150,14 @@ def test_members_of_four_world_sizes_survive_an_attacker_and_a_killed_rank(examp
     assert model(tokens, labels=tokens).loss < 0.6 * torch.tensor(256.0).log()
 
 
+def test_a_text_file_reads_alike_however_it_was_saved(example):
+    Path("windows.txt").write_text(TEXT, "utf-16", newline="\r\n")
+    clean, saved = (
+        example.Windows(Path(name), None, 32, 5) for name in ("corpus.txt", "windows.txt")
+    )
+    assert torch.equal(clean[4], saved[4])
+
+
 def test_it_learns_alone_from_a_stream(example):
     Path("data").mkdir()
     lines = (json.dumps({"text": line}) for line in TEXT.splitlines())

@@ -16,10 +16,12 @@ import torch
 import torch._dynamo  # which each rank would otherwise import for its optimizer
 import torch.distributed as dist
 
-PATIENCE_SECONDS = 120
+PATIENCE_SECONDS = 300
 
 
-def run_ranks(count: int, function: Callable[[int], Any], timeout: float = 60) -> list[Any]:
+def run_ranks(
+    count: int, function: Callable[[int], Any], timeout: float = PATIENCE_SECONDS
+) -> list[Any]:
     """Return ``function(rank)`` of each rank, or None for one that exited by itself."""
     with tempfile.TemporaryDirectory() as name:
         directory = Path(name)

@@ -60,7 +60,7 @@ class ModelService:
                 raise ConfigError(
                     "this member does not have the initial model of the run file's start_root, and"
                     " there is no other member to fetch it from",
-                    hint=f"load the weights of {node.run.task.weights} into the model"
+                    hint=f"load the weights of {node.run.task.weights!r} into the model"
                     if node.run.task.weights
                     else "run torchbft admit run.toml --repin [--task file.py:Class]",
                     code="stale-start-root",

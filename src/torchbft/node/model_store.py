@@ -28,13 +28,12 @@ from torchbft.protocols.round.ledger.state import LedgerSummary
 from torchbft.storage.checkpoints import CheckpointStore
 from torchbft.storage.fsync import storage_error
 from torchbft.storage.payloads import PayloadStore
-from torchbft.storage.peer_keys import WEIGHTS_FILE
 from torchbft.tensors.advance import Advanced, LedgerFields, advance_stream
 from torchbft.tensors.compression.reader import PayloadReader
 from torchbft.tensors.exact import spans
 from torchbft.tensors.layout import StateLayout, first_difference
 from torchbft.tensors.pipeline import UpdatePipeline
-from torchbft.tensors.state import AgreedState
+from torchbft.tensors.state import AgreedState, is_start_state
 from torchbft.tensors.state_file import START_FILE
 from torchbft.tensors.tensor_file import STREAMED_VALUES, evict_tensor
 from torchbft.tensors.workspace import lazy_zeros
@@ -190,30 +189,21 @@ class ModelStore:
         self._check_architecture(self.state.layout, initial.layout)
         return False
 
-    def expect(self, layout: StateLayout) -> bool:
+    def expect(self, layout: StateLayout) -> None:
         """Like ``attach``, for a trainer without weights.
 
-        Unless this member has resumed or pinned the start state itself, it is not ``ready`` until
-        that has been fetched.
+        Unless this member has resumed, it is not ``ready`` until the start state has been fetched.
         """
-        is_first, self.expected = self.state is None, layout
-        pinned = self._load(self._start_path.with_name(WEIGHTS_FILE)) if is_first else None
-        if pinned is not None and pinned.root().hex() == self._run.task.start_root:
-            self._check_architecture(pinned.layout, layout)
-            self._set_start(pinned, self._start_path)
-        elif self.state is not None:
+        self.expected = layout
+        if self.state is not None:
             self._check_architecture(self.state.layout, layout)
-        return is_first
 
     def _check_architecture(self, agreed: StateLayout, own: StateLayout) -> None:
         if own.architecture == agreed.architecture:
             return
         hint = (
-            "build the model whose weights the run pins, in the same dtype. To pin others, create a"
-            " new run with torchbft init --weights and --weights-dtype"
-            if self._run.task.weights
-            else "a new model needs a new run: change the seed in run.toml, sign it with torchbft"
-            " admit, and start again"
+            "a new model needs a new run: change the seed in run.toml, sign it with torchbft admit,"
+            " and start again"
         )
         what = f"the model's architecture is not the run's: {first_difference(agreed, own)}"
         raise ConfigError(what, hint=hint, code="model-mismatch")
@@ -290,6 +280,13 @@ class ModelStore:
     def _check_same_model(self, state: AgreedState) -> None:
         if self.state is None and self.expected is not None:
             self._check_architecture(state.layout, self.expected)
+            if not is_start_state(state, self._pipeline.rule):
+                raise HaltError(
+                    "the pinned start state holds more than weights, such as outer momentum",
+                    where="task.start_root",
+                    hint="create the run with torchbft init --weights",
+                    code="initial-weights-mismatch",
+                )
             return
         if self.state is not None and state.layout.architecture != self.state.layout.architecture:
             raise HaltError(

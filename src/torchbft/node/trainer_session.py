@@ -116,9 +116,9 @@ class TrainerSession:
             self._model.publish_state()
             self._lifecycle.exit_when_idle()
 
-        def expected(is_first: bool) -> None:
+        def expected(_: None) -> None:
             if node.model.ready:
-                attached(is_first)
+                attached(False)
             else:
                 self._model.fetch_start(then=lambda: attached(True))
 

@@ -196,6 +196,8 @@ class Task(_Table, frozen=True):
     """The name of the file that ``init --weights`` computed ``start_root`` from. Every member then
     starts from those weights, whatever its own model holds. Needs version 3.
     """
+    architecture: Annotated[str, msgspec.Meta(max_length=200)] | msgspec.UnsetType = msgspec.UNSET
+    """With ``weights``: the size, dtype and layout digest of their model. ``join`` checks it."""
 
 
 class Ledger(_Table, frozen=True):

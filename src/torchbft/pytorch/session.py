@@ -20,7 +20,7 @@ import atexit
 import logging
 import threading
 from collections.abc import Callable, Generator, Iterable, Iterator, Sequence
-from contextlib import ExitStack, contextmanager
+from contextlib import ExitStack, closing, contextmanager
 from pathlib import Path
 from typing import Any, Literal
 
@@ -53,9 +53,11 @@ from torchbft.pytorch.round.local_round import LocalRound
 from torchbft.pytorch.round.start_state import materialize_, offered_state
 from torchbft.pytorch.sharding.job_checks import check_job, data_share, unwrap
 from torchbft.pytorch.sharding.ranks import Ranks
+from torchbft.pytorch.sharding.state_shard import StateShard
 from torchbft.runfile.weaknesses import known_weaknesses
 from torchbft.tensors.layout import StateLayout
 from torchbft.tensors.state import AgreedState
+from torchbft.tensors.state_file import START_FILE
 
 WAIT_SECONDS = 10.0
 """A longer wait for the other members is logged, so that the loop does not seem to hang."""
@@ -227,7 +229,10 @@ class Swarm:
         has_weights = not ranks.any([not has_weights])[0]
         check_job(model, ranks, has_values=has_weights and not run.task.weights)
         directory = folder if folder and folder.is_dir() else None
-        return offered_state(self.model, run, ranks, directory, has_weights=has_weights)
+        state = offered_state(self.model, run, ranks, directory, has_weights=has_weights)
+        if isinstance(state, StateShard) and directory and not (directory / START_FILE).exists():
+            self._notices.once("fetching the pinned weights; a member that has them must be online")
+        return state
 
     @property
     def state(self) -> AgreedState:
@@ -482,7 +487,8 @@ class Swarm:
                 self._hooks.remove_from_model()
             else:
                 self._hooks.remove()
-            self._cycle.leave()
+            with closing(self._ranks):
+                self._cycle.leave()
 
     def __enter__(self) -> Swarm:
         return self
@@ -707,6 +713,7 @@ def join(
         return node
 
     with ExitStack() as on_failure:
+        on_failure.callback(ranks.close)
         if link is not None:
             on_failure.callback(link.leave)
         with ranks.together():

@@ -13,6 +13,7 @@ from torch import Tensor
 from torchbft.primitives.errors import ConfigError, DecodeError, MisuseError
 from torchbft.primitives.filemap import map_file
 from torchbft.primitives.runspec import RunSpec, Task
+from torchbft.pytorch.round.start_state import describe_architecture
 from torchbft.runfile.runnable import check_payload_size, start_checksum
 from torchbft.tensors import aggregation, tensor_file
 from torchbft.tensors.compression import get_codec
@@ -58,7 +59,8 @@ def pin_weights(
         hint = f"name a safetensors file or a transformers model directory, or {_SAVE}"
         raise ConfigError(str(reason), where=str(path), hint=hint, code="bad-weights") from None
     check_payload_size(run, get_codec(run.aggregation.codec).payload_bytes(state.layout))
-    task = Task(start_root=state.root().hex(), weights=path.resolve().name[:200] or "weights")
+    name, architecture = path.resolve().name[:200] or "weights", describe_architecture(layout)
+    task = Task(start_root=state.root().hex(), weights=name, architecture=architecture)
     run = msgspec.structs.replace(run, task=task)
     task = msgspec.structs.replace(task, start_checksum=start_checksum(run))
     return msgspec.structs.replace(run, task=task), state

@@ -20,8 +20,8 @@ MIN_ANCHORS_PER_TIMEOUT = 4
 
 def check_weights(run: RunSpec) -> None:
     """Raise ConfigError unless a run with ``task.weights`` has their root, and no task."""
-    if run.task.digest or not run.task.start_root:
-        what = "task.weights needs task.start_root, and excludes task.digest"
+    if run.task.digest or not (run.task.start_root and run.task.architecture):
+        what = "task.weights needs task.start_root and task.architecture, and excludes task.digest"
         raise _invalid(what, "create the run with torchbft init --weights", code="bad-weights")
 
 

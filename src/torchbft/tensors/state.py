@@ -527,6 +527,15 @@ def _from_content(
     return replace(state, initial_values={**initial_values, **stored, **content.frozen})
 
 
+def is_start_state(state: AgreedState, rule: Rule) -> bool:
+    """Return whether a state of version 2 or later holds its initial values, and nothing else."""
+    zeros_D = lazy_zeros(state.layout.parameter_count)
+    values = state.parameters_D, state.float_buffers_B, state.int_buffers_I
+    clean = AgreedState(state.layout, *values, zeros_D, dict.fromkeys(rule.init(0), zeros_D))
+    vars(clean)["_value_digests"] = state.layout.initial_digest
+    return clean.root() == state.root()
+
+
 def frozen_names(tensors: Mapping[str, Tensor]) -> set[str]:
     """Return the names of the parameters that do not require a gradient."""
     return {n for n, t in tensors.items() if isinstance(t, nn.Parameter) and not t.requires_grad}

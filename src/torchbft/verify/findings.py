@@ -324,8 +324,7 @@ class Findings:
     problems: list[Problem] = field(default_factory=list)
     not_replayed: list[int] = field(default_factory=list)
     pruned: list[int] = field(default_factory=list)
-    aggregated: dict[int, tuple[str, ...]] = field(default_factory=dict)
-    """The members whose updates each round aggregated, if it was not void."""
+    rounds: dict[int, VerifiedRound] = field(default_factory=dict)
     models: dict[int, str] = field(default_factory=dict)
     """A file with the signed state after each number of rounds, where one is stored."""
     _per_file: Counter[str] = field(default_factory=Counter)

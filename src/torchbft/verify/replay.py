@@ -505,7 +505,7 @@ class LedgerReplay:
     _largest: int = field(init=False, default=0)
 
     def __post_init__(self) -> None:
-        self.application = create_application(self.run)
+        self.application, self.findings.rounds = create_application(self.run), self.rounds
         self.features = [create(self.findings) for create in parts("verifier", self.run)]
 
     def voting_keys(self, name: str) -> tuple[bytes, ...]:

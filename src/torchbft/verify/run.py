@@ -165,7 +165,6 @@ def _verify(run_dir: Path, *, with_models: bool) -> Verdict:
     ]
     gossip_faults = check_gossip(run, folders, findings) if run.is_gossip else []
     state = replay.application.state
-    findings.aggregated = {n: each.accepted for n, each in replay.rounds.items() if not each.void}
     summaries: dict[str, Any] = {
         key: summary for log in replay.features for key, summary in log.summaries(state).items()
     }

@@ -1,5 +1,7 @@
 """``init --weights`` pins the root that the members' own model has with those weights."""
 
+import dataclasses
+from contextlib import nullcontext
 from pathlib import Path
 
 import pytest
@@ -11,10 +13,13 @@ from torch import nn
 from checks import raises
 from torchbft import join, save_weights
 from torchbft.net.ports import free_ports
-from torchbft.primitives.errors import ConfigError
+from torchbft.node.model_store import ModelStore
+from torchbft.primitives.errors import ConfigError, HaltError
 from torchbft.primitives.runspec import load_run
 from torchbft.pytorch.round.start_state import initial_state
 from torchbft.runfile.runnable import check_runnable
+from torchbft.storage.payloads import PayloadStore
+from torchbft.tensors.pipeline import UpdatePipeline
 
 
 def build(seed=0):
@@ -85,6 +90,32 @@ def test_the_pin_outlasts_a_new_seed_but_not_other_local_tensors(init):
     check_runnable(replace(run, seed="11" * 32))
     with raises(ConfigError, "stale-start-root"):
         check_runnable(replace(run, training=replace(run.training, local=("3",))))
+
+
+def test_another_model_is_rejected_before_anything_is_fetched(init):
+    save_weights(build(), "new/w.safetensors")
+    init("--weights", "new/w.safetensors")
+    Path("peers/a/weights.safetensors").unlink()
+    model = nn.Linear(2, 1)
+    with raises(ConfigError, "model-mismatch") as caught:
+        join("run.toml", model, torch.optim.SGD(model.parameters()), private=True)
+    caught.match("3 float32 values in 2 tensors")
+    assert not Path("peers/a/node.log").exists()
+
+
+@pytest.mark.parametrize("extra", ["outer_momentum_D", "parameters_D", "cursor", ""])
+def test_a_fetched_start_state_must_hold_only_its_weights(init, extra, tmp_path):
+    save_weights(build(), "w.safetensors")
+    init("--weights", "w.safetensors")
+    run = load_run(Path("run.toml"))
+    state = initial_state(build(), run)
+    state = dataclasses.replace(state, **({extra: getattr(state, extra) + 1} if extra else {}))
+    run = replace(run, task=replace(run.task, start_root=state.root().hex()))
+    store = ModelStore(run, UpdatePipeline.from_run(run), tmp_path, PayloadStore(tmp_path / "p"))
+    store.expect(state.layout)
+    with raises(HaltError, "initial-weights-mismatch") if extra else nullcontext():
+        store.adopt(state)
+    assert store.ready == (not extra)
 
 
 @pytest.mark.integration

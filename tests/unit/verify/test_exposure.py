@@ -3,13 +3,13 @@
 import pytest
 
 from torchbft.verify.features.audit import AuditLog
-from torchbft.verify.findings import Findings, VerifiedAudit
+from torchbft.verify.findings import Findings, VerifiedAudit, VerifiedRound
 
-AGGREGATED = {n: ("a", "b") for n in (0, 1, 2, 3, 5, 6, 8)} | {7: ("b",)}
+ROUNDS = {n: VerifiedRound(n, n == 4, "", ("b",) if n == 7 else ("a", "b"), ()) for n in range(9)}
 
 
 def exposure(outcomes, models):
-    log = AuditLog(Findings(aggregated=AGGREGATED, models=models))
+    log = AuditLog(Findings(rounds=ROUNDS, models=models))
     log.closed += [VerifiedAudit(n, "a", "b", outcome, "", (), ()) for n, outcome in outcomes]
     log.closed.append(VerifiedAudit(3, "b", "a", "passed", "", (), ()))
     return log._exposure("a")

@@ -99,6 +99,8 @@ class StateSyncProtocol:
         has_honest: Callable[[Set[str]], bool] = lambda names: False,
     ) -> None:
         self._model, self._store, self._has_honest = model, store, has_honest
+        self.oversized: set[PeerId] = set()
+        """The members that have offered a state too large for this peer's model."""
         self._request: _Request | None = None
         self._recent: list[_Request] = []
         """The latest requests, oldest first."""
@@ -165,7 +167,10 @@ class StateSyncProtocol:
 
     def _on_offer(self, sender: PeerId, offered: StateOffered) -> StateOffered | None:
         active, wanted = self._request, (offered.round, offered.root)
-        if active is None or offered.length > self._max_state_bytes():
+        if active is None:
+            return None
+        if offered.length > self._max_state_bytes():
+            self.oversized.add(sender)
             return None
         request = next((r for r in (active, *self._recent) if (r.round, r.root) == wanted), None)
         if request is None or sender not in request.holders:

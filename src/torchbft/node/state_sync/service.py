@@ -83,7 +83,11 @@ class StateSyncService:
     def on_message(self, sender: PeerId, message: bytes) -> None:
         """Handle a member's request or offer, without its first byte."""
         if not is_request(message):
+            was_oversized = sender in self._protocol.oversized
             offer = self._protocol.on_message(sender, message)
+            if sender in self._protocol.oversized and not was_oversized:
+                text = f"{sender} offers a state that is too large for this member's model"
+                self._node.notice(f"{text}; check that both build the same one", logging.WARNING)
             if isinstance(offer, StateOffered):
                 self._fetch(sender, offer)
             return

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import os
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import closing, contextmanager, suppress
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
@@ -13,18 +13,19 @@ import torch
 import torch.distributed as dist
 from torch import Tensor, nn
 
-from torchbft.primitives.errors import ConfigError, MisuseError
+from torchbft.primitives.errors import ConfigError, DecodeError, MisuseError, StorageError
 from torchbft.primitives.runspec import LATEST_VERSION, RunSpec
 from torchbft.pytorch.round.local_tensors import check_local_patterns
 from torchbft.pytorch.sharding.job_checks import check_job, is_sharded, unwrap
 from torchbft.pytorch.sharding.ranks import Ranks
 from torchbft.pytorch.sharding.state_shard import StateShard
 from torchbft.pytorch.sharding.whole import WholeTensor, assemble, shards_of
+from torchbft.storage.peer_keys import WEIGHTS_FILE
 from torchbft.tensors.aggregation import Rule
 from torchbft.tensors.dtensors import is_dtensor
-from torchbft.tensors.layout import StateLayout, local_tensors, named_tensors
+from torchbft.tensors.layout import StateLayout, first_difference, local_tensors, named_tensors
 from torchbft.tensors.pipeline import UpdatePipeline
-from torchbft.tensors.state import AgreedState, frozen_names, snapshot
+from torchbft.tensors.state import AgreedState, frozen_names, is_start_state, snapshot
 from torchbft.tensors.state_file import NO_DIGEST, StateHeader
 
 
@@ -59,31 +60,34 @@ def offered_state(
 ) -> AgreedState:
     """Return the model's initial state on rank 0, and elsewhere only its layout. Collective.
 
-    Rank 0 also gets only the layout if the model has no weights, or not those that the run pins.
-    Its node then fetches them.
+    Rank 0 also gets only the layout if neither the model nor the member's directory has the weights
+    that the run pins. Its node then fetches them.
 
     Raises:
-        ConfigError: The run cannot take a sharded model, or cannot supply the weights.
+        ConfigError: The run cannot take a sharded model, pins another, or cannot supply weights.
     """
     check_local_patterns(model, run)
     layout = StateLayout.from_module(model, run.training.local_patterns, version=run.version)
     layout, state = replace(layout, format_version=run.version), None
-    if has_weights and not is_sharded(model):
+    rule = UpdatePipeline.from_run(run).rule
+    if run.task.weights:
+        state = ranks.lead(lambda: _stored_weights(layout, run, rule, directory))
+    if ranks.broadcast(state is not None):
+        has_weights = True
+    elif has_weights and not is_sharded(model):
         state = ranks.lead(lambda: initial_state(model, run, directory))
     elif run.version == 1:
         what = "a run file of version 1 needs each member's whole model, with its weights"
         hint = "create a new run with torchbft init"
         raise ConfigError(what, where="join", hint=hint, code="needs-version-2")
     elif has_weights:
-        state = _gather(model, layout, UpdatePipeline.from_run(run).rule, ranks, directory)
+        state = _gather(model, layout, rule, ranks, directory)
     if has_weights and run.task.weights:
-        is_pinned = ranks.lead(
-            lambda: state is not None and state.root().hex() == run.task.start_root
-        )
-        has_weights = bool(ranks.broadcast(is_pinned))
+        root = ranks.lead(lambda: state.root().hex() if state else "")
+        has_weights = ranks.broadcast(root == run.task.start_root)
     if not has_weights and run.is_gossip:
         what = "the model does not have the pinned weights, and gossip cannot fetch them"
-        hint = "load them into the model before join"
+        hint = f"copy {WEIGHTS_FILE} from the founder's directory into this member's"
         raise ConfigError(what, where="join", hint=hint, code="gossip-unsupported")
     if has_weights and state is not None:
         return state
@@ -91,6 +95,37 @@ def offered_state(
         layout = replace(layout, initial_digests=(NO_DIGEST,) * len(layout.tensors))
         layout = layout.select(layout.specs.keys() - frozen_names(layout.tensors_of(model)))
     return StateShard(StateHeader(layout))
+
+
+def describe_architecture(layout: StateLayout) -> str:
+    """Return a run file's ``task.architecture`` for a model."""
+    specs = layout.all_tensors
+    dtypes = "+".join(sorted({spec.dtype for spec in specs if spec.kind == "parameter"}))
+    size, digest = sum(spec.size for spec in specs), layout.architecture.digest().hex()[:16]
+    return f"{size:,} {dtypes} values in {len(specs)} tensors, {digest}"
+
+
+def _stored_weights(
+    layout: StateLayout, run: RunSpec, rule: Rule, directory: Path | None
+) -> AgreedState | None:
+    """Check the model against the pin, and return the pinned state if the directory has it."""
+    state = None
+    if directory is not None and (directory / WEIGHTS_FILE).exists():
+        with suppress(DecodeError, StorageError):  # it is then fetched
+            state = AgreedState.load(directory / WEIGHTS_FILE, trusted=True)
+    if state and not (state.root().hex() == run.task.start_root and is_start_state(state, rule)):
+        state = None
+    if (own := describe_architecture(layout)) != run.task.architecture:
+        detail = f"it has {own}, but the pinned one {run.task.architecture}"
+        raise ConfigError(
+            "the model is not the one whose weights the run pins: "
+            + (first_difference(state.layout, layout) if state else detail),
+            where="join",
+            hint="build it with the founder's configuration and dtype. To pin another, create a new"
+            " run with torchbft init --weights and --weights-dtype",
+            code="model-mismatch",
+        )
+    return state
 
 
 @standard_tensor_defaults()
@@ -113,13 +148,15 @@ def save_weights(
         >>> import torch, torchbft
         >>> torchbft.save_weights(torch.nn.Linear(4, 2), "start.safetensors")
     """
-    ranks = Ranks(process_group)
-    check_job(model, ranks, has_values=True)
-    model, target = unwrap(model), Path(path)
-    layout = StateLayout.from_module(model, version=LATEST_VERSION)
-    layout = replace(layout, format_version=LATEST_VERSION)
-    state = _gather(model, layout, None, ranks, target.resolve().parent)
-    ranks.lead(lambda: state.save(target) if state else None)
+    with closing(Ranks(process_group)) as ranks:
+        check_job(model, ranks, has_values=True)
+        model, directory = unwrap(model), Path(path).resolve().parent
+        layout = StateLayout.from_module(model, version=LATEST_VERSION)
+        ranks.lead(lambda: directory.mkdir(parents=True, exist_ok=True))
+        state = _gather(
+            model, replace(layout, format_version=LATEST_VERSION), None, ranks, directory
+        )
+        ranks.lead(lambda: state.save(path) if state else None)
 
 
 def _gather(

@@ -75,8 +75,8 @@ def _check_shards(sharded: Mapping[str, Any], ranks: Ranks) -> None:
     if mesh_size > ranks.size:
         raise ConfigError(
             f"the model is sharded across {mesh_size} processes, but the member has {ranks.size}",
-            where="join",
-            hint="call join on every rank with process_group=torch.distributed.group.WORLD",
+            where="process_group",
+            hint="make this call on every rank, with process_group=torch.distributed.group.WORLD",
             code="sharded-tensor",
         )
     if mesh_size < ranks.size:

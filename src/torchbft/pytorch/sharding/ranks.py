@@ -6,6 +6,7 @@ waits for the node never counts against the timeout of the user's process group.
 
 from __future__ import annotations
 
+import logging
 import threading
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
@@ -16,9 +17,11 @@ import msgspec
 import torch
 import torch.distributed as dist
 from torch import Tensor
+from torch.distributed.distributed_c10d import _get_process_group_store
 
 from torchbft.primitives import errors
 from torchbft.primitives.errors import HaltError, TorchbftError
+from torchbft.primitives.timers import warn_if_slow
 from torchbft.pytorch.sharding.box import Box, Split
 from torchbft.tensors.dtensors import is_dtensor
 from torchbft.tensors.state_root import tensor_view
@@ -27,11 +30,15 @@ HEARTBEAT_SECONDS, SILENCE_SECONDS = 2.0, 600.0
 """How often a leading rank 0 shows that it is alive, and when the others take it for lost."""
 SKEW_SECONDS = 86_400.0
 """How long a rank waits for one that is still busy with the user's code."""
+NOTICE_SECONDS = 10.0
+"""A longer wait for the other ranks to join is logged."""
 
 Request = tuple[int, int, int, int]
 """What rank 0 asks of another rank. The first number is above 0."""
 _DONE, _HEARTBEAT = (0, 0, 0, 0), (-1, 0, 0, 0)
 _T = TypeVar("_T")
+
+_log = logging.getLogger(__name__)
 
 
 class Ranks:
@@ -53,12 +60,11 @@ class Ranks:
         self._lock = threading.Lock()
         self._group: Any = None
         if group is not None and self.size > 1:
-            self._group = dist.new_group(
-                dist.get_process_group_ranks(group),
-                timedelta(seconds=SKEW_SECONDS),
-                "gloo",
-                use_local_synchronization=self.size < dist.get_world_size(),
-            )
+            self._group = _connect(group)
+
+    def close(self) -> None:
+        """Close the connections, which ends any wait for this rank. Not collective."""
+        self._group = None
 
     @property
     def is_first(self) -> bool:
@@ -69,7 +75,7 @@ class Ranks:
         """Combine a CPU tensor of integers across the ranks, in place."""
         if self.size > 1 and values.numel():
             with _detecting_loss():
-                dist.all_reduce(values, getattr(dist.ReduceOp, operation), self._group)
+                self._group.allreduce([values], getattr(dist.ReduceOp, operation)).wait()
 
     def any(self, flags: Sequence[bool]) -> list[bool]:
         """Return whether each flag is set on some rank."""
@@ -84,13 +90,12 @@ class Ranks:
         if self.size == 1:
             return memoryview(data)
         length = torch.tensor([len(data)], device="cpu")
-        source = dist.get_global_rank(self._group, 0)
         with _detecting_loss():
-            dist.broadcast(length, source, self._group)
+            self._group.broadcast(length, 0).wait()
             if not length:
                 return memoryview(b"")
             buffer = bytearray(data) if self.is_first else bytearray(int(length))
-            dist.broadcast(torch.frombuffer(buffer, dtype=torch.uint8), source, self._group)
+            self._group.broadcast(torch.frombuffer(buffer, dtype=torch.uint8), 0).wait()
         return memoryview(buffer)
 
     def broadcast(self, value: _T) -> _T:
@@ -224,6 +229,27 @@ class Ranks:
         finally:
             is_over.set()
             thread.join()
+
+
+def _connect(group: dist.ProcessGroup) -> Any:
+    """``new_group`` would have to be called by the ranks outside ``group`` too."""
+    store: Any = _get_process_group_store(group)
+    rank, size = group.rank(), group.size()
+    attempt = store.add(f"torchbft/attempts/{rank}", 1)
+    own = dist.PrefixStore(f"torchbft/{attempt}", store)  # type: ignore[attr-defined]
+    own.set(f"ready/{rank}", "")
+    hint = "call join or save_weights on every rank of the process group"
+    try:
+        with warn_if_slow(
+            NOTICE_SECONDS,
+            lambda: _log.warning("rank %d is waiting for the others; %s", rank, hint),
+        ):
+            own.wait([f"ready/{other}" for other in range(size)], store.timeout)
+    except RuntimeError as error:
+        what = "some rank did not arrive within the process group's timeout"
+        raise HaltError(what, where="process_group", hint=hint, code="rank-lost") from error
+    with _detecting_loss():
+        return dist.ProcessGroupGloo(own, rank, size, timedelta(seconds=SKEW_SECONDS))
 
 
 def _sharding(tensor: Any) -> object:

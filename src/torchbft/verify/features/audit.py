@@ -77,7 +77,8 @@ class AuditLog(FeatureLog):
         own, models = [one for one in self.closed if one.member == member], self.findings.models
         passed = {one.round for one in own if one.outcome in _PASSES}
         passed -= {one.round for one in own if one.outcome in _FAILURES}  # by an accomplice
-        counted = (n for n, members in self.findings.aggregated.items() if member in members)
+        decided = self.findings.rounds.values()
+        counted = (each.round for each in decided if member in each.accepted and not each.void)
         rounds = tuple(sorted(set(counted) - passed))
         clean = max((count for count in models if rounds and count <= rounds[0]), default=None)
         return Exposure(member, rounds, clean or 0, "" if clean is None else models[clean])

@@ -2,7 +2,9 @@
 
 import copy
 import os
+import sys
 import time
+from datetime import timedelta
 
 import pytest
 import torch
@@ -24,6 +26,7 @@ from rank_processes import run_ranks
 from torchbft.primitives.errors import ConfigError, HaltError, MisuseError
 from torchbft.primitives.runspec import Task
 from torchbft.pytorch.round.local_round import initial_state
+from torchbft.pytorch.round.start_state import describe_architecture
 from torchbft.pytorch.session import Swarm
 from torchbft.pytorch.sharding import box, ranks, whole
 from torchbft.pytorch.sharding.job_checks import data_share
@@ -159,11 +162,16 @@ CASES = {
     "float32, private": (run_of("float32", "private"), {"void": {1, 2}}),
     "momentum": (run_of(contribution="momentum", inner_steps=1), {}),
 }
+KINDS = {
+    **{"fsdp": slice(None), "ddp": slice(4, 6), "columns": slice(3, 5), "tp": slice(1, 3)},
+    **{"fsdp3": slice(1, 2), "hsdp": slice(1, 2), "2d": slice(1, 3)},
+}
+"""The cases of each kind of job. Many ranks are slow on few cores."""
 
 
-@pytest.mark.parametrize("kind", [kind for kind in RANKS if kind != "plain"])
+@pytest.mark.parametrize("kind", KINDS)
 def test_a_job_sends_the_bytes_of_one_process(kind, tmp_path):
-    cases = CASES if kind in ("fsdp3", "2d") else dict([*CASES.items()][1:3])
+    cases = dict([*CASES.items()][KINDS[kind]])
 
     def results(kind):
         found = {}
@@ -291,7 +299,8 @@ def test_the_first_forward_pass_of_a_step_loop_sees_the_agreed_weights():
 @pytest.mark.parametrize("kind", ["plain", "fsdp3", "2d"])
 def test_a_model_on_the_meta_device_receives_the_pinned_weights(kind):
     start = initial_state(build(), run_of())
-    run = replace(run_of(), task=Task(start_root=start.root().hex(), weights="net"))
+    pin = {"weights": "net", "architecture": describe_architecture(start.layout)}
+    run = replace(run_of(), task=Task(start_root=start.root().hex(), **pin))
 
     def received(_):
         with torch.device("meta"):
@@ -386,6 +395,33 @@ def test_the_others_exit_if_a_rank_dies_while_they_wait(victim, monkeypatch):
         return "exited"
 
     assert run_ranks(3, survive) == [None if rank == victim else "exited" for rank in range(3)]
+
+
+def test_a_member_of_some_ranks_leaves_nothing_behind():
+    def use(rank):
+        group, run, threads = dist.new_group([1, 2]), run_of(rounds=1), []
+        for _ in range(3 if rank else 0):
+            model = build()
+            link = SoloNode(run) if rank == 1 else None
+            optimizer = torch.optim.SGD(model.parameters())
+            torchbft.join(run, model, optimizer, process_group=group, link=link).leave()
+            threads.append(len(os.listdir("/proc/self/task")) if sys.platform == "linux" else 0)
+        dist.barrier(dist.new_group([0, 1, 2]))
+        return len(set(threads))
+
+    assert run_ranks(3, use) == [0, 1, 1]
+
+
+def test_a_call_on_one_rank_alone_ends_with_a_hint(tmp_path):
+    def save(rank):
+        if rank == 0:
+            dist.distributed_c10d._get_default_store().set_timeout(timedelta(seconds=0.2))
+            with raises(HaltError, "rank-lost") as caught:
+                torchbft.save_weights(build(), tmp_path / "weights", dist.group.WORLD)
+            return caught.value.hint
+        return None
+
+    assert "every rank" in run_ranks(2, save)[0]
 
 
 def stages_with_other_names(rank):
