@@ -183,21 +183,27 @@ def model_cost(model: str, steps: int, rounds: int) -> dict[str, Any]:
         plain = trainer(LocalRound, lambda step: step)
         committed = trainer(audited.local_round, audited.recording)
 
+        def replay(claim: Any) -> None:
+            opened = run_to_end(
+                member.audits.run_task(AuditTask(0, Duty.OPEN_CARRY, claim), folder)
+            )
+            task = AuditTask(0, Duty.REPLAY, claim, opened.opening_root)
+            if run_to_end(auditor.run_task(task, folder)).is_failure:
+                raise SystemExit("an honest round did not match, so its replay cannot be timed")
+
         def dispute(claim: Any) -> None:
             task = AuditTask(0, Duty.LOCATE, claim, member.present(claim).full_opening)
             run_to_end(auditor.run_task(task, folder))
 
         def measure(number: int) -> None:
             assignment = trial_subject(run, member.state, number, steps).claim.assignment
-            start = RoundStart(
-                number, [i for p in assignment for i in sample_indices(p)], member.state
-            )
+            positions = [index for part in assignment for index in sample_indices(part)]
+            start = RoundStart(number, positions, member.state, last_accepted=number - 1)
             claim = member.train()
-            replay = auditor.run_task(AuditTask(0, Duty.REPLAY, claim), folder)
             works = [
                 ("plain", lambda: plain(start)),
                 ("committed", lambda: committed(start)),
-                ("replay", lambda: run_to_end(replay)),
+                ("replay", lambda: replay(claim)),
             ]
             for name, work in works[number % 3 :] + works[: number % 3]:  # the order has an effect
                 times[name].append(cpu_seconds(work))
