@@ -29,7 +29,7 @@ try:
 except ImportError as error:
     raise missing_extra("huggingface", error) from error
 
-_FSDP2_HINT = (
+SHARDED_HINT = (
     'use FSDP2: fsdp=True with fsdp_config={"version": 2}, or fsdp_version: 2 in the Accelerate'
     " config"
 )
@@ -227,9 +227,9 @@ def _check_settings(trainer: Trainer, checkpoint: object) -> None:
     reject_conflicts(
         [
             (checkpoint, "resume_from_checkpoint", RESUME_HINT),
-            (is_fsdp1, "FSDP1", _FSDP2_HINT),
-            (trainer.is_fsdp_xla_enabled, "FSDP on XLA", _FSDP2_HINT),
-            (args.deepspeed or trainer.is_deepspeed_enabled, "DeepSpeed", _FSDP2_HINT),
+            (is_fsdp1, "FSDP1", SHARDED_HINT),
+            (trainer.is_fsdp_xla_enabled, "FSDP on XLA", SHARDED_HINT),
+            (args.deepspeed or trainer.is_deepspeed_enabled, "DeepSpeed", SHARDED_HINT),
             (
                 args.load_best_model_at_end,
                 "load_best_model_at_end",

@@ -21,6 +21,8 @@ try:
 except ImportError as error:
     raise missing_extra("lightning", error) from error
 
+SHARDED_HINT = "use DDP, or FSDP2: ModelParallelStrategy, with fully_shard in configure_model"
+
 _UNSET_EPOCHS = (-1, 1000)
 """What Lightning sets ``max_epochs`` to when the user did not."""
 
@@ -204,7 +206,7 @@ def _check_settings(trainer: Trainer) -> None:
             (
                 is_deepspeed or not isinstance(strategy, supported),
                 type(strategy).__name__,
-                "use DDP, or FSDP2: ModelParallelStrategy, with fully_shard in configure_model",
+                SHARDED_HINT,
             ),
             (
                 trainer.fast_dev_run,
