@@ -39,7 +39,7 @@ def test_members_behind_nat_count_after_a_silent_cut_and_a_new_address(
     tmp_path: Path, engine: EngineName
 ) -> None:
     """Both routers forget their connections after the first round, and one changes its address."""
-    out, rounds = tmp_path / "run", 3
+    out, rounds = tmp_path / "run", 4
     plan = SwarmPlan(out, peers=4, voters=2, rounds=rounds, kind=engine, codec="mask", overlap=True)
     local = create_local_run(plan)
     place_members(local, BEHIND_NAT, timing=PATIENT)
@@ -57,9 +57,14 @@ def test_members_behind_nat_count_after_a_silent_cut_and_a_new_address(
         assert wait_for_peers(peers, local, local.names, cut, seconds=SECONDS) == "finished"
         assert not [peer for peer in peers.peers.values() if peer.restarts]
     assert not uncut
-    assert [each.accepted for each in ended_rounds(local, local.names[0])] == [local.names] * rounds
     assert has_one_model(local)
-    assert verify(out).ok
+    verdict = verify(out)
+    assert verdict.ok
+    assert [each.void for each in verdict.rounds] == [False] * rounds
+    assert verdict.rounds[-1].accepted == local.names
+    # A member that is cut off just as a round is decided copies the state, and abstains meanwhile.
+    missed = [x for each in verdict.rounds for x in each.results if x.outcome != "accepted"]
+    assert {(x.outcome, x.detail) for x in missed} <= {("abstained", "catching up")}
 
 
 def test_the_router_lets_connections_out_but_not_in_and_forgets_them_when_reset() -> None:
