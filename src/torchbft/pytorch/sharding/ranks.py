@@ -9,7 +9,7 @@ from __future__ import annotations
 import logging
 import threading
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from datetime import timedelta
 from typing import Any, Literal, TypeVar
 
@@ -58,13 +58,17 @@ class Ranks:
         self.rank, self.size = (0, 1) if group is None else (group.rank(), group.size())
         self._splits: dict[object, Split] = {}
         self._lock = threading.Lock()
-        self._group: Any = None
-        if group is not None and self.size > 1:
-            self._group = _connect(group)
+        self._connection = _connect(group) if group is not None and self.size > 1 else None
 
     def close(self) -> None:
         """Close the connections, which ends any wait for this rank. Not collective."""
-        self._group = None
+        self._connection = None
+
+    @property
+    def _group(self) -> Any:
+        if self._connection is None:
+            raise HaltError("this rank has left the run", where="process_group", code="rank-lost")
+        return self._connection
 
     @property
     def is_first(self) -> bool:
@@ -235,21 +239,24 @@ def _connect(group: dist.ProcessGroup) -> Any:
     """``new_group`` would have to be called by the ranks outside ``group`` too."""
     store: Any = _get_process_group_store(group)
     rank, size = group.rank(), group.size()
-    attempt = store.add(f"torchbft/attempts/{rank}", 1)
+    attempt, place = divmod(store.add("torchbft/arrivals", 1) - 1, size)
     own = dist.PrefixStore(f"torchbft/{attempt}", store)  # type: ignore[attr-defined]
-    own.set(f"ready/{rank}", "")
+    if place == size - 1:
+        own.set("complete", "")
     hint = "call join or save_weights on every rank of the process group"
+    notice = f"rank {rank} is waiting for the others; {hint}"
     try:
-        with warn_if_slow(
-            NOTICE_SECONDS,
-            lambda: _log.warning("rank %d is waiting for the others; %s", rank, hint),
-        ):
-            own.wait([f"ready/{other}" for other in range(size)], store.timeout)
+        with warn_if_slow(NOTICE_SECONDS, lambda: _log.warning("%s", notice)):
+            own.wait(["complete"], store.timeout)
     except RuntimeError as error:
+        with suppress(RuntimeError):  # so that the ranks can try again
+            store.add("torchbft/arrivals", -1)
         what = "some rank did not arrive within the process group's timeout"
         raise HaltError(what, where="process_group", hint=hint, code="rank-lost") from error
     with _detecting_loss():
-        return dist.ProcessGroupGloo(own, rank, size, timedelta(seconds=SKEW_SECONDS))
+        connection: Any = dist.ProcessGroupGloo(own, rank, size, store.timeout)
+    connection._set_default_timeout(timedelta(seconds=SKEW_SECONDS))
+    return connection
 
 
 def _sharding(tensor: Any) -> object:

@@ -412,16 +412,37 @@ def test_a_member_of_some_ranks_leaves_nothing_behind():
     assert run_ranks(3, use) == [0, 1, 1]
 
 
-def test_a_call_on_one_rank_alone_ends_with_a_hint(tmp_path):
+def test_a_call_on_one_rank_alone_ends_with_a_hint_and_can_be_repeated(tmp_path):
     def save(rank):
+        store = dist.distributed_c10d._get_process_group_store(dist.group.WORLD)
         if rank == 0:
-            dist.distributed_c10d._get_default_store().set_timeout(timedelta(seconds=0.2))
+            patience = store.timeout
+            store.set_timeout(timedelta(seconds=0.2))
             with raises(HaltError, "rank-lost") as caught:
                 torchbft.save_weights(build(), tmp_path / "weights", dist.group.WORLD)
-            return caught.value.hint
-        return None
+            assert "every rank" in caught.value.hint
+            store.set_timeout(patience)
+        dist.barrier()
+        torchbft.save_weights(build(), tmp_path / "weights", dist.group.WORLD)
 
-    assert "every rank" in run_ranks(2, save)[0]
+    run_ranks(2, save)
+    assert (tmp_path / "weights").exists()
+
+
+def test_a_rank_may_be_late_for_longer_than_the_store_waits():
+    def meet(rank):
+        store = dist.distributed_c10d._get_process_group_store(dist.group.WORLD)
+        dist.barrier()
+        store.set_timeout(timedelta(seconds=2))
+        job = ranks.Ranks(dist.group.WORLD)
+        time.sleep(2.5 * rank)
+        found = job.any([rank == 1])
+        job.close()
+        with raises(HaltError, "rank-lost"):
+            job.any([True])
+        return found
+
+    assert run_ranks(2, meet) == [[True], [True]]
 
 
 def stages_with_other_names(rank):
