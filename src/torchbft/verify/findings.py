@@ -127,30 +127,36 @@ class VerifiedAudit:
 
 @dataclass(frozen=True, slots=True)
 class Exposure:
-    """What a member that failed an audit may have changed.
+    """What a member that failed an audit, or does not answer one, may have changed.
+
+    Rounds have the ledger's numbers, which start at 0 and count void rounds.
 
     Attributes:
         member: Its name.
         rounds: The rounds that aggregated an update of it which passed no audit.
-        clean_rounds: The number of rounds before the last stored model that precedes all of those.
-        clean_model: That model's file, or empty if no directory has one, or models were not read.
+        audited_round: The first round whose audit it failed or does not answer.
+        is_refuted: Replays contradict that round. Otherwise the member was only silent.
+        clean_model: The last stored model that precedes all of ``rounds``. Empty if no directory
+            has one, or if models were not read.
     """
 
     member: str
     rounds: tuple[int, ...]
-    clean_rounds: int = 0
+    audited_round: int
+    is_refuted: bool
     clean_model: str = ""
 
     def describe(self) -> str:
         """Return the exposure as one line."""
+        verb = "failed" if self.is_refuted else "did not answer"
+        text = f"{self.member} {verb} the audit of ledger round {self.audited_round}."
         if not self.rounds:
-            return f"{self.member} failed an audit, but none of its unaudited updates counted"
+            return f"{text} Every update of it that counted has passed an audit"
         runs = [[number for _, number in run] for _, run in groupby(enumerate(self.rounds), _gap)]
         listed = ", ".join(f"{run[0]}-{run[-1]}" if run[1:] else str(run[0]) for run in runs)
-        text = (
-            f"{self.member} failed an audit. Its updates counted without passing one in"
-            f" round{'s' if self.rounds[1:] else ''} {listed} (numbered from 0)"
-        )
+        text += f" Rounds that aggregated an update of it which passed no audit: {listed}"
+        if self.rounds[0]:
+            text += f". Any checkpoint up to round-{self.rounds[0]} precedes them"
         model = f". The last stored model before them is {self.clean_model}"
         return text + (model if self.clean_model else "")
 
@@ -165,7 +171,7 @@ class VerifiedAudits:
 
     Attributes:
         voting_keys: Every key of each convicted member, in hex.
-        exposures: One for each member that failed an audit.
+        exposures: One for each member that failed an audit, or does not answer one.
     """
 
     summary: AuditSummary

@@ -12,13 +12,13 @@ def exposure(outcomes, models):
     log = AuditLog(Findings(rounds=ROUNDS, models=models))
     log.closed += [VerifiedAudit(n, "a", "b", outcome, "", (), ()) for n, outcome in outcomes]
     log.closed.append(VerifiedAudit(3, "b", "a", "passed", "", (), ()))
-    return log._exposure("a")
+    return log._exposure("a", 8, is_refuted=True)
 
 
 def test_only_a_passed_audit_of_that_member_clears_a_round():
     outcomes = [(0, "passed"), (1, "cleared"), (2, "expired"), (5, "passed"), (5, "failed")]
     found = exposure([*outcomes, (6, "dropped")], {0: "start", 2: "two", 3: "three"})
-    assert (found.rounds, found.clean_rounds, found.clean_model) == ((2, 3, 5, 6, 8), 2, "two")
+    assert (found.rounds, found.clean_model) == ((2, 3, 5, 6, 8), "two")
     assert "2-3, 5-6, 8" in found.describe()
 
 

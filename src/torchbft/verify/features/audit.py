@@ -27,6 +27,7 @@ class AuditLog(FeatureLog):
     """The audits that have ended, and the faults that they showed."""
 
     closed: list[VerifiedAudit] = field(default_factory=list)
+    _failed: list[Case] = field(default_factory=list)
     _faults: list[LedgerFault] = field(default_factory=list)
 
     def on_event(self, event: object, state: LedgerState, place: str) -> None:
@@ -40,6 +41,7 @@ class AuditLog(FeatureLog):
         self.findings.count("audits")
         self.closed.append(audit := _verified(case, event.outcome))
         if is_proven or event.outcome == AuditOutcome.FAILED:
+            self._failed.append(case)
             reason = f"{len(case.failed_by)} replays contradict {audit.disputed}"
             if not case.is_refuted:
                 reason = "a quorum attested that it was silent for stake.silence_limit"
@@ -69,19 +71,23 @@ class AuditLog(FeatureLog):
             for member in state.members
             if member.convicted
         }
-        cheaters = sorted({one.member for one in self.closed if one.outcome in _FAILURES})
-        exposures = tuple(map(self._exposure, cheaters))
+        doubted = (*self._failed, *(case for case in audits(state).cases if case.is_silent))
+        first = {x.member: x for x in sorted(doubted, key=lambda x: (x.is_refuted, -x.round))}
+        exposures = tuple(
+            self._exposure(name, case.round, is_refuted=case.is_refuted)
+            for name, case in sorted(first.items())
+        )
         return {"audits": VerifiedAudits(summary, tuple(ordered), keys, exposures)}
 
-    def _exposure(self, member: str) -> Exposure:
+    def _exposure(self, member: str, audited: int, *, is_refuted: bool) -> Exposure:
         own, models = [one for one in self.closed if one.member == member], self.findings.models
-        passed = {one.round for one in own if one.outcome in _PASSES}
+        passed = {one.round for one in own if one.outcome in _PASSES} - {audited}
         passed -= {one.round for one in own if one.outcome in _FAILURES}  # by an accomplice
         decided = self.findings.rounds.values()
         counted = (each.round for each in decided if member in each.accepted and not each.void)
         rounds = tuple(sorted(set(counted) - passed))
         clean = max((count for count in models if rounds and count <= rounds[0]), default=None)
-        return Exposure(member, rounds, clean or 0, "" if clean is None else models[clean])
+        return Exposure(member, rounds, audited, is_refuted, "" if clean is None else models[clean])
 
 
 def _verified(case: Case, outcome: str) -> VerifiedAudit:
