@@ -109,8 +109,10 @@ class Forger:
         if states:
             transcript = replace(transcript, states=tuple(map(snapshots.step_digest, states)))
         links = (commitments.trace_root(link, snapshots.digest(carry)),)
-        root = transcript.committed(self.auditor.replica.initial.layout.version).root()
-        claim = replace(self.claim, trace_root=root, links=links)
+        committed = (
+            transcript if self.auditor.replica.work.commits_steps else transcript.shortened()
+        )
+        claim = replace(self.claim, trace_root=committed.root(), links=links)
         short = bundle([carry, wire.encode(OpeningHeader(link, None))])
         return claim, short, bundle([*found, wire.encode(OpeningHeader(link, transcript))])
 

@@ -136,7 +136,7 @@ def test_a_flipped_relu_does_not_fail_but_would_without_probing():
 
 @pytest.mark.parametrize("audit_table", [{}, EXACT])
 @pytest.mark.parametrize("version", [2, 3])
-def test_only_version_2_hashes_the_steps_of_an_undisputed_round(
+def test_the_tolerance_tier_of_version_3_hashes_no_steps_until_a_dispute(
     version, audit_table, tmp_path, monkeypatch
 ):
     def digests(steps):
@@ -150,7 +150,7 @@ def test_only_version_2_hashes_the_steps_of_an_undisputed_round(
         assert not do(auditor, Duty.LOCATE, member.present(claim)).is_failure
         return len(calls)
 
-    assert (digests(2) == digests(5)) == (version == 3)
+    assert (digests(2) == digests(5)) == (version == 3 and not audit_table)
 
 
 @pytest.mark.parametrize("version", [2, 3])
@@ -162,6 +162,13 @@ def test_a_member_that_cannot_repeat_its_round_does_not_answer(version, tmp_path
     task.loss = lambda *arguments: loss(*arguments) * 1.001
     with raises(StorageError, "not-reproducible"):
         member.present(claim)
+
+
+def test_the_trace_root_does_not_follow_from_the_witness(tmp_path):
+    member = SoloMember(Plain(), tiny_run(inner_steps=1), tmp_path)
+    claim = member.train()
+    transcript = member.work.transcript
+    assert transcript.root() == claim.trace_root != replace(transcript, states=()).root()
 
 
 def forge_carry(member, claim, change, *, commit):

@@ -33,7 +33,7 @@ _OFFSET = "offset/"
 
 
 class AuditedRound(LocalRound):
-    """A ``LocalRound`` whose trace root commits to its carry, and in version 2 to every step.
+    """A ``LocalRound`` whose trace root commits to its last step and to its carry.
 
     Args:
         model: The task's model.
@@ -44,8 +44,9 @@ class AuditedRound(LocalRound):
     Attributes:
         member: The member whose batches are seeded.
         transcript: What the trace root of the last finished round commits to.
-        digests_steps: Compute ``step_digests``, which costs a pass over the state in each step.
-        step_digests: The ``step_digest`` of each step since the round began.
+        commits_steps: The trace root commits to every step, as in version 2 and the exact tier.
+        digests_steps: Digest every step and not only the last, which costs a pass over the state.
+        step_digests: The ``step_digest`` of those steps since the round began.
         carry: What that round leaves behind if it is accepted. Valid until the next round begins.
         keeps_gradient: Copy each step's gradient to ``gradient``.
         substitute: A gradient that the optimizer gets instead of the computed one.
@@ -70,7 +71,8 @@ class AuditedRound(LocalRound):
         self._rates = [group["lr"] for group in self.optimizer.param_groups]
         self._parameters: Snapshot = {}
         self._buffers: list[str] = []
-        self.digests_steps = run.version < 3
+        self.digests_steps = self.commits_steps = run.version < 3 or run.is_exact
+        self._steps, self._stepped_at = 0, -1
         self.step_digests: list[bytes] = []
         self._losses: list[Tensor] = []
         self._gradient_digest = snapshots.digest({})
@@ -94,6 +96,8 @@ class AuditedRound(LocalRound):
             if name in layout.slices or live[name].requires_grad
         }
         self.step_digests, self._losses, self.transcript = [], [], None
+        samples = self._training.accumulate * self._training.batch_size
+        self._steps, self._stepped_at = len(start.positions or ()) // samples, -1
         self._load_carry(carry, layout)
         for group, rate in zip(self.optimizer.param_groups, self._rates, strict=True):
             group["lr"] = rate
@@ -153,11 +157,19 @@ class AuditedRound(LocalRound):
 
     def batch_done(self) -> None:
         """Count a batch, and digest the state if it ends an optimizer step."""
+        is_digested = self._is_digested()
         super().batch_done()
-        if self.digests_steps and self.batches % self._training.accumulate == 0:
+        is_step = self.batches % self._training.accumulate == 0
+        if is_step and not self.commits_steps and self._stepped_at != self.batches - 1:
+            self._gradient_digest, self.gradient = snapshots.digest({}), {}  # an attacker skips it
+        if is_step and is_digested:
             state = snapshots.digest(self.snapshot())
             self.step_digests.append(snapshots.join_digests(self._gradient_digest, state))
         self.seed_batch()
+
+    def _is_digested(self) -> bool:
+        """Whether the step in progress gets a digest."""
+        return self.digests_steps or self.batches // self._training.accumulate + 1 == self._steps
 
     @property
     def last_digest(self) -> bytes:
@@ -204,7 +216,8 @@ class AuditedRound(LocalRound):
             for name, parameter in self._parameters.items()
             if (values := parameter.grad) is not None
         }
-        if self.digests_steps:
+        self._stepped_at = self.batches
+        if self._is_digested():
             self._gradient_digest = snapshots.digest(gradient)
         self.gradient = snapshots.copied(gradient) if self.keeps_gradient else {}
         if self.substitute is not None:
@@ -221,5 +234,5 @@ class AuditedRound(LocalRound):
         losses = self._losses or [torch.tensor(math.nan)]
         witness = encode_witness([float(losses[i]) for i in witness_batches(len(losses))])
         whole = Transcript(tuple(self.step_digests), witness, snapshots.digest(self.carry))
-        self.transcript = whole.committed(self._run.version)
+        self.transcript = whole if self.commits_steps else whole.shortened()
         return self.transcript.root()

@@ -16,7 +16,7 @@ from torchbft.storage.audit_files import JOB_KIND
 
 
 class AuditExtension(TrainerExtension):
-    """Commits to the member's steps, and answers the node's audit jobs. It needs a node."""
+    """Commits to the member's rounds, and answers the node's audit jobs. It needs a node."""
 
     _audits: MemberAudits | None = None
 

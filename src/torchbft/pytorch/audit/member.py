@@ -20,7 +20,7 @@ from torchbft.primitives.errors import DecodeError, StorageError
 from torchbft.primitives.filemap import map_file
 from torchbft.primitives.printable import printable_record
 from torchbft.primitives.runspec import RunSpec
-from torchbft.primitives.wire import Bytes32, Count, Wire
+from torchbft.primitives.wire import Count, Wire
 from torchbft.protocols.round.features.audit import commitments
 from torchbft.protocols.round.features.audit.interface import AuditResult, AuditTask, Duty
 from torchbft.protocols.round.features.audit.records import AuditSettings, Claim
@@ -66,22 +66,15 @@ class OwnRecord(Wire, frozen=True):
     threads: Count
 
 
-class OwnRecordV3(OwnRecord, frozen=True):
-    """``end`` is the digest of the last state. It shows whether a repetition has the same bits."""
-
-    end: Bytes32
-
-
 class OwnRounds:
     """A member's stored transcripts.
 
-    No state of a step is kept. They are computed again if a round is disputed, which gives the same
-    bits on the same machine.
+    Only digests are kept. The states are computed again if a round is disputed, which gives the
+    same bits on the same machine.
     """
 
-    def __init__(self, files: AuditFiles, run: RunSpec) -> None:
-        self._files, self._steps = files, run.training.inner_steps
-        self._kind = OwnRecordV3 if run.version > 2 else OwnRecord
+    def __init__(self, files: AuditFiles, steps: int) -> None:
+        self._files, self._steps = files, steps
 
     def save(self, number: int, record: OwnRecord, carry: Snapshot) -> None:
         """Store a round durably. An earlier attempt at it was never submitted, and is deleted."""
@@ -105,7 +98,7 @@ class OwnRounds:
         for number in (number for number, known in self._files.own() if known == root):
             with suppress(OSError, DecodeError, ValueError):
                 tensors, header = read_sections(map_file(self._files.own_path(number, root)))
-                record = wire.decode(header, self._kind, limit=header_limit(self._steps))
+                record = wire.decode(header, OwnRecord, limit=header_limit(self._steps))
                 carry, transcript = read_snapshot(tensors), record.transcript
                 if (transcript.root(), transcript.carry_root) == (root, snapshots.digest(carry)):
                     return record, carry
@@ -136,12 +129,10 @@ class MemberRound(AuditedRound):
 
     def finish(self) -> Contribution:
         """Return the round's contribution, once the member could answer an audit of it."""
-        end = b"" if self.digests_steps else snapshots.digest(self.snapshot())
         contribution = super().finish()
         if self.transcript is None:
             return contribution
-        fields = self.transcript, self._previous, torch.get_num_threads()
-        record = OwnRecordV3(*fields, end) if end else OwnRecord(*fields)
+        record = OwnRecord(self.transcript, self._previous, torch.get_num_threads())
         try:
             self.own.save(self._round, record, self.carry)
         except (OSError, StorageError) as error:
@@ -183,7 +174,7 @@ class MemberAudits:
         assert run.audit is not msgspec.UNSET
         self._run, self._table, self._settings = run, run.audit, settings
         self._name, self._hook, self._files = name, hook, AuditFiles(folder)
-        self._own = OwnRounds(self._files, run)
+        self._own = OwnRounds(self._files, run.training.inner_steps)
         self.replica = Replica(task, run, train_set)
         self._round: MemberRound | None = None
 
@@ -254,7 +245,7 @@ class MemberAudits:
             writer = BundleWriter(file)
             writer.add_snapshot(carry)
             transcript = record.transcript if is_full else None
-            if is_full and (self._run.version > 2 or not self._settings.exact):
+            if is_full and not self._settings.exact:
                 subject = Subject(claim, self._start_state(claim), carry)
                 transcript = yield from self._repeat(subject, record, writer)
             writer.add([wire.encode(OpeningHeader(link, transcript))])
@@ -265,13 +256,10 @@ class MemberAudits:
         return AuditResult(opening_root=root, opening_length=data.nbytes)
 
     def _repeat(self, subject: Subject, record: OwnRecord, out: BundleWriter) -> Steps[Transcript]:
-        """Train the member's own round again, and return its transcript with every step's digest.
-
-        In the tolerance tier, also write the state after each step.
-        """
+        """Train the member's own round again, write each state, and return all their digests."""
         replica, work = self.replica, self.replica.work
         replica.begin(subject, self._hook)
-        work.keeps_gradient = not self._settings.exact
+        work.keeps_gradient = True
         for _ in range(subject.claim.steps):
             threads = torch.get_num_threads()
             torch.set_num_threads(record.threads)
@@ -279,14 +267,10 @@ class MemberAudits:
                 list(replica.step())
             finally:
                 torch.set_num_threads(threads)
-            if not self._settings.exact:
-                out.add_snapshot(replica.state())
+            out.add_snapshot(replica.state())
             yield
         transcript = msgspec.structs.replace(record.transcript, states=tuple(work.step_digests))
-        is_same = transcript == record.transcript
-        if isinstance(record, OwnRecordV3):
-            is_same = snapshots.digest(work.snapshot()) == record.end
-        if not is_same:
+        if record.transcript not in (transcript, transcript.shortened()):
             raise StorageError(
                 f"round {subject.claim.round} now gives another result, so this member cannot"
                 " answer its audit",

@@ -25,8 +25,8 @@ class Transcript(Wire, frozen=True):
     """The preimage of a trace root.
 
     Attributes:
-        states: The ``step_digest`` after each optimizer step. From version 3 on, a trace root
-            commits to none: the member computes them in a dispute, and signs them with its opening.
+        states: The ``step_digest`` after each optimizer step. In the tolerance tier of version 3, a
+            trace root commits only to the last. The member computes the others in a dispute.
         witness: See ``commitments.witness_batches``.
         carry_root: The digest of the state that an accepted update leaves for the next round.
     """
@@ -43,9 +43,9 @@ class Transcript(Wire, frozen=True):
         """Return the trace root."""
         return commitments.trace_root(self.steps_root(), self.carry_root)
 
-    def committed(self, version: int) -> Transcript:
-        """Return the part that the trace root of a run with this version covers."""
-        return self if version < 3 else Transcript((), self.witness, self.carry_root)
+    def shortened(self) -> Transcript:
+        """Return the transcript with only its last digest, which also hides the witness."""
+        return Transcript(self.states[-1:], self.witness, self.carry_root)
 
 
 class OpeningHeader(Wire, frozen=True):
@@ -109,13 +109,18 @@ def read_opening(
     if carry and commitments.trace_root(header.link, snapshots.digest(carry)) not in claim.links:
         what = "the carried state is not the one that the last accepted update committed to"
         raise DecodeError(what, code="opening-not-chained")
-    if transcript is not None and transcript.committed(layout.version).root() != claim.trace_root:
+    if transcript is not None and not _is_committed(transcript, claim, layout.version):
         what = "the transcript does not have the trace root that is on the ledger"
         raise DecodeError(what, code="opening-not-committed")
     for step, section in enumerate(sections[1:], 1):
         assert transcript is not None, "an opening with states is a full one"
         check_state(section, transcript, step, layout)
     return Opening(carry, transcript, sections[1:])
+
+
+def _is_committed(transcript: Transcript, claim: Claim, version: int) -> bool:
+    is_short = version > 2 and transcript.shortened().root() == claim.trace_root
+    return is_short or transcript.root() == claim.trace_root
 
 
 def check_state(

@@ -143,7 +143,7 @@ class Replica:
     def replay(self, subject: Subject) -> Steps[Contribution]:
         """Replay a whole round, and return what an honest member sends for it."""
         self.begin(subject)
-        self.work.digests_steps = self._run.version < 3
+        self.work.digests_steps = self.work.commits_steps
         for _ in range(subject.claim.steps):
             yield from self.step()
         with self._evaluating():

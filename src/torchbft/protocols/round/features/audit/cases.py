@@ -224,12 +224,11 @@ def apply_opening(opening: AuditOpening, state: LedgerState) -> _Step:
     """Record where the opening can be fetched. Announcing it does not yet end a silence."""
     case = _case(state, opening.case)
     fields = {"opening_root": opening.root, "opening_length": opening.length}
-    is_exact = settings_of(state).exact
-    if opening.is_full and is_exact:
+    if opening.is_full and settings_of(state).exact:
         slot = find_slot(state.slots_of(opening.round), opening.slot, opening.author)
         assert slot is not None, "the statement has just been recorded"
         fields["opening_tx"] = slot.txs[-1]
-    if opening.is_full and (not is_exact or state.genesis.version > 2):  # it trained them again
+    elif opening.is_full:  # the member had to compute its states again
         state = _count(state, case.claim.steps)
     return _move(state, case, **fields, is_silent=case.is_silent)
 

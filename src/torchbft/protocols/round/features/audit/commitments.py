@@ -1,6 +1,6 @@
 """The hashes from which the ``trace_root`` of an audited update is built.
 
-    trace_root ─┬─ steps_root ─┬─ states_root: the state after every step; empty in version 3
+    trace_root ─┬─ steps_root ─┬─ states_root: the state after every step, or after the last
                 │              └─ witness: a few of the round's losses
                 └─ carry_root: the state that the member carries into its next round
 
