@@ -174,15 +174,19 @@ def test_a_version_2_run_keeps_only_its_cuda_members(device, monkeypatch, caplog
     assert [record.name for record in caplog.records].count(generators.__name__) == 1
 
 
-@pytest.mark.parametrize(("optimizer", "copies"), [(torch.optim.SGD, 2), (torch.optim.AdamW, 4)])
-def test_an_audited_step_copies_its_gradient_and_state_once(
-    device, probes, optimizer, copies, tmp_path_factory
+@pytest.mark.parametrize(
+    ("version", "optimizer", "copies"),
+    [(2, torch.optim.SGD, 2), (2, torch.optim.AdamW, 4), (3, torch.optim.AdamW, 0)],
+)
+def test_an_audited_step_copies_its_gradient_and_state_only_in_version_2(
+    device, probes, version, optimizer, copies, tmp_path_factory
 ):
     task = Wide(device)
     task.build_optimizer = lambda model: optimizer(model.parameters(), lr=0.01)
 
     def to_host(steps):
-        member = SoloMember(task, audited_run(inner_steps=steps), tmp_path_factory.mktemp("member"))
+        run = audited_run(version=version, inner_steps=steps)
+        member = SoloMember(task, run, tmp_path_factory.mktemp("member"))
         with probes.counting() as traffic:
             member.train()
         return traffic.to_host / member.state.layout.parameter_count
