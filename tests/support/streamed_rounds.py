@@ -44,7 +44,7 @@ OMITTED = ({"late"}, {"wide", "norm.running_mean"}, {"follower", "tall"})
 
 def numbers(count, seed):
     raw = np.random.PCG64(seed).random_raw(count) >> np.uint64(44)
-    return torch.from_numpy(raw.astype(np.float32) / 2**19 - 1)
+    return torch.from_numpy(raw.astype(np.float32) / np.float32(2**19) - 1)
 
 
 def start_state(case):

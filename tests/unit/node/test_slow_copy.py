@@ -50,7 +50,7 @@ def test_the_rounds_missed_during_a_copy_are_aggregated_afterwards(
         await swarm.until(lambda: bool(held and host._model.state_sync._protocol.vouched()))
         is_copying.set()
         last = JOINS_AT + COPY_ROUNDS - 1  # a root signed as the copy arrives would start another
-        await swarm.until(lambda: getattr(host._node.state.signed, "round", 0) == last)
+        await swarm.until(lambda: host._model.state_sync._protocol._recent[-1].round == last)
         for arguments in held:
             fetch(*arguments, transient=True)
         await swarm.until(lambda: bool(adopted) and swarm.root(D) == swarm.root(A))
