@@ -202,7 +202,8 @@ def test_a_job_overlaps_as_one_process_does():
 def test_a_member_restarts_with_other_world_sizes(tmp_path):
     run = run_of(mode="private", local=["block.0.bias"])
     expected, state = scripted(run, "plain", SoloNode(run))[1], None
-    for until, kind in enumerate(("fsdp3", "2d", "plain", "ddp"), 1):
+    four_ranks = "2d" if torch.__version__ >= "2.8" else "hsdp"  # 2.7 has no uneven FSDP with TP
+    for until, kind in enumerate(("fsdp3", four_ranks, "plain", "ddp"), 1):
 
         def session(_, until=until, kind=kind, state=state):
             return scripted(run, kind, SoloNode(run, resume=state), folder=tmp_path, until=until)
