@@ -2,7 +2,9 @@
 
 import asyncio
 import itertools
+from contextlib import contextmanager
 
+import pytest
 import torch
 
 from torchbft.node import ipc
@@ -73,3 +75,53 @@ def test_only_an_overdue_job_takes_time_from_training(monkeypatch):
     assert not steps
     train_round()
     assert 39 <= len(steps) <= 41
+
+
+def test_consecutive_steps_of_one_kind_share_one_context():
+    events, runner = [], JobRunner(lambda *reply: None)
+
+    def spell(request):
+        for letter in request.decode():
+            yield events.append(letter)
+        return b""
+
+    @contextmanager
+    def around():
+        events.append("(")
+        torch.manual_seed(5)
+        yield
+        events.append(")")
+
+    runner.register("inside", spell, around)
+    runner.register("outside", spell)
+    runner.add("inside", b"abcde", 0)
+    runner.add("outside", b"1", 0)
+    before = torch.get_rng_state()
+    runner.run_until(lambda: "d" in events)
+    runner.run_until(lambda: False)
+    assert "".join(events) == "(a)1(b)(cd)(e)"
+    assert torch.equal(torch.get_rng_state(), before)
+
+
+def test_a_context_that_cannot_be_left_ends_training():
+    @contextmanager
+    def around():
+        yield
+        raise OSError("cannot restore the weights")
+
+    runner = JobRunner(lambda *reply: None)
+    runner.register("shout", shout, around)
+    runner.add("shout", b"a", 0)
+    with pytest.raises(OSError, match="restore"):
+        runner.run_until(lambda: False)
+
+
+def test_a_job_runs_outside_the_modes_of_the_loop():
+    def modes():
+        output = torch.nn.Linear(2, 2)(torch.ones(2))
+        return output.dtype, output.requires_grad, output.is_inference()
+
+    with torch.inference_mode(), torch.autocast("cpu"):
+        with jobs.isolated():
+            assert modes() == (torch.float32, True, False)
+        assert modes() == (torch.bfloat16, False, True)

@@ -6,6 +6,7 @@ import contextlib
 import logging
 import time
 from collections import deque
+from collections.abc import Callable
 from typing import Literal, cast
 
 import numpy as np
@@ -166,13 +167,23 @@ class ProcessLink:
             self._send(ipc.Leave())
             self._endpoint.close()
 
+    def await_reply(self, is_interrupted: Callable[[], bool]) -> bool:
+        """Wait until ``next_round`` or ``outcome`` would not block, and return whether that is so.
+
+        Once ``is_interrupted()`` is true, read only the messages that have already arrived.
+        """
+        while not (self._unread or self._left or self._ended):
+            if is_interrupted() and not self._endpoint.has_message(0):
+                return False
+            self.jobs.run_until(lambda: self._endpoint.has_message(0))
+            self._read()
+        return True
+
     def _receive(self) -> ipc.IpcDelivery | None:
         if self._left or self._ended is not None:
             return None
-        while not self._unread:
-            self.jobs.run_until(lambda: self._endpoint.has_message(0))
-            self._read()
-        return self._unread.popleft()
+        self.await_reply(lambda: False)
+        return self._unread.popleft() if self._unread else None
 
     def _read(self) -> None:
         delivery = self._endpoint.receive()

@@ -2,6 +2,9 @@
 
 With each new agreed state, every other rank receives what it needs into a temporary file, and maps
 that. So loading the agreed weights is never collective, and a rank can leave by itself.
+
+Side jobs reach the other ranks within the broadcasts that carry the node's replies and signals, so
+they cost nothing until there is one.
 """
 
 from __future__ import annotations
@@ -19,6 +22,7 @@ from torch import Tensor
 
 from torchbft.primitives.errors import StorageError
 from torchbft.primitives.filemap import map_file
+from torchbft.pytorch.jobs import JobLink, JobRunner
 from torchbft.pytorch.links.base import (
     ControlLink,
     NodeLink,
@@ -28,6 +32,7 @@ from torchbft.pytorch.links.base import (
     RoundStart,
     RunOver,
 )
+from torchbft.pytorch.links.ipc import ProcessLink
 from torchbft.pytorch.sharding.box import Split
 from torchbft.pytorch.sharding.ranks import Ranks
 from torchbft.pytorch.sharding.state_shard import StateShard, encode_header
@@ -42,7 +47,7 @@ _REPLY_TYPES = {kind.__name__: kind for kind in (RoundStart, RoundOutcome, RunOv
 
 
 class RankLink:
-    """Implements ``NodeLink``, ``ControlLink`` and ``PacedLink`` on every rank of a job.
+    """Implements ``NodeLink``, ``ControlLink``, ``PacedLink`` and ``JobLink`` on every rank.
 
     Calls that return something are collective. The others take effect on rank 0 only. If some
     tensor is sharded, the other ranks get a ``StateShard``, and otherwise the whole state.
@@ -54,10 +59,19 @@ class RankLink:
 
     Attributes:
         node: ``link``.
+        ranks: As given.
+        jobs: Runs the side jobs that all ranks take part in.
+        share: (index, count) of this process among the ranks that train on different samples.
     """
 
     def __init__(self, link: NodeLink | None, ranks: Ranks, splits: Mapping[str, Split]) -> None:
-        self.node, self._ranks, self._splits = link, ranks, splits
+        self.node, self.ranks, self._splits = link, ranks, splits
+        self.share = ranks.rank, ranks.size
+        self._arrived: list[tuple[str, bytes, int]] = []
+        """The jobs that rank 0 has received and not yet passed on."""
+        self.jobs = JobRunner(link.jobs.reply if isinstance(link, JobLink) else _discard, ranks)
+        if isinstance(link, JobLink):
+            link.jobs.forward = lambda *job: self._arrived.append(job)
         self._control = link if isinstance(link, ControlLink) else None
         self._paced = link if isinstance(link, PacedLink) else None
         self._is_sharded = not all(split.is_replicated for split in splits.values())
@@ -67,12 +81,13 @@ class RankLink:
 
     def start(self, initial: AgreedState) -> AgreedState:
         """See ``NodeLink.start``."""
-        return self._share_state(self._wait(lambda node: node.start(initial)))
+        return self._share_state(self._wait(lambda node: node.start(initial)), is_current=True)
 
     def next_round(self) -> RoundStart | RunOver:
         """See ``NodeLink.next_round``."""
-        reply = self._wait(lambda node: node.next_round())
-        return cast(RoundStart | RunOver, self._share_reply(reply))
+        reply: RoundStart | RunOver = self._work_until(lambda node: node.next_round())
+        self.jobs.on_round()
+        return reply
 
     def submit(self, *args: Any, **kwargs: Any) -> None:
         """See ``NodeLink.submit``."""
@@ -81,8 +96,7 @@ class RankLink:
 
     def outcome(self, round: int) -> RoundOutcome | RunOver:
         """See ``NodeLink.outcome``."""
-        reply = self._wait(lambda node: node.outcome(round))
-        return cast(RoundOutcome | RunOver, self._share_reply(reply))
+        return cast(RoundOutcome | RunOver, self._work_until(lambda node: node.outcome(round)))
 
     def report(self, *args: Any, **kwargs: Any) -> None:
         """See ``NodeLink.report``."""
@@ -101,7 +115,7 @@ class RankLink:
 
     def signals(self) -> tuple[bool, int]:
         """See ``PacedLink.signals``. It costs one small broadcast."""
-        has_outcome, cut = self._ranks.broadcast(self._paced.signals() if self._paced else (0, -1))
+        has_outcome, cut = self._share(lambda: self._paced.signals() if self._paced else (0, -1))
         return bool(has_outcome), cut
 
     def vote_stop(self) -> None:
@@ -114,16 +128,26 @@ class RankLink:
         if self._control:
             self._control.announce_data(digest)
 
+    def announce_setup(self, fingerprints: Mapping[str, bytes]) -> None:
+        """Pass the fingerprints of this member's setup to the node, if its link takes them."""
+        if announce := getattr(self.node, "announce_setup", None):
+            announce(fingerprints)
+
     def poll(self, timeout: float = 0.0) -> RunOver | None:
-        """See ``ControlLink.poll``. Without a timeout, always return None.
+        """See ``ControlLink.poll``. Without a timeout, run overdue jobs and return None.
 
         A broadcast after every step would cost more than learning of the run's end at the next
-        exchange. With a timeout, every rank must call this.
+        exchange.
         """
         if not timeout:
+            self.jobs.run_share()
             return None
         over = self._wait(lambda _: self._control.poll(timeout) if self._control else None)
-        return self._share_reply(over) if self._ranks.broadcast(over is not None) else None
+        return cast(RunOver | None, self._share_reply(over))
+
+    def share_state(self, state: AgreedState | None) -> AgreedState:
+        """Return each rank's form of any state that rank 0 passes. The other ranks pass None."""
+        return self._share_state(state, is_current=False)
 
     def leave(self) -> None:
         """See ``NodeLink.leave``."""
@@ -132,13 +156,42 @@ class RankLink:
 
     def _wait(self, call: Callable[[NodeLink], Any]) -> Any:
         """Return the node's reply on rank 0. Losing a rank ends the wait, by leaving the run."""
-        return self._ranks.lead(lambda: call(cast(NodeLink, self.node)), on_loss=self.leave)
+        return self.ranks.lead(lambda: call(cast(NodeLink, self.node)), on_loss=self.leave)
+
+    def _work_until(self, call: Callable[[NodeLink], Any]) -> Any:
+        """Run side jobs until the node replies to ``call``, and return the reply on every rank."""
+
+        def receive(node: NodeLink) -> Any:
+            return call(node) if self._await_reply(self._has_jobs) else None
+
+        while (reply := self._share_reply(self._wait(receive))) is None:
+            self.jobs.run_until(lambda: self._share(lambda: self._await_reply(lambda: True)))
+        return reply
+
+    def _has_jobs(self) -> bool:
+        return bool(self._arrived) or self.jobs.has_jobs
+
+    def _await_reply(self, is_interrupted: Callable[[], bool]) -> bool:
+        """See ``ProcessLink.await_reply``. Any other link is asked once no job is left."""
+        if isinstance(self.node, ProcessLink):
+            return self.node.await_reply(is_interrupted)
+        return not self._has_jobs()
+
+    def _share(self, action: Callable[[], Any]) -> Any:
+        """Return what ``action`` returns on rank 0, and add the jobs that have arrived there."""
+        result, arrived = self.ranks.broadcast_result(lambda: (action(), self._arrived))
+        self._arrived = []
+        for job in arrived:
+            self.jobs.add(*job)
+        return result
 
     def _share_reply(self, reply: RoundStart | RoundOutcome | RunOver | None) -> Any:
-        """Return rank 0's reply on every rank."""
-        fields = _plain_fields(reply) | {"state": None} if reply else {}
-        kind, fields = self._ranks.broadcast((type(reply).__name__, fields))
-        state = self._share_state(reply.state if reply else None)
+        """Return rank 0's reply, which may be None, on every rank."""
+        own = _plain_fields(reply) | {"state": None} if reply else {}
+        kind, fields = self._share(lambda: (type(reply).__name__, own))
+        if not fields:
+            return None
+        state = self._share_state(reply.state if reply else None, is_current=True)
         if reply is not None:
             return reply
         fields = {k: tuple(v) if isinstance(v, list) else v for k, v in fields.items()}
@@ -146,26 +199,28 @@ class RankLink:
             fields["ahead"] = RoundPlan(**fields["ahead"])
         return _REPLY_TYPES[kind](**fields | {"state": state})
 
-    def _share_state(self, state: AgreedState | None) -> AgreedState:
-        """Return each rank's form of rank 0's state. It is sent only if it is new."""
-        ranks = self._ranks
+    def _share_state(self, state: AgreedState | None, *, is_current: bool) -> AgreedState:
+        """Return each rank's form of rank 0's state. What the current state has is not sent."""
+        ranks = self.ranks
         if ranks.broadcast(state is self._state) and self._state is not None:
             return self._state
         data = ranks.broadcast_bytes(encode_header(state) if state else b"")
         header = state_file.decode(memoryview(bytearray(data))).header
         layout, known = header.layout, self._frozen_digests
         new = [s for s in layout.frozen if known.get(s.name) != layout.initial_digest[s.name]]
-        self._frozen = self._frozen | self._share_boxes(state, {s.name: s.torch_dtype for s in new})
-        known.update((spec.name, layout.initial_digest[spec.name]) for spec in new)
+        frozen = self._frozen | self._share_boxes(state, {s.name: s.torch_dtype for s in new})
         if self._is_sharded:
             boxes = self._share_boxes(
                 state, {s.name: AGREED_DTYPES[s.kind] for s in layout.tensors}
             )
             root = ranks.broadcast(ranks.lead(lambda: cast(AgreedState, state).root()))
-            self._state = state or StateShard(header, cast(bytes, root), self._frozen | boxes)
+            shared = state or StateShard(header, cast(bytes, root), frozen | boxes)
         else:
-            self._state = self._share_whole(state)
-        return self._state
+            shared = self._share_whole(state, frozen)
+        if is_current:
+            self._state, self._frozen = shared, frozen
+            known.update((spec.name, layout.initial_digest[spec.name]) for spec in new)
+        return shared
 
     def _share_boxes(
         self, state: AgreedState | None, dtypes: Mapping[str, torch.dtype]
@@ -179,7 +234,7 @@ class RankLink:
         if state is not None or not dtypes:
             shards = {n: Shard(self._splits[n], x, write=_discard) for n, x in dtypes.items()}
             if shards:
-                assemble(self._ranks, shards, fill)
+                assemble(self.ranks, shards, fill)
             return {}
         sizes = {name: self._splits[name].own.size * x.itemsize for name, x in dtypes.items()}
         edges = accumulate((size + -size % 8 for size in sizes.values()), initial=0)
@@ -187,24 +242,24 @@ class RankLink:
         with _temporary_file() as file:
             writers = {name: partial(_write_at, file, start) for name, start in starts.items()}
             shards = {n: Shard(self._splits[n], x, write=writers[n]) for n, x in dtypes.items()}
-            assemble(self._ranks, shards, fill)
+            assemble(self.ranks, shards, fill)
             data = map_file(file)
         return {
             name: tensor_from_bytes(data[starts[name] : starts[name] + sizes[name]], dtype)
             for name, dtype in dtypes.items()
         }
 
-    def _share_whole(self, state: AgreedState | None) -> AgreedState:
+    def _share_whole(self, state: AgreedState | None, frozen: dict[str, Tensor]) -> AgreedState:
         """Send the state's file in pieces, ending with an empty one."""
         if state is not None:
             for piece in state.encode_chunks(frozen=False):
-                self._ranks.broadcast_bytes(piece)
-            self._ranks.broadcast_bytes(b"")
+                self.ranks.broadcast_bytes(piece)
+            self.ranks.broadcast_bytes(b"")
             return state
         with _temporary_file() as file, open(file, "wb", closefd=False) as writer:
-            writer.writelines(iter(lambda: self._ranks.broadcast_bytes(b""), b""))
+            writer.writelines(iter(lambda: self.ranks.broadcast_bytes(b""), b""))
             writer.flush()
-            return AgreedState.decode(map_file(file), initial_values=self._frozen, trusted=True)
+            return AgreedState.decode(map_file(file), initial_values=frozen, trusted=True)
 
 
 def _plain_fields(reply: object) -> dict[str, Any]:
@@ -217,8 +272,8 @@ def _plain_fields(reply: object) -> dict[str, Any]:
     return {name: plain(value) for name, value in vars(reply).items()}
 
 
-def _discard(span: slice, values: Tensor) -> None:
-    """Rank 0 reads its boxes from the node's checkpoint."""
+def _discard(*_: object) -> None:
+    """Drop rank 0's boxes, which it reads from the checkpoint, or another rank's job result."""
 
 
 def _write_at(file: int, start: int, span: slice, values: Tensor) -> None:

@@ -11,7 +11,7 @@ import threading
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from datetime import timedelta
-from typing import Any, Literal, TypeVar
+from typing import Any, Literal, TypeVar, cast
 
 import msgspec
 import torch
@@ -109,6 +109,18 @@ class Ranks:
         data = self.broadcast_bytes(msgspec.msgpack.encode(value) if self.is_first else b"")
         received: _T = msgspec.msgpack.decode(data)
         return received
+
+    def broadcast_result(self, action: Callable[[], _T]) -> _T:
+        """Run a brief ``action`` on rank 0, and return or raise its outcome on every rank."""
+        try:
+            result = action() if self.is_first else None
+        except Exception as error:
+            self.broadcast((None, _describe(error, 0)))
+            raise
+        result, described = self.broadcast((result, None))
+        if described:
+            raise _rebuild(described)
+        return cast(_T, result)
 
     def gather(self, value: Any) -> list[Any]:
         """Return every rank's value on every rank, as ``broadcast`` does."""
