@@ -4,6 +4,9 @@ The scorer draws a few batches, evaluates the loss at the state that the round s
 again after a short step along the new part of each update (see ``tensors/novelty.py``). It borrows
 the trainer's model between rounds and restores it afterwards.
 
+In a member of several ranks, rank 0 reads the files and scatters the weights of each step. Every
+data-parallel rank then evaluates its share of each batch.
+
 Shape suffix: D parameter values.
 """
 
@@ -15,13 +18,14 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from functools import partial
 from pathlib import Path
+from typing import cast
 
 import numpy as np
 import torch
 from torch import Tensor, nn
 
 from torchbft.node.features.credit import SCORE_JOB, ScoreRequest
-from torchbft.primitives.errors import ConfigError, DecodeError, StorageError
+from torchbft.primitives.errors import DecodeError, StorageError
 from torchbft.primitives.printable import printable_record
 from torchbft.primitives.runspec import RunSpec
 from torchbft.primitives.wire import decode
@@ -36,8 +40,14 @@ from torchbft.pytorch.links.ranks import RankLink
 from torchbft.pytorch.round.local_round import standard_tensor_defaults
 from torchbft.pytorch.round.randomness import seed_torch
 from torchbft.pytorch.sharding.job_checks import is_sharded
+from torchbft.pytorch.sharding.lockstep import aborting_together
+from torchbft.pytorch.sharding.ranks import Ranks
+from torchbft.pytorch.sharding.state_shard import encode_header
+from torchbft.pytorch.sharding.whole import scatter_
+from torchbft.tensors import state_file
 from torchbft.tensors.compression import get_codec
 from torchbft.tensors.compression.reader import PayloadReader
+from torchbft.tensors.dtensors import local_values, reshard
 from torchbft.tensors.layout import StateLayout, local_tensors
 from torchbft.tensors.novelty import NovelPart, novel_parts
 from torchbft.tensors.state import AgreedState
@@ -49,6 +59,9 @@ FORWARDS_PER_BATCH = 3
 MIN_BATCHES, MAX_BATCHES = 2, 16
 CANDIDATES = 8
 """Samples drawn for each one that is needed, so that enough remain outside the round's own."""
+
+_WeightedBatches = Sequence[tuple[Batch, float]]
+"""One rank's shares of some batches, each with the weight of its loss."""
 
 _log = logging.getLogger(__name__)
 _log.addFilter(printable_record)
@@ -74,14 +87,16 @@ def draw_positions(samples: int, count: int, seed: bytes, trained: Sequence[Slic
 
 
 class UpdateScorer:
-    """Scores rounds with one member's model and data.
+    """Scores rounds with one member's model and data. With ``ranks``, its methods are collective.
 
     Args:
         run: A run with credit.
         model: The trainer's model, without a DDP wrapper.
         loss: The loss function.
-        feed: The data to draw from.
-        initial_values: The values of the frozen tensors.
+        feed: The data to draw from, in batches of one rank's size.
+        initial_values: The values of the frozen tensors, on rank 0.
+        ranks: The processes that score together.
+        share: (index, count) of this process among those that evaluate different samples.
     """
 
     def __init__(
@@ -91,31 +106,27 @@ class UpdateScorer:
         loss: LossFunction,
         feed: Feed,
         initial_values: Mapping[str, Tensor],
+        ranks: Ranks | None = None,
+        share: tuple[int, int] = (0, 1),
     ) -> None:
         assert run.scoring is not None, "the run has no credit"
         self._run, self._model, self._loss, self._feed = run, model, loss, feed
         self._initial_values, self._codec = initial_values, get_codec(run.aggregation.codec)
         self._step = run.scoring.step * run.outer.learning_rate
+        self._ranks, self._share = ranks or Ranks(), share
         self._last_base: AgreedState | None = None
 
     def run_job(self, data: bytes) -> JobSteps:
         """Handle the node's ``ScoreRequest``, in one step because it borrows the model."""
         request = decode(data, ScoreRequest, limit=len(data))
-        with standard_tensor_defaults():
-            base = AgreedState.load(request.base, initial_values=self._initial_values, trusted=True)
-            open_payload = partial(self._codec.open, layout=base.layout, validated=True)
-            updates = {author: open_payload(Path(file)) for author, file in request.updates}
-            try:
-                previous = {author: open_payload(Path(file)) for author, file in request.previous}
-            except StorageError:  # pruned since the job was queued
-                previous = {}
+        base, updates, previous = self._ranks.lead(lambda: self._open(request)) or (None, {}, {})
         scores = self.score(base, updates, previous, request.seed, request.trained)
         yield from ()
         return b"" if scores is None else encode_scores(scores)
 
     def score(
         self,
-        base: AgreedState,
+        base: AgreedState | None,
         updates: Mapping[str, PayloadReader],
         previous: Mapping[str, PayloadReader],
         seed: bytes,
@@ -124,7 +135,8 @@ class UpdateScorer:
         """Return each update's score, or None if the loss does not respond to most of them.
 
         An update on which the loss raises gets the lowest score. An error at ``base``, or a local
-        one, is raised instead. This changes the state of torch's global generators.
+        one, is raised instead. This changes the state of torch's global generators. Only rank
+        0 needs the first three arguments, and only it gets the scores.
 
         Args:
             base: The state that the round started from.
@@ -133,31 +145,70 @@ class UpdateScorer:
             seed: Draws the batches.
             trained: The samples that the round assigned.
         """
-        count = scoring_batches(self._run, len(updates)) * self._feed.batch_size
-        number = int.from_bytes(seed[:8], "big") >> 1
-        seed_torch(number)  # datasets may augment at random
-        batches = list(self._feed.batches(draw_positions(self._feed.samples, count, seed, trained)))
-        live = base.layout.tensors_of(self._model)
-        with standard_tensor_defaults():
-            trainable = {name for name, tensor in live.items() if tensor.requires_grad}
-            base = base.select(trainable.union(base.layout.slices))
-            parts = self._novel_parts(base, updates, previous, number)
+        ranks, number = self._ranks, int.from_bytes(seed[:8], "big") >> 1
+        authors = ranks.broadcast([*updates])
+        batches = self._draw(scoring_batches(self._run, len(authors)), seed, trained, number)
+        base = ranks.lead(lambda: self._with_trainable(cast(AgreedState, base)))
+        parts = ranks.lead(
+            lambda: self._novel_parts(cast(AgreedState, base), updates, previous, number)
+        )
+        header = ranks.broadcast_bytes(encode_header(base) if base else b"")
+        layout = base.layout if base else state_file.decode(header).header.layout
         gains: list[float] = []
-        with self._borrowed(base, live):
-            before = self._evaluate(base, live, None, batches, number)
-            for author, part in zip(updates, parts, strict=True):
-                if part.values_D is None:
+        with self._borrowed(layout) as stored:
+            scatter_(ranks, stored, partial(self._stepped, base, None))
+            before, _ = self._evaluate(batches, number, is_foreign=False)
+            for author in authors:
+                part = ranks.lead(lambda: next(parts or iter(()))) or NovelPart(None, 1)
+                if ranks.broadcast(part.values_D is None):
                     gains.append(0.0)
                     continue
-                try:
-                    with blaming_sender("the loss cannot be evaluated", code="update-not-scorable"):
-                        gain = before - self._evaluate(base, live, part.values_D, batches, number)
-                except DecodeError as error:
-                    _log.warning("the update of %s gets the lowest score: %s", author, error.what)
-                    gain = -math.inf
+                scatter_(ranks, stored, partial(self._stepped, base, part.values_D))
+                after, fault = self._evaluate(batches, number, is_foreign=True)
+                if fault and ranks.is_first:
+                    _log.warning("the update of %s gets the lowest score: %s", author, fault)
+                gain = -math.inf if fault else before - after
                 gains.append(gain / part.copies if gain > 0 else gain)
-        return normalize_gains(gains)
+        return normalize_gains(gains) if ranks.is_first else None
 
+    @standard_tensor_defaults()
+    def _open(
+        self, request: ScoreRequest
+    ) -> tuple[AgreedState, dict[str, PayloadReader], dict[str, PayloadReader]]:
+        base = AgreedState.load(request.base, initial_values=self._initial_values, trusted=True)
+        open_payload = partial(self._codec.open, layout=base.layout, validated=True)
+        updates = {author: open_payload(Path(file)) for author, file in request.updates}
+        try:
+            previous = {author: open_payload(Path(file)) for author, file in request.previous}
+        except StorageError:  # pruned since the job was queued
+            previous = {}
+        return base, updates, previous
+
+    def _draw(
+        self, batches: int, seed: bytes, trained: Sequence[Slice], number: int
+    ) -> _WeightedBatches:
+        """Read this rank's share of each batch. The ranks' datasets may differ in size."""
+        feed, (index, count), drawn = self._feed, self._share, []
+        size = feed.batch_size * count
+        total = min(batches * size, *self._ranks.gather(feed.samples))
+        with self._ranks.together():
+            seed_torch(number + index)  # datasets may augment at random
+            positions = draw_positions(feed.samples, total, seed, trained)
+            for start in range(0, total, size):
+                whole = positions[start : start + size]
+                own = whole[index::count]
+                weight = len(own) / len(whole) * count / self._ranks.size
+                # A rank without samples must still take part in the model's collectives.
+                drawn.append((next(feed.batches(own or whole[:1])), weight))
+        return drawn
+
+    @standard_tensor_defaults()
+    def _with_trainable(self, base: AgreedState) -> AgreedState:
+        live = base.layout.tensors_of(self._model)
+        trainable = {name for name, tensor in live.items() if tensor.requires_grad}
+        return base.select(trainable.union(base.layout.slices))
+
+    @standard_tensor_defaults()
     def _novel_parts(
         self,
         base: AgreedState,
@@ -176,15 +227,18 @@ class UpdateScorer:
         return novel_parts(now, before, public, torch.Generator("cpu").manual_seed(seed))
 
     @contextmanager
-    def _borrowed(self, base: AgreedState, live: Mapping[str, Tensor]) -> Iterator[None]:
-        """Disable gradients, and afterwards put the model back as it was."""
-        specs = (s for s in base.layout.all_tensors if s.kind != "parameter")
-        names = {*base.layout.slices, *(spec.name for spec in specs)}
-        local = local_tensors(self._model, base.layout.local)
-        live = {**live, **{n: t for n, t in local.items() if not isinstance(t, nn.Parameter)}}
-        names |= live.keys() & local.keys()
-        saved = {name: live[name].detach().to("cpu", copy=True) for name in names}
-        # Only one rank of a DDP job scores, so it must not wait for the others.
+    def _borrowed(self, layout: StateLayout) -> Iterator[dict[str, Tensor]]:
+        """Yield the model's stored tensors without gradients, and afterwards put the model back."""
+        with self._ranks.together():
+            live, local = layout.tensors_of(self._model), local_tensors(self._model, layout.local)
+            stored = {spec.name: live[spec.name] for spec in layout.tensors}
+            changing = [
+                *stored.values(),
+                *(live[spec.name] for spec in layout.frozen if spec.kind != "parameter"),
+                *(tensor for tensor in local.values() if not isinstance(tensor, nn.Parameter)),
+            ]
+            saved = [(x, local_values(x).to("cpu", copy=True)) for x in changing]
+        # Rank 0 may score alone, or another rank may fail, so no rank must wait for the others.
         synced = [
             m for m in self._model.modules() if isinstance(m, nn.SyncBatchNorm) and m.training
         ]
@@ -192,29 +246,44 @@ class UpdateScorer:
             try:
                 for module in synced:
                     module.eval()
-                yield
+                yield stored
             finally:
                 for module in synced:
                     module.train()
-                for name, values in saved.items():
-                    live[name].copy_(values)
+                for tensor, values in saved:
+                    local_values(tensor).copy_(values)
+
+    def _stepped(self, base: AgreedState | None, update_D: Tensor | None, name: str) -> Tensor:
+        """Return one tensor's flat values after a step along an update."""
+        assert base is not None, "only rank 0 computes weights"
+        if update_D is None or base.layout.specs[name].kind != "parameter":
+            return base.value(name)
+        return base.value(name).sub(update_D[base.layout.slices[name]], alpha=self._step)
 
     def _evaluate(
-        self,
-        base: AgreedState,
-        live: Mapping[str, Tensor],
-        update_D: Tensor | None,
-        batches: Sequence[Batch],
-        seed: int,
-    ) -> float:
-        """Return the loss after a step along an update, with the same dropout for all of them."""
-        for spec in base.layout.tensors:
-            values = base.value(spec.name)
-            if update_D is not None and spec.kind == "parameter":
-                values = values.sub(update_D[base.layout.slices[spec.name]], alpha=self._step)
-            live[spec.name].copy_(values.view(spec.shape))
-        seed_torch(seed)
-        return sum(float(self._loss(self._model, batch)) for batch in batches)
+        self, batches: _WeightedBatches, seed: int, *, is_foreign: bool
+    ) -> tuple[float, str]:
+        """Return the loss of all ranks, with the same dropout each time, and any sender's fault."""
+        model, ranks, loss, fault = self._model, self._ranks, 0.0, ""
+        what = "the loss cannot be evaluated"
+        seed_torch(seed + self._share[0])
+        with ranks.together():
+            try:
+                with (
+                    aborting_together(model, ranks),
+                    blaming_sender(what, code="update-not-scorable", is_foreign=is_foreign),
+                ):
+                    for batch, weight in batches:
+                        value = float(self._loss(model, batch))
+                        loss += weight * value if weight else 0.0
+            except DecodeError as error:
+                if not is_foreign:
+                    raise
+                fault = error.what
+            finally:
+                reshard(model)
+        losses, faults = zip(*ranks.gather((loss, fault)), strict=True)
+        return sum(losses), next(filter(None, faults), "")
 
 
 @standard_tensor_defaults()
@@ -226,34 +295,37 @@ def _read(reader: PayloadReader, layout: StateLayout) -> Tensor:
 class ScoringExtension(TrainerExtension):
     """Answers the node's scoring jobs: by declining them, until ``use`` names a loss function."""
 
+    _scorers: tuple[UpdateScorer, UpdateScorer | None] | None = None
+    """The scorer of all ranks and, unless the model is sharded, that of rank 0 alone."""
+
     def attach(self, link: NodeLink, peer: str, ranks: int, warn: Callable[[str], None]) -> None:
-        """Register the job. In a DDP job rank 0 scores, with its usual batch size."""
-        self._peer, self._warn = peer, warn
+        """Register the job, on every rank."""
+        self._link, self._peer, self._warn = link, peer, warn
         self._batch_size = self._run.training.batch_size // ranks
-        node = link.node if isinstance(link, RankLink) else link
-        self._jobs = node.jobs if isinstance(node, JobLink) else None
-        if self._jobs is not None:
-            self._jobs.register(SCORE_JOB, self._decline)
+        self._ranks = link.ranks if isinstance(link, RankLink) else Ranks()
+        if isinstance(link, JobLink):
+            link.jobs.register(SCORE_JOB, self._run_job)
 
     def use(self, model: nn.Module, how: LossMeasure, initial_values: Mapping[str, Tensor]) -> None:
-        """Score from now on. Raises ConfigError for a sharded model."""
-        if is_sharded(model):
-            raise ConfigError(
-                "a sharded model cannot score updates, because rank 0 scores alone",
-                where="swarm.score_with",
-                hint="remove the call: this member still trains and is paid, and the others score",
-                code="sharded-scoring",
-            )
+        """Score from now on. Not collective, because a DDP script may call it on rank 0 only."""
         feed = Feed(how.dataset, self._batch_size, how.collate, peer=self._peer)
-        if self._jobs is not None:
-            scorer = UpdateScorer(self._run, model, how.loss, feed, initial_values)
-            self._jobs.register(SCORE_JOB, scorer.run_job)
+        create = partial(UpdateScorer, self._run, model, how.loss, feed, initial_values)
+        share = self._link.share if isinstance(self._link, RankLink) else (0, 1)
+        self._scorers = create(self._ranks, share), None if is_sharded(model) else create()
 
-    def _decline(self, request: bytes) -> JobSteps:
+    def _run_job(self, request: bytes) -> JobSteps:
+        together, alone = self._scorers or (None, None)
+        if all(self._ranks.gather(together is not None)) and together:
+            return (yield from together.run_job(request))
+        if not self._ranks.is_first:
+            return b""
+        if alone:
+            return (yield from alone.run_job(request))
+        cause = "its model is sharded, and some rank has no loss function; " if together else ""
+        where = " on every rank" if self._ranks.size > 1 else ""
         self._warn(
-            "this run gives credit, but this member scores no updates; call"
-            " swarm.score_with(loss_fn, dataset) before the loop. A round with fewer than 2f+1"
-            " scorers earns nothing"
+            f"this run gives credit, but this member scores no updates; {cause}call"
+            f" swarm.score_with(loss_fn, dataset){where} before the loop. A round with fewer than"
+            " 2f+1 scorers earns nothing"
         )
-        yield from ()
         return b""

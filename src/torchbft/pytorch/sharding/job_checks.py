@@ -57,7 +57,7 @@ def data_share(model: nn.Module, ranks: Ranks) -> tuple[int, int]:
     meshes = [
         group.mesh_info.mesh.mesh.flatten().tolist()
         for module in fsdp_modules(model)
-        for group in _param_groups(module._get_fsdp_state())
+        for group in param_groups(module._get_fsdp_state())
     ]
     if meshes:
         largest = max(meshes, key=len)
@@ -65,7 +65,8 @@ def data_share(model: nn.Module, ranks: Ranks) -> tuple[int, int]:
     return (0, 1) if is_sharded(model) else (ranks.rank, ranks.size)
 
 
-def _param_groups(state: Any) -> list[Any]:
+def param_groups(state: Any) -> list[Any]:
+    """Return the parameter groups of an FSDP2 module's state."""
     groups = getattr(state, "_fsdp_param_groups", None)  # older versions have at most one
     return [*filter(None, [state._fsdp_param_group] if groups is None else groups)]
 

@@ -186,6 +186,29 @@ def assemble(
     return ranks.lead(run, serve)
 
 
+def scatter_(ranks: Ranks, tensors: Mapping[str, Tensor], source: Callable[[str], Tensor]) -> None:
+    """Overwrite every rank's boxes with the CPU tensors that ``source`` returns on rank 0.
+
+    Collective. ``source`` takes a name, and is called for one tensor at a time.
+    """
+    local = {name: local_values(tensor) for name, tensor in tensors.items()}
+    if ranks.size == 1:
+        for name, values in local.items():
+            values.copy_(source(name).view(values.shape))
+        return
+
+    def fill(whole: dict[str, WholeTensor]) -> None:
+        for name, tensor in whole.items():
+            tensor.fill(source(name))
+
+    targets = {name: values.contiguous() for name, values in local.items()}
+    pairs = zip(targets.items(), ranks.splits([*tensors.values()]), strict=True)
+    assemble(ranks, {name: Shard.over(split, target) for (name, target), split in pairs}, fill)
+    for name, values in local.items():
+        if targets[name] is not values:
+            values.copy_(targets[name])
+
+
 def shards_of(ranks: Ranks, tensors: Mapping[str, Tensor]) -> dict[str, Shard]:
     """Return this rank's shards of some tensors. Collective."""
     splits = ranks.splits([*tensors.values()])

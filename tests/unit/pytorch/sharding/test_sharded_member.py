@@ -491,9 +491,6 @@ def test_what_cannot_work_is_rejected_on_every_rank():
             join(
                 replace(local_run(data={"samples": 96}), version=1), model, optimizer, SoloNode(run)
             )
-        paid = local_run(credit={}, data={"samples": 96})
-        with raises(ConfigError, "sharded-scoring"):
-            join(paid, model, optimizer, SoloNode(paid)).score_with(lambda *_: 0.0, DATA)
         return True
 
     assert run_ranks(2, attempts) == [True, True]

@@ -1,0 +1,176 @@
+"""The ranks of a member score updates together, and get the scores of one process."""
+
+import pytest
+import torch
+import torch.distributed as dist
+from torch import nn
+from torch.distributed.device_mesh import init_device_mesh
+from torch.distributed.fsdp import fully_shard
+from torch.distributed.tensor.parallel import ColwiseParallel, RowwiseParallel, parallelize_module
+from torch.nn.parallel import DistributedDataParallel
+from torch.utils.data import TensorDataset
+
+import torchbft
+from rank_processes import run_ranks
+from torchbft.node.features.credit import SCORE_JOB, ScoreRequest
+from torchbft.primitives.wire import encode
+from torchbft.protocols.round.features.credit.scores import MAX_SCORE, decode_scores
+from torchbft.pytorch.jobs import JobRunner
+from torchbft.pytorch.round.local_round import initial_state
+from torchbft.pytorch.sharding.job_checks import data_share
+from torchbft.pytorch.solo import SoloNode, local_run
+from torchbft.tensors.compression import get_codec
+from torchbft.tensors.dtensors import local_values
+from torchbft.tensors.layout import named_tensors
+from torchbft.tensors.update import Update
+
+RANKS = {"ddp": 2, "fsdp": 2, "tp": 2, "hsdp": 4, "2d": 4}
+RUN = local_run(
+    credit={"batches": 3},
+    training={"rounds": 2, "inner_steps": 1, "batch_size": 8},
+    data={"samples": 17},  # so only one rank has a sample of the last batch
+    aggregation={"codec": "float32"},
+)
+X = torch.randn(17, 6, generator=torch.Generator().manual_seed(0))
+DATA = TensorDataset(X, X.flip(1).sin())
+
+
+class Fragile(nn.Linear):
+    """Raises on a single sample, and so on a single rank, once its bias is positive."""
+
+    def forward(self, x):
+        if (self.bias > 0).all() and (x == X[3]).all(1).any():
+            raise ValueError("out of range")
+        return super().forward(x)
+
+
+def build(seed=0):
+    torch.manual_seed(seed)
+    block = nn.Sequential(nn.Linear(6, 10), nn.Tanh(), nn.Linear(10, 6))
+    model = nn.Sequential(Fragile(6, 6), block, nn.Linear(6, 6))
+    nn.init.zeros_(model[0].bias)
+    nn.init.ones_(model[2].bias.requires_grad_(False))
+    return model
+
+
+def distribute(model, kind):
+    if kind == "ddp":
+        model[2].weight.data = model[2].weight.data.T.contiguous().T  # as with channels_last
+        return DistributedDataParallel(model)
+    shape, names = ((2, 2), ("dp", "tp")) if RANKS[kind] == 4 else ((2,), ("tp",))
+    mesh = init_device_mesh("cpu", shape, mesh_dim_names=names)
+    if kind in ("tp", "2d"):
+        parallelize_module(model[1], mesh["tp"], {"0": ColwiseParallel(), "2": RowwiseParallel()})
+    for module in () if kind == "tp" else (model[0], model[1], model):
+        fully_shard(module, mesh=mesh["dp"] if kind == "2d" else mesh)
+    return model
+
+
+def loss_of(model, batch):
+    return nn.functional.mse_loss(model(batch[0]), batch[1])
+
+
+def write_request(directory, *, is_harmful):
+    """Return a job with random updates. The second may make ``Fragile`` raise; the last is zero."""
+    base, updates = initial_state(build(seed=1), RUN), []
+    base.save(directory / "base")
+    rows = torch.randn(5, base.layout.parameter_count, generator=torch.Generator().manual_seed(1))
+    rows[:, base.layout.slices["0.bias"]], rows[4] = 1, 0
+    rows[1, base.layout.slices["0.bias"]] = -1 if is_harmful else 1
+    for name, row in zip("abcde", rows, strict=True):
+        update = Update(row, base.float_buffers_B, base.int_buffers_I, base.layout)
+        (directory / name).write_bytes(get_codec("float32").encode(update)[0])
+        updates.append((name, str(directory / name)))
+    return encode(ScoreRequest(str(directory / "base"), tuple(updates), (), (), b"s" * 32))
+
+
+def member(kind, request, loss=loss_of, scorers=range(4)):
+    """Score between two rounds. Return the scores or the failure, and the final root."""
+    model, group, replies = build(), dist.group.WORLD if kind else None, []
+    wrapped, rank = distribute(model, kind) if kind else model, group.rank() if kind else 0
+    node = SoloNode(RUN)
+    node.jobs = JobRunner(lambda _, result, failure: replies.append(failure or result))
+    optimizer = torch.optim.SGD([p for p in model.parameters() if p.requires_grad], lr=0.1)
+    swarm = torchbft.join(RUN, wrapped, optimizer, process_group=group, link=None if rank else node)
+    link = swarm._cycle.control
+    if kind:
+        link.share = data_share(wrapped, link.ranks)
+    if rank in scorers:
+        swarm.score_with(loss, DATA)
+    for batch in swarm.batches(DATA):
+        if request and not swarm.round:
+            before = weights(model)
+            link.jobs.add(SCORE_JOB, request, 0)
+            link.jobs.run_until(lambda: False)
+            torch.testing.assert_close(weights(model), before, rtol=0, atol=0)
+        optimizer.zero_grad()
+        loss_of(wrapped, (batch[0] + 1, batch[1])).backward()
+        optimizer.step()
+    (reply,) = replies or [None]
+    return decode_scores(reply) if reply and isinstance(reply, bytes) else reply, swarm.state.root()
+
+
+def weights(model):
+    return {name: local_values(x).clone() for name, x in named_tensors(model).items()}
+
+
+@pytest.mark.parametrize("kind", RANKS)
+def test_ranks_get_the_scores_of_one_process_and_train_on_as_before(kind, tmp_path):
+    request = write_request(tmp_path, is_harmful=True)
+    expected, _ = member("", request)
+    assert (expected[1], expected[4]) == (-MAX_SCORE, 0)
+    assert len(set(expected)) == 5
+
+    def main(rank):
+        sizes = []
+
+        def loss(model, batch):
+            sizes.append(len(batch[0]))
+            return loss_of(model, batch)
+
+        return *member(kind, request, loss), member(kind, b"")[1], max(sizes)
+
+    results = run_ranks(RANKS[kind], main, timeout=60)
+    assert results[0][0] == pytest.approx(expected, abs=2)
+    for _, root, undisturbed, size in results:
+        assert root == undisturbed
+        assert size == {"tp": 8, "hsdp": 2}.get(kind, 4)
+
+
+@pytest.mark.parametrize("kind", ["ddp", "fsdp"])
+def test_a_local_error_on_one_rank_fails_the_job_and_blames_nobody(kind, tmp_path):
+    request = write_request(tmp_path, is_harmful=False)
+
+    def main(rank):
+        def failing_at(call, error):
+            calls = iter(range(100))
+
+            def loss(model, batch):
+                if rank and next(calls) == call:
+                    raise error
+                return loss_of(model, batch)
+
+            return member(kind, request, loss)
+
+        cases = (0, KeyError()), (4, MemoryError()), (-1, None)
+        return [failing_at(*case) for case in cases]
+
+    (at_base, memory, healthy), _ = run_ranks(2, main, timeout=60)
+    assert "KeyError" in at_base[0]
+    assert "MemoryError" in memory[0]
+    assert min(healthy[0]) > -MAX_SCORE
+    assert at_base[1] == memory[1] == healthy[1]
+
+
+def test_rank_0_scores_alone_unless_the_model_is_sharded(tmp_path, caplog):
+    request = write_request(tmp_path, is_harmful=False)
+
+    def main(rank):
+        scores, _ = member("ddp", request, scorers=[0])
+        was_warned = "scores no updates" in caplog.text
+        return scores, was_warned, member("fsdp", request, scorers=[0])[0], caplog.text
+
+    (scores, was_warned, declined, log), _ = run_ranks(2, main, timeout=60)
+    assert len(set(scores)) == 5
+    assert (was_warned, declined) == (False, b"")
+    assert "sharded" in log
