@@ -17,6 +17,7 @@ from torchbft.primitives.wire import WIRE_VERSION, decode, encode
 from torchbft.protocols.pbft.messages import decode_finalized
 from torchbft.protocols.peer import TRANSACTION, create_application
 from torchbft.protocols.round.features.audit.statements import (
+    AuditProbe,
     AuditReceipt,
     AuditTimeout,
     AuditVerdict,
@@ -131,6 +132,7 @@ def unprompted(run, state, author, c):
             ScoreTimeout(*head, number, False),
             AuditTimeout(*head, case, turn, False),
             AuditReceipt(*head, case, turn),
+            AuditProbe(*head, case, bytes(32), turn, bytes(32), 1),
             AuditVerdict(*head, case, turn, "fail", 1, b""),
             RolloutVerdict(*head, case, "unavailable"),
         )

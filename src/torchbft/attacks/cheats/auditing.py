@@ -10,9 +10,11 @@ from torchbft.attacks.protocol.agent import Agent
 from torchbft.primitives.effects import Effect
 from torchbft.protocols.round.features.audit.commitments import WITNESS_LOSSES, encode_witness
 from torchbft.protocols.round.features.audit.interface import (
+    OPENING_DUTIES,
     AuditDone,
     AuditPlan,
     AuditResult,
+    AuditTask,
     Duty,
 )
 
@@ -33,16 +35,23 @@ class AuditAgent(Agent):
             return [effect]
         honest = tuple(task for task in effect.tasks if task.duty not in self.results)
         for task in (task for task in effect.tasks if task not in honest):
-            done = self.machine.handle(AuditDone(task, self.results[task.duty]), now)
+            done = self.machine.handle(AuditDone(task, self.result_of(task)), now)
             return self._filter(done, now)  # which includes a plan without that task
         return [replace(effect, tasks=honest)]
+
+    def result_of(self, task: AuditTask) -> AuditResult | None:
+        """Return the claimed result. A bisection gets the end of the part with the claimed step."""
+        result = self.results[task.duty]
+        if result is None or task.duty != Duty.LOCATE or not task.high or not result.step:
+            return result
+        return AuditResult(result.is_failure, task.step if result.step <= task.step else task.high)
 
 
 class NoAnswer(AuditAgent):
     """Never answer an audit."""
 
     name = "no_answer"
-    results: ClassVar = dict.fromkeys((Duty.ANSWER, Duty.OPEN_CARRY, Duty.OPEN_ALL))
+    results: ClassVar = dict.fromkeys((Duty.ANSWER, *OPENING_DUTIES))
 
 
 class FalseAccuser(AuditAgent):

@@ -16,7 +16,12 @@ from torchbft.primitives import wire
 from torchbft.primitives.errors import StorageError
 from torchbft.primitives.ids import Round
 from torchbft.protocols.round.features.audit import interface as io
-from torchbft.protocols.round.features.audit.queries import audits, settings_of, standing
+from torchbft.protocols.round.features.audit.queries import (
+    audits,
+    openings_of,
+    settings_of,
+    standing,
+)
 from torchbft.storage.audit_files import JOB_KIND, AuditFiles, AuditJob, max_opening_bytes
 
 POLL_SECONDS = 1.0
@@ -110,7 +115,7 @@ class AuditService(FeatureService):
     def _obtain(self, opening: io.WantedOpening, number: Round) -> None:
         node, root = self._node, opening.root
         disputed = (x.opening_root for x in audits(node.state).cases if x.is_disputed)
-        has_states = root in disputed and not settings_of(node.state).exact
+        has_states = node.run.version < 3 and root in disputed and not settings_of(node.state).exact
         layout, steps = node.model.current().layout, node.run.training.inner_steps
         if opening.length > max_opening_bytes(layout, steps, has_states=has_states):
             self._report(opening, is_stored=False)
@@ -141,8 +146,8 @@ class AuditService(FeatureService):
         self._files.prune("states", starts)
         self._files.prune("drafts", {claim.digest() for claim in claims})
         self._written = {c.number: self._written.get(c.number, b"") for c in known.cases}
-        if not any(task.duty in (io.Duty.OPEN_CARRY, io.Duty.OPEN_ALL) for task in plan.tasks):
-            announced = (case.opening_root for case in known.cases)
+        if not any(task.duty in io.OPENING_DUTIES for task in plan.tasks):
+            announced = (root for case in known.cases for root, _ in openings_of(state, case))
             self._openings.prune({*announced, *self._written.values()})
         own = (claim for claim in claims if claim.member == node.me)
         roots = {root for claim in own for root in (claim.trace_root, *claim.links)}

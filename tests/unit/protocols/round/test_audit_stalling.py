@@ -27,7 +27,7 @@ from torchbft.sim.round.features.rollouts import Rollouts, rollout_run
 from torchbft.sim.round.harness import RoundHarness
 
 both_versions = pytest.mark.parametrize("version", [2, 3])
-OPENINGS = (io.Duty.OPEN_CARRY, io.Duty.OPEN_ALL)
+OPENINGS = io.OPENING_DUTIES
 HUGE = 60 * 10**9
 LIMIT = 500.0
 
@@ -164,6 +164,7 @@ def test_leaving_does_not_end_a_silence():
 @pytest.mark.parametrize("duty", [io.Duty.ANSWER, io.Duty.OPEN_ALL, io.Duty.JUDGE])
 def test_a_task_that_fails_locally_is_tried_again(version, duty):
     failures = {}
+    duty = io.Duty.OPEN_STATE if (version, duty) == (3, io.Duty.OPEN_ALL) else duty
 
     class Flaky(Audits):
         def finish(self, peer, task):
@@ -216,7 +217,7 @@ def test_a_false_accuser_opens_few_disputes(version, exact, withdraws):
 
     class Counting(Audits):
         def finish(self, peer, task):
-            disputes.extend([task.claim.round] * (task.duty == io.Duty.OPEN_ALL))
+            disputes.extend([task.claim.round] * (task.duty in OPENINGS))
             super().finish(peer, task)
 
     named = io.AuditResult(not withdraws, 1)

@@ -79,7 +79,7 @@ def test_newcomers_and_the_last_round_are_all_audited_and_honest_members_pass(co
 
 
 def test_a_cheater_is_suspended_and_returns_by_passing_audits():
-    harness = start(rounds=13, cheats=cheating("b", until=1), byzantine="b", window=2)
+    harness = start(rounds=17, cheats=cheating("b", until=1), byzantine="b", window=2)
     state = finish(harness)
     (failure,) = harness.closed(Outcome.FAILED)
     assert (failure.case.member, len(failure.case.panel), failure.case.needed) == ("b", 3, 2)

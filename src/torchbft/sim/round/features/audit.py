@@ -1,4 +1,4 @@
-"""Simulate the audits of a run. A replay contradicts a member exactly if that member cheated."""
+"""Simulate the audits of a run. A replay contradicts a member exactly if it covers a cheat."""
 
 from __future__ import annotations
 
@@ -16,14 +16,16 @@ from torchbft.primitives.runspec import LATEST_VERSION, Audit, RunSpec
 from torchbft.primitives.wire import encode
 from torchbft.protocols.round.features.audit import commitments
 from torchbft.protocols.round.features.audit import interface as io
+from torchbft.protocols.round.features.audit.bisection import PROBE_ROUNDS
 from torchbft.protocols.round.features.audit.events import (
     AuditClosed,
     AuditOutcome,
     AuditUnanswered,
 )
-from torchbft.protocols.round.features.audit.records import AuditState, Claim, Stage
+from torchbft.protocols.round.features.audit.queries import audits, bisection_of, marks
+from torchbft.protocols.round.features.audit.records import Case, Claim, Stage
 from torchbft.protocols.round.ledger.events import RoundDecided
-from torchbft.protocols.round.ledger.state import LedgerState, extension
+from torchbft.protocols.round.ledger.state import LedgerState
 from torchbft.sim.round.features.credit import SILENCE_LIMIT
 from torchbft.sim.round.harness import simulated_run
 from torchbft.sim.round.side_jobs import JobPart, draw_tricks
@@ -35,6 +37,12 @@ POLL_SECONDS = 1.0
 TRICKS = ("cheat", "accuse", "shield", "stall", "hide", "shirk")
 """An attacker may cheat in training, fail honest members, pass its accomplices, never open, name an
 opening that it never serves, and never judge."""
+
+BISECTION_TRICKS = ("postpone", "dawdle", "garble", "mislead", "babble")
+"""In a bisection it may also stall or hide only from the second probe on, take ``DAWDLE_SECONDS``
+for each task, open an invalid second state, name the wrong half, and name an invalid step."""
+
+DAWDLE_SECONDS = 2.5
 
 _STATES, _CARRY = sha256("sim/states"), sha256("sim/carry")
 _WITNESS = commitments.encode_witness([2.0, 1.5, 1.25, 1.125])
@@ -56,7 +64,8 @@ class Audits(JobPart):
 
     Attributes:
         stalled: Peers whose trainers do no audit work for now. See ``resume``.
-        tricks: Which of ``TRICKS`` each attacker plays.
+        tricks: Which of ``TRICKS`` and ``BISECTION_TRICKS`` each attacker plays.
+        probes: For each audit, the steps whose states its bisection has asked for.
     """
 
     trace_root = commitments.trace_root(commitments.steps_root(_STATES, _WITNESS), _CARRY)
@@ -66,6 +75,13 @@ class Audits(JobPart):
         self.stalled: set[PeerId] = set()
         self.tricks: dict[str, set[str]] = {}
         self.cheats = cheats or (lambda claim: "cheat" in self.tricks.get(claim.member, ()))
+        self.probes: dict[int, list[int]] = {}
+        self._garbled: dict[bytes, int] = {}
+        """The root of each invalid opening, and its audit."""
+        self._steered: set[int] = set()
+        """The audits in whose bisection an attacker has named a step."""
+        self._owed: dict[int, set[int]] = {}
+        """For each bisection, the rounds that its member counted in while it owed an opening."""
         self._plans: dict[PeerId, io.AuditPlan] = {}
         self._failed: dict[str, int] = {}
         self._disputed: dict[str, int] = {}
@@ -74,7 +90,7 @@ class Audits(JobPart):
 
     @staticmethod
     def enable(run: RunSpec, random: Random) -> RunSpec:
-        """Draw the rate, the tier, and whether there is a carry."""
+        """Draw the rate, the tier, the number of steps, and whether there is a carry."""
         audit = Audit(
             rate=random.choice([0.01, 0.3, 1.0]),
             exact=random.random() < 0.5,
@@ -83,6 +99,7 @@ class Audits(JobPart):
             timeout=random.choice([3.0, 10.0]),
         )
         training = replace(run.training, inner_state=random.choice(["reset", "keep"]))
+        training = replace(training, inner_steps=random.choice([1, 2, 5, 8, 20]))
         if run.stake and audit.exact and run.version > 2:
             run = replace(run, stake=replace(run.stake, silence_limit=SILENCE_LIMIT))
         return replace(run, audit=audit, training=training)
@@ -91,6 +108,8 @@ class Audits(JobPart):
         """Draw the attackers' tricks."""
         super().disturb(random)
         self.tricks = draw_tricks(TRICKS, self.harness.byzantine, random)
+        for name, more in draw_tricks(BISECTION_TRICKS, self.harness.byzantine, random).items():
+            self.tricks[name] = self.tricks[name] | more
 
     def resume(self, peer: PeerId) -> None:
         """Let a stalled trainer do its audit work."""
@@ -126,9 +145,17 @@ class Audits(JobPart):
                 cluster.feed(peer, io.OpeningChecked(opening.root, opening.length, True))
         for task in plan.tasks if peer not in self.stalled else ():
             if self.is_new(peer, task):
-                seconds = 0.0 if task.duty == io.Duty.ANSWER else self.harness.trainer.seconds
-                done = partial(self.finish, peer, task)
+                done, seconds = partial(self.finish, peer, task), self._seconds(peer, task)
                 self.run_job(peer, task.duty, seconds, done, io.AuditDone(task, None))
+                is_judging = task.high and task.duty != io.Duty.OPEN_STATE
+                if is_judging and not all(plane.has(peer, one.root) for one in task.opened):
+                    self.violations.append(f"{peer} judges audit {task.case} without an opening")
+
+    def _seconds(self, peer: PeerId, task: io.AuditTask) -> float:
+        seconds = 0.0 if task.duty == io.Duty.ANSWER else self.harness.trainer.seconds
+        if task.high and "dawdle" in self.tricks.get(peer, ()):
+            return DAWDLE_SECONDS
+        return seconds * (task.high - task.low) / task.claim.steps if task.high else seconds
 
     def _report_progress(self, peer: PeerId, opening: io.WantedOpening) -> None:
         root, plane, cluster = opening.root, self.harness.plane, self.harness.cluster
@@ -142,22 +169,56 @@ class Audits(JobPart):
 
     def finish(self, peer: PeerId, task: io.AuditTask) -> None:
         """Give a peer the result of a task."""
-        tricks, is_wrong = self.tricks.get(peer, set()), self.cheats(task.claim)
-        is_own = task.claim.member == peer
+        tricks, is_own = self.tricks.get(peer, set()), task.claim.member == peer
+        is_later = task.duty == io.Duty.OPEN_STATE and task.step < task.claim.steps
+        if "postpone" in tricks and not is_later:
+            tricks = tricks - {"stall", "hide"}
         if ("stall" if is_own else "shirk") in tricks:
             return
-        if task.claim.member in self.harness.honest:
-            is_wrong |= "accuse" in tricks
-        else:
-            is_wrong &= "shield" not in tricks
-        result = io.AuditResult(is_wrong, 1, _WITNESS, _STATES, _CARRY)
-        if task.duty in (io.Duty.OPEN_CARRY, io.Duty.OPEN_ALL):
-            root = sha256("sim/opening", encode((task.case, task.duty)))
+        if task.duty in io.OPENING_DUTIES:
+            root = sha256("sim/opening", encode((task.case, task.duty, task.step)))
+            if "garble" in tricks and is_later:
+                self._garbled[root] = task.case
             if "hide" not in tricks:
                 self.harness.plane.put(peer, root, OPENING_BYTES)
             length = HUGE_BYTES if "hide" in tricks else OPENING_BYTES
             result = io.AuditResult(opening_root=root, opening_length=length)
+        else:
+            result = self._judge(peer, task, tricks)
         self.harness.cluster.feed(peer, io.AuditDone(task, result))
+
+    def wrong_step(self, claim: Claim) -> int:
+        """Return where the member of a claim cheats if it does: in a step, or in the encoding."""
+        return 1 + int.from_bytes(claim.digest()[:4], "big") % (claim.steps + 1)
+
+    def _replay(self, task: io.AuditTask) -> int | None:
+        """Return the step that an honest judge names, if any."""
+        if any(one.root in self._garbled for one in task.opened):
+            return 0
+        if not self.cheats(task.claim):
+            return None
+        if not task.high:
+            return 1
+        wrong = self.wrong_step(task.claim)
+        if task.duty == io.Duty.JUDGE:
+            return wrong if wrong == task.step else None
+        if wrong > task.claim.steps:
+            return wrong if task.step == task.claim.steps else None
+        ends = (end for end in (task.step, task.high) if task.low < wrong <= end)
+        return next(ends, None)
+
+    def _judge(self, peer: PeerId, task: io.AuditTask, tricks: set[str]) -> io.AuditResult:
+        named = self._replay(task)
+        is_wrong, step = named is not None, (task.step or 1) if named is None else named
+        if task.claim.member in self.harness.honest:
+            is_wrong |= "accuse" in tricks
+        else:
+            is_wrong &= "shield" not in tricks
+        if task.duty == io.Duty.LOCATE and task.high and "mislead" in tricks:
+            step = task.high if step == task.step else task.step
+        if task.duty == io.Duty.LOCATE and task.high and "babble" in tricks:
+            step = task.low or task.high + 1  # which is valid at the first probe
+        return io.AuditResult(is_wrong, step, _WITNESS, _STATES, _CARRY)
 
     def on_block(self, events: Sequence[object], state: LedgerState) -> None:
         """Check each verdict, and that cheaters leave the aggregate."""
@@ -175,14 +236,35 @@ class Audits(JobPart):
                     self._failed.pop(event.case.member, None)
             elif isinstance(event, AuditUnanswered):
                 name, number = event.case.member, event.case.round
-                if "stall" in self.tricks.get(name, ()):
+                if self.tricks.get(name, set()) & {"stall", "postpone"} == {"stall"}:
                     self._silent.setdefault(name, now + 1)
                 if name in self.harness.honest and self.is_after_healing(number):
                     self.violations.append(f"{name} is suspended for its honest round {number}")
-        for case in extension(state, AuditState).cases if self.harness.run.version > 2 else ():
-            is_withheld = not self.tricks.get(case.member, set()).isdisjoint(("hide", "stall"))
+        for case in audits(state).cases if self.harness.run.version > 2 else ():
+            tricks = self.tricks.get(case.member, set())
+            is_withheld = not tricks.isdisjoint(("hide", "stall"))
+            is_withheld &= "postpone" not in tricks or 0 < case.step < case.claim.steps
             if case.stage == Stage.DISPUTE and is_withheld and case.auditor in self.harness.honest:
                 self._disputed.setdefault(case.member, now + 2 * window)
+            self._check_bisection(state, case, window)
+
+    def _check_bisection(self, state: LedgerState, case: Case, window: int) -> None:
+        """Check the number of openings, and the time that their member gets for them."""
+        if (bisection := bisection_of(state, case.number)) is None:
+            return
+        probes, now = self.probes.setdefault(case.number, []), state.current.number
+        if case.stage == Stage.DISPUTE and case.step not in probes:
+            probes.append(case.step)
+        if bisection.holder not in self.harness.honest and (len(probes) > 1 or case.has_panel):
+            self._steered.add(case.number)
+        owed = self._owed.setdefault(case.number, set())
+        if now < dict(marks(state).deadlines).get(case.number, 0):
+            owed.add(now)
+        halvings = (case.claim.steps - 1).bit_length()
+        if len(probes) > halvings + 1 or len(bisection.opened) > 4:
+            self.violations.append(f"audit {case.number} opens too many states: {probes}")
+        if len(owed) > window * 3 // 2 + (PROBE_ROUNDS + 1) * len(probes) - PROBE_ROUNDS:
+            self.violations.append(f"{case.member} stalls audit {case.number}, and still counts")
 
     def _check_round(self, decided: RoundDecided, m_min: int) -> None:
         number, authors = decided.round, [item.author for item in decided.accepted]
@@ -199,11 +281,11 @@ class Audits(JobPart):
         case, has_cheated = closed.case, self.cheats(closed.case.claim)
         has_failed = closed.outcome in (AuditOutcome.FAILED, AuditOutcome.CONVICTED)
         is_refuted = has_failed and len(case.failed_by) >= case.needed > 0
-        if is_refuted and not has_cheated:
+        if is_refuted and not has_cheated and case.number not in self._garbled.values():
             self.violations.append(
                 f"{case.member} failed an audit of its honest round {case.round}"
             )
-        is_shielded = (
+        is_shielded = case.number in self._steered or (
             closed.outcome == AuditOutcome.PASSED and case.auditor not in self.harness.honest
         )
         if has_cheated and closed.outcome in ("passed", "cleared") and not is_shielded:

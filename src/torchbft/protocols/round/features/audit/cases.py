@@ -4,6 +4,8 @@
   is passed. Upon another, ask a second auditor.
 - Upon a report of a mismatch, ask the member for its transcript, and the auditor for a wrong step.
   In the tolerance tier, if that auditor has done so recently, f + 1 replays must agree first.
+- In the tolerance tier from version 3 on, ask for one state at a time instead. Upon the auditor's
+  verdict, halve the disputed steps, until one is left (``bisection.py``).
 - Upon a named step, ask 2f + 1 of the round's jury to replay it. Upon f + 1 failures, suspend the
   member, or convict it if the arithmetic is exact. Upon f + 1 passes, clear it.
 - Upon a quorum of timeouts that blame the member, suspend it until it answers. If an exact replay
@@ -22,6 +24,7 @@ from msgspec.structs import replace
 
 from torchbft.primitives.evidence import Evidence, Fault
 from torchbft.protocols.round.features.audit import commitments
+from torchbft.protocols.round.features.audit.bisection import midpoint, narrow
 from torchbft.protocols.round.features.audit.events import (
     AuditClosed,
     AuditorFlagged,
@@ -30,6 +33,7 @@ from torchbft.protocols.round.features.audit.events import (
 )
 from torchbft.protocols.round.features.audit.queries import (
     audits,
+    bisection_of,
     can_forfeit,
     candidates,
     case_of,
@@ -38,14 +42,16 @@ from torchbft.protocols.round.features.audit.queries import (
     resting,
     settings_of,
     standing,
+    with_bisection,
     with_deadline,
     with_marks,
     with_standings,
 )
-from torchbft.protocols.round.features.audit.records import Case, Stage, Standing
+from torchbft.protocols.round.features.audit.records import Bisection, Case, Opened, Stage, Standing
 from torchbft.protocols.round.features.audit.statements import (
     AuditAnswer,
     AuditOpening,
+    AuditProbe,
     AuditReceipt,
     AuditTimeout,
     AuditVerdict,
@@ -76,6 +82,11 @@ def verdict_error(verdict: AuditVerdict, state: LedgerState) -> str | None:
         return f"{case.member} has not opened its transcript yet"
     if case.has_panel and verdict.finding == "unable":
         return "a panel member that cannot replay the step does not vote"
+    bisection = bisection_of(state, case.number)
+    if bisection and not case.has_panel and verdict.finding == "fail":
+        encoding = [case.step + 1] if case.step == case.claim.steps else []
+        if verdict.step not in (0, case.step, bisection.high, *encoding):
+            return f"step {verdict.step} does not end a part of the disputed steps"
     return None if verdict.step <= case.claim.steps + 1 else f"there is no step {verdict.step}"
 
 
@@ -103,7 +114,19 @@ def opening_error(opening: AuditOpening, state: LedgerState) -> str | None:
         return _STALE
     if not case.needs_opening(settings_of(state)) or opening.is_full != case.is_disputed:
         return _STALE
+    if bisection_of(state, case.number):
+        return "a bisection opens one state at a time"
     return None if opening.claim == case.claim.digest() else "the opening is for another claim"
+
+
+def probe_error(probe: AuditProbe, state: LedgerState) -> str | None:
+    """Return why a member's announcement of one state is invalid, or None."""
+    case = case_of(state, probe.case)
+    if case is None or case.member != probe.author or case.opening_root:
+        return _STALE
+    if bisection_of(state, case.number) is None or probe.step != case.step:
+        return _STALE
+    return None if probe.claim == case.claim.digest() else "the opening is for another claim"
 
 
 def timeout_error(vote: AuditTimeout, state: LedgerState) -> str | None:
@@ -147,14 +170,14 @@ def apply_verdict(verdict: AuditVerdict, state: LedgerState) -> _Step:
     has_failed = verdict.finding == "fail"
     if verdict.finding == "unable":
         return _replace_auditor(state, case)
-    state = _count(state, 0, case.opening_length)
     state = with_deadline(state, case.number, is_owed=False)
+    if bisection := bisection_of(state, case.number):
+        return _bisect(state, case, bisection, verdict)
+    state = _count(state, 0, case.opening_length)
     if case.has_panel:
-        field = "failed_by" if has_failed else "passed_by"
-        votes = {field: tuple(sorted((*getattr(case, field), verdict.author)))}
         steps = min(case.step, case.claim.steps) if settings.exact else 1
         steps = case.claim.steps if case.stage == Stage.REVIEW else steps
-        return _put(_count(state, steps), replace(case, **votes)), []
+        return _vote(_count(state, steps), case, verdict)
     if case.stage == Stage.DISPUTE:
         stopped_early = settings.exact and has_failed and verdict.step <= case.claim.steps
         state = _count(state, verdict.step if stopped_early else case.claim.steps)
@@ -162,6 +185,33 @@ def apply_verdict(verdict: AuditVerdict, state: LedgerState) -> _Step:
             return _close(state, case, AuditOutcome.PASSED)
         return _call_panel(state, case, Stage.PANEL, verdict.step)
     return _after_replay(_count(state, case.claim.steps), case, verdict)
+
+
+def _vote(state: LedgerState, case: Case, verdict: AuditVerdict) -> _Step:
+    field = "failed_by" if verdict.finding == "fail" else "passed_by"
+    votes = {field: tuple(sorted((*getattr(case, field), verdict.author)))}
+    return _put(state, replace(case, **votes)), []
+
+
+def _bisect(state: LedgerState, case: Case, known: Bisection, verdict: AuditVerdict) -> _Step:
+    """Apply a verdict in a bisection. For step 0 the panel gets all that the auditor had."""
+    size, steps = sum(one.length for one in known.opened), range(1, case.claim.steps + 1)
+    if verdict.author == known.holder:
+        size = 0 if case.has_panel else case.opening_length
+    if case.has_panel:
+        return _vote(_count(state, int(case.step in steps), size), case, verdict)
+    state, known = _count(state, known.high - known.low, size), replace(known, holder=case.auditor)
+    if verdict.finding == "pass":
+        return _close(state, case, AuditOutcome.PASSED)
+    if verdict.step not in steps:
+        state = with_bisection(state, case.number, known)
+        return _call_panel(state, case, Stage.PANEL, verdict.step)
+    low, high = narrow(known.low, known.high, case.step, verdict.step)
+    kept = tuple(one for one in known.opened if one.step in (0, low, high))
+    state = with_bisection(state, case.number, replace(known, low=low, high=high, opened=kept))
+    if high - low == 1:
+        return _call_panel(state, case, Stage.PANEL, high)
+    return _ask(state, case, midpoint(low, high))
 
 
 def _call_panel(state: LedgerState, case: Case, stage: Stage, step: int = 0) -> _Step:
@@ -172,7 +222,7 @@ def _call_panel(state: LedgerState, case: Case, stage: Stage, step: int = 0) -> 
 
 
 def _accuse(state: LedgerState, case: Case) -> _Step:
-    """A dispute in the tolerance tier moves every state, so an auditor can rarely open one alone.
+    """A dispute in the tolerance tier moves whole states, so an auditor can rarely open one alone.
 
     A member can make honest auditors rest, so one other auditor's word must not overrule them.
     """
@@ -184,8 +234,18 @@ def _accuse(state: LedgerState, case: Case) -> _Step:
 
 
 def _open_dispute(state: LedgerState, case: Case) -> _Step:
+    settings, steps = settings_of(state), case.claim.steps
+    if settings.exact or state.genesis.version < 3:
+        return _ask(state, case, case.step)
+    carry = (Opened(0, *case.opening),) if settings.carries else ()
+    bisection = Bisection(case.number, 0, steps, carry, case.auditor, settings.window * 3 // 2)
+    return _ask(with_bisection(state, case.number, bisection), case, steps)
+
+
+def _ask(state: LedgerState, case: Case, step: int) -> _Step:
+    """Ask the member for the next opening of a dispute."""
     state = with_deadline(state, case.number, is_owed=True)
-    return _move(state, case, stage=Stage.DISPUTE, opening_root=b"", opening_length=0)
+    return _move(state, case, stage=Stage.DISPUTE, step=step, opening_root=b"", opening_length=0)
 
 
 def _rest(state: LedgerState, name: str) -> LedgerState:
@@ -230,6 +290,17 @@ def apply_opening(opening: AuditOpening, state: LedgerState) -> _Step:
         fields["opening_tx"] = slot.txs[-1]
     elif opening.is_full:  # the member had to compute its states again
         state = _count(state, case.claim.steps)
+    return _move(state, case, **fields, is_silent=case.is_silent)
+
+
+def apply_probe(probe: AuditProbe, state: LedgerState) -> _Step:
+    """Record where a state can be fetched. The member had to repeat the steps from ``low`` on."""
+    case, known = _case(state, probe.case), bisection_of(state, probe.case)
+    assert known is not None, "the statement's check has passed"
+    opened = (*known.opened, Opened(probe.step, probe.root, probe.length))
+    known = replace(known, opened=tuple(sorted(opened, key=lambda one: one.step)))
+    state = with_bisection(_count(state, probe.step - known.low), case.number, known)
+    fields = {"opening_root": probe.root, "opening_length": probe.length}
     return _move(state, case, **fields, is_silent=case.is_silent)
 
 
@@ -299,6 +370,8 @@ def _fail(state: LedgerState, case: Case) -> _Step:
     for other in [one for one in audits(state).cases if one.member == name]:
         state, dropped = _close(state, other, AuditOutcome.DROPPED)
         events += dropped
+        if other.is_disputed and not settings.exact:  # or its next mismatch would need a review
+            state = _end_rest(state, other.auditor)
     fields: dict[str, Any] = {"conviction": digest}
     if not settings.exact:
         fields = {"owed": settings.probation, "rests_until": state.current.number + settings.window}
@@ -337,7 +410,7 @@ def _close(state: LedgerState, case: Case, outcome: AuditOutcome) -> _Step:
         state = with_standings(state, [case.member], passed)
     elif outcome == AuditOutcome.EXPIRED:
         state = with_marks(state, repeats={*marks(state).repeats, case.member})
-    state = with_deadline(state, case.number, is_owed=False)
+    state = with_deadline(with_bisection(state, case.number, None), case.number, is_owed=False)
     others = tuple(one for one in audits(state).cases if one.number != case.number)
     state = with_extension(state, replace(audits(state), cases=others))
     return state, [AuditClosed(case, outcome)]

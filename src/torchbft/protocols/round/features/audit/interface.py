@@ -7,7 +7,7 @@ from enum import StrEnum
 
 from torchbft.primitives.ids import PeerId
 from torchbft.primitives.wire import Count, Wire
-from torchbft.protocols.round.features.audit.records import Claim
+from torchbft.protocols.round.features.audit.records import Claim, Opened
 
 
 class Duty(StrEnum):
@@ -19,16 +19,28 @@ class Duty(StrEnum):
     """The member opens the state that it carried into the round."""
     OPEN_ALL = "open-all"
     """The member opens that state and its transcript."""
+    OPEN_STATE = "open-state"
+    """The member opens its state after one step of a bisection."""
     JUDGE = "judge"
     """A panel member replays the disputed step."""
     LOCATE = "locate"
-    """The auditor replays each step, to name a wrong one."""
+    """The auditor replays the disputed steps, to name a wrong one or the part that holds it."""
     REPLAY = "replay"
     """The auditor replays the round, and compares the result with the payload."""
 
 
+OPENING_DUTIES = (Duty.OPEN_CARRY, Duty.OPEN_ALL, Duty.OPEN_STATE)
+"""The duties whose result is an opening."""
+
+
 class AuditTask(Wire, frozen=True):
-    """Work for one audit. ``opening_root`` names a stored opening, if the work needs one."""
+    """Work for one audit. ``opening_root`` names a stored opening, if the work needs one.
+
+    Attributes:
+        step: The step that a panel checks. For the other duties of a bisection, the probe.
+        high: Positive exactly in a bisection, which is about the steps in ``(low, high]``.
+        opened: Every opening that the ledger keeps for the bisection. A judge has them all.
+    """
 
     case: Count
     duty: Duty
@@ -36,6 +48,9 @@ class AuditTask(Wire, frozen=True):
     opening_root: bytes = b""
     step: Count = 0
     opening_tx: bytes = b""
+    low: Count = 0
+    high: Count = 0
+    opened: tuple[Opened, ...] = ()
 
 
 class AuditResult(Wire, frozen=True):

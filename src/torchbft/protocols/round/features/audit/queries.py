@@ -8,10 +8,12 @@ from typing import Any
 from msgspec.structs import replace
 
 from torchbft.primitives.digests import sha256
+from torchbft.protocols.round.features.audit.bisection import PROBE_ROUNDS
 from torchbft.protocols.round.features.audit.records import (
     AuditMarks,
     AuditSettings,
     AuditState,
+    Bisection,
     Case,
     Stage,
     Standing,
@@ -39,17 +41,43 @@ def with_marks(state: LedgerState, **fields: Iterable[Any]) -> LedgerState:
     return with_extension(state, new) if is_kept else state
 
 
+def bisection_of(state: LedgerState, number: int) -> Bisection | None:
+    """Return the bisection of the audit with this number, if it has one."""
+    return next((one for one in marks(state).bisections if one.case == number), None)
+
+
+def with_bisection(state: LedgerState, number: int, new: Bisection | None) -> LedgerState:
+    """Return the state with an audit's bisection replaced or removed."""
+    others = [one for one in marks(state).bisections if one.case != number]
+    return with_marks(state, bisections=[*others, new] if new else others)
+
+
+def openings_of(state: LedgerState, case: Case) -> list[tuple[bytes, int]]:
+    """Return the root and the length of each opening that the member of an audit must serve."""
+    if bisection := bisection_of(state, case.number):
+        return [(one.root, one.length) for one in bisection.opened]
+    return [case.opening] if case.opening_root else []
+
+
 def with_deadline(state: LedgerState, number: int, *, is_owed: bool) -> LedgerState:
-    """Begin or end the wait for an audit's opening. It is longer than a turn usually is."""
-    others = {key: last for key, last in marks(state).deadlines if key != number}
-    last = state.current.number + settings_of(state).window * 3 // 2
-    deadlines = others | ({number: last} if is_owed else {})
+    """Begin or end the wait for an audit's opening. It is longer than a turn usually is.
+
+    The waits of a bisection share one allowance, so that stalling at each probe does not multiply
+    it. A silent auditor cannot use it up, since receipts end a wait once it ``is_urgent``.
+    """
+    deadlines, now = dict(marks(state).deadlines), state.current.number
+    rounds, last = settings_of(state).window * 3 // 2, deadlines.pop(number, None)
+    if bisection := bisection_of(state, number):
+        spare = bisection.spare if last is None else max(last - now, 0)
+        state = with_bisection(state, number, replace(bisection, spare=spare))
+        rounds = min(rounds, spare + PROBE_ROUNDS)
+    deadlines |= {number: now + rounds} if is_owed else {}
     receipts = (one for one in marks(state).receipts if one[0] != number)
     return with_marks(state, deadlines=deadlines.items(), receipts=receipts)
 
 
 def is_urgent(state: LedgerState, case: Case) -> bool:
-    """Return whether half of the wait for an audit's opening has passed."""
+    """Return whether at most half of a full wait for an audit's opening is left."""
     last = dict(marks(state).deadlines).get(case.number)
     return last is not None and state.current.number >= last - settings_of(state).window * 3 // 4
 

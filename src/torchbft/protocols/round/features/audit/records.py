@@ -21,7 +21,8 @@ class AuditSettings(Wire, frozen=True, tag="audit"):
 
     Attributes:
         rate: The chance that an auditor draws a member in a round, out of ``RATE_SCALE``.
-        carries: Whether members carry a residual or optimizer state from round to round.
+        carries: Whether members carry a residual, optimizer state or overlap's local progress
+            from round to round.
         step_samples: The samples of one optimizer step.
         start_root: The root of the state before round 0.
     """
@@ -45,6 +46,7 @@ class AuditSettings(Wire, frozen=True, tag="audit"):
             run.aggregation.codec != "float32"
             or training.inner_state == "keep"
             or training.contribution == "momentum"
+            or (training.is_overlapped and run.version > 2)
         )
         return AuditSettings(
             max(round(audit.rate * RATE_SCALE), 1),
@@ -92,7 +94,7 @@ class Stage(StrEnum):
     REVIEW = "review"
     """A panel's replays of the whole round, before an auditor that often disputes does so again."""
     DISPUTE = "dispute"
-    """The member's transcript, and the step of it that the auditor objects to."""
+    """The member's transcript or next state, and the step that the auditor objects to."""
     PANEL = "panel"
     """The panel's replays of that step, or of the whole round if the member does not answer."""
 
@@ -108,6 +110,7 @@ class Case(Wire, frozen=True):
         opening_root: The payload root of the member's opening for this stage, if it has signed one.
         opening_tx: In the exact tier, the transaction with which it signed its transcript.
         step: The disputed step. 0 is the opening itself, and ``claim.steps + 1`` the encoding.
+            Until a bisection reaches the panel, the step whose state the member is asked for.
         needed: The equal votes of the panel that decide the audit, f + 1.
         silent_by: Validators that timed out without the member's answer.
         held_by: Validators that timed out although the member owed them nothing.
@@ -220,6 +223,31 @@ class AuditState(Wire, frozen=True, tag="audit"):
     opened_bytes: Count = 0
 
 
+class Opened(Wire, frozen=True):
+    """The opening of the state after ``step``. Step 0 stands for the carry."""
+
+    step: Count
+    root: Bytes32
+    length: Count
+
+
+class Bisection(Wire, frozen=True, order=True):
+    """The dispute of an audit in the tolerance tier, about the steps in ``(low, high]``.
+
+    Attributes:
+        opened: By step, those that exist of the carry, state ``low``, the probe and state ``high``.
+        holder: The last auditor with a verdict, who has fetched all of them but a new probe.
+        spare: The rounds that the member had left when its last opening was known to have arrived.
+    """
+
+    case: Count
+    low: Count
+    high: Count
+    opened: tuple[Opened, ...]
+    holder: Name
+    spare: Count = 0
+
+
 class AuditMarks(Wire, frozen=True, tag="audit-marks"):
     """More audit state, from version 3 on. Every field is sorted.
 
@@ -231,6 +259,7 @@ class AuditMarks(Wire, frozen=True, tag="audit-marks"):
         deadlines: For each audit whose opening is not known to have arrived, the last round in
             which its member counts.
         receipts: The validators that hold such an opening, each with the audit's number.
+        bisections: The open disputes of the tolerance tier.
     """
 
     repeats: tuple[Name, ...] = ()
@@ -238,3 +267,4 @@ class AuditMarks(Wire, frozen=True, tag="audit-marks"):
     accepted: tuple[Name, ...] = ()
     deadlines: tuple[tuple[Count, Count], ...] = ()
     receipts: tuple[tuple[Count, Name], ...] = ()
+    bisections: tuple[Bisection, ...] = ()

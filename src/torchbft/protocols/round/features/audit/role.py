@@ -18,6 +18,7 @@ from torchbft.protocols.round.features.audit.cases import (
     timeout_error,
 )
 from torchbft.protocols.round.features.audit.interface import (
+    OPENING_DUTIES,
     AuditDone,
     AuditPlan,
     AuditResult,
@@ -29,14 +30,18 @@ from torchbft.protocols.round.features.audit.interface import (
 )
 from torchbft.protocols.round.features.audit.queries import (
     audits,
+    bisection_of,
     is_pending,
     is_urgent,
+    marks,
+    openings_of,
     settings_of,
 )
 from torchbft.protocols.round.features.audit.records import AuditSettings, Case, Stage
 from torchbft.protocols.round.features.audit.statements import (
     AuditAnswer,
     AuditOpening,
+    AuditProbe,
     AuditReceipt,
     AuditTimeout,
     AuditVerdict,
@@ -72,8 +77,8 @@ class AuditRole(FeatureRole):
 
     def __init__(self, ctx: RoundContext, contributor: Contributor) -> None:
         super().__init__(ctx, contributor)
-        self._results: dict[tuple[int, Duty], AuditResult | None] = {}
-        self._retries: dict[tuple[int, Duty], Backoff] = {}
+        self._results: dict[tuple[int, Duty, int], AuditResult | None] = {}
+        self._retries: dict[tuple[int, Duty, int], Backoff] = {}
         self._stored: dict[tuple[bytes, int], bool] = {}
         self._received: dict[tuple[bytes, int], int] = {}
         self._stored_at: dict[tuple[bytes, int], float] = {}
@@ -93,7 +98,7 @@ class AuditRole(FeatureRole):
     ) -> list[Effect]:
         """Note the host's answer to a plan."""
         if isinstance(event, AuditDone):
-            self._results[event.task.case, event.task.duty] = event.result
+            self._results[_key(event.task)] = event.result
         elif isinstance(event, OpeningChecked):
             self._stored[event.root, event.length] = event.is_stored
             self._received[event.root, event.length] = event.length * event.is_stored
@@ -109,17 +114,19 @@ class AuditRole(FeatureRole):
         effects: list[Effect] = []
         tasks, openings, patience = [], [], self._patience(state, settings.timeout)
         for case in cases:
-            task, is_late = self._task(case, settings), self._is_late(case, patience / 2, now)
+            task, is_late = self._task(state, case), self._is_late(case, patience / 2, now)
             is_party = self._ctx.me in (case.member, case.auditor, *case.panel)
             owes_receipt = is_urgent(state, case) and self._ctx.is_validator(state.current)
-            is_needed = is_party or is_late or owes_receipt or case.opening in self._stored
-            if case.opening_root and is_needed:
-                openings.append(self._wanted(state, case, is_late or owes_receipt))
-            if owes_receipt and self._stored.get(case.opening):
+            openings += [
+                WantedOpening(*opening, self._holders(state, case, is_late or owes_receipt))
+                for opening in openings_of(state, case)
+                if is_party or is_late or owes_receipt or opening in self._stored
+            ]
+            if owes_receipt and self._holds_all(state, case):
                 effects += self._sign_receipt(state, case)
-            if task is not None and self._has_result(case, task.duty, now):
-                effects += self._sign(state, self._statement(state, case, task.duty))
-            elif task is not None and (not task.opening_root or self._stored.get(case.opening)):
+            if task is not None and self._has_result(case, task, now):
+                effects += self._sign(state, self._statement(state, case, task))
+            elif task is not None and (not task.opening_root or self._holds_all(state, case)):
                 tasks.append(task)
             if is_late and not self._ctx.wait_until(self._due(state, case, patience), now):
                 effects += self._vote_timeout(state, case)
@@ -138,7 +145,8 @@ class AuditRole(FeatureRole):
             self._round = number, now
         self._turns = {(c.number, c.turn): self._turns.get((c.number, c.turn), now) for c in cases}
         self._late_at = {turn: at for turn, at in self._late_at.items() if turn in self._turns}
-        numbers, roots = {case.number for case in cases}, {case.opening for case in cases}
+        numbers, roots = {case.number for case in cases}, set[tuple[bytes, int]]()
+        roots.update(*(openings_of(state, case) for case in cases))
         self._results = {key: one for key, one in self._results.items() if key[0] in numbers}
         self._retries = {key: one for key, one in self._retries.items() if key[0] in numbers}
         self._stored = {root: one for root, one in self._stored.items() if root in roots}
@@ -153,44 +161,55 @@ class AuditRole(FeatureRole):
             return seconds, now if since is None else since
         return seconds + (0.0 if since is None else now - since), None
 
-    def _has_result(self, case: Case, duty: Duty, now: float) -> bool:
+    def _has_result(self, case: Case, task: AuditTask, now: float) -> bool:
         """Return whether a task has ended. One that failed, and has no substitute, runs again."""
-        key = case.number, duty
+        key = _key(task)
         if key not in self._results:
             return False
-        if self._results[key] is not None or _is_replaceable(case, duty):
+        if self._results[key] is not None or _is_replaceable(case, task.duty):
             return True
         if not self._retries.setdefault(key, Backoff()).is_due(self._ctx, now):
             return True
         del self._results[key]
         return False
 
-    def _task(self, case: Case, settings: AuditSettings) -> AuditTask | None:
+    def _task(self, state: LedgerState, case: Case) -> AuditTask | None:
         """Return what the case waits for this peer to do."""
-        needs_opening = case.needs_opening(settings)
-        if self._ctx.me == case.member and case.stage == Stage.CONFIRM:
+        me, bisection = self._ctx.me, bisection_of(state, case.number)
+        if me == case.member and case.stage == Stage.CONFIRM:
             return AuditTask(case.number, Duty.ANSWER, case.claim)
-        if needs_opening and not case.opening_root:
-            duty = Duty.OPEN_ALL if case.is_disputed else Duty.OPEN_CARRY
-            return AuditTask(case.number, duty, case.claim) if self._ctx.me == case.member else None
-        if self._ctx.me not in awaited_judges(case):
+        if case.needs_opening(settings_of(state)) and not case.opening_root:
+            is_mine, duty = me == case.member, Duty.OPEN_STATE if bisection else Duty.OPEN_ALL
+            duty = duty if case.is_disputed else Duty.OPEN_CARRY
+        else:
+            is_mine = me in awaited_judges(case)
+            duty = _JUDGE_DUTIES.get(Stage(case.stage), Duty.REPLAY)
+            duty = Duty.REPLAY if case.is_in_absentia else duty
+        if not is_mine:
             return None
-        duty = _JUDGE_DUTIES.get(Stage(case.stage), Duty.REPLAY)
-        duty = Duty.REPLAY if case.is_in_absentia else duty
+        known = (bisection.low, bisection.high, bisection.opened) if bisection else (0, 0, ())
         return AuditTask(
-            case.number, duty, case.claim, case.opening_root, case.step, case.opening_tx
+            case.number, duty, case.claim, case.opening_root, case.step, case.opening_tx, *known
         )
 
-    def _wanted(self, state: LedgerState, case: Case, is_late: bool) -> WantedOpening:
+    def _holds_all(self, state: LedgerState, case: Case) -> bool:
+        """Return whether the member has answered, and each of its openings is stored here."""
+        stored = (self._stored.get(opening) for opening in openings_of(state, case))
+        return bool(case.opening_root) and all(stored)
+
+    def _holders(self, state: LedgerState, case: Case, is_late: bool) -> tuple[PeerId, ...]:
         """The member may serve only some peers. Once they are late, the validators pass it on."""
         holders = [case.member, *([case.auditor] if case.has_panel else [])]
+        if case.stage == Stage.DISPUTE and bisection_of(state, case.number):
+            # After receipts, withholding a state from the auditor would cost its member no time.
+            is_late |= case.number not in dict(marks(state).deadlines)
         if is_late or not self._ctx.is_validator(state.current):
             holders += [member.name for member in state.current.validators]
-        others = tuple(PeerId(name) for name in dict.fromkeys(holders) if name != self._ctx.me)
-        return WantedOpening(case.opening_root, case.opening_length, others)
+        return tuple(PeerId(name) for name in dict.fromkeys(holders) if name != self._ctx.me)
 
-    def _statement(self, state: LedgerState, case: Case, duty: Duty) -> m.Statement | None:
-        head, found = self._ctx.header(state.current.number), self._results[case.number, duty]
+    def _statement(self, state: LedgerState, case: Case, task: AuditTask) -> m.Statement | None:
+        head = self._ctx.header(state.current.number)
+        duty, found = task.duty, self._results[_key(task)]
         if found is None:
             unable = AuditVerdict(*head, case.number, case.turn, "unable", 0, b"")
             return unable if _is_replaceable(case, duty) else None
@@ -198,8 +217,10 @@ class AuditRole(FeatureRole):
             return AuditAnswer(
                 *head, case.number, found.states_root, found.witness, found.carry_root
             )
-        if duty in (Duty.OPEN_CARRY, Duty.OPEN_ALL):
+        if duty in OPENING_DUTIES:
             place = (found.opening_root, found.opening_length)
+            if duty == Duty.OPEN_STATE:
+                return AuditProbe(*head, case.number, case.claim.digest(), task.step, *place)
             return AuditOpening(
                 *head, case.number, case.claim.digest(), duty == Duty.OPEN_ALL, *place
             )
@@ -229,7 +250,7 @@ class AuditRole(FeatureRole):
 
     def _lacks_answer(self, state: LedgerState, case: Case) -> bool:
         if case.needs_opening(settings_of(state)):
-            return not self._stored.get(case.opening)
+            return not self._holds_all(state, case)
         return case.stage == Stage.CONFIRM
 
     def _due(self, state: LedgerState, case: Case, patience: float) -> float:
@@ -245,8 +266,10 @@ class AuditRole(FeatureRole):
         earlier, since = self._silences[case.number]
         if limit is not None and since is not None:  # all silences in one audit add up
             due = max(due, since + limit.seconds - earlier)
-        due += 2 * self._received.get(case.opening, 0) / SLOWEST_LINK
-        return max(due, self._stored_at.get(case.opening, start) + patience / 2)
+        openings = openings_of(state, case) if case.opening_root else []
+        due += 2 * sum(self._received.get(one, 0) for one in set(openings)) / SLOWEST_LINK
+        arrivals = (self._stored_at[one] for one in openings if self._holds_all(state, case))
+        return max(due, max(arrivals, default=start) + patience / 2)
 
     def _sign_receipt(self, state: LedgerState, case: Case) -> list[Effect]:
         receipt = AuditReceipt(*self._ctx.header(state.current.number), case.number, case.turn)
@@ -277,6 +300,11 @@ class AuditRole(FeatureRole):
         if pending and all(case.is_silent for case in pending):
             until = max(self._due(state, case, 0.0) for case in pending)
         return [Waiting(Round(state.current.number), "audits", whom, until)] if whom else []
+
+
+def _key(task: AuditTask) -> tuple[int, Duty, int]:
+    """Return what a task's result is kept under. A bisection has the same duties at each probe."""
+    return task.case, task.duty, task.step if task.high else 0
 
 
 def _is_replaceable(case: Case, duty: Duty) -> bool:

@@ -45,6 +45,9 @@ RULES = FeatureRules(
         s.AuditOpening: feature_statement(
             Role.CONTRIBUTOR, cases.opening_error, cases.apply_opening
         ),
+        s.AuditProbe: feature_statement(
+            Role.CONTRIBUTOR, cases.probe_error, cases.apply_probe, min_version=3
+        ),
         s.AuditTimeout: feature_statement(Role.VALIDATOR, cases.timeout_error, cases.apply_timeout),
         s.AuditReceipt: feature_statement(
             Role.VALIDATOR, cases.receipt_error, cases.apply_receipt, min_version=3

@@ -57,6 +57,21 @@ class AuditOpening(Statement, frozen=True, tag="audit-opening"):
         return f"audit-opening-{self.case}-{self.is_full:d}"
 
 
+class AuditProbe(Statement, frozen=True, tag="audit-probe"):
+    """A disputed member names the payload with its state after ``step``. From version 3 on."""
+
+    case: Count
+    claim: Bytes32
+    step: Count
+    root: Bytes32
+    length: Count
+
+    @property
+    def slot(self) -> str:
+        """One slot per audit and step."""
+        return f"audit-probe-{self.case}-{self.step}"
+
+
 class AuditTimeout(Statement, frozen=True, tag="audit-timeout"):
     """A validator timed out on an audit. ``is_silent``: it lacks the member's answer."""
 
