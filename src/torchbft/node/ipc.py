@@ -36,6 +36,7 @@ from torchbft.primitives.errors import (
     TorchbftError,
 )
 from torchbft.primitives.filemap import FileMap, anonymous_file, descriptor_of, map_file
+from torchbft.protocols.fingerprints import STEP_BYTES, SUBJECTS, Subject
 
 MAX_HEADER_BYTES = 64 * 1024
 """Enough for 320 member names and a reason. Anything larger is a blob."""
@@ -47,6 +48,10 @@ _Selector = getattr(selectors, "PollSelector", selectors.DefaultSelector)
 MAX_TEXT_CHARS = 2000
 """Longest reason, hint or warning."""
 Text = Annotated[str, msgspec.Meta(max_length=MAX_TEXT_CHARS)]
+SetupPrints = Annotated[
+    tuple[tuple[Subject, Annotated[bytes, msgspec.Meta(max_length=STEP_BYTES)]], ...],
+    msgspec.Meta(max_length=len(SUBJECTS)),
+]
 
 
 class TrainerHello(wire.Wire, frozen=True, tag="hello"):
@@ -82,6 +87,12 @@ class DataDigest(wire.Wire, frozen=True, tag="data"):
     """Trainer to node: the digest of the assigned dataset, to compare with the other members'."""
 
     digest: wire.Bytes32
+
+
+class TrainerSetup(wire.Wire, frozen=True, tag="setup"):
+    """Trainer to node, before its first step: what an audited plain loop must share with others."""
+
+    prints: SetupPrints
 
 
 class TrainerWarning(wire.Wire, frozen=True, tag="notice"):
@@ -158,7 +169,8 @@ class EndRun(wire.Wire, frozen=True, tag="over"):
     """Node to trainer: the run is over. Blob: the agreed state.
 
     If the node could not start, there is no blob, and the other three fields are the error's.
-    If it halted later because of its disk, ``code`` is ``StorageError.code``.
+    If it halted later because of its disk, ``code`` is ``StorageError.code``. If ``status`` is
+    ``refused``, the node continues without this trainer, which raises a ``ConfigError``.
     """
 
     status: Text
@@ -188,6 +200,7 @@ IpcMessage = (
     | Abstain
     | VoteStop
     | DataDigest
+    | TrainerSetup
     | Evaluation
     | Leave
     | BeginRun

@@ -85,11 +85,11 @@ class ModelStore:
         self, run: RunSpec, pipeline: UpdatePipeline, folder: Path, store: PayloadStore
     ) -> None:
         self._run, self._pipeline, self._store = run, pipeline, store
-        self._start_path, self._checkpoints = (
+        self.start_path, self._checkpoints = (
             folder / START,
             CheckpointStore(folder / "checkpoints"),
         )
-        self._own_start_path = self._start_path.with_suffix(".own")
+        self._own_start_path = self.start_path.with_suffix(".own")
         self._validated: set[bytes] = set()
         """Payloads that were validated since the last round was applied."""
         self._start: StoredState | None = None
@@ -154,8 +154,8 @@ class ModelStore:
         The checkpoint before it is loaded too. Its root may be the newest signed one, which lagging
         peers request.
         """
-        if (start := self._load(self._start_path)) is not None:
-            self._start = StoredState(start, _open(self._start_path))
+        if (start := self._load(self.start_path)) is not None:
+            self._start = StoredState(start, _open(self.start_path))
         saved = self._saved_states()
         for state, path in saved:
             self._set_current(state, path)
@@ -169,7 +169,7 @@ class ModelStore:
             if (state := self._load(path)) is not None:
                 yield state, path
         if self._start is not None:
-            yield self._start.state, self._start_path
+            yield self._start.state, self.start_path
 
     def attach(self, initial: AgreedState) -> bool:
         """Start from the trainer's initial state, or check it against the resumed one.
@@ -184,7 +184,7 @@ class ModelStore:
         """
         if self.state is None:
             is_start = self._run.task.start_root in ("", initial.root().hex())  # caches the root
-            self._set_start(initial, self._start_path if is_start else self._own_start_path)
+            self._set_start(initial, self.start_path if is_start else self._own_start_path)
             return True
         self._check_architecture(self.state.layout, initial.layout)
         return False
@@ -269,9 +269,9 @@ class ModelStore:
                 self._checkpoints.path(later).unlink(missing_ok=True)
         if self._start is not None and state.root() == self._start.state.root():
             state = self._start.state
-            self._set_current(state, self._start_path)
+            self._set_current(state, self.start_path)
         elif state.root().hex() == self._run.task.start_root:
-            self._set_start(state, self._start_path)
+            self._set_start(state, self.start_path)
         else:
             self._save(state)
         self._own_start_path.unlink(missing_ok=True)
@@ -312,7 +312,7 @@ class ModelStore:
                     f"the frozen tensor {spec.name!r} differs from the other members'",
                     where="initial model",
                     hint="frozen tensors are not sent: load the same pretrained weights or use the"
-                    f" same seed, delete {self._start_path} and the checkpoints, and join again",
+                    f" same seed, delete {self.start_path} and the checkpoints, and join again",
                     code="frozen-tensor-mismatch",
                 )
 

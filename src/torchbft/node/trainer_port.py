@@ -17,7 +17,7 @@ import numpy as np
 
 from torchbft.node import ipc
 from torchbft.node.model_store import StoredState
-from torchbft.primitives.errors import DecodeError, HaltError
+from torchbft.primitives.errors import ConfigError, DecodeError, HaltError
 from torchbft.protocols.round.roles.results import RESULTS_KEPT, RoundResult
 
 UNCHANGED = b""
@@ -137,6 +137,11 @@ class TrainerPort:
         dropped = early and training is not None and training >= self._state().state.round
         if dropped or ((early or status != "finished") and not self._submitted):
             self._training = None
+        self._send_pending()
+
+    def dismiss(self, error: ConfigError) -> None:
+        """Have the trainer raise an error instead of waiting for its round. It gets no other."""
+        self._end, self._training = ipc.startup_failure(error), None
         self._send_pending()
 
     def disconnected(self) -> None:

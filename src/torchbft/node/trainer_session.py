@@ -13,6 +13,7 @@ from torchbft.node.lifecycle import NodeLifecycle
 from torchbft.node.model_service import ModelService
 from torchbft.node.telemetry.events import NodeStarted, UpdateStored
 from torchbft.node.trainer_port import TrainingAssignment
+from torchbft.primitives.errors import ConfigError
 from torchbft.primitives.ids import Round
 from torchbft.protocols.round.ledger.assignment import Assignment, sample_count, sample_indices
 from torchbft.protocols.round.ledger.messages import derive_secret
@@ -86,7 +87,7 @@ class TrainerSession:
             case ipc.TrainerHello():
                 self._on_hello(delivery.view(), has_weights=message.has_weights)
             case ipc.SubmitUpdate():
-                self._on_update(message, delivery)
+                self._fingerprints.check_update(partial(self._on_update, message, delivery))
             case ipc.Abstain():
                 node.notice(f"round {message.round}: abstaining: {message.reason}", logging.WARNING)
                 self._submitted(
@@ -96,6 +97,8 @@ class TrainerSession:
                 node.effects.feed(rounds.StopRequested())
             case ipc.DataDigest():
                 self._fingerprints.announce("data", message.digest)
+            case ipc.TrainerSetup():
+                self._fingerprints.announce_setup(message.prints)
             case ipc.Evaluation():
                 node.emit(message)
             case ipc.JobDone():
@@ -129,7 +132,15 @@ class TrainerSession:
             layout = state_file.decode(encoded).header.layout
             node.effects.in_thread(lambda: node.model.expect(layout), expected)
 
-    def _on_update(self, message: ipc.SubmitUpdate, delivery: ipc.IpcDelivery) -> None:
+    def _on_update(
+        self, message: ipc.SubmitUpdate, delivery: ipc.IpcDelivery, error: ConfigError | None
+    ) -> None:
+        if error is not None and not self._lifecycle.is_over:
+            delivery.blobs[0].close()
+            self._node.notice(f"{error}; {error.hint}", logging.ERROR)
+            self._port.dismiss(error)
+            self._submitted(rounds.Abstained(Round(message.round), "its setup differs"))
+            return
         round_, payload = Round(message.round), delivery.view()
         length = len(payload)
 

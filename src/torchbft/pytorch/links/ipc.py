@@ -6,6 +6,7 @@ import contextlib
 import logging
 import time
 from collections import deque
+from collections.abc import Mapping
 from typing import Literal, cast
 
 import numpy as np
@@ -142,6 +143,14 @@ class ProcessLink:
         """See ``ControlLink.announce_data``."""
         self._send(ipc.DataDigest(digest))
 
+    def announce_setup(self, fingerprints: Mapping[str, bytes]) -> None:
+        """Have the node compare this member's setup with the others'. Does not block.
+
+        Call it once, before the first step. If the member is the odd one, the wait after its first
+        update raises ``ConfigError``. See ``protocols.fingerprints``.
+        """
+        self._send(ipc.TrainerSetup(cast(ipc.SetupPrints, tuple(fingerprints.items()))))
+
     def poll(self, timeout: float = 0.0) -> RunOver | None:
         """See ``ControlLink.poll``."""
         self.jobs.run_share()
@@ -204,6 +213,9 @@ class ProcessLink:
         message = cast(ipc.EndRun, delivery.message)
         if delivery.blobs:
             self._state = _read_state(delivery, self._last_state())
+        if message.status == "refused":
+            self._ended = RunOver("stopped", message.reason, self._last_state(), message.code)
+            raise ConfigError(message.reason, hint=message.hint, code=message.code)
         status = cast(Literal["finished", "halted", "stopped"], message.status)
         self._ended = RunOver(status, message.reason, self._last_state(), message.code)
         return self._ended
