@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Mapping
 from typing import Any
 
@@ -17,6 +18,8 @@ from torchbft.tensors.state import values_digest
 
 _PIPELINE = "pipeline stages are not supported: use FSDP2, tensor parallelism or DDP instead"
 
+_log = logging.getLogger(__name__)
+
 
 def unwrap(model: nn.Module) -> nn.Module:
     """Return a model without its DDP wrapper."""
@@ -31,6 +34,8 @@ def is_sharded(model: nn.Module) -> bool:
 def check_job(model: nn.Module, ranks: Ranks, *, has_values: bool) -> None:
     """Raise ConfigError on every rank unless they all hold parts of one model. Collective.
 
+    Ranks without DDP whose initial values differ only get a warning, since rank 0's are used.
+
     Args:
         model: The model, or its DDP wrapper.
         ranks: The member's processes.
@@ -44,9 +49,11 @@ def check_job(model: nn.Module, ranks: Ranks, *, has_values: bool) -> None:
         _check_shards(sharded, ranks)
     elif ranks.size > 1 and has_values and not isinstance(model, DistributedDataParallel):
         parameters = ((n, x) for n, x in tensors.items() if isinstance(x, nn.Parameter))
-        if found := _first_difference(ranks, {n: values_digest(x, x.dtype) for n, x in parameters}):
-            hint = f"wrap the model in DistributedDataParallel; {_PIPELINE}"
-            raise _job_error(f"{found} has other values", hint)
+        found = _first_difference(ranks, {n: values_digest(x, x.dtype) for n, x in parameters})
+        if found and ranks.is_first:
+            _log.warning(
+                "%s has other values than on rank 0, whose weights are used; %s", found, _PIPELINE
+            )
 
 
 def data_share(model: nn.Module, ranks: Ranks) -> tuple[int, int]:
