@@ -34,8 +34,8 @@ from torchbft.protocols.round.features.audit.interface import AuditTask, Duty
 from torchbft.protocols.round.features.audit.queries import suspended
 from torchbft.protocols.round.features.audit.summary import draw_chance
 from torchbft.protocols.round.ledger.assignment import sample_indices
-from torchbft.pytorch.audit.member import MemberAudits
 from torchbft.pytorch.audit.replica import run_to_end
+from torchbft.pytorch.audit.task_audits import MemberAudits
 from torchbft.pytorch.audit.trial import trial_subject
 from torchbft.pytorch.data import Feed
 from torchbft.pytorch.links.base import RoundStart

@@ -21,7 +21,7 @@ from torchbft.primitives.errors import ConfigError, PreconditionError
 from torchbft.primitives.runspec import dump_run, parse_run
 from torchbft.protocols.round.features.rollouts.records import Order, Policy, Ticket
 from torchbft.pytorch.audit import generators
-from torchbft.pytorch.audit.member import MemberAudits
+from torchbft.pytorch.audit.task_audits import MemberAudits
 from torchbft.pytorch.data import Feed
 from torchbft.pytorch.jobs import JobRunner
 from torchbft.pytorch.pinning import pin_task

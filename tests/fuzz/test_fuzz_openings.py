@@ -8,7 +8,6 @@ from torch import nn
 
 from audit_tasks import Plain
 from forged_openings import EDITS, SETTINGS, Factored, Forger, bundle, empty_tensor, forger
-from torchbft.protocols.round.features.audit.interface import Duty
 from torchbft.pytorch.audit.bundle import read_sections
 
 seeded = settings(max_examples=30, derandomize=True, database=None)
@@ -33,25 +32,25 @@ def test_no_committed_tensor_stops_a_judge(name, changes):
 @given(st.integers(0, 2**20), st.binary(min_size=1, max_size=4))
 def test_no_changed_bytes_stop_a_judge(name, at, junk):
     one = forger(name)
-    at %= len(one.honest)
-    data = one.honest[:at] + junk + one.honest[at + len(junk) :]
-    one.check(one.claim, data, data)
+    files = [*one.honest]
+    changed, at = at % len(files), at // len(files) % len(files[at % len(files)])
+    files[changed] = files[changed][:at] + junk + files[changed][at + len(junk) :]
+    one.check(one.claim, files)
 
 
 @pytest.mark.parametrize("name", ["tolerance", "exact"])
 @pytest.mark.parametrize("shape", [[0], [0, 2**62, 4], [2**62, 0, 2**62]])
 def test_an_empty_tensor_of_any_shape_fails_its_sender(name, shape):
     one = forger(name)
-    data = bundle([empty_tensor(shape), *read_sections(memoryview(one.honest))[1:]])
-    assert one.check(one.claim, data, data)
+    files = [bundle([empty_tensor(shape), *read_sections(memoryview(x))[1:]]) for x in one.honest]
+    assert one.check(one.claim, files)
 
 
 def test_a_carry_that_the_exact_optimizer_rejects_fails_its_sender():
     one = forger("exact")
     doubled = [(0, at, 0) for at, name in enumerate(sorted(one.snapshots[0])) if "exp" in name]
-    claim, short, full = one.forged(doubled)
-    assert one.judge(short, claim, Duty.REPLAY).is_failure
-    assert one.check(claim, short, full)
+    assert one.fails_replay(*one.forged(doubled))
+    assert one.check(*one.forged(doubled))
 
 
 @pytest.mark.parametrize(
@@ -76,14 +75,14 @@ def test_only_a_local_cause_excuses_the_sender(error, is_local):
             return super().loss(model, batch, rng)
 
     one = Forger(Failing, {})
-    claim, short, _ = one.forged([])
-    assert not one.judge(short, claim, Duty.REPLAY).is_failure
+    claim, files = one.forged([])
+    assert not one.fails_replay(claim, files)
     Failing.fails = True
     if is_local:
         with pytest.raises((MemoryError, OSError, RuntimeError)):
-            one.judge(short, claim, Duty.REPLAY)
+            one.fails_replay(claim, files)
     else:
-        assert one.judge(short, claim, Duty.REPLAY).is_failure
+        assert one.fails_replay(claim, files)
 
 
 def test_a_carry_that_would_exhaust_the_memory_fails_its_sender():
@@ -94,8 +93,7 @@ def test_a_carry_that_would_exhaust_the_memory_fails_its_sender():
     one = Forger(Wide, {})
     one.snapshots[0]["optimizer/row_var/1.weight"] = torch.ones(1000, 1, 1000, 1)
     one.snapshots[0]["optimizer/col_var/1.weight"] = torch.ones(1000, 1, 1000)
-    claim, short, _ = one.forged([])
-    assert one.judge(short, claim, Duty.REPLAY).is_failure
+    assert one.fails_replay(*one.forged([]))
 
 
 def test_an_honest_optimizer_may_drop_dimensions():

@@ -11,16 +11,18 @@ import torch
 from msgspec.structs import replace
 
 from audit_tasks import Normed, Plain, tiny_run
-from torchbft.bench.audit_trials import SoloMember
+from torchbft.bench.audit_trials import Presented, SoloMember
 from torchbft.primitives import wire
 from torchbft.primitives.digests import payload_root
 from torchbft.protocols.round.features.audit import commitments
-from torchbft.protocols.round.features.audit.interface import AuditTask, Duty
+from torchbft.protocols.round.features.audit.interface import Duty
+from torchbft.protocols.round.features.audit.records import Opened
+from torchbft.pytorch.audit import carry as carries
 from torchbft.pytorch.audit import snapshots
 from torchbft.pytorch.audit.bundle import BundleWriter, read_sections, read_snapshot
-from torchbft.pytorch.audit.member import MemberAudits
-from torchbft.pytorch.audit.opening import OpeningHeader
+from torchbft.pytorch.audit.opening import NotedHeader, OpeningHeader
 from torchbft.pytorch.audit.replica import run_to_end
+from torchbft.pytorch.audit.task_audits import MemberAudits
 from torchbft.storage.audit_files import AuditFiles
 
 
@@ -37,6 +39,7 @@ class Factored(Plain):
 SETTINGS = {
     "tolerance": (Normed, {"codec": "mask:dense=4"}),
     "exact": (Plain, {"codec": "int8", "audit": {"exact": True}}),
+    "version 2": (Normed, {"codec": "mask:dense=4"}, 2),
     "fused": (Fused, {}),
     "factored": (Factored, {}),
 }
@@ -73,30 +76,29 @@ def empty_tensor(shape):
 
 
 class Forger:
-    """The second round of an honest member, and an auditor."""
+    """The second round of an honest member, and an auditor.
 
-    def __init__(self, task, settings):
+    An opening is a list of files: the carry's, and then each state's or the full one.
+    """
+
+    def __init__(self, task, settings, version=3):
         self._directory = tempfile.TemporaryDirectory()
         self.folder = Path(self._directory.name)
-        run = tiny_run(inner_state="keep", inner_steps=2, **settings)
+        run = replace(tiny_run(inner_state="keep", inner_steps=2, **settings), version=version)
         member = SoloMember(task(), run, self.folder)
-        member.train()
+        earlier = member.train()
         presented = member.present(member.train())
         self.auditor = MemberAudits(task(), run, "auditor", self.folder)
         self.claim, self._files = presented.claim, AuditFiles(self.folder)
-        self.honest = self._files.path("openings", presented.full_opening).read_bytes()
-        *sections, header = read_sections(memoryview(self.honest))
-        self.snapshots = [read_snapshot(section) for section in sections]
-        self._header = wire.decode(header, OpeningHeader)
-
-    def judge(self, data, claim, duty, step=0):
-        root = payload_root(data)
-        (path := self._files.path("openings", root)).write_bytes(data)
-        try:
-            task = AuditTask(0, duty, claim, root, step)
-            return run_to_end(self.auditor.run_task(task, self.folder / "no payload"))
-        finally:
-            path.unlink()
+        self._is_bisected = bool(presented.states)
+        roots = [x.root for x in presented.states] or [presented.full_opening]
+        paths = (self._files.path("openings", x) for x in (presented.carry_opening, *roots))
+        self.honest = [path.read_bytes() for path in paths]
+        files = self.honest if self._is_bisected else self.honest[1:]
+        sections = (x for data in files for x in read_sections(memoryview(data))[:-1])
+        self.snapshots = [*map(read_snapshot, sections)]
+        self._own = member.work.own.load(self.claim.trace_root)
+        self._link = member.work.own.load(earlier.trace_root).record.transcript.steps_root()
 
     def forged(self, edits):
         """Apply (section, tensor, edit) triples, and return a claim that commits to the result."""
@@ -105,28 +107,51 @@ class Forger:
             if names := sorted(snapshot := found[section % len(found)]):
                 name = names[tensor % len(names)]
                 snapshot |= EDITS[edit % len(EDITS)](name, snapshot.pop(name))
-        link, transcript = self._header.link, self._header.transcript
+        link, transcript, digest = self._link, self._own.record.transcript, snapshots.digest(carry)
         if states:
             transcript = replace(transcript, states=tuple(map(snapshots.step_digest, states)))
-        links = (commitments.trace_root(link, snapshots.digest(carry)),)
-        committed = (
-            transcript if self.auditor.replica.work.commits_steps else transcript.shortened()
-        )
-        claim = replace(self.claim, trace_root=committed.root(), links=links)
-        short = bundle([carry, wire.encode(OpeningHeader(link, None))])
-        return claim, short, bundle([*found, wire.encode(OpeningHeader(link, transcript))])
+        sketch = carries.sketch(carry, digest) if self._is_bisected else b""
+        links = (commitments.trace_root(link, carries.carry_root(digest, sketch)),)
+        if self._is_bisected:
+            transcript = transcript.shortened()
+            notes = replace(
+                self._own.notes, carried_sketch=sketch, steps_root=transcript.steps_root()
+            )
+            files = [[carry, wire.encode(NotedHeader(link, None, notes))]]
+            files += [[state, wire.encode(transcript)] for state in states]
+        else:
+            files = [[carry, wire.encode(OpeningHeader(link, None))]]
+            files.append([*found, wire.encode(OpeningHeader(link, transcript))])
+        return replace(self.claim, trace_root=transcript.root(), links=links), [*map(bundle, files)]
 
-    def check(self, claim, short, full):
+    def fails_replay(self, claim, files):
+        self._files.path("openings", root := payload_root(files[0])).write_bytes(files[0])
+        task = Presented(claim, root, b"").task(Duty.REPLAY)
+        return run_to_end(self.auditor.run_task(task, self.folder / "none")).is_failure
+
+    def check(self, claim, files):
         """Require that every judge gives a verdict, and that the panel upholds the auditor's."""
-        self.judge(short, claim, Duty.REPLAY)
-        named = self.judge(full, claim, Duty.LOCATE)
-        assert not named.is_failure or self.judge(full, claim, Duty.JUDGE, named.step).is_failure
+        short, *roots = (payload_root(data) for data in files)
+        self._files.prune("openings", ())  # an earlier one may still be mapped
+        for data in files:
+            self._files.path("openings", payload_root(data)).write_bytes(data)
+        states = tuple(Opened(step, root, 0) for step, root in enumerate(roots, 1))
+        presented = Presented(claim, short, roots[0], states if self._is_bisected else ())
+
+        def judge(*task):
+            return run_to_end(self.auditor.run_task(presented.task(*task), self.folder / "none"))
+
+        judge(Duty.REPLAY)
+        named = judge(Duty.LOCATE, 2)
+        if self._is_bisected and (not named.is_failure or named.step == 2):
+            named = judge(Duty.LOCATE, 1)
+        assert not named.is_failure or judge(Duty.JUDGE, named.step).is_failure
         return named.is_failure
 
     def check_made_up(self, edits):
         """Require that no opening gets a made-up payload through its audit."""
-        claim, short, full = self.forged(edits)
-        assert self.check(replace(claim, payload_root=bytes(32)), short, full)
+        claim, files = self.forged(edits)
+        assert self.check(replace(claim, payload_root=bytes(32)), files)
 
 
 @functools.cache

@@ -60,8 +60,9 @@ def lowbit(c):
 def openings(c):
     one = forger(c.pick(list(SETTINGS)))
     if c.below(2):
-        data = spliced(one.honest, c)
-        return "rejected" if one.check(one.claim, data, data) else "accepted"
+        files, changed = [*one.honest], c.below(len(one.honest))
+        files[changed] = spliced(files[changed], c)
+        return "rejected" if one.check(one.claim, files) else "accepted"
     edits = [(c.below(3), c.below(41), c.below(len(EDITS))) for _ in range(c.below(4))]
     one.check_made_up(edits)
     return "rejected"

@@ -24,13 +24,13 @@ from torchbft.primitives.children import inherited_imports
 from torchbft.primitives.errors import ConfigError
 from torchbft.primitives.filemap import map_file
 from torchbft.primitives.runspec import RunSpec, dump_run, load_run
-from torchbft.pytorch.audit.opening import read_opening
-from torchbft.pytorch.audit.replica import Replica, Subject, run_to_end
+from torchbft.protocols.round.features.audit.interface import Duty
+from torchbft.pytorch.audit.replica import Replica, run_to_end
+from torchbft.pytorch.audit.task_audits import MemberAudits
+from torchbft.pytorch.audit.tolerance import Dispute
 from torchbft.pytorch.audit.trial import check_replayable
 from torchbft.pytorch.solo import local_run
 from torchbft.pytorch.task import Task, load_task
-from torchbft.storage.audit_files import AuditFiles
-from torchbft.tensors.state import AgreedState
 
 WIDTHS: Mapping[str, Mapping[str, str]] = {
     "default": {"MKL_ENABLE_INSTRUCTIONS": "SSE4_2", "ONEDNN_MAX_CPU_ISA": "SSE41"},
@@ -97,22 +97,20 @@ def record_rounds(
 
 def measure_rounds(task: Task, folder: Path, probe_above: float = NOISE_FLOOR) -> list[RoundErrors]:
     """Replay the recorded rounds of a directory, as a whole and step by step."""
-    replica, files, found = Replica(task, load_run(folder / "run.toml")), AuditFiles(folder), []
+    run, found = load_run(folder / "run.toml"), []
+    auditor = MemberAudits(task, run, "auditor", folder)
     for presented in load_presented(folder):
-        claim, values = presented.claim, replica.initial.initial_values
-        state = AgreedState.load(files.path("states", claim.start_root), initial_values=values)
-        data = map_file(files.path("openings", presented.full_opening))
-        opening = read_opening(data, claim, state.layout, is_full=True, is_exact=False)
-        subject = Subject(claim, state, opening.carry)
+        claim, replica = presented.claim, auditor.replica
+        state = auditor.agreed_state(claim.start_root)
+        subject, opening = auditor.read(presented.task(Duty.LOCATE), state)
         own = run_to_end(replica.replay(subject))
-        update = replica.payload_distance(map_file(folder / claim.payload_root.hex()), own)
-        steps = range(1, claim.steps + 2)
-        raw = {s: run_to_end(replica.step_error(subject, opening, s, math.inf)) for s in steps}
+        update = replica.drift(map_file(folder / claim.payload_root.hex()), own)
+        dispute, steps = Dispute(replica, subject, opening), range(1, claim.steps + 2)
+        raw = {step: run_to_end(dispute.step_error(step, math.inf)) for step in steps}
         worst = 0.0
         for step in sorted(steps, key=lambda s: -raw[s]):  # probing can only lower an error
             if raw[step] > worst:
-                error = run_to_end(replica.step_error(subject, opening, step, probe_above))
-                worst = max(worst, error)
+                worst = max(worst, run_to_end(dispute.step_error(step, probe_above)))
         found.append(RoundErrors(min(update, 1e9), min(worst, 1e9)))  # JSON has no infinity
     return found
 

@@ -17,12 +17,14 @@ from torchbft.primitives.digests import payload_root
 from torchbft.primitives.ids import PeerId
 from torchbft.primitives.runspec import RunSpec
 from torchbft.primitives.wire import Wire
+from torchbft.protocols.round.features.audit.bisection import midpoint, narrow
 from torchbft.protocols.round.features.audit.interface import AuditResult, AuditTask, Duty
-from torchbft.protocols.round.features.audit.records import AuditSettings, Claim
+from torchbft.protocols.round.features.audit.records import AuditSettings, Claim, Opened
 from torchbft.protocols.round.features.audit.selection import LINKS_KEPT
 from torchbft.protocols.round.ledger.assignment import sample_indices
-from torchbft.pytorch.audit.member import MemberAudits
+from torchbft.pytorch.audit.member import AuditDuties
 from torchbft.pytorch.audit.replica import run_to_end
+from torchbft.pytorch.audit.task_audits import MemberAudits
 from torchbft.pytorch.audit.trial import trial_subject
 from torchbft.pytorch.data import Feed
 from torchbft.pytorch.hooks import hooked_step
@@ -34,19 +36,37 @@ from torchbft.tensors import aggregation
 
 
 class Presented(Wire, frozen=True):
-    """A claim with the payload roots of its two openings. The first is empty without a carry."""
+    """A claim with the payload roots of its openings.
+
+    Attributes:
+        carry_opening: Empty in a run without carries.
+        full_opening: Empty if a dispute is a bisection.
+        states: For a bisection, the opening of the state after each step.
+    """
 
     claim: Claim
     carry_opening: bytes
     full_opening: bytes
+    states: tuple[Opened, ...] = ()
+
+    def task(self, duty: Duty, step: int = 0, low: int = 0, high: int = 0) -> AuditTask:
+        """Return a judge's task, by default with all openings."""
+        if duty == Duty.REPLAY or not self.states:
+            root = self.carry_opening if duty == Duty.REPLAY else self.full_opening
+            return AuditTask(0, duty, self.claim, root, step)
+        carry = (Opened(0, self.carry_opening, 0),) if self.carry_opening else ()
+        states = (x for x in self.states if not high or x.step in (low, step, high))
+        high, opened = high or self.claim.steps, (*carry, *states)
+        return AuditTask(0, duty, self.claim, step=step, low=low, high=high, opened=opened)
 
 
 @dataclass(frozen=True)
 class TrialVerdict:
-    """How an audit went: whether it was disputed, and the step that a panel found wrong."""
+    """How an audit went: whether it was disputed, the wrong step, and the steps that it opened."""
 
     is_disputed: bool
     wrong_step: int | None = None
+    probes: tuple[int, ...] = ()
 
 
 class SoloMember:
@@ -100,7 +120,7 @@ class SoloMember:
         return claim
 
     def present(self, claim: Claim) -> Presented:
-        """Write both openings of one of the member's rounds."""
+        """Write all openings of one of the member's rounds."""
         settings = AuditSettings.from_run(self._run)
         assert settings is not None, "the run has audits"
 
@@ -109,24 +129,39 @@ class SoloMember:
             return run_to_end(self.audits.run_task(task, self._folder)).opening_root
 
         carry = opened(Duty.OPEN_CARRY) if settings.carries else b""
-        return Presented(claim, carry, opened(Duty.OPEN_ALL))
+        if settings.exact or self._run.version < 3:
+            return Presented(claim, carry, opened(Duty.OPEN_ALL))
+        states: list[Opened] = []
+        for step in range(1, claim.steps + 1):
+            task = AuditTask(0, Duty.OPEN_STATE, claim, step=step, opened=(*states,))
+            task = replace(task, low=step - 1, high=claim.steps)
+            found = run_to_end(self.audits.run_task(task, self._folder))
+            states.append(Opened(step, found.opening_root, found.opening_length))
+        return Presented(claim, carry, b"", tuple(states))
 
 
 def audit(
-    auditor: MemberAudits, folder: Path, presented: Presented, opening_tx: bytes = b""
+    auditor: AuditDuties, folder: Path, presented: Presented, opening_tx: bytes = b""
 ) -> TrialVerdict:
     """Take a claim through the stages of an audit, with one auditor in every role."""
     claim = presented.claim
 
-    def do(duty: Duty, opening: bytes, step: int = 0) -> AuditResult:
-        task = AuditTask(0, duty, claim, opening, step, opening_tx)
+    def do(duty: Duty, *place: int) -> AuditResult:
+        task = replace(presented.task(duty, *place), opening_tx=opening_tx)
         return run_to_end(auditor.run_task(task, folder / claim.payload_root.hex()))
 
-    if not do(Duty.REPLAY, presented.carry_opening).is_failure:
+    if not do(Duty.REPLAY).is_failure:
         return TrialVerdict(is_disputed=False)
-    named = do(Duty.LOCATE, presented.full_opening)
-    has_failed = named.is_failure and do(Duty.JUDGE, presented.full_opening, named.step).is_failure
-    return TrialVerdict(True, named.step if has_failed else None)
+    low, high, probes = 0, claim.steps, [claim.steps]
+    while (named := do(Duty.LOCATE, probes[-1], low, high)).is_failure and presented.states:
+        if not 0 < named.step <= claim.steps:
+            break
+        low, high = narrow(low, high, probes[-1], named.step)
+        if high == low + 1:
+            break
+        probes.append(midpoint(low, high))
+    has_failed = named.is_failure and do(Duty.JUDGE, named.step).is_failure
+    return TrialVerdict(True, named.step if has_failed else None, tuple(probes))
 
 
 def save_presented(folder: Path, rounds: list[Presented]) -> None:

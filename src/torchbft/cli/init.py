@@ -305,14 +305,10 @@ def _complete_run(run: RunSpec, task: str) -> tuple[RunSpec, bool]:
                 "note: a member that leaves an audit unanswered for a day loses its stake; to"
                 " change that, set silence_limit, in seconds, under [stake]"
             )
-        if run.audit and not run.is_exact:
-            print_status(
-                "note: with kept optimizer state, members on different hardware check every audit"
-                ' step by step; to avoid that, use --exact or set inner_state = "reset"'
-            )
     else:
         check_conflicts(run, is_draft=False)
-        print_status("note: without --task, code and data are not pinned and cannot be replayed")
+        advice = "; each member's loop must call swarm.audit_with" if run.audit else ""
+        print_status(f"note: without --task, code and data are not pinned{advice}")
         if run.data.mode == "assigned" and not run.data.samples:
             draft_error(replace(run, data=Data(mode="private")))
             print_status(

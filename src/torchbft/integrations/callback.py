@@ -20,6 +20,7 @@ from torchbft.primitives.errors import ConfigError, MisuseError
 from torchbft.primitives.runspec import RunSpec, load_run
 from torchbft.pytorch.data import MapStyle
 from torchbft.pytorch.extension import LossFunction
+from torchbft.pytorch.replays import LoopStep
 from torchbft.pytorch.round.cycle import Measured
 from torchbft.pytorch.session import Swarm, join
 
@@ -27,6 +28,8 @@ RESUME_HINT = (
     "remove it: a member resumes from the agreed model in its own directory. To start a new run"
     " from a checkpoint, load its weights into the model first"
 )
+
+FP16_HINT = "its loss scale is state that an audit cannot replay: use bfloat16, or float32"
 
 _log = logging.getLogger(__name__)
 
@@ -159,6 +162,8 @@ class BaseSwarmCallback:
         training, size = self.run.training, loaders.loader_batch_size(loader)
         self._loader, self._batch_size, self._accumulate = loader, size or 0, accumulate
         wanted = training.batch_size * training.accumulate
+        if self.run.audit and accumulate != training.accumulate:  # each batch has its own seed
+            self._batch_size, self._accumulate = training.batch_size // ranks, training.accumulate
         if size is None or (samples := size * accumulate * ranks) == wanted:
             return
         if self._private:
@@ -179,14 +184,20 @@ class BaseSwarmCallback:
         optimizers: Sequence[Optimizer],
         schedulers: Sequence[LRScheduler],
         world_size: int,
+        step: Callable[[Swarm, Any], LoopStep],
     ) -> Swarm:
-        """Join the run and open the first round, if there is one left."""
+        """Join the run and open the first round, if there is one left.
+
+        ``step`` takes the session and the user's loader, and describes the framework's step.
+        """
         group = dist.group.WORLD if world_size > 1 else None
         options = {"process_group": group, **self._options, "data_parallel": self._share}
         swarm = self.swarm = join(self._source, model, optimizers, schedulers, **options)
         for function in self._round_callbacks:
             swarm.on_round(function)
         self._scoring(swarm)
+        if swarm.replays.is_audited:
+            swarm.replays.use(step(swarm, self._loader))
         if not self._private:
             self._loader = loaders.assigned_loader(swarm, self._loader, self._batch_size)
         swarm.begin()
@@ -199,6 +210,9 @@ class BaseSwarmCallback:
         swarm = self._joined()
         if swarm.over is None and not swarm.batch_index:
             swarm.begin()
+
+    def _before_batch(self, index: int) -> None:
+        """Take note that the framework has read a batch of the open round."""
 
     def _round_batches(self) -> Iterator[Any]:
         """Yield the open round's batches. Lazy, since frameworks iterate before training starts."""
@@ -216,6 +230,7 @@ class BaseSwarmCallback:
         can_end_early = training.is_adaptive or training.is_overlapped
         batches = self._loader if stream is None else islice(stream, self._round_length)
         for count, batch in enumerate(batches, 1):
+            self._before_batch(count - 1)
             yield batch
             if can_end_early and count % self._accumulate == 0 and not swarm.batch_index:
                 return

@@ -10,17 +10,20 @@ import functools
 import inspect
 import logging
 from collections.abc import Callable, Iterator
-from contextlib import ExitStack, contextmanager
+from contextlib import ExitStack
 from typing import Any
 
 from torch import Tensor
 
 from torchbft.integrations.callback import (
+    FP16_HINT,
     RESUME_HINT,
     BaseSwarmCallback,
     missing_extra,
     reject_conflicts,
 )
+from torchbft.integrations.patching import replacing
+from torchbft.integrations.trainer_step import trainer_step
 from torchbft.primitives.errors import MisuseError
 
 try:
@@ -70,6 +73,8 @@ class SwarmCallback(BaseSwarmCallback, TrainerCallback):  # type: ignore[misc]
     """
 
     _trainer: Any = None
+    _part = 0
+    """The batches of the step in progress that have been trained."""
 
     def attach(self, trainer: Trainer) -> None:
         """Add this callback to a Trainer that already exists, in place of ``add_callback``."""
@@ -101,7 +106,9 @@ class SwarmCallback(BaseSwarmCallback, TrainerCallback):  # type: ignore[misc]
                 " callback.attach(trainer) instead of trainer.add_callback(callback)",
                 code="callback-not-attached",
             )
-        self._join(parts["model"], [parts["optimizer"]], [parts["lr_scheduler"]], args.world_size)
+        optimizer, scheduler = parts["optimizer"], parts["lr_scheduler"]
+        step = functools.partial(trainer_step, self._trainer)
+        self._join(parts["model"], [optimizer], [scheduler], args.world_size, step)
         self._follow_run(state, control)
         steps = self.run.training.inner_steps
         for kind in ("eval", "save"):
@@ -118,6 +125,7 @@ class SwarmCallback(BaseSwarmCallback, TrainerCallback):  # type: ignore[misc]
     def on_step_begin(self, args: Any, state: Any, control: Any, **_: Any) -> None:
         """Load the weights that the round starts from."""
         self._before_step()
+        self._part = 0
 
     def on_step_end(self, args: Any, state: Any, control: Any, **_: Any) -> None:
         """Count the optimizer step. This runs before the Trainer evaluates or saves."""
@@ -158,11 +166,18 @@ class SwarmCallback(BaseSwarmCallback, TrainerCallback):  # type: ignore[misc]
             if self not in trainer.callback_handler.callbacks:
                 return train(*args, **kwargs)
             _check_settings(trainer, args[0] if args else kwargs.get("resume_from_checkpoint"))
+            reject_conflicts(
+                [(self.run.audit and trainer.args.fp16, "fp16 with audits", FP16_HINT)]
+            )
             self._set_length(trainer.args)
             with ExitStack() as stack:
                 stack.callback(self._leave)
-                stack.enter_context(_wrapping(trainer, "get_train_dataloader", self._epochs))
-                stack.enter_context(_wrapping(trainer, "training_step", self._record_loss))
+                load, step = trainer.get_train_dataloader, trainer.training_step
+                for name, method in (
+                    ("get_train_dataloader", lambda: self._epochs(load())),
+                    ("training_step", functools.partial(self._training_step, step)),
+                ):
+                    stack.enter_context(replacing(trainer, name, method))
                 return train(*args, **kwargs)
 
         return wrapped
@@ -181,8 +196,13 @@ class SwarmCallback(BaseSwarmCallback, TrainerCallback):  # type: ignore[misc]
         args.gradient_accumulation_steps = self._accumulate
         return _RoundEpochs(self._round_batches, getattr(loader, "dataset", None))
 
-    def _record_loss(self, loss: Tensor) -> Tensor:
-        self._joined().record(loss * self._accumulate)  # the Trainer returns a batch's share
+    def _training_step(self, step: Callable[..., Tensor], *args: Any, **kwargs: Any) -> Tensor:
+        swarm = self._joined()
+        if not swarm.is_replaying:
+            swarm.replays.before_batch(swarm.batch_index + self._part)
+            self._part += 1
+        loss = step(*args, **kwargs)
+        swarm.record(loss * self._accumulate)  # the Trainer returns a batch's share
         return loss
 
 
@@ -194,20 +214,6 @@ class _RoundEpochs:
 
     def __iter__(self) -> Iterator[Any]:
         return self._batches()
-
-
-@contextmanager
-def _wrapping(trainer: Trainer, name: str, convert: Callable[[Any], Any]) -> Iterator[None]:
-    """Pass the results of one method of ``trainer`` through ``convert``."""
-    method, was_own = getattr(trainer, name), name in vars(trainer)
-    setattr(trainer, name, lambda *args, **kwargs: convert(method(*args, **kwargs)))
-    try:
-        yield
-    finally:
-        if was_own:
-            setattr(trainer, name, method)
-        else:
-            delattr(trainer, name)
 
 
 def _data_share(trainer: Trainer) -> tuple[int, int]:

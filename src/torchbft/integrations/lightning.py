@@ -8,6 +8,7 @@ from collections.abc import Callable, Iterator, Mapping
 from typing import Any
 
 from torchbft.integrations.callback import (
+    FP16_HINT,
     RESUME_HINT,
     BaseSwarmCallback,
     missing_extra,
@@ -18,6 +19,8 @@ try:
     from lightning.pytorch import Callback, LightningModule, Trainer, strategies
     from lightning.pytorch.trainer.states import RunningStage
     from lightning.pytorch.utilities import CombinedLoader
+
+    from torchbft.integrations.lightning_step import lightning_step
 except ImportError as error:
     raise missing_extra("lightning", error) from error
 
@@ -96,7 +99,10 @@ class SwarmCallback(BaseSwarmCallback, Callback):  # type: ignore[misc]
         is_skipped = per_epoch and self.run.training.is_adaptive  # in a short epoch
         hint = 'use "interval": "step", or a run without adaptive_steps'
         reject_conflicts([(is_skipped, "a per-epoch scheduler with adaptive_steps", hint)])
-        swarm = self._join(pl_module, trainer.optimizers, schedulers, trainer.world_size)
+        is_scaled = self.run.audit and trainer.precision == "16-mixed"
+        reject_conflicts([(is_scaled, 'precision="16-mixed" with audits', FP16_HINT)])
+        step = functools.partial(lightning_step, trainer)
+        swarm = self._join(pl_module, trainer.optimizers, schedulers, trainer.world_size, step)
         loop = trainer.fit_loop
         epochs = loop.epoch_progress.current
         epochs.ready = epochs.started = epochs.processed = epochs.completed = swarm.round
@@ -137,6 +143,12 @@ class SwarmCallback(BaseSwarmCallback, Callback):  # type: ignore[misc]
     def on_exception(self, trainer: Trainer, *_: Any) -> None:
         """Leave the run."""
         self._leave()
+
+    def _before_batch(self, index: int) -> None:
+        """Seed now, since moving a batch to its device may augment it."""
+        if (swarm := self._joined()).replays.is_audited:
+            self._before_step()
+            swarm.replays.before_batch(index)
 
     def _load_data(self, trainer: Trainer, source: Any) -> tuple[Any, int]:
         """Request the user's loader; returns it and the number of batches in a round."""

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Generator, Iterable, Iterator
+from collections.abc import Callable, Generator, Iterable, Iterator
 from itertools import chain, islice
 from typing import Any
 
@@ -16,6 +16,7 @@ from torch.utils.data import (
 )
 
 from torchbft.primitives.errors import ConfigError
+from torchbft.pytorch.loading.seeded import SeededDataset, seeded_indices
 from torchbft.pytorch.loading.streams import fail_when_exhausted, repeat_passes
 from torchbft.pytorch.session import Swarm
 
@@ -65,6 +66,9 @@ def assigned_loader(swarm: Swarm, loader: DataLoader[Any], batch_size: int) -> D
     """Return a copy of ``loader`` whose every pass reads the samples assigned for one round."""
     sampler = _Rebatched(swarm.batch_sampler(loader.dataset), batch_size)  # type: ignore[arg-type]
     options = {name: getattr(loader, name) for name in _KEPT_OPTIONS}
+    if swarm.replays.is_audited:
+        seeded = _Seeded(sampler, swarm.replays.read_seed)
+        return DataLoader(SeededDataset(loader.dataset), batch_sampler=seeded, **options)
     return DataLoader(loader.dataset, batch_sampler=sampler, **options)
 
 
@@ -78,6 +82,16 @@ def _batch_sampler(loader: object) -> object:
     """The loader's batch sampler, without the wrapper in which Accelerate shards it."""
     sampler = getattr(loader, "batch_sampler", None)
     return getattr(sampler, "batch_sampler", sampler)
+
+
+class _Seeded:
+    """A batch sampler for a ``SeededDataset``."""
+
+    def __init__(self, batches: Iterable[list[int]], seed: Callable[[int], int]) -> None:
+        self._batches, self._seed = batches, seed
+
+    def __iter__(self) -> Iterator[list[int]]:
+        return seeded_indices(iter(self._batches), self._seed)
 
 
 class _Rebatched:

@@ -15,6 +15,7 @@ from torchbft.primitives.runspec import RunSpec
 from torchbft.pytorch.data import Batch, MapStyle
 from torchbft.pytorch.hooks import TrainBatch
 from torchbft.pytorch.links.base import NodeLink, RunOver, TrainerHook
+from torchbft.pytorch.replays import LoopReplays
 from torchbft.pytorch.task import Task
 
 LossFunction = Callable[[nn.Module, Batch], Tensor | float]
@@ -66,8 +67,8 @@ def task_loss(task: Task) -> LossFunction:
 class TrainerExtension:
     """A feature's part in a trainer. Every method does nothing unless it is overridden.
 
-    A plain training loop calls only ``attach`` and ``use``. A side job is registered with
-    ``link.jobs``; see ``jobs``.
+    A plain training loop calls only ``replays``, ``attach`` and ``use``. A side job is registered
+    with ``link.jobs``; see ``jobs``.
     """
 
     def __init__(self, run: RunSpec) -> None:
@@ -91,6 +92,10 @@ class TrainerExtension:
 
     def loss_measure(self) -> LossMeasure | None:
         """Return how to measure a model, if that is not by the task's loss on its data."""
+        return None
+
+    def replays(self, peer: str, folder: Path | None) -> LoopReplays | None:
+        """Return what replays the steps of a plain loop, if the feature does that."""
         return None
 
     def attach(self, link: NodeLink, peer: str, ranks: int, warn: Callable[[str], None]) -> None:

@@ -10,8 +10,7 @@ or keeps its own DataLoader and calls ``swarm.step()`` after each optimizer step
 
 A round is ``inner_steps`` × ``accumulate`` batches. The exchange never runs in an optimizer hook,
 so mixed precision (a skipped step counts), gradient accumulation, several optimizers and
-``torch.compile`` work unchanged. Such a loop is arbitrary code, so unlike a ``Task`` it cannot be
-replayed. See ``docs/guides/training-loop.md``.
+``torch.compile`` work unchanged. See ``docs/guides/training-loop.md``.
 """
 
 from __future__ import annotations
@@ -47,9 +46,11 @@ from torchbft.pytorch.model_checks import check_model
 from torchbft.pytorch.model_config import save_model_config
 from torchbft.pytorch.notices import Notices
 from torchbft.pytorch.progress import Metrics, MetricsSink, ProgressBar
+from torchbft.pytorch.replays import LoopReplays, LoopStep, TrainStep
 from torchbft.pytorch.round.cycle import Measured, Reporters, RoundCycle
 from torchbft.pytorch.round.kept_state import follows_optimizers
 from torchbft.pytorch.round.local_round import LocalRound
+from torchbft.pytorch.round.opener import RoundOpener
 from torchbft.pytorch.round.start_state import materialize_, offered_state
 from torchbft.pytorch.sharding.job_checks import check_job, data_share, unwrap
 from torchbft.pytorch.sharding.ranks import Ranks
@@ -103,6 +104,7 @@ class Swarm:
         model: The model, without its DDP wrapper.
         peer: The member's name.
         private: Whether the member trains on its own data.
+        replays: Where an integration describes its framework's step.
 
     Raises:
         ConfigError: The model, optimizers or data mode do not fit the run.
@@ -169,14 +171,17 @@ class Swarm:
             if not callable(link):
                 on_failure.callback(link.leave)
             _check_run(run, private, share, replayable=replayable)
+            self._extensions = extensions or [create(run) for create in parts("trainer", run)]
+            found = (None if replayable else x.replays(peer, folder) for x in self._extensions)
+            self.replays = next(filter(None, found), LoopReplays())
             initial = self._offer(model, optimizers, schedulers, folder)
             # Before LocalRound: the round must open before its optimizer hooks read gradients.
-            self._opener = _RoundOpener(self._open, self.model, self._notices.once)
+            self._opener = RoundOpener(self._open, self.model, self._notices.once)
             self._hooks = ActivityHooks(model, optimizers, self._opener)
             on_failure.callback(self._hooks.remove)
             # Only rank 0 could read the file, and all ranks must take equal scheduler steps.
             is_alone = share == (0, 1) and ranks.size == 1
-            self._work = local_round(
+            self._work = (self.replays.local_round if self.replays.is_audited else local_round)(
                 self.model,
                 optimizers,
                 schedulers,
@@ -206,9 +211,16 @@ class Swarm:
             )
             on_failure.pop_all()
         self._data = member_data(run, self._cycle, self._notices, peer=peer, share=share)
-        self._extensions = extensions or [create(run) for create in parts("trainer", run)]
+        self._arguments = model, optimizers[0] if len(optimizers) == 1 else optimizers
+        self._attach(link, share)
+
+    def _attach(self, link: NodeLink, share: tuple[int, int]) -> None:
+        if isinstance(link, RankLink):
+            link.share = share
+        self.replays.attach(link, share)
+        self._data.read_seed = self.replays.read_seed if self.replays.is_audited else None
         for extension in self._extensions:
-            extension.attach(link, peer, share[1], self._notices.once)
+            extension.attach(link, self.peer, share[1], self._notices.once)
         atexit.register(self.leave)
 
     def _offer(
@@ -242,17 +254,18 @@ class Swarm:
     @property
     def round(self) -> int:
         """The round in progress, from 0. Except in version 1, a void round keeps its number."""
-        return self._cycle.round
+        at = self.replays.position
+        return at.inner_step // self.run.training.inner_steps if at else self._cycle.round
 
     @property
     def ledger_round(self) -> int:
         """The ledger's number of the round in progress, which counts void rounds too."""
-        return self._cycle.ledger_round
+        return (self.replays.position or self._cycle).ledger_round
 
     @property
     def inner_step(self) -> int:
         """The optimizer steps of the run before the round in progress, counting full rounds."""
-        return self._cycle.inner_step
+        return (self.replays.position or self._cycle).inner_step
 
     @property
     def over(self) -> RunOver | None:
@@ -262,7 +275,12 @@ class Swarm:
     @property
     def batch_index(self) -> int:
         """The number of batches that the loop has finished in this round."""
-        return self._work.batches
+        return at.batch_index if (at := self.replays.position) else self._work.batches
+
+    @property
+    def is_replaying(self) -> bool:
+        """Whether the step function runs for an audit. The counters are then the replay's."""
+        return self.replays.position is not None
 
     def batches(
         self,
@@ -318,7 +336,10 @@ class Swarm:
         self._hooks.reduce()
         self._cycle.randomness.resume()
         self._work.unsuspend()
-        return self._open()
+        if not self._cycle.left:
+            with self._leaving_on_error():
+                self.replays.start()
+        return self._open_step()
 
     def load_agreed(self) -> None:
         """Between two rounds of a ``step`` loop, keep the agreed weights in the model.
@@ -374,7 +395,7 @@ class Swarm:
             self.record(loss)
         with self._leaving_on_error():
             cycle.advance(self.run.training.accumulate)
-        return self._open()
+        return self._open_step()
 
     def batch_sampler(self, dataset: MapStyle) -> RoundBatchSampler:
         """Return a ``batch_sampler`` for a DataLoader in a ``step`` loop. One pass is one round.
@@ -439,7 +460,8 @@ class Swarm:
         """Score the members' updates in a run with credit or stake. Call it before the loop.
 
         Between rounds, the model is evaluated on a few random batches of ``dataset`` after a step
-        along each update, and then restored. In other runs this does nothing.
+        along each update, and then restored. In other runs this does nothing. In a job of several
+        ranks, call it on all.
 
         Args:
             loss_fn: Takes the model and a batch, moves the batch to the model's device, and returns
@@ -449,12 +471,38 @@ class Swarm:
 
         Raises:
             MisuseError: ``loss_fn`` is not callable, or the dataset is not map-style.
-            ConfigError: The dataset is empty, or the model is sharded.
+            ConfigError: The dataset is empty.
         """
         with self._leaving_on_error():
             how = LossMeasure(loss_fn, dataset, collate_fn)
             for extension in self._extensions:
                 extension.use(self.model, how, self.state.initial_values)
+
+    def audit_with(
+        self,
+        train_step: TrainStep,
+        dataset: MapStyle,
+        *,
+        collate_fn: Callable[[list[Any]], Batch] | None = None,
+    ) -> None:
+        """Let this member take part in a run with audits. Call it before the loop.
+
+        The loop must call ``train_step`` once for each batch, and may step its schedulers. Other
+        members' rounds are replayed with the same function, on this model, which is then restored.
+        In other runs this does nothing. ``docs/guides/audits.md`` has an example.
+
+        Args:
+            train_step: Takes the model and the optimizer that ``join`` got, and a batch. It does
+                everything that changes the model. What it logs, it should not if ``is_replaying``.
+            dataset: The map-style train set.
+            collate_fn: The one that the loop's batches are read with.
+
+        Raises:
+            MisuseError: ``train_step`` takes other arguments, or the loop has begun.
+            ConfigError: The dataset is not the run's.
+        """
+        with self._leaving_on_error():
+            self.replays.use(LoopStep.of(train_step, self._arguments, dataset, collate_fn))
 
     def record(self, loss: Tensor | float) -> None:
         """Record one batch's training loss. The mean over the round is reported.
@@ -462,7 +510,8 @@ class Swarm:
         Args:
             loss: A number or a scalar tensor. A tensor is detached, and not synchronized here.
         """
-        self._cycle.losses.append(loss.detach() if isinstance(loss, Tensor) else loss)
+        if not self.is_replaying:
+            self._cycle.losses.append(loss.detach() if isinstance(loss, Tensor) else loss)
 
     def stop(self) -> None:
         """Vote to end the run early; it ends once n - f members have voted. Does not block.
@@ -483,6 +532,7 @@ class Swarm:
         """
         if get_worker_info() is None:  # a forked worker must not close its parent's link
             atexit.unregister(self.leave)
+            self.replays.close()
             if self._looping:  # its guard may have to reject a later optimizer step
                 self._hooks.remove_from_model()
             else:
@@ -525,15 +575,23 @@ class Swarm:
             self.leave()
         return False
 
+    def _open_step(self) -> bool:
+        if is_open := self._open():
+            self.replays.before_step()
+        return is_open
+
     def _rounds(self, read: RoundReader, guard: PrefetchGuard) -> Generator[Batch, None, None]:
         self._check_only_loop()
         cycle, hooks = self._cycle, self._hooks
         try:
             hooks.observer = TrainingObserver()  # callbacks and data loading are not training
             cycle.rewind(optimizers=self._opener.stepped)
+            if not cycle.left:
+                self.replays.start()
             while self._open():
                 for batch in read():
                     hooks.observer = guard
+                    self.replays.before_batch(self.batch_index, batch)
                     yield self._hooked_batch(batch)
                     self._work.unsuspend()
                     hooks.observer = TrainingObserver()
@@ -582,50 +640,6 @@ class Swarm:
         if self._hook is not None and isinstance(batch, tuple | list) and len(batch) == 2:
             return self._hook.batch(*batch)
         return batch
-
-
-class _RoundOpener(TrainingObserver):
-    """Opens the first round when a loop starts to train without ``Swarm.begin``.
-
-    A forward pass alone may be a shape check before ``random_split``, so the round's generators
-    stay in place only once a backward pass follows.
-    """
-
-    cycle: RoundCycle
-
-    def __init__(
-        self, open_round: Callable[[], bool], model: nn.Module, warn: Callable[[str], None]
-    ) -> None:
-        self._open, self._model, self._warn = open_round, model, warn
-        self._steps = 0
-        self._training = self.stepped = False
-
-    def before_forward(self, inputs: object) -> None:
-        self._open()
-        self.cycle.randomness.resume()
-
-    def after_forward(self) -> None:
-        if not self._training:
-            self.cycle.randomness.pause()
-
-    def on_backward(self) -> None:
-        self._training = True
-        self.cycle.randomness.resume()
-
-    def before_step(self, has_closure: bool) -> None:
-        self._training = self.stepped = True
-        known = self.cycle.state.inner_step
-        self._open()
-        self.cycle.randomness.resume()
-        if self.cycle.state.inner_step != known:
-            self._model.zero_grad()  # they belong to the weights that were just replaced
-        self._steps += 1
-        if self._steps == self.cycle.round_batches + 2:  # a loop may have several optimizers
-            self._warn(
-                "the optimizer keeps stepping, but nothing is exchanged and these steps will be"
-                " discarded; call swarm.step() after each optimizer step, or loop over"
-                " swarm.batches()"
-            )
 
 
 def join(

@@ -33,6 +33,7 @@ _AUDITS = Feature(
     "[audit] (--audit-rate)",
     lambda run: run.audit is not UNSET,
     min_version=2,
+    check=tables.check_audits,
     conflicts=(
         Conflict("local", _SAME_MODEL, code="local-unsupported"),
         Conflict(
@@ -40,13 +41,6 @@ _AUDITS = Feature(
             "no auditor has the samples, so training cannot be replayed",
             code="audit-needs-assigned-data",
             hint="share one dataset, or run without audits",
-            in_drafts=False,
-        ),
-        Conflict(
-            "plain_loop",
-            "it cannot be replayed, so audits need a torchbft.Task",
-            code="audit-needs-task",
-            hint=f"{_NEEDS_TASK}, or run without audits",
             in_drafts=False,
         ),
     ),
@@ -58,6 +52,21 @@ _AUDITS = Feature(
         "verifier": "torchbft.verify.features.audit:AuditLog",
         "simulator": "torchbft.sim.round.features.audit:Audits",
     },
+)
+_EXACT_AUDITS = Feature(
+    "exact_audits",
+    "audit.exact (--exact)",
+    lambda run: run.is_exact,
+    min_version=2,
+    conflicts=(
+        Conflict(
+            "plain_loop",
+            "outsiders check evidence by running pinned code, so it needs a torchbft.Task",
+            code="audit-needs-task",
+            hint=f"{_NEEDS_TASK}, or remove it",
+            in_drafts=False,
+        ),
+    ),
 )
 _ADAPTIVE_STEPS = Feature(
     "adaptive_steps",
@@ -83,7 +92,6 @@ _OVERLAP = Feature(
                 is_inherent=False,
             )
             for other, verb in (
-                ("audits", "a replay starts from"),
                 ("stake", "scores are measured at"),
                 ("credit", "scores are measured at"),
             )
@@ -208,6 +216,7 @@ def _idle(run: RunSpec) -> str:
 
 
 _SETTINGS = (
+    _EXACT_AUDITS,
     Feature("local", "training.local", lambda run: bool(run.training.local), min_version=3),
     Feature("adaptive_outer", "outer.adaptive", lambda run: run.outer.adaptive, min_version=3),
     Feature(

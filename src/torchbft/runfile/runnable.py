@@ -15,7 +15,7 @@ from torchbft.net.ports import is_loopback
 from torchbft.primitives import wire
 from torchbft.primitives.digests import sha256
 from torchbft.primitives.errors import ConfigError, PreconditionError
-from torchbft.primitives.features import check_conflicts
+from torchbft.primitives.features import check_conflicts, check_version
 from torchbft.primitives.runspec import Aggregation, RunSpec, dump_run, parse_run
 from torchbft.runfile.builtin_tasks import names
 from torchbft.runfile.weaknesses import known_weaknesses
@@ -99,7 +99,9 @@ def _check_settings(run: RunSpec) -> None:
 def _check_audit_pins(run: RunSpec) -> None:
     if run.audit is msgspec.UNSET:
         return
-    if not run.data.digest or (run.audit.exact and not run.audit.exact_version):
+    if not run.task.digest:
+        check_version("[audit] without a task", run.version, 3)
+    elif not run.data.digest or (run.audit.exact and not run.audit.exact_version):
         raise ConfigError(
             "audits need it to be pinned, so that every member replays alike",
             code="audit-not-pinned",

@@ -6,6 +6,7 @@ import msgspec
 
 from torchbft.primitives.chain_settings import Chain
 from torchbft.primitives.errors import ConfigError
+from torchbft.primitives.features import check_version
 from torchbft.primitives.incentives import Stake
 from torchbft.primitives.runspec import RunSpec
 
@@ -23,6 +24,12 @@ def check_weights(run: RunSpec) -> None:
     if run.task.digest or not (run.task.start_root and run.task.architecture):
         what = "task.weights needs task.start_root and task.architecture, and excludes task.digest"
         raise _invalid(what, "create the run with torchbft init --weights", code="bad-weights")
+
+
+def check_audits(run: RunSpec) -> None:
+    """Raise ConfigError if a run's version cannot audit its rounds."""
+    if run.training.is_overlapped:
+        check_version("[audit] with training.overlap", run.version, 3)
 
 
 def check_stake(run: RunSpec) -> None:

@@ -18,6 +18,16 @@ def local_values(tensor: Tensor) -> Tensor:
     return values.detach()
 
 
+def with_local_values(like: Any, values: Tensor) -> Tensor:
+    """Return a tensor that is laid out as ``like`` is, and of which this process holds these."""
+    if not is_dtensor(like):
+        return values
+    from torch.distributed.tensor import DTensor
+
+    mesh, placements = like.device_mesh, like.placements
+    return DTensor.from_local(values, mesh, placements, shape=like.shape, stride=like.stride())
+
+
 def fsdp_modules(model: nn.Module) -> list[Any]:
     """Return the modules to which ``fully_shard`` was applied."""
     return [module for module in model.modules() if hasattr(type(module), "_get_fsdp_state")]

@@ -3,6 +3,7 @@
 import dataclasses
 import math
 import random
+import statistics
 from functools import partial
 
 import pytest
@@ -10,26 +11,27 @@ import torch
 from msgspec.structs import replace
 from torch import nn
 
-import torchbft
 from audit_tasks import Normed, Plain, tiny_run
 from checks import raises
 from forged_openings import bundle
 from optimizer_zoo import EagerMasterSGD, MasterSGD, MixedPrecision
 from torchbft import attacks
 from torchbft.attacks.adversary import Adversary
+from torchbft.attacks.cheats.training import Cheat
 from torchbft.bench.audit_trials import SoloMember, audit
 from torchbft.primitives import wire
-from torchbft.primitives.digests import payload_root
 from torchbft.primitives.errors import ConfigError, DecodeError, StorageError
 from torchbft.protocols.round.features.audit.interface import AuditTask, Duty
+from torchbft.pytorch.audit import carry as carries
 from torchbft.pytorch.audit import snapshots
 from torchbft.pytorch.audit.bundle import read_sections, read_snapshot
-from torchbft.pytorch.audit.member import MemberAudits
 from torchbft.pytorch.audit.opening import OpeningHeader, read_opening
+from torchbft.pytorch.audit.own_rounds import OwnRound
 from torchbft.pytorch.audit.replica import Replica, run_to_end
+from torchbft.pytorch.audit.task_audits import MemberAudits
+from torchbft.pytorch.audit.tolerance import Dispute
 from torchbft.pytorch.audit.trial import check_replayable, train_trial, trial_subject
 from torchbft.pytorch.links.base import RoundOutcome, RoundStart
-from torchbft.pytorch.solo import SoloNode
 
 CHEATS = (
     *("skip_steps", "wrong_data", "half_batch", "low_precision", "foreign_payload"),
@@ -43,9 +45,12 @@ def hook_of(name):
     return kind() if kind.kind == "cheat" else Adversary(kind(), n=4, f=1, seed=b"seed")
 
 
-def do(auditor, duty, presented, step=0):
-    task = AuditTask(0, duty, presented.claim, presented.full_opening, step)
-    return run_to_end(auditor.run_task(task, None))
+def do(auditor, duty, presented):
+    return run_to_end(auditor.run_task(presented.task(duty, presented.claim.steps), None))
+
+
+def judge(auditor, presented, step):
+    return run_to_end(auditor.run_task(presented.task(Duty.JUDGE, step), None))
 
 
 @pytest.mark.parametrize(
@@ -71,7 +76,7 @@ def test_an_honest_member_passes_every_stage(task, settings, tmp_path):
     presented = member.present(member.train())
     assert not do(auditor, Duty.LOCATE, presented).is_failure
     for step in range(presented.claim.steps + 2):
-        assert not do(auditor, Duty.JUDGE, presented, step).is_failure
+        assert not judge(auditor, presented, step).is_failure
 
 
 @pytest.mark.parametrize("name", CHEATS)
@@ -130,8 +135,8 @@ def test_a_flipped_relu_does_not_fail_but_would_without_probing():
     drifting.offset = 2**-23
     member, auditor = Replica(drifting, run), Replica(OnTheKink(), run)
     trial = train_trial(member, trial_subject(run, member.initial, 0, 1))
-    assert run_to_end(auditor.step_error(trial.subject, trial.read(), 1, math.inf)) > 0.01
-    assert run_to_end(auditor.worst_step(trial.subject, trial.read(), 2e-4)) is None
+    assert run_to_end(Dispute(auditor, *trial).step_error(1, math.inf)) > 0.01
+    assert run_to_end(Dispute(auditor, *trial).worst_step(2e-4)) is None
 
 
 @pytest.mark.parametrize("audit_table", [{}, EXACT])
@@ -171,12 +176,17 @@ def test_the_trace_root_does_not_follow_from_the_witness(tmp_path):
     assert transcript.root() == claim.trace_root != replace(transcript, states=()).root()
 
 
-def forge_carry(member, claim, change, *, commit):
+def forge_carry(member, claim, change, *, commit, sketched=None):
     """Replace what a round left behind. With ``commit``, the ledger holds the forged root."""
-    record, carry = member.work.own.load(claim.trace_root)
-    forged = change(snapshots.copied(carry))
-    transcript = replace(record.transcript, carry_root=snapshots.digest(forged))
-    member.work.own.save(claim.round, replace(record, transcript=transcript), forged)
+    own = member.work.own.load(claim.trace_root)
+    forged = change(snapshots.copied(own.carry))
+    digest = snapshots.digest(forged)
+    sketch = carries.sketch(own.carry if sketched == "honest" else forged, digest)
+    transcript = replace(own.record.transcript, carry_root=carries.carry_root(digest, sketch))
+    notes = replace(own.notes, digest=digest, sketch=sketch)
+    member.work.own.save(
+        claim.round, OwnRound(replace(own.record, transcript=transcript), forged, notes)
+    )
     if commit:
         member.links = (transcript.root(), *member.links[1:])
     return replace(claim, trace_root=transcript.root())
@@ -198,13 +208,24 @@ def test_a_carry_that_was_forged_in_an_unaudited_round(settings, commit, tmp_pat
         assert audit(auditor, tmp_path, member.present(forged)).wrong_step == 4
 
 
+def test_a_forged_carry_under_an_honest_sketch_fails_in_the_next_round(tmp_path):
+    run = tiny_run(inner_state="keep")
+    member = SoloMember(Plain(), run, tmp_path)
+    auditor = MemberAudits(Plain(), run, "auditor", tmp_path)
+    change = lambda carry: {name: x * 1.05 for name, x in carry.items()}  # noqa: E731
+    forged = forge_carry(member, member.train(), change, commit=True, sketched="honest")
+    assert not audit(auditor, tmp_path, member.present(forged)).is_disputed
+    assert audit(auditor, tmp_path, member.present(member.train())).wrong_step == 0
+
+
 def test_a_carry_that_crashes_the_optimizer_fails_the_audit(tmp_path):
     run = tiny_run(inner_state="keep")
     member = SoloMember(Plain(), run, tmp_path)
     first, second = member.train(), member.train()
     forged = forge_carry(member, first, lambda c: dict.fromkeys(c, torch.ones(5)), commit=True)
-    record, carry = member.work.own.load(second.trace_root)
-    member.work.own.save(1, replace(record, previous=forged.trace_root), carry)
+    own = member.work.own.load(second.trace_root)
+    record = replace(own.record, previous=forged.trace_root)
+    member.work.own.save(1, dataclasses.replace(own, record=record))
     claim = replace(second, links=(forged.trace_root,))
     root = run_to_end(member.audits.run_task(AuditTask(0, Duty.OPEN_CARRY, claim), None))
     task = AuditTask(0, Duty.REPLAY, claim, root.opening_root)
@@ -229,16 +250,19 @@ def test_damage_on_the_auditors_own_disk_is_not_blamed_on_the_member(tmp_path):
     run = tiny_run()
     member = SoloMember(Plain(), run, tmp_path)
     presented = member.present(member.train())
-    (tmp_path / "audits" / "openings" / presented.full_opening.hex()).write_bytes(b"damaged")
+    (tmp_path / "audits" / "openings" / presented.states[0].root.hex()).write_bytes(b"damaged")
     with raises(StorageError, "corrupt-file"):
-        do(MemberAudits(Plain(), run, "auditor", tmp_path), Duty.JUDGE, presented, 1)
+        judge(MemberAudits(Plain(), run, "auditor", tmp_path), presented, 1)
 
 
 @pytest.fixture(scope="module")
-def trial():
-    run = tiny_run()
-    replica = Replica(Plain(), run)
-    return train_trial(replica, trial_subject(run, replica.initial, 0, 3))
+def opened(tmp_path_factory):
+    """The claim, the layout and the opening of a version 2 dispute, which holds every state."""
+    folder = tmp_path_factory.mktemp("opened")
+    member = SoloMember(Plain(), replace(tiny_run(), version=2), folder)
+    presented = member.present(member.train())
+    data = (folder / "audits" / "openings" / presented.full_opening.hex()).read_bytes()
+    return presented.claim, member.state.layout, memoryview(bytearray(data))
 
 
 def changed(section, value):
@@ -267,25 +291,24 @@ def other_witness(section):
         ("opening-oversized", lambda s: [bytes(1 << 20), *s[1:]]),
     ],
 )
-def test_a_bad_opening_gives_one_error(trial, code, change):
-    claim, layout = trial.subject.claim, trial.subject.state.layout
-    data = bundle(change(read_sections(trial.opening)))
+def test_a_bad_opening_gives_one_error(opened, code, change):
+    claim, layout, opening = opened
+    data = bundle(change(read_sections(opening)))
     with raises(DecodeError, code):
         read_opening(data, claim, layout, is_full=True, is_exact=False)
 
 
-def test_no_changed_byte_gives_another_state_or_another_exception(trial):
-    claim, layout = trial.subject.claim, trial.subject.state.layout
-    draws, original = random.Random(0), trial.read()
+def test_no_changed_byte_gives_another_state_or_another_exception(opened):
+    (claim, layout, opening), draws = opened, random.Random(0)
+    original = read_opening(opening, claim, layout, is_full=True, is_exact=False)
     for _ in range(150):
-        data = bytearray(trial.opening)
+        data = bytearray(opening)
         data[draws.randrange(len(data))] ^= 1 << draws.randrange(8)
         try:
             found = read_opening(memoryview(data), claim, layout, is_full=True, is_exact=False)
         except DecodeError:
             continue
         assert found.transcript == original.transcript
-    assert payload_root(trial.payload) == claim.payload_root
 
 
 def test_the_distance_matches_a_float64_oracle():
@@ -315,12 +338,6 @@ class HiddenState(Plain):
 def test_a_task_that_would_fail_its_own_audit_is_rejected_before_it_joins(task):
     with raises(ConfigError, "not-replayable"):
         check_replayable(Replica(task(), tiny_run()), tiny_run())
-
-
-def test_a_plain_loop_cannot_join_an_audited_run():
-    run, model = tiny_run(), nn.Linear(2, 2)
-    with raises(ConfigError, "audit-needs-task"):
-        torchbft.join(run, model, torch.optim.SGD(model.parameters()), link=SoloNode(run))
 
 
 class HalfPrecision(Plain):
@@ -361,7 +378,7 @@ def test_kept_state_passes_after_restarts_void_rounds_and_rejections(task, codec
         with pytest.MonkeyPatch.context() as patch:
             patch.setattr(member.work, "begin", partial(begin_after, begin, number - 1))
             presented = member.present(member.train())
-        assert member.work.own.load(presented.claim.trace_root)[0].previous == links[0]
+        assert member.work.own.load(presented.claim.trace_root).record.previous == links[0]
         assert not audit(auditor, tmp_path, presented).is_disputed
         assert not do(auditor, Duty.LOCATE, presented).is_failure
 
@@ -378,7 +395,7 @@ def test_carried_master_weights_follow_the_agreed_model_from_version_3(version, 
     moved = dataclasses.replace(member.state, parameters_D=member.state.parameters_D + 4)
     member.work.begin(RoundStart(1, [], moved, last_accepted=0))
     weight = member.work.model[0].weight
-    wide = member.work.optimizer.state[weight]["wide"]
+    wide = member.work.optimizers[0].state[weight]["wide"]
     assert torch.equal(wide.bfloat16(), weight) == (version == 3)
     assert not torch.equal(wide, weight.float())
 
@@ -390,18 +407,80 @@ def test_master_weights_that_an_audit_cannot_open_are_rejected():
         Replica(task, tiny_run(inner_state="keep"))
 
 
-@pytest.mark.parametrize("momentum", [0.0, 0.9])
-def test_drift_is_disputed_only_if_state_is_carried(momentum, tmp_path):
-    def with_sgd(task):
-        task.build_optimizer = lambda model: torch.optim.SGD(model.parameters(), 0.1, momentum)
-        return task
+@pytest.mark.parametrize("version", [2, 3])
+@pytest.mark.parametrize("codec", ["float32", "int8", "mask", "sparseloco"])
+def test_drift_with_carried_state_is_disputed_only_in_version_2(codec, version, tmp_path):
+    class Other(Plain):
+        def loss(self, model, batch, rng):
+            return super().loss(model, (batch[0] * (1 + 2**-23), batch[1]), rng)
 
-    run = tiny_run(inner_state="keep")
-    member = SoloMember(with_sgd(Drifting()), run, tmp_path)
-    auditor = MemberAudits(with_sgd(Normed()), run, "auditor", tmp_path)
+    run = replace(tiny_run(codec, inner_state="keep"), version=version)
+    member = SoloMember(Other(), run, tmp_path)
+    auditor = MemberAudits(Plain(), run, "auditor", tmp_path)
     member.train()
     verdict = audit(auditor, tmp_path, member.present(member.train()))
-    assert (verdict.is_disputed, verdict.wrong_step) == (momentum > 0, None)
+    assert (verdict.is_disputed, verdict.wrong_step) == (version == 2, None)
+
+
+@pytest.mark.parametrize("name", ["low_precision", "half_batch", "skip_steps", "wrong_data"])
+def test_a_cheat_fails_with_a_lossy_codec_and_kept_state(name, tmp_path):
+    run = tiny_run("mask", inner_state="keep")
+    member = SoloMember(Plain(), run, tmp_path, hook_of(name))
+    member.train()
+    auditor = MemberAudits(Plain(), run, "auditor", tmp_path)
+    assert audit(auditor, tmp_path, member.present(member.train())).wrong_step
+
+
+class OneStep(Cheat):
+    """Trains one step of a round on half its batch."""
+
+    def step(self, train, model, optimizer, batch, **at):
+        is_wrong = at["index"] + 1 == self.strength
+        return train([x[:4] for x in batch] if is_wrong else batch, **at)
+
+
+@pytest.mark.parametrize("step", [1, 5, 8, 13])
+def test_bisection_finds_the_one_wrong_step_in_few_states(step, tmp_path):
+    run = tiny_run("mask", inner_state="keep", inner_steps=13)
+    member = SoloMember(Plain(), run, tmp_path, OneStep(step))
+    auditor = MemberAudits(Plain(), run, "auditor", tmp_path)
+    verdict = audit(auditor, tmp_path, member.present(member.train()))
+    assert verdict.wrong_step == step
+    assert len(verdict.probes) <= math.ceil(math.log2(13)) + 1
+
+
+@pytest.mark.parametrize("version", [2, 3])
+def test_version_3_carries_half_the_bytes(version, tmp_path):
+    member = SoloMember(
+        Plain(), replace(tiny_run("mask", inner_state="keep"), version=version), tmp_path
+    )
+    member.train()
+    size = sum(x.nbytes for x in member.work.carry.values() if x.dim())
+    assert size == member.state.layout.parameter_count * 3 * (4 if version == 2 else 2)
+
+
+def test_rounding_a_slow_average_does_not_stall_it():
+    """Each round adds a tenth of a bfloat16 step, which rounding to nearest would drop."""
+    weights, values = {"w": torch.ones(2)}, torch.ones(2)
+    for round in range(500):
+        carry = carries.shrink({"optimizer/v/w": values + 2**-7 / 10}, weights, round)
+        values = carries.expand(carry)["optimizer/v/w"]
+    assert float(values[0]) == pytest.approx(1 + 50 * 2**-7, abs=3 * 2**-7)
+
+
+def test_a_sketch_estimates_the_distance_of_a_float64_oracle():
+    own, noise = torch.randn(2, 300_000, generator=torch.Generator().manual_seed(0))
+    one = torch.zeros_like(own).index_fill_(0, torch.tensor([299_999]), 5.0)
+    for change in (noise * 0.01, one):
+        oracle = float(change.double().norm() / own.double().norm())
+        keys = [bytes([key]) for key in range(9)]
+        found = (
+            carries.sketch_errors(
+                carries.sketch({"residual/w": own + change}, key), {"residual/w": own}, key
+            )
+            for key in keys
+        )
+        assert statistics.median(x["residual"] for x in found) == pytest.approx(oracle, rel=0.3)
 
 
 def test_a_cheat_fails_with_an_empty_carry(tmp_path):

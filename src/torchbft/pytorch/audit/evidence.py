@@ -160,7 +160,7 @@ def find_fault(evidence: EvidenceFile, replica: Replica) -> str | None:
         before = check_state(evidence.before, opening.transcript, step - 1, state.layout)
     elif read_snapshot(evidence.before):
         raise DecodeError(f"step {step} starts from no opened state", code="evidence-malformed")
-    subject = Subject(claim, state, opening.carry)
+    subject = Subject(claim, state, opening.carry, opening.notes)
     if not run_to_end(replica.is_wrong_step(subject, opening.transcript, step, before)):
         return None
     if step > claim.steps:

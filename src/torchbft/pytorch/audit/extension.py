@@ -2,11 +2,14 @@
 
 from __future__ import annotations
 
+from pathlib import Path
 from typing import Any
 
-from torchbft.primitives.errors import MisuseError
+from torchbft.primitives.errors import ConfigError, MisuseError
+from torchbft.primitives.features import check_version
 from torchbft.pytorch.audit.generators import check_generator
-from torchbft.pytorch.audit.member import MemberAudits
+from torchbft.pytorch.audit.loop import LoopAudits
+from torchbft.pytorch.audit.task_audits import MemberAudits
 from torchbft.pytorch.audit.trial import check_exact_version, check_replayable
 from torchbft.pytorch.data import check_dataset
 from torchbft.pytorch.extension import TaskMember, TrainerExtension
@@ -41,6 +44,18 @@ class AuditExtension(TrainerExtension):
         self._audits = MemberAudits(task, run, member.name, member.folder, train_set, member.hook)
         check_replayable(self._audits.replica, run)
         member.link.jobs.register(JOB_KIND, self._audits.run_job)
+
+    def replays(self, peer: str, folder: Path | None) -> LoopAudits:
+        """Audit a plain loop. Raises ConfigError if the run's members train a task."""
+        if self._run.task.digest:
+            raise ConfigError(
+                "the run pins a task, and its auditors replay that and not this loop",
+                where="join",
+                hint="use torchbft join or torchbft.train, or create a run without --task",
+                code="audit-needs-task",
+            )
+        check_version("[audit] without a task", self._run.version, 3)
+        return LoopAudits(self._run, peer, folder)
 
     def swarm_options(self) -> dict[str, Any]:
         """Train in rounds that keep a transcript."""

@@ -1,18 +1,15 @@
-"""One member's audit duties: keep its transcripts, open them, and replay the other members."""
+"""One member's audit duties: open its own rounds, and replay those of the other members."""
 
 from __future__ import annotations
 
 import logging
-from collections.abc import Sequence
-from contextlib import suppress
-from dataclasses import replace
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, suppress
 from pathlib import Path
-from typing import Any
+from typing import cast
 
 import msgspec
 import torch
-from torch import Tensor, nn
-from torch.optim import Optimizer
 
 from torchbft.primitives import wire
 from torchbft.primitives.digests import payload_root
@@ -20,32 +17,29 @@ from torchbft.primitives.errors import DecodeError, StorageError
 from torchbft.primitives.filemap import map_file
 from torchbft.primitives.printable import printable_record
 from torchbft.primitives.runspec import RunSpec
-from torchbft.primitives.wire import Count, Wire
 from torchbft.protocols.round.features.audit import commitments
 from torchbft.protocols.round.features.audit.interface import AuditResult, AuditTask, Duty
 from torchbft.protocols.round.features.audit.records import AuditSettings, Claim
-from torchbft.pytorch.audit import snapshots
-from torchbft.pytorch.audit.audited_round import AuditedRound
 from torchbft.pytorch.audit.bundle import BundleWriter, read_sections, read_snapshot
 from torchbft.pytorch.audit.evidence import write_evidence
-from torchbft.pytorch.audit.generators import checking_step
 from torchbft.pytorch.audit.opening import (
+    NotedHeader,
     Opening,
     OpeningHeader,
-    Transcript,
-    header_limit,
+    RoundNotes,
     read_opening,
+    read_state,
 )
-from torchbft.pytorch.audit.replica import Replica, Steps, Subject
+from torchbft.pytorch.audit.own_rounds import OwnRecord, OwnRounds
+from torchbft.pytorch.audit.replica import BaseReplica, Steps, Subject
 from torchbft.pytorch.audit.snapshots import Snapshot
-from torchbft.pytorch.data import Batch, MapStyle
-from torchbft.pytorch.hooks import TrainBatch
-from torchbft.pytorch.links.base import RoundStart, TrainerHook
-from torchbft.pytorch.round.local_round import Contribution, standard_tensor_defaults
-from torchbft.pytorch.task import Task
+from torchbft.pytorch.audit.tolerance import Dispute
+from torchbft.pytorch.links.base import TrainerHook
+from torchbft.pytorch.round.local_round import standard_tensor_defaults
 from torchbft.storage.audit_files import AuditFiles, AuditJob
 from torchbft.storage.fsync import replace_file
 from torchbft.tensors.state import AgreedState
+from torchbft.tensors.state_file import START_FILE
 
 MAX_JOB_BYTES = 1 << 20
 
@@ -53,154 +47,36 @@ _log = logging.getLogger(__name__)
 _log.addFilter(printable_record)
 
 
-class OwnRecord(Wire, frozen=True):
-    """What a member needs to repeat one of its rounds. Its file also holds the round's carry.
-
-    Attributes:
-        previous: The trace root of the round whose carry it began with. Empty if there was none.
-        threads: torch's thread count, on which the bits of native arithmetic depend.
-    """
-
-    transcript: Transcript
-    previous: bytes
-    threads: Count
-
-
-class OwnRounds:
-    """A member's stored transcripts.
-
-    Only digests are kept. The states are computed again if a round is disputed, which gives the
-    same bits on the same machine.
-    """
-
-    def __init__(self, files: AuditFiles, steps: int) -> None:
-        self._files, self._steps = files, steps
-
-    def save(self, number: int, record: OwnRecord, carry: Snapshot) -> None:
-        """Store a round durably. An earlier attempt at it was never submitted, and is deleted."""
-
-        def fill(path: Path) -> None:
-            with path.open("wb") as file:
-                writer = BundleWriter(file)
-                writer.add_snapshot(carry)
-                writer.add([wire.encode(record)])
-                writer.close()
-
-        self._files.prune_own(lambda earlier, _: earlier != number)
-        replace_file(self._files.own_path(number, record.transcript.root()), fill)
-
-    def root_of(self, number: int) -> bytes:
-        """Return the trace root of a stored round, or nothing."""
-        return dict(self._files.own()).get(number, b"")
-
-    def load(self, root: bytes) -> tuple[OwnRecord, Snapshot]:
-        """Return the record and the carry with a trace root. Raises StorageError without them."""
-        for number in (number for number, known in self._files.own() if known == root):
-            with suppress(OSError, DecodeError, ValueError):
-                tensors, header = read_sections(map_file(self._files.own_path(number, root)))
-                record = wire.decode(header, OwnRecord, limit=header_limit(self._steps))
-                carry, transcript = read_snapshot(tensors), record.transcript
-                if (transcript.root(), transcript.carry_root) == (root, snapshots.digest(carry)):
-                    return record, carry
-        what = f"this member's transcript {root.hex()[:16]}… is missing or damaged"
-        raise StorageError(what, where=str(self._files.directory("own")), code="transcript-lost")
-
-
-class MemberRound(AuditedRound):
-    """The member's own training. It takes its carry from, and stores each round in, ``own``."""
-
-    own: OwnRounds
-    carries: bool
-
-    def resume(self, state: AgreedState) -> None:
-        """Continue from an agreed state. Unlike without audits, a restart loses no local state."""
-        self.load(state)
-
-    def begin(self, start: RoundStart) -> None:
-        """Begin a round from the carry of the last accepted update."""
-        self._previous, carry = self.own.root_of(start.last_accepted) * self.carries, Snapshot()
-        try:
-            carry = self.own.load(self._previous)[1] if self._previous else {}
-        except StorageError as error:
-            _log.warning("%s, so its residual and kept optimizer state restart at zero", error)
-        if not carry or snapshots.has_nan(carry):
-            self._previous, carry = b"", {}
-        self.begin_with(start, carry)
-
-    def finish(self) -> Contribution:
-        """Return the round's contribution, once the member could answer an audit of it."""
-        contribution = super().finish()
-        if self.transcript is None:
-            return contribution
-        record = OwnRecord(self.transcript, self._previous, torch.get_num_threads())
-        try:
-            self.own.save(self._round, record, self.carry)
-        except (OSError, StorageError) as error:
-            return replace(contribution, fault=f"cannot store the round's transcript: {error}")
-        return contribution
-
-    @property
-    def state(self) -> AgreedState:
-        """The latest agreed state."""
-        return self._state
-
-
-class MemberAudits:
-    """Connects one member's trainer to the audits of a run.
+class AuditDuties:
+    """Does the audit jobs of one member. All its ranks call the same methods.
 
     Args:
-        task: The task that the run pins.
+        replica: Runs the replays.
         run: The run's settings. It must have audits.
-        name: The member's name.
-        folder: Its peer directory.
-        train_set: The assigned dataset, if it is not ``task.train_set``.
+        folder: The member's directory, which only rank 0 uses.
         hook: A simulated attacker, which cheats again when the member repeats its own round.
+        share_state: Gives every rank its form of rank 0's agreed state.
 
     Attributes:
-        replica: The second copy of the model, on which replays run.
+        replica: As given.
+        own: The member's stored rounds.
     """
 
     def __init__(
         self,
-        task: Task,
+        replica: BaseReplica,
         run: RunSpec,
-        name: str,
         folder: Path,
-        train_set: MapStyle | None = None,
         hook: TrainerHook | None = None,
+        share_state: Callable[[AgreedState | None], AgreedState] | None = None,
     ) -> None:
         settings = AuditSettings.from_run(run)
         assert settings is not None
         assert run.audit is not msgspec.UNSET
         self._run, self._table, self._settings = run, run.audit, settings
-        self._name, self._hook, self._files = name, hook, AuditFiles(folder)
-        self._own = OwnRounds(self._files, run.training.inner_steps)
-        self.replica = Replica(task, run, train_set)
-        self._round: MemberRound | None = None
-
-    def local_round(
-        self,
-        model: nn.Module,
-        optimizers: Sequence[Optimizer],
-        schedulers: object,
-        run: RunSpec,
-        **options: Any,
-    ) -> MemberRound:
-        """Create the member's ``LocalRound``. A task has no schedulers."""
-        work = self._round = MemberRound(model, optimizers, run, **options)
-        work.member, work.own, work.carries = self._name, self._own, self._settings.carries
-        return work
-
-    def recording(self, train: TrainBatch) -> TrainBatch:
-        """Wrap the member's training step, so that the transcript gets its losses."""
-
-        def recorded(batch: Batch, *, round: int, index: int, base: int) -> Tensor:
-            assert self._round is not None, "local_round has been called"
-            with checking_step(self._run, round, index, self._name, self._hook):
-                self._round.record(loss := train(batch, round=round, index=index, base=base))
-            return loss
-
-        return recorded
+        self._folder, self._files, self._hook = folder, AuditFiles(folder), hook
+        self.replica, self.own = replica, OwnRounds(self._files, run.training.inner_steps)
+        self._wholes, self._share_state = replica.work.wholes, share_state
 
     def run_job(self, request: bytes) -> Steps[bytes]:
         """Handle an ``AuditJob``, and return its encoded ``AuditResult``."""
@@ -209,131 +85,251 @@ class MemberAudits:
 
     def run_task(self, task: AuditTask, payload: Path) -> Steps[AuditResult]:
         """Do one audit duty. Raises if this member lacks a file that it needs."""
+        claim = task.claim
         if task.duty == Duty.ANSWER:
-            transcript = self._own.load(task.claim.trace_root)[0].transcript
-            return AuditResult(
-                witness=transcript.witness,
-                states_root=commitments.states_root(transcript.states),
-                carry_root=transcript.carry_root,
-            )
+            transcript = self._record(claim).transcript
+            states_root = commitments.states_root(transcript.states)
+            return AuditResult(False, 0, transcript.witness, states_root, transcript.carry_root)
+        if task.duty == Duty.OPEN_STATE:
+            return (yield from self._open_state(task))
         if task.duty in (Duty.OPEN_CARRY, Duty.OPEN_ALL):
-            return (yield from self._open(task.claim, is_full=task.duty == Duty.OPEN_ALL))
-        state, data = self._start_state(task.claim), memoryview(b"")
-        if task.opening_root:
-            data = _read_checked(self._files.path("openings", task.opening_root), task.opening_root)
-        if task.duty == Duty.REPLAY:
-            return (yield from self._replay(task.claim, state, data, payload))
-        return (yield from self._judge(task, state, data))
+            return (yield from self._open(claim, is_full=task.duty == Duty.OPEN_ALL))
+        state = self.agreed_state(claim.start_root)
+        try:
+            subject, opening = self.read(task, state)
+            if task.duty == Duty.REPLAY:
+                return (yield from self._replay(subject, payload))
+        except DecodeError as error:
+            if self._wholes.ranks.is_first:
+                _log.warning("audit of %s in round %d: %s", claim.member, claim.round, error.what)
+            return self._verdict(task, 0, state, None)
+        if self._settings.exact:
+            return (yield from self._judge_exactly(task, subject, opening))
+        return (yield from self._judge(task, Dispute(self.replica, subject, opening)))
 
-    @standard_tensor_defaults()
-    def _start_state(self, claim: Claim) -> AgreedState:
-        known = self._round.state if self._round else self.replica.initial
-        path = self._files.path("states", claim.start_root)
-        values = known.initial_values
-        state = AgreedState.load(path, known.layout, initial_values=values, trusted=True)
-        if state.root() != claim.start_root:
-            raise StorageError("this file is damaged", where=str(path), code="corrupt-file")
-        return state
+    def agreed_state(self, root: bytes) -> AgreedState:
+        """Return a kept state. Without a root, that is the one before round 0."""
+
+        @standard_tensor_defaults()
+        def load() -> AgreedState:
+            known = self._known_state()
+            path = self._files.path("states", root) if root else self._folder / START_FILE
+            values = known.initial_values
+            state = AgreedState.load(path, known.layout, initial_values=values, trusted=True)
+            if root and state.root() != root:
+                raise StorageError("this file is damaged", where=str(path), code="corrupt-file")
+            return state
+
+        state = self._wholes.ranks.lead(load)
+        return self._share_state(state) if self._share_state else cast(AgreedState, state)
+
+    def _known_state(self) -> AgreedState:
+        return self.replica.initial
+
+    # --- The member's own rounds ------------------------------------------------------------------
+
+    def _record(self, claim: Claim) -> OwnRecord:
+        encoded = self._wholes.decide(lambda: wire.encode(self.own.load(claim.trace_root).record))
+        return wire.decode(encoded, OwnRecord, limit=len(encoded))
+
+    def _own_start(self, claim: Claim) -> tuple[Snapshot, NotedHeader]:
+        """On rank 0: return the carry that one of the member's rounds began with."""
+        own = self.own.load(claim.trace_root)
+        if not own.record.previous:
+            return {}, NotedHeader(b"", None, own.notes)
+        earlier = self.own.load(own.record.previous)
+        notes = msgspec.structs.replace(own.notes, carried_sketch=earlier.notes.sketch)
+        return earlier.carry, NotedHeader(earlier.record.transcript.steps_root(), None, notes)
+
+    def _own_subject(self, claim: Claim) -> Subject:
+        found = self._wholes.ranks.lead(lambda: self._own_start(claim))
+        opening = Opening(found[0], None, {}, found[1].notes) if found else None
+        return self._shared(claim, self.agreed_state(claim.start_root), opening)[0]
 
     def _open(self, claim: Claim, *, is_full: bool) -> Steps[AuditResult]:
-        record, link, carry = self._own.load(claim.trace_root)[0], b"", Snapshot()
-        if record.previous:
-            earlier, carry = self._own.load(record.previous)
-            link = earlier.transcript.steps_root()
-        draft = self._files.directory("openings") / "own.part"
-        with draft.open("wb") as file:
+        record, found = self._record(claim), self._wholes.ranks.lead(lambda: self._own_start(claim))
+        if found is None:
+            return AuditResult()  # only a task has full openings, and it has one process
+        (carry, header), work = found, self.replica.work
+        with self._draft().open("wb") as file:
             writer = BundleWriter(file)
             writer.add_snapshot(carry)
-            transcript = record.transcript if is_full else None
             if is_full and not self._settings.exact:
-                subject = Subject(claim, self._start_state(claim), carry)
-                transcript = yield from self._repeat(subject, record, writer)
-            writer.add([wire.encode(OpeningHeader(link, transcript))])
+                self.replica.begin(self._own_subject(claim), self._hook)
+                for step in range(1, claim.steps + 1):
+                    writer.add_snapshot((yield from self._repeat(step, record)))
+                _check_repeated(claim, tuple(work.step_digests) == record.transcript.states)
+            transcript = record.transcript if is_full else None
+            plain = OpeningHeader(header.link, transcript)
+            noted = msgspec.structs.replace(header, transcript=transcript)
+            writer.add([wire.encode(plain if header.notes == RoundNotes() else noted)])
             writer.close()
-        data = map_file(draft)
+        return self._publish()
+
+    def _open_state(self, task: AuditTask) -> Steps[AuditResult]:
+        """Train part of the member's own round again, from the last state that it has opened."""
+        claim, record, wholes = task.claim, self._record(task.claim), self._wholes
+        subject, before = self._own_subject(claim), Snapshot()
+        for low in (x for x in task.opened if x.step == task.low > 0 and self._hook is None):
+            with suppress(StorageError):  # it then starts from the round's first step
+                whole = wholes.read(lambda: _first_snapshot(self._opened(low.root)))  # noqa: B023
+                before = wholes.scatter(whole)
+        if before:
+            self.replica.jump(subject, task.low, before)
+        else:
+            self.replica.begin(subject, self._hook)
+        state = yield from self._repeat(task.step, record)
+        if task.step == claim.steps:
+            _check_repeated(claim, (self.replica.work.last_digest,) == record.transcript.states)
+
+        def write() -> AuditResult:
+            with self._draft().open("wb") as file:
+                writer = BundleWriter(file)
+                writer.add_snapshot(state)
+                writer.add([wire.encode(record.transcript)])
+                writer.close()
+            return self._publish()
+
+        return wholes.ranks.lead(write) or AuditResult()
+
+    def _repeat(self, step: int, record: OwnRecord) -> Steps[Snapshot]:
+        """Advance to a step, with as many threads as the round had."""
+        steps = self.replica.advance(step)
+        while True:
+            with _threads(record.threads):
+                try:
+                    next(steps)
+                except StopIteration as finished:
+                    state: Snapshot = finished.value
+                    return state
+            yield
+
+    def _draft(self) -> Path:
+        return self._files.directory("openings") / "own.part"
+
+    def _publish(self) -> AuditResult:
+        data = map_file(draft := self._draft())
         root = payload_root(data)
         replace_file(self._files.path("openings", root), draft.replace)
         return AuditResult(opening_root=root, opening_length=data.nbytes)
 
-    def _repeat(self, subject: Subject, record: OwnRecord, out: BundleWriter) -> Steps[Transcript]:
-        """Train the member's own round again, write each state, and return all their digests."""
-        replica, work = self.replica, self.replica.work
-        replica.begin(subject, self._hook)
-        work.keeps_gradient = True
-        for _ in range(subject.claim.steps):
-            threads = torch.get_num_threads()
-            torch.set_num_threads(record.threads)
-            try:
-                list(replica.step())
-            finally:
-                torch.set_num_threads(threads)
-            out.add_snapshot(replica.state())
-            yield
-        transcript = msgspec.structs.replace(record.transcript, states=tuple(work.step_digests))
-        if record.transcript not in (transcript, transcript.shortened()):
-            raise StorageError(
-                f"round {subject.claim.round} now gives another result, so this member cannot"
-                " answer its audit",
-                hint="use the machine and the torch version that trained that round",
-                code="not-reproducible",
-            )
-        return transcript
+    # --- The other members' rounds ----------------------------------------------------------------
 
-    @standard_tensor_defaults()
-    def _read(self, data: memoryview, claim: Claim, state: AgreedState, *, full: bool) -> Opening:
-        return read_opening(data, claim, state.layout, is_full=full, is_exact=self._settings.exact)
+    def read(self, task: AuditTask, state: AgreedState) -> tuple[Subject, Opening]:
+        """Return the round that a task's openings describe. Raises DecodeError for a bad one."""
+        claim, is_exact = task.claim, self._settings.exact
 
-    def _replay(
-        self, claim: Claim, state: AgreedState, data: memoryview, payload: Path
-    ) -> Steps[AuditResult]:
-        replica, settings = self.replica, self._settings
-        try:
-            carry = self._read(data, claim, state, full=False).carry if settings.carries else {}
-            own = yield from replica.replay(Subject(claim, state, carry))
-        except DecodeError as error:
-            _log.warning("audit of %s in round %d: %s", claim.member, claim.round, error.what)
-            return AuditResult(is_failure=True)
-        is_match = payload_root(own.payload) == claim.payload_root
-        if (
-            carry or replica.work.carry
-        ):  # the next one is not opened, so only equal bits vouch for it
-            is_match = is_match and own.trace_root == claim.trace_root
-        elif settings.exact:
-            is_match = is_match and (not settings.carries or own.trace_root == claim.trace_root)
-        elif not is_match:
-            with suppress(StorageError, DecodeError):  # without the payload, the dispute decides
-                distance = replica.payload_distance(_read_checked(payload, claim.payload_root), own)
-                is_match = distance <= self._table.round_tolerance
-        transcript = replica.work.transcript
-        return AuditResult(not is_match, witness=transcript.witness if transcript else b"")
-
-    def _judge(self, task: AuditTask, state: AgreedState, data: memoryview) -> Steps[AuditResult]:
-        """Find a wrong step, or as a panel member check the one that the auditor named."""
-        claim, replica, tolerance = task.claim, self.replica, self._table.tolerance
-        is_panel, before = task.duty == Duty.JUDGE, None
-        try:
-            opening = self._read(data, claim, state, full=True)
-        except DecodeError as error:
-            _log.warning("audit of %s in round %d: %s", claim.member, claim.round, error.what)
-            wrong: int | None = 0
-        else:
-            subject, transcript = Subject(claim, state, opening.carry), opening.transcript
-            assert transcript is not None, "the opening is a full one"
-            if self._settings.exact:
-                last = task.step if is_panel else claim.steps + 1
-                wrong = yield from replica.first_wrong_step(subject, transcript, last)
-                before = (
-                    (yield from replica.state_before(subject, wrong or 0)) if is_panel else None
+        @standard_tensor_defaults()
+        def read() -> Opening:
+            roots = {x.step: x.root for x in task.opened} if task.high else {0: task.opening_root}
+            files = {step: self._opened(root) for step, root in roots.items() if root}
+            opening, is_full = Opening({}, None, {}), task.duty != Duty.REPLAY and not task.high
+            if (data := files.pop(0, None)) is not None:
+                opening = read_opening(
+                    data, claim, state.layout, is_full=is_full, is_exact=is_exact
                 )
-            elif is_panel:
-                error_size = yield from replica.step_error(subject, opening, task.step, tolerance)
-                wrong = task.step if error_size > tolerance else None
-            else:
-                wrong = yield from replica.worst_step(subject, opening, tolerance)
-        if wrong is not None and is_panel and self._settings.exact:
-            path = self._files.path("drafts", claim.digest())
-            write_evidence(path, self._run, task, wrong, data, state, before)
+            states, transcript = dict(opening.states), opening.transcript
+            for step, data in files.items():
+                states[step], transcript = read_state(data, claim, step, state.layout)
+            return Opening(opening.carry, transcript, states, opening.notes)
+
+        return self._shared(claim, state, self._wholes.ranks.lead(read))
+
+    def _shared(
+        self, claim: Claim, state: AgreedState, opening: Opening | None
+    ) -> tuple[Subject, Opening]:
+        """Give the other ranks what they need of rank 0's opening."""
+        header = opening and wire.encode(NotedHeader(b"", opening.transcript, opening.notes))
+        if (encoded := self._wholes.ranks.broadcast(header)) and opening is None:
+            shared = wire.decode(encoded, NotedHeader, limit=len(encoded))
+            opening = Opening({}, shared.transcript, {}, shared.notes)
+        assert opening is not None, "rank 0 has it"
+        return Subject(claim, state, self._wholes.scatter(opening.carry), opening.notes), opening
+
+    def _opened(self, root: bytes) -> memoryview:
+        return _read_checked(self._files.path("openings", root), root)
+
+    def _replay(self, subject: Subject, payload: Path) -> Steps[AuditResult]:
+        claim, replica, settings = subject.claim, self.replica, self._settings
+        own = yield from replica.replay(subject)
+
+        def is_match() -> bool:
+            is_sent = payload_root(own.payload) == claim.payload_root
+            has_carry = bool(subject.carry or replica.work.carry)
+            if is_sent and own.trace_root == claim.trace_root:
+                return True
+            if settings.exact:
+                return is_sent and not settings.carries
+            if is_sent and not has_carry:
+                return True
+            if has_carry and self._run.version < 3:  # it has no sketch to vouch for the next carry
+                return False
+            try:
+                drift = replica.drift(_read_checked(payload, claim.payload_root), own)
+            except (StorageError, DecodeError):  # without the payload, the dispute decides
+                return False
+            return drift <= self._table.round_tolerance
+
+        witness = replica.work.transcript.witness if replica.work.transcript else b""
+        return AuditResult(not self._wholes.decide(is_match), witness=witness)
+
+    def _judge(self, task: AuditTask, dispute: Dispute) -> Steps[AuditResult]:
+        """Find a wrong step, or as a panel member check the one that the auditor named."""
+        tolerance = self._table.tolerance
+        if task.duty == Duty.JUDGE:
+            error = yield from dispute.step_error(task.step, tolerance)
+            wrong = task.step if error > tolerance else None
+        elif task.high:
+            ends = sorted({task.low, task.step, task.high})
+            noise = min(tolerance, self._table.round_tolerance)
+            wrong = yield from dispute.suspect(ends, tolerance, noise)
+        else:
+            wrong = yield from dispute.worst_step(tolerance)
         return AuditResult(wrong is not None, wrong or 0)
+
+    def _judge_exactly(
+        self, task: AuditTask, subject: Subject, opening: Opening
+    ) -> Steps[AuditResult]:
+        assert opening.transcript is not None, "the opening is a full one"
+        is_panel = task.duty == Duty.JUDGE
+        last = task.step if is_panel else task.claim.steps + 1
+        wrong = yield from self.replica.first_wrong_step(subject, opening.transcript, last)
+        if wrong is None:
+            return AuditResult()
+        before = (yield from self.replica.state_before(subject, wrong)) if is_panel else None
+        return self._verdict(task, wrong, subject.state, before)
+
+    def _verdict(
+        self, task: AuditTask, wrong: int, state: AgreedState, before: Snapshot | None
+    ) -> AuditResult:
+        """Fail an audit. A panel member of the exact tier also writes the evidence."""
+        if task.duty == Duty.JUDGE and self._settings.exact:
+            path, data = self._files.path("drafts", task.claim.digest()), task.opening_root
+            write_evidence(path, self._run, task, wrong, self._opened(data), state, before)
+        return AuditResult(True, wrong)
+
+
+def _first_snapshot(data: memoryview) -> Snapshot:
+    return read_snapshot(read_sections(data)[0])
+
+
+@contextmanager
+def _threads(count: int) -> Iterator[None]:
+    before = torch.get_num_threads()
+    torch.set_num_threads(count)
+    try:
+        yield
+    finally:
+        torch.set_num_threads(before)
+
+
+def _check_repeated(claim: Claim, is_equal: bool) -> None:
+    if not is_equal:
+        raise StorageError(
+            f"round {claim.round} now gives another result, so this member cannot answer its audit",
+            hint="use the script, the machine and the torch version that trained that round",
+            code="not-reproducible",
+        )
 
 
 def _read_checked(path: Path, root: bytes) -> memoryview:

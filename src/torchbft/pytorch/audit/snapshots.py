@@ -3,7 +3,8 @@
 Names are ``weight/NAME``, ``buffer/NAME``, ``gradient/NAME`` and ``optimizer/KEY/NAME``, where NAME
 is the tensor's name in the model. The state that is carried between rounds has ``residual/NAME``,
 ``momentum/NAME`` and the optimizer's entries. A copy of the weights among them is
-``offset/KEY/NAME``, and holds its difference from the parameter.
+``offset/KEY/NAME``, and holds its difference from the parameter. A float32 entry that is carried as
+bfloat16 has the prefix ``rounded/``.
 """
 
 from __future__ import annotations
@@ -11,7 +12,7 @@ from __future__ import annotations
 import math
 import re
 from collections import defaultdict
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from functools import lru_cache
 
 import torch
@@ -29,7 +30,9 @@ Snapshot = dict[str, Tensor]
 Forms = dict[str, tuple[torch.dtype, tuple[int, ...]]]
 """The type and shape of each entry of a snapshot."""
 
-GRADIENT, OPTIMIZER = "gradient/", "optimizer/"
+GRADIENT, OPTIMIZER, ROUNDED = "gradient/", "optimizer/", "rounded/"
+VECTORS = ("residual", "momentum")
+"""The kinds of entries that are flat."""
 
 ROUNDING_ULPS = 4
 """Differences of this many units in the last place of a value are rounding, not computation."""
@@ -88,19 +91,25 @@ def part(snapshot: Snapshot, prefix: str) -> Snapshot:
     return {name: tensor for name, tensor in snapshot.items() if name.startswith(prefix)}
 
 
+def kind_of(name: str) -> str:
+    """Return an entry's name without that of the model's tensor, such as ``optimizer/exp_avg``."""
+    return "/".join(name.split("/")[: 2 if name.startswith((OPTIMIZER, "offset/")) else 1])
+
+
 def copied(snapshot: Snapshot) -> Snapshot:
     """Return a copy on the CPU that later steps do not change."""
     return {name: tensor.detach().to("cpu", copy=True) for name, tensor in snapshot.items()}
 
 
-def optimizer_state(optimizer: Optimizer, parameters: Mapping[str, Tensor]) -> Snapshot:
-    """Return an optimizer's state without copying it.
+def optimizer_state(optimizers: Sequence[Optimizer], parameters: Mapping[str, Tensor]) -> Snapshot:
+    """Return the optimizers' state without copying it.
 
     Raises:
         ConfigError: It holds something other than tensors and numbers.
     """
     found: Snapshot = {}
-    for name, parameter in parameters.items() if optimizer.state else ():
+    pairs = ((each, item) for each in optimizers if each.state for item in parameters.items())
+    for optimizer, (name, parameter) in pairs:
         for key, value in optimizer.state.get(parameter, {}).items():
             if isinstance(value, Tensor):
                 found[f"{OPTIMIZER}{key}/{name}"] = value.to_dense() if value.is_sparse else value
@@ -119,17 +128,23 @@ def optimizer_state(optimizer: Optimizer, parameters: Mapping[str, Tensor]) -> S
 
 
 def load_optimizer_state(
-    optimizer: Optimizer, parameters: Mapping[str, Tensor], snapshot: Snapshot, own: Forms | None
+    optimizers: Sequence[Optimizer],
+    parameters: Mapping[str, Tensor],
+    snapshot: Snapshot,
+    own: Forms | None,
 ) -> None:
-    """Copy a snapshot's optimizer entries into the optimizer.
+    """Copy a snapshot's optimizer entries into the optimizers.
 
     If they are another member's, ``own`` has the entries of a step that this process took.
 
     Raises:
         DecodeError: An entry belongs to no parameter, or does not fit it.
     """
-    is_fused = any(group.get("fused") for group in optimizer.param_groups)
-    on_device = is_fused or any(group.get("capturable") for group in optimizer.param_groups)
+    owners = {p: each for each in optimizers for g in each.param_groups for p in g["params"]}
+    fused, capturable = (
+        [each for each in optimizers if any(group.get(option) for group in each.param_groups)]
+        for option in ("fused", "capturable")
+    )
     for entry, tensor in part(snapshot, OPTIMIZER).items():
         key, _, name = entry.removeprefix(OPTIMIZER).partition("/")
         key, mark, kind = key.partition("#")
@@ -137,14 +152,17 @@ def load_optimizer_state(
             raise DecodeError(f"{entry[:80]!r} is no optimizer state", code="opening-malformed")
         if own is not None and not _is_optimizer_entry(entry, tensor, parameters[name], own):
             raise DecodeError(f"{entry[:80]!r} has another shape or type", code="opening-malformed")
-        like = torch.zeros((), dtype=torch.float32) if key == "step" else parameters[name]
-        is_alike = (tensor.dtype, tensor.shape) == (like.dtype, like.shape)
+        optimizer, weight = owners.get(parameters[name], optimizers[0]), parameters[name]
+        is_fused = optimizer in fused
+        on_device = is_fused or optimizer in capturable
+        form = (torch.float32, ()) if key == "step" else (weight.dtype, weight.shape)
+        is_alike = (tensor.dtype, tensor.shape) == form
         if is_fused and key in _FUSED_KEYS and not (mark or is_alike):
             # A fused kernel checks neither, and would write out of bounds.
             raise DecodeError(f"{entry[:80]!r} has another shape or type", code="opening-malformed")
-        device = "cpu" if key == "step" and not on_device else parameters[name].device
+        device = "cpu" if key == "step" and not on_device else weight.device
         value = tensor.item() if mark else tensor.to(device, copy=True)
-        optimizer.state[parameters[name]][key] = value
+        optimizer.state[weight][key] = value
 
 
 def misfit(snapshot: Snapshot, layout: StateLayout) -> str | None:
@@ -155,20 +173,22 @@ def misfit(snapshot: Snapshot, layout: StateLayout) -> str | None:
     """
     specs = {spec.name: spec for spec in layout.all_tensors}
     for name, tensor in snapshot.items():
-        parts = _NAME.fullmatch(name)
+        is_rounded = name.startswith(ROUNDED) and layout.version > 2
+        is_rounded &= tensor.dtype == torch.bfloat16
+        parts = _NAME.fullmatch(name.removeprefix(ROUNDED) if is_rounded else name)
+        form = torch.float32 if is_rounded else tensor.dtype, tuple(tensor.shape)
         spec = specs.get(parts["tensor"]) if parts else None
-        if not (parts and spec and _fits(parts["kind"], tensor, spec)):
+        if not (parts and spec and _fits(parts["kind"], form, spec)):
             return name
     return None
 
 
-def _fits(kind: str | None, tensor: Tensor, spec: TensorSpec) -> bool:
-    shape = tuple(tensor.shape)
+def _fits(kind: str | None, form: tuple[torch.dtype, tuple[int, ...]], spec: TensorSpec) -> bool:
     if (kind == "buffer") == (spec.kind == "parameter"):
         return False
-    if kind in ("residual", "momentum"):
-        return (tensor.dtype, shape) == (torch.float32, (spec.size,))
-    return kind is None or (tensor.dtype, shape) == (spec.torch_dtype, spec.shape)
+    if kind in VECTORS:
+        return form == (torch.float32, (spec.size,))
+    return kind is None or form == (spec.torch_dtype, spec.shape)
 
 
 def _is_optimizer_entry(entry: str, tensor: Tensor, parameter: Tensor, own: Forms) -> bool:
@@ -209,8 +229,7 @@ def distance(claimed: Snapshot, own: Snapshot, before: Snapshot) -> float:
         theirs, old = claimed[name], before.get(name)
         if (theirs.dtype, theirs.shape) != (ours.dtype, ours.shape):
             return math.inf
-        group = name.rpartition("/")[0] if name.startswith(OPTIMIZER) else name.partition("/")[0]
-        values = ours.double()
+        group, values = kind_of(name), ours.double()
         change = values if old is None or old.shape != ours.shape else values - old.double()
         changes[group] += float(change.nan_to_num(0, 0, 0).square().sum())
         if not torch.equal(theirs, ours):

@@ -1,41 +1,29 @@
-"""Train and audit rounds within one process: to check a task before it joins, and to calibrate."""
+"""Let a member audit a few of its own steps, so that it learns at once if it would fail."""
 
 from __future__ import annotations
 
-import io
-from dataclasses import dataclass, replace
+import tempfile
+from dataclasses import replace
 
 import msgspec
 
 from torchbft.primitives import wire
 from torchbft.primitives.digests import payload_root, sha256
 from torchbft.primitives.errors import ConfigError, DecodeError
+from torchbft.primitives.filemap import map_file
 from torchbft.primitives.runspec import RunSpec
 from torchbft.protocols.round.features.audit.records import Claim
 from torchbft.protocols.round.ledger.assignment import Cursor, assign_samples
-from torchbft.pytorch.audit.bundle import BundleWriter
-from torchbft.pytorch.audit.opening import Opening, OpeningHeader, read_opening
-from torchbft.pytorch.audit.replica import Replica, Subject, run_to_end
-from torchbft.pytorch.links.base import TrainerHook
+from torchbft.pytorch.audit.bundle import BundleWriter, read_sections
+from torchbft.pytorch.audit.opening import Opening, RoundNotes, checked_snapshot
+from torchbft.pytorch.audit.replica import BaseReplica, Replica, Subject, run_to_end
+from torchbft.pytorch.audit.tolerance import Dispute
 from torchbft.pytorch.task import exact_version
+from torchbft.storage.audit_files import max_state_bytes
 from torchbft.tensors.state import AgreedState
 
 TRIAL_STEPS = 2
 """The second step shows whether the state after the first is all that a step depends on."""
-
-
-@dataclass(frozen=True)
-class TrialRound:
-    """A round as its member would present it in a dispute. ``opening`` holds every state."""
-
-    subject: Subject
-    payload: bytes
-    opening: memoryview
-
-    def read(self) -> Opening:
-        """Return the opening. Raises DecodeError as ``read_opening`` does."""
-        claim, layout = self.subject.claim, self.subject.state.layout
-        return read_opening(self.opening, claim, layout, is_full=True, is_exact=False)
 
 
 def trial_subject(run: RunSpec, state: AgreedState, number: int, steps: int) -> Subject:
@@ -49,52 +37,57 @@ def trial_subject(run: RunSpec, state: AgreedState, number: int, steps: int) -> 
     return Subject(claim, state, {})
 
 
-def train_trial(
-    replica: Replica, subject: Subject, hook: TrainerHook | None = None
-) -> TrialRound | None:
-    """Train a round, and open all of it. Return None if the member would abstain."""
-    file = io.BytesIO()
-    writer, work = BundleWriter(file), replica.work
-    writer.add_snapshot(subject.carry)
-    replica.begin(subject, hook)
-    work.keeps_gradient = True
-    for _ in range(subject.claim.steps):
-        run_to_end(replica.step())
-        writer.add_snapshot(replica.state())
-    made = work.finish()
-    if made.fault:
+def train_trial(replica: BaseReplica, subject: Subject) -> tuple[Subject, Opening] | None:
+    """Train a round, and return it with all its states. Return None if the member would abstain."""
+    work = replica.work
+    replica.begin(subject)
+    with tempfile.TemporaryFile() as file:
+        writer = BundleWriter(file)
+        for step in range(1, subject.claim.steps + 1):
+            writer.add_snapshot(run_to_end(replica.advance(step)))
+        writer.close()
+        file.flush()
+        states = dict(enumerate(read_sections(map_file(file.fileno())), 1))
+    if (made := work.finish()).fault:
         return None
-    assert work.transcript is not None, "the round has finished"
-    transcript = msgspec.structs.replace(work.transcript, states=tuple(work.step_digests))
-    writer.add([wire.encode(OpeningHeader(b"", transcript))])
-    writer.close()
     roots = {"payload_root": payload_root(made.payload), "trace_root": made.trace_root}
-    claim = msgspec.structs.replace(subject.claim, **roots)
-    return TrialRound(replace(subject, claim=claim), bytes(made.payload), file.getbuffer())
+    claim, notes = msgspec.structs.replace(subject.claim, **roots), RoundNotes(sketch=work.sketch)
+    return replace(subject, claim=claim, notes=notes), Opening({}, work.transcript, states, notes)
 
 
-def check_replayable(replica: Replica, run: RunSpec) -> None:
-    """Audit two of the task's own steps, so that an honest member learns now that it would fail.
+def check_replayable(replica: BaseReplica, run: RunSpec) -> None:
+    """Audit two of the member's own steps.
 
     Raises:
-        ConfigError: The task's steps cannot be repeated or opened.
+        ConfigError: The steps cannot be repeated or opened.
     """
     assert run.audit is not msgspec.UNSET
     subject = trial_subject(run, replica.initial, 0, min(TRIAL_STEPS, run.training.inner_steps))
+    is_task, layout = isinstance(replica, Replica), subject.state.layout
+    replica.learn_forms(subject)
     if (trial := train_trial(replica, subject)) is None:
         return
-    if (again := train_trial(replica, subject)) is None or again.opening != trial.opening:
+    again = train_trial(replica, subject)
+    if again is None or again[0].claim.trace_root != trial[0].claim.trace_root:
+        source = "torch's generator or the rng argument of loss" if is_task else "global generators"
         raise _not_replayable(
             "training on the same batches twice gives different results",
-            "take randomness only from torch's generator or the rng argument of loss, and keep no"
-            " state in the task; on a GPU, call torch.use_deterministic_algorithms(True)",
+            f"take randomness only from {source}, and keep no other state, such as a counter or a"
+            " GradScaler; on a GPU, call torch.use_deterministic_algorithms(True)",
         )
+
+    def check_states() -> None:
+        for step, section in trial[1].states.items():
+            if section.nbytes > max_state_bytes(layout):
+                raise DecodeError(f"the state after step {step} is too large to be opened")
+            checked_snapshot(section, f"the state after step {step}", layout)
+
     try:
-        wrong = run_to_end(replica.worst_step(trial.subject, trial.read(), run.audit.tolerance))
+        replica.work.wholes.decide(check_states)
     except DecodeError as error:
         hint = "use an optimizer with at most four values per weight, such as SGD or AdamW"
         raise _not_replayable(error.what, hint) from None
-    if wrong is not None:
+    if run_to_end(Dispute(replica, *trial).worst_step(run.audit.tolerance)) is not None:
         raise _not_replayable(
             "a step depends on more than the trainable weights, the buffers and optimizer.state",
             "keep state in persistent buffers, and use an optimizer that keeps none in its groups",
@@ -114,5 +107,5 @@ def check_exact_version(run: RunSpec) -> None:
 
 
 def _not_replayable(what: str, hint: str) -> ConfigError:
-    what = f"this task cannot be audited: {what}"
+    what = f"this training cannot be audited: {what}"
     return ConfigError(what, where="[audit]", hint=hint, code="not-replayable")

@@ -6,6 +6,8 @@ import itertools
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from typing import Any, cast
 
+from torch.utils.data import DataLoader
+
 from torchbft.primitives.errors import ConfigError
 from torchbft.primitives.runspec import RunSpec
 from torchbft.pytorch.data import (
@@ -19,9 +21,11 @@ from torchbft.pytorch.data import (
     private_seed,
 )
 from torchbft.pytorch.loading.content_digest import content_digest
+from torchbft.pytorch.loading.seeded import SeededDataset, seeded_indices
 from torchbft.pytorch.loading.streams import is_loader, stream_batches
 from torchbft.pytorch.notices import Notices
 from torchbft.pytorch.round.cycle import RoundCycle
+from torchbft.pytorch.round.randomness import seed_all
 
 RoundReader = Callable[[], Iterator[Batch]]
 """Returns the batches of the open round."""
@@ -31,7 +35,12 @@ class MemberData:
     """Validates a train set against the run, and reads each round's part of it.
 
     ``share`` is (rank, world size) of this process within the member.
+
+    Attributes:
+        read_seed: If set, it returns the seed with which each batch of the open round is read.
     """
+
+    read_seed: Callable[[int], int] | None = None
 
     def __init__(
         self,
@@ -76,6 +85,8 @@ class MemberData:
         feed = self.feed(cast(MapStyle, source), collate)
 
         def read() -> Iterator[Batch]:
+            if self.read_seed is not None:
+                return self._seeded(feed, source, collate, workers, self.read_seed)
             if not workers:
                 return feed.batches(self.positions(feed.samples))
             self._cycle.seed("loader")
@@ -84,6 +95,19 @@ class MemberData:
             return batches
 
         return read
+
+    def _seeded(
+        self, feed: Feed, dataset: Any, collate: Any, workers: int, seed: Callable[[int], int]
+    ) -> Iterator[Batch]:
+        batches = feed.index_batches(self.positions(feed.samples))
+        if workers:
+            sampler = [*seeded_indices(batches, seed)]
+            options = {"batch_sampler": sampler, "num_workers": workers, "collate_fn": collate}
+            yield from DataLoader(SeededDataset(dataset), **options)
+            return
+        for number, indices in enumerate(batches):
+            seed_all(seed(number))
+            yield from feed.batches(indices)
 
     def feed(self, dataset: MapStyle, collate: Callable[[list[Any]], Batch] | None = None) -> Feed:
         """Check a map-style dataset and, where the run file pins no digest, announce its own."""

@@ -118,7 +118,7 @@ class PrefetchGuard(TrainingObserver):
         """Note the batch that the consumer gets."""
         self._handed += 1
         if not self._trained:
-            self._latest = _Request(self._stack, tuple(map(weakref.ref, _tensors(batch))))
+            self._latest = _Request(self._stack, tuple(map(weakref.ref, tensors_in(batch))))
             self._first = self._first or self._latest
 
     def check_round(self) -> None:
@@ -253,16 +253,17 @@ def _stack(frame: FrameType | None) -> _Stack:
     return tuple(sites)
 
 
-def _tensors(value: object, depth: int = 4) -> Iterator[Tensor]:
+def tensors_in(value: object, depth: int = 4) -> Iterator[Tensor]:
+    """Yield the tensors in nested mappings, tuples and lists."""
     if isinstance(value, Tensor):
         yield value
     elif depth and isinstance(value, Mapping | tuple | list):
         for part in value.values() if isinstance(value, Mapping) else value:
-            yield from _tensors(part, depth - 1)
+            yield from tensors_in(part, depth - 1)
 
 
 def _addresses(value: object) -> set[int]:
-    plain = (each for each in _tensors(value) if type(each) is Tensor)
+    plain = (each for each in tensors_in(value) if type(each) is Tensor)
     dense = (each for each in plain if each.layout == torch.strided and not each.is_nested)
     return {each.data_ptr() for each in dense if not _is_functorch(each)} - {0}
 

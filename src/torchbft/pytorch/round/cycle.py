@@ -304,7 +304,7 @@ class RoundCycle:
             steps=plan.steps, offset=plan.offset,
         )  # fmt: skip
         self.losses.clear()
-        self._work.run_ahead()
+        self._work.run_ahead(self.start)
         self._start_steps(self.start)
         return self.start
 
@@ -318,7 +318,8 @@ class RoundCycle:
         if (outcome := self._outcome(submitted)) is None:
             return
         start = self._link.next_round()
-        if isinstance(start, RunOver) or outcome.void or start.round != number:
+        is_dropped = outcome.void or not self._work.keeps_head_start(outcome)
+        if isinstance(start, RunOver) or is_dropped or start.round != number:
             self._work.fall_back()
             self._next, self.interruptions = start, self.interruptions + 1
             self._settle(submitted, outcome)

@@ -56,6 +56,9 @@ class InnerState:
             that steps once per round is wrong in the first round after a restart. Schedulers that
             step on a metric are saved in the same directory.
         ranks: The member's processes, which all reset their state if one must.
+
+    Attributes:
+        cadences: Each scheduler's cadence, as last observed or assumed.
     """
 
     def __init__(
@@ -86,22 +89,22 @@ class InnerState:
             if (target := hookable(scheduler.optimizer)) is not None:
                 target.register_step_pre_hook(self._before_step)
         self._agreed_step = 0
-        self._start: list[_SchedulerSnapshot] = []
-        self._before: tuple[list[_SchedulerSnapshot], int] | None = None
+        self._start: list[SchedulerSnapshot] = []
+        self._before: tuple[list[SchedulerSnapshot], int] | None = None
         """``_start`` and ``_agreed_step`` before the latest ``run_ahead``."""
-        self._cadences = _load_cadences(cadence_path, len(self.schedulers)) or [
+        self.cadences = _load_cadences(cadence_path, len(self.schedulers)) or [
             1 if each in self._plateaus else steps for each in self.schedulers
         ]
-        self._initial: list[_SchedulerSnapshot] = []
+        self._initial: list[SchedulerSnapshot] = []
         """The schedulers before any fast-forwarding. Kept until a round has been observed."""
         self._missed = 0
         """Rounds that were fast-forwarded since then, with the assumed cadences."""
         self._expected_counts: list[int] = []
         """The step counts after fast-forwarding."""
 
-    def resume(self, state: AgreedState) -> None:
+    def resume(self, state: AgreedState, *, is_restored: bool = False) -> None:
         """Fast-forward schedulers that have not stepped yet to the agreed step of ``state``."""
-        self._restarted = state.inner_step > 0
+        self._restarted = state.inner_step > 0 and not is_restored
         if any(count > 0 for count in self._counts()):
             self._agreed_step = state.inner_step
             return
@@ -132,10 +135,10 @@ class InnerState:
     def complete(self, steps: int) -> None:
         """After a round of fewer steps, move per-step schedulers to the end of a full round."""
         for scheduler, start, cadence in zip(
-            self.schedulers, self._start, self._cadences, strict=True
+            self.schedulers, self._start, self.cadences, strict=True
         ):
             if cadence > 1 and scheduler not in self._plateaus and 0 < steps < self._steps:
-                taken = _step_count(scheduler) - start.count
+                taken = step_count(scheduler) - start.count
                 with suppress(ValueError):  # a OneCycleLR has reached its end
                     _step(scheduler, round(taken * (self._steps - steps) / steps))
 
@@ -216,21 +219,21 @@ class InnerState:
             )  # fmt: skip
 
     def _counts(self) -> list[int]:
-        return [_step_count(scheduler) for scheduler in self.schedulers]
+        return [step_count(scheduler) for scheduler in self.schedulers]
 
-    def _snapshots(self) -> list[_SchedulerSnapshot]:
-        return [_SchedulerSnapshot.of(scheduler) for scheduler in self.schedulers]
+    def _snapshots(self) -> list[SchedulerSnapshot]:
+        return [SchedulerSnapshot.of(scheduler) for scheduler in self.schedulers]
 
     def _observe_cadences(self) -> None:
         """Measure the cadences in the last round.
 
         If the first measurement contradicts the assumption, redo the fast-forwarding with it.
         """
-        guess, initial, self._initial = self._cadences, self._initial, []
+        guess, initial, self._initial = self.cadences, self._initial, []
         taken = [now - start.count for now, start in zip(self._counts(), self._start, strict=True)]
-        self._cadences = list(map(_infer_cadence, taken, guess))
-        if self._cadences != guess:
-            if 0 in self._cadences:
+        self.cadences = list(map(_infer_cadence, taken, guess))
+        if self.cadences != guess:
+            if 0 in self.cadences:
                 _log.warning(NEVER_STEPPED)
             self._save_cadences()
             if initial and self._missed:
@@ -238,12 +241,12 @@ class InnerState:
                     if scheduler not in self._plateaus:
                         position.restore(scheduler, with_state=False)
                 self._fast_forward(self._missed + 1)
-        self._cadences = taken
+        self.cadences = taken
 
     def _save_cadences(self) -> None:
         if self._cadence_path is not None:
             with suppress(OSError):  # a full disk: the next start guesses again
-                self._cadence_path.write_bytes(msgspec.json.encode(self._cadences))
+                self._cadence_path.write_bytes(msgspec.json.encode(self.cadences))
 
     def _catch_up(self, inner_step: int) -> None:
         rounds = (inner_step - self._agreed_step) // self._steps
@@ -262,17 +265,17 @@ class InnerState:
             for index, scheduler in enumerate(self.schedulers):
                 if scheduler in self._plateaus:
                     continue
-                before = _SchedulerSnapshot.of(scheduler)
+                before = SchedulerSnapshot.of(scheduler)
                 try:
-                    _step(scheduler, rounds * self._cadences[index])
+                    _step(scheduler, rounds * self.cadences[index])
                 except ValueError:  # a OneCycleLR ran out of steps, so its cadence must be 1
                     before.restore(scheduler)
-                    self._cadences[index] = 1
+                    self.cadences[index] = 1
                     _step(scheduler, rounds)
 
 
 @dataclass(frozen=True)
-class _SchedulerSnapshot:
+class SchedulerSnapshot:
     """A scheduler's state, and the options of its optimizer's param groups."""
 
     count: int
@@ -280,24 +283,26 @@ class _SchedulerSnapshot:
     options: list[dict[str, Any]]
 
     @staticmethod
-    def of(scheduler: LRScheduler) -> _SchedulerSnapshot:
+    def of(scheduler: LRScheduler) -> SchedulerSnapshot:
+        """Return a copy of a scheduler's state."""
         groups = scheduler.optimizer.param_groups
         options = [{key: value for key, value in g.items() if key != "params"} for g in groups]
-        return _SchedulerSnapshot(
-            _step_count(scheduler), copy.deepcopy(scheduler.state_dict()), copy.deepcopy(options)
+        return SchedulerSnapshot(
+            step_count(scheduler), copy.deepcopy(scheduler.state_dict()), copy.deepcopy(options)
         )
 
     def restore(self, scheduler: LRScheduler, *, with_state: bool = True) -> None:
+        """Rewind the scheduler and its options, and ``with_state`` the groups' other entries."""
         scheduler.load_state_dict(copy.deepcopy(self.state))
         for group, options in zip(scheduler.optimizer.param_groups, self.options, strict=False):
             keys = options.keys() if with_state else options.keys() & OPTIONS
             group.update({key: copy.deepcopy(options[key]) for key in keys})
 
 
-def _step_count(scheduler: LRScheduler) -> int:
+def step_count(scheduler: LRScheduler) -> int:
     """Return the steps taken. A ``ChainedScheduler`` has those of its first scheduler."""
     parts = getattr(scheduler, "_schedulers", None)
-    return int(getattr(scheduler, "last_epoch", _step_count(parts[0]) if parts else 0))
+    return int(getattr(scheduler, "last_epoch", step_count(parts[0]) if parts else 0))
 
 
 def _load_cadences(path: Path | None, count: int) -> list[int]:

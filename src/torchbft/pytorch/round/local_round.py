@@ -292,13 +292,17 @@ class LocalRound:
             self._inner.complete(self.batches // self._training.accumulate)
 
     @standard_tensor_defaults()
-    def run_ahead(self) -> None:
-        """After ``finish``, begin the next round from the model's own weights."""
+    def run_ahead(self, start: RoundStart | None = None) -> None:
+        """After ``finish``, begin the next round, ``start``, from the model's own weights."""
         self.kept.copies.hold()
         self._ahead = HeadStart(self._sync, self._sent)
         self._start_steps()
         self._inner.run_ahead()
         self.kept.run_ahead()
+
+    def keeps_head_start(self, outcome: RoundOutcome) -> bool:
+        """Return whether the batches since ``run_ahead`` count after a round that was not void."""
+        return True
 
     def fall_back(self) -> None:
         """Before ``settle``, discard the batches since ``run_ahead``."""

@@ -102,14 +102,14 @@ class ModelSync:
         before = self._uploaded[1] if self._uploaded[0] is state else {}
         for name in (*stale, *layout.slices):
             tensor = live[name]
-            is_there = name in before and before[name] == _checksum(tensor)
+            is_there = name in before and before[name] == checksum(tensor)
             if is_there and name in origin.shifts and tensor.dtype == torch.float32:
                 flat = local_values(tensor).reshape(-1)
                 _fill(tensor, lambda span: origin.shift_(name, span, flat[span]))  # noqa: B023
             elif not is_there or name in origin.shifts:
                 _fill(tensor, origin.reader(name, tensor))
         uploaded = (n for n in layout.slices.keys() - origin.shifts if not live[n].is_cpu)
-        self._uploaded = state, {name: _checksum(live[name]) for name in uploaded}
+        self._uploaded = state, {name: checksum(live[name]) for name in uploaded}
         self._verified = {
             name: self._verified[name] if name in intact else _fingerprint(state, name, live[name])
             for name in (spec.name for spec in layout.frozen)
@@ -159,10 +159,10 @@ def _is_initial(state: AgreedState, spec: TensorSpec, tensor: Tensor) -> bool:
 
 
 def _fingerprint(state: AgreedState, name: str, tensor: Tensor) -> tuple[bytes, int]:
-    return state.layout.initial_digest[name], _checksum(tensor)
+    return state.layout.initial_digest[name], checksum(tensor)
 
 
-def _checksum(tensor: Tensor) -> int:
+def checksum(tensor: Tensor) -> int:
     """The sum of a tensor's bytes as 64-bit words: one pass over memory, and no copy."""
     if not (values := local_values(tensor)).numel():
         return 0

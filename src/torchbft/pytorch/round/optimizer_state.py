@@ -90,6 +90,27 @@ def has_closure(args: Any, kwargs: Any) -> bool:
     return any(map(callable, (*args[1:], kwargs.get("closure"))))
 
 
+def around_gradients(function: Callable[[Optimizer], None]) -> Callable[..., Any]:
+    """Return a step pre-hook that calls ``function`` once the step's gradients exist."""
+
+    def hook(optimizer: Optimizer, args: Any, kwargs: Any) -> tuple[Any, Any] | None:
+        if not has_closure(args, kwargs):
+            function(optimizer)
+            return None
+        closure = kwargs.get("closure") or args[1]
+
+        def wrapped() -> Any:
+            loss = closure()
+            function(optimizer)
+            return loss
+
+        if kwargs.get("closure"):
+            return args, {**kwargs, "closure": wrapped}
+        return (args[0], wrapped, *args[2:]), kwargs
+
+    return hook
+
+
 def max_abs(tensor: Tensor) -> float:
     """Return the largest magnitude in this rank's part of a dense real tensor, or NaN."""
     if not (values := local_values(tensor)).numel():

@@ -97,6 +97,13 @@ def seed_torch(seed: int) -> None:
         getattr(backend, "manual_seed_all", backend.manual_seed)(seed)
 
 
+def seed_all(seed: int) -> None:
+    """Seed the global generators of torch, NumPy and ``random``."""
+    seed_torch(seed)
+    random.seed(seed)
+    np.random.seed(seed % 2**32)
+
+
 @contextmanager
 def forked_generators() -> Iterator[None]:
     """Restore torch's generators after the block: the CPU's, and those of accelerators in use.

@@ -1,0 +1,59 @@
+"""One optimizer step of a Lightning ``Trainer``, as audits replay it."""
+
+from __future__ import annotations
+
+import copy
+from collections import OrderedDict
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import ExitStack, contextmanager
+from typing import Any
+
+from lightning.pytorch.loggers.logger import DummyLogger
+
+from torchbft.integrations.patching import replacing
+from torchbft.pytorch.data import Batch
+from torchbft.pytorch.replays import LoopStep, source_of
+from torchbft.pytorch.session import Swarm
+
+
+def lightning_step(trainer: Any, swarm: Swarm, loader: Any) -> LoopStep:
+    """Return the step that Lightning takes, without its callbacks and logging."""
+    module, fit = trainer.lightning_module, trainer.fit_loop
+    loop = fit.epoch_loop
+    automatic, manual = loop.automatic_optimization, loop.manual_optimization
+
+    def take(batches: Sequence[Batch], enter: Callable[[int], None]) -> None:
+        for number, given in enumerate(batches):
+            enter(number)
+            index = swarm.batch_index
+            loop.batch_progress.current.ready, loop.batch_progress.is_last_batch = index + 1, False
+            fit.epoch_progress.current.processed = swarm.round
+            steps = automatic.optim_progress.optimizer.step.total
+            steps.completed = swarm.inner_step + index // len(batches)
+            batch = trainer.precision_plugin.convert_input(given)
+            batch = module._on_before_batch_transfer(batch, dataloader_idx=0)
+            batch = trainer.strategy.batch_to_device(batch, dataloader_idx=0)
+            arguments = loop._build_kwargs(OrderedDict(), batch, index)
+            if module.automatic_optimization:
+                automatic.run(trainer.optimizers[0], index, arguments)
+            else:
+                manual.run(arguments)
+
+    @contextmanager
+    def quiet() -> Iterator[None]:
+        counters = (
+            *((loop, "batch_progress"), (fit, "epoch_progress")),
+            *((automatic, "optim_progress"), (manual, "optim_step_progress")),
+        )
+        with ExitStack() as stack:
+            for owner, name in counters:
+                stack.enter_context(replacing(owner, name, copy.deepcopy(getattr(owner, name))))
+            for name in ("log", "log_dict", "print"):
+                stack.enter_context(replacing(module, name, lambda *_, **__: None))
+            stack.enter_context(replacing(trainer, "callbacks", []))
+            stack.enter_context(replacing(trainer, "_loggers", [DummyLogger()]))
+            yield
+
+    settings = (trainer.gradient_clip_val, trainer.gradient_clip_algorithm, trainer.precision)
+    source = repr([source_of(type(module).training_step), *map(str, settings)])
+    return LoopStep(take, loader.dataset, loader.collate_fn, source, quiet=quiet)

@@ -1,0 +1,117 @@
+"""What a training loop tells a feature that replays its steps, such as audits."""
+
+from __future__ import annotations
+
+import ast
+import inspect
+import textwrap
+from collections.abc import Callable, Sequence
+from contextlib import AbstractContextManager, nullcontext
+from dataclasses import dataclass
+from typing import Any, NamedTuple
+
+from torch import nn
+
+from torchbft.primitives.errors import MisuseError
+from torchbft.pytorch.data import Batch, MapStyle
+from torchbft.pytorch.links.base import NodeLink
+from torchbft.pytorch.round.local_round import LocalRound
+
+TrainStep = Callable[[Any, Any, Batch], object]
+"""Takes the model, the optimizer and a batch, and trains on that batch."""
+
+
+class ReplayPosition(NamedTuple):
+    """The batch that is being replayed. The fields are as in ``Swarm``."""
+
+    ledger_round: int
+    inner_step: int
+    batch_index: int
+
+
+@dataclass(frozen=True)
+class LoopStep:
+    """How a loop takes one optimizer step.
+
+    Attributes:
+        take: Takes the step's batches, and a function to call with each one's number before it.
+        source: What members compare of their code.
+        function: The script's step function, if it has one.
+        quiet: Returns a context in which a framework records and logs nothing.
+    """
+
+    take: Callable[[Sequence[Batch], Callable[[int], None]], None]
+    dataset: MapStyle
+    collate: Callable[[list[Any]], Batch] | None
+    source: str
+    function: TrainStep | None = None
+    quiet: Callable[[], AbstractContextManager[object]] = nullcontext
+
+    @staticmethod
+    def of(
+        function: TrainStep,
+        arguments: tuple[object, object],
+        dataset: MapStyle,
+        collate: Callable[[list[Any]], Batch] | None,
+    ) -> LoopStep:
+        """Return the step that calls a script's function with the model and the optimizer."""
+        try:
+            if isinstance(function, nn.Module):
+                raise TypeError("it is a module")
+            inspect.signature(function).bind(None, None, None)
+        except TypeError as error:
+            raise MisuseError(
+                f"train_step must be a function of the model, the optimizer and a batch: {error}",
+                where="swarm.audit_with",
+                hint="write def train_step(model, optimizer, batch), and pass it uncalled",
+                code="bad-step-function",
+            ) from None
+
+        def take(batches: Sequence[Batch], enter: Callable[[int], None]) -> None:
+            for number, batch in enumerate(batches):
+                enter(number)
+                function(*arguments, batch)
+
+        return LoopStep(take, dataset, collate, source_of(function), function)
+
+
+def source_of(function: object) -> str:
+    """Return a function's source without its comments and layout, or nothing if it has none."""
+    try:
+        return ast.unparse(ast.parse(textwrap.dedent(inspect.getsource(function))))  # type: ignore[arg-type]
+    except (OSError, TypeError, SyntaxError):
+        return ""
+
+
+class LoopReplays:
+    """A loop's side of replays. In a run without them, nothing here has an effect."""
+
+    is_audited = False
+    local_round: Callable[..., LocalRound] = LocalRound
+
+    @property
+    def position(self) -> ReplayPosition | None:
+        """The batch that the step function is replaying, if any."""
+        return None
+
+    def attach(self, link: NodeLink, share: tuple[int, int]) -> None:
+        """Take note of the node, and of this process's place among the data-parallel ranks."""
+
+    def use(self, step: LoopStep) -> None:
+        """Take note of how the loop takes a step."""
+
+    def start(self) -> None:
+        """Prepare for the loop's first step. Further calls do nothing."""
+
+    def read_seed(self, index: int) -> int:
+        """Return the seed with which a batch of the open round is read, if ``is_audited``."""
+        raise NotImplementedError
+
+    def before_batch(self, index: int, batch: Batch = None) -> None:
+        """Seed the generators for training on a batch of the open round."""
+
+    def before_step(self) -> None:
+        """Do the same for a loop that calls ``Swarm.step``. A second call does nothing."""
+
+    def close(self) -> None:
+        """Take note that the loop has ended."""
