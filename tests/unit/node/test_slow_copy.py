@@ -25,7 +25,6 @@ def test_the_rounds_missed_during_a_copy_are_aggregated_afterwards(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     held: list[Any] = []
-    late: list[Any] = []
     adopted: list[int] = []
     is_copying, has_arrived = threading.Event(), threading.Event()
     fetch, adopt = DataPlane.fetch, ModelStore.adopt
@@ -39,10 +38,6 @@ def test_the_rounds_missed_during_a_copy_are_aggregated_afterwards(
     def payload(name: PeerId, round_: int) -> bytes:
         if round_ == JOINS_AT:
             is_copying.wait()
-        # A node that gets a round's decision and its root in one batch of blocks copies again.
-        while round_ > JOINS_AT and late[0]._node.state.current.number < round_:
-            if has_arrived.wait(0.01):
-                break
         if round_ == JOINS_AT + COPY_ROUNDS:
             has_arrived.wait()
         return honest(name, round_)
@@ -51,7 +46,7 @@ def test_the_rounds_missed_during_a_copy_are_aggregated_afterwards(
         for name in (A, B, C):
             swarm.up(name, payload)
         await swarm.until(lambda: JOINS_AT in swarm.trainees[A].opened)
-        late.append(host := swarm.up(D))
+        host = swarm.up(D)
         await swarm.until(lambda: bool(held and host._model.state_sync._protocol.vouched()))
         is_copying.set()
         last = JOINS_AT + COPY_ROUNDS - 1  # a root signed as the copy arrives would start another

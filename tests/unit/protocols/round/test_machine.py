@@ -231,6 +231,22 @@ def test_a_peer_that_waits_for_a_state_copy_does_not_spin() -> None:
     assert copies == [io.CatchUp(0, b"R" * 32, (B, C, D))]
 
 
+def test_rounds_that_one_batch_decides_and_signs_need_no_second_copy(monkeypatch) -> None:
+    driver, batch = decided_without_a(), []
+    for name in (B, C, D):
+        driver.give(Received(name, driver.root_vote(name, 0)))
+    assert of(driver.give(Tick(), 30.0), io.CatchUp)
+    with monkeypatch.context() as patch:
+        patch.setattr(driver, "give", lambda event, at: batch.append(event))
+        for number in (1, 2):
+            driver.play_round(number, driver.names[1:])
+    for event in batch:
+        driver.give(event)
+    effects = driver.give(io.StateAdvanced(0, b"R" * 32))
+    assert of(effects, io.CatchUp) == []
+    assert {fetch.round for fetch in of(effects, io.FetchPayload)} == {1}
+
+
 def test_the_rule_runs_with_f_less_the_members_proven_faulty() -> None:
     driver = started(7, machine=UncheckedMachine)
     driver.block(*(driver.commit(name, 0) for name in driver.names))

@@ -12,7 +12,7 @@ See ``docs/protocol/round.md``, "Consensus interface".
 
 from __future__ import annotations
 
-from collections import Counter, defaultdict
+from collections import Counter, defaultdict, deque
 from collections.abc import Sequence
 from dataclasses import dataclass, field, replace
 
@@ -39,6 +39,8 @@ from torchbft.protocols.round.ledger.state import (
     GenesisConfig,
     LedgerState,
     RoundPhase,
+    RoundState,
+    SignedRoot,
     decode_genesis,
     decode_state,
     genesis_state,
@@ -51,6 +53,9 @@ from torchbft.protocols.round.ledger.transition import (
     record,
 )
 from torchbft.protocols.round.ledger.validation import ROUND_CHECKS, slot_conflict, tx_error
+
+SIGNED_ROUNDS_KEPT = 24
+"""More rounds than one batch of blocks holds."""
 
 SNAPSHOTS_KEPT = 2
 """The newest snapshot, and the one before it, which a joining peer may still be downloading."""
@@ -142,6 +147,8 @@ class RoundApplication:
         state: The state after the last committed block.
         names: The owner of each past and present validator key, including those of an epoch that
             is about to begin.
+        signed_rounds: The latest rounds whose roots were signed, each with the state that it
+            started from. The roles see only the last state of a batch of blocks.
 
     Raises:
         PreconditionError: If no run can start from ``genesis``.
@@ -165,6 +172,7 @@ class RoundApplication:
         self._invalid_evidence: Counter[str] = Counter()
         self.names: dict[bytes, PeerId] = {}
         self._update_names(self.state)
+        self.signed_rounds = deque[tuple[SignedRoot | None, RoundState]](maxlen=SIGNED_ROUNDS_KEPT)
 
     def _update_names(self, state: LedgerState) -> None:
         self.names.update({key.voting: PeerId(key.name) for key in state.retired})
@@ -288,6 +296,9 @@ class RoundApplication:
         if block is None:
             raise MisuseError("no block was finalized", where="commit", code="commit-without-block")
         self._height, self._hash = Height(self._height + 1), block.app_hash
+        decided, signed = self.state.unsigned_round, block.applied.state.signed
+        if decided is not None and signed is not None and signed.round == decided.number:
+            self.signed_rounds.append((self.state.signed, decided))
         self.state, self._encoded = block.applied.state, block.encoded
         if block.applied.ends_round:
             self._snapshots[self._height] = self._encoded

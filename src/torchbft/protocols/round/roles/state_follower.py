@@ -80,10 +80,12 @@ class StateFollower:
             return []
         if (reason := _void_reason(state, applied.round)) is not None:
             return [self.drop_round(applied.round, reason)]
-        if (unsigned := state.unsigned_round) is not None and unsigned.number not in self._backlog:
-            oldest = max(applied.round, unsigned.number - MAX_BACKLOG)
-            self._backlog = {k: v for k, v in self._backlog.items() if k > oldest}
-            self._backlog[unsigned.number] = (state.signed, unsigned)
+        if self._first_copy is not None:  # one batch of blocks can both decide and sign a round
+            for base, decided in self._ctx.application.signed_rounds:
+                if decided.number > max(applied.round, self._first_copy):
+                    self._remember(base, decided, applied.round)
+        if (unsigned := state.unsigned_round) is not None:
+            self._remember(state.signed, unsigned, applied.round)
         newest = self._roots.newest_root(state)
         if self._first_copy is not None and self.is_at(newest):
             self._first_copy, self._caught_up_in = None, state.current.number
@@ -98,6 +100,12 @@ class StateFollower:
         if newest is not None and applied.round < newest.round:
             return self._copy_state(state, newest, applied)
         return []
+
+    def _remember(self, base: SignedRoot | None, decided: RoundState, applied: int) -> None:
+        if decided.number not in self._backlog:
+            oldest = max(applied, decided.number - MAX_BACKLOG)
+            self._backlog = {k: v for k, v in self._backlog.items() if k > oldest}
+            self._backlog[decided.number] = (base, decided)
 
     def _aggregate(
         self, state: LedgerState, decided: RoundState, applied: io.StateAdvanced, now: float
