@@ -203,6 +203,8 @@ def _check_forecast(run: RunSpec, forecast: Forecast, disk: int) -> Iterator[Che
 
     per_round, total = size(forecast.traffic_bytes_per_round), size(forecast.traffic_bytes)
     detail = f"{per_round} per round and {total} for the run, in each direction"
+    if forecast.audit_bytes:
+        detail += f"; that includes audits, each of which moves {size(forecast.audit_bytes)}"
     yield CheckResult("traffic forecast", OK, detail)
 
 

@@ -31,6 +31,12 @@ RESIDUAL_FILES_T = {"assigned": 2.0, "private": 3.0}
 """With a lossy codec: two residual files, and with private data one for the update."""
 OPTIMIZER_FILES_T = 4.0
 """Two files of kept optimizer state, assuming Adam's two moments."""
+CARRIES_KEPT = 6
+"""An audited member's own carries: of its last rounds, and of those that are being audited."""
+AUDIT_STATES = 3
+"""The agreed states that open audits keep after their checkpoints are pruned."""
+REPLAY_MEMORY_T = 4.0
+"""A replay holds a second set of weights, gradients and Adam's two moments."""
 
 FLOAT32_BYTES = 4
 CGROUP_LIMITS = (
@@ -50,7 +56,11 @@ class ModelSize:
 
 @dataclass(frozen=True, slots=True)
 class Forecast:
-    """Estimates for one member. Traffic is payload bytes in each direction."""
+    """Estimates for one member. Traffic is in each direction, and includes the mean for audits.
+
+    Attributes:
+        audit_bytes: What an auditor fetches for one audit, assuming Adam's two moments.
+    """
 
     source: str
     model_bytes: int
@@ -63,6 +73,7 @@ class Forecast:
     rounds_kept: int
     traffic_bytes_per_round: int
     traffic_bytes: int
+    audit_bytes: int = 0
 
 
 def forecast(run: RunSpec, size: ModelSize) -> Forecast:
@@ -86,11 +97,15 @@ def forecast(run: RunSpec, size: ModelSize) -> Forecast:
     states = size.model_bytes + int(
         (START_FILE_T + min(CHECKPOINTS_KEPT, rounds) * CHECKPOINT_T) * trainable
     )
-    if not is_lossless:
+    traffic, carry = (len(run.members) - 1) * payload, _carry_bytes(run, trainable)
+    if run.audit:
+        states += CARRIES_KEPT * carry + int(AUDIT_STATES * CHECKPOINT_T * trainable)
+        trainer_memory += carry + int(REPLAY_MEMORY_T * trainable)
+        traffic += int(run.audit.rate * carry)
+    if not (is_lossless or run.audit):
         states += int(RESIDUAL_FILES_T[run.data.mode] * trainable)
-    if run.version > 2 and run.training.inner_state == "keep":
+    if run.version > 2 and run.training.inner_state == "keep" and not run.audit:
         states += int(OPTIMIZER_FILES_T * trainable)
-    traffic = (len(run.members) - 1) * payload
     if run.is_gossip:  # only the closing round is stored, and it is not compressed
         from torchbft.protocols.gossip.topology import gossip_settings, topology_of
 
@@ -108,8 +123,22 @@ def forecast(run: RunSpec, size: ModelSize) -> Forecast:
         disk_bytes=states + payloads,
         rounds_kept=kept,
         traffic_bytes_per_round=traffic,
-        traffic_bytes=rounds * traffic,
+        traffic_bytes=rounds * traffic + _forced_audits(run) * carry,
+        audit_bytes=carry,
     )
+
+
+def _carry_bytes(run: RunSpec, trainable: int) -> int:
+    """Return the size of the state that an audited member carries from round to round."""
+    training = run.training
+    vectors = (run.aggregation.codec != "float32") + (training.contribution == "momentum")
+    vectors += 2 * (training.inner_state == "keep") + training.is_overlapped
+    return vectors * trainable // (2 if run.version > 2 else 1) if run.audit else 0
+
+
+def _forced_audits(run: RunSpec) -> int:
+    """A member's first updates, and its last, are all audited."""
+    return min(run.audit.probation + 1, run.training.rounds) if run.audit else 0
 
 
 def _memory(run: RunSpec, trainable: int, payload: int) -> tuple[int, int]:
