@@ -39,7 +39,8 @@ def finish(harness: RoundHarness) -> RoundHarness:
 
 @pytest.mark.parametrize("exact", [True, False])
 def test_only_an_exact_audit_slashes_and_its_auditor_is_paid(exact: bool) -> None:
-    harness = finish(audited(6, exact=exact, cheats=lambda claim: claim.member == "d"))
+    rounds = 6 if exact else 20  # a bisection takes several rounds, which are still paid
+    harness = finish(audited(rounds, exact=exact, cheats=lambda claim: claim.member == "d"))
     cheat, slashings = accounts_of(harness)["d"], events_of(harness, Slashed)
     assert cheat.credit > 0, "its updates lower the loss, so credit alone would pay it"
     if exact:

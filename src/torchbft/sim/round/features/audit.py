@@ -99,7 +99,8 @@ class Audits(JobPart):
             timeout=random.choice([3.0, 10.0]),
         )
         training = replace(run.training, inner_state=random.choice(["reset", "keep"]))
-        training = replace(training, inner_steps=random.choice([1, 2, 5, 8, 20]))
+        if run.version > 2:
+            training = replace(training, inner_steps=random.choice([3, 5, 8, 20]))
         if run.stake and audit.exact and run.version > 2:
             run = replace(run, stake=replace(run.stake, silence_limit=SILENCE_LIMIT))
         return replace(run, audit=audit, training=training)
@@ -108,8 +109,9 @@ class Audits(JobPart):
         """Draw the attackers' tricks."""
         super().disturb(random)
         self.tricks = draw_tricks(TRICKS, self.harness.byzantine, random)
-        for name, more in draw_tricks(BISECTION_TRICKS, self.harness.byzantine, random).items():
-            self.tricks[name] = self.tricks[name] | more
+        if self.harness.run.version > 2:
+            more = draw_tricks(BISECTION_TRICKS, self.harness.byzantine, random)
+            self.tricks = {name: tricks | more[name] for name, tricks in self.tricks.items()}
 
     def resume(self, peer: PeerId) -> None:
         """Let a stalled trainer do its audit work."""
