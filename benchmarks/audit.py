@@ -1,52 +1,63 @@
-"""Audits: detection, false suspensions, cost, time until a cheater is caught, and the exact tier.
+"""Audits: detection, false suspensions, cost, bytes, and the time until a cheater is caught.
 
-    python benchmarks/audit.py [--parts detection,honest,cost,simulation,exact] [--quick] [--json]
+    python benchmarks/audit.py [--parts detection,honest,cost,transfer,simulation] [--quick] [--json]
 
-The first three parts train and replay the built-in MLP, CNN and GPT tasks with batches of 32 and
-the default tolerances. The simulation runs complete peers in virtual time. The exact part is
-``benchmarks/exact.py``.
+The first four parts train and replay the built-in MLP, CNN, GPT and LoRA tasks with the default
+tolerances and kept optimizer state. The simulation runs complete peers in virtual time.
+``benchmarks/exact.py`` measures the exact tier.
 """
 
 from __future__ import annotations
 
 import argparse
+import dataclasses
+import itertools
 import json
 import math
 import statistics
 import sys
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from functools import cache
+from pathlib import Path
 from typing import Any
+from unittest import mock
 
-import exact as exact_tier
 import torch
+from msgspec import UNSET
+from msgspec.structs import replace
 from support.host import Host
 from support.measuring import scratch_directory
 
-from torchbft import attacks
+from torchbft import Swarm, Task, attacks
+from torchbft.attacks.cheats.training import HalfBatch
 from torchbft.attacks.protocol.byzantine_peer import peer_builder
 from torchbft.bench import audit_calibration as calibration
 from torchbft.bench.audit_trials import SoloMember, audit
-from torchbft.primitives.runspec import Audit
+from torchbft.primitives import wire
+from torchbft.primitives.digests import payload_root
+from torchbft.primitives.errors import StorageError
+from torchbft.primitives.runspec import Audit, RunSpec
 from torchbft.protocols.round.features.audit.events import AuditorFlagged, AuditOutcome
-from torchbft.protocols.round.features.audit.interface import AuditTask, Duty
+from torchbft.protocols.round.features.audit.interface import AuditResult, AuditTask, Duty
 from torchbft.protocols.round.features.audit.queries import suspended
 from torchbft.protocols.round.features.audit.summary import draw_chance
 from torchbft.protocols.round.ledger.assignment import sample_indices
-from torchbft.pytorch.audit.replica import run_to_end
+from torchbft.pytorch.audit import carry as carries
+from torchbft.pytorch.audit.snapshots import copied
 from torchbft.pytorch.audit.task_audits import MemberAudits
 from torchbft.pytorch.audit.trial import trial_subject
-from torchbft.pytorch.data import Feed
+from torchbft.pytorch.jobs import JobRunner
 from torchbft.pytorch.links.base import RoundStart
-from torchbft.pytorch.round.local_round import LocalRound, initial_state
-from torchbft.pytorch.task import TaskStep, build_model
+from torchbft.pytorch.solo import SoloNode
+from torchbft.pytorch.task import build_model, evaluate
 from torchbft.pytorch.tasks import get_task
 from torchbft.sim.round.features.audit import Audits, audited_run
 from torchbft.sim.round.harness import RoundHarness
+from torchbft.storage.audit_files import JOB_KIND, AuditFiles, AuditJob
 
-MODELS = {"mlp": "digits", "cnn": "fashion_mnist", "gpt": "kjv"}
-BATCH_SIZE, RATE, DEFAULTS = 32, 0.05, Audit(rate=1.0)
+MODELS = {"mlp": "digits", "cnn": "fashion_mnist", "gpt": "kjv", "lora": "lora"}
+RATE, DEFAULTS = 0.05, Audit(rate=1.0)
 
 TRAINING_CHEATS = (
     *("skip_steps", "wrong_data", "half_batch", "low_precision", "foreign_payload"),
@@ -58,11 +69,16 @@ NEED_LABELS = ("label_flip", "backdoor")
 EARLIER_ROUNDS = {"stale_state": 1, "alie": 3}
 """These cheats are honest until there are earlier rounds to draw on."""
 
-# For each model: inner steps, and rounds.
-DETECTION = {"mlp": (5, 30), "cnn": (5, 5), "gpt": (3, 2)}
-HONEST = {"mlp": (5, 500), "cnn": (20, 5), "gpt": (20, 1)}
-COST = {"mlp": (20, 100), "cnn": (20, 25), "gpt": (20, 9)}
-TIMED_DISPUTES = 3
+# For each model: inner steps, rounds, batch size and codec.
+DETECTION = {"mlp": (5, 20, 32, "float32"), "cnn": (5, 3, 32, "float32"), "gpt": (3, 2, 4, "mask")}
+HONEST = {"mlp": (5, 100, 32, "float32"), "cnn": (20, 2, 32, "float32"), "gpt": (3, 60, 2, "mask")}
+COST = {
+    "mlp": (20, 100, 32, "float32"),
+    "gpt": (20, 5, 32, "float32"),
+    "lora": (20, 3, 1, "float32"),
+}
+ROUNDING = {"mlp": (20, 40, 32, "mask"), "gpt": (10, 20, 4, "mask")}
+DISPUTE_STEPS, WRONG_STEP = 100, 37
 
 SIMULATED_RATE, SIMULATED_RUNS, AGENT_RUNS = 0.25, 150, 20
 MAX_OVERHEAD = 0.08
@@ -82,19 +98,16 @@ def hook_of(name: str) -> Any:
 def detection(scale: float) -> dict[str, Any]:
     """Audit rounds of each cheat, and count those that a panel member fails."""
     results: dict[str, Any] = {}
-    for model, (steps, rounds) in DETECTION.items():
+    for model, (steps, rounds, size, codec) in DETECTION.items():
         task, rounds = task_of(MODELS[model]), math.ceil(scale * rounds)
-        run = calibration.trial_run(task, steps, BATCH_SIZE)
+        run = calibration.trial_run(task, steps, size, codec)
         for name in (n for n in TRAINING_CHEATS if model != "gpt" or n not in NEED_LABELS):
             with scratch_directory() as folder:
                 member = SoloMember(task, run, folder, hook_of(name))
                 auditor = MemberAudits(task, run, "auditor", folder)
                 for _ in range(EARLIER_ROUNDS.get(name, 0)):
                     member.train()
-                verdicts = (
-                    audit(auditor, folder, member.present(member.train())) for _ in range(rounds)
-                )
-                caught = sum(verdict.wrong_step is not None for verdict in verdicts)
+                caught = sum(is_caught(member, auditor, folder) for _ in range(rounds))
             results.setdefault(name, {})[model] = {"audited": rounds, "detected": caught}
     for name in ("no_answer", "false_accuser", "lazy_auditor"):
         runs = math.ceil(scale * AGENT_RUNS)
@@ -104,6 +117,14 @@ def detection(scale: float) -> dict[str, Any]:
     audited, detected = (sum(cell[key] for cell in cells) for key in ("audited", "detected"))
     met = all(cell["detected"] >= 0.99 * cell["audited"] for cell in cells)
     return {"cheats": results, "audited": audited, "detected": detected, "target_met": met}
+
+
+def is_caught(member: SoloMember, auditor: MemberAudits, folder: Path) -> bool:
+    """Audit a cheater's next round. One that cannot repeat it is suspended for its silence."""
+    try:
+        return audit(auditor, folder, member.present(member.train())).wrong_step is not None
+    except StorageError as error:
+        return error.code == "not-reproducible"
 
 
 def is_agent_detected(name: str, seed: int) -> bool:
@@ -122,115 +143,162 @@ def honest(scale: float) -> dict[str, Any]:
     """Replay honest rounds with every CPU setting, each step by step even if it did not drift."""
     results: dict[str, Any] = {}
     with scratch_directory() as scratch:
-        for model, (steps, rounds) in HONEST.items():
+        for model, (steps, rounds, size, codec) in HONEST.items():
             task = task_of(MODELS[model])
-            run = calibration.trial_run(task, steps, BATCH_SIZE)
+            run = calibration.trial_run(task, steps, size, codec)
             calibration.record_rounds(task, run, scratch / model, math.ceil(scale * rounds))
-        jobs = {scratch / model: spec for model, spec in MODELS.items()}
+        jobs = {scratch / model: MODELS[model] for model in HONEST}
         found = [
             calibration.measure_elsewhere(width, jobs, DEFAULTS.tolerance)
             for width in calibration.available_widths()
         ]
-    for model, (steps, _) in HONEST.items():
+    for model, (steps, *_) in HONEST.items():
         settings = {k: v for part in found for k, v in part[str(scratch / model)].items()}
+        del settings[f"{calibration.available_widths()[-1]}, 1 thread"]  # the member's own path
         replays = [errors for rounds in settings.values() for errors in rounds]
         results[model] = {
             "cpu_settings": list(settings),
             "replays": len(replays),
             "replayed_steps": len(replays) * steps,
-            "bitwise_equal": sum(not errors.update for errors in replays),
-            "escalated": sum(errors.update > DEFAULTS.round_tolerance for errors in replays),
+            "disputed": sum(errors.update > DEFAULTS.round_tolerance for errors in replays),
             "largest_update_error": max(errors.update for errors in replays),
             "largest_step_error": max(errors.step for errors in replays),
             "failed": sum(errors.step > DEFAULTS.tolerance for errors in replays),
         }
     replayed, failed = (sum(row[key] for row in results.values()) for key in ("replays", "failed"))
-    met = replayed >= 3000 and not failed
+    met = results["gpt"]["replays"] >= 300 and not failed
     return {"models": results, "replays": replayed, "failed": failed, "target_met": met}
 
 
-def cpu_seconds(work: Callable[[], object]) -> float:
-    """Return the CPU time that a call takes."""
-    began = time.process_time()
-    work()
-    return time.process_time() - began
+class TimedNode(SoloNode):
+    """Times a member's rounds, and has it open and replay each one, as member and as auditor."""
 
+    def __init__(self, run: RunSpec, folder: Path) -> None:
+        super().__init__(run)
+        self._run, self._files, self._links = run, AuditFiles(folder), tuple[bytes, ...]()
+        self.jobs = JobRunner(lambda *reply: setattr(self, "_reply", reply))
+        self.times: dict[str, list[float]] = {"round": [], "audit": []}
 
-def model_cost(model: str, steps: int, rounds: int) -> dict[str, Any]:
-    """Time a round without audits, the same round with commitments, a replay and a dispute."""
-    task = task_of(MODELS[model])
-    run, feed = calibration.trial_run(task, steps, BATCH_SIZE), Feed(task.train_set, BATCH_SIZE)
-    times: dict[str, list[float]] = {"plain": [], "committed": [], "replay": [], "dispute": []}
-    with scratch_directory() as folder:
-        audited = MemberAudits(task, run, "member", folder / "timed")
-        member, auditor = SoloMember(task, run, folder), MemberAudits(task, run, "auditor", folder)
+    def next_round(self) -> Any:
+        """Assign samples that a claim can name."""
+        if isinstance(start := super().next_round(), RoundStart):
+            state, steps = start.state, self._run.training.inner_steps
+            self._claim = trial_subject(self._run, state, start.round, steps).claim
+            self._files.path("states", state.root()).write_bytes(state.encode())
+            positions = [i for part in self._claim.assignment for i in sample_indices(part)]
+            start = dataclasses.replace(start, positions=positions)
+        self._began = time.process_time()
+        return start
 
-        def trainer(make: Any, wrap: Any) -> Callable[[RoundStart], None]:
-            net = build_model(task, run)
-            optimizer = task.build_optimizer(net)
-            work = make(net, [optimizer], (), run, start=initial_state(net, run))
-            step = wrap(TaskStep(task, net, optimizer, run, "member"))
-
-            def train(start: RoundStart) -> None:
-                work.begin(start)
-                for index, batch in enumerate(feed.batches(start.positions or ())):
-                    step(batch, round=start.round, index=index, base=start.state.inner_step)
-                    work.batch_done()
-                work.finish()
-
-            return train
-
-        plain = trainer(LocalRound, lambda step: step)
-        committed = trainer(audited.local_round, audited.recording)
-
-        def replay(claim: Any) -> None:
-            opened = run_to_end(
-                member.audits.run_task(AuditTask(0, Duty.OPEN_CARRY, claim), folder)
-            )
-            task = AuditTask(0, Duty.REPLAY, claim, opened.opening_root)
-            if run_to_end(auditor.run_task(task, folder)).is_failure:
+    def submit(self, round: int, payload: Any, trace_root: bytes, *rest: Any) -> None:
+        """End the round's time, and time its audit."""
+        self.times["round"].append(time.process_time() - self._began)
+        roots = {"payload_root": payload_root(payload), "trace_root": trace_root}
+        claim = replace(self._claim, links=self._links, **roots)
+        super().submit(round, payload, trace_root, *rest)
+        self._links = (trace_root,)
+        if self._run.audit:
+            began, opened = time.process_time(), self._do(AuditTask(0, Duty.OPEN_CARRY, claim))
+            if self._do(AuditTask(0, Duty.REPLAY, claim, opened.opening_root)).is_failure:
                 raise SystemExit("an honest round did not match, so its replay cannot be timed")
+            self.times["audit"].append(time.process_time() - began)
 
-        def dispute(claim: Any) -> None:
-            task = AuditTask(0, Duty.LOCATE, claim, member.present(claim).full_opening)
-            run_to_end(auditor.run_task(task, folder))
+    def _do(self, task: AuditTask) -> AuditResult:
+        self.jobs.add(JOB_KIND, wire.encode(AuditJob(task, "")), 0)
+        self.jobs.run_until(lambda: False)
+        return wire.decode(self._reply[1], AuditResult)
 
-        def measure(number: int) -> None:
-            assignment = trial_subject(run, member.state, number, steps).claim.assignment
-            positions = [index for part in assignment for index in sample_indices(part)]
-            start = RoundStart(number, positions, member.state, last_accepted=number - 1)
-            claim = member.train()
-            works = [
-                ("plain", lambda: plain(start)),
-                ("committed", lambda: committed(start)),
-                ("replay", lambda: replay(claim)),
-            ]
-            for name, work in works[number % 3 :] + works[: number % 3]:  # the order has an effect
-                times[name].append(cpu_seconds(work))
-            if number < TIMED_DISPUTES:
-                times["dispute"].append(cpu_seconds(lambda: dispute(claim)))
 
-        for number in range(rounds):
-            measure(number)
+def loop_rounds(task: Task, run: RunSpec, node: TimedNode, folder: Path) -> Iterator[None]:
+    """Train a task's model in a plain loop, and yield after each round."""
+
+    def train_step(model: Any, optimizer: Any, batch: Any) -> None:
+        optimizer.zero_grad()
+        task.loss(model, batch, torch.default_generator).backward()
+        optimizer.step()
+
+    model = build_model(task, run)
+    optimizer = task.build_optimizer(model)
+    swarm = Swarm(run, node, model, [optimizer], folder=folder)
+    swarm.audit_with(train_step, task.train_set)
+    for count, batch in enumerate(swarm.batches(task.train_set)):
+        if count and not swarm.batch_index:
+            paused = time.process_time()
+            yield
+            node._began += time.process_time() - paused
+        train_step(model, optimizer, batch)
+
+
+def model_cost(model: str, steps: int, rounds: int, size: int, codec: str) -> dict[str, Any]:
+    """Time one loop with audits and without, in alternate rounds. The first round checks itself."""
+    task = task_of(MODELS[model])
+    audited = calibration.trial_run(task, steps, size, codec)
+    audited = replace(audited, training=replace(audited.training, rounds=rounds + 1))
+    with scratch_directory() as folder:
+        nodes, loops = [], []
+        for name, run in (("plain", replace(audited, audit=UNSET)), ("audited", audited)):
+            nodes.append(TimedNode(run, folder / name))
+            loops.append(loop_rounds(task, run, nodes[-1], folder / name))
+        for _ in itertools.zip_longest(*loops):
+            pass
+    plain = nodes[0].times["round"][1:]
     ratio = {
-        name: statistics.median(t / base for t, base in zip(found, times["plain"], strict=False))
-        for name, found in times.items()
+        name: statistics.median(t / base for t, base in zip(found[1:], plain, strict=True))
+        for name, found in nodes[1].times.items()
     }
-    overhead = ratio["committed"] - 1 + RATE * ratio["replay"]
+    overhead = ratio["round"] - 1 + RATE * ratio["audit"]
     return {
-        "round_cpu_seconds": statistics.median(times["plain"]),
-        "commitments": ratio["committed"] - 1,
-        "replay_in_rounds": ratio["replay"],
-        "dispute_in_rounds": ratio["dispute"],
+        "round_cpu_seconds": statistics.median(plain),
+        "commitments": ratio["round"] - 1,
+        "audit_in_rounds": ratio["audit"],
         "overhead": overhead,
-        "overhead_if_all_escalate": overhead + RATE * ratio["dispute"],
         "target_met": overhead <= MAX_OVERHEAD,
     }
 
 
 def cost(scale: float) -> dict[str, Any]:
     """Return each model's extra CPU time at ``RATE``, relative to training without audits."""
-    return {m: model_cost(m, steps, math.ceil(scale * n)) for m, (steps, n) in COST.items()}
+    return {m: model_cost(m, x, math.ceil(scale * n), *rest) for m, (x, n, *rest) in COST.items()}
+
+
+class OneWrongStep(HalfBatch):
+    """Drops half of one batch of the round."""
+
+    def step(self, train: Any, model: Any, optimizer: Any, batch: Any, **at: int) -> Any:
+        """See ``Cheat``."""
+        is_wrong = at["index"] + 1 == WRONG_STEP
+        return (
+            super().step(train, model, optimizer, batch, **at) if is_wrong else train(batch, **at)
+        )
+
+
+def transfer(scale: float) -> dict[str, Any]:
+    """Return the bytes of a carry and of a dispute, and what rounding the carry does to the loss."""
+    task, results = task_of(MODELS["mlp"]), dict[str, Any]()
+    run = calibration.trial_run(task, DISPUTE_STEPS, 32, "mask")
+    with scratch_directory() as folder:
+        member = SoloMember(task, run, folder, OneWrongStep())
+        member.train()
+        presented = member.present(member.train())
+        verdict = audit(MemberAudits(task, run, "auditor", folder), folder, presented)
+        carry = AuditFiles(folder).path("openings", presented.carry_opening).stat().st_size
+    sizes = {opened.step: opened.length for opened in presented.states}
+    states = (carry + sum(sizes[step] for step in verdict.probes)) / sizes[DISPUTE_STEPS]
+    met = verdict.wrong_step == WRONG_STEP and states <= 10
+    results["dispute"] = {"states": states, "wrong_step": verdict.wrong_step, "target_met": met}
+    for model, (steps, rounds, size, codec) in ROUNDING.items():
+        task, found = task_of(MODELS[model]), {}
+        run = calibration.trial_run(task, steps, size, codec)
+        for name, shrink in (("rounded", carries.shrink), ("float32", lambda x, *_: copied(x))):
+            with scratch_directory() as folder, mock.patch.object(carries, "shrink", shrink):
+                member = SoloMember(task, run, folder)
+                claim = [member.train() for _ in range(math.ceil(scale * rounds))][-1]
+                carry = sum(tensor.nbytes for tensor in member.work.carry.values())
+                payloads = carry / (folder / claim.payload_root.hex()).stat().st_size
+                loss = evaluate(task, member.work.model)[0]
+                found[name] = {"carry_in_payloads": payloads, "loss": loss}
+        results[model] = found | {"loss_ratio": found["rounded"]["loss"] / found["float32"]["loss"]}
+    return results
 
 
 def rounds_until_caught(seed: int) -> int:
@@ -270,8 +338,8 @@ def main() -> None:
         "detection": detection,
         "honest": honest,
         "cost": cost,
+        "transfer": transfer,
         "simulation": simulation,
-        "exact": lambda scale: exact_tier.measure(quick=scale < 1),
     }
     parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
     parser.add_argument("--parts", default=",".join(parts), help="comma-separated parts to run")

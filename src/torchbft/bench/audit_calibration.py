@@ -31,6 +31,7 @@ from torchbft.pytorch.audit.tolerance import Dispute
 from torchbft.pytorch.audit.trial import check_replayable
 from torchbft.pytorch.solo import local_run
 from torchbft.pytorch.task import Task, load_task
+from torchbft.tensors.compression.presets import with_codec_preset
 
 WIDTHS: Mapping[str, Mapping[str, str]] = {
     "default": {"MKL_ENABLE_INSTRUCTIONS": "SSE4_2", "ONEDNN_MAX_CPU_ISA": "SSE41"},
@@ -78,11 +79,16 @@ class AuditCalibration:
     is_separated: bool
 
 
-def trial_run(task: Task, inner_steps: int, batch_size: int, **audit: object) -> RunSpec:
+def trial_run(
+    task: Task, inner_steps: int, batch_size: int, codec: str = "float32", **audit: object
+) -> RunSpec:
     """Return the settings of an audited run of one member."""
     training = {"inner_steps": inner_steps, "batch_size": batch_size}
     data = {"samples": len(task.train_set)}
-    return local_run(training=training, data=data, audit={"rate": 1.0, **audit})
+    run = local_run(
+        training=training, data=data, aggregation={"codec": codec}, audit={"rate": 1.0, **audit}
+    )
+    return with_codec_preset(run)
 
 
 def record_rounds(

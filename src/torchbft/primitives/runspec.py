@@ -247,7 +247,9 @@ class Storage(_Table, frozen=True):
 
 
 class Audit(_Table, frozen=True):
-    """Replays that check the members' training. Needs a task, assigned data and ``version = 2``."""
+    """Replays that check the members' training. Needs assigned data and ``version = 2``.
+    Without a task, or with overlap, it needs ``version = 3``.
+    """
 
     rate: Annotated[float, msgspec.Meta(gt=0.0, le=1.0)]
     """Random replays per update. 1 audits every update."""
@@ -262,7 +264,7 @@ class Audit(_Table, frozen=True):
     tolerance: Annotated[float, msgspec.Meta(gt=0.0, lt=1.0)] = 2e-4
     """The relative error that one step may have. ``torchbft calibrate audit`` measures it."""
     round_tolerance: Annotated[float, msgspec.Meta(ge=0.0, lt=1.0)] = 1e-4
-    """The relative error of a whole update above which its steps are checked one by one."""
+    """The relative error of a whole update above which it is disputed."""
     timeout: Seconds = 10.0
     """The minimum number of seconds that an audit waits for an answer or a verdict."""
     exact_version: Annotated[str, msgspec.Meta(max_length=64)] = ""

@@ -50,6 +50,4 @@ def _why_none(view: RunView) -> str:
         return "No audit has been recorded."
     if run.data.mode == "private":
         return f"{unchecked}: training on private data cannot be replayed."
-    if not run.task.digest:
-        return f"{unchecked}: a plain training loop cannot be replayed. Audits need a Task."
     return f"{unchecked}: audits are off. Create a run with --audit-rate to switch them on."

@@ -86,15 +86,12 @@ _OVERLAP = Feature(
         *(
             Conflict(
                 other,
-                f"a round starts from a member's own weights, and {verb} the agreed ones",
+                "a round starts from a member's own weights, but is scored at the agreed ones",
                 code="overlap-unsupported",
                 hint="remove one of the two; adaptive_steps works with both",
                 is_inherent=False,
             )
-            for other, verb in (
-                ("stake", "scores are measured at"),
-                ("credit", "scores are measured at"),
-            )
+            for other in ("stake", "credit")
         ),
     ),
     parts=_PACING | {"simulator": "torchbft.sim.round.features.pacing:Overlap"},

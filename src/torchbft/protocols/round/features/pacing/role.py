@@ -141,7 +141,8 @@ class Pacer(FeatureRole):
     def _is_overdue(self, state: LedgerState, attempt: _Attempt, now: float) -> bool:
         current = state.current
         count = len(self._ctx.commitments(current))
-        if self._target is None or count <= current.f:
+        is_divisible = full_steps(state.genesis, self._settings) > 1  # or no pace would help
+        if self._target is None or count <= current.f or not is_divisible:
             return False
         factor = GIVE_UP if count >= current.m_min else GIVE_UP_IF_NEEDED
         allowed = max(factor * self._target, self._target + GRACE_SECONDS)
