@@ -1,6 +1,6 @@
 """Audits: detection, false suspensions, cost, bytes, and the time until a cheater is caught.
 
-    python benchmarks/audit.py [--parts detection,honest,cost,transfer,simulation] [--quick] [--json]
+    python benchmarks/audit.py [--parts detection,honest,cost,transfer,...] [--quick] [--json]
 
 The first four parts train and replay the built-in MLP, CNN, GPT and LoRA tasks with the default
 tolerances and kept optimizer state. The simulation runs complete peers in virtual time.
@@ -71,7 +71,7 @@ EARLIER_ROUNDS = {"stale_state": 1, "alie": 3}
 
 # For each model: inner steps, rounds, batch size and codec.
 DETECTION = {"mlp": (5, 20, 32, "float32"), "cnn": (5, 3, 32, "float32"), "gpt": (3, 2, 4, "mask")}
-HONEST = {"mlp": (5, 100, 32, "float32"), "cnn": (20, 2, 32, "float32"), "gpt": (3, 60, 2, "mask")}
+HONEST = {"mlp": (5, 100, 32, "float32"), "cnn": (20, 2, 32, "float32"), "gpt": (3, 100, 2, "mask")}
 COST = {
     "mlp": (20, 100, 32, "float32"),
     "gpt": (20, 5, 32, "float32"),
@@ -122,7 +122,8 @@ def detection(scale: float) -> dict[str, Any]:
 def is_caught(member: SoloMember, auditor: MemberAudits, folder: Path) -> bool:
     """Audit a cheater's next round. One that cannot repeat it is suspended for its silence."""
     try:
-        return audit(auditor, folder, member.present(member.train())).wrong_step is not None
+        presented = member.present(member.train())
+        return audit(auditor, folder, presented, open_all=member.open_all).wrong_step is not None
     except StorageError as error:
         return error.code == "not-reproducible"
 
@@ -273,7 +274,7 @@ class OneWrongStep(HalfBatch):
 
 
 def transfer(scale: float) -> dict[str, Any]:
-    """Return the bytes of a carry and of a dispute, and what rounding the carry does to the loss."""
+    """Return the bytes of a carry and of a dispute, and the loss with and without rounding."""
     task, results = task_of(MODELS["mlp"]), dict[str, Any]()
     run = calibration.trial_run(task, DISPUTE_STEPS, 32, "mask")
     with scratch_directory() as folder:

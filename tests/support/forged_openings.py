@@ -15,6 +15,7 @@ from torchbft.bench.audit_trials import Presented, SoloMember
 from torchbft.primitives import wire
 from torchbft.primitives.digests import payload_root
 from torchbft.protocols.round.features.audit import commitments
+from torchbft.protocols.round.features.audit.bisection import exhaustive_step
 from torchbft.protocols.round.features.audit.interface import Duty
 from torchbft.protocols.round.features.audit.records import Opened
 from torchbft.pytorch.audit import carry as carries
@@ -137,16 +138,18 @@ class Forger:
             self._files.path("openings", payload_root(data)).write_bytes(data)
         states = tuple(Opened(step, root, 0) for step, root in enumerate(roots, 1))
         presented = Presented(claim, short, roots[0], states if self._is_bisected else ())
+        payload = self.folder / claim.payload_root.hex()
 
         def judge(*task):
-            return run_to_end(self.auditor.run_task(presented.task(*task), self.folder / "none"))
+            return run_to_end(self.auditor.run_task(presented.task(*task), payload))
 
         judge(Duty.REPLAY)
         named = judge(Duty.LOCATE, 2)
-        if self._is_bisected and (not named.is_failure or named.step == 2):
+        if self._is_bisected and (not named.is_failure or named.step in (2, 4)):
             named = judge(Duty.LOCATE, 1)
-        assert not named.is_failure or judge(Duty.JUDGE, named.step).is_failure
-        return named.is_failure
+        is_named = named.is_failure and named.step != exhaustive_step(claim.steps)
+        assert not is_named or judge(Duty.JUDGE, named.step).is_failure
+        return is_named
 
     def check_made_up(self, edits):
         """Require that no opening gets a made-up payload through its audit."""

@@ -6,6 +6,7 @@ one process trained can be audited by another with different CPU settings.
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -17,7 +18,7 @@ from torchbft.primitives.digests import payload_root
 from torchbft.primitives.ids import PeerId
 from torchbft.primitives.runspec import RunSpec
 from torchbft.primitives.wire import Wire
-from torchbft.protocols.round.features.audit.bisection import midpoint, narrow
+from torchbft.protocols.round.features.audit.bisection import exhaustive_step, midpoint, narrow
 from torchbft.protocols.round.features.audit.interface import AuditResult, AuditTask, Duty
 from torchbft.protocols.round.features.audit.records import AuditSettings, Claim, Opened
 from torchbft.protocols.round.features.audit.selection import LINKS_KEPT
@@ -119,18 +120,20 @@ class SoloMember:
         self.links = (made.trace_root, *self.links)[:LINKS_KEPT]
         return claim
 
+    def open_all(self, claim: Claim) -> bytes:
+        """Write the full opening of one of the member's rounds, and return its root."""
+        task = AuditTask(0, Duty.OPEN_ALL, claim)
+        return run_to_end(self.audits.run_task(task, self._folder)).opening_root
+
     def present(self, claim: Claim) -> Presented:
         """Write all openings of one of the member's rounds."""
         settings = AuditSettings.from_run(self._run)
         assert settings is not None, "the run has audits"
-
-        def opened(duty: Duty) -> bytes:
-            task = AuditTask(0, duty, claim)
-            return run_to_end(self.audits.run_task(task, self._folder)).opening_root
-
-        carry = opened(Duty.OPEN_CARRY) if settings.carries else b""
+        task, carry = AuditTask(0, Duty.OPEN_CARRY, claim), b""
+        if settings.carries:
+            carry = run_to_end(self.audits.run_task(task, self._folder)).opening_root
         if settings.exact or self._run.version < 3:
-            return Presented(claim, carry, opened(Duty.OPEN_ALL))
+            return Presented(claim, carry, self.open_all(claim))
         states: list[Opened] = []
         for step in range(1, claim.steps + 1):
             task = AuditTask(0, Duty.OPEN_STATE, claim, step=step, opened=(*states,))
@@ -141,9 +144,16 @@ class SoloMember:
 
 
 def audit(
-    auditor: AuditDuties, folder: Path, presented: Presented, opening_tx: bytes = b""
+    auditor: AuditDuties,
+    folder: Path,
+    presented: Presented,
+    opening_tx: bytes = b"",
+    open_all: Callable[[Claim], bytes] | None = None,
 ) -> TrialVerdict:
-    """Take a claim through the stages of an audit, with one auditor in every role."""
+    """Take a claim through the stages of an audit, with one auditor in every role.
+
+    ``open_all`` is the member's ``SoloMember.open_all``, in case a bisection is not enough.
+    """
     claim = presented.claim
 
     def do(duty: Duty, *place: int) -> AuditResult:
@@ -160,7 +170,12 @@ def audit(
         if high == low + 1:
             break
         probes.append(midpoint(low, high))
-    has_failed = named.is_failure and do(Duty.JUDGE, named.step).is_failure
+    if named.step == exhaustive_step(claim.steps) and do(Duty.REPLAY, named.step).is_failure:
+        assert open_all is not None, "a round that is far off needs its member"
+        presented = replace(presented, full_opening=open_all(claim), states=())
+        named, probes = do(Duty.LOCATE), [*probes, *range(1, claim.steps + 1)]
+    has_failed = named.is_failure and named.step <= claim.steps + 1
+    has_failed = has_failed and do(Duty.JUDGE, named.step).is_failure
     return TrialVerdict(True, named.step if has_failed else None, tuple(probes))
 
 

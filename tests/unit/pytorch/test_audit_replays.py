@@ -12,6 +12,7 @@ from msgspec.structs import replace
 from torch import nn
 
 from audit_tasks import Normed, Plain, tiny_run
+from audited_loops import AuditedNode
 from checks import raises
 from forged_openings import bundle
 from optimizer_zoo import EagerMasterSGD, MasterSGD, MixedPrecision
@@ -25,13 +26,15 @@ from torchbft.protocols.round.features.audit.interface import AuditTask, Duty
 from torchbft.pytorch.audit import carry as carries
 from torchbft.pytorch.audit import snapshots
 from torchbft.pytorch.audit.bundle import read_sections, read_snapshot
-from torchbft.pytorch.audit.opening import OpeningHeader, read_opening
+from torchbft.pytorch.audit.opening import OpeningHeader, RoundNotes, read_opening
 from torchbft.pytorch.audit.own_rounds import OwnRound
 from torchbft.pytorch.audit.replica import Replica, run_to_end
 from torchbft.pytorch.audit.task_audits import MemberAudits
 from torchbft.pytorch.audit.tolerance import Dispute
 from torchbft.pytorch.audit.trial import check_replayable, train_trial, trial_subject
 from torchbft.pytorch.links.base import RoundOutcome, RoundStart
+from torchbft.pytorch.task import exact_version
+from torchbft.pytorch.train import train_with
 
 CHEATS = (
     *("skip_steps", "wrong_data", "half_batch", "low_precision", "foreign_payload"),
@@ -46,7 +49,8 @@ def hook_of(name):
 
 
 def do(auditor, duty, presented):
-    return run_to_end(auditor.run_task(presented.task(duty, presented.claim.steps), None))
+    payload = auditor._folder / presented.claim.payload_root.hex()
+    return run_to_end(auditor.run_task(presented.task(duty, presented.claim.steps), payload))
 
 
 def judge(auditor, presented, step):
@@ -112,7 +116,7 @@ def test_drift_escalates_and_does_not_fail(tmp_path):
     run = tiny_run()
     member = SoloMember(Drifting(), run, tmp_path)
     auditor = MemberAudits(Normed(), run, "auditor", tmp_path)
-    verdict = audit(auditor, tmp_path, member.present(member.train()))
+    verdict = audit(auditor, tmp_path, member.present(member.train()), open_all=member.open_all)
     assert (verdict.is_disputed, verdict.wrong_step) == (True, None)
 
 
@@ -447,6 +451,79 @@ def test_bisection_finds_the_one_wrong_step_in_few_states(step, tmp_path):
     verdict = audit(auditor, tmp_path, member.present(member.train()))
     assert verdict.wrong_step == step
     assert len(verdict.probes) <= math.ceil(math.log2(13)) + 1
+
+
+def test_a_cheat_that_the_search_misses_fails_once_every_step_is_checked(tmp_path, monkeypatch):
+    def misled(self, low, high):
+        yield
+        return float(high == 8)
+
+    monkeypatch.setattr(Dispute, "span_error", misled)
+    run = tiny_run("mask", inner_state="keep", inner_steps=8)
+    member = SoloMember(Plain(), run, tmp_path, OneStep(2))
+    auditor = MemberAudits(Plain(), run, "auditor", tmp_path)
+    verdict = audit(auditor, tmp_path, member.present(member.train()), open_all=member.open_all)
+    assert (verdict.wrong_step, verdict.probes[:3]) == (2, (8, 4, 6))
+
+
+def test_a_carry_without_its_smallest_second_moment_fails(tmp_path):
+    class Uneven(Plain):
+        def loss(self, model, batch, rng):
+            return super().loss(model, (batch[0] * torch.logspace(0, -3, 6), batch[1]), rng)
+
+    def change(carry):
+        carry["rounded/optimizer/exp_avg_sq/0.weight"][:, -1] = 0
+        return carry
+
+    run = tiny_run(inner_state="keep")
+    member = SoloMember(Uneven(), run, tmp_path)
+    forged = forge_carry(member, member.train(), change, commit=True)
+    auditor = MemberAudits(Uneven(), run, "auditor", tmp_path)
+    assert run_to_end(
+        auditor.run_task(
+            member.present(forged).task(Duty.REPLAY), tmp_path / forged.payload_root.hex()
+        )
+    ).is_failure
+
+
+class WithTable(Plain):
+    def build_model(self):
+        model = super().build_model()
+        model.register_buffer("table", torch.linspace(0.5, 1.5, 6))
+        model[0].weight.requires_grad_(False)
+        return model
+
+    def loss(self, model, batch, rng):
+        return super().loss(model, (batch[0] * model.table, batch[1]), rng)
+
+
+def test_opened_values_with_the_checksum_of_frozen_ones_do_not_stay(tmp_path):
+    run = tiny_run(overlap=True)
+    member = SoloMember(WithTable(), run, tmp_path)
+    auditor = MemberAudits(WithTable(), run, "auditor", tmp_path)
+    replica, subject = auditor.replica, trial_subject(run, member.state, 0, 3)
+    replica.begin(subject)
+    state = run_to_end(replica.advance(1))
+    state["buffer/table"] = state["buffer/table"].roll(2)
+    replica.jump(subject, 1, state)
+    frozen = {"weight/0.weight": replica.work.model[0].weight.flip(0)}
+    with raises(DecodeError, "opening-malformed"):
+        replica.begin(dataclasses.replace(subject, carry=frozen, notes=RoundNotes(1)))
+    assert not audit(auditor, tmp_path, member.present(member.train())).is_disputed
+
+
+@pytest.mark.parametrize("audit_table", [{}, EXACT | {"exact_version": exact_version()}])
+def test_a_task_passes_with_overlap(audit_table, tmp_path):
+    run = tiny_run("mask", audit_table, overlap=True, rounds=3, inner_steps=4)
+    node = AuditedNode(run, tmp_path, delay=2)
+    node._open = lambda: (_ for _ in ())
+    train_with(Plain(), node, run, peer="peer-00", folder=tmp_path)
+    member = SoloMember(Plain(), run, tmp_path)
+    auditor = MemberAudits(Plain(), run, "auditor", tmp_path)
+    for presented in map(member.present, node.claims):
+        assert not audit(auditor, tmp_path, presented).is_disputed
+        assert not do(auditor, Duty.LOCATE, presented).is_failure
+    assert member.audits.own.load(node.claims[-1].trace_root).notes.ahead == 2
 
 
 @pytest.mark.parametrize("version", [2, 3])

@@ -18,6 +18,7 @@ from torchbft.primitives.ids import Round
 from torchbft.protocols.round.features.audit import interface as io
 from torchbft.protocols.round.features.audit.queries import (
     audits,
+    bisection_of,
     openings_of,
     settings_of,
     standing,
@@ -114,8 +115,9 @@ class AuditService(FeatureService):
 
     def _obtain(self, opening: io.WantedOpening, number: Round) -> None:
         node, root = self._node, opening.root
-        disputed = (x.opening_root for x in audits(node.state).cases if x.is_disputed)
-        has_states = node.run.version < 3 and root in disputed and not settings_of(node.state).exact
+        disputed = (x for x in audits(node.state).cases if x.is_disputed)
+        full = (x.opening_root for x in disputed if not bisection_of(node.state, x.number))
+        has_states = root in full and not settings_of(node.state).exact
         layout, steps = node.model.current().layout, node.run.training.inner_steps
         if opening.length > max_opening_bytes(layout, steps, has_states=has_states):
             self._report(opening, is_stored=False)

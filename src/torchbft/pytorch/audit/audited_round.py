@@ -127,8 +127,6 @@ class AuditedRound(LocalRound):
         if ahead is not None and not weights:
             what = "the round has a head start, but the carried state has no weights"
             raise DecodeError(what, code="opening-malformed")
-        for group, rate in zip(self._groups, self._rates, strict=True) if self._is_task else ():
-            group["lr"] = rate
         LocalRound.begin(self, start)
         if ahead is not None:
             self._load_model(weights)
@@ -171,11 +169,16 @@ class AuditedRound(LocalRound):
             weights = {name: carry.pop(name) for name in [*carry] if name.startswith(_MODEL)}
         self._load_carry(carry, layout)
         self.drop_gradients()
+        for group, rate in zip(self._groups, self._rates, strict=True) if self._is_task else ():
+            group["lr"] = rate
         return weights
 
     def _load_model(self, weights: Snapshot) -> None:
         layout = self._state.layout
         live = self._sync.live(layout)
+        if not weights.keys() <= self._model_tensors().keys():
+            raise DecodeError("the carried state has a frozen weight", code="opening-malformed")
+        self._sync.distrust(name.partition("/")[2] for name in weights)
         for name, values in weights.items():
             local_values(live[name.partition("/")[2]]).copy_(local_values(values))
         self._sent = layout.select({name.partition("/")[2] for name in weights})
@@ -294,6 +297,7 @@ class AuditedRound(LocalRound):
         for optimizer in self.optimizers:
             optimizer.state.clear()
         self.kept.copies.forget()
+        self._sync.distrust([*self._parameters, *self._buffers])
         for name, tensor in self.snapshot().items():
             found = state.get(name)
             if found is None or (found.dtype, found.shape) != (tensor.dtype, tensor.shape):

@@ -3,8 +3,9 @@
 A carry is rounded to bfloat16, and its member continues from the rounded values.
 
 A *sketch* is a few random projections of each kind of tensor in a carry, such as the residual or
-Adam's first moment. An auditor compares the member's sketch with that of its own replay. The
-projections are drawn from the carry's digest, so a forgery cannot be fitted to them.
+Adam's first moment, and of Adam's direction. An auditor compares the member's sketch with that of
+its own replay. The projections are drawn from the carry's digest, so a forgery cannot be fitted to
+them.
 
 Shape suffixes: P projections, R rows, W values of a row, B values of one block.
 """
@@ -13,7 +14,7 @@ from __future__ import annotations
 
 import math
 from collections import defaultdict
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping
 
 import numpy as np
 import torch
@@ -22,7 +23,7 @@ from torch import Tensor
 
 from torchbft.primitives import wire
 from torchbft.primitives.digests import blake3_digest, sha256
-from torchbft.pytorch.audit.snapshots import ROUNDED, VECTORS, Snapshot, kind_of
+from torchbft.pytorch.audit.snapshots import ROUNDED, VECTORS, Snapshot, adam_directions, kind_of
 from torchbft.tensors.dtensors import local_values, with_local_values
 from torchbft.tensors.exact import Array, spans
 
@@ -82,12 +83,16 @@ def sketch(carry: Snapshot, digest: bytes) -> bytes:
         forms = wire.encode([(name, tuple(carry[name].shape)) for name in names])
         key = blake3_digest("audit/sketch", digest, forms)
         parts.append(project([carry[name] for name in names], key).astype("<f4").tobytes())
+    if carry:
+        directions = (values for _, values in adam_directions(carry))
+        key = blake3_digest("audit/sketch", digest)
+        parts.append(project(directions, key).astype("<f4").tobytes())
     return b"".join(parts)
 
 
 def sketch_errors(claimed: bytes, carry: Snapshot, digest: bytes) -> dict[str, float]:
     """Estimate each kind's relative distance from the carry with this sketch and digest."""
-    own, kinds = sketch(carry, digest), sorted(_by_kind(carry))
+    own, kinds = sketch(carry, digest), [*sorted(_by_kind(carry)), *["direction"] * bool(carry)]
     if len(claimed) != len(own):
         return {"": math.inf}
     errors = {}
@@ -114,7 +119,7 @@ def drift(error: float, loss: float) -> float:
     return (math.sqrt(loss + error) - math.sqrt(loss)) ** 2 if loss else error
 
 
-def project(tensors: Sequence[Tensor], key: bytes) -> Array:
+def project(tensors: Iterable[Tensor], key: bytes) -> Array:
     """Return ``PROJECTIONS`` finite random projections of the values of whole tensors."""
     stream, at = blake3(key=key), 0
 
@@ -133,7 +138,7 @@ def project(tensors: Sequence[Tensor], key: bytes) -> Array:
     return found
 
 
-def _blocks(tensors: Sequence[Tensor]) -> Iterator[Tensor]:
+def _blocks(tensors: Iterable[Tensor]) -> Iterator[Tensor]:
     """Yield all values as float32 on the CPU, in blocks of whole rows that end with zeros."""
     block, used = torch.empty(_BLOCK_VALUES, dtype=torch.float32, device="cpu"), 0
     for tensor in tensors:

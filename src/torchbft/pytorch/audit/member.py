@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import logging
+import os
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
@@ -10,6 +11,7 @@ from typing import cast
 
 import msgspec
 import torch
+from msgspec.structs import replace
 
 from torchbft.primitives import wire
 from torchbft.primitives.digests import payload_root
@@ -18,6 +20,7 @@ from torchbft.primitives.filemap import map_file
 from torchbft.primitives.printable import printable_record
 from torchbft.primitives.runspec import RunSpec
 from torchbft.protocols.round.features.audit import commitments
+from torchbft.protocols.round.features.audit.bisection import exhaustive_step
 from torchbft.protocols.round.features.audit.interface import AuditResult, AuditTask, Duty
 from torchbft.protocols.round.features.audit.records import AuditSettings, Claim
 from torchbft.pytorch.audit.bundle import BundleWriter, read_sections, read_snapshot
@@ -42,6 +45,9 @@ from torchbft.tensors.state import AgreedState
 from torchbft.tensors.state_file import START_FILE
 
 MAX_JOB_BYTES = 1 << 20
+
+FAR_DRIFT = 0.02
+"""A round that is further from its replay passes only once every one of its steps has."""
 
 _log = logging.getLogger(__name__)
 _log.addFilter(printable_record)
@@ -97,15 +103,19 @@ class AuditDuties:
         state = self.agreed_state(claim.start_root)
         try:
             subject, opening = self.read(task, state)
-            if task.duty == Duty.REPLAY:
-                return (yield from self._replay(subject, payload))
         except DecodeError as error:
-            if self._wholes.ranks.is_first:
-                _log.warning("audit of %s in round %d: %s", claim.member, claim.round, error.what)
+            self._report(claim, error)
             return self._verdict(task, 0, state, None)
+        if task.duty == Duty.REPLAY:
+            is_review = task.step == exhaustive_step(claim.steps)
+            return (yield from self._replay(subject, payload, FAR_DRIFT * is_review))
         if self._settings.exact:
             return (yield from self._judge_exactly(task, subject, opening))
-        return (yield from self._judge(task, Dispute(self.replica, subject, opening)))
+        found = yield from self._judge(task, Dispute(self.replica, subject, opening))
+        if task.high and task.duty == Duty.LOCATE and not found.is_failure:
+            is_far = (yield from self._replay(subject, payload, FAR_DRIFT)).is_failure
+            return AuditResult(is_far, exhaustive_step(claim.steps) * is_far)
+        return found
 
     def agreed_state(self, root: bytes) -> AgreedState:
         """Return a kept state. Without a root, that is the one before round 0."""
@@ -138,7 +148,7 @@ class AuditDuties:
         if not own.record.previous:
             return {}, NotedHeader(b"", None, own.notes)
         earlier = self.own.load(own.record.previous)
-        notes = msgspec.structs.replace(own.notes, carried_sketch=earlier.notes.sketch)
+        notes = replace(own.notes, carried_sketch=earlier.notes.sketch)
         return earlier.carry, NotedHeader(earlier.record.transcript.steps_root(), None, notes)
 
     def _own_subject(self, claim: Claim) -> Subject:
@@ -147,24 +157,27 @@ class AuditDuties:
         return self._shared(claim, self.agreed_state(claim.start_root), opening)[0]
 
     def _open(self, claim: Claim, *, is_full: bool) -> Steps[AuditResult]:
-        record, found = self._record(claim), self._wholes.ranks.lead(lambda: self._own_start(claim))
-        if found is None:
-            return AuditResult()  # only a task has full openings, and it has one process
-        (carry, header), work = found, self.replica.work
-        with self._draft().open("wb") as file:
+        record, ranks, work = self._record(claim), self._wholes.ranks, self.replica.work
+        found = ranks.lead(lambda: self._own_start(claim))
+        carry, header = found or ({}, NotedHeader(b"", None, RoundNotes()))
+        transcript = record.transcript if is_full else None
+        with open(self._draft() if ranks.is_first else os.devnull, "wb") as file:
             writer = BundleWriter(file)
             writer.add_snapshot(carry)
             if is_full and not self._settings.exact:
                 self.replica.begin(self._own_subject(claim), self._hook)
+                work.digests_steps = True
                 for step in range(1, claim.steps + 1):
                     writer.add_snapshot((yield from self._repeat(step, record)))
-                _check_repeated(claim, tuple(work.step_digests) == record.transcript.states)
-            transcript = record.transcript if is_full else None
-            plain = OpeningHeader(header.link, transcript)
-            noted = msgspec.structs.replace(header, transcript=transcript)
+                transcript = replace(record.transcript, states=tuple(work.step_digests))
+                _check_repeated(claim, record.transcript in (transcript, transcript.shortened()))
+            plain, noted = (
+                OpeningHeader(header.link, transcript),
+                replace(header, transcript=transcript),
+            )
             writer.add([wire.encode(plain if header.notes == RoundNotes() else noted)])
             writer.close()
-        return self._publish()
+        return ranks.lead(self._publish) or AuditResult()
 
     def _open_state(self, task: AuditTask) -> Steps[AuditResult]:
         """Train part of the member's own round again, from the last state that it has opened."""
@@ -246,12 +259,21 @@ class AuditDuties:
         assert opening is not None, "rank 0 has it"
         return Subject(claim, state, self._wholes.scatter(opening.carry), opening.notes), opening
 
+    def _report(self, claim: Claim, error: DecodeError) -> None:
+        if self._wholes.ranks.is_first:
+            _log.warning("audit of %s in round %d: %s", claim.member, claim.round, error.what)
+
     def _opened(self, root: bytes) -> memoryview:
         return _read_checked(self._files.path("openings", root), root)
 
-    def _replay(self, subject: Subject, payload: Path) -> Steps[AuditResult]:
+    def _replay(self, subject: Subject, payload: Path, allowed: float) -> Steps[AuditResult]:
+        """Fail a round whose drift exceeds both ``allowed`` and the run's tolerance."""
         claim, replica, settings = subject.claim, self.replica, self._settings
-        own = yield from replica.replay(subject)
+        try:
+            own = yield from replica.replay(subject)
+        except DecodeError as error:
+            self._report(claim, error)
+            return AuditResult(is_failure=True)
 
         def is_match() -> bool:
             is_sent = payload_root(own.payload) == claim.payload_root
@@ -268,7 +290,7 @@ class AuditDuties:
                 drift = replica.drift(_read_checked(payload, claim.payload_root), own)
             except (StorageError, DecodeError):  # without the payload, the dispute decides
                 return False
-            return drift <= self._table.round_tolerance
+            return drift <= max(allowed, self._table.round_tolerance)
 
         witness = replica.work.transcript.witness if replica.work.transcript else b""
         return AuditResult(not self._wholes.decide(is_match), witness=witness)

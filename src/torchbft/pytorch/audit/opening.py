@@ -1,7 +1,7 @@
 """What a member discloses for an audit, and how it is checked against the member's commitments.
 
 An opening is a ``bundle`` of the state that the member carried into the round, the state after each
-step if the tolerance tier of version 2 disputes the round, and last a header. In a bisection, a
+step if the tolerance tier checks every step, and last a header. In a bisection, a
 state has an opening of its own, which ends with the transcript.
 """
 
@@ -144,7 +144,8 @@ def read_opening(
         what = "the carried state is not the one that the last accepted update committed to"
         raise DecodeError(what, code="opening-not-chained")
     if transcript is not None:
-        _check_root(transcript.root(), claim)
+        is_short = layout.version > 2 and not is_exact
+        _check_root((transcript.shortened() if is_short else transcript).root(), claim)
     if (notes := header.notes).sketch:
         left = carry_root(notes.digest, notes.sketch)
         _check_root(commitments.trace_root(notes.steps_root, left), claim)

@@ -12,7 +12,7 @@ from __future__ import annotations
 import math
 import re
 from collections import defaultdict
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from functools import lru_cache
 
 import torch
@@ -41,6 +41,7 @@ _KEY = blake3_digest("audit/snapshot")
 _SCALARS = {"#int": (int, torch.int64), "#float": (float, torch.float64)}
 """A Python number in an optimizer's state is stored as a tensor, with its type after the key."""
 _FUSED_KEYS = ("step", "exp_avg", "exp_avg_sq", "max_exp_avg_sq", "momentum_buffer", "sum")
+_MOMENT, _EPSILON = f"{OPTIMIZER}exp_avg/", 1e-8
 _NAME = re.compile(
     r"(?:(?P<kind>weight|buffer|gradient|residual|momentum)|(?:optimizer|offset)/[^/]{1,128})"
     r"/(?P<tensor>.+)"
@@ -206,9 +207,27 @@ def _is_optimizer_entry(entry: str, tensor: Tensor, parameter: Tensor, own: Form
     return is_factor or shape in flat or shape in [(x, x) for x in parameter.shape]
 
 
+def adam_directions(snapshot: Snapshot) -> Iterator[tuple[str, Tensor]]:
+    """Yield ``direction/NAME`` with m / (√v + ε) for each parameter that has Adam's two moments.
+
+    A change of their smallest values hardly shows in their norms, but can multiply the next step.
+    """
+    named = {name.removeprefix(ROUNDED): tensor for name, tensor in snapshot.items()}
+    for name in sorted(part(named, _MOMENT)):
+        first, tensor = named[name], name.removeprefix(_MOMENT)
+        second = named.get(f"{OPTIMIZER}exp_avg_sq/{tensor}")
+        if second is not None and second.shape == first.shape and second.is_floating_point():
+            yield f"direction/{tensor}", first / second.float().abs().sqrt_().add_(_EPSILON)
+
+
 def has_nan(snapshot: Snapshot) -> bool:
     """Return whether any value is NaN."""
     return any(tensor.is_floating_point() and tensor.isnan().any() for tensor in snapshot.values())
+
+
+def with_directions(snapshot: Snapshot) -> Snapshot:
+    """Return a whole snapshot together with its ``adam_directions``."""
+    return snapshot | dict(adam_directions(snapshot))
 
 
 def distance(claimed: Snapshot, own: Snapshot, before: Snapshot) -> float:

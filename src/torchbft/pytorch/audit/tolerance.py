@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import math
 from contextlib import suppress
+from itertools import pairwise
 
 import torch
 
@@ -12,7 +13,7 @@ from torchbft.pytorch.audit import snapshots
 from torchbft.pytorch.audit.bundle import read_snapshot
 from torchbft.pytorch.audit.opening import Opening
 from torchbft.pytorch.audit.replica import BaseReplica, Steps, Subject
-from torchbft.pytorch.audit.snapshots import GRADIENT, Snapshot
+from torchbft.pytorch.audit.snapshots import GRADIENT, Snapshot, with_directions
 from torchbft.tensors.dtensors import local_values
 
 PROBES, PROBE_ULPS, PROBE_FACTOR = 3, 32, 2.0
@@ -59,9 +60,10 @@ class Dispute:
         errors, last = {}, self._subject.claim.steps
         if ends == [0, last] and (yield from self.step_error(last + 1, tolerance)):
             return last + 1
-        for low, high in zip(ends, ends[1:], strict=False):  # noqa: RUF007
+        for low, high in pairwise(ends):
             if high > low + 1:
-                errors[high] = yield from self.span_error(low, high)
+                # The member chooses where the later part starts, so a tie goes to the earlier.
+                errors[high] = min((yield from self.span_error(low, high)), 1.0)
             elif (yield from self.step_error(high, tolerance)) > tolerance:
                 return high
         return max((x for x in errors if errors[x] > noise), key=errors.__getitem__, default=None)
@@ -101,9 +103,14 @@ class Dispute:
             return math.inf
         own, rest = work.gradient, {n: t for n, t in claimed.items() if n not in gradient}
         after = wholes.copy(work.snapshot())
-        stepped, error = wholes.decide(
-            lambda: (snapshots.distance(rest, after, start), snapshots.distance(gradient, own, {}))
-        )
+
+        def compare() -> tuple[float, float]:
+            states = (rest, after, start)
+            if self._work.run.version > 2:
+                states = (with_directions(rest), with_directions(after), start)
+            return snapshots.distance(*states), snapshots.distance(gradient, own, {})
+
+        stepped, error = wholes.decide(compare)
         if probe_above < error < math.inf:
             with suppress(DecodeError):  # a state that raises when it is moved earns no allowance
                 error -= PROBE_FACTOR * (yield from self._sensitivity(step, own))

@@ -8,7 +8,7 @@ Shape suffix: B values of one block.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from dataclasses import dataclass, field
 from functools import lru_cache
 
@@ -114,6 +114,12 @@ class ModelSync:
             name: self._verified[name] if name in intact else _fingerprint(state, name, live[name])
             for name in (spec.name for spec in layout.frozen)
         }
+
+    def distrust(self, names: Iterable[str]) -> None:
+        """Compare these tensors in full at the next ``load``. Chosen values can keep a checksum."""
+        for name in names:
+            self._verified.pop(name, None)
+            self._uploaded[1].pop(name, None)
 
     def changed(self, origin: Origin) -> set[str]:
         """Return the tensors whose box differs from ``origin``, which was loaded last."""

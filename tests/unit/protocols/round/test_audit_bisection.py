@@ -144,7 +144,7 @@ def test_only_the_asked_state_and_the_ends_of_its_parts_are_valid():
         verdict = AuditVerdict, case.auditor, case.number, case.turn, "fail"
         return [step for step in range(11) if not error(*verdict, step, b"")]
 
-    assert named(reach(8, "locate")) == [0, 8, 9]
+    assert named(reach(8, "locate")) == [0, 8, 9, 10]
     case = reach(6, "open-state")
     digest, place = case.claim.digest(), (bytes(32), 1)
     assert [x for x in range(10) if not error(AuditProbe, "d", case.number, digest, x, *place)] == [
@@ -256,3 +256,17 @@ def test_overlap_needs_a_carry():
     run = audited_run("abcd", rounds=1, rate=1.0)
     overlapped = replace(run, training=replace(run.training, overlap=True))
     assert [AuditSettings.from_run(one).carries for one in (run, overlapped)] == [False, True]
+
+
+@pytest.mark.parametrize("inner_state", ["keep", "reset"])
+def test_a_cheat_that_hides_from_the_search_fails_once_every_state_is_opened(inner_state):
+    harness, part = start(3, "decoy", inner_state=inner_state)
+    assert queries.suspended(finish(harness)) == ("d",)
+    assert len(part.of(io.Duty.OPEN_ALL)) == 1
+
+
+def test_an_accuser_alone_cannot_make_a_member_open_every_state():
+    harness, part = start(0, "accuse", "insist")
+    assert queries.suspended(finish(harness)) == ()
+    assert any(task.step == task.claim.steps + 2 for task in part.of(io.Duty.REPLAY))
+    assert not part.of(io.Duty.OPEN_ALL)

@@ -16,7 +16,7 @@ from torchbft.primitives.runspec import LATEST_VERSION, Audit, RunSpec
 from torchbft.primitives.wire import encode
 from torchbft.protocols.round.features.audit import commitments
 from torchbft.protocols.round.features.audit import interface as io
-from torchbft.protocols.round.features.audit.bisection import PROBE_ROUNDS
+from torchbft.protocols.round.features.audit.bisection import PROBE_ROUNDS, exhaustive_step
 from torchbft.protocols.round.features.audit.events import (
     AuditClosed,
     AuditOutcome,
@@ -38,9 +38,10 @@ TRICKS = ("cheat", "accuse", "shield", "stall", "hide", "shirk")
 """An attacker may cheat in training, fail honest members, pass its accomplices, never open, name an
 opening that it never serves, and never judge."""
 
-BISECTION_TRICKS = ("postpone", "dawdle", "garble", "mislead", "babble")
+BISECTION_TRICKS = ("postpone", "dawdle", "garble", "mislead", "babble", "decoy", "insist")
 """In a bisection it may also stall or hide only from the second probe on, take ``DAWDLE_SECONDS``
-for each task, open an invalid second state, name the wrong half, and name an invalid step."""
+for each task, open an invalid second state, name the wrong half, name an invalid step, hide its
+cheat from the search, and demand a check of every step."""
 
 DAWDLE_SECONDS = 2.5
 
@@ -201,6 +202,8 @@ class Audits(JobPart):
             return None
         if not task.high:
             return 1
+        if task.duty == io.Duty.LOCATE and "decoy" in self.tricks.get(task.claim.member, ()):
+            return exhaustive_step(task.claim.steps)
         wrong = self.wrong_step(task.claim)
         if task.duty == io.Duty.JUDGE:
             return wrong if wrong == task.step else None
@@ -220,7 +223,9 @@ class Audits(JobPart):
             step = task.high if step == task.step else task.step
         if task.duty == io.Duty.LOCATE and task.high and "babble" in tricks:
             step = task.low or task.high + 1  # which is valid at the first probe
-        return io.AuditResult(is_wrong, step, _WITNESS, _STATES, _CARRY)
+        if task.duty == io.Duty.LOCATE and task.high and "insist" in tricks:
+            step = exhaustive_step(task.claim.steps)
+        return io.AuditResult(is_wrong, step if task.high else 1, _WITNESS, _STATES, _CARRY)
 
     def on_block(self, events: Sequence[object], state: LedgerState) -> None:
         """Check each verdict, and that cheaters leave the aggregate."""
@@ -249,6 +254,9 @@ class Audits(JobPart):
             if case.stage == Stage.DISPUTE and is_withheld and case.auditor in self.harness.honest:
                 self._disputed.setdefault(case.member, now + 2 * window)
             self._check_bisection(state, case, window)
+            is_full = case.is_disputed and case.step == exhaustive_step(case.claim.steps)
+            if is_full and not self.cheats(case.claim):
+                self.violations.append(f"{case.member} must open every state of an honest round")
 
     def _check_bisection(self, state: LedgerState, case: Case, window: int) -> None:
         """Check the number of openings, and the time that their member gets for them."""

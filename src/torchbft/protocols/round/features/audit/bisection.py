@@ -2,6 +2,10 @@
 
 A dispute is about the steps in ``(low, high]``, at first all of them. The member opens the state
 after the *probe*, at first the last step. The auditor names the end of the part that is wrong.
+
+Training can magnify changes within the tolerance, so a cheater can lead the search into a part
+without a wrong step. An auditor that finds none, although the round is far from its replay, names
+``exhaustive_step``. If a review confirms that distance, the member opens every state.
 """
 
 from __future__ import annotations
@@ -24,6 +28,11 @@ def narrow(low: int, high: int, probe: int, named: int) -> tuple[int, int]:
     if named not in (probe, high):
         raise ValueError(f"the named step must be {probe} or {high}, got {named}")
     return (low, probe) if named == probe else (probe, high)
+
+
+def exhaustive_step(steps: int) -> int:
+    """Return the number that stands for a check of every step, in a round of so many."""
+    return steps + 2
 
 
 def midpoint(low: int, high: int) -> int:

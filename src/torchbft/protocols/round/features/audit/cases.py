@@ -5,7 +5,8 @@
 - Upon a report of a mismatch, ask the member for its transcript, and the auditor for a wrong step.
   In the tolerance tier, if that auditor has done so recently, f + 1 replays must agree first.
 - In the tolerance tier from version 3 on, ask for one state at a time instead. Upon the auditor's
-  verdict, halve the disputed steps, until one is left (``bisection.py``).
+  verdict, halve the disputed steps, until one is left (``bisection.py``). If it finds none in a
+  round that f + 1 replays find far off, ask for all states.
 - Upon a named step, ask 2f + 1 of the round's jury to replay it. Upon f + 1 failures, suspend the
   member, or convict it if the arithmetic is exact. Upon f + 1 passes, clear it.
 - Upon a quorum of timeouts that blame the member, suspend it until it answers. If an exact replay
@@ -24,7 +25,7 @@ from msgspec.structs import replace
 
 from torchbft.primitives.evidence import Evidence, Fault
 from torchbft.protocols.round.features.audit import commitments
-from torchbft.protocols.round.features.audit.bisection import midpoint, narrow
+from torchbft.protocols.round.features.audit.bisection import exhaustive_step, midpoint, narrow
 from torchbft.protocols.round.features.audit.events import (
     AuditClosed,
     AuditorFlagged,
@@ -84,6 +85,8 @@ def verdict_error(verdict: AuditVerdict, state: LedgerState) -> str | None:
         return "a panel member that cannot replay the step does not vote"
     bisection = bisection_of(state, case.number)
     if bisection and not case.has_panel and verdict.finding == "fail":
+        if verdict.step == exhaustive_step(case.claim.steps):
+            return None
         encoding = [case.step + 1] if case.step == case.claim.steps else []
         if verdict.step not in (0, case.step, bisection.high, *encoding):
             return f"step {verdict.step} does not end a part of the disputed steps"
@@ -203,6 +206,11 @@ def _bisect(state: LedgerState, case: Case, known: Bisection, verdict: AuditVerd
     state, known = _count(state, known.high - known.low, size), replace(known, holder=case.auditor)
     if verdict.finding == "pass":
         return _close(state, case, AuditOutcome.PASSED)
+    if verdict.step == exhaustive_step(case.claim.steps):
+        carry = next((x for x in known.opened if not x.step), Opened(0, b"", 0))
+        case = replace(case, opening_root=carry.root, opening_length=carry.length)
+        state = with_bisection(state, case.number, None)
+        return _call_panel(state, case, Stage.REVIEW, verdict.step)
     if verdict.step not in steps:
         state = with_bisection(state, case.number, known)
         return _call_panel(state, case, Stage.PANEL, verdict.step)
@@ -235,7 +243,7 @@ def _accuse(state: LedgerState, case: Case) -> _Step:
 
 def _open_dispute(state: LedgerState, case: Case) -> _Step:
     settings, steps = settings_of(state), case.claim.steps
-    if settings.exact or state.genesis.version < 3:
+    if settings.exact or state.genesis.version < 3 or case.step == exhaustive_step(steps):
         return _ask(state, case, case.step)
     carry = (Opened(0, *case.opening),) if settings.carries else ()
     bisection = Bisection(case.number, 0, steps, carry, case.auditor, settings.window * 3 // 2)

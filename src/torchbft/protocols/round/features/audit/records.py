@@ -92,7 +92,8 @@ class Stage(StrEnum):
     CONFIRM = "confirm"
     """The member's witness, which shows whether the auditor really replayed it."""
     REVIEW = "review"
-    """A panel's replays of the whole round, before an auditor that often disputes does so again."""
+    """A panel's replays of the whole round, before an auditor that often disputes does so again,
+    and before a member must open every state after a bisection."""
     DISPUTE = "dispute"
     """The member's transcript or next state, and the step that the auditor objects to."""
     PANEL = "panel"

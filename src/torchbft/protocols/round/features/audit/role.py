@@ -12,6 +12,7 @@ from collections import deque
 
 from torchbft.primitives.effects import Effect
 from torchbft.primitives.ids import PeerId, Round
+from torchbft.protocols.round.features.audit.bisection import exhaustive_step
 from torchbft.protocols.round.features.audit.cases import (
     awaited_judges,
     receipt_error,
@@ -304,7 +305,8 @@ class AuditRole(FeatureRole):
 
 def _key(task: AuditTask) -> tuple[int, Duty, int]:
     """Return what a task's result is kept under. A bisection has the same duties at each probe."""
-    return task.case, task.duty, task.step if task.high else 0
+    is_repeated = task.high or task.step == exhaustive_step(task.claim.steps)
+    return task.case, task.duty, task.step if is_repeated else 0
 
 
 def _is_replaceable(case: Case, duty: Duty) -> bool:
