@@ -23,7 +23,7 @@ from torchbft.integrations.callback import (
     reject_conflicts,
 )
 from torchbft.integrations.patching import replacing
-from torchbft.integrations.trainer_step import trainer_step
+from torchbft.integrations.trainer_step import follow_run, trainer_step
 from torchbft.primitives.errors import MisuseError
 
 try:
@@ -200,6 +200,8 @@ class SwarmCallback(BaseSwarmCallback, TrainerCallback):  # type: ignore[misc]
         swarm = self._joined()
         if not swarm.is_replaying:
             swarm.replays.before_batch(swarm.batch_index + self._part)
+            if swarm.replays.is_audited:
+                follow_run(self._trainer.state, swarm)
             self._part += 1
         loss = step(*args, **kwargs)
         swarm.record(loss * self._accumulate)  # the Trainer returns a batch's share

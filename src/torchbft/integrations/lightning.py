@@ -20,7 +20,7 @@ try:
     from lightning.pytorch.trainer.states import RunningStage
     from lightning.pytorch.utilities import CombinedLoader
 
-    from torchbft.integrations.lightning_step import lightning_step
+    from torchbft.integrations.lightning_step import follow_run, lightning_step
 except ImportError as error:
     raise missing_extra("lightning", error) from error
 
@@ -75,6 +75,7 @@ class SwarmCallback(BaseSwarmCallback, Callback):  # type: ignore[misc]
         if stage != "fit":
             return
         _check_settings(trainer)
+        self._trainer = trainer
         rounds, loop = self.run.training.rounds, trainer.fit_loop
         if trainer.max_steps not in (-1, self._total_steps):
             self._report_length(f"max_steps={trainer.max_steps}")
@@ -148,6 +149,7 @@ class SwarmCallback(BaseSwarmCallback, Callback):  # type: ignore[misc]
         """Seed now, since moving a batch to its device may augment it."""
         if (swarm := self._joined()).replays.is_audited:
             self._before_step()
+            follow_run(self._trainer, swarm, index)
             swarm.replays.before_batch(index)
 
     def _load_data(self, trainer: Trainer, source: Any) -> tuple[Any, int]:

@@ -16,6 +16,15 @@ from torchbft.pytorch.replays import LoopStep, source_of
 from torchbft.pytorch.session import Swarm
 
 
+def follow_run(trainer: Any, swarm: Swarm, index: int) -> None:
+    """Make ``current_epoch`` and ``global_step`` depend only on the place in the run."""
+    fit, step = trainer.fit_loop, swarm.inner_step + index // swarm.run.training.accumulate
+    fit.epoch_progress.current.processed = fit.epoch_progress.current.completed = swarm.round
+    fit.epoch_loop.automatic_optimization.optim_progress.optimizer.step.total.completed = step
+    manual = fit.epoch_loop.manual_optimization.optim_step_progress
+    manual.total.completed = step * len(trainer.optimizers)
+
+
 def lightning_step(trainer: Any, swarm: Swarm, loader: Any) -> LoopStep:
     """Return the step that Lightning takes, without its callbacks and logging."""
     module, fit = trainer.lightning_module, trainer.fit_loop
@@ -26,10 +35,9 @@ def lightning_step(trainer: Any, swarm: Swarm, loader: Any) -> LoopStep:
         for number, given in enumerate(batches):
             enter(number)
             index = swarm.batch_index
-            loop.batch_progress.current.ready, loop.batch_progress.is_last_batch = index + 1, False
-            fit.epoch_progress.current.processed = swarm.round
-            steps = automatic.optim_progress.optimizer.step.total
-            steps.completed = swarm.inner_step + index // len(batches)
+            loop.batch_progress.current.ready = index + 1
+            loop.batch_progress.is_last_batch = index + 1 == trainer.num_training_batches
+            follow_run(trainer, swarm, index)
             batch = trainer.precision_plugin.convert_input(given)
             batch = module._on_before_batch_transfer(batch, dataloader_idx=0)
             batch = trainer.strategy.batch_to_device(batch, dataloader_idx=0)

@@ -17,9 +17,16 @@ _STATISTICS = ("_metrics", "_stored_metrics", "_total_train_tokens")
 """What TRL's trainers add to while they compute a loss."""
 
 
+def follow_run(state: Any, swarm: Swarm) -> None:
+    """Make ``global_step`` and ``epoch`` depend only on the place in the run."""
+    training = swarm.run.training
+    state.global_step = swarm.inner_step + swarm.batch_index // training.accumulate
+    state.epoch = state.global_step / training.inner_steps
+
+
 def trainer_step(trainer: Any, swarm: Swarm, loader: Any) -> LoopStep:
     """Return the step that a Trainer takes, without its callbacks, logging and saving."""
-    accelerator, args, training = trainer.accelerator, trainer.args, swarm.run.training
+    accelerator, args = trainer.accelerator, trainer.args
 
     def take(batches: Sequence[Batch], enter: Callable[[int], None]) -> None:
         model = trainer.model_wrapped
@@ -27,8 +34,7 @@ def trainer_step(trainer: Any, swarm: Swarm, loader: Any) -> LoopStep:
         trainer.current_gradient_accumulation_steps = len(inputs)
         for number, batch in enumerate(inputs):
             enter(number)
-            trainer.state.global_step = swarm.inner_step + swarm.batch_index // len(inputs)
-            trainer.state.epoch = trainer.state.global_step / training.inner_steps
+            follow_run(trainer.state, swarm)
             is_last = number + 1 == len(inputs)
             accelerator.gradient_state._set_sync_gradients(is_last)
             is_synced = is_last or accelerator.gradient_state.plugin_kwargs.get("sync_each_batch")

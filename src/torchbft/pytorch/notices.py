@@ -94,11 +94,11 @@ class Notices:
 
     def abstained(self, round: int, fault: str) -> None:
         """Warn that this member's own update is invalid."""
+        advice = ". If NaN or Inf recurs, check the data, lower the learning rate or clip gradients"
         self._repeated(
             "abstained",
             f"{self._peer} abstains from round {round + 1}: its update is invalid ({fault}). It"
-            " continues from the agreed model. If NaN or Inf recurs, check the data, lower the"
-            " learning rate or clip gradients",
+            f" continues from the agreed model{advice * ('replay' not in fault)}",
         )
 
     def settled(self, round: int, outcome: RoundOutcome, *, abstained: bool) -> None:

@@ -100,8 +100,12 @@ class LoopReplays:
     def use(self, step: LoopStep) -> None:
         """Take note of how the loop takes a step."""
 
-    def start(self) -> None:
-        """Prepare for the loop's first step. Further calls do nothing."""
+    def start(self, source: tuple[Any, Any] | None = None) -> None:
+        """Prepare for the loop's first step. Further calls do nothing.
+
+        Args:
+            source: The dataset and the collate function, if the loop reads through ``batches``.
+        """
 
     def read_seed(self, index: int) -> int:
         """Return the seed with which a batch of the open round is read, if ``is_audited``."""

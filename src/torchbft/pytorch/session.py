@@ -316,7 +316,8 @@ class Swarm:
         with self._leaving_on_error():
             read = self._data.reader(train_set, batch_size, collate_fn, num_workers)
         guard = PrefetchGuard(self.run.training.accumulate, self._thread, self._notices.once)
-        return GuardedBatches(self._rounds(read, guard), guard, self._cycle.suspend)
+        rounds = self._rounds(read, guard, (train_set, collate_fn))
+        return GuardedBatches(rounds, guard, self._cycle.suspend)
 
     def begin(self) -> bool:
         """Open a round for a ``step`` loop, unless one is open.
@@ -493,9 +494,10 @@ class Swarm:
 
         Args:
             train_step: Takes the model and the optimizer that ``join`` got, and a batch. It does
-                everything that changes the model. What it logs, it should not if ``is_replaying``.
+                everything that changes the model, and logs nothing while ``is_replaying``.
             dataset: The map-style train set.
-            collate_fn: The one that the loop's batches are read with.
+            collate_fn: That of the loop's own DataLoader. A loop over ``batches`` is replayed with
+                the dataset and the ``collate_fn`` that it passes there.
 
         Raises:
             MisuseError: ``train_step`` takes other arguments, or the loop has begun.
@@ -580,14 +582,16 @@ class Swarm:
             self.replays.before_step()
         return is_open
 
-    def _rounds(self, read: RoundReader, guard: PrefetchGuard) -> Generator[Batch, None, None]:
+    def _rounds(
+        self, read: RoundReader, guard: PrefetchGuard, source: tuple[Any, Any]
+    ) -> Generator[Batch, None, None]:
         self._check_only_loop()
         cycle, hooks = self._cycle, self._hooks
         try:
             hooks.observer = TrainingObserver()  # callbacks and data loading are not training
             cycle.rewind(optimizers=self._opener.stepped)
             if not cycle.left:
-                self.replays.start()
+                self.replays.start(source)
             while self._open():
                 for batch in read():
                     hooks.observer = guard

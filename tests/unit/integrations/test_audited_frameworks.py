@@ -22,12 +22,13 @@ def audited_run(accumulate=2, **training):
 class Logging(members.Module):
     def __init__(self, member):
         super().__init__(member)
-        self.losses = []
+        self.losses = {"all": []}
 
     def training_step(self, batch):
-        loss = super().training_step(batch) * (1 + self.global_step / 10)
+        loss = super().training_step(batch) * (1 + self.global_step / 10 + self.current_epoch)
+        loss = loss * (1 + self.trainer.is_last_batch)
         self.log("loss", loss, on_epoch=True)
-        self.losses.append(float(loss.detach()))
+        self.losses["all"].append(float(loss.detach()))
         return loss
 
 

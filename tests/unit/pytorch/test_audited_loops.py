@@ -18,6 +18,7 @@ from audited_loops import AuditedNode, all_pass, cross_audit, keeping_files_in
 from checks import raises
 from torchbft.primitives.errors import ConfigError, MisuseError
 from torchbft.primitives.runspec import Task
+from torchbft.pytorch.audit import self_check
 from torchbft.pytorch.solo import SoloNode
 
 X, Y = Plain().train_set.tensors
@@ -200,6 +201,7 @@ OUTSIDE = {
     "weights' data": ("after", lambda s: s.model[0].weight.data.mul_(0.9)),
     "mode": ("after", lambda s: s.model[3].eval()),
     "frozen": ("after", lambda s: s.model[4].bias.requires_grad_(False)),
+    "setting": ("after", lambda s: setattr(s.model[3], "p", 0.25 + (s.step > 0) / 8)),
     "statistics": ("after", lambda s: s.model(X)),
     "second step": ("after", lambda s: s.train_step(s.model, s.optimizer, (X, Y))),
     "batch": ("before", lambda s, batch: (batch[0] * 2, batch[1])),
@@ -231,6 +233,36 @@ def test_a_step_with_hidden_state_is_rejected_before_any_round(tmp_path):
     inside = lambda s: s.model[0].weight.data.add_(next(counter) * 1e-3)  # noqa: E731
     with raises(ConfigError, "not-replayable"):
         Script(run, inside=inside)(AuditedNode(run, tmp_path))
+
+
+def test_a_step_that_changes_another_model_is_rejected(tmp_path):
+    run = make_run()
+    script = Script(run, inside=lambda s: s.average.weight.data.add_(1))
+    script.average = nn.Linear(1, 1)
+    with raises(ConfigError, "not-replayable"):
+        script(AuditedNode(run, tmp_path))
+
+
+def test_a_dataset_with_its_own_generator_is_rejected(tmp_path):
+    class Noisy(Augmented):
+        own = random.Random(0)
+
+        def __getitem__(self, index):
+            return X[index] + self.own.random(), Y[index]
+
+    with raises(ConfigError, "not-replayable") as caught:
+        Script(run := make_run(), data=Noisy())(AuditedNode(run, tmp_path))
+    assert "collator" in caught.value.hint
+
+
+def test_a_hidden_change_is_found_by_the_reference_step(tmp_path, monkeypatch):
+    monkeypatch.setattr(self_check, "REFERENCE_STEPS", 6)
+    run, hidden = make_run(rounds=4), [1.0]
+    script = Script(run, inside=lambda s: s.model[0].weight.data.mul_(hidden[0]))
+    script.after = lambda s: s.step == 5 and hidden.insert(0, 0.5)
+    with raises(ConfigError, "loop-not-replayable"):
+        script(node := AuditedNode(run, tmp_path))
+    assert len(node.claims) == 1
 
 
 def test_fingerprints_differ_exactly_where_the_scripts_do(tmp_path):

@@ -7,6 +7,7 @@ a replay runs on the same objects. Weights wait on the host meanwhile, and optim
 from __future__ import annotations
 
 import copy
+from collections import defaultdict
 from collections.abc import Collection, Iterator, Sequence
 from contextlib import contextmanager
 from typing import Any
@@ -57,6 +58,10 @@ class TrainingState:
             if value is None or isinstance(value, int | float | list | Tensor)
         ]
         values = [value for _, _, value in self._attributes]
+        public = (x for m in model.modules() for key, x in vars(m).items() if key[0] != "_")
+        for table in (x for x in public if type(x) in (dict, defaultdict)):
+            self._tables.append((table, dict(table)))
+            values += table.values()
         self._lists = [(value, [*value]) for value in values if isinstance(value, list)]
         small = (x for x in values if isinstance(x, Tensor) and x.numel() <= MAX_ATTRIBUTE_VALUES)
         tensors = [*moving, *model.buffers(), *(x for x in small if _is_writable(x))]

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import dataclasses
 import tempfile
 from collections.abc import Callable, Sequence
 from contextlib import AbstractContextManager
@@ -13,19 +14,17 @@ from torch.optim import Optimizer
 from torch.optim.lr_scheduler import LRScheduler
 
 from torchbft.primitives.digests import sha256
-from torchbft.primitives.errors import ConfigError, MisuseError
+from torchbft.primitives.errors import MisuseError
 from torchbft.primitives.runspec import RunSpec
-from torchbft.protocols.round.features.audit.records import AuditSettings, Claim
+from torchbft.protocols.round.features.audit.records import AuditSettings
 from torchbft.pytorch.audit.fingerprints import describe_setup
 from torchbft.pytorch.audit.generators import check_generator
 from torchbft.pytorch.audit.loop_replica import LoopReplica, ModelFlags, batch_seed, trying
-from torchbft.pytorch.audit.loop_watch import LoopWatch, Signature
+from torchbft.pytorch.audit.loop_watch import LoopWatch
 from torchbft.pytorch.audit.member import AuditDuties
-from torchbft.pytorch.audit.opening import RoundNotes
 from torchbft.pytorch.audit.own_rounds import MemberRound, OwnRounds
-from torchbft.pytorch.audit.replica import Subject, run_to_end
 from torchbft.pytorch.audit.schedule import Schedule
-from torchbft.pytorch.audit.trial import check_replayable
+from torchbft.pytorch.audit.self_check import SelfCheck, loop_error
 from torchbft.pytorch.data import Batch, check_dataset
 from torchbft.pytorch.jobs import JobLink
 from torchbft.pytorch.links.base import NodeLink, RoundStart
@@ -35,12 +34,6 @@ from torchbft.pytorch.round.local_round import Contribution
 from torchbft.pytorch.round.randomness import seed_all
 from torchbft.storage.audit_files import JOB_KIND, AuditFiles
 from torchbft.tensors.state_file import START_FILE
-
-MAX_SIGNATURES = 16
-"""After this many have passed, in-place changes no longer make a signature new."""
-
-MAX_FAULTY_ROUNDS = 3
-"""A member abstains from a round that it cannot replay, and stops after this many in a row."""
 
 
 class LoopRound(MemberRound):
@@ -86,12 +79,9 @@ class LoopAudits(LoopReplays):
         self._folder = folder or Path(self._scratch.name)
         self._step: LoopStep | None = None
         self._replica: LoopReplica | None = None
-        self._passed: set[Signature] = set()
-        self._unchecked: set[Signature] = set()
         self._armed_at: tuple[int, int] | None = None
         """In a loop that calls ``Swarm.step``: the round and the batch that it is ready for."""
-        self._is_announced = self._has_submitted = False
-        self._faulty_rounds = 0
+        self._is_announced = False
 
     def local_round(
         self,
@@ -121,10 +111,13 @@ class LoopAudits(LoopReplays):
         if self._replica is not None:
             what, hint = "training has already begun", "call it once, before the loop"
             raise MisuseError(what, where="swarm.audit_with", hint=hint, code="audit-needs-step")
+        if hasattr(step.function, "_torchdynamo_orig_callable"):
+            what = "a compiled optimizer step rounds differently whenever it is compiled again"
+            raise loop_error(what, "compile the model or the loss, and not the whole step function")
         check_dataset(step.dataset, samples=self._run.data.samples, digest="")
         self._step = step
 
-    def start(self) -> None:
+    def start(self, source: tuple[Any, Any] | None = None) -> None:
         """Audit two trial steps, and take audit jobs from now on."""
         if self._replica is not None:
             return
@@ -136,14 +129,16 @@ class LoopAudits(LoopReplays):
                 " swarm.audit_with(train_step, train_set) before the loop",
                 code="audit-needs-step",
             )
-        run, link, work, flags = self._run, self._link, self._work, ModelFlags(self._work.model)
+        if source is not None:
+            step = self._step = dataclasses.replace(step, dataset=source[0], collate=source[1])
+        run, link, work = self._run, self._link, self._work
+        flags = self._flags = ModelFlags(work.model)
         parts = (work, self._schedulers, self._schedule, step, self._share, flags)
         # A check may come between two steps of a job.
         self._checker, replica = LoopReplica(*parts), LoopReplica(*parts)
         self._replica = replica
         self._watch = LoopWatch(work.optimizers, flags, self._schedule, step.function)
-        with trying(self._checker):
-            check_replayable(self._checker, run)
+        self._check = SelfCheck(work, self._checker, step)
         share_state = link.share_state if isinstance(link, RankLink) else None
         duties = self._duties = AuditDuties(replica, run, self._folder, None, share_state)
         if isinstance(link, JobLink):
@@ -203,28 +198,22 @@ class LoopAudits(LoopReplays):
         if isinstance(self._link, JobLink):
             self._link.jobs.is_paused = not is_boundary
         if is_boundary and not is_finishing:
-            self._note(self._watch.end())
-        is_due = is_boundary and work.batches and not (work.is_ahead or work.fault)
-        if is_due and work.wholes.ranks.any([bool(self._unchecked)])[0]:
-            self._check_own_round()
+            self._on_own_step()
+        if is_boundary and work.batches and not (work.is_ahead or work.fault):
+            work.fault = self._check.round_fault()
         if is_finishing:
-            self._faulty_rounds = (self._faulty_rounds + 1) * bool(work.fault)
-            self._has_submitted |= not work.fault
+            self._check.finish(work.fault)
 
-    def _note(self, signature: Signature) -> None:
-        self._armed_at = self._armed_at and (-1, -1)
-        if self._work.steps_done == 1:  # those of a dropped round have not been replayed
-            self._unchecked = set()
-        if len(self._passed) >= MAX_SIGNATURES:
-            signature = signature._replace(writes=())
-        if self._work.steps_done == 2 and not self._has_submitted:  # the optimizer has state now
-            self._passed.discard(signature)
-        if signature not in self._passed:
-            self._unchecked.add(signature)
+    def _on_own_step(self) -> None:
+        self._armed_at, signature = self._armed_at and (-1, -1), self._watch.end()
+        if not self._flags.are_trained_alike():
+            hint = "set it before the loop; to keep a layer fixed for a while, set its grad to None"
+            raise loop_error("requires_grad has changed", f"{hint} within the step")
         if not self._is_announced:
             self._is_announced = True
             self._learn_strides()
             self._announce()
+        self._check.note(signature)
 
     def _learn_strides(self) -> None:
         """A member that joins late has assumed how often its schedulers step."""
@@ -233,7 +222,7 @@ class LoopAudits(LoopReplays):
             [now - x for now, x in zip(schedule.counts(), self._counts, strict=True)]
         )
         if schedule.at(self._base)[0] != assumed:
-            self._work.fault = "the learning rate was a guess, which the next round corrects"
+            self._work.fault = "a replay would have another learning rate, until the next round"
 
     def _announce(self) -> None:
         assert self._step is not None, "start has been called"
@@ -245,43 +234,3 @@ class LoopAudits(LoopReplays):
             start = self._duties.agreed_state(b"")
             found = describe_setup(self._checker, self._schedule, self._run, start, self._share[0])
         announce(found | {"source": sha256("audit/source", self._step.source.encode())})
-
-    def _check_own_round(self) -> None:
-        """Replay the open round so far. If that gives another state, withhold the round."""
-        work, replica, start = self._work, self._checker, self._work.start
-        found, self._unchecked = self._unchecked, set()
-        positions, own = start.positions or (), work.wholes.digest(work.snapshot())
-        claim = Claim(start.round, self._peer, bytes(32), bytes(32), b"", (), work.steps, ())
-        subject = Subject(claim, start.state, work.carried(), RoundNotes(work.ahead), positions)
-        with trying(replica):
-            replica.begin(subject)
-            for _ in range(work.steps_done):
-                run_to_end(replica.step())
-            replica.work.merge_if_due()
-            is_equal = work.wholes.digest(replica.work.snapshot()) == own
-        if is_equal:
-            self._passed |= found
-            return
-        work.fault = (
-            f"a replay of this member's first {work.steps_done} step(s) gives another model"
-        )
-        if not self._has_submitted or self._faulty_rounds + 1 >= MAX_FAULTY_ROUNDS:
-            what = f"the loop does something that its step function does not: {work.fault}"
-            raise ConfigError(
-                what, where="[audit]", hint=_remedy(found), code="loop-not-replayable"
-            )
-        work.fault += f"; {_remedy(found)}"
-
-
-def _remedy(signatures: set[Signature]) -> str:
-    if any(not step[1] for each in signatures for step in each.steps):
-        return "keep the train modes and requires_grad as they were in the first step"
-    if any(not x[-1] for each in signatures for x in each.entries or [y[:1] for y in each.steps]):
-        return (
-            "set the learning rate only in that function, or with a scheduler that join gets and"
-            " that steps once after each optimizer step or each round"
-        )
-    return (
-        "call that function once for each batch, with the batch as it is read, and move into it"
-        " everything that changes the batch, the gradients or the weights"
-    )

@@ -9,15 +9,17 @@ from typing import Any
 from torch import nn
 from torch.optim.lr_scheduler import LRScheduler
 
+from torchbft.primitives.errors import ConfigError
 from torchbft.primitives.runspec import RunSpec
 from torchbft.pytorch.audit.audited_round import AuditedRound
 from torchbft.pytorch.audit.borrow import ReplayHooks, TrainingState
 from torchbft.pytorch.audit.own_rounds import MemberRound
-from torchbft.pytorch.audit.replica import BaseReplica, Steps
+from torchbft.pytorch.audit.replica import BaseReplica, Steps, Subject
 from torchbft.pytorch.audit.schedule import Options, Schedule
-from torchbft.pytorch.data import Feed, part_of
+from torchbft.pytorch.data import Batch, Feed, part_of
 from torchbft.pytorch.jobs import isolated
 from torchbft.pytorch.links.base import TrainerHook
+from torchbft.pytorch.loading.prefetch import tensors_in
 from torchbft.pytorch.replays import LoopStep, ReplayPosition
 from torchbft.pytorch.round.optimizer_state import hookables, optimizer_chain
 from torchbft.pytorch.round.randomness import seed_all
@@ -41,18 +43,20 @@ class ModelFlags:
 
     def __init__(self, model: nn.Module) -> None:
         reshard(model)
-        self._model, self._parameters = model, [*model.parameters()]
-        self.note()
+        self.trained = [(each, each.requires_grad) for each in model.parameters()]
+        self.modes = [(module, module.training) for module in model.modules()]
 
-    def note(self) -> None:
-        """Take the model's present flags."""
-        self.modes = [(module, module.training) for module in self._model.modules()]
-        self.trained = [(each, each.requires_grad) for each in self._parameters]
+    def note_modes(self) -> None:
+        """Take the modules' present train modes."""
+        self.modes = [(module, module.training) for module, _ in self.modes]
 
-    def are_current(self) -> bool:
-        """Return whether the model still has them."""
-        is_alike = all(module.training == mode for module, mode in self.modes)
-        return is_alike and all(each.requires_grad == flag for each, flag in self.trained)
+    def are_modes_alike(self) -> bool:
+        """Return whether the modules still have them."""
+        return all(module.training == mode for module, mode in self.modes)
+
+    def are_trained_alike(self) -> bool:
+        """Return whether the same parameters are still frozen."""
+        return all(each.requires_grad == flag for each, flag in self.trained)
 
 
 class LoopReplica(BaseReplica):
@@ -141,22 +145,38 @@ class LoopReplica(BaseReplica):
     def _open(self, hook: TrainerHook | None) -> None:
         self._own = part_of(self._positions, self._run.training.batch_size, *self._share)
 
-    def _train(self) -> Steps[None]:
-        work, claim, size = self.work, self._subject.claim, self._feed.batch_size
-        base, first, batches = self._subject.state.inner_step, work.batches, []
-
-        def seed(purpose: str, index: int) -> None:
-            seed_all(
-                batch_seed(self._run, purpose, claim.member, claim.round, index, self._share[0])
+    def check_reading(self, subject: Subject) -> None:
+        """Raise ConfigError unless a round's first batch is the same each time that it is read."""
+        self.begin(subject)
+        first, second = ([*tensors_in(self._read(0))] for _ in range(2))
+        pairs = zip(first, second, strict=False)
+        differs = any(a.shape != b.shape or (a.ne(b) & a.eq(a)).any() for a, b in pairs)
+        if self.work.wholes.ranks.any([bool(differs)])[0]:
+            raise ConfigError(
+                "reading the same samples twice gives different batches, which no audit can replay",
+                where="[audit]",
+                hint="let the dataset and the collator draw from the global generators of torch,"
+                " NumPy or random, and not from their own; remove a seed argument",
+                code="not-replayable",
             )
 
-        def enter(part: int) -> None:
-            self.position = ReplayPosition(claim.round, base, first + part)
-            seed("train", first + part)
+    def _seed(self, purpose: str, index: int) -> None:
+        claim = self._subject.claim
+        seed_all(batch_seed(self._run, purpose, claim.member, claim.round, index, self._share[0]))
 
-        for index in range(first, first + self._run.training.accumulate):
-            seed("read", index)
-            batches.append(next(self._feed.batches(self._own[index * size : (index + 1) * size])))
+    def _read(self, index: int) -> Batch:
+        self._seed("read", index)
+        size = self._feed.batch_size
+        return next(self._feed.batches(self._own[index * size : (index + 1) * size]))
+
+    def _train(self) -> Steps[None]:
+        work, base, first = self.work, self._subject.state.inner_step, self.work.batches
+
+        def enter(part: int) -> None:
+            self.position = ReplayPosition(self._subject.claim.round, base, first + part)
+            self._seed("train", first + part)
+
+        batches = [self._read(first + part) for part in range(self._run.training.accumulate)]
         for module, is_training in self._flags.modes:
             vars(module)["training"] = is_training
         self._schedule.apply(self._schedule.at(base)[work.steps_done])

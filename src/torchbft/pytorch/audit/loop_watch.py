@@ -29,13 +29,13 @@ class Signature(NamedTuple):
 
     Attributes:
         entries: For each call of the step function: whether its tensors were the batch's own and
-            unchanged, and whether the options were the schedule's.
-        steps: For each optimizer step: whether its options and the model's flags were as expected.
+            unchanged, its other arguments the defaults, and the options the schedule's.
+        steps: For each optimizer step: whether its options and the train modes were as expected.
         writes: The numbers of in-place changes that gradients, parameters and buffers had.
         is_moved: The weights changed after the optimizers' step. Checked in a round's last step.
     """
 
-    entries: tuple[tuple[frozenset[bool], bool], ...]
+    entries: tuple[tuple[frozenset[bool], bool, bool], ...]
     steps: tuple[tuple[bool, bool], ...]
     writes: tuple[frozenset[int], ...]
     is_moved: bool
@@ -46,7 +46,7 @@ class LoopWatch:
 
     Args:
         optimizers: The member's optimizers.
-        flags: The model's flags, which are noted again in the first step.
+        flags: The model's flags, whose train modes are noted again in the first step.
         schedule: Reads the optimizers' options.
         function: The step function, if the script calls it.
     """
@@ -59,6 +59,8 @@ class LoopWatch:
         function: Callable[..., Any] | None,
     ) -> None:
         self._flags, self._schedule, self._code = flags, schedule, _code_of(function)
+        declared = inspect.signature(function).parameters.values() if function else ()
+        self._defaults = {x.name: x.default for x in declared if x.default is not x.empty}
         self._is_first, self._was_entered = True, False
         self._armed: Callable[[FrameType, str, object], None] | None = None
         self.begin([], is_last=False)
@@ -70,7 +72,7 @@ class LoopWatch:
     def begin(self, options: Options, *, is_last: bool) -> None:
         """Begin a step that should have these options."""
         self._options, self._is_last, self._sums = options, is_last, list[int]()
-        self._entries: list[tuple[frozenset[bool], bool]] = []
+        self._entries: list[tuple[frozenset[bool], bool, bool]] = []
         self._steps: list[tuple[bool, bool]] = []
         self._gradient_writes: set[int] = set()
         trained = [each for each, is_trained in self._flags.trained if is_trained]
@@ -94,7 +96,8 @@ class LoopWatch:
                 self.disarm()
                 found = tensors_in([*frame.f_locals.values()])
                 own = frozenset(id(x) in given and given[id(x)][1] == _version(x) for x in found)
-                self._entries.append((own, self._schedule.current() == self._options))
+                is_plain = all(frame.f_locals.get(k, x) is x for k, x in self._defaults.items())
+                self._entries.append((own, is_plain, self._schedule.current() == self._options))
                 self._was_entered = True
                 on_entry()
 
@@ -122,9 +125,11 @@ class LoopWatch:
 
     def _before_step(self, _: Optimizer) -> None:
         if self._is_first:
-            self._flags.note()
+            self._flags.note_modes()
             self._is_first = False
-        self._steps.append((self._schedule.current() == self._options, self._flags.are_current()))
+        self._steps.append(
+            (self._schedule.current() == self._options, self._flags.are_modes_alike())
+        )
         # A view, such as one of DDP's buckets, counts its writes over all steps.
         gradients = (each.grad for each in self._tensors[0])
         self._gradient_writes |= {

@@ -348,7 +348,8 @@ def _threads(count: int) -> Iterator[None]:
 def _check_repeated(claim: Claim, is_equal: bool) -> None:
     if not is_equal:
         raise StorageError(
-            f"round {claim.round} now gives another result, so this member cannot answer its audit",
+            f"round {claim.round} now gives another result, so this member cannot answer its"
+            " audit and will be suspended",
             hint="use the script, the machine and the torch version that trained that round",
             code="not-reproducible",
         )

@@ -154,7 +154,7 @@ def test_only_the_asked_state_and_the_ends_of_its_parts_are_valid():
     assert error(AuditProbe, "d", case.number, bytes(32), 6, *place)
     assert error(AuditOpening, "d", case.number, digest, True, *place)
     assert named(case) == []
-    assert named(reach(6, "locate")) == [0, 6, 8]
+    assert named(reach(6, "locate")) == [0, 6, 8, 10]
     assert error(AuditProbe, "d", case.number, digest, 6, *place)
     assert decode_state(encode(harness.state)) == harness.state
 
