@@ -118,7 +118,7 @@ def test_evidence_runs_no_code_that_the_user_did_not_name(torchbft, evidence, tm
 @pytest.mark.parametrize(
     ("options", "code"),
     [
-        (("--audit-rate", "0.1", "--samples", "100"), "audit-needs-task"),
+        (("--audit-rate", "0.1", "--exact", "--samples", "100"), "audit-needs-task"),
         (("--audit-rate", "0.1", "--task", TASK, "--private"), "audit-needs-assigned-data"),
         (("--audit-rate", "5", "--task", TASK), "invalid-audit-rate"),
         (("--audit-rate", "nan", "--task", TASK), "invalid-audit-rate"),
@@ -164,7 +164,7 @@ def test_the_report_says_why_nothing_was_audited(run):
         return audit_view(RunView(Path("run"), {}, spec=replace(run, audit=UNSET, **fields))).note
 
     assert "private data cannot be replayed" in note(data=Data(mode="private"))
-    assert "plain training loop cannot be replayed" in note(task=Task())
+    assert "audits are off" in note(task=Task())
 
 
 @pytest.mark.slow

@@ -92,9 +92,9 @@ def test_a_node_raises_its_open_file_limit_but_never_lowers_it(
     assert requested == ([] if expected is None else [(expected, limits[1])])
 
 
-def test_overlap_with_audits_is_rejected_before_the_task_is_loaded(
+def test_a_conflict_is_rejected_before_the_task_is_loaded(
     torchbft: Torchbft, tmp_path: Path
 ) -> None:
-    options = ("--task", "missing.py:Task", "--overlap", "--audit-rate", 0.05)
+    options = ("--task", "missing.py:Task", "--overlap", "--topology", "ring")
     result = torchbft("init", tmp_path / "run.toml", "--name", "a", *options)
-    result.assert_error("overlap-unsupported")
+    result.assert_error("gossip-unsupported")

@@ -258,7 +258,8 @@ def test_a_dataset_with_its_own_generator_is_rejected(tmp_path):
 def test_a_hidden_change_is_found_by_the_reference_step(tmp_path, monkeypatch):
     monkeypatch.setattr(self_check, "REFERENCE_STEPS", 6)
     run, hidden = make_run(rounds=4), [1.0]
-    script = Script(run, inside=lambda s: s.model[0].weight.data.mul_(hidden[0]))
+    # A scheduler's counters would cause a reference step of their own, and restart the interval.
+    script = Script(run, schedule=None, inside=lambda s: s.model[0].weight.data.mul_(hidden[0]))
     script.after = lambda s: s.step == 5 and hidden.insert(0, 0.5)
     with raises(ConfigError, "loop-not-replayable"):
         script(node := AuditedNode(run, tmp_path))

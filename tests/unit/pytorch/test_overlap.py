@@ -175,7 +175,7 @@ def test_private_samples_are_not_repeated_or_skipped_after_a_short_round(model: 
 @pytest.mark.parametrize(
     ("tables", "code"),
     [
-        ({"training": {"overlap": True}, "audit": {"rate": 0.1}}, "overlap-unsupported"),
+        ({"training": {"overlap": True}, "audit": {"rate": 0.1}, "version": 2}, "needs-version-3"),
         ({"training": {"overlap": True}, "credit": {}}, "overlap-unsupported"),
         ({"training": {"overlap": True}, "gossip": {}}, "gossip-unsupported"),
         ({"training": {"adaptive_steps": True}, "gossip": {}}, "gossip-unsupported"),
