@@ -340,7 +340,7 @@ class Swarm:
         if not self._cycle.left:
             with self._leaving_on_error():
                 self.replays.start()
-        return self._open_step()
+        return self._open(for_step=True)
 
     def load_agreed(self) -> None:
         """Between two rounds of a ``step`` loop, keep the agreed weights in the model.
@@ -396,7 +396,7 @@ class Swarm:
             self.record(loss)
         with self._leaving_on_error():
             cycle.advance(self.run.training.accumulate)
-        return self._open_step()
+        return self._open(for_step=True)
 
     def batch_sampler(self, dataset: MapStyle) -> RoundBatchSampler:
         """Return a ``batch_sampler`` for a DataLoader in a ``step`` loop. One pass is one round.
@@ -566,20 +566,15 @@ class Swarm:
             )
         self._loop_style = loop
 
-    def _open(self) -> bool:
+    def _open(self, *, for_step: bool = False) -> bool:
         """Make sure that a round is open; leaves and returns False once the run is over."""
-        if self._cycle.start is not None:
-            return True
-        with self._leaving_on_error():
-            if self._cycle.open() is not None:
-                return True
-        if self._loop_style:
-            self.leave()
-        return False
-
-    def _open_step(self) -> bool:
-        if is_open := self._open():
+        if not (is_open := self._cycle.start is not None):
+            with self._leaving_on_error():
+                is_open = self._cycle.open() is not None
+        if is_open and for_step:
             self.replays.before_step()
+        elif not is_open and self._loop_style:
+            self.leave()
         return is_open
 
     def _rounds(
