@@ -37,6 +37,7 @@ nav:
       - guides/serving.md
       - guides/membership.md
       - guides/stake.md
+      - guides/public-network.md
       - guides/run-file-by-hand.md
       - guides/cometbft.md
       - guides/chain.md

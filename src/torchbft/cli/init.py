@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import secrets
 import unicodedata
-from collections.abc import Iterable
 from dataclasses import asdict
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any
@@ -26,7 +25,7 @@ from torchbft.cli.options import (
 )
 from torchbft.cli.output import print_result
 from torchbft.cli.quantities import parse_bytes
-from torchbft.cli.run_options import RunOptions, with_run_options
+from torchbft.cli.run_options import RunOptions, given_options, with_run_options
 from torchbft.cli.run_summary import record_signed
 from torchbft.net.ports import is_loopback
 from torchbft.primitives.console import print_status, report_if_slow
@@ -175,7 +174,7 @@ def init(
         mode = Data(mode="private") if private else Data(samples=samples)
         title = unicodedata.normalize("NFC", title)
         run = settings.draft(title, secrets.token_bytes(32), (member,), mode)
-        is_large = members > DEFAULT_RULE_MEMBERS and not _given(context, ["rule"])
+        is_large = members > DEFAULT_RULE_MEMBERS and not given_options(context, ["rule"])
         if is_large and not run.is_gossip and run.aggregation.rule == DEFAULT_RULE:
             run = replace(run, aggregation=replace(run.aggregation, rule=LARGE_RUN_RULE))
         run, start = _with_weights(replace(run, storage=storage), context, run_file.parent)
@@ -236,18 +235,9 @@ def _check_entry(run: RunSpec, member: Member) -> None:
     check_readable(replace(run, members=alone, f=-1, stake=UNSET, chain=UNSET))
 
 
-def _given(context: typer.Context, names: Iterable[str]) -> str:
-    """Return those of the options that are on the command line, as a comma-separated list."""
-    return ", ".join(
-        f"--{name.replace('_', '-')}"
-        for name in names
-        if (source := context.get_parameter_source(name)) is not None and source.name != "DEFAULT"
-    )
-
-
 def _check_behind_nat(context: typer.Context, existing: RunSpec | None) -> None:
     names = ("host", "port", "ledger_port", *(["vote"] if context.params["vote"] else []))
-    if options := _given(context, names):
+    if options := given_options(context, names):
         raise ConfigError(
             f"a member behind NAT has no address and no vote, so {options} would have no effect",
             code="conflicting-options",
@@ -264,7 +254,7 @@ def _check_behind_nat(context: typer.Context, existing: RunSpec | None) -> None:
 
 def _reject_run_options(context: typer.Context, run: RunSpec, where: str) -> None:
     """Raise ConfigError for options that would be ignored because the run file exists."""
-    if options := _given(context, RUN_OPTIONS):
+    if options := given_options(context, RUN_OPTIONS):
         raise ConfigError(
             f"run {run.name!r} already exists, so {options} would have no effect",
             code="run-exists",

@@ -18,6 +18,7 @@ from msgspec.structs import replace
 
 from torchbft.cli.admit import check_own_entry, edited_text, with_member
 from torchbft.cli.invitation.founding import FoundingHandler
+from torchbft.cli.invitation.public import TOKEN_FILE, issue_public_token, revoke_public_token
 from torchbft.cli.join import (
     ListenAddress,
     MetricsPort,
@@ -114,8 +115,12 @@ def invite(
     name: MemberName = "",
     threads: Threads = 1,
     as_json: Json = False,
+    public: Annotated[
+        bool,
+        typer.Option("--public", help="Print one reusable token with which anyone may apply."),
+    ] = False,
 ) -> None:
-    """Invite members with one-time tokens.
+    """Invite members with one-time tokens, or everyone with a public one.
 
     Prints a token for each guest, who runs torchbft join TOKEN. Whoever has a token can use it, so
     send it privately. Running the command again prints the same tokens.
@@ -126,6 +131,8 @@ def invite(
     Once the run is signed, it returns at once. This member's node receives the guest and votes for
     it, and the other members vote with torchbft members run.toml admit NAME.
 
+    In a signed run with --preset public, a validator's --public token needs no votes.
+
     Example: torchbft invite bank-b lab-c shop-d --task task.py:Digits
     """
     guests = [str(parse_peer_id(each)) for each in names or ()]
@@ -134,6 +141,8 @@ def invite(
     keys = PeerKeys.load(directory)
     keys.check(run, me, directory)
     inviter = _Inviter(run_file, run, member_entry(run, directory, me), directory, keys)
+    if public:
+        return _invite_public(inviter, bool(guests or count), revoke=revoke, as_json=as_json)
     if revoke:
         return _revoke(inviter, guests, as_json=as_json)
     is_founding = inviter.is_founding
@@ -163,6 +172,16 @@ def invite(
         return print_status("the tokens work while this command runs without --no-wait")
     _found(inviter, draft, invitations, options.address(inviter.entry))
     train_or_explain(run_file, me, options, as_json=as_json)
+
+
+def _invite_public(inviter: _Inviter, has_guests: bool, *, revoke: bool, as_json: bool) -> None:
+    if has_guests:
+        what, hint = "a public token is for anyone", "omit the names and --count, or --public"
+        raise ConfigError(what, code="conflicting-options", where="--public", hint=hint)
+    if not revoke:
+        _check_accepts_newcomers(inviter, [])
+    action = revoke_public_token if revoke else issue_public_token
+    action(inviter.run, inviter.entry, inviter.directory, as_json=as_json)
 
 
 def _check_guests(inviter: _Inviter, guests: Sequence[str]) -> None:
@@ -310,6 +329,8 @@ def _explain_vote(inviter: _Inviter, guests: Sequence[str]) -> None:
 
 def _revoke(inviter: _Inviter, names: Sequence[str], *, as_json: bool) -> None:
     store = inviter.store
+    if not names and (inviter.directory / TOKEN_FILE).exists():
+        print_status("note: the public token stays valid; to revoke it, add --public")
     chosen = [each for each in store.load_all() if not names or each.holder in names]
     if unknown := sorted({*names} - {each.holder for each in chosen}):
         what = f"there is no token for {', '.join(unknown)}"

@@ -13,13 +13,14 @@ from typing import Annotated, Any
 
 import typer
 
+from torchbft.cli.invitation.application import apply_with_token
 from torchbft.cli.invitation.enrolment import GuestOptions, enrol
 from torchbft.cli.leave import interruptible_start
 from torchbft.cli.member_files import find_member
 from torchbft.cli.options import DEFAULT_RUN_FILE, Json, MemberName, Role, check_role
 from torchbft.cli.output import ExitCode, print_result
 from torchbft.net.ports import bind_host, check_port, parse_address
-from torchbft.node.invitations.token import is_token, parse_token
+from torchbft.node.invitations.token import PublicToken, is_token, parse_token
 from torchbft.primitives.console import print_status, report_if_slow
 from torchbft.primitives.errors import ConfigError, StorageError
 from torchbft.primitives.ids import PeerId
@@ -143,7 +144,7 @@ def join(
 
     With a token from torchbft invite, this first creates your keys, shows the run file, asks
     whether to sign it, and saves it as run.toml. If the run has no task, it stops there, and you
-    run your own script.
+    run your own script. A public token applies for a seat instead, and needs no other option.
 
     Peers never send code to each other. Unless the task is built in, pass your own copy with
     --task; its SHA-256 must match the run file. A member that was stopped resumes from its saved
@@ -160,7 +161,10 @@ def join(
     if is_token(str(run_file)):
         check = partial(_check_invited_run, options)
         check_agreed = partial(_check_invited_task, options, is_agreed=True)
-        run_file, name = enrol(parse_token(str(run_file)), guest, check, check_agreed)
+        if isinstance(token := parse_token(str(run_file)), PublicToken):
+            run_file, name = apply_with_token(token, guest, check, check_agreed)
+        else:
+            run_file, name = enrol(token, guest, check, check_agreed)
         return train_or_explain(run_file, name, options, as_json=as_json)
     if guest != GuestOptions(name, yes=yes) or not train:
         raise ConfigError(

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import inspect
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from dataclasses import asdict, dataclass
 from functools import wraps
 from typing import Annotated, Any, get_args
@@ -16,14 +16,34 @@ from torchbft.primitives.errors import ConfigError
 from torchbft.primitives.rl import MAX_STALENESS, Rl
 from torchbft.primitives.runspec import Audit, Gossip, TopologyName
 from torchbft.runfile.new_run import RunSettings
+from torchbft.runfile.runnable import LARGE_RUN_RULE
 
 TOPOLOGIES = tuple(name for name in get_args(TopologyName) if name != "edges")
+PRESETS: dict[str, dict[str, Any]] = {
+    "public": {
+        "rule": LARGE_RUN_RULE,
+        "codec": "mask",
+        "audit_rate": 0.1,
+        "stake": True,
+        "overlap": True,
+        "adaptive_steps": True,
+    },
+}
+"""The values that each preset gives to the options that the command line omits."""
 
 
 @dataclass(frozen=True)
 class RunOptions:
     """The values on the command line. ``with_run_options`` makes each field an option."""
 
+    preset: Annotated[
+        str,
+        typer.Option(
+            metavar="NAME",
+            help="public: a network that anyone may join, with compression, overlap, unequal"
+            " steps, audits, pay and granted seats. Other options override it.",
+        ),
+    ] = ""
     rounds: Annotated[int, typer.Option(help="Number of training rounds.", min=1)] = (
         RunSettings.rounds
     )
@@ -95,6 +115,7 @@ class RunOptions:
         """Return the arguments of ``RunSettings``. Raises ConfigError for invalid options."""
         settings = {key: value for key, value in asdict(self).items() if hasattr(RunSettings, key)}
         settings["audit"] = _audit_table(self.audit_rate, self.exact, self.audit_tolerances)
+        settings["public"] = self.preset == "public"
         if self.topology:
             check_choice("--topology", self.topology, TOPOLOGIES)
             settings["gossip"] = msgspec.convert({"topology": self.topology}, Gossip)
@@ -112,19 +133,35 @@ def with_run_options(command: Callable[..., None]) -> Callable[..., None]:
     fields = inspect.signature(RunOptions, eval_str=True).parameters
     shared = {name: field for name, field in fields.items() if name not in own}
 
+    kind = inspect.Parameter.KEYWORD_ONLY
+    context = inspect.Parameter("context", kind, annotation=typer.Context)
+
     @wraps(command)
     def wrapper(**given: Any) -> None:
-        options = RunOptions(**{name: given.pop(name) for name in shared})
-        command(options=options, **given)
+        current = given["context"] if "context" in own else given.pop("context")
+        values = {name: given.pop(name) for name in shared}
+        if preset := values["preset"]:
+            check_choice("--preset", preset, tuple(PRESETS))
+            values |= {k: v for k, v in PRESETS[preset].items() if not given_options(current, [k])}
+        command(options=RunOptions(**values), **given)
 
     parameters = [
-        each.replace(kind=each.KEYWORD_ONLY)
-        for name, parameter in own.items()
+        each.replace(kind=kind)
+        for name, parameter in {"context": context, **own}.items()
         for each in (shared.values() if name == "options" else [parameter])
     ]
     wrapper.__signature__ = inspect.Signature(parameters)  # type: ignore[attr-defined]
     wrapper.__annotations__ = {each.name: each.annotation for each in parameters}
     return wrapper
+
+
+def given_options(context: typer.Context, names: Iterable[str]) -> str:
+    """Return those of these options that are on the command line, separated by commas."""
+    return ", ".join(
+        f"--{name.replace('_', '-')}"
+        for name in names
+        if (source := context.get_parameter_source(name)) is not None and source.name != "DEFAULT"
+    )
 
 
 def _audit_table(rate: float | None, exact: bool, tolerances: str) -> Audit | msgspec.UnsetType:

@@ -108,7 +108,7 @@ def stake(
             if order
             else f"{me} leaves once its audits are over"
         )
-    is_done = _submit(directory, order)
+    is_done = submit_order(directory, order)
     print_result({"name": me, "done": is_done}, as_json=as_json, text=text if is_done else "")
 
 
@@ -198,7 +198,7 @@ def _read_application(run: RunSpec, path: str) -> SeatClaim:
     return claim
 
 
-def _submit(directory: Path, order: StakeOrder) -> bool:
+def submit_order(directory: Path, order: StakeOrder) -> bool:
     """Hand an order to the node, and return whether it reached the ledger in time."""
     save_order(directory, order)
     if (pid := lock_holder(directory)) is None:

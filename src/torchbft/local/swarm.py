@@ -20,7 +20,6 @@ from torchbft.net.ports import free_ports
 from torchbft.primitives.console import print_status, report_if_slow
 from torchbft.primitives.errors import INPUT_ERRORS, ConfigError
 from torchbft.primitives.ids import PeerId
-from torchbft.primitives.incentives import Stake
 from torchbft.primitives.runspec import Data, Member, RunSpec, dump_run, new_member
 from torchbft.primitives.user_code import user_code_errors
 from torchbft.pytorch.pinning import pin_task
@@ -196,7 +195,8 @@ def _run_spec(plan: SwarmPlan, members: tuple[Member, ...]) -> RunSpec:
     data = Data(mode="private" if plan.alpha else "assigned")
     run = plan.draft(name, plan.seed.to_bytes(32, "big"), members, data)
     if run.stake and run.is_exact:
-        run = msgspec.structs.replace(run, stake=Stake(silence_limit=LOCAL_SILENCE_LIMIT))
+        stake = msgspec.structs.replace(run.stake, silence_limit=LOCAL_SILENCE_LIMIT)
+        run = msgspec.structs.replace(run, stake=stake)
     return run
 
 

@@ -180,7 +180,7 @@ class PeerHost:
         self._node = node
         self._membership = MembershipService(node, self._member)
         self._invitations = InvitationService(
-            node, self._member, self._identity, self._membership.reload
+            node, self._member, self._identity, self._membership.reload, self._features
         )
         stack.push_async_callback(self._invitations.close)
         self._payloads = PayloadService(node)

@@ -6,6 +6,7 @@ from collections.abc import Callable, Mapping
 from typing import Any
 
 from torchbft.node.context import NodeContext
+from torchbft.node.invitations.handler import Query
 from torchbft.primitives.ids import PeerId
 from torchbft.protocols.peer import BlockCommitted
 
@@ -41,6 +42,14 @@ class FeatureService:
     def on_message(self, sender: PeerId, message: bytes) -> bool:
         """Take a control message if its first byte is the feature's, and return whether it was."""
         return False
+
+    def is_guest(self, public: bytes) -> bool:
+        """Return whether the feature serves this guest key. Called for unauthenticated input."""
+        return False
+
+    def on_guest(self, query: Query) -> str:
+        """Take a guest's query, and return what it still waits for. Raises ConfigError."""
+        return ""
 
     def close(self) -> None:
         """Stop, because the node exits."""

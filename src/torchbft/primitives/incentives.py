@@ -12,6 +12,7 @@ MAX_AMOUNT = 2**48
 """The largest amount in a run file. Sums of such amounts stay far below 2**62."""
 MAX_BALANCES = 256
 """The most entries of ``stake.balances``."""
+MAX_GRANTS = 256
 DEFAULT_SILENCE_LIMIT = 86_400.0
 """It is part of the genesis of runs that do not set ``silence_limit``, so it never changes."""
 
@@ -45,8 +46,8 @@ class Stake(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_only=Tru
     member of the run file starts with it.
     """
     reward: _Amount = 1_000
-    """The reward for one round, shared in proportion to credit. Without a chain, the pool starts
-    with enough for all rounds.
+    """The reward for one round. It is shared by credit or, with audits from version 3 on, mostly by
+    the samples trained. Without a chain, the pool starts with enough for all rounds.
     """
     admission: Literal["vote", "stake"] = "vote"
     """With ``stake``, anyone who bonds ``minimum`` becomes a contributor without a vote."""
@@ -70,10 +71,18 @@ class Stake(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_only=Tru
     """With exact audits, the seconds after which a member that does not answer one is slashed. An
     honest member that is offline for that long can be too. By default a day. Needs ``version = 3``.
     """
+    grants: Annotated[int, msgspec.Meta(ge=1, le=MAX_GRANTS)] | msgspec.UnsetType = msgspec.UNSET
+    """How many applicants and members at a time may hold a seat without stake of their own. Needs
+    ``admission = "stake"``, audits, no chain, and ``version = 3``.
+    """
 
 
-def default_tables(*, credit: bool, stake: bool) -> dict[str, Any]:
-    """Return the fields of ``RunSpec`` that ``--credit`` and ``--stake`` stand for."""
-    if stake:
-        return {"credit": Credit(), "stake": Stake()}
+PUBLIC_STAKE = Stake(admission="stake", grants=64, unbonding_rounds=64, probation_limit=128)
+"""The table of ``--preset public``. A granted seat risks only its escrow, so that is held long."""
+
+
+def default_tables(*, credit: bool, stake: bool, public: bool = False) -> dict[str, Any]:
+    """Return the fields of ``RunSpec`` for ``--credit``, ``--stake`` and ``--preset public``."""
+    if stake or public:
+        return {"credit": Credit(), "stake": PUBLIC_STAKE if public else Stake()}
     return {"credit": Credit()} if credit else {}

@@ -555,6 +555,7 @@ class RunSpec(_Table, frozen=True):
             ("outer.adaptive", outer.adaptive, 3),
             ("outer.orthogonalize", outer.orthogonalize, 3),
             ("stake.silence_limit", self.stake and self.stake.silence_limit, 3),
+            ("stake.grants", self.stake and self.stake.grants, 3),
             ("audit.generator", self.audit and self.audit.generator, 3),
         ):
             if value is not unset:  # an older release does not even read the key

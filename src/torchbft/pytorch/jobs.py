@@ -77,7 +77,7 @@ class JobRunner:
         self.reply, self._ranks = reply, ranks or Ranks()
         self.is_paused = False
         self.forward: Callable[[str, bytes, int], None] | None = None
-        self._handlers: dict[str, tuple[JobHandler, JobContext | None]] = {}
+        self._handlers: dict[str, tuple[JobHandler, JobContext | None, bool]] = {}
         self._jobs: deque[_RunningJob] = deque()
         self._credit, self._paused_at = 0.0, time.monotonic()
 
@@ -86,7 +86,14 @@ class JobRunner:
         """Whether some job is not finished."""
         return bool(self._jobs)
 
-    def register(self, kind: str, handler: JobHandler, around: JobContext | None = None) -> None:
+    def register(
+        self,
+        kind: str,
+        handler: JobHandler,
+        around: JobContext | None = None,
+        *,
+        is_urgent: bool = False,
+    ) -> None:
         """Set the handler for a kind of job. Call it on every rank, before the first round.
 
         Args:
@@ -95,13 +102,15 @@ class JobRunner:
             around: Is entered before a step, within ``isolated``, and left before training goes on
                 or a job of another kind does. An error on entering fails the job. An error on
                 leaving is raised, because the model may not have been restored.
+            is_urgent: Such a job is overdue from the start.
         """
-        self._handlers[kind] = handler, around
+        self._handlers[kind] = handler, around, is_urgent
 
     def add(self, kind: str, request: bytes, age: int) -> None:
         """Accept a job that the node queued ``age`` rounds ago."""
         if not self._ranks.any([kind not in self._handlers])[0]:
-            handler, around = self._handlers[kind]
+            handler, around, is_urgent = self._handlers[kind]
+            age = max(age, OVERDUE_ROUNDS * is_urgent)
             self._jobs.append(_RunningJob(kind, _deferred(handler, request), around, age))
         elif self.forward is not None:
             self.forward(kind, request, age)

@@ -304,7 +304,9 @@ class ScoringExtension(TrainerExtension):
         self._batch_size = self._run.training.batch_size // ranks
         self._ranks = link.ranks if isinstance(link, RankLink) else Ranks()
         if isinstance(link, JobLink):
-            link.jobs.register(SCORE_JOB, self._run_job)
+            # With overlap the trainer may never wait, and scores are due within two rounds.
+            is_urgent = self._run.training.is_overlapped
+            link.jobs.register(SCORE_JOB, self._run_job, is_urgent=is_urgent)
 
     def use(self, model: nn.Module, how: LossMeasure, initial_values: Mapping[str, Tensor]) -> None:
         """Score from now on. Not collective, because a DDP script may call it on rank 0 only."""

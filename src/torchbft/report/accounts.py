@@ -56,6 +56,8 @@ def describe_sybil_cost(summary: AccountsSummary) -> list[str]:
             f"As f grows with each seat, exceeding it takes {beyond.seats} seats:"
             f" {_describe_cost(beyond)}."
         )
+    if total := summary.granted + summary.free_grants:
+        lines.append(f"{summary.free_grants} of {total} grants are free. They stand in for stake.")
     if not summary.is_open:
         lines.append(
             "In this run a quorum must vote for each seat. It can seat a member without stake,"

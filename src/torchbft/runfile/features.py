@@ -33,7 +33,6 @@ _AUDITS = Feature(
     "[audit] (--audit-rate)",
     lambda run: run.audit is not UNSET,
     min_version=2,
-    check=tables.check_audits,
     conflicts=(
         Conflict("local", _SAME_MODEL, code="local-unsupported"),
         Conflict(
@@ -81,19 +80,8 @@ _OVERLAP = Feature(
     "training.overlap",
     lambda run: run.training.is_overlapped,
     min_version=2,
-    conflicts=(
-        _NEEDS_STEPS,
-        *(
-            Conflict(
-                other,
-                "a round starts from a member's own weights, but is scored at the agreed ones",
-                code="overlap-unsupported",
-                hint="remove one of the two; adaptive_steps works with both",
-                is_inherent=False,
-            )
-            for other in ("stake", "credit")
-        ),
-    ),
+    check=tables.check_overlap,
+    conflicts=(_NEEDS_STEPS,),
     parts=_PACING | {"simulator": "torchbft.sim.round.features.pacing:Overlap"},
 )
 _CREDIT = Feature(
@@ -119,7 +107,7 @@ _STAKE = Feature(
     parts={
         "ledger": f"{_ROUND}.credit.rules:STAKE",
         "role": f"{_ROUND}.credit.orders:StakingRole",
-        "node": "torchbft.node.features.credit:StakeService",
+        "node": "torchbft.node.features.stake:StakeService",
         "simulator": "torchbft.sim.round.features.credit:Stakes",
     },
 )

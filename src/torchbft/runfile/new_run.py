@@ -25,6 +25,7 @@ class RunSettings:
         kind: The consensus engine.
         credit: Add a ``[credit]`` table with its defaults.
         stake: Add ``[credit]`` and ``[stake]``.
+        public: Also admit anyone, on a grant if it has no stake.
         gossip: Makes it a gossip run.
         local: Patterns of the tensors that each member keeps to itself.
     """
@@ -40,6 +41,7 @@ class RunSettings:
     audit: Audit | UnsetType = UNSET
     credit: bool = False
     stake: bool = False
+    public: bool = False
     gossip: Gossip | None = None
     overlap: bool = False
     adaptive_steps: bool = False
@@ -73,7 +75,7 @@ class RunSettings:
             storage=runspec.Storage(),
             audit=self.audit,
             rl=self.rl,
-            **default_tables(credit=self.credit, stake=self.stake),
+            **default_tables(credit=self.credit, stake=self.stake, public=self.public),
         )
         if self.gossip:  # a member's local steps apply to its model as they are
             run = replace(run, gossip=self.gossip, outer=Outer(1.0, 0.0, nesterov=False))

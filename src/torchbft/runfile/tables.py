@@ -26,10 +26,12 @@ def check_weights(run: RunSpec) -> None:
         raise _invalid(what, "create the run with torchbft init --weights", code="bad-weights")
 
 
-def check_audits(run: RunSpec) -> None:
-    """Raise ConfigError if a run's version cannot audit its rounds."""
-    if run.training.is_overlapped:
+def check_overlap(run: RunSpec) -> None:
+    """Raise ConfigError if a run's version cannot audit or score overlapped rounds."""
+    if run.audit:
         check_version("[audit] with training.overlap", run.version, 3)
+    if run.scoring:
+        check_version("[credit] or [stake] with training.overlap", run.version, 3)
 
 
 def check_stake(run: RunSpec) -> None:
@@ -70,6 +72,18 @@ def check_stake(run: RunSpec) -> None:
         raise _invalid(what, "set it, or remove the addresses", code="stake-addresses")
     if stake.on_chain:
         _check_addresses(run, stake)
+    if stake.grants:
+        _check_grants(run, stake)
+
+
+def _check_grants(run: RunSpec, stake: Stake) -> None:
+    for is_wrong, what, hint in (
+        (stake.admission != "stake", "seats that need no vote", 'set admission = "stake"'),
+        (not run.audit, "audits, or a granted seat costs nothing", "add [audit] with a rate"),
+        (stake.on_chain, "a run without a chain", "set on_chain = false"),
+    ):
+        if is_wrong:
+            raise _invalid(f"stake.grants needs {what}", f"{hint}, or remove it", code="bad-grants")
 
 
 def _check_addresses(run: RunSpec, stake: Stake) -> None:

@@ -18,13 +18,14 @@ ORDERS_DIR = "stake-orders"
 
 
 def _path(folder: Path, order: StakeOrder) -> Path:
-    name = f"seat-{order.claim.identity.hex()[:16]}" if isinstance(order, Seat) else "own"
+    name = "token" if isinstance(order, bytes) else "own"
+    name = f"seat-{order.claim.identity.hex()[:16]}" if isinstance(order, Seat) else name
     return folder / ORDERS_DIR / f"{name}.order"
 
 
 def _read(path: Path) -> StakeOrder | None:
     with suppress(OSError, DecodeError), path.open("rb") as file:
-        order: StakeOrder = decode(file.read(MAX_ITEM_BYTES + 1), Count | Seat)  # type: ignore[arg-type]
+        order: StakeOrder = decode(file.read(MAX_ITEM_BYTES + 1), Count | Seat | bytes)  # type: ignore[arg-type]
         return order
     return None
 

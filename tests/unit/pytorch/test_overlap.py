@@ -176,7 +176,7 @@ def test_private_samples_are_not_repeated_or_skipped_after_a_short_round(model: 
     ("tables", "code"),
     [
         ({"training": {"overlap": True}, "audit": {"rate": 0.1}, "version": 2}, "needs-version-3"),
-        ({"training": {"overlap": True}, "credit": {}}, "overlap-unsupported"),
+        ({"training": {"overlap": True}, "credit": {}, "version": 2}, "needs-version-3"),
         ({"training": {"overlap": True}, "gossip": {}}, "gossip-unsupported"),
         ({"training": {"adaptive_steps": True}, "gossip": {}}, "gossip-unsupported"),
         ({"training": {"overlap": False}, "version": 1}, "needs-version-2"),

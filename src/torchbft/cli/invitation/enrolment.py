@@ -117,25 +117,38 @@ def enrol(
     name = _own_name(token, options.name)
     run_file = (options.directory or Path()) / DEFAULT_RUN_FILE
     directory = run_file.parent / "peers" / name
-    receipt, guest = directory / RECEIPT_FILE, token.guest_key.public.hex()
-    with suppress(OSError):
-        if guest.encode() in receipt.read_bytes() and run_file.exists():
-            print_status(f"{name} has already joined with this token; continuing with {run_file}")
-            return run_file, name
+    if has_joined(run_file, name, token.guest_key):
+        return run_file, name
     has_keys = (directory / KEY_FILES[0]).exists()
     if time.time() >= token.expires and not has_keys:
         raise expired_error(token.expires)
     keys = PeerKeys.load(directory) if has_keys else PeerKeys.generate()
     member = _own_entry(token, options, name, keys, directory)
-    inviter = _InviterLink(token, keys.identity)
+    inviter = InviterLink(token, keys.identity)
     inviter.ask()
     enrolment = _Enrolment(inviter, run_file, member, keys, options.yes, check, check_agreed)
     starts_node = enrolment.check_run(inviter.run)
     run = enrolment.complete()
-    write_atomic(receipt, f'guest = "{guest}"\nrun_id = "{run.run_id.hex()}"\n')
+    save_receipt(directory, token.guest_key, run)
     if starts_node:
         inviter.wait_for_votes()
     return run_file, name
+
+
+def has_joined(run_file: Path, name: str, guest: SigningKey) -> bool:
+    """Return whether a member has already joined with the token of this key, and say so."""
+    with suppress(OSError):
+        receipt = (run_file.parent / "peers" / name / RECEIPT_FILE).read_bytes()
+        if guest.public.hex().encode() in receipt and run_file.exists():
+            print_status(f"{name} has already joined with this token; continuing with {run_file}")
+            return True
+    return False
+
+
+def save_receipt(directory: Path, guest: SigningKey, run: RunSpec) -> None:
+    """Record that the member of a peer directory has joined with the token of this key."""
+    text = f'guest = "{guest.public.hex()}"\nrun_id = "{run.run_id.hex()}"\n'
+    write_atomic(directory / RECEIPT_FILE, text)
 
 
 def _own_name(token: Token, name: str) -> str:
@@ -183,14 +196,14 @@ def _own_entry(
     return new_member(name, keys.identity, voting, **fields)
 
 
-class _InviterLink:
+class InviterLink:
     """Repeats ``query`` until the inviter answers, and keeps its last offer and run file."""
 
     offer: RunOffer
     run: RunSpec
 
-    def __init__(self, token: Token, identity: SigningKey) -> None:
-        guest = token.guest_key
+    def __init__(self, token: Token, identity: SigningKey, guest: SigningKey | None = None) -> None:
+        guest = guest or token.guest_key
         self.token, self.where = token, f"the inviter at {format_address(token.host, token.port)}"
         self.query = Query(identity.public, identity.sign(PROOF_DOMAIN, guest.public))
         self._client = GuestClient(guest, token.host, token.port, token.inviter)
@@ -273,6 +286,16 @@ class _InviterLink:
         )
 
 
+def other_run_error(run_file: Path, old: RunSpec) -> ConfigError:
+    """Return the error for a directory whose run file a guest would overwrite."""
+    return ConfigError(
+        f"already holds another run ({old.name!r}, id {old.run_id.hex()[:16]}…)",
+        code="run-exists",
+        where=str(run_file),
+        hint="pass --dir with another directory, or move this file away",
+    )
+
+
 def _describe(error: Exception) -> str:
     if isinstance(error, ConnectionRefusedError):
         return "connection refused"
@@ -283,7 +306,7 @@ def _describe(error: Exception) -> str:
 class _Enrolment:
     """The steps after the inviter's first offer."""
 
-    inviter: _InviterLink
+    inviter: InviterLink
     run_file: Path
     member: Member
     keys: PeerKeys
@@ -316,12 +339,7 @@ class _Enrolment:
             old, inviter = load_run(self.run_file), self.inviter.token.inviter.hex()
             signers = {old.member(name).identity for name in old.countersigned_by()}
             if old.run_id != run.run_id and not (old.seed == run.seed and signers <= {inviter}):
-                raise ConfigError(
-                    f"already holds another run ({old.name!r}, id {old.run_id.hex()[:16]}…)",
-                    code="run-exists",
-                    where=str(self.run_file),
-                    hint="pass --dir with another directory, or move this file away",
-                )
+                raise other_run_error(self.run_file, old)
         if self.member.validator:
             installed_engine(run.ledger.kind)
         return self.check(run, self.member)
@@ -408,23 +426,28 @@ class _Enrolment:
 
     def _confirm(self, run: RunSpec, question: str) -> None:
         """Show the run, and return only if the user agrees to it."""
-        previous = last_signed(self.directory, self.member.name, run)
-        print_status(format_run(run, previous) if previous else format_settings(run))
-        print_status(_summary(run, self.member))
-        for warning in run_warnings(run):
-            print_status(f"warning: {warning}")
-        if heavy := [f"{each.name} has {each.power}" for each in run.members if each.power != 1]:
-            print_status(f"warning: votes are weighted: {', '.join(heavy)}")
+        show_run(run, self.member, self.directory)
         print_status(
             f"the run id is {run.run_id.hex()}\ncompare it with the other members directly: only"
             " that shows that these keys are theirs"
         )
-        if self.yes or _is_confirmed(question):
+        if self.yes or is_confirmed(question):
             return self.check_agreed(run)
         self.inviter.query = replace(self.inviter.query, signature=None, declined=True)
         self.inviter.try_to_ask()
         print_status("declined; to reconsider, run the same command again")
         raise typer.Exit(ExitCode.CHECK_FAILED)
+
+
+def show_run(run: RunSpec, member: Member, directory: Path) -> None:
+    """Print the run that a guest is about to agree to."""
+    previous = last_signed(directory, member.name, run)
+    print_status(format_run(run, previous) if previous else format_settings(run))
+    print_status(_summary(run, member))
+    for warning in run_warnings(run):
+        print_status(f"warning: {warning}")
+    if heavy := [f"{each.name} has {each.power}" for each in run.members if each.power != 1]:
+        print_status(f"warning: votes are weighted: {', '.join(heavy)}")
 
 
 def _summary(run: RunSpec, me: Member) -> str:
@@ -453,7 +476,8 @@ def _summary(run: RunSpec, me: Member) -> str:
     return "\n".join(["", "in short:", *(f"  {key:10} {text}" for key, text in rows.items())])
 
 
-def _is_confirmed(question: str) -> bool:
+def is_confirmed(question: str) -> bool:
+    """Ask a question in the terminal. Raises ConfigError if there is no input."""
     sys.stderr.write(f"{question} [y/N] ")
     sys.stderr.flush()
     answer = sys.stdin.readline(100) if sys.stdin is not None else ""

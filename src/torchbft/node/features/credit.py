@@ -1,8 +1,7 @@
-"""The node's part of credit and stake: scoring jobs, and the operator's orders."""
+"""The node's part of credit: scoring jobs."""
 
 from __future__ import annotations
 
-import logging
 from collections.abc import Callable, Mapping
 from pathlib import Path
 from typing import Any
@@ -10,23 +9,19 @@ from typing import Any
 from torchbft.node.context import NodeContext
 from torchbft.node.feature_service import FeatureService
 from torchbft.node.model_store import START
-from torchbft.primitives.errors import StorageError
 from torchbft.primitives.ids import Round
 from torchbft.primitives.wire import Wire, encode
 from torchbft.protocols.peer import BlockCommitted
-from torchbft.protocols.round.features.credit.claims import Seat
 from torchbft.protocols.round.features.credit.interface import (
     Scored,
     ScoreUpdates,
-    SetStakeOrders,
-    StakeOrderEnded,
 )
-from torchbft.protocols.round.features.credit.scores import decode_scores
+from torchbft.protocols.round.features.credit.scores import decode_scores, lift_short_updates
 from torchbft.protocols.round.features.credit.sheets import sheet_of
 from torchbft.protocols.round.ledger.assignment import Slice
+from torchbft.protocols.round.ledger.rules import steps_of
 from torchbft.protocols.round.ledger.state import PayloadRef
 from torchbft.storage.checkpoints import checkpoint_name
-from torchbft.storage.stake_orders import end_order, load_orders
 
 SCORE_JOB = "score"
 
@@ -66,9 +61,13 @@ class CreditService(FeatureService):
 
         def done(result: bytes | None) -> None:
             self._scoring.discard(number)
+            scores = decode_scores(result) if result else None
+            if scores and len(scores) == len(steps):
+                scores = lift_short_updates(scores, steps)
             if not node.effects.stopped:
-                node.effects.feed(Scored(number, decode_scores(result) if result else None))
+                node.effects.feed(Scored(number, scores))
 
+        steps = self._audited_steps(effect)
         base, updates = self._state_file(effect.base), self._files(effect.updates)
         if base is None or len(updates) < len(effect.updates):
             done(None)
@@ -77,6 +76,14 @@ class CreditService(FeatureService):
         request = ScoreRequest(str(base), updates, previous, effect.trained, effect.seed)
         self._scoring.add(number)
         node.jobs.submit(SCORE_JOB, number, encode(request), done)
+
+    def _audited_steps(self, effect: ScoreUpdates) -> list[int]:
+        """Return each update's steps, or nothing unless they can differ and are audited."""
+        run, state = self._node.run, self._node.state
+        if not (run.version > 2 and run.audit) or (known := state.round_of(effect.round)) is None:
+            return []
+        steps = steps_of(state.genesis, known)
+        return [steps[item.author] for item in effect.updates if steps.get(item.author)]
 
     def _state_file(self, root: bytes) -> Path | None:
         folder = self._node.folder.absolute()
@@ -97,31 +104,3 @@ class CreditService(FeatureService):
             if (sheet := sheet_of(self._node.state, number)) is None or sheet.sealed:
                 self._scoring.discard(number)
                 self._node.jobs.cancel(SCORE_JOB, number)
-
-
-class StakeService(FeatureService):
-    """Connects the staking role to the peer directory."""
-
-    def handlers(self) -> Mapping[type, Callable[[Any], None]]:
-        """See ``FeatureService``."""
-        return {StakeOrderEnded: self.on_order_ended}
-
-    def reload(self) -> None:
-        """Give the machine the operator's open orders."""
-        if orders := load_orders(self._node.folder):
-            self._node.effects.feed(SetStakeOrders(orders))
-
-    def on_order_ended(self, effect: StakeOrderEnded) -> None:
-        """Log the result of an order, and leave it for ``torchbft stake`` to read."""
-        order = effect.order
-        what = f"stake of {order} units"
-        if isinstance(order, Seat):
-            what = f"application of {order.claim.admit.name if order.claim.admit else 'nobody'}"
-        if effect.error:
-            self._node.notice(f"{what}: rejected: {effect.error}", logging.WARNING)
-        else:
-            self._node.notice(f"{what}: on the ledger")
-        try:
-            end_order(self._node.folder, order, effect.error)
-        except (OSError, StorageError) as error:
-            self._node.notice(f"{what}: cannot record the result: {error}", logging.WARNING)

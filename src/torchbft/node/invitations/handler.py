@@ -8,6 +8,8 @@ from __future__ import annotations
 
 import time
 from abc import ABC, abstractmethod
+from collections.abc import Callable
+from functools import partial
 from typing import Annotated, Literal
 
 import msgspec
@@ -39,7 +41,8 @@ class Query(wire.Wire, frozen=True, tag="query"):
         identity: The guest's public identity key.
         proof: That key's signature of the public guest key, under ``PROOF_DOMAIN``.
         known: ``text_digest`` of the run file that the guest received last.
-        request: Its ``JoinRequest`` as TOML, or empty.
+        request: Its ``JoinRequest`` as TOML or, with a public token, its encoded application in
+            hex. Or empty.
         signature: Its signature of the run id, once it has confirmed.
         declined: It has seen the run file and will not sign it.
     """
@@ -86,6 +89,14 @@ def expired_error(expires: int) -> ConfigError:
     return ConfigError(what, code="token-expired", hint=NEW_TOKEN_HINT)
 
 
+def reply_to(query: bytes, offer: Callable[[Query], RunOffer]) -> bytes:
+    """Return the encoded offer for an encoded query, or the error as a ``Rejection``."""
+    try:
+        return wire.encode(offer(wire.decode(query, Query, limit=MAX_QUERY_BYTES)))
+    except TorchbftError as error:
+        return wire.encode(Rejection(error.code, error.what[:2000], error.hint[:2000]))
+
+
 class InvitationHandler(ABC):
     """A ``GuestHandler`` that enforces a token's limits. Subclasses decide how a guest is admitted.
 
@@ -117,12 +128,7 @@ class InvitationHandler(ABC):
 
     def answer(self, public: bytes, query: bytes) -> bytes:
         """See ``GuestHandler``."""
-        try:
-            return wire.encode(
-                self._offer(public, wire.decode(query, Query, limit=MAX_QUERY_BYTES))
-            )
-        except TorchbftError as error:
-            return wire.encode(Rejection(error.code, error.what[:2000], error.hint[:2000]))
+        return reply_to(query, partial(self._offer, public))
 
     def dumped(self, run: RunSpec) -> tuple[str, bytes]:
         """Return the text of a run file as guests receive it, and its ``text_digest``."""
@@ -143,7 +149,10 @@ class InvitationHandler(ABC):
             if invitation.request is None or invitation.request.member != member:
                 self.admit(invitation, request)
                 invitation = msgspec.structs.replace(invitation, request=request)
-        stage, run, waiting_for = self.progress(invitation, query)
+        return self.offer(query, *self.progress(invitation, query))
+
+    def offer(self, query: Query, stage: Stage, run: RunSpec, waiting_for: str) -> RunOffer:
+        """Return the offer, with the run file unless the guest has it."""
         text, digest = self.dumped(run)
         own = tomli_w.dumps(msgspec.to_builtins(self._own))
         return RunOffer(stage, "" if digest == query.known else text, own, waiting_for)

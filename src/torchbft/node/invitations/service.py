@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from contextlib import suppress
 
 from msgspec.structs import replace
 
 from torchbft.net.guests import GuestServer
 from torchbft.node.context import NodeContext
+from torchbft.node.feature_service import FeatureService
 from torchbft.node.invitations.candidates import load_candidates, save_candidates
 from torchbft.node.invitations.handler import (
     MAX_LISTED,
@@ -16,6 +17,7 @@ from torchbft.node.invitations.handler import (
     InvitationHandler,
     Query,
     Stage,
+    reply_to,
     wrong_run_error,
 )
 from torchbft.node.invitations.records import Invitation, InvitationStore
@@ -38,13 +40,19 @@ class InvitationService(InvitationHandler):
         own: This member's entry.
         identity: Its identity key.
         on_proposal: Called after a vote has been saved in the peer directory.
+        features: They may have guests of their own.
     """
 
     def __init__(
-        self, node: NodeContext, own: Member, identity: SigningKey, on_proposal: Callable[[], None]
+        self,
+        node: NodeContext,
+        own: Member,
+        identity: SigningKey,
+        on_proposal: Callable[[], None],
+        features: Sequence[FeatureService],
     ) -> None:
         super().__init__(InvitationStore(node.folder, identity), node.run, own)
-        self._node, self._on_proposal = node, on_proposal
+        self._node, self._on_proposal, self._features = node, on_proposal, features
         self._candidates = load_candidates(node.folder)
         self._server = GuestServer(identity, self)
         node.control.endpoint.on_guest = self._server.accept
@@ -52,6 +60,16 @@ class InvitationService(InvitationHandler):
     async def close(self) -> None:
         """Drop the guests' connections."""
         await self._server.close()
+
+    def is_guest(self, public: bytes) -> bool:
+        """See ``GuestHandler``."""
+        return any(x.is_guest(public) for x in self._features) or super().is_guest(public)
+
+    def answer(self, public: bytes, query: bytes) -> bytes:
+        """See ``GuestHandler``."""
+        if (host := next((x for x in self._features if x.is_guest(public)), None)) is None:
+            return super().answer(public, query)
+        return reply_to(query, lambda q: self.offer(q, "running", self.run, host.on_guest(q)))
 
     def check_invitation(self, invitation: Invitation) -> None:
         """See ``InvitationHandler``."""

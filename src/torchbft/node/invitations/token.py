@@ -1,6 +1,6 @@
-"""The one-time token that ``torchbft invite`` prints and ``torchbft join`` takes.
+"""The tokens that ``torchbft invite`` prints and ``torchbft join`` takes.
 
-Its text is ``PREFIX``, then in base32 the wire encoding of a ``Token`` and a checksum. The checksum
+Its text is ``PREFIX``, then in base32 the token's wire encoding and a checksum. The checksum
 catches damage in transit. A deliberate change yields another guest key, which the inviter rejects.
 """
 
@@ -9,6 +9,7 @@ from __future__ import annotations
 import base64
 import os
 import re
+from contextlib import suppress
 from typing import Annotated
 
 import msgspec
@@ -22,14 +23,29 @@ from torchbft.protocols.round.ledger.changes import Host, Port
 
 PREFIX = "tbft1"
 SECRET_BYTES, CHECKSUM_BYTES = 16, 4
+MAX_CONTACTS = 4
 MAX_TOKEN_CHARS = 1024
 """Ample for the longest host name."""
 
 UnixTime = Annotated[int, msgspec.Meta(ge=0, le=int(MAX_TIMESTAMP))]
+Secret = Annotated[bytes, msgspec.Meta(min_length=SECRET_BYTES, max_length=SECRET_BYTES)]
 
 
-class Token(wire.Wire, frozen=True):
-    """The content of a token.
+class _AnyToken(wire.Wire, frozen=True):
+    @property
+    def guest_key(self) -> SigningKey:
+        """The key with which the holder connects. It depends on every field."""
+        return SigningKey.derive(sha256("invitation/token", wire.encode(self)), "invitation/guest")
+
+    def text(self) -> str:
+        """Return the token as it is printed."""
+        body = wire.encode(self)
+        checksum = sha256("invitation/checksum", body)[:CHECKSUM_BYTES]
+        return PREFIX + base64.b32encode(body + checksum).decode().rstrip("=").lower()
+
+
+class Token(_AnyToken, frozen=True):
+    """The content of a one-time token.
 
     Attributes:
         host: The inviter's host.
@@ -45,21 +61,27 @@ class Token(wire.Wire, frozen=True):
     inviter: wire.Bytes32
     name: wire.Name | None
     expires: UnixTime
-    secret: Annotated[bytes, msgspec.Meta(min_length=SECRET_BYTES, max_length=SECRET_BYTES)]
-
-    @property
-    def guest_key(self) -> SigningKey:
-        """The key with which the holder connects. It depends on every field."""
-        return SigningKey.derive(sha256("invitation/token", wire.encode(self)), "invitation/guest")
-
-    def text(self) -> str:
-        """Return the token as it is printed."""
-        body = wire.encode(self)
-        checksum = sha256("invitation/checksum", body)[:CHECKSUM_BYTES]
-        return PREFIX + base64.b32encode(body + checksum).decode().rstrip("=").lower()
+    secret: Secret
 
     def __repr__(self) -> str:
         return f"Token(inviter={self.inviter.hex()[:16]}…)"
+
+
+class PublicToken(_AnyToken, frozen=True):
+    """The content of a token that anyone may use, any number of times.
+
+    Attributes:
+        run_id: Authenticates the run file, whoever sends it.
+        contacts: The host, port and public identity key of some validators.
+        secret: Distinguishes the token from those that were revoked.
+    """
+
+    run_id: wire.Bytes32
+    contacts: Annotated[
+        tuple[tuple[Host, Port, wire.Bytes32], ...],
+        msgspec.Meta(min_length=1, max_length=MAX_CONTACTS),
+    ]
+    secret: Secret
 
 
 def is_token(argument: str) -> bool:
@@ -69,7 +91,7 @@ def is_token(argument: str) -> bool:
     return looks_like_one is not None and not is_path
 
 
-def parse_token(text: str) -> Token:
+def parse_token(text: str) -> Token | PublicToken:
     """Parse a token. Line breaks that a mail program inserted are ignored.
 
     Raises:
@@ -77,12 +99,12 @@ def parse_token(text: str) -> Token:
     """
     text = "".join(text[: 2 * MAX_TOKEN_CHARS].split()).lower()
     digits = text.removeprefix(PREFIX).upper()
-    try:
-        body = base64.b32decode(digits + "=" * (-len(digits) % 8))[:-CHECKSUM_BYTES]
-        if (token := wire.decode(body, Token)).text() == text:
-            return token
-    except (ValueError, DecodeError):
-        pass
+    for kind in (Token, PublicToken):
+        with suppress(ValueError, DecodeError):
+            body = base64.b32decode(digits + "=" * (-len(digits) % 8))[:-CHECKSUM_BYTES]
+            token: Token | PublicToken = wire.decode(body, kind)
+            if token.text() == text:
+                return token
     raise ConfigError(
         "the token was altered or is incomplete: its checksum does not match",
         code="token-altered",

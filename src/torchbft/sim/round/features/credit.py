@@ -16,6 +16,7 @@ from torchbft.primitives.runspec import RunSpec
 from torchbft.protocols.round.features.credit.bridge import SeatClaim, sign_claim, stake_state
 from torchbft.protocols.round.features.credit.claims import Seat, StakeOrder
 from torchbft.protocols.round.features.credit.events import RoundRated
+from torchbft.protocols.round.features.credit.grants import free_grants
 from torchbft.protocols.round.features.credit.interface import (
     Scored,
     ScoreUpdates,
@@ -60,6 +61,8 @@ def books_violations(state: LedgerState, honest: Iterable[str]) -> list[str]:
     lots = (lot.amount for x in books.accounts for lot in (*x.escrow, *x.unbonding))
     if min(books.pool, books.burned, *lots, *(min(x.balance, x.stake) for x in books.accounts)) < 0:
         found.append("an amount is negative")
+    if free_grants(state) < 0:
+        found.append("more seats are granted than the run has grants")
     slashed = {account.identity for account in books.accounts if account.slashed}
     names = {member.name for member in state.members if member.identity in slashed}
     return found + [f"{name} is honest but was slashed" for name in names.intersection(honest)]
@@ -146,7 +149,7 @@ class Stakes(FeaturePart):
 
     @staticmethod
     def enable(run: RunSpec, random: Random) -> RunSpec:
-        """Draw the settings. Half of the runs admit by stake, and fund ``APPLICANT``."""
+        """Draw the settings. Most runs admit ``APPLICANT``, by stake or on a grant."""
         stake = Stake(unbonding_rounds=random.choice([5, 32]))
         if run.version > 2 and run.is_exact:
             stake = replace(stake, silence_limit=SILENCE_LIMIT)
@@ -154,6 +157,8 @@ class Stakes(FeaturePart):
             return replace(Scores.enable(run, random), stake=stake)
         balances = {identity_of(APPLICANT).public.hex(): stake.minimum}
         stake = replace(stake, admission="stake", balances=balances)
+        if run.version > 2 and run.audit and random.random() < 0.5:
+            stake = replace(stake, balances={}, grants=1)
         if random.random() < 0.4:
             return replace(Scores.enable(run, random), stake=replace(stake, probation_limit=8))
         stake = replace(stake, probation_limit=2 * ENDLESS_PROBATION)

@@ -17,8 +17,9 @@ class Seat(Wire, frozen=True):
     sponsored: bool
 
 
-StakeOrder = int | Seat
-"""What an operator can ask for: a new amount of own stake, or a seat for an applicant."""
+StakeOrder = int | Seat | bytes
+"""What an operator can ask for: a new amount of own stake, a seat for an applicant, or a public
+token with this guest key. An empty key revokes the token."""
 
 
 def sign_claim(

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from torchbft.primitives.effects import Effect
-from torchbft.protocols.round.features.credit import staking
+from torchbft.protocols.round.features.credit import grants, staking
 from torchbft.protocols.round.features.credit.bridge import next_chain_event, stake_state
 from torchbft.protocols.round.features.credit.claims import Seat, StakeOrder
 from torchbft.protocols.round.features.credit.interface import (
@@ -12,7 +12,12 @@ from torchbft.protocols.round.features.credit.interface import (
     StakeOrderEnded,
 )
 from torchbft.protocols.round.features.credit.records import ChainEvent
-from torchbft.protocols.round.features.credit.statements import DepositVote, SeatRequest, SetStake
+from torchbft.protocols.round.features.credit.statements import (
+    DepositVote,
+    PublishToken,
+    SeatRequest,
+    SetStake,
+)
 from torchbft.protocols.round.ledger.membership import is_in_force
 from torchbft.protocols.round.ledger.state import LedgerState, RoundPhase
 from torchbft.protocols.round.roles.context import RoundContext
@@ -53,7 +58,7 @@ class StakingRole(FeatureRole):
         if state is self._seen or is_over or not is_member:
             return []
         ctx, self._seen = self._ctx, state
-        due = self._orders[: staking.MAX_RELAYS]
+        due = sorted(self._orders, key=lambda order: isinstance(order, Seat))[: staking.MAX_RELAYS]
         effects = [effect for order in due for effect in self._carry_out(state, order)]
         first = next_chain_event(state)
         for event in self._events if ctx.is_validator(state.current) else ():
@@ -64,12 +69,15 @@ class StakingRole(FeatureRole):
     def _carry_out(self, state: LedgerState, order: StakeOrder) -> list[Effect]:
         header, error = self._ctx.header(state.current.number), None
         if not self._is_done(state, order):
-            statement: SeatRequest | SetStake
+            statement: SeatRequest | PublishToken | SetStake
             if isinstance(order, Seat):
                 statement = SeatRequest(*header, order.claim, order.sponsored)
                 error = staking.seat_error(statement, state) or staking.applicant_error(
                     statement, state
                 )
+            elif isinstance(order, bytes):
+                statement = PublishToken(*header, order)
+                error = grants.token_error(statement, state)
             else:
                 statement = SetStake(*header, order)
                 error = staking.target_error(statement, state)
@@ -84,6 +92,9 @@ class StakingRole(FeatureRole):
             admit = order.claim.admit
             is_waiting = admit in stake.queue or admit in state.passed
             return admit is not None and (is_waiting or is_in_force(state, admit))
+        if isinstance(order, bytes):
+            own = grants.public_tokens(state).get(me)
+            return own == order if order else own is None and grants.has_revoked(state, me)
         if order == 0:
             return me in staking.leaver_names(state)
         return stake.books.get(staking.identity_of(state, me)).stake == order

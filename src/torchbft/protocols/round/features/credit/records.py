@@ -48,14 +48,20 @@ class SilenceSettings(Wire, frozen=True, tag="silence"):
     seconds: float
 
 
-def credit_features(run: RunSpec) -> tuple[CreditSettings | StakeSettings | SilenceSettings, ...]:
+class GrantSettings(Wire, frozen=True, tag="grants"):
+    """``stake.grants``. Only runs that set it have this."""
+
+    seats: Count
+
+
+def credit_features(run: RunSpec) -> tuple[Wire, ...]:
     """Return the ledger settings of a run's ``[credit]`` and ``[stake]`` tables."""
     credit, stake = run.scoring, run.stake
     if credit is None:
         return ()
     if stake is msgspec.UNSET:
         return (CreditSettings(credit.probation_rounds),)
-    settings = (
+    settings: tuple[Wire, ...] = (
         CreditSettings(credit.probation_rounds),
         StakeSettings(
             stake.minimum,
@@ -71,9 +77,9 @@ def credit_features(run: RunSpec) -> tuple[CreditSettings | StakeSettings | Sile
             ),
         ),
     )
-    if run.version < 3 or not run.is_exact:
-        return settings
-    return *settings, SilenceSettings(float(stake.silence_limit or DEFAULT_SILENCE_LIMIT))
+    if run.version > 2 and run.is_exact:
+        settings += (SilenceSettings(float(stake.silence_limit or DEFAULT_SILENCE_LIMIT)),)
+    return (*settings, GrantSettings(stake.grants)) if stake.grants else settings
 
 
 # --- Credit ---------------------------------------------------------------------------------------
@@ -231,3 +237,15 @@ class StakeState(Wire, frozen=True, tag="stake"):
     events: Count = 0
     settlement: Settlement | None = None
     leavers: tuple[Leaver, ...] = ()
+
+
+class GrantState(Wire, frozen=True, tag="grants"):
+    """Admission without stake of one's own.
+
+    Attributes:
+        holders: The identity keys of the applicants and members that hold a grant.
+        tokens: The public guest key of each validator's public token, sorted by name.
+    """
+
+    holders: tuple[Bytes32, ...] = ()
+    tokens: tuple[tuple[Name, Bytes32], ...] = ()

@@ -1,6 +1,8 @@
 """The ledger's rules for stake: what each event of a block does to the accounts.
 
 - Upon a rated round, pay its reward into escrow, in proportion to credit.
+- With audits, pay most of it upon the signed root instead, in proportion to the samples trained.
+  Upon a failed audit, return the member's escrow to the pool.
 - Upon a conviction, slash. Nothing else does: not a score, a missed round or a tolerance audit.
 - Upon a removal, unbond the member's stake.
 - Upon a signed root, release what is due, unless an audit of its owner is unanswered or overdue.
@@ -11,12 +13,12 @@ See ``docs/protocol/credit.md``.
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 
 from torchbft.protocols.round.features.audit import queries as audits
-from torchbft.protocols.round.features.audit.events import AuditClosed
+from torchbft.protocols.round.features.audit.events import AuditClosed, AuditOutcome
 from torchbft.protocols.round.features.audit.records import AuditSettings
-from torchbft.protocols.round.features.credit import accounts, staking
+from torchbft.protocols.round.features.credit import accounts, grants, staking
 from torchbft.protocols.round.features.credit.bridge import next_settlement, stake_state
 from torchbft.protocols.round.features.credit.deposits import take_chain_events
 from torchbft.protocols.round.features.credit.events import RoundRated, Settled, Slashed
@@ -31,6 +33,9 @@ from torchbft.protocols.round.ledger.state import LedgerState, RoundPhase, exten
 FULL_REWARD_CREDIT = UNIT // 2
 """The mean credit below which a round pays out only that fraction of its reward. Otherwise a
 negligible credit could take all of it."""
+CREDIT_DIVISOR = 8
+"""Where audits verify the work, credit decides this small a part of the reward. Scores are noisy,
+and scorers can collude."""
 
 
 def on_events(state: LedgerState, events: Sequence[ev.Event]) -> Step:
@@ -41,7 +46,9 @@ def on_events(state: LedgerState, events: Sequence[ev.Event]) -> Step:
     for event in events:
         match event:
             case RoundRated():
-                state = _pay(state, event)
+                state = _pay_credit(state, event)
+            case AuditClosed(outcome=AuditOutcome.FAILED) if _pays_work(state):
+                state = _forfeit(state, event.case.member)
             case ev.Convicted():
                 state, more = _slash(state, event.peer, events)
                 emitted += more
@@ -50,11 +57,12 @@ def on_events(state: LedgerState, events: Sequence[ev.Event]) -> Step:
                     identity = staking.identity_of(state, name)
                     state = staking.start_unbonding(state, identity, accounts.MAX_UNITS)
             case ev.RootSigned():
-                state = _release(state, event.round)
+                state = _release(_pay_work(state, event.round), event.round)
             case ev.RunFinished():
                 state = _close(state)
     if state.phase not in (RoundPhase.ROOT, RoundPhase.FINISHED):
-        state = staking.seat_applicants(_review_leavers(_review_newcomers(state)))
+        state = _review_leavers(_review_newcomers(state))
+        state = _review_grants(staking.seat_applicants(state))
     if is_on_chain and any(isinstance(event, ev.RootSigned | ev.RunFinished) for event in events):
         settlement = next_settlement(state, final=not is_open)
         state = staking.update_stake(state, settlement=settlement)
@@ -62,21 +70,51 @@ def on_events(state: LedgerState, events: Sequence[ev.Event]) -> Step:
     return state, emitted
 
 
-def _pay(state: LedgerState, rated: RoundRated) -> LedgerState:
-    settings, books = staking.stake_settings(state), stake_state(state).books
-    unpaid = {
-        one.name
-        for one in restrictions(state)
-        if Right.PAID in one.denies and one.since <= rated.round
+def _pays_work(state: LedgerState) -> bool:
+    return state.genesis.version > 2 and feature(state, AuditSettings) is not None
+
+
+def _pay_credit(state: LedgerState, rated: RoundRated) -> LedgerState:
+    credits = {name: credit for name, credit in rated.credits if name in rated.payable}
+    reward = staking.stake_settings(state).reward // (CREDIT_DIVISOR if _pays_work(state) else 1)
+    return _pay(state, rated.round, credits, reward, FULL_REWARD_CREDIT)
+
+
+def _pay_work(state: LedgerState, number: int) -> LedgerState:
+    signed = state.round_of(number)
+    if signed is None or not _pays_work(state):
+        return state
+    known, assignments = standings(state), dict(signed.assignments)
+    samples = {
+        item.author: sum(part.count for part in assignments[item.author])
+        for item in signed.accepted
+        if not known[item.author].on_probation
     }
-    eligible, credits = set(rated.payable) - unpaid, dict(rated.credits)
+    reward = staking.stake_settings(state).reward
+    return _pay(state, number, samples, reward - reward // CREDIT_DIVISOR, 0)
+
+
+def _pay(
+    state: LedgerState, number: int, earned: Mapping[str, int], reward: int, full_weight: int
+) -> LedgerState:
+    """Share a reward for a round among those that are paid, or less if their weights are low."""
+    unpaid = {x.name for x in restrictions(state) if Right.PAID in x.denies and x.since <= number}
     weights = {
-        member.identity: credits[member.name]
+        member.identity: earned[member.name]
         for member in state.members
-        if member.name in eligible and not member.convicted
+        if member.name in earned and member.name not in unpaid and not member.convicted
     }
-    due = state.current.number + settings.unbonding_rounds
-    books = accounts.pay(books, weights, FULL_REWARD_CREDIT * len(weights), settings.reward, due)
+    due = state.current.number + staking.stake_settings(state).unbonding_rounds
+    books = accounts.pay(stake_state(state).books, weights, full_weight * len(weights), reward, due)
+    return staking.update_stake(state, books=books)
+
+
+def _forfeit(state: LedgerState, name: str) -> LedgerState:
+    """Take back the recent pay of a member that failed an audit, and a seat that it was granted."""
+    identity = staking.identity_of(state, name)
+    if identity in grants.holders(state):
+        state = staking.start_leaving(state, name)
+    books = accounts.return_escrow(stake_state(state).books, identity)
     return staking.update_stake(state, books=books)
 
 
@@ -161,6 +199,22 @@ def _review_newcomers(state: LedgerState) -> LedgerState:
     return (
         state if len(kept) == len(newcomers) else staking.update_stake(state, newcomers=tuple(kept))
     )
+
+
+def _review_grants(state: LedgerState) -> LedgerState:
+    """Take back the grants that are not needed, and dismiss holders whose updates never count."""
+    if not (holders := grants.holders(state)):
+        return state
+    stake, settings = stake_state(state), staking.stake_settings(state)
+    kept = {x.identity for x in (*stake.queue, *(one.admit for one in stake.newcomers))}
+    for member in (member for member in state.members if member.identity in holders):
+        is_staked = stake.books.get(member.identity).stake >= settings.minimum
+        if is_staked or member.validator or member.left or member.convicted:
+            continue
+        kept.add(member.identity)
+        if member.absent >= 2 * settings.probation_limit:  # its probation counts as absence
+            state = staking.start_leaving(state, member.name)
+    return grants.with_holders(state, tuple(filter(kept.__contains__, holders)))
 
 
 def _review_leavers(state: LedgerState) -> LedgerState:

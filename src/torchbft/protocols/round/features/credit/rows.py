@@ -32,7 +32,7 @@ class SybilCost(msgspec.Struct, frozen=True):
     """What an outsider must at least put in to hold a number of seats that have passed probation.
 
     Attributes:
-        stake: The units to bond.
+        stake: The units to bond, if it takes all free grants.
         updates: The useful updates to deliver, all unpaid.
         audited_updates: How many of those are certain to be audited.
         rounds: The rounds that this takes, since only max(1, f) seats are on probation at a time.
@@ -55,6 +55,8 @@ class AccountsSummary(msgspec.Struct, frozen=True):
         queued: The applicants that wait for a seat.
         f_plus_one: The cost of f + 1 seats, for the present f.
         beyond_f: The cost of more seats than the run would then tolerate, as f grows with n.
+        granted: The applicants and members that hold a grant in place of stake.
+        free_grants: The grants that nobody holds.
     """
 
     accounts: dict[str, AccountRow]
@@ -65,3 +67,5 @@ class AccountsSummary(msgspec.Struct, frozen=True):
     queued: int = 0
     f_plus_one: SybilCost | None = None
     beyond_f: SybilCost | None = None
+    granted: int = 0
+    free_grants: int = 0

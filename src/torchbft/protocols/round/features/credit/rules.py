@@ -4,13 +4,15 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
-from torchbft.protocols.round.features.credit import rating, rewards, sheets, staking
+from torchbft.protocols.round.features.credit import grants, rating, rewards, sheets, staking
 from torchbft.protocols.round.features.credit import statements as s
 from torchbft.protocols.round.features.credit.bridge import address_error, stake_state
 from torchbft.protocols.round.features.credit.events import credit_notice
 from torchbft.protocols.round.features.credit.records import (
     CreditSettings,
     CreditState,
+    GrantSettings,
+    GrantState,
     SilenceSettings,
     StakeSettings,
     StakeState,
@@ -42,6 +44,7 @@ def _stake_restrictions(state: LedgerState) -> Iterator[Restriction]:
         denies = Right.AGGREGATED | Right.PAID
         yield Restriction(one.name, denies, "leaving", "it is giving up its seat", since=one.since)
     bonded = {account.identity for account in stake.books.accounts if account.stake >= minimum}
+    bonded.update(grants.holders(state))
     for member in (member for member in state.members if member.identity not in bonded):
         yield Restriction(member.name, Right.PAID, "active", f"its stake is below {minimum:,}")
 
@@ -65,9 +68,9 @@ CREDIT = FeatureRules(
     notice=credit_notice,
 )
 STAKE = FeatureRules(
-    settings=(StakeSettings, SilenceSettings),
+    settings=(StakeSettings, SilenceSettings, GrantSettings),
     from_run=lambda run: credit_features(run)[1:],
-    extensions=(StakeState,),
+    extensions=(StakeState, GrantState),
     statements={
         s.SeatRequest: feature_statement(
             Role.MEMBER,
@@ -77,6 +80,9 @@ STAKE = FeatureRules(
             verify=lambda request, state, _: staking.applicant_error(request, state),
         ),
         s.SetStake: feature_statement(Role.MEMBER, staking.target_error, staking.apply_target),
+        s.PublishToken: feature_statement(
+            Role.VALIDATOR, grants.token_error, grants.apply_token, min_version=3
+        ),
         s.DepositVote: feature_statement(Role.VALIDATOR, staking.deposit_vote_error),
     },
     order=40,

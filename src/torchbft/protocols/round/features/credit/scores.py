@@ -32,6 +32,8 @@ FOUNDER_REPUTATION = UNIT // 2
 LOSES_PLACE = UNIT // 10
 """A founder falls below this after six useless updates in a row."""
 REGAINS_PLACE = 2 * UNIT // 5
+SHORT_UPDATE_SCORE = UNIT // 2
+"""Enough to complete a probation, and too little to make few steps pay."""
 
 
 def normalize_gains(gains: Sequence[float]) -> tuple[int, ...] | None:
@@ -46,6 +48,23 @@ def normalize_gains(gains: Sequence[float]) -> tuple[int, ...] | None:
     if not 0.0 < typical < math.inf:
         return None
     return tuple(round(max(-MAX_SCORE, min(UNIT * gain / typical, MAX_SCORE))) for gain in gains)
+
+
+def lift_short_updates(scores: Sequence[int], steps: Sequence[int]) -> tuple[int, ...]:
+    """Score each update of fewer steps than a typical one per step, up to ``SHORT_UPDATE_SCORE``.
+
+    A slow member would otherwise never count as useful. This also magnifies noise, so it is only
+    for runs in which audits check that the steps were taken.
+
+    Example:
+        >>> lift_short_updates([1000, 900, 50, 10, -50, 700], steps=[20, 20, 1, 2, 1, 20])
+        (1000, 900, 500, 100, -50, 700)
+    """
+    typical = statistics.median_high(steps)
+    return tuple(
+        max(score, min(score * typical // own, SHORT_UPDATE_SCORE)) if score > 0 else score
+        for score, own in zip(scores, steps, strict=True)
+    )
 
 
 def encode_scores(scores: Sequence[int]) -> bytes:

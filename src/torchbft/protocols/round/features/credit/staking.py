@@ -1,6 +1,6 @@
 """Bonding, unbonding and admission by stake: their statements, and the queue of applicants.
 
-An applicant bonds one minimum stake and joins a queue. The ledger seats the head of the queue
+An applicant bonds one minimum stake, or gets a grant, and joins a queue. The ledger seats its head
 whenever fewer than max(1, f) newcomers are on probation, through an ordinary membership change that
 needs no votes. See ``docs/protocol/credit.md``, "Admission by stake".
 """
@@ -12,9 +12,10 @@ from typing import Any
 from msgspec.structs import replace
 
 from torchbft.primitives.runspec import MAX_CONTRIBUTORS
-from torchbft.protocols.round.features.credit import accounts
+from torchbft.protocols.round.features.credit import accounts, grants
 from torchbft.protocols.round.features.credit.bridge import is_signed, next_chain_event, stake_state
 from torchbft.protocols.round.features.credit.records import (
+    GrantSettings,
     Leaver,
     Newcomer,
     StakeSettings,
@@ -53,6 +54,12 @@ def identity_of(state: LedgerState, name: str) -> bytes:
     member = state.member(name)
     assert member is not None, f"{name} was never a member"
     return member.identity
+
+
+def is_bonded(state: LedgerState, identity: bytes) -> bool:
+    """Return whether an identity has the minimum stake, or a grant in its place."""
+    stake = stake_state(state).books.get(identity).stake
+    return stake >= stake_settings(state).minimum or identity in grants.holders(state)
 
 
 def newcomer_names(state: LedgerState) -> frozenset[str]:
@@ -109,8 +116,9 @@ def queue_error(state: LedgerState, admit: Admit) -> str | None:
 
 
 def enqueue(state: LedgerState, admit: Admit) -> LedgerState:
-    """Append an applicant that has bonded the minimum to the queue."""
-    return update_stake(state, queue=(*stake_state(state).queue, admit))
+    """Add an applicant to the queue. Those with stake go before those with a grant."""
+    queue, granted = (*stake_state(state).queue, admit), grants.holders(state)
+    return update_stake(state, queue=tuple(sorted(queue, key=lambda x: x.identity in granted)))
 
 
 def seat_applicants(state: LedgerState) -> LedgerState:
@@ -121,8 +129,7 @@ def seat_applicants(state: LedgerState) -> LedgerState:
             break
         admit, state = stake.queue[0], update_stake(state, queue=stake.queue[1:])
         # The stake of a member that is about to be removed will unbond, so it cannot buy a seat.
-        is_bonded = stake.books.get(admit.identity).stake >= stake_settings(state).minimum
-        is_funded = is_bonded and not _has_seat(state, admit.identity)
+        is_funded = is_bonded(state, admit.identity) and not _has_seat(state, admit.identity)
         if not is_funded or stake.admissions >= MAX_ADMISSIONS or change_error(state, admit):
             state = refund(state, admit)
             continue
@@ -161,6 +168,8 @@ def seat_error(request: SeatRequest, state: LedgerState) -> str | None:
         return error
     payer, cost = _payer_and_cost(request, state)
     if (balance := stake_state(state).books.get(payer).balance) < cost:
+        if not request.sponsored and feature(state, GrantSettings):
+            return grants.grant_error(state, request.author)
         name = request.author if request.sponsored else claim.admit.name
         return f"a seat costs {cost} units, but {name} has a balance of {balance}"
     return None
@@ -176,11 +185,15 @@ def applicant_error(request: SeatRequest, state: LedgerState) -> str | None:
 
 
 def apply_seat(request: SeatRequest, state: LedgerState) -> tuple[LedgerState, list[Event]]:
-    """Bond an applicant's stake and queue it."""
+    """Bond an applicant's stake, or give it a grant, and queue it."""
     assert request.claim.admit is not None, "seat_error has passed"
     payer, cost = _payer_and_cost(request, state)
-    books = accounts.bond(stake_state(state).books, payer, request.claim.identity, cost)
-    return enqueue(update_stake(state, books=books), request.claim.admit), []
+    books, applicant = stake_state(state).books, request.claim.identity
+    if books.get(payer).balance < cost:
+        state = grants.with_holders(state, tuple(sorted({*grants.holders(state), applicant})))
+    else:
+        state = update_stake(state, books=accounts.bond(books, payer, applicant, cost))
+    return enqueue(state, request.claim.admit), []
 
 
 # --- A member's own stake -------------------------------------------------------------------------

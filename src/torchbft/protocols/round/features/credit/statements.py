@@ -59,6 +59,12 @@ class SetStake(Statement, frozen=True, tag="stake"):
     amount: Count
 
 
+class PublishToken(Statement, frozen=True, tag="public-token"):
+    """A validator names the public guest key of its public token. An empty key revokes it."""
+
+    key: Annotated[bytes, msgspec.Meta(max_length=32)]
+
+
 class DepositVote(Statement, frozen=True, tag="deposit"):
     """A validator has seen an event of the run's contract confirmed."""
 

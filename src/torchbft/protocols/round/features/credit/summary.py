@@ -5,6 +5,7 @@ from __future__ import annotations
 from torchbft.protocols.round.features.audit.records import AuditSettings
 from torchbft.protocols.round.features.credit.accounts import Account, total_of
 from torchbft.protocols.round.features.credit.bridge import stake_state
+from torchbft.protocols.round.features.credit.grants import free_grants, holders
 from torchbft.protocols.round.features.credit.records import (
     CreditSettings,
     CreditStanding,
@@ -40,9 +41,9 @@ def summarize_accounts(state: LedgerState) -> AccountsSummary | None:
     while seats <= feasible_bounds(state.genesis, n + seats).f:
         seats += 1
     books, beyond = stake.books, _sybil_cost(state, settings, n, seats)
-    return AccountsSummary(
-        rows, True, settings.is_open, books.pool, books.burned, len(stake.queue), present, beyond
-    )
+    totals = books.pool, books.burned, len(stake.queue)
+    granted = len(holders(state)), free_grants(state)
+    return AccountsSummary(rows, True, settings.is_open, *totals, present, beyond, *granted)
 
 
 def _row(rated: CreditStanding, account: Account, status: str) -> AccountRow:
@@ -69,4 +70,5 @@ def _sybil_cost(state: LedgerState, settings: StakeSettings, n: int, seats: int)
             max(1, feasible_bounds(state.genesis, n + seated).f) if settings.is_open else seats
         )
         waves += 1
-    return SybilCost(seats, seats * settings.minimum, seats * each, seats * audited, waves * each)
+    stake = max(seats - free_grants(state), 0) * settings.minimum
+    return SybilCost(seats, stake, seats * each, seats * audited, waves * each)

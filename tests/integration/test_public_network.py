@@ -1,0 +1,68 @@
+"""A newcomer joins a run with ``--preset public``, in real processes."""
+
+import json
+import subprocess
+import sys
+import time
+from pathlib import Path
+
+import pytest
+
+from torchbft.cli.invitation import enrolment
+from torchbft.cli.main import main
+from torchbft.net.ports import free_ports
+from torchbft.report.accounts import accounts_view
+from torchbft.report.run_view import load_run_view
+
+SCRIPT = Path(__file__).with_name("public_member.py")
+SECONDS = 200.0
+
+pytestmark = [pytest.mark.integration, pytest.mark.slow]
+
+
+def test_a_newcomer_with_the_public_token_is_paid(tmp_path, capsys, monkeypatch):
+    def printed(*arguments):
+        capsys.readouterr()
+        assert main([*map(str, arguments), "--json"]) == 0
+        return json.loads(capsys.readouterr().out)
+
+    def start(run_file):
+        members[run_file] = subprocess.Popen([sys.executable, SCRIPT, run_file, tmp_path / "stop"])
+
+    def wait_until_paid(name):
+        deadline = time.monotonic() + SECONDS
+        while not ((seen := accounts_view(load_run_view(founder.parent))) and is_paid(seen, name)):
+            assert time.monotonic() < deadline, seen
+            assert all(member.poll() is None for member in members.values()), seen
+            time.sleep(0.2)
+
+    def is_paid(seen, name):
+        return name in seen.accounts and seen.accounts[name].earned > 0
+
+    founder, guest, members = tmp_path / "a" / "run.toml", tmp_path / "e" / "run.toml", {}
+    options = ("--preset", "public", "--rule", "mean", "--samples", 16_384, "--rounds", 100_000)
+    printed("init", founder, "--name", "a", "--port", free_ports(1)[0], *options)
+    # A round takes milliseconds here, and the newcomer's script needs seconds to start.
+    founder.write_text(
+        founder.read_text().replace("probation_limit = 128", "probation_limit = 4096")
+    )
+    printed("admit", founder)
+    try:
+        start(founder)
+        wait_until_paid("a")
+        token = printed("invite", "--public", "--run", founder)["token"]
+        name = printed("join", token, "--dir", guest.parent, "--yes")["name"]
+        start(guest)
+        wait_until_paid(name)
+        assert printed("invite", "--public", "--revoke", "--run", founder)["done"]
+        monkeypatch.setattr(enrolment, "CONTACT_SECONDS", 0.0)
+        assert main(["join", token, "--dir", str(tmp_path / "f"), "--yes"]) == 2
+        (tmp_path / "stop").touch()
+        assert [member.wait(SECONDS) for member in members.values()] == [0, 0]
+    finally:
+        for run_file, member in members.items():
+            member.kill()
+            main(["leave", str(run_file)])
+    result = printed("verify", founder.parent)
+    assert result["accounts"][name]["stake"] == 0
+    assert result["accounts"][name]["balance"] == result["accounts"][name]["earned"] > 0
