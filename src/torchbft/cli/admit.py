@@ -99,6 +99,8 @@ def admit(
         raise unfinished
     run = _merge_signatures(run, copies)
     print_status(format_run(run, previous))
+    for warning in run_warnings(run):
+        print_status(f"warning: {warning}")
     if unfinished is None:
         run = run.signed(me, keys.identity)
     write_atomic(run_file, edited_text(text, run, str(run_file)))
@@ -226,8 +228,6 @@ def _print_outcome(
             "hint: each member signs a copy with torchbft admit run.toml, in turn or in parallel;"
             " merge signed copies with torchbft admit run.toml COPY..."
         )
-    for warning in run_warnings(run):
-        print_status(f"warning: {warning}")
     if run.ledger.kind == "embedded" and len({member.host for member in run.members}) > 1:
         print_status(
             "note: members are on different hosts but use the embedded engine. Between"

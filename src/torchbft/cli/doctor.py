@@ -19,6 +19,7 @@ import typer
 from torchbft.cli import forecast as forecasts
 from torchbft.cli.forecast import Forecast, ModelSize
 from torchbft.cli.member_files import find_member
+from torchbft.cli.membership_view import load_membership
 from torchbft.cli.options import DEFAULT_RUN_FILE, Json, MemberName, RunFile
 from torchbft.cli.output import ExitCode, print_result
 from torchbft.net.ports import bind_host, check_port, is_loopback
@@ -29,7 +30,13 @@ from torchbft.primitives.user_code import user_code_errors
 from torchbft.pytorch.pinning import OTHER_START_ROOT, check_pinned_task
 from torchbft.report.formatting import format_bytes as size
 from torchbft.report.run_view import load_run_view
-from torchbft.runfile.runnable import builtin_task, check_runnable, repin_command, run_warnings
+from torchbft.runfile.runnable import (
+    builtin_task,
+    check_runnable,
+    repin_command,
+    run_warnings,
+    stake_seat_hint,
+)
 from torchbft.storage.keystore import member_entry
 from torchbft.storage.lock import lock_holder
 from torchbft.storage.peer_keys import PeerKeys
@@ -218,7 +225,8 @@ def _check_settings(run: RunSpec) -> list[CheckResult]:
         check_runnable(run)
     except TorchbftError as error:
         return [_failure("rule" if "aggregation" in error.where else "settings", error)]
-    rule = f"{run.aggregation.rule} supports {run.m_min} updates with f={run.contributor_faults.f}"
+    faults = run.contributor_faults
+    rule = f"{run.aggregation.rule} supports {run.m_min} updates with {faults.f} Byzantine"
     warnings = [CheckResult("settings", WARN, warning) for warning in run_warnings(run)]
     results = [CheckResult("rule", OK, rule), *(warnings or [CheckResult("settings", OK, "valid")])]
     if run.is_gossip:
@@ -245,10 +253,7 @@ def _check_member(run: RunSpec, me: Member, directory: Path) -> Iterator[CheckRe
         PeerKeys.load(directory).check(run, me.name, directory)
         return f"belong to {me.name!r} and are readable only by their owner"
 
-    if me not in run.members:
-        detail = f"{me.name!r} is not in the run file and must be admitted by vote"
-        hint = "each member runs: torchbft members run.toml admit REQUEST"
-        yield CheckResult("roster", WARN, detail, hint)
+    yield from _check_membership(run, me, directory)
     yield _attempt("keys", check_keys)
     if not me.is_behind_nat:
         yield _check_own_port(me.host, me.port, directory)
@@ -261,6 +266,18 @@ def _check_member(run: RunSpec, me: Member, directory: Path) -> Iterator[CheckRe
         except CorruptLogError as error:
             yield _failure(path.name, error)
     yield from _check_clock_skew(run, me, directory)
+
+
+def _check_membership(run: RunSpec, me: Member, directory: Path) -> Iterator[CheckResult]:
+    membership = load_membership(run, directory)
+    if me.name not in membership.members:
+        by_stake = stake_seat_hint(run)
+        detail = (
+            f"{me.name!r} is not a member and must be admitted by {'stake' if by_stake else 'vote'}"
+        )
+        hint = by_stake or "each validator runs: torchbft members run.toml admit REQUEST"
+        yield CheckResult("roster", WARN, detail, hint)
+    yield CheckResult("threshold", OK, f"the run tolerates {membership.threshold}")
 
 
 def _check_own_port(host: str, port: int, directory: Path) -> CheckResult:

@@ -50,6 +50,8 @@ from torchbft.runfile.runnable import (
     DEFAULT_RULE_MEMBERS,
     LARGE_RUN_RULE,
     check_readable,
+    run_warnings,
+    stake_seat_hint,
 )
 from torchbft.storage.peer_keys import WEIGHTS_FILE, PeerKeys
 
@@ -203,9 +205,7 @@ def init(
                 " tested than the embedded engine; override with --ledger embedded"
             )
     else:
-        print_status(
-            f"{run_file} already exists; to join it, run: torchbft request {shell_path(run_file)}"
-        )
+        _print_how_to_join(run, run_file)
     data = {
         "name": name,
         "identity": member.identity,
@@ -216,6 +216,17 @@ def init(
         "ledger": run.ledger.kind,
     }
     print_result(data, as_json=as_json, text=f"{name} {member.identity}")
+
+
+def _print_how_to_join(run: RunSpec, run_file: Path) -> None:
+    path = shell_path(run_file)
+    by_vote = f"run: torchbft request {path}"
+    if hint := stake_seat_hint(run, path):
+        print_status(
+            f"{run_file} already exists; {hint}\nto be a founder or a validator, {by_vote}"
+        )
+    else:
+        print_status(f"{run_file} already exists; to join it, {by_vote}")
 
 
 def _storage_settings(disk_budget: str, archive: bool) -> Storage:
@@ -297,6 +308,8 @@ def _with_weights(
 def _complete_run(run: RunSpec, task: str) -> tuple[RunSpec, bool]:
     """Validate a new run and pin its task. Also return whether it can be run, and so be signed."""
     run.check_training()  # before the slow import of torch
+    for warning in run_warnings(run):
+        print_status(f"warning: {warning}")
     if task:
         with report_if_slow("loading PyTorch and the task"):
             run = pin_task(run, task, is_draft=True)

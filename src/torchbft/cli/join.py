@@ -30,7 +30,7 @@ from torchbft.pytorch.pinning import check_pinned_task
 from torchbft.report.formatting import without_countdown
 from torchbft.report.run_view import PeerView, RunView
 from torchbft.runfile.builtin_tasks import DOWNLOADS
-from torchbft.runfile.runnable import builtin_task, check_runnable, task_class
+from torchbft.runfile.runnable import builtin_task, check_runnable, is_open_to_stake, task_class
 from torchbft.storage.keystore import member_entry
 from torchbft.storage.lock import DirectoryLock
 from torchbft.storage.peer_keys import PeerKeys
@@ -266,6 +266,8 @@ def _check_node_can_start(
     PeerKeys.load(directory).check(run, me, directory)
     with report_if_slow("waiting for the previous node to stop"):
         DirectoryLock(directory).release()
+    if options.head and not (run.ledger.kind == "cometbft" and member.validator):
+        print_status("warning: --head has no effect, because this member does not run CometBFT")
     check_port(*options.address(member))
     if metrics := options.metrics:
         check_port("127.0.0.1", metrics)
@@ -345,7 +347,10 @@ class _WaitReporter:
         peer = view.peers.get(self._me) or PeerView(self._me)
         is_alone = not (peer.status and peer.status.connected) and len(view.members) > 1
         if is_alone and self._me not in view.members:
-            return f"{self._me} is waiting to be voted in, or cannot reach any member"
+            awaited = (
+                "for a seat" if view.spec and is_open_to_stake(view.spec) else "to be voted in"
+            )
+            return f"{self._me} is waiting {awaited}, or cannot reach any member"
         ended_at = max((ended.at for ended in peer.rounds.values()), default=0.0)
         notices = [notice for notice in peer.notices if notice.at > ended_at]
         # The notice about a missing state comes only once, and explains the later ones.

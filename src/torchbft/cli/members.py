@@ -12,6 +12,7 @@ import msgspec
 import typer
 
 from torchbft.cli.member_files import find_member, read_untrusted, to_toml, write_atomic
+from torchbft.cli.membership_view import MembershipView, load_membership
 from torchbft.cli.options import Json, MemberName, RunFile
 from torchbft.cli.output import print_result
 from torchbft.node import admin
@@ -98,9 +99,12 @@ def members(
     else:
         keystore.save_proposal(directory, change)
         text = f"voted for: {describe_change(change)}"
+        if reason := _vote_error(load_membership(run, directory), me, change):
+            print_status(f"warning: {reason}, so this vote has no effect now")
+            text = f"saved, but not counted: {describe_change(change)}"
     pid = lock_holder(directory)
     if pid is None:
-        print_status(f"the node of {me} is not running; it will vote when it starts")
+        print_status(f"the node of {me} is not running; it reads its votes when it starts")
     else:
         with suppress(ProcessLookupError):
             os.kill(pid, admin.ADMIN_SIGNAL)
@@ -112,8 +116,6 @@ def members(
     )
     before = f", and the ledger had {votes} before this" if (votes := next(counts, 0)) else ""
     print_status(f"{needed} votes are needed{before}; torchbft status shows which are missing")
-    if status and status.phase == "finished":
-        print_status("warning: the run has finished, so this vote has no effect")
     data = {
         "name": me,
         "change": describe_change(change),
@@ -122,6 +124,14 @@ def members(
         "node": pid is not None,
     }
     print_result(data, as_json=as_json, text=text)
+
+
+def _vote_error(membership: MembershipView, me: str, change: Change) -> str | None:
+    """Return why a vote has no effect now, or None. The node keeps it, in case that changes."""
+    is_admission = isinstance(change, Admit)
+    if is_admission == (change.name in membership.members):
+        return f"{change.name} is {'already' if is_admission else 'not'} a member"
+    return membership.vote_error(me)
 
 
 def _removal(name: str) -> Remove:

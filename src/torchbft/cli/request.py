@@ -23,6 +23,7 @@ from torchbft.primitives.errors import ConfigError, DecodeError
 from torchbft.primitives.printable import shell_path
 from torchbft.primitives.runspec import Member, RunSpec, load_run
 from torchbft.primitives.toml import decode_toml, read_text
+from torchbft.runfile.runnable import stake_seat_hint
 from torchbft.storage.keystore import create_rotated_key, save_contact
 from torchbft.storage.peer_keys import PeerKeys
 
@@ -71,6 +72,8 @@ def request(
         f"before the run starts, one member runs: torchbft admit {run_name} {name}\n"
         f"during the run, each member runs: torchbft members {run_name} admit {name}"
     )
+    if hint := stake_seat_hint(run, run_name):
+        print_status(f"note: {hint}")
     print_result({"request": str(path), "member": signed.member}, as_json=as_json, text=str(path))
 
 

@@ -74,13 +74,13 @@ def _differences(key: str, old: Any, new: Any) -> Iterator[SettingChange]:
 
 def format_settings(run: RunSpec) -> str:
     """Return a line for each table and member."""
-    settings, faults = signed_settings(run), run.contributor_faults
+    settings = signed_settings(run)
     members = settings.pop("members")
     tables = {key: settings.pop(key) for key in list(settings) if isinstance(settings[key], dict)}
     lines = [f"run {run.run_id.hex()}", f"  {_format(settings)}"]
     lines += [f"  [{key}] {_format(table)}" for key, table in tables.items()]
     lines += [f"  member {name}: {_format(member)}" for name, member in members.items()]
-    lines += [f"  tolerates {faults.f} of {faults.n} contributors; a round needs {run.m_min}"]
+    lines += [f"  tolerates {run.threshold}; a round needs {run.m_min} updates"]
     if run.is_gossip:
         from torchbft.protocols.gossip.topology import describe_mixing
 

@@ -13,6 +13,7 @@ import msgspec
 import typer
 
 from torchbft.cli.member_files import find_member, read_untrusted, to_toml, write_atomic
+from torchbft.cli.membership_view import load_membership
 from torchbft.cli.options import Json, MemberName, RunFile
 from torchbft.cli.output import print_result
 from torchbft.node.admin import ADMIN_SIGNAL
@@ -84,6 +85,7 @@ def stake(
     run, (me, directory) = load_run(run_file), find_member(run_file, name)
     _check_request(run, action, target, sponsor=sponsor, new_key=new_key)
     PeerKeys.load(directory)
+    _warn_if_ineffective(run, directory, action)
     if action is StakeAction.APPLY:
         if new_key:
             keystore.create_rotated_key(directory)
@@ -174,6 +176,15 @@ def _check_request(
     }
     for what in (what for what, applies in problems.items() if applies):
         raise ConfigError(what, hint="see torchbft stake --help", code="usage")
+
+
+def _warn_if_ineffective(run: RunSpec, directory: Path, action: StakeAction) -> None:
+    me, membership = directory.name, load_membership(run, directory)
+    if membership.is_finished:
+        print_status("warning: the run has finished, so this has no effect")
+    elif (action is StakeAction.APPLY) == (me in membership.members):
+        state = "already has a" if action is StakeAction.APPLY else "has no"
+        print_status(f"warning: {me} {state} seat, so this has no effect now")
 
 
 def _parse_amount(text: str) -> int:

@@ -101,6 +101,7 @@ def status_data(view: RunView, now: float, verdict: Verdict | None = None) -> di
         "rounds_void": view.void_rounds,
         "total_rounds": view.total_rounds,
         "members": view.members_of(last_round),
+        "threshold": view.threshold,
         "votes": view.votes,
         "seen": view.active_peers(now),
         "last_round": last_round,

@@ -8,9 +8,11 @@ from typing import Annotated
 import typer
 
 from torchbft.cli.member_files import find_member, running_node_pid
+from torchbft.cli.membership_view import load_membership
 from torchbft.cli.options import DEFAULT_RUN_FILE, Json, MemberName, RunFile
 from torchbft.cli.output import ExitCode, print_result, print_status
 from torchbft.node import admin
+from torchbft.primitives.runspec import load_run
 
 PICKUP_SECONDS = 5.0
 """Time for the node to read the request. A running node does so at once, a starting one never."""
@@ -34,7 +36,10 @@ def void(
     Example: torchbft void run.toml --reason "different library versions"
     """
     me, directory = find_member(run_file, name)
-    admin.request_void(directory, running_node_pid(directory), reason)
+    pid = running_node_pid(directory)
+    if why := load_membership(load_run(run_file), directory).vote_error(me):
+        print_status(f"warning: {why}, so this vote has no effect")
+    admin.request_void(directory, pid, reason)
     deadline = time.monotonic() + PICKUP_SECONDS
     while admin.has_void_request(directory) and time.monotonic() < deadline:
         time.sleep(0.05)

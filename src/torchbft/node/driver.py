@@ -336,5 +336,8 @@ class PeerHost:
         if unsigned is None:
             self._node.notice("cannot vote to void: no round is waiting for its root")
             return
+        if not unsigned.power({self._node.control.endpoint.me}):
+            self._node.notice("cannot vote to void: this member is not a validator")
+            return
         self._node.notice(f"round {unsigned.number}: this peer votes to void it: {reason}")
         self._effects.feed(rounds.VoidRequested(Round(unsigned.number), reason))

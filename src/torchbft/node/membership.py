@@ -110,6 +110,7 @@ class MembershipService:
         removed, admitted = before.keys() - roster.keys(), roster.keys() - before.keys()
         for name in removed:
             node.data.disconnect(name)
+        how = "" if node.run.stake else " by vote"  # stake also takes and gives up seats
         for verb, names in (("admitted", admitted), ("removed", removed)):
             if names:
-                node.notice(f"{verb} by vote: {', '.join(sorted(names))}")
+                node.notice(f"{verb}{how}: {', '.join(sorted(names))}")

@@ -20,7 +20,7 @@ from torchbft.primitives import wire
 from torchbft.primitives.chain_settings import Chain
 from torchbft.primitives.digests import sha256
 from torchbft.primitives.errors import ConfigError, DecodeError
-from torchbft.primitives.faults import FaultModel
+from torchbft.primitives.faults import FaultModel, Threshold
 from torchbft.primitives.features import check_conflicts, check_version, features
 from torchbft.primitives.ids import PeerId
 from torchbft.primitives.incentives import Credit, Stake
@@ -424,6 +424,11 @@ class RunSpec(_Table, frozen=True):
     def validator_faults(self) -> FaultModel:
         """The fault model of the validators, counted by voting power."""
         return FaultModel(sum(member.power for member in self.validators))
+
+    @property
+    def threshold(self) -> Threshold:
+        """How many faulty members the run tolerates until its membership changes."""
+        return Threshold.of((member.power for member in self.validators), self.contributor_faults)
 
     @property
     def m_min(self) -> int:

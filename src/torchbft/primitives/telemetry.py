@@ -11,6 +11,7 @@ from typing import Annotated
 
 import msgspec
 
+from torchbft.primitives.faults import Threshold
 from torchbft.primitives.nesting import decode_json
 from torchbft.primitives.wire import Count
 
@@ -117,6 +118,8 @@ class RoundEnded(Record, frozen=True, tag="round"):
     """The round's duration without training and evaluation. None if this peer started in the middle
     of the round or copied its result.
     """
+    threshold: Threshold | None = None
+    """None if the writer did not know the round's members."""
 
 
 class Gossiped(Record, frozen=True, tag="gossip"):

@@ -11,6 +11,7 @@ from torchbft.primitives.printable import printable_record
 from torchbft.primitives.runspec import RunSpec
 from torchbft.primitives.timers import warn_if_slow
 from torchbft.pytorch.links.base import RoundOutcome, RunOver
+from torchbft.runfile.runnable import stake_seat_hint
 
 _LATE = (
     "it arrived too late. That is normal after a restart; otherwise this member is slower than the"
@@ -58,6 +59,7 @@ class Notices:
         self._run, self._peer, self._folder = run, peer or "this member", folder
         self._wait_seconds, self._quiet, self._waited = wait_seconds, quiet, False
         self._counts: Counter[str] = Counter()
+        self._has_trained = False
 
     def once(self, message: str) -> None:
         """Log a message unless it was logged before."""
@@ -73,6 +75,7 @@ class Notices:
 
     def opened(self, round: int) -> None:
         """Log that a wait is over, if its start was logged."""
+        self._has_trained = True
         if self._waited:
             self._waited = False
             verb, rounds = "continues with" if round else "starts", self._run.training.rounds
@@ -109,7 +112,7 @@ class Notices:
             self._repeated(
                 "void",
                 f"round {round + 1} was void{why}: the model is unchanged and the round {then}."
-                f" A round needs valid updates from {self._run.m_min} members in time;"
+                " A round needs valid updates from a quorum of the contributors in time;"
                 " torchbft status shows who is missing",
             )
         elif not outcome.accepted and not abstained:
@@ -156,11 +159,13 @@ class Notices:
     def _report_wait(self, folder: Path) -> None:
         self._wait_seconds *= 2
         self._waited = True
-        if self._peer in {member.name for member in self._run.members}:
+        if self._has_trained or self._peer in {member.name for member in self._run.members}:
             _log.warning(
                 "%s is waiting for other members; to see who is missing, run torchbft status %s",
                 self._peer, folder.parent.parent,
             )  # fmt: skip
+        elif hint := stake_seat_hint(self._run):
+            _log.warning("%s is waiting for a seat or for other members; %s", self._peer, hint)
         else:
             _log.warning(
                 "%s is not in the run file, and is waiting to be voted in; each member runs"

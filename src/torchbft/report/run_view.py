@@ -19,7 +19,7 @@ import msgspec
 
 from torchbft.primitives.errors import PreconditionError, TorchbftError
 from torchbft.primitives.evidence import ContributionOutcome
-from torchbft.primitives.faults import FaultModel
+from torchbft.primitives.faults import FaultModel, Threshold
 from torchbft.primitives.nesting import decode_json
 from torchbft.primitives.runspec import RunSpec, load_run
 from torchbft.primitives.telemetry import (
@@ -70,6 +70,8 @@ class PeerStatus(msgspec.Struct, frozen=True):
         until: Unix time at which the current wait times out.
         votes: Vote counts of membership changes that have not taken effect yet.
         quorum: Votes that a membership change currently needs.
+        threshold: How many faulty members the current round tolerates.
+        validators: The members that vote in the current round.
     """
 
     at: float = 0.0
@@ -86,6 +88,8 @@ class PeerStatus(msgspec.Struct, frozen=True):
     audits: AuditSummary | None = None
     accounts: AccountsSummary | None = None
     standings: dict[str, MemberStanding] = {}
+    threshold: Threshold | None = None
+    validators: tuple[str, ...] = ()
 
 
 @dataclass(frozen=True, slots=True)
@@ -192,6 +196,8 @@ class PeerView:
 
 def _is_possible(record: TraceRecord) -> bool:
     """Return whether the record's n and f form a valid fault model. A Byzantine one's may not."""
+    if isinstance(record, RoundEnded) and record.threshold and not record.threshold.is_possible:
+        return False
     try:
         if isinstance(record, RunStarted):
             FaultModel(record.contributors, record.f)
@@ -321,12 +327,33 @@ class RunView:
 
     def faults_of(self, ended: RoundEnded | None) -> FaultModel | None:
         """Return the contributors' fault model in a round, or the initial one if not recorded."""
+        if ended and ended.threshold:
+            return ended.threshold.contributor_faults
         if ended and ended.contributors:
             return FaultModel(ended.contributors, ended.f)
         if self.spec:
             return self.spec.contributor_faults
         started = self.started
         return FaultModel(started.contributors, started.f) if started else None
+
+    @property
+    def threshold(self) -> Threshold | None:
+        """How many faulty members the run tolerates now, or in the last verified round.
+
+        Older traces do not record who votes. Their newcomers are taken to have one vote each.
+        """
+        last = self.last_round
+        statuses = [p.status for p in self.peers.values() if p.status and p.status.round >= last]
+        reported = [s.threshold for s in statuses if s.threshold and s.threshold.is_possible]
+        if reported and self.ledger is None and not self.end:
+            return _plurality(reported, lambda threshold: threshold)
+        rounds = map(self.agreed, sorted(self._round_numbers(), reverse=True))
+        ended = next((each for each in rounds if each and each.members), None)
+        if ended and ended.threshold:
+            return ended.threshold
+        powers = {m.name: m.power * m.validator for m in (self.spec.members if self.spec else ())}
+        voting = filter(None, (powers.get(name, 1) for name in self.members_of(ended)))
+        return Threshold.of(voting, faults) if (faults := self.faults_of(ended)) else None
 
     @property
     def votes(self) -> tuple[VoteCount, ...]:
@@ -517,12 +544,14 @@ def _round_record(verified: VerifiedRound, traced: RoundEnded | None) -> RoundEn
         refusals=tuple(exclusions),
         weights={name: weights[name] for name in verified.accepted if name in weights},
         root=verified.root,
+        threshold=verified.threshold,
     )
 
 
 def _consensus_fields(ended: RoundEnded) -> object:
     """Return the fields of a round record that are equal on all honest peers."""
-    return ended.void, ended.accepted, ended.root, ended.members, ended.contributors, ended.f
+    membership = ended.members, ended.contributors, ended.f, ended.threshold
+    return ended.void, ended.accepted, ended.root, membership
 
 
 def round_cells(ended: RoundEnded, members: Iterable[str]) -> dict[str, MatrixCell]:

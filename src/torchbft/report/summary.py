@@ -8,7 +8,7 @@ from dataclasses import dataclass
 
 from torchbft.primitives.errors import PreconditionError
 from torchbft.primitives.evidence import ContributionOutcome
-from torchbft.primitives.faults import FaultModel
+from torchbft.primitives.faults import FaultModel, Threshold
 from torchbft.report.formatting import (
     CellStyle,
     cell_style,
@@ -26,17 +26,19 @@ MAX_REASONS = 3
 
 @dataclass(frozen=True, slots=True)
 class FaultTolerance:
-    """The run's fault bounds, and how close the counted rounds came to them.
+    """The present fault bounds, and how close the counted rounds came to them.
 
     Attributes:
         validators: The fault model of consensus.
         contributors: The fault model of aggregation.
         counted: For each round that counted, the number of accepted updates and its fault model.
+        threshold: Both bounds, counted in members.
     """
 
     validators: FaultModel
     contributors: FaultModel
     counted: Sequence[tuple[int, FaultModel]]
+    threshold: Threshold
 
     @property
     def tightest_round(self) -> tuple[int, FaultModel]:
@@ -46,16 +48,12 @@ class FaultTolerance:
 
 def fault_tolerance(view: RunView) -> FaultTolerance | None:
     """Return the run's fault bounds, or None if there is neither a run file nor a start record."""
-    if view.spec:
-        validators, contributors = view.spec.validator_faults, view.spec.contributor_faults
-    elif started := view.started:
-        validators = FaultModel(started.validators)
-        contributors = FaultModel(started.contributors, started.f)
-    else:
+    if (threshold := view.threshold) is None:
         return None
+    validators, contributors = FaultModel(threshold.power), threshold.contributor_faults
     rounds = [ended for ended in view.rounds() if not ended.void]
     counted = [(len(ended.accepted), view.faults_of(ended) or contributors) for ended in rounds]
-    return FaultTolerance(validators, contributors, counted)
+    return FaultTolerance(validators, contributors, counted, threshold)
 
 
 @dataclass(frozen=True, slots=True)

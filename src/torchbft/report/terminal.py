@@ -212,8 +212,9 @@ def _quorum_line(view: RunView, now: float) -> Text:
         line.append(printable(gossip_line(view)))
         faults = faults if ended and ended.members else None
         line.append("\nclosing round: " if faults else "")
-    if faults:
-        line.append(f"quorum {faults.quorum} of {faults.n}, f = {faults.f}")
+    if faults and (threshold := view.threshold):
+        present = threshold.contributor_faults
+        line.append(f"quorum {present.quorum} of {present.n}, {threshold}")
     if ended and faults:
         margin = len(ended.accepted) - faults.quorum
         line.append("   last round: ")

@@ -16,6 +16,7 @@ from torchbft.primitives import wire
 from torchbft.primitives.digests import sha256
 from torchbft.primitives.errors import ConfigError, PreconditionError
 from torchbft.primitives.features import check_conflicts, check_version
+from torchbft.primitives.incentives import Stake
 from torchbft.primitives.runspec import Aggregation, RunSpec, dump_run, parse_run
 from torchbft.runfile.builtin_tasks import names
 from torchbft.runfile.weaknesses import known_weaknesses
@@ -266,4 +267,38 @@ def run_warnings(run: RunSpec) -> list[str]:
             f' contributors, and this run has {count}; set rule = "{LARGE_RUN_RULE}" under'
             " [aggregation] and sign again"
         )
+    if (threshold := run.threshold).contributor_f and not threshold.validator_f:
+        warnings.append(
+            f"consensus tolerates 0 of {threshold.validators} validators, so a single crash can"
+            " stop the run; tolerating one takes four validators with equal votes, and a member"
+            " behind NAT or with --no-vote is not a validator"
+        )
+    if run.stake and is_open_to_stake(run) and not _can_fund_a_seat(run.stake):
+        warnings.append(
+            f'admission is "stake", but nobody has the {run.stake.minimum:,} free units for a seat,'
+            f" and rewards are locked for {run.stake.unbonding_rounds} rounds; before the run"
+            " starts, give a newcomer or a sponsor that much under [stake.balances]"
+        )
     return warnings + known_weaknesses(run)
+
+
+def _can_fund_a_seat(stake: Stake) -> bool:
+    """Return whether a newcomer's stake has any source when the run starts."""
+    return stake.on_chain or any(units >= stake.minimum for units in stake.balances.values())
+
+
+def is_open_to_stake(run: RunSpec) -> bool:
+    """Return whether a contributor gets a seat by stake, without a vote."""
+    return isinstance(run.stake, Stake) and run.stake.admission == "stake"
+
+
+def stake_seat_hint(run: RunSpec, path: str = "run.toml") -> str:
+    """Return how a newcomer gets a seat by stake, or ``""`` if the run admits only by vote."""
+    if not (run.stake and is_open_to_stake(run)):
+        return ""
+    if run.stake.on_chain:
+        return "a contributor needs no vote, only stake: torchbft chain deposit"
+    return (
+        f"a contributor needs no vote, only stake: torchbft stake {path} apply, and any one member"
+        " relays the application"
+    )

@@ -8,6 +8,7 @@ from dataclasses import dataclass, field
 from itertools import groupby
 from typing import TYPE_CHECKING
 
+from torchbft.primitives.faults import Threshold
 from torchbft.primitives.telemetry import AuditSummary, MemberStanding
 
 if TYPE_CHECKING:  # the types of the fields that ``Verdict`` has for the built-in features
@@ -69,6 +70,7 @@ class VerifiedRound:
         weights: Each accepted update's share of the aggregate. Empty unless the verifier repeated
             the aggregation and got the signed root.
         norm_outliers: The accepted members whose updates the rule dropped in that aggregation.
+        threshold: How many faulty validators and contributors the round tolerated.
     """
 
     round: int
@@ -82,6 +84,7 @@ class VerifiedRound:
     f: int = 0
     weights: dict[str, float] = field(default_factory=dict, hash=False)
     norm_outliers: tuple[str, ...] = ()
+    threshold: Threshold | None = None
 
 
 @dataclass(frozen=True, slots=True)

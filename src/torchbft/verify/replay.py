@@ -42,6 +42,7 @@ from torchbft.protocols.round.ledger.events import (
     RoundDecided,
     RoundVoid,
 )
+from torchbft.protocols.round.ledger.jury import threshold_of
 from torchbft.protocols.round.ledger.messages import ABSTAIN_SLOT, Abstention
 from torchbft.protocols.round.ledger.outcomes import (
     OBSERVATIONS,
@@ -604,6 +605,7 @@ class LedgerReplay:
             members=tuple(member.name for member in ended.members),
             contributors=len(ended.contributors),
             f=ended.f,
+            threshold=threshold_of(self.application.state, ended),
         )
         self.faults += [
             LedgerFault(report.peer, str(report.fault), event.round, report.named, report.reason)

@@ -56,11 +56,14 @@ def test_a_node_votes_to_void_only_a_round_that_waits_for_its_root(
         admin.request_void(tmp_path / A, os.getpid(), "too early")
         await swarm.until(lambda: not admin.has_void_request(tmp_path / A))
         await swarm.until(lambda: host._node.model.ready)
-        due = SimpleNamespace(unsigned_round=SimpleNamespace(number=4))
+        powers = [1, 0]
+        unsigned = SimpleNamespace(number=4, power=lambda names: powers.pop())
+        due = SimpleNamespace(unsigned_round=unsigned)
         monkeypatch.setattr(NodeContext, "state", due)
         monkeypatch.setattr(host._effects, "feed", fed.append)
-        admin.request_void(tmp_path / A, os.getpid(), "two versions")
-        await swarm.until(lambda: not admin.has_void_request(tmp_path / A))
+        for reason in ("without a vote", "two versions"):
+            admin.request_void(tmp_path / A, os.getpid(), reason)
+            await swarm.until(lambda: not admin.has_void_request(tmp_path / A))
         host._on_admin_signal()  # the request has been consumed
         monkeypatch.undo()
 

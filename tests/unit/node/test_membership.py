@@ -74,6 +74,8 @@ def test_a_rotation_and_an_admission_take_effect_and_verify_offline(tmp_path: Pa
         assert "is in force" in swarm.notices(B)
         last = max(number for number, ended in swarm.rounds(A).items() if ended.root)
         assert E in {author.author for author in state_of(swarm, A).round_of(last).accepted}
+        assert [swarm.rounds(A)[number].threshold.validators for number in (0, last)] == [4, 5]
+        assert swarm.status(A)["validators"] == [A, B, C, D, E]
         for name in (A, B, C, D):
             assert keystore.load_proposals(peers / name) == (), "deleted once they are in force"
         assert state_of(swarm, A).member(B).voting != swarm.keys[B].voting.public

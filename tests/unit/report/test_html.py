@@ -82,7 +82,7 @@ def test_verdict_is_shown(make_run: Make) -> None:
     run_dir = make_run(2)
     good = page_of(run_dir, Verdict({"blocks": 6, "certificates": 42}))
     assert "ledgerverified" in good.section("")
-    assert "at least 5 of 7 votes (6 blocks, 42 certificates)" in good.text
+    assert "quorum of the votes at its height (6 blocks, 42 certificates)" in good.text
     bad = page_of(run_dir, Verdict({"blocks": 6}, (Problem("blocks.log", "byte 7 is damaged"),)))
     assert "NOT verified" in bad.section("")
     assert "byte 7 is damaged" in bad.text

@@ -22,6 +22,7 @@ from torchbft.node.ipc import Evaluation
 from torchbft.node.telemetry.prometheus import Metrics
 from torchbft.primitives import telemetry
 from torchbft.primitives.evidence import ContributionOutcome, Fault
+from torchbft.primitives.faults import Threshold
 from torchbft.primitives.ids import PeerId
 from torchbft.primitives.runspec import RunSpec
 from torchbft.protocols.peer import BlockCommitted
@@ -228,7 +229,13 @@ class TelemetryRecorder:
             self.accuse(peer, Fault.NORM_OUTLIER, round_, False, "norm-outlier")
 
     def round_ended(
-        self, round_: int, ledger: RoundState | None, *, root: bytes = b"", void: str = ""
+        self,
+        round_: int,
+        ledger: RoundState | None,
+        *,
+        root: bytes = b"",
+        void: str = "",
+        threshold: Threshold | None = None,
     ) -> None:
         """Write a round's phases and summary, once, even across restarts.
 
@@ -238,6 +245,7 @@ class TelemetryRecorder:
                 and the accepted set of a round that was decided before a restart.
             root: The signed root, if the round counted.
             void: The reason, if it did not.
+            threshold: The faulty members that it tolerated, if known.
         """
         stats = self._stats(round_)
         if round_ in self._ended_rounds:
@@ -275,6 +283,7 @@ class TelemetryRecorder:
                 payload_bytes=stats.payload_bytes,
                 train_seconds=phases.get("train"),
                 consensus_seconds=overhead if complete else None,
+                threshold=threshold,
             )
         )
 

@@ -17,6 +17,7 @@ from torchbft.primitives.errors import MisuseError
 from torchbft.primitives.evidence import Fault
 from torchbft.primitives.runspec import RunSpec
 from torchbft.protocols.peer import BlockCommitted, PeerSuspected
+from torchbft.protocols.round.ledger.jury import threshold_of
 from torchbft.protocols.round.ledger.membership import vote_counts
 from torchbft.protocols.round.ledger.rules import enabled_rules
 from torchbft.protocols.round.ledger.standing import standings
@@ -79,10 +80,10 @@ class TelemetrySubscriber:
                 recorder.aggregated(event.round, event.advanced, now)
             case rounds.RootAgreed():
                 recorder.mark(event.round, "root", now)
-                recorder.round_ended(event.round, state.round_of(event.round), root=event.root)
+                self._end_round(event.round, root=event.root)
             case rounds.DropRound():
                 recorder.notice(f"round {event.round} is void: {event.reason}", logging.WARNING)
-                recorder.round_ended(event.round, state.round_of(event.round), void=event.reason)
+                self._end_round(event.round, void=event.reason)
             case rounds.Waiting():
                 self._on_waiting(event, now)
             case rounds.ReportFault():
@@ -104,6 +105,12 @@ class TelemetrySubscriber:
                 name = type(event).__name__
                 raise MisuseError(f"unknown telemetry event {name}", code="unhandled-event")
 
+    def _end_round(self, number: int, *, root: bytes = b"", void: str = "") -> None:
+        state = self._machine.application.state
+        ended = state.round_of(number)
+        threshold = threshold_of(state, ended) if ended else None
+        self._recorder.round_ended(number, ended, root=root, void=void, threshold=threshold)
+
     def _on_block(self, block: BlockCommitted, now: float) -> None:
         recorder, state = self._recorder, self._machine.application.state
         round_, self._round = self._round, state.current.number
@@ -118,6 +125,9 @@ class TelemetrySubscriber:
             recorder.status.update(rules.summary(state))
         if block.events:
             recorder.status["standings"] = standings(state)
+        if block.events or "threshold" not in recorder.status:
+            recorder.status["threshold"] = threshold_of(state, state.current)
+            recorder.status["validators"] = [member.name for member in state.current.validators]
         # The ledger can finish before this peer has computed or fetched the final state.
         phase = RoundPhase.ROOT if state.phase == RoundPhase.FINISHED else state.phase
         recorder.update_status(
@@ -137,7 +147,11 @@ class TelemetrySubscriber:
             whom = f"any of {whom}" + (f" (not connected: {', '.join(away)})" if away else "")
         elif away:
             quorum = current.voting.quorum
-            needed = max(quorum - len(current.members) + len(event.for_whom), 1)
+            arrived = current.voting.n - current.power({*event.for_whom})
+            if event.phase in (RoundPhase.COMMIT, RoundPhase.REVEAL) and event.until:  # still open
+                quorum = current.contributor_quorum
+                arrived = len(current.contributors) - len(event.for_whom)
+            needed = max(quorum - arrived, 1)
             whom = f"{needed} more of quorum {quorum}: {whom} (not connected: {', '.join(away)})"
             whom += "" if connected else NO_PEER_CONNECTED
         limit = f", at most {max(event.until - now, 0):.0f} s more" if event.until else ""

@@ -371,15 +371,14 @@ class RoundCycle:
     def _await_stop(self) -> None:
         """Stay until the run ends: a node that left at once could lose its vote."""
         assert self.control is not None
-        needed = self._run.contributor_faults.quorum
-        waiting = f"waiting up to {STOP_SECONDS:.0f} s for {needed} members to vote to stop"
+        waiting = f"waiting up to {STOP_SECONDS:.0f} s for a quorum to vote to stop"
         with warn_if_slow(STOP_NOTICE_SECONDS, lambda: self._notices.once(waiting)):
             over = self.control.poll(STOP_SECONDS)
         if over is not None:
             self._end(over)
             return
         self._notices.once(
-            f"fewer than {needed} members voted to stop, so the run continues without this member;"
+            "too few members voted to stop, so the run continues without this member;"
             f" the model holds the agreed weights after {self._completed_rounds()} rounds"
         )
 

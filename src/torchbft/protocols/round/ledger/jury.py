@@ -14,6 +14,7 @@ from collections.abc import Iterable
 
 from msgspec.structs import replace
 
+from torchbft.primitives.faults import FaultModel, Threshold
 from torchbft.protocols.round.ledger.rules import Right, enabled_rules, lacking
 from torchbft.protocols.round.ledger.state import (
     FeaturedState,
@@ -39,6 +40,13 @@ def _present(state: LedgerState, known: RoundState) -> Jury:
 def jury_of(state: LedgerState, known: RoundState) -> Jury:
     """Return the jury of the current or the previous round."""
     return _frozen(state, known.number) or _present(state, known)
+
+
+def threshold_of(state: LedgerState, known: RoundState) -> Threshold:
+    """Return how many faulty members the current or the previous round tolerates, for display."""
+    jury = FaultModel(max(len(jury_of(state, known).members), 1))
+    contributors = FaultModel(jury.n, min(known.f, jury.f))  # an unfrozen jury may have shrunk
+    return Threshold.of((member.power for member in known.validators), contributors)
 
 
 def judges_of(state: LedgerState, number: int) -> Jury:

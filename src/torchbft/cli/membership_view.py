@@ -1,0 +1,44 @@
+"""The membership as this member's node last reported it, or else as the run file has it."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from pathlib import Path
+
+from torchbft.primitives.faults import Threshold
+from torchbft.primitives.runspec import RunSpec
+from torchbft.report.run_view import PeerStatus, read_status
+from torchbft.storage.keystore import own_entry
+from torchbft.storage.run_archive import belongs_to_run
+
+
+@dataclass(frozen=True, slots=True)
+class MembershipView:
+    """Who is in the run now. It is unsigned and may be stale, so use it only for messages."""
+
+    members: frozenset[str]
+    validators: frozenset[str]
+    threshold: Threshold
+    is_finished: bool
+
+    def vote_error(self, name: str) -> str | None:
+        """Return why a vote by this member has no effect now, or None."""
+        if self.is_finished:
+            return "the run has finished"
+        if name not in self.members:
+            return f"{name} is not a member"
+        return None if name in self.validators else f"{name} is not a validator"
+
+
+def load_membership(run: RunSpec, directory: Path) -> MembershipView:
+    """Read the membership from a member's directory."""
+    status = (
+        read_status(directory / "status.json") if belongs_to_run(directory, run.run_id) else None
+    )
+    status = status or PeerStatus()
+    seated = [n for n, one in status.standings.items() if one.status not in ("left", "convicted")]
+    members = frozenset(seated or (member.name for member in run.members))
+    known = (*run.members, *own_entry(directory))  # an older node does not report the validators
+    validators = status.validators or (m.name for m in known if m.validator and m.name in members)
+    threshold = status.threshold or run.threshold
+    return MembershipView(members, frozenset(validators), threshold, status.phase == "finished")
