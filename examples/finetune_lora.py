@@ -78,7 +78,7 @@ swarm = torchbft.join(run, model, optimizer, private=True, link=link, name=args.
 def evaluate(round: int) -> float:
     """Evaluate the agreed adapter, which is loaded after each round."""
     loss = held_out_loss()
-    print(f"round {round + 1}: held-out loss {loss:.4f}")
+    print(f"round {round}: held-out loss {loss:.4f}")
     return loss
 
 

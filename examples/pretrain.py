@@ -139,7 +139,7 @@ def train(args: argparse.Namespace, device: torch.device) -> int:
 
     def log(metrics: dict[str, float]) -> None:
         loss = metrics.get("train_loss", float("nan"))
-        print(f"round {metrics['round'] + 1:.0f}: training loss {loss:.3f}", flush=True)
+        print(f"round {metrics['round']:.0f}: training loss {loss:.3f}", flush=True)
 
     swarm = torchbft.join(
         args.run or run,

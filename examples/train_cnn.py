@@ -40,7 +40,7 @@ def main(arguments: Sequence[str] | None = None, task_name: str = "fashion_mnist
     except TorchbftError as error:
         print(f"error: {error} [{error.code}]\nhint: {error.hint}", file=sys.stderr)
         return 1
-    print(f"{over.status} after round {over.state.round}: root {over.state.root().hex()[:16]}")
+    print(f"{over.status} after round {over.state.round - 1}: root {over.state.root().hex()[:16]}")
     return 0
 
 

@@ -76,7 +76,7 @@ def test_the_cnn_trains_alone(run: Callable[..., tuple[str, int]]) -> None:
     printed, code = run("train_cnn.py", "--rounds", "1", "--inner-steps", "3")
     assert code == 0
     assert "37969 parameters" in printed
-    assert "finished after round 1" in printed
+    assert "finished after round 0" in printed
 
 
 @pytest.mark.slow
@@ -84,7 +84,7 @@ def test_the_cnn_trains_alone(run: Callable[..., tuple[str, int]]) -> None:
 def test_the_gpt_trains_alone_on_private_data(run: Callable[..., tuple[str, int]]) -> None:
     printed, code = run("train_gpt.py", "--rounds", "1", "--inner-steps", "2")
     assert code == 0
-    assert "finished after round 1" in printed
+    assert "finished after round 0" in printed
 
 
 def test_tensor_parallel_peers_identify_the_attacker(run: Callable[..., tuple[str, int]]) -> None:

@@ -97,7 +97,8 @@ def export(
         "final": checkpoint.is_final,
         "member": member_name(checkpoint.folder),
     }
-    text = f"wrote {weights}: the model after round {checkpoint.state.round}, signed root {root}"
+    last = checkpoint.state.round - 1
+    text = f"wrote {weights}: the model after round {last}, signed root {root}"
     if texts or config is None or is_dcp:
         usage = _LOAD_WITH[kind].format(weights=str(weights), folder=str(weights.parent))
         text += f"\nload it with {usage}"

@@ -43,7 +43,7 @@ _log.addFilter(printable_record)  # the user's handlers get reasons that other m
 
 
 class Notices:
-    """Logs one member's warnings. Rounds are passed in from 0 and shown from 1.
+    """Logs one member's warnings. Rounds have the ledger's numbers, as in ``torchbft status``.
 
     Args:
         run: The run.
@@ -78,8 +78,9 @@ class Notices:
         self._has_trained = True
         if self._waited:
             self._waited = False
-            verb, rounds = "continues with" if round else "starts", self._run.training.rounds
-            _log.warning("%s %s round %d of %d", self._peer, verb, round + 1, rounds)
+            _log.warning(
+                "%s %s round %d", self._peer, "continues with" if round else "starts", round
+            )
 
     def resumed(self, done: int) -> None:
         """Warn of a resumed run, so its model is not mistaken for that of an edited script."""
@@ -87,7 +88,7 @@ class Notices:
             return
         rounds = self._run.training.rounds
         if done < rounds:
-            _log.warning("%s resumes after round %d of %d", self._peer, done, rounds)
+            _log.warning("%s resumes after %d of %d rounds", self._peer, done, rounds)
         else:
             _log.warning(
                 "%s has already finished this run, so nothing is trained. For a new run, change the"
@@ -100,7 +101,7 @@ class Notices:
         advice = ". If NaN or Inf recurs, check the data, lower the learning rate or clip gradients"
         self._repeated(
             "abstained",
-            f"{self._peer} abstains from round {round + 1}: its update is invalid ({fault}). It"
+            f"{self._peer} abstains from round {round}: its update is invalid ({fault}). It"
             f" continues from the agreed model{advice * ('replay' not in fault)}",
         )
 
@@ -108,19 +109,17 @@ class Notices:
         """Explain a void round, or an update that did not count."""
         if outcome.void:
             why = f" ({outcome.reason})" if outcome.reason not in ("", "void") else ""
-            then = "is repeated" if self._run.version > 1 else "is lost"
+            then = "are repeated" if self._run.version > 1 else "are lost"
             self._repeated(
                 "void",
-                f"round {round + 1} was void{why}: the model is unchanged and the round {then}."
+                f"round {round} was void{why}: the model is unchanged and its steps {then}."
                 " A round needs valid updates from a quorum of the contributors in time;"
                 " torchbft status shows who is missing",
             )
         elif not outcome.accepted and not abstained:
             other = f"it was rejected ({outcome.reason}). See torchbft status and node.log"
             why = _REASONS.get(outcome.reason.partition(":")[0], other)
-            self._repeated(
-                why, f"the update of {self._peer} did not count in round {round + 1}: {why}"
-            )
+            self._repeated(why, f"the update of {self._peer} did not count in round {round}: {why}")
 
     def ended(self, over: RunOver, done: int) -> None:
         """Warn of a run that ended before its last round."""

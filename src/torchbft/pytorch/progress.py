@@ -82,7 +82,7 @@ def _open_writer(directory: Any) -> Any:
 
 
 class ProgressBar:
-    """One line on stderr: round, loss and accepted members. Starts no thread, so forking is safe.
+    """One line on stderr: rounds, loss and accepted members. Starts no thread, so a fork is safe.
 
     Args:
         rounds: Rounds in the run.
@@ -108,7 +108,7 @@ class ProgressBar:
         """Show a round that counted; ``accepted`` reads like ``3/4`` and is empty if unknown."""
         if not self._enabled:
             return
-        self._set(round, loss)
+        self._set(round + 1, loss)
         self._fields["accepted"] = accepted and f"accepted {accepted}"
         if self._terminal:
             self._draw(round + 1)
@@ -121,8 +121,8 @@ class ProgressBar:
             self._bar.stop()
         self._bar, self._enabled = None, False
 
-    def _set(self, round: int, loss: float | None) -> None:
-        self._fields["round"] = f"round {round + 1}/{self._rounds}"
+    def _set(self, done: int, loss: float | None) -> None:
+        self._fields["round"] = f"{done}/{self._rounds} rounds"
         if loss is not None:
             self._fields["loss"] = f"loss {loss:.4g}"
 

@@ -82,7 +82,7 @@ def signed_checkpoint(run_dir: Path, name: str = "") -> SignedCheckpoint:
             is_final = is_finished and signed is roots[-1]
             return SignedCheckpoint(run, state, folder, is_final, tuple(skipped))
         if signed is roots[-1]:
-            skipped.append(f"the newest signed round, {signed.round + 1}, has no valid checkpoint")
+            skipped.append(f"the newest signed round, {signed.round}, has no valid checkpoint")
     raise StorageError(
         f"no checkpoint has a root that a quorum signed ({skipped[0]})",
         where=str(holders[0] if name else run_dir / "peers"),

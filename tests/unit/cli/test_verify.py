@@ -169,6 +169,12 @@ def test_verify_names_the_model_that_it_checked(torchbft: Torchbft, proven: Path
     assert all(text in line for text in ("peer-a", str(path), "round 2", root))
 
 
+def test_export_and_verify_give_a_root_the_same_round(torchbft: Torchbft, copied: Path) -> None:
+    assert "after round 2:" in torchbft("verify", copied).out
+    assert "after round 2," in torchbft("export", copied).out
+    assert torchbft("export", copied, "--force", "--json").data["round"] == 3, "a released key"
+
+
 def test_verify_says_so_if_there_is_no_model(torchbft: Torchbft, copied: Path) -> None:
     for path in copied.glob("peers/*/checkpoints/*.safetensors"):
         path.unlink()

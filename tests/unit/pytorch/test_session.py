@@ -287,7 +287,7 @@ def test_a_resumed_run_is_logged(
     run = solo().swarm.run
     resume = dataclasses.replace(initial_state(model, run), round=rounds, inner_step=rounds * STEPS)
     Swarm(run, SoloNode(run, resume=resume), model, [sgd(model)], peer="me", folder=tmp_path)
-    expected = "nothing is trained" if rounds == ROUNDS else f"after round 1 of {ROUNDS}"
+    expected = "nothing is trained" if rounds == ROUNDS else f"after 1 of {ROUNDS} rounds"
     assert expected in caplog.text
 
 

@@ -141,7 +141,7 @@ class RoundCycle:
             return None
         self.start, self.state, self.ledger_round = start, start.state, start.round
         self.round = self._completed_rounds() if self._run.version > 1 else start.round
-        self._notices.opened(self.round)
+        self._notices.opened(self.ledger_round)
         self._begin(start)
         return start
 
@@ -285,7 +285,7 @@ class RoundCycle:
         self.round, self.ledger_round = submitted.round, submitted.start.round
         self._work.settle(outcome)
         self._trained = False
-        self._notices.settled(self.round, outcome, abstained=submitted.abstained)
+        self._notices.settled(self.ledger_round, outcome, abstained=submitted.abstained)
         if not outcome.void:
             values = {"accepted": float(outcome.accepted), "train_seconds": submitted.seconds}
             if outcome.members:
@@ -350,7 +350,7 @@ class RoundCycle:
         contribution = self._work.finish()
         self._submitted = True
         if contribution.fault:
-            self._notices.abstained(self.round, contribution.fault)
+            self._notices.abstained(self.ledger_round, contribution.fault)
         if contribution.is_empty and self._run.rl:
             self._notices.once(
                 "no parameter changed in a round, as happens when each group's rewards are all"
