@@ -94,7 +94,7 @@ def token(c):
         found = tokens.parse_token(text)
     except ConfigError:
         return "rejected"
-    assert found.text() == "".join(text.split()).lower()
+    assert found.text() in "".join(filter(str.isalnum, text)).lower()
     format_time(found.expires), _InviterLink(found, GUEST)
     return "accepted"
 

@@ -19,7 +19,7 @@ from torchbft.cli.member_files import find_member
 from torchbft.cli.options import DEFAULT_RUN_FILE, Json, MemberName, Role, check_role
 from torchbft.cli.output import ExitCode, print_result
 from torchbft.net.ports import bind_host, check_port, parse_address
-from torchbft.node.invitations.token import is_token, parse_token
+from torchbft.node.invitations.token import Token, is_token, parse_token
 from torchbft.primitives.console import print_status, report_if_slow
 from torchbft.primitives.errors import ConfigError, StorageError
 from torchbft.primitives.ids import PeerId
@@ -56,6 +56,10 @@ MetricsPort = Annotated[
         min=0,
         max=65_534,
     ),
+]
+TokenRest = Annotated[
+    list[str] | None,
+    typer.Argument(hidden=True, metavar="", help="The rest of a token that was wrapped."),
 ]
 Threads = Annotated[int, typer.Option(help="PyTorch threads for training.", min=1)]
 Train = Annotated[
@@ -96,6 +100,7 @@ def join(
         Path,
         typer.Argument(metavar="RUN.TOML|TOKEN", help="The run file, or a token from an inviter."),
     ] = DEFAULT_RUN_FILE,
+    rest: TokenRest = None,
     task: TaskFile = "",
     data: PrivateData = None,
     listen: ListenAddress = "",
@@ -157,10 +162,10 @@ def join(
         from torchbft.cometbft.sync.state_sync import parse_head
 
         parse_head(head)
-    if is_token(str(run_file)):
+    if token := _pasted_token(run_file, rest or []):
         check = partial(_check_invited_run, options)
         check_agreed = partial(_check_invited_task, options, is_agreed=True)
-        run_file, name = enrol(parse_token(str(run_file)), guest, check, check_agreed)
+        run_file, name = enrol(token, guest, check, check_agreed)
         return train_or_explain(run_file, name, options, as_json=as_json)
     if guest != GuestOptions(name, yes=yes) or not train:
         raise ConfigError(
@@ -169,6 +174,16 @@ def join(
             hint="omit them; the run file already has this member's settings",
         )
     _train(run_file, name, options, as_json=as_json)
+
+
+def _pasted_token(first: Path, rest: list[str]) -> Token | None:
+    """Return the token that the arguments spell, or None if there is only a run file."""
+    if is_token(text := " ".join([str(first), *rest])):
+        return parse_token(text)
+    if rest:
+        what = f"expected one run file or token, got {len(rest) + 1} arguments"
+        raise ConfigError(what, code="usage", hint="see torchbft join --help")
+    return None
 
 
 def _check_invited_run(options: TrainingOptions, run: RunSpec, member: Member) -> bool:

@@ -9,6 +9,9 @@ from __future__ import annotations
 import base64
 import os
 import re
+import unicodedata
+from contextlib import suppress
+from itertools import accumulate
 from typing import Annotated
 
 import msgspec
@@ -64,25 +67,32 @@ class Token(wire.Wire, frozen=True):
 
 def is_token(argument: str) -> bool:
     """Return whether a command-line argument is meant as a token, even a damaged one."""
-    looks_like_one = re.match(rf"\s*({PREFIX}|\w{{80}})", argument, re.IGNORECASE)
+    at_start = rf"^(?:[^\w/.]|_)*(?:{PREFIX}|\w{{80}})"
+    in_a_sentence = rf"(?<![a-z0-9/]){PREFIX}[a-z0-9]{{20}}"
+    looks_like_one = re.search(f"{at_start}|{in_a_sentence}", _visible(argument))
     is_path = argument.endswith(".toml") or os.path.lexists(argument)
     return looks_like_one is not None and not is_path
 
 
+def _visible(text: str) -> str:
+    """Return the start of a pasted text in lower case, without zero-width or full-width forms."""
+    text = unicodedata.normalize("NFKC", text[: 4 * MAX_TOKEN_CHARS]).lower()
+    return "".join(char for char in text if unicodedata.category(char) != "Cf")
+
+
 def parse_token(text: str) -> Token:
-    """Parse a token. Line breaks that a mail program inserted are ignored.
+    """Parse a token as a chat or mail program delivers it.
+
+    Text around it is ignored, and so are line breaks, quote marks and other punctuation inside it.
 
     Raises:
-        ConfigError: It is not exactly what ``Token.text`` returns.
+        ConfigError: Its letters and digits are not those that ``Token.text`` returns.
     """
-    text = "".join(text[: 2 * MAX_TOKEN_CHARS].split()).lower()
-    digits = text.removeprefix(PREFIX).upper()
-    try:
-        body = base64.b32decode(digits + "=" * (-len(digits) % 8))[:-CHECKSUM_BYTES]
-        if (token := wire.decode(body, Token)).text() == text:
-            return token
-    except (ValueError, DecodeError):
-        pass
+    for digits in accumulate(re.findall(r"[^\W_]+", _visible(text).partition(PREFIX)[2])):
+        with suppress(ValueError, DecodeError):
+            body = base64.b32decode(digits.upper() + "=" * (-len(digits) % 8))[:-CHECKSUM_BYTES]
+            if (token := wire.decode(body, Token)).text() == PREFIX + digits:
+                return token
     raise ConfigError(
         "the token was altered or is incomplete: its checksum does not match",
         code="token-altered",
