@@ -22,6 +22,7 @@ from torchbft.cli.member_files import find_member
 from torchbft.cli.membership_view import load_membership
 from torchbft.cli.options import DEFAULT_RUN_FILE, Json, MemberName, RunFile
 from torchbft.cli.output import ExitCode, print_result
+from torchbft.net.metering import BBR, set_congestion_control
 from torchbft.net.ports import bind_host, check_port, is_loopback
 from torchbft.primitives.errors import ConfigError, CorruptLogError, TorchbftError
 from torchbft.primitives.runspec import EngineName, Member, RunSpec, load_run
@@ -384,6 +385,7 @@ def _connect(check: str, host: str, port: int) -> CheckResult:
 
 def _check_machine(run_dir: Path) -> Iterator[CheckResult]:
     yield check_clock(run_dir, time.time())
+    yield _check_congestion_control()
     yield _check_versions()
     free = shutil.disk_usage(run_dir).free
     hint = "free some space; a full disk stops this member, though not the others"
@@ -399,6 +401,17 @@ def check_clock(run_dir: Path, now: float) -> CheckResult:
     if lag > CLOCK_TOLERANCE_SECONDS:
         return CheckResult("clock", FAIL, f"{lag:.0f} s behind the run's newest file", _SYNC_CLOCK)
     return CheckResult("clock", OK, time.strftime("%Y-%m-%d %H:%M:%S UTC", time.gmtime(now)))
+
+
+def _check_congestion_control() -> CheckResult:
+    from torchbft.net.stripes import LANES
+
+    with socket.socket() as probe:
+        if set_congestion_control(probe, BBR):
+            return CheckResult("lossy links", OK, "connections use BBR")
+    detail = f"BBR is not allowed, so payloads to a distant member use {LANES} connections"
+    hint = "BBR is much faster under packet loss: sudo sysctl net.ipv4.tcp_congestion_control=bbr"
+    return CheckResult("lossy links", OK, detail, hint if sys.platform == "linux" else "")
 
 
 def _check_versions() -> CheckResult:

@@ -7,6 +7,7 @@ The dialer sends a preamble (``preamble.py``) that selects a service:
 - ``PAYLOADS_CLEAR``: a signed challenge, then plaintext (``challenge.py``).
 - A signed clock reading (``clock_skew.py``).
 - A call-back from, or a tunnel to, a member that only dials out (``tunnel.py``).
+- One lane of a striped payload connection (``stripes.py``).
 
 A service sees a connection only after the remote peer has proved that it is a member. Until then
 the connection is subject to the limits in ``admission.py`` and to a timeout.
@@ -25,12 +26,12 @@ from dataclasses import dataclass
 from functools import partial
 from typing import Any, cast
 
-from torchbft.net import challenge, clock_skew
+from torchbft.net import challenge, clock_skew, stripes
 from torchbft.net.admission import HandshakeLimiter
 from torchbft.net.aead import KeyExchange
 from torchbft.net.framing import recv_exactly
-from torchbft.net.metering import Meter, set_congestion_control
-from torchbft.net.ports import format_address, listening_sockets
+from torchbft.net.metering import BBR, Meter, get_congestion_control, set_congestion_control
+from torchbft.net.ports import format_address, is_loopback, listening_sockets
 from torchbft.net.preamble import (
     GUEST_SERVICE,
     MAGIC,
@@ -131,8 +132,9 @@ class Endpoint:
         roster: All members, including this peer.
         run_id: Binds plaintext handshakes and clock readings to one run.
         meter: Receives the traffic counts of all services.
-        congestion: TCP congestion control algorithm, or None for the system default. ``listen``
-            and ``dial`` raise ConfigError if the kernel lacks it.
+        congestion: TCP congestion control algorithm. ``listen`` and ``dial`` raise ConfigError if
+            the kernel lacks it. None selects BBR where the system allows it, and otherwise stripes
+            the payload connections to distant members.
     """
 
     def __init__(
@@ -154,6 +156,7 @@ class Endpoint:
         self._limiter, self._handshakes = HandshakeLimiter(), TaskSet()
         self._contexts: dict[str | None, ssl.SSLContext] = {}
         self.tunnels = Tunnels(self._dial_with_challenge, self._start_handshake, self._relays)
+        self.stripes = stripes.Stripes(self._dial_with_challenge, self._start_handshake)
         self.update_roster(roster)
 
     def update_roster(self, roster: Mapping[PeerId, Contact]) -> None:
@@ -191,6 +194,7 @@ class Endpoint:
         self._sockets.clear()
         await self.tunnels.tasks.cancel()
         await self._handshakes.cancel()
+        await self.stripes.close()
 
     def _tls_context(self, service: str | None = None) -> ssl.SSLContext:
         """Return the cached context for dialing ``service``, or for listening if it is None."""
@@ -204,7 +208,7 @@ class Endpoint:
         return self._contexts[service]
 
     def _set_congestion(self, sock: socket.socket) -> None:
-        if self._congestion is not None and not set_congestion_control(sock, self._congestion):
+        if not set_congestion_control(sock, self._congestion or BBR) and self._congestion:
             raise ConfigError(
                 f"TCP congestion control {self._congestion!r} is not available in this kernel",
                 code="unknown-congestion-control",
@@ -249,6 +253,9 @@ class Endpoint:
                 loop.call_later(ACCEPT_RETRY_SECONDS, self._start_accepting, listener)
                 return
             sock.setblocking(False)
+            set_congestion_control(
+                sock, self._congestion or BBR
+            )  # a route can override the listener
             self._start_handshake(sock, address[0])
 
     def _start_handshake(self, sock: socket.socket, host: str) -> None:
@@ -269,10 +276,13 @@ class Endpoint:
                     await self._admit_plaintext(sock, host)
                 elif service == _SERVICE_NUMBERS[PAYLOADS]:
                     await self._admit_encrypted(sock, host)
-                elif service in (ANSWER, TUNNEL):
+                elif service in (ANSWER, TUNNEL, stripes.STRIPE):
                     keys = (self._key, self.run_id, self._publics)
                     peer = await challenge.check_as_listener(sock, self.me, *keys)
-                    await self.tunnels.admit(sock, peer, service)
+                    if service == stripes.STRIPE:
+                        await self.stripes.admit(sock, peer, host)
+                    else:
+                        await self.tunnels.admit(sock, peer, service)
                 elif service == clock_skew.SERVICE:
                     await clock_skew.send_time(sock, self.me, self._key, self.run_id)
                 else:
@@ -342,7 +352,9 @@ class Endpoint:
             raise UnreachableError(f"{peer} has no address and must dial us", code="no-address")
         sock: socket.socket | None = None
         try:
-            if contact.host:
+            if contact.host and service in (PAYLOADS, PAYLOADS_CLEAR):
+                sock = await self._connect_for_payloads(peer, contact)
+            elif contact.host:
                 sock = await self._connect(contact)
             elif self.is_neighbour(peer):
                 sock = await self.tunnels.call(peer)
@@ -360,6 +372,19 @@ class Endpoint:
                 cause = f"handshake rejected: is this {peer}, and is our key in its roster?"
             where = f"{peer} at {format_address(contact.host, contact.port)}"
             raise UnreachableError(cause, where=where if contact.host else peer) from error
+
+    async def _connect_for_payloads(self, peer: PeerId, contact: Contact) -> socket.socket:
+        """Return a socket to a member, striped if it is distant and BBR is not allowed."""
+        started = (now := asyncio.get_running_loop().time)()
+        sock = await self._connect(contact)
+        is_near = is_loopback(contact.host) or now() - started < stripes.DISTANT_SECONDS
+        if is_near or self._congestion or get_congestion_control(sock) == BBR:
+            return sock
+        sock.close()
+        try:
+            return await self.stripes.connect(peer)
+        except (OSError, DecodeError):  # as from a release without stripes
+            return await self._connect(contact)
 
     async def _dial_with_challenge(self, peer: PeerId, service: int) -> socket.socket:
         """Return an authenticated plaintext socket to a member that has an address."""

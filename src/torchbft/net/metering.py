@@ -20,6 +20,9 @@ _COUNTERS = struct.Struct("=128xQ64xQ")
 """``tcpi_bytes_received`` and ``tcpi_bytes_sent`` in Linux's ``struct tcp_info``, which only grows
 at its end. Kernels before 4.19 return a shorter struct and are treated as unsupported."""
 
+BBR = "bbr"
+"""The congestion control that does not slow down on random loss."""
+
 DEAD_SECONDS = 10
 """The kernel closes a connection whose data or keepalives go unacknowledged for this long."""
 
