@@ -20,7 +20,7 @@ from torchbft.cli.member_files import find_member
 from torchbft.cli.options import DEFAULT_RUN_FILE, Json, MemberName, Role, check_role
 from torchbft.cli.output import ExitCode, print_result
 from torchbft.net.ports import bind_host, check_port, parse_address
-from torchbft.node.invitations.token import PublicToken, is_token, parse_token
+from torchbft.node.invitations.token import PublicToken, Token, is_token, parse_token
 from torchbft.primitives.console import print_status, report_if_slow
 from torchbft.primitives.errors import ConfigError, StorageError
 from torchbft.primitives.ids import PeerId
@@ -31,7 +31,7 @@ from torchbft.pytorch.pinning import check_pinned_task
 from torchbft.report.formatting import without_countdown
 from torchbft.report.run_view import PeerView, RunView
 from torchbft.runfile.builtin_tasks import DOWNLOADS
-from torchbft.runfile.runnable import builtin_task, check_runnable, task_class
+from torchbft.runfile.runnable import builtin_task, check_runnable, is_open_to_stake, task_class
 from torchbft.storage.keystore import member_entry
 from torchbft.storage.lock import DirectoryLock
 from torchbft.storage.peer_keys import PeerKeys
@@ -57,6 +57,10 @@ MetricsPort = Annotated[
         min=0,
         max=65_534,
     ),
+]
+TokenRest = Annotated[
+    list[str] | None,
+    typer.Argument(hidden=True, metavar="", help="The rest of a token that was wrapped."),
 ]
 Threads = Annotated[int, typer.Option(help="PyTorch threads for training.", min=1)]
 Train = Annotated[
@@ -97,6 +101,7 @@ def join(
         Path,
         typer.Argument(metavar="RUN.TOML|TOKEN", help="The run file, or a token from an inviter."),
     ] = DEFAULT_RUN_FILE,
+    rest: TokenRest = None,
     task: TaskFile = "",
     data: PrivateData = None,
     listen: ListenAddress = "",
@@ -158,10 +163,10 @@ def join(
         from torchbft.cometbft.sync.state_sync import parse_head
 
         parse_head(head)
-    if is_token(str(run_file)):
+    if token := _pasted_token(run_file, rest or []):
         check = partial(_check_invited_run, options)
         check_agreed = partial(_check_invited_task, options, is_agreed=True)
-        if isinstance(token := parse_token(str(run_file)), PublicToken):
+        if isinstance(token, PublicToken):
             run_file, name = apply_with_token(token, guest, check, check_agreed)
         else:
             run_file, name = enrol(token, guest, check, check_agreed)
@@ -173,6 +178,16 @@ def join(
             hint="omit them; the run file already has this member's settings",
         )
     _train(run_file, name, options, as_json=as_json)
+
+
+def _pasted_token(first: Path, rest: list[str]) -> Token | PublicToken | None:
+    """Return the token that the arguments spell, or None if there is only a run file."""
+    if is_token(text := " ".join([str(first), *rest])):
+        return parse_token(text)
+    if rest:
+        what = f"expected one run file or token, got {len(rest) + 1} arguments"
+        raise ConfigError(what, code="usage", hint="see torchbft join --help")
+    return None
 
 
 def _check_invited_run(options: TrainingOptions, run: RunSpec, member: Member) -> bool:
@@ -270,6 +285,8 @@ def _check_node_can_start(
     PeerKeys.load(directory).check(run, me, directory)
     with report_if_slow("waiting for the previous node to stop"):
         DirectoryLock(directory).release()
+    if options.head and not (run.ledger.kind == "cometbft" and member.validator):
+        print_status("warning: --head has no effect, because this member does not run CometBFT")
     check_port(*options.address(member))
     if metrics := options.metrics:
         check_port("127.0.0.1", metrics)
@@ -349,7 +366,10 @@ class _WaitReporter:
         peer = view.peers.get(self._me) or PeerView(self._me)
         is_alone = not (peer.status and peer.status.connected) and len(view.members) > 1
         if is_alone and self._me not in view.members:
-            return f"{self._me} is waiting to be voted in, or cannot reach any member"
+            awaited = (
+                "for a seat" if view.spec and is_open_to_stake(view.spec) else "to be voted in"
+            )
+            return f"{self._me} is waiting {awaited}, or cannot reach any member"
         ended_at = max((ended.at for ended in peer.rounds.values()), default=0.0)
         notices = [notice for notice in peer.notices if notice.at > ended_at]
         # The notice about a missing state comes only once, and explains the later ones.

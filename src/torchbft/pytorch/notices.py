@@ -11,6 +11,7 @@ from torchbft.primitives.printable import printable_record
 from torchbft.primitives.runspec import RunSpec
 from torchbft.primitives.timers import warn_if_slow
 from torchbft.pytorch.links.base import RoundOutcome, RunOver
+from torchbft.runfile.runnable import stake_seat_hint
 
 _LATE = (
     "it arrived too late. That is normal after a restart; otherwise this member is slower than the"
@@ -42,7 +43,7 @@ _log.addFilter(printable_record)  # the user's handlers get reasons that other m
 
 
 class Notices:
-    """Logs one member's warnings. Rounds are passed in from 0 and shown from 1.
+    """Logs one member's warnings. Rounds have the ledger's numbers, as in ``torchbft status``.
 
     Args:
         run: The run.
@@ -58,6 +59,7 @@ class Notices:
         self._run, self._peer, self._folder = run, peer or "this member", folder
         self._wait_seconds, self._quiet, self._waited = wait_seconds, quiet, False
         self._counts: Counter[str] = Counter()
+        self._has_trained = False
 
     def once(self, message: str) -> None:
         """Log a message unless it was logged before."""
@@ -73,10 +75,12 @@ class Notices:
 
     def opened(self, round: int) -> None:
         """Log that a wait is over, if its start was logged."""
+        self._has_trained = True
         if self._waited:
             self._waited = False
-            verb, rounds = "continues with" if round else "starts", self._run.training.rounds
-            _log.warning("%s %s round %d of %d", self._peer, verb, round + 1, rounds)
+            _log.warning(
+                "%s %s round %d", self._peer, "continues with" if round else "starts", round
+            )
 
     def resumed(self, done: int) -> None:
         """Warn of a resumed run, so its model is not mistaken for that of an edited script."""
@@ -84,7 +88,7 @@ class Notices:
             return
         rounds = self._run.training.rounds
         if done < rounds:
-            _log.warning("%s resumes after round %d of %d", self._peer, done, rounds)
+            _log.warning("%s resumes after %d of %d rounds", self._peer, done, rounds)
         else:
             _log.warning(
                 "%s has already finished this run, so nothing is trained. For a new run, change the"
@@ -97,7 +101,7 @@ class Notices:
         advice = ". If NaN or Inf recurs, check the data, lower the learning rate or clip gradients"
         self._repeated(
             "abstained",
-            f"{self._peer} abstains from round {round + 1}: its update is invalid ({fault}). It"
+            f"{self._peer} abstains from round {round}: its update is invalid ({fault}). It"
             f" continues from the agreed model{advice * ('replay' not in fault)}",
         )
 
@@ -105,19 +109,17 @@ class Notices:
         """Explain a void round, or an update that did not count."""
         if outcome.void:
             why = f" ({outcome.reason})" if outcome.reason not in ("", "void") else ""
-            then = "is repeated" if self._run.version > 1 else "is lost"
+            then = "are repeated" if self._run.version > 1 else "are lost"
             self._repeated(
                 "void",
-                f"round {round + 1} was void{why}: the model is unchanged and the round {then}."
-                f" A round needs valid updates from {self._run.m_min} members in time;"
+                f"round {round} was void{why}: the model is unchanged and its steps {then}."
+                " A round needs valid updates from a quorum of the contributors in time;"
                 " torchbft status shows who is missing",
             )
         elif not outcome.accepted and not abstained:
             other = f"it was rejected ({outcome.reason}). See torchbft status and node.log"
             why = _REASONS.get(outcome.reason.partition(":")[0], other)
-            self._repeated(
-                why, f"the update of {self._peer} did not count in round {round + 1}: {why}"
-            )
+            self._repeated(why, f"the update of {self._peer} did not count in round {round}: {why}")
 
     def ended(self, over: RunOver, done: int) -> None:
         """Warn of a run that ended before its last round."""
@@ -156,11 +158,13 @@ class Notices:
     def _report_wait(self, folder: Path) -> None:
         self._wait_seconds *= 2
         self._waited = True
-        if self._peer in {member.name for member in self._run.members}:
+        if self._has_trained or self._peer in {member.name for member in self._run.members}:
             _log.warning(
                 "%s is waiting for other members; to see who is missing, run torchbft status %s",
                 self._peer, folder.parent.parent,
             )  # fmt: skip
+        elif hint := stake_seat_hint(self._run):
+            _log.warning("%s is waiting for a seat or for other members; %s", self._peer, hint)
         else:
             _log.warning(
                 "%s is not in the run file, and is waiting to be voted in; each member runs"

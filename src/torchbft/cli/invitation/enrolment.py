@@ -457,7 +457,7 @@ def _summary(run: RunSpec, me: Member) -> str:
         place = f"at {format_address(member.host, member.port)}" if member.host else "behind NAT"
         return f"{member.name} {place}{'' if member.validator else ', without a vote'}"
 
-    training, faults = run.training, run.contributor_faults
+    training, bounds = run.training, run.threshold
     data = "private data" if run.data.mode == "private" else f"{run.data.samples:,} shared samples"
     length = f"{training.rounds:,} rounds of {training.inner_steps:,} steps"
     code = f"task {run.task.name!r}" if run.task.name else "your own script"
@@ -468,8 +468,8 @@ def _summary(run: RunSpec, me: Member) -> str:
         "you": describe(me),
         "others": "; ".join(others[:MAX_LISTED]) + ("; and more" if others[MAX_LISTED:] else ""),
         "training": f"{code} on {data}, {length}",
-        "tolerates": f"{faults.f} Byzantine of {faults.n} contributors, and"
-        f" {run.validator_faults.f} of {run.validator_faults.n} votes",
+        "tolerates": f"{bounds.f} Byzantine: {bounds.contributor_f} of {bounds.contributors}"
+        f" contributors, and {bounds.validator_f} of {bounds.validators} validators",
     }
     if download := DOWNLOADS.get(builtin_task(run)):
         rows["downloads"] = f"{download}, once you agree"
