@@ -117,6 +117,24 @@ class RoundEnded(Record, frozen=True, tag="round"):
     """The round's duration without training and evaluation. None if this peer started in the middle
     of the round or copied its result.
     """
+    steps: dict[str, Annotated[int, msgspec.Meta(ge=0, le=2**40)]] = {}
+    """The inner steps assigned to each contributor. Empty unless the run adapts them."""
+
+
+class MemberRoles(msgspec.Struct, frozen=True):
+    """What a member does, and where others reach it. ``host`` is empty behind NAT."""
+
+    name: str
+    contributor: bool
+    validator: bool
+    host: str
+
+
+class RosterChanged(Record, frozen=True, tag="roster"):
+    """The present members, after the first block since a start and after every change."""
+
+    round: int
+    members: tuple[MemberRoles, ...]
 
 
 class Gossiped(Record, frozen=True, tag="gossip"):
@@ -281,6 +299,7 @@ TraceRecord = (
     | Certified
     | PhaseTimed
     | RoundEnded
+    | RosterChanged
     | Gossiped
     | Evaluated
     | Accused

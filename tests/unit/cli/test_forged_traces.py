@@ -27,6 +27,7 @@ FORGED: list[t.Record] = [
         contributors=1, f=0, quorum=1, rule="forged", codec="", engine="forged", inner_steps=1,
         batch_size=1, encrypted=False, parameters=1, machine="", versions={},
     ),
+    t.RosterChanged(at=AT, round=2, members=(t.MemberRoles("ghost", True, True, ""),)),
     t.RunEnded(at=AT, status="halted", reason="forged", rounds=99, root="f"),
     t.BlockFinalized(at=AT, height=999, view=9, txs=9, bytes=9, seconds=9.0),
     t.Certified(at=AT, height=999, view=9),

@@ -106,6 +106,8 @@ def test_a_removed_member_is_disconnected_and_exits(tmp_path: Path) -> None:
         recorded = swarm.rounds(A)
         assert (recorded[0].members, recorded[0].f) == ((A, B, C, D), 1)
         assert (recorded[max(recorded)].members, recorded[max(recorded)].f) == ((A, B, C), 0)
+        rosters = swarm.records(A, telemetry.RosterChanged)
+        assert [[m.name for m in one.members] for one in rosters] == [[A, B, C, D], [A, B, C]]
         (ended,) = swarm.records(D, telemetry.RunEnded)
         assert (ended.status, ended.reason) == ("stopped", telemetry.VOTED_OUT)
 

@@ -9,7 +9,7 @@ import logging
 import os
 import platform
 import time
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping
 from contextlib import suppress
 from dataclasses import dataclass, field
 from importlib.metadata import version
@@ -228,7 +228,13 @@ class TelemetryRecorder:
             self.accuse(peer, Fault.NORM_OUTLIER, round_, False, "norm-outlier")
 
     def round_ended(
-        self, round_: int, ledger: RoundState | None, *, root: bytes = b"", void: str = ""
+        self,
+        round_: int,
+        ledger: RoundState | None,
+        *,
+        root: bytes = b"",
+        void: str = "",
+        steps: Mapping[str, int] | None = None,
     ) -> None:
         """Write a round's phases and summary, once, even across restarts.
 
@@ -238,6 +244,7 @@ class TelemetryRecorder:
                 and the accepted set of a round that was decided before a restart.
             root: The signed root, if the round counted.
             void: The reason, if it did not.
+            steps: The inner steps of each contributor, if the run adapts them.
         """
         stats = self._stats(round_)
         if round_ in self._ended_rounds:
@@ -275,6 +282,7 @@ class TelemetryRecorder:
                 payload_bytes=stats.payload_bytes,
                 train_seconds=phases.get("train"),
                 consensus_seconds=overhead if complete else None,
+                steps=dict(steps or {}),
             )
         )
 

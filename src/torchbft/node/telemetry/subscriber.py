@@ -18,7 +18,7 @@ from torchbft.primitives.evidence import Fault
 from torchbft.primitives.runspec import RunSpec
 from torchbft.protocols.peer import BlockCommitted, PeerSuspected
 from torchbft.protocols.round.ledger.membership import vote_counts
-from torchbft.protocols.round.ledger.rules import enabled_rules
+from torchbft.protocols.round.ledger.rules import enabled_rules, steps_of
 from torchbft.protocols.round.ledger.standing import standings
 from torchbft.protocols.round.ledger.state import RoundPhase
 from torchbft.protocols.round.roles import interface as rounds
@@ -47,6 +47,7 @@ class TelemetrySubscriber:
         self._round = machine.application.state.current.number
         """The round that was current before the next block."""
         self._votes: tuple[telemetry.VoteCount, ...] = ()
+        self._roster: tuple[telemetry.MemberRoles, ...] = ()
         self._ended = False
 
     def handle(self, event: object) -> None:
@@ -79,7 +80,9 @@ class TelemetrySubscriber:
                 recorder.aggregated(event.round, event.advanced, now)
             case rounds.RootAgreed():
                 recorder.mark(event.round, "root", now)
-                recorder.round_ended(event.round, state.round_of(event.round), root=event.root)
+                known = state.round_of(event.round)
+                steps = steps_of(state.genesis, known) if known else None
+                recorder.round_ended(event.round, known, root=event.root, steps=steps)
             case rounds.DropRound():
                 recorder.notice(f"round {event.round} is void: {event.reason}", logging.WARNING)
                 recorder.round_ended(event.round, state.round_of(event.round), void=event.reason)
@@ -118,6 +121,7 @@ class TelemetrySubscriber:
             recorder.status.update(rules.summary(state))
         if block.events:
             recorder.status["standings"] = standings(state)
+            self._record_roster()
         # The ledger can finish before this peer has computed or fetched the final state.
         phase = RoundPhase.ROOT if state.phase == RoundPhase.FINISHED else state.phase
         recorder.update_status(
@@ -128,6 +132,17 @@ class TelemetrySubscriber:
             votes=self._votes,
             quorum=state.current.voting.quorum,
         )
+
+    def _record_roster(self) -> None:
+        roster = tuple(
+            telemetry.MemberRoles(member.name, member.contributor, member.validator, member.host)
+            for member in self._machine.application.state.members
+            if not member.left
+        )
+        if roster != self._roster:
+            self._roster = roster
+            record = telemetry.RosterChanged(at=time.time(), round=self._round, members=roster)
+            self._recorder.write(record)
 
     def _on_waiting(self, event: rounds.Waiting, now: float) -> None:
         current, connected = self._machine.application.state.current, self._control.connected()
