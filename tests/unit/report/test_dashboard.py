@@ -3,6 +3,7 @@
 import html
 import http.client
 import json
+import re
 import shutil
 import threading
 from collections.abc import Callable, Iterator
@@ -16,8 +17,17 @@ from msgspec.structs import replace
 from dashboard_page import dashboard_page, needs_chromium
 from run_directories import NAMES, NAN, POISONER, WITHHOLDER, make_spec, round_records, write_peer
 from torchbft.inference.asgi import BackgroundServer
-from torchbft.primitives.runspec import Gossip, dump_run
-from torchbft.primitives.telemetry import Evaluated, Exclusion, Gossiped, RoundEnded, RunEnded
+from torchbft.primitives.runspec import Audit, Data, Gossip, Training, dump_run
+from torchbft.primitives.telemetry import (
+    VOTED_OUT,
+    Evaluated,
+    Exclusion,
+    Gossiped,
+    MemberRoles,
+    RosterChanged,
+    RoundEnded,
+    RunEnded,
+)
 from torchbft.report.dashboard import monitor as monitors
 from torchbft.report.dashboard.app import create_app
 from torchbft.report.dashboard.history import STYLES
@@ -31,6 +41,12 @@ ALL = 0, 2**40
 FIRST_RED_PIXEL = """canvas => {
   const row = canvas.getContext("2d").getImageData(0, 1, canvas.width, 1).data;
   return row.findIndex((red, at) => at % 4 === 0 && red > row[at + 1] + 100) / 4;
+}"""
+UNTIL_IT_FITS = """async part => {
+  for (let frame = 0; part.scrollWidth > part.clientWidth; frame++) {
+    if (frame > 3000) throw new Error(`${part.scrollWidth} px do not fit in ${part.clientWidth}`);
+    await new Promise(requestAnimationFrame);
+  }
 }"""
 
 
@@ -187,6 +203,117 @@ def test_text_from_peers_is_escaped_in_every_panel(tmp_path: Path) -> None:
         assert html.unescape(panels).count(MARKUP) >= 4
 
 
+def write_network(run_dir: Path, rounds: range = range(10), **fields: Any) -> None:
+    """The trace of peer-a, with rounds of 60 s. peer-b takes 2 of 20 steps, and the others all."""
+    training = Training(rounds=100, inner_steps=20, accumulate=2, batch_size=5, adaptive_steps=True)
+    spec = replace(make_spec(), version=3, training=training, data=Data(samples=999))
+    (run_dir / "run.toml").write_text(dump_run(replace(spec, audit=Audit(rate=0.1))))
+    fields = {
+        "void": False,
+        "accepted": NAMES,
+        "steps": dict.fromkeys(NAMES, 20) | {"peer-b": 2},
+        "weights": dict.fromkeys(NAMES, 0.19) | {"peer-b": 0.015, "peer-c": 0.015},
+        "consensus_seconds": 1.0,
+    } | fields
+    records = [RoundEnded(**{"at": 60.0 * n, "round": n} | fields) for n in rounds]
+    write_peer(run_dir, "peer-a", [*records])
+
+
+def tiles(run_dir: Path) -> dict[str, str]:
+    return dict(re.findall(r"<span>(.*?)</span><b>(.*?)</b>", loaded(run_dir).snapshot.panels))
+
+
+def member_row(run_dir: Path, name: str) -> dict[str, str]:
+    """Return the text of each column, with the tone of a standing in brackets."""
+    panel = loaded(run_dir).snapshot.panels.split('id="members"')[1]
+    row = panel.split(f'"row">{name}</th>')[1].split("</tr>")[0]
+    row = re.sub(r'<span class="pill s-(\w+)">', r"[\1] ", row)
+    cells = re.findall(r'data-column="(\w+)">(.*?)</td>', row)
+    return {column: re.sub("<.*?>", "", text) for column, text in cells}
+
+
+@pytest.mark.usefixtures("small_steps")
+def test_samples_and_the_time_left_follow_from_accepted_steps(tmp_path: Path) -> None:
+    write_network(tmp_path)
+    expected = {"samples": "12,200", "samples per second": "20.3", "time left": "90 min"}
+    assert expected.items() <= tiles(tmp_path).items(), "122 steps of 10 samples in 60 s"
+    write_network(tmp_path, range(10, 11), void=True, accepted=())
+    expected = {"samples": "12,200", "samples per second": "15.2", "time left": "2.0 h"}
+    assert expected.items() <= tiles(tmp_path).items(), "a void round takes time and adds nothing"
+    write_network(tmp_path, range(11, 12), steps={})
+    assert tiles(tmp_path)["samples"] == "≤ 13,600", "an earlier release recorded no steps"
+
+
+@pytest.mark.parametrize("trains", [True, False])
+def test_rounds_that_were_caught_up_on_do_not_count_as_speed(tmp_path: Path, trains: bool) -> None:
+    accepted = NAMES if trains else NAMES[1:]
+    common = {"members": NAMES, "accepted": accepted, "consensus_seconds": None}
+    write_network(tmp_path, range(3, 6), weights={}, **common)
+    assert "samples per second" not in tiles(tmp_path)
+    assert "in the 3 rounds seen here" in loaded(tmp_path).snapshot.panels
+    write_network(tmp_path, range(6, 9), **common | {"consensus_seconds": 1.0 if trains else None})
+    assert tiles(tmp_path)["samples per second"] == ("20.3" if trains else "17")
+
+
+def test_a_slow_member_is_not_shown_as_down_weighted(tmp_path: Path) -> None:
+    write_network(tmp_path)
+    write_network(tmp_path, range(10, 11), weights={"peer-b": 0.001})
+    history = loaded(tmp_path).history
+    assert history.details("peer-b", 0, 9) == ["10 × accepted"]
+    assert history.details("peer-c", 0, 9) == ["10 × down-weighted"], "same weight, all steps"
+    assert history.details("peer-b", 10, 10)[0].startswith("down-weighted"), "below its share"
+    assert member_row(tmp_path, "peer-b")["steps"] == "2 of 20 slower pace"
+    tones = {style["label"]: style["tone"] for style in history.matrix(*ALL, 9)["styles"]}
+    assert tones["missing"] == tones["late"] != tones["suspended"]
+
+
+def test_the_table_of_members_joins_the_roster_and_the_status(tmp_path: Path) -> None:
+    write_network(tmp_path)
+    assert member_row(tmp_path, "peer-c")["role"] == "trains, votes", "from the run file"
+    roster = [MemberRoles(name, True, name == "peer-d", "") for name in NAMES]
+    roster[3] = replace(roster[3], host="127.0.0.1")
+    path = write_peer(tmp_path, "peer-a", [RosterChanged(at=1.0, round=9, members=(*roster,))])
+    add_features(tmp_path, "peer-c")
+    status = json.loads(path.with_name("status.json").read_text())
+    rights = dict.fromkeys(("counted", "aggregated", "paid", "may_judge"), False)
+    standing = {"status": "suspended", "reasons": ["why"], **rights}
+    status |= {"connected": ["peer-c"], "standings": dict.fromkeys(NAMES[1:3], standing)}
+    (failed,) = status["audits"]["members"]
+    silent = failed | {"name": "peer-b", "status": "silent"}
+    status["audits"]["members"] = [silent, failed | {"failed": 1, "passed": 3}]
+    status["accounts"]["has_stake"] = True
+    path.with_name("status.json").write_text(json.dumps(status))
+    assert member_row(tmp_path, "peer-c") == {
+        "role": "trains",
+        "standing": "[warn] suspended why",
+        "connection": "connected behind NAT",
+        "steps": "20",
+        "audits": "1 failed, 3 passed",
+        "pay": "1,234 units 1,234 slashed; not paid now",
+    }
+    assert member_row(tmp_path, "peer-b")["standing"] == "[idle] suspended why"
+    links = [member_row(tmp_path, name)["connection"] for name in ("peer-a", "peer-b", "peer-d")]
+    assert links == ["this node behind NAT", "no direct link behind NAT", "not connected"]
+
+
+@pytest.mark.parametrize("reason", ["this peer left", VOTED_OUT])
+def test_a_member_that_left_does_not_report_that_the_run_stopped(
+    tmp_path: Path, reason: str
+) -> None:
+    write_network(tmp_path)
+    path = write_peer(tmp_path, "peer-a", [RunEnded(at=1.0, status="stopped", reason=reason)])
+    path.with_name("status.json").write_text('{"phase": "stopped"}')
+    panels = loaded(tmp_path).snapshot.panels
+    assert re.search(r"peer-a\s+left the run", panels)
+    assert "The run stopped" not in panels
+    assert "time left" not in panels
+    write_peer(tmp_path, "peer-b", []).with_name("status.json").write_text('{"phase": "open"}')
+    assert "waiting for the members to reveal" in loaded(tmp_path).snapshot.panels
+    for name in NAMES[1:]:
+        write_peer(tmp_path, name, [RunEnded(at=1.0, status="stopped")])
+    assert "The run stopped" in loaded(tmp_path).snapshot.panels
+
+
 @pytest.fixture
 def request_to(make_run: Make) -> Iterator[Callable[..., Any]]:
     stop = threading.Event()
@@ -274,3 +401,17 @@ def test_one_bad_update_can_be_found_among_256_members_and_10_000_rounds(tmp_pat
         page.mouse.move(box["x"] + 0.75 * box["width"], box["y"] + 20, steps=3)
         page.mouse.up()
         page.wait_for_selector("#range:has-text('Rounds 5,')")
+
+        assert MARKUP in page.inner_text("[data-panel=members]")
+        page.wait_for_selector("#loss[data-scale=log]")
+        page.uncheck("#log-loss")
+        page.wait_for_selector("#loss[data-scale=linear]")
+        page.check("#log-loss")
+        page.wait_for_selector("#loss[data-scale=log]")
+        page.click("#latest")
+        write_peer(tmp_path, "m-000", [Evaluated(at=1.0, round=9_999, loss=-1.0)])
+        page.wait_for_selector("#loss[data-scale=linear]")
+
+        page.set_viewport_size({"width": 360, "height": 740})
+        for part in ("html", "[data-panel=members] .wide"):
+            page.locator(part).evaluate(UNTIL_IT_FITS)

@@ -18,6 +18,7 @@ from numpy.typing import NDArray
 
 from torchbft.primitives.evidence import ContributionOutcome
 from torchbft.primitives.telemetry import RoundEnded
+from torchbft.report.dashboard.throughput import accepted_samples
 from torchbft.report.formatting import LEGEND, CellStyle, cell_style, describe_cell
 from torchbft.report.run_view import (
     DOWN_WEIGHT_THRESHOLD,
@@ -44,6 +45,11 @@ STYLES: tuple[CellStyle, ...] = tuple(
     )
 )
 """From harmless to serious. A column of several rounds shows the most serious one."""
+_TIMEOUTS = [
+    cell_style(MatrixCell(outcome))
+    for outcome in (ContributionOutcome.UNOPENED, ContributionOutcome.MISSING)
+]
+"""A slow link causes these too, so they get the colour of a late update."""
 _NONE, _ACCEPTED, _DOWN_WEIGHTED, _OTHER = range(4)
 
 
@@ -53,6 +59,7 @@ class _Round:
 
     traces: int
     void: bool
+    samples: int
     costs: tuple[float | None, ...]
     kinds_M: NDArray[np.uint16]
     weights_M: NDArray[np.float32]
@@ -65,11 +72,12 @@ class RunHistory:
     Attributes:
         numbers: The recorded rounds, in order.
         void_rounds: How many of them did not count.
+        samples: The samples behind their accepted updates, or 0 without a run file.
     """
 
     def __init__(self) -> None:
         self.numbers: list[int] = []
-        self.void_rounds = 0
+        self.void_rounds = self.samples = 0
         self._rounds: dict[int, _Round] = {}
         self._evaluations: dict[int, tuple[int, tuple[float | None, ...]]] = {}
         self._members: dict[str, int] = {}
@@ -91,7 +99,9 @@ class RunHistory:
         is_measured = cost is not None and cost.consensus is not None
         costs = tuple(getattr(cost, key) if is_measured else None for key in COSTS)
         cells = self._encode(ended, view.members_of(ended) if ended.void else ())
-        self._rounds[number] = _Round(traces, ended.void, costs, *cells)
+        samples = accepted_samples(view.spec, ended) if view.spec else 0
+        self._rounds[number] = _Round(traces, ended.void, samples, costs, *cells)
+        self.samples += samples - (old.samples if old else 0)
         self.void_rounds += ended.void - bool(old and old.void)
         if old is None:
             insort(self.numbers, number)
@@ -182,7 +192,7 @@ class RunHistory:
         return {
             "columns": [(numbers[start], numbers[start + size - 1]) for start, size in spans],
             "rows": rows,
-            "styles": [asdict(style) for style in STYLES],
+            "styles": [asdict(replace(s, tone="idle") if s in _TIMEOUTS else s) for s in STYLES],
         }
 
     def _main_exclusion(

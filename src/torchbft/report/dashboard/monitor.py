@@ -12,8 +12,21 @@ from html import escape
 from pathlib import Path
 
 from torchbft.primitives.errors import INPUT_ERRORS
-from torchbft.primitives.telemetry import Evaluated, RoundEnded, TraceRecord
+from torchbft.primitives.telemetry import (
+    VOTED_OUT,
+    Evaluated,
+    RosterChanged,
+    RoundEnded,
+    TraceRecord,
+)
 from torchbft.report.dashboard.history import RunHistory
+from torchbft.report.dashboard.members import lacks_steps, member_table, without_ended_peers
+from torchbft.report.dashboard.throughput import (
+    format_count,
+    format_estimate,
+    measure_throughput,
+    with_weights_per_step,
+)
 from torchbft.report.html import render
 from torchbft.report.run_view import RunFollower
 
@@ -62,6 +75,7 @@ class _BoundedFollower(RunFollower):
         super().__init__(run_dir)
         self.touched: set[int] = set()
         self.sizes: dict[str, int] = {}
+        self.rosters: dict[str, RosterChanged] = {}
         self.directories = 0
 
     @property
@@ -87,7 +101,9 @@ class _BoundedFollower(RunFollower):
                 if not 0 <= record.round < MAX_ROUND:
                     continue
                 self.touched.add(record.round)
-            yield record
+            elif isinstance(record, RosterChanged):
+                self.rosters[name] = record
+            yield with_weights_per_step(record) if isinstance(record, RoundEnded) else record
         self.sizes[name] = _size(path)  # afterwards, or a trace that grew would seem truncated
 
 
@@ -95,6 +111,16 @@ def _size(path: Path) -> int:
     with suppress(OSError):
         return path.stat().st_size
     return 0
+
+
+def _departed(follower: _BoundedFollower) -> list[str]:
+    """Return the local members whose nodes ended, if the run may be continuing without them."""
+    view, end = follower.view, follower.view.end
+    if end is None or end.status == "finished":
+        return []
+    if end.reason != VOTED_OUT and follower.directories >= follower.members:
+        return []
+    return sorted(n for n, p in view.peers.items() if p.ended and p.ended.status == end.status)
 
 
 class RunMonitor:
@@ -173,10 +199,11 @@ class RunMonitor:
         if shown == self._shown:
             return
         self._shown = shown
-        phase, waiting_for, deadline = view.current_phase()
+        phase, waiting_for, deadline = without_ended_peers(view).current_phase()
         last = history.numbers[-1] if history.numbers else -1
         counts_void = view.spec is None or view.spec.version == 1
         used = last + 1 - (0 if counts_void else history.void_rounds)
+        used = min(used, view.total_rounds or used)
         total = sum(follower.sizes.values()) or 1
         panels = render(
             view,
@@ -184,7 +211,15 @@ class RunMonitor:
             phase=phase,
             waiting_for=waiting_for,
             current_round=max((status.round for status in statuses), default=last + 1),
-            rounds_used=min(used, view.total_rounds or used),
+            rounds_used=used,
+            samples=history.samples,
+            has_all_rounds=len(history.numbers) > last,
+            is_upper_bound=any(lacks_steps(view, ended) for ended in view.rounds()),
+            speed=measure_throughput(view, used),
+            format_count=format_count,
+            format_estimate=format_estimate,
+            members=member_table(view, follower.rosters),
+            departed=_departed(follower),
             void_rounds=history.void_rounds,
             all_rounds=len(history.numbers),
             directories=follower.directories,

@@ -47,7 +47,26 @@ const legendValue = (format) => (plot, value, series, index) => {
   return shown == null ? "–" : format(shown);
 };
 
-function create(element, format, lines, onSelect) {
+// The defaults of uPlot span whole powers of ten, which would flatten a loss that falls from 3 to 2.
+const LOG_SCALE = { distr: 3, range: (_, low, high) => [(low ?? 1) / 1.06, (high ?? 1) * 1.06] };
+const LOG_AXIS = {
+  filter: (_, ticks) => ticks,
+  splits(plot, index, low, high) {
+    const ratio = high / low, digits = ratio > 8 ? 1 : ratio > 1.5 ? 2 : 3;
+    const ticks = [0.05, 0.275, 0.5, 0.725, 0.95].map((at) => Number((low * ratio ** at).toPrecision(digits)));
+    return [...new Set(ticks)].filter((tick) => tick >= low && tick <= high);
+  },
+};
+
+// A loss can be zero or negative, as in reinforcement learning. The axis is then linear.
+function isLossLogarithmic(data) {
+  const box = document.getElementById("log-loss");
+  const isPossible = ![...data.loss, ...data.train_loss].some((value) => value != null && value <= 0);
+  box.parentElement.hidden = !isPossible;
+  return box.checked && isPossible;
+}
+
+function create(element, format, lines, isLog, onSelect) {
   const hasAccuracy = lines.some(([key]) => key === "accuracy");
   const series = lines.map(([key, label, name]) => ({
     label,
@@ -71,10 +90,10 @@ function create(element, format, lines, onSelect) {
     height: HEIGHT,
     cursor: { y: false, drag: { setScale: false }, sync: { key: "rounds", filters: { pub: (type) => !/down|up/.test(type) } } },
     legend: { markers: { width: 0, fill: (plot, index) => plot.series[index].stroke?.(plot, index) } },
-    scales: { x: { time: false }, y: format === short ? {} : { range: fromZero }, share: { range: [0, 1] } },
+    scales: { x: { time: false }, y: isLog ? LOG_SCALE : format === short ? {} : { range: fromZero }, share: { range: [0, 1] } },
     axes: [
       axis((round) => round.toLocaleString("en"), { size: 24, incrs: ROUND_STEPS, grid: { show: false } }),
-      axis(format, format === bytes ? { incrs: BYTE_STEPS } : {}),
+      axis(format, isLog ? LOG_AXIS : format === bytes ? { incrs: BYTE_STEPS } : {}),
       ...(hasAccuracy ? [axis(percent, { scale: "share", side: 1, size: 46, grid: { show: false } })] : []),
     ],
     series: [{ label: "round", value: legendValue((round) => Math.round(round).toLocaleString("en")) }, ...series],
@@ -86,11 +105,13 @@ export function drawCharts(data, onSelect) {
   for (const [id, [format, all]] of Object.entries(CHARTS)) {
     const element = document.getElementById(id);
     const lines = all.filter(([key]) => data[key].some((value) => value != null));
-    const look = JSON.stringify([lines, colour("ink"), element.clientWidth]);
+    const isLog = id === "loss" && isLossLogarithmic(data);
+    element.dataset.scale = isLog ? "log" : "linear";
+    const look = JSON.stringify([lines, isLog, colour("ink"), element.clientWidth]);
     element.classList.toggle("empty", !lines.length);
     if (plots.get(id)?.look !== look) {
       plots.get(id)?.plot.destroy();
-      plots.set(id, { look, plot: create(element, format, lines, onSelect) });
+      plots.set(id, { look, plot: create(element, format, lines, isLog, onSelect) });
     }
     plots.get(id).plot.setData([data.round, ...lines.map(([key]) => data[key])]);
   }

@@ -71,6 +71,7 @@ const zoom = (first, last) => setRange({ first, last });
 listenToMatrix(zoom);
 byId("all").addEventListener("click", () => setRange({}, "all"));
 byId("latest").addEventListener("click", () => setRange({ latest: LATEST }, "latest"));
+byId("log-loss").addEventListener("input", loadRounds);
 for (const button of document.querySelectorAll(".question > button")) {
   button.addEventListener("click", () => {
     const isOpen = button.parentElement.classList.toggle("open");
