@@ -9,7 +9,7 @@ import logging
 import os
 import platform
 import time
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping
 from contextlib import suppress
 from dataclasses import dataclass, field
 from importlib.metadata import version
@@ -236,6 +236,7 @@ class TelemetryRecorder:
         root: bytes = b"",
         void: str = "",
         threshold: Threshold | None = None,
+        steps: Mapping[str, int] | None = None,
     ) -> None:
         """Write a round's phases and summary, once, even across restarts.
 
@@ -246,6 +247,7 @@ class TelemetryRecorder:
             root: The signed root, if the round counted.
             void: The reason, if it did not.
             threshold: The faulty members that it tolerated, if known.
+            steps: The inner steps of each contributor, if the run adapts them.
         """
         stats = self._stats(round_)
         if round_ in self._ended_rounds:
@@ -284,6 +286,7 @@ class TelemetryRecorder:
                 train_seconds=phases.get("train"),
                 consensus_seconds=overhead if complete else None,
                 threshold=threshold,
+                steps=dict(steps or {}),
             )
         )
 

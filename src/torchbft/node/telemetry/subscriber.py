@@ -19,7 +19,7 @@ from torchbft.primitives.runspec import RunSpec
 from torchbft.protocols.peer import BlockCommitted, PeerSuspected
 from torchbft.protocols.round.ledger.jury import threshold_of
 from torchbft.protocols.round.ledger.membership import vote_counts
-from torchbft.protocols.round.ledger.rules import enabled_rules
+from torchbft.protocols.round.ledger.rules import enabled_rules, steps_of
 from torchbft.protocols.round.ledger.standing import standings
 from torchbft.protocols.round.ledger.state import RoundPhase
 from torchbft.protocols.round.roles import interface as rounds
@@ -48,6 +48,7 @@ class TelemetrySubscriber:
         self._round = machine.application.state.current.number
         """The round that was current before the next block."""
         self._votes: tuple[telemetry.VoteCount, ...] = ()
+        self._roster: tuple[telemetry.MemberRoles, ...] = ()
         self._ended = False
 
     def handle(self, event: object) -> None:
@@ -109,7 +110,10 @@ class TelemetrySubscriber:
         state = self._machine.application.state
         ended = state.round_of(number)
         threshold = threshold_of(state, ended) if ended else None
-        self._recorder.round_ended(number, ended, root=root, void=void, threshold=threshold)
+        steps = steps_of(state.genesis, ended) if ended and not void else None
+        self._recorder.round_ended(
+            number, ended, root=root, void=void, threshold=threshold, steps=steps
+        )
 
     def _on_block(self, block: BlockCommitted, now: float) -> None:
         recorder, state = self._recorder, self._machine.application.state
@@ -125,6 +129,7 @@ class TelemetrySubscriber:
             recorder.status.update(rules.summary(state))
         if block.events:
             recorder.status["standings"] = standings(state)
+            self._record_roster()
         if block.events or "threshold" not in recorder.status:
             recorder.status["threshold"] = threshold_of(state, state.current)
             recorder.status["validators"] = [member.name for member in state.current.validators]
@@ -138,6 +143,17 @@ class TelemetrySubscriber:
             votes=self._votes,
             quorum=state.current.voting.quorum,
         )
+
+    def _record_roster(self) -> None:
+        roster = tuple(
+            telemetry.MemberRoles(member.name, member.contributor, member.validator, member.host)
+            for member in self._machine.application.state.members
+            if not member.left
+        )
+        if roster != self._roster:
+            self._roster = roster
+            record = telemetry.RosterChanged(at=time.time(), round=self._round, members=roster)
+            self._recorder.write(record)
 
     def _on_waiting(self, event: rounds.Waiting, now: float) -> None:
         current, connected = self._machine.application.state.current, self._control.connected()
