@@ -190,8 +190,9 @@ class _Validators:
         rejections = [error for error in errors if isinstance(error, ConfigError)]
         if len(rejections) > (self._faulty if self._confirmed else 0):
             raise rejections[0]
-        refusals = (error for error in errors if isinstance(error, GuestRejectedError))
-        return next(itertools.chain(self._confirmed, refusals, errors))
+        if self._confirmed:
+            return next(iter(self._confirmed))
+        return next((error for error in errors if isinstance(error, GuestRejectedError)), errors[0])
 
     def _try(self, link: InviterLink) -> Exception | None:
         try:

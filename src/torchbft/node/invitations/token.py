@@ -110,11 +110,11 @@ def parse_token(text: str) -> Token | PublicToken:
         ConfigError: Its letters and digits are not those that ``Token.text`` returns.
     """
     pieces = accumulate(re.findall(r"[^\W_]+", _visible(text).partition(PREFIX)[2]))
-    for digits, kind in product(pieces, (Token, PublicToken)):
+    kinds: tuple[type[Token | PublicToken], ...] = (Token, PublicToken)
+    for digits, kind in product(pieces, kinds):
         with suppress(ValueError, DecodeError):
             body = base64.b32decode(digits.upper() + "=" * (-len(digits) % 8))[:-CHECKSUM_BYTES]
-            token: Token | PublicToken = wire.decode(body, kind)
-            if token.text() == PREFIX + digits:
+            if (token := wire.decode(body, kind)).text() == PREFIX + digits:
                 return token
     raise ConfigError(
         "the token was altered or is incomplete: its checksum does not match",
