@@ -67,8 +67,8 @@ def pin_task(
     from torchbft.pytorch.task import dry_run, exact_version, load_task, source_digest, start_state
 
     unpinned = replace(run, task=Task(), data=Data(mode="private"), audit=UNSET, rl=UNSET)
-    if run.stake:  # a silence limit needs the audits
-        unpinned = replace(unpinned, stake=replace(run.stake, silence_limit=UNSET))
+    if run.stake:  # these settings need the audits
+        unpinned = replace(unpinned, stake=replace(run.stake, silence_limit=UNSET, grants=UNSET))
     draft_error(unpinned)  # before the slow part
     with user_code_errors(spec):
         task = task or load_task(spec)

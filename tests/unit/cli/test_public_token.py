@@ -135,13 +135,14 @@ def seated(network):
 def test_the_preset_yields_to_options_that_are_given(torchbft, tmp_path):
     def run_of(name, *options):
         path = tmp_path / name / "run.toml"
-        assert torchbft("init", path, "--name", "a", "--samples", 4096, *options).code == 0
+        assert torchbft("init", path, "--name", "a", *options).code == 0
         return load_run(path)
 
-    run = run_of("usual", "--preset", "public")
+    run = run_of("usual", "--preset", "public", "--task", "digits")
     assert (run.stake, run.audit.rate, run.aggregation.codec[:4]) == (PUBLIC_STAKE, 0.1, "mask")
     assert (run.training.is_overlapped, run.training.is_adaptive) == (True, True)
-    run = run_of("other", "--preset", "public", "--codec", "float32", "--audit-rate", 0.5)
+    options = "--samples", 4096, "--codec", "float32", "--audit-rate", 0.5
+    run = run_of("other", "--preset", "public", *options)
     assert (run.stake, run.audit.rate, run.aggregation.codec) == (PUBLIC_STAKE, 0.5, "float32")
     for command in ("up", "demo"):
         assert "public" in torchbft(command, "--preset", "open").err
