@@ -14,6 +14,7 @@ from torchbft.protocols.round.features.credit import grants
 from torchbft.protocols.round.features.credit.bridge import stake_state
 from torchbft.protocols.round.features.credit.claims import Seat
 from torchbft.protocols.round.features.credit.summary import summarize_accounts
+from torchbft.protocols.round.roles.interface import Abstained, Trained
 from torchbft.sim.round.features.audit import Audits
 from torchbft.sim.round.features.credit import Scores, Stakes, application_of
 from torchbft.sim.round.harness import RoundHarness, identity_of
@@ -104,6 +105,22 @@ def test_a_grant_returns_if_its_holder_disappears_after_probation():
     harness.cluster.crash("e")
     assert harness.cluster.run(600.0, lambda: accounts_of(harness)["e"].status == "left")
     assert grants.holders(harness.state) == ()
+
+
+@pytest.mark.slow
+def test_a_grant_returns_if_its_holder_only_abstains(monkeypatch):
+    def abstain(name, event, *delay):
+        is_update = name == "e" and isinstance(event, Trained)
+        return feed(name, Abstained(event.round, "idle") if is_update else event, *delay)
+
+    harness = RoundHarness(granting(34, probation_limit=8), joiners=["e"])
+    play(harness, in_round(harness, 1))
+    apply(harness, "a", "e")
+    play(harness, lambda: "e" in accounts_of(harness) and accounts_of(harness)["e"].earned > 0)
+    feed = harness.cluster.feed
+    monkeypatch.setattr(harness.cluster, "feed", abstain)
+    play(harness, in_round(harness, 32))
+    assert (accounts_of(harness)["e"].status, grants.holders(harness.state)) == ("left", ())
 
 
 def test_applicants_with_stake_go_first():

@@ -6,6 +6,8 @@ nor paid out to a reporter. See ``docs/protocol/credit.md``, "Grants".
 
 from __future__ import annotations
 
+from collections.abc import Set
+
 from msgspec.structs import replace
 
 from torchbft.protocols.round.features.credit.records import GrantSettings, GrantState
@@ -24,6 +26,19 @@ def with_holders(state: LedgerState, identities: tuple[bytes, ...]) -> LedgerSta
     known = extension(state, GrantState)
     is_same = identities == known.holders
     return state if is_same else with_extension(state, replace(known, holders=identities))
+
+
+def idle_rounds(state: LedgerState) -> dict[str, int]:
+    """Return the decided rounds since each seated holder's last accepted update, by name."""
+    return dict(extension(state, GrantState).idle)
+
+
+def count_idle_round(state: LedgerState, accepted: Set[str]) -> LedgerState:
+    """Count a decided round. Unlike ``LedgerMember.absent``, this includes abstentions."""
+    known, before = extension(state, GrantState), idle_rounds(state)
+    seated = (x.name for x in state.members if x.identity in known.holders and not x.left)
+    idle = tuple((name, before.get(name, 0) + 1) for name in seated if name not in accepted)
+    return state if idle == known.idle else with_extension(state, replace(known, idle=idle))
 
 
 def free_grants(state: LedgerState) -> int:

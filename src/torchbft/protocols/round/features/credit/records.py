@@ -245,7 +245,9 @@ class GrantState(Wire, frozen=True, tag="grants"):
     Attributes:
         holders: The identity keys of the applicants and members that hold a grant.
         tokens: The public guest key of each validator's public token, sorted by name.
+        idle: For each seated holder, the decided rounds since its last accepted update.
     """
 
     holders: tuple[Bytes32, ...] = ()
     tokens: tuple[tuple[Name, Bytes32], ...] = ()
+    idle: tuple[tuple[Name, Count], ...] = ()

@@ -49,6 +49,8 @@ def on_events(state: LedgerState, events: Sequence[ev.Event]) -> Step:
                 state = _pay_credit(state, event)
             case AuditClosed(outcome=AuditOutcome.FAILED) if _pays_work(state):
                 state = _forfeit(state, event.case.member)
+            case ev.RoundDecided():
+                state = grants.count_idle_round(state, {item.author for item in event.accepted})
             case ev.Convicted():
                 state, more = _slash(state, event.peer, events)
                 emitted += more
@@ -206,13 +208,14 @@ def _review_grants(state: LedgerState) -> LedgerState:
     if not (holders := grants.holders(state)):
         return state
     stake, settings = stake_state(state), staking.stake_settings(state)
+    idle = grants.idle_rounds(state)
     kept = {x.identity for x in (*stake.queue, *(one.admit for one in stake.newcomers))}
     for member in (member for member in state.members if member.identity in holders):
         is_staked = stake.books.get(member.identity).stake >= settings.minimum
         if is_staked or member.validator or member.left or member.convicted:
             continue
         kept.add(member.identity)
-        if member.absent >= 2 * settings.probation_limit:  # its probation counts as absence
+        if idle.get(member.name, 0) >= 2 * settings.probation_limit:  # includes its probation
             state = staking.start_leaving(state, member.name)
     return grants.with_holders(state, tuple(filter(kept.__contains__, holders)))
 
