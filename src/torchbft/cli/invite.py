@@ -33,6 +33,7 @@ from torchbft.cli.member_files import find_member, write_atomic
 from torchbft.cli.options import DEFAULT_RUN_FILE, Json, MemberName, installed_engine
 from torchbft.cli.output import print_result
 from torchbft.cli.quantities import parse_seconds
+from torchbft.cli.run_options import given_options
 from torchbft.cli.run_summary import format_settings, last_signed, record_signed
 from torchbft.net.ports import check_port, is_loopback
 from torchbft.node.invitations.records import Invitation, InvitationStore, format_time
@@ -84,6 +85,7 @@ class _Inviter:
 
 
 def invite(
+    context: typer.Context,
     names: Annotated[
         list[str] | None,
         typer.Argument(metavar="[NAME]...", help="The members to invite. Each gets its own token."),
@@ -142,7 +144,7 @@ def invite(
     keys.check(run, me, directory)
     inviter = _Inviter(run_file, run, member_entry(run, directory, me), directory, keys)
     if public:
-        return _invite_public(inviter, bool(guests or count), revoke=revoke, as_json=as_json)
+        return _invite_public(inviter, context, revoke=revoke, as_json=as_json)
     if revoke:
         return _revoke(inviter, guests, as_json=as_json)
     is_founding = inviter.is_founding
@@ -174,14 +176,21 @@ def invite(
     train_or_explain(run_file, me, options, as_json=as_json)
 
 
-def _invite_public(inviter: _Inviter, has_guests: bool, *, revoke: bool, as_json: bool) -> None:
-    if has_guests:
+def _invite_public(
+    inviter: _Inviter, context: typer.Context, *, revoke: bool, as_json: bool
+) -> None:
+    if given_options(context, ["expires"]):
+        what, hint = "a public token does not expire", "omit --expires, and end it with --revoke"
+        raise ConfigError(what, code="conflicting-options", where="--public", hint=hint)
+    if context.params["names"] or context.params["count"]:
         what, hint = "a public token is for anyone", "omit the names and --count, or --public"
         raise ConfigError(what, code="conflicting-options", where="--public", hint=hint)
     if not revoke:
         _check_accepts_newcomers(inviter, [])
     action = revoke_public_token if revoke else issue_public_token
     action(inviter.run, inviter.entry, inviter.directory, as_json=as_json)
+    if inviter.is_founding and not revoke:
+        print_status("note: adding founders changes the run; then run this again for a new token")
 
 
 def _check_guests(inviter: _Inviter, guests: Sequence[str]) -> None:

@@ -159,12 +159,12 @@ def test_any_validator_seats_a_guest_although_the_issuer_is_down(network):
     assert network.join(token, "--json").data == ran.data
 
 
-@pytest.mark.parametrize("lie", ["seated", "rejected", "queued"])
+@pytest.mark.parametrize("lie", ["seated", "rejected", "queued", "blank"])
 def test_one_lying_validator_cannot_keep_a_guest_out(network, lie, monkeypatch):
     def on_guest(query):
         if lie == "rejected":
             raise ConfigError("go away", code="not-admissible")
-        return "nothing" if lie == "queued" else ""
+        return {"queued": "nothing", "blank": " "}.get(lie, "")
 
     monkeypatch.setattr("random.sample", lambda contacts, count: contacts)
     token = network.invite().out.strip()
@@ -172,6 +172,26 @@ def test_one_lying_validator_cannot_keep_a_guest_out(network, lie, monkeypatch):
         network.services["a"].on_guest = on_guest
         ran = network.join(token, "--name", "eve")
     assert (ran.code, seated(network)) == (0, ["eve"]), ran.err
+
+
+def test_one_validator_cannot_hide_a_rejection(network):
+    def reject(query):
+        if query.request:
+            raise ConfigError("no seat", code="not-admissible")
+        return ""
+
+    token, answers = network.invite().out.strip(), iter(["a seat"] * 4)
+    with network.serving():
+        for name in "bcd":
+            network.services[name].on_guest = reject
+        network.services["a"].on_guest = lambda _: next(answers, "")
+        network.join(token).assert_error("not-admissible")
+    assert next(answers, ""), "the guest kept asking"
+
+
+def test_a_public_token_takes_no_lifetime_or_names(network):
+    for options in (["--expires", "1h"], ["eve"], ["--count", 2]):
+        network.invite(*options).assert_error("conflicting-options")
 
 
 def test_a_guest_accepts_only_the_run_that_the_token_names(network):

@@ -1,7 +1,7 @@
 """The guest's side of a public token: from the token to a place in the run's queue of applicants.
 
 No single validator is trusted. The token authenticates the run file, and the guest asks the
-validators in turn, so that one that is down or lies cannot keep it out.
+validators in turn, so that one that is down or Byzantine cannot keep it out.
 """
 
 from __future__ import annotations
@@ -151,13 +151,13 @@ class _Validators:
             found = self._ask()
             if isinstance(found, InviterLink):
                 save_contact(directory, found.entry())
+                if not found.offer.waiting_for:
+                    break
                 waiting_for, answered = " ".join(found.offer.waiting_for.split())[:200], polls
             elif answered is None:
                 waiting_for = f"a validator ({_contact_error(found).what})"
             elif polls - answered >= LOST_POLLS:
                 return False
-            if not waiting_for:
-                break
             if waiting_for != shown:
                 print_status(f"waiting for {(shown := waiting_for)}")
             time.sleep(enrolment.POLL_SECONDS * min(1 + polls // 4, MAX_POLL_FACTOR))
@@ -177,17 +177,20 @@ class _Validators:
         raised if f + 1 give one, or if nobody makes an offer.
         """
         errors: list[Exception] = []
+        rejections: list[ConfigError] = []
         for _ in range(len(self._links)):
             link = self._links[0]
             self._links.rotate(-1)
             if (error := self._try(link)) is not None:
                 errors.append(error)
+                rejections += [error] if isinstance(error, ConfigError) else []
+                if link.query.request and len(rejections) > self._faulty:
+                    raise rejections[0]  # or one validator's offer would keep the guest waiting
                 continue
             if not link.offer.waiting_for:
                 self._confirmed.add(link)
             if link.offer.waiting_for or len(self._confirmed) > self._faulty:
                 return link
-        rejections = [error for error in errors if isinstance(error, ConfigError)]
         if len(rejections) > (self._faulty if self._confirmed else 0):
             raise rejections[0]
         refusals = (error for error in errors if isinstance(error, GuestRejectedError))
