@@ -122,7 +122,7 @@ def invite(
         typer.Option("--public", help="Print one reusable token with which anyone may apply."),
     ] = False,
 ) -> None:
-    """Invite members with one-time tokens, or everyone with a public one.
+    """Invite members with one-time tokens, or a public one.
 
     Prints a token for each guest, who runs torchbft join TOKEN. Whoever has a token can use it, so
     send it privately. Running the command again prints the same tokens.
