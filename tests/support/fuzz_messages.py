@@ -34,7 +34,7 @@ from torchbft.chain.signatures import (
     find_conflicts,
     newest_certified,
 )
-from torchbft.cli.invitation.enrolment import _InviterLink
+from torchbft.cli.invitation.enrolment import InviterLink
 from torchbft.cli.invitation.founding import FoundingHandler
 from torchbft.distributed import mailbox as mail
 from torchbft.distributed.object_decoder import decode_object
@@ -95,7 +95,7 @@ def token(c):
     except ConfigError:
         return "rejected"
     assert found.text() in "".join(filter(str.isalnum, text)).lower()
-    format_time(found.expires), _InviterLink(found, GUEST)
+    format_time(found.expires), InviterLink(found, GUEST)
     return "accepted"
 
 
@@ -153,7 +153,7 @@ def guest(c):
     async def ask(query):
         return mutated_message(reply, c, WORDS) if c.rarely() else wire.encode(reply)
 
-    link = _InviterLink(TOKEN, GUEST)
+    link = InviterLink(TOKEN, GUEST)
     link._client = SimpleNamespace(ask=ask)
     try:
         assert link.try_to_ask() is None

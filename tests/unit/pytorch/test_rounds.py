@@ -152,7 +152,7 @@ def test_a_lone_stop_vote_does_not_end_the_run(
     assert {member.swarm.state.inner_step for member in others} == {4 * STEPS}
     assert voter.swarm.over is None
     assert voter.holds_agreed_model()
-    assert "fewer than 3 members voted" in caplog.text
+    assert "too few members voted" in caplog.text
 
 
 def test_a_version_1_run_cannot_be_stopped_by_vote() -> None:
