@@ -13,7 +13,7 @@ from torchbft.pytorch.round.local_round import LocalRound
 from torchbft.tensors.advance import LedgerFields, advance
 from torchbft.tensors.aggregation import Rule
 from torchbft.tensors.compression.reader import PayloadReader
-from torchbft.tensors.pipeline import outer_optimizer_for
+from torchbft.tensors.pipeline import outer_optimizer_for, rounding_for
 from torchbft.tensors.state import AgreedState
 from torchbft.tensors.update import Update
 
@@ -46,4 +46,5 @@ def next_state(
     fields = LedgerFields(
         state.round + 1, steps, 0, 0, state.membership_digest, state.credit_digest
     )
-    return advance(state, updates, rule=rule, f=f, outer=outer_optimizer_for(run), ledger=fields)[0]
+    outer, rounding = outer_optimizer_for(run), rounding_for(run)
+    return advance(state, updates, rule=rule, f=f, outer=outer, ledger=fields, rounding=rounding)[0]

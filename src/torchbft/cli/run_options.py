@@ -27,6 +27,7 @@ PRESETS: dict[str, dict[str, Any]] = {
         "stake": True,
         "overlap": True,
         "adaptive_steps": True,
+        "light_members": True,
     },
 }
 """The values that each preset gives to the options that the command line omits."""
@@ -41,7 +42,7 @@ class RunOptions:
         typer.Option(
             metavar="NAME",
             help="public: a network that anyone may join, with compression, overlap, unequal"
-            " steps, audits, pay and granted seats. Other options override it.",
+            " steps, light members, audits, pay and granted seats. Other options override it.",
         ),
     ] = ""
     rounds: Annotated[int, typer.Option(help="Number of training rounds.", min=1)] = (
@@ -100,6 +101,13 @@ class RunOptions:
     ] = False
     adaptive_steps: Annotated[
         bool, typer.Option("--adaptive-steps", help="Assign fewer steps to slower members.")
+    ] = False
+    light_members: Annotated[
+        bool,
+        typer.Option(
+            "--light-members",
+            help="Members that do not vote download one rounded aggregate, not every update.",
+        ),
     ] = False
     max_staleness: Annotated[
         int | None,

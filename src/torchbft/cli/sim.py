@@ -42,7 +42,7 @@ def sim(
         str | None,
         typer.Option(
             help="Let each seed draw some of these features: all, or a list of audits,"
-            " adaptive_steps, overlap, credit, stake and rollouts."
+            " adaptive_steps, overlap, credit, stake, rollouts and light_members."
         ),
     ] = None,
     run_version: Annotated[

@@ -200,6 +200,7 @@ class PeerHost:
             rounds.StopTraining: self._trainer.stop_round,
             rounds.OfferPayload: self._payloads.offer,
             rounds.FetchPayload: self._payloads.fetch,
+            rounds.FetchAggregate: self._model.fetch_aggregate,
             rounds.Advance: self._model.advance,
             rounds.DropRound: self._model.drop_round,
             rounds.CatchUp: self._model.state_sync.request,
@@ -280,7 +281,7 @@ class PeerHost:
     def _on_block(self, block: peers.BlockCommitted) -> None:
         for service in self._features:
             service.on_block(block)
-        self._payloads.follow_round(self._model.state_sync.follow_round())
+        self._payloads.follow_round(self._model.follow_round())
         self._membership.update_roster()
         self._invitations.publish_candidates()
         if is_voted_out(self._node.state, self._member, self._folder):
@@ -322,7 +323,7 @@ class PeerHost:
     def _on_stored(self, sender: PeerId | None, root: bytes) -> None:
         """Handle a completed download in every service: a peer can name any root as its own."""
         if not self._effects.stopped:
-            self._model.state_sync.on_stored(root)
+            self._model.on_stored(root)
             self._payloads.validate(root)
             for service in self._features:
                 service.on_stored(root)

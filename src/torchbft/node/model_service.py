@@ -13,6 +13,7 @@ from torchbft.node.telemetry.events import NodeStarted
 from torchbft.primitives.errors import ConfigError
 from torchbft.primitives.ids import PeerId, Round
 from torchbft.protocols.round.roles import interface as rounds
+from torchbft.protocols.round.roles.state_follower import MAX_BACKLOG
 
 
 class ModelService:
@@ -26,6 +27,8 @@ class ModelService:
         self._node, self._model, self._payloads = node, node.model, payloads
         self._pending: rounds.Advance | None = None
         """A round that was decided before the model was loaded."""
+        self._aggregates: dict[Round, rounds.FetchAggregate] = {}
+        """As a light member, the requested aggregates of the rounds that are not applied yet."""
         self._on_start: Callable[[], None] | None = None
         self.state_sync = StateSyncService(node, self._on_adopted)
 
@@ -79,6 +82,26 @@ class ModelService:
         self._pending = effect
         self._apply_pending()
 
+    def fetch_aggregate(self, effect: rounds.FetchAggregate) -> None:
+        """Download a round's aggregate."""
+        self._aggregates[effect.round], label = effect, (effect.round, effect.holders[0])
+        self._node.data.fetch(effect.root, effect.length, effect.holders, label, transient=True)
+
+    def on_stored(self, root: bytes) -> None:
+        """Take a completed download if it is an aggregate or an offered state."""
+        self.state_sync.on_stored(root)
+        for wanted in [one for one in self._aggregates.values() if one.root == root]:
+            self._node.effects.feed(rounds.AggregateStored(wanted.round, root, wanted.length))
+
+    def follow_round(self) -> Round | None:
+        """Keep what is still to be applied, and return the oldest round that catching up needs."""
+        current, state = Round(self._node.state.current.number), self._model.state
+        first = max(state.round if state else 0, current - MAX_BACKLOG - 1)
+        self._aggregates = {number: x for number, x in self._aggregates.items() if number >= first}
+        for wanted in self._aggregates.values():
+            self._node.payloads.keep(wanted.root, Round(current + 1), pushed=True)
+        return self.state_sync.follow_round()
+
     def drop_round(self, effect: rounds.DropRound) -> None:
         """Roll a void round back if it has already been applied."""
 
@@ -97,12 +120,19 @@ class ModelService:
         accepted = [(PeerId(item.author), item.payload_root) for item in effect.accepted]
         before = self._model.current()
         fields = ledger_fields(self._node.run, before, effect.round, effect.ledger, effect.steps)
-        self._node.effects.in_thread(
-            lambda: self._model.apply(effect.round, effect.from_root, accepted, effect.f, fields),
-            self._on_applied,
-        )
+
+        def apply() -> AppliedRound | None:
+            model, number = self._model, effect.round
+            if effect.aggregate:
+                return model.apply_aggregate(number, effect.from_root, effect.aggregate, fields)
+            return model.apply(number, effect.from_root, accepted, effect.f, fields)
+
+        self._node.effects.in_thread(apply, self._on_applied)
 
     def _on_applied(self, applied: AppliedRound | None) -> None:
         if applied is not None:  # otherwise state sync supplies the state, and reports it
             self._node.emit(applied)
-            self._node.effects.feed(rounds.StateAdvanced(Round(applied.round), applied.root))
+            number = Round(applied.round)
+            if applied.aggregate is not None:
+                self._node.effects.feed(rounds.AggregateStored(number, *applied.aggregate))
+            self._node.effects.feed(rounds.StateAdvanced(number, applied.root))

@@ -22,17 +22,20 @@ from torchbft.primitives.errors import (
     MisuseError,
     StorageError,
 )
+from torchbft.primitives.filemap import map_file
 from torchbft.primitives.ids import PeerId, Round
 from torchbft.primitives.runspec import RunSpec
 from torchbft.protocols.round.ledger.state import LedgerSummary
+from torchbft.protocols.round.roles.aggregates import SERVED_ROUNDS
 from torchbft.storage.checkpoints import CheckpointStore
 from torchbft.storage.fsync import storage_error
 from torchbft.storage.payloads import PayloadStore
-from torchbft.tensors.advance import Advanced, LedgerFields, advance_stream
+from torchbft.tensors.advance import Advanced, LedgerFields, aggregate_round, step_stream
 from torchbft.tensors.compression.reader import PayloadReader
 from torchbft.tensors.exact import spans
 from torchbft.tensors.layout import StateLayout, first_difference
 from torchbft.tensors.pipeline import UpdatePipeline
+from torchbft.tensors.round_aggregate import RoundAggregate
 from torchbft.tensors.state import AgreedState, is_start_state
 from torchbft.tensors.state_file import START_FILE
 from torchbft.tensors.tensor_file import STREAMED_VALUES, evict_tensor
@@ -51,11 +54,16 @@ EVICTED = "evicted"
 
 @dataclass(frozen=True, slots=True)
 class AppliedRound:
-    """The result of applying a round: the new root, and the rule's weight for each update."""
+    """The result of applying a round: the new root, and the rule's weight for each update.
+
+    Attributes:
+        aggregate: The payload root and the length of the aggregate, if it was stored for others.
+    """
 
     round: int
     root: bytes
     advanced: Advanced
+    aggregate: tuple[bytes, int] | None = None
 
 
 @dataclass(frozen=True, slots=True)
@@ -376,21 +384,43 @@ class ModelStore:
                 if self._store.has(root):
                     raise
                 return None
-        stream, advanced = advance_stream(
-            before,
-            updates,
-            rule=self._pipeline.rule,
-            f=f,
-            outer=self._pipeline.outer,
-            ledger=ledger,
+        pipeline = self._pipeline
+        aggregate = aggregate_round(
+            before, updates, rule=pipeline.rule, f=f, outer=pipeline.outer, ledger=ledger
         )
+        if pipeline.rounding is None:
+            return self._step(round_, aggregate, ledger)
+        encoded = pipeline.rounding.encode(aggregate)
+        del aggregate  # before its rounded copy is allocated
+        root = self._store.put(encoded, Round(round_ + SERVED_ROUNDS), transient=True)
+        applied = self._step(round_, pipeline.rounding.decode(encoded, before), ledger)
+        return replace(applied, aggregate=(root, len(encoded)))
+
+    def apply_aggregate(
+        self, round_: int, from_root: bytes, root: bytes, ledger: LedgerFields
+    ) -> AppliedRound | None:
+        """Like ``apply``, for a light member that has fetched the aggregate with this root."""
+        before, rounding = self.current(), self._pipeline.rounding
+        assert rounding is not None, "only runs with light members have aggregates"
+        if before.root() != from_root or not self._store.has(root):
+            return None
+        try:
+            aggregate = rounding.decode(map_file(self._store.path(root)), before)
+        except DecodeError as error:
+            what = f"the validators' aggregate of round {round_} is malformed: {error.what}"
+            raise HaltError(what, where="node", code="accepted-payload-malformed") from None
+        return self._step(round_, aggregate, ledger)
+
+    def _step(self, round_: int, aggregate: RoundAggregate, ledger: LedgerFields) -> AppliedRound:
+        before = self.current()
+        stream = step_stream(before, aggregate, self._pipeline.outer, ledger)
         path = self._checkpoints.save(Round(ledger.round), stream.write)
         after = stream.load(path)
         root = after.root()  # cached before the event loop can ask for it
         self._set_current(after, path)
         self._validated.clear()
         self._previous = before
-        return AppliedRound(round_, root, advanced)
+        return AppliedRound(round_, root, aggregate.advanced)
 
 
 def ledger_fields(

@@ -164,6 +164,10 @@ class Aggregation(_Table, frozen=True):
     """The encoding of updates. ``torchbft init --help`` lists the codecs."""
     m_min: Annotated[int, msgspec.Meta(ge=0, le=MAX_CONTRIBUTORS)] = 0
     """The fewest accepted updates with which a round counts, at most n − f. 0 means n − f."""
+    aggregate_bits: Literal[4, 8] | msgspec.UnsetType = msgspec.UNSET
+    """Round each round's aggregate to this many bits per value. Members that do not vote are then
+    light members, which download only the aggregate. Needs ``version = 3``.
+    """
 
 
 class Data(_Table, frozen=True):

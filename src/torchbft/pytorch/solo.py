@@ -320,6 +320,7 @@ class LocalSwarm:
             rule=self._pipeline.rule,
             f=self.run.contributor_faults.f,
             outer=self._pipeline.outer,
+            rounding=self._pipeline.rounding,
             ledger=LedgerFields(
                 round=before.round + 1 if self.run.version == 1 else self._round + 1,
                 inner_step=before.inner_step + self.run.training.inner_steps,

@@ -151,6 +151,17 @@ _ROLLOUTS = Feature(
         "simulator": "torchbft.sim.round.features.rollouts:Rollouts",
     },
 )
+_LIGHT_MEMBERS = Feature(
+    "light_members",
+    "aggregation.aggregate_bits (--light-members)",
+    lambda run: run.aggregation.aggregate_bits is not UNSET,
+    min_version=3,
+    conflicts=(Conflict("gossip", "gossip has no common aggregate", code="gossip-unsupported"),),
+    parts={
+        "ledger": f"{_ROUND}.light.rules:RULES",
+        "simulator": "torchbft.sim.round.features.light:LightMembers",
+    },
+)
 _CHAIN = Feature(
     "chain",
     "[chain]",
@@ -228,6 +239,7 @@ _SETTINGS = (
 """These add no part to any layer, but some features conflict with them."""
 
 BUILT_IN = (
-    *(_AUDITS, _ADAPTIVE_STEPS, _OVERLAP, _CREDIT, _STAKE, _ROLLOUTS, _CHAIN, _GOSSIP),
+    *(_AUDITS, _ADAPTIVE_STEPS, _OVERLAP, _CREDIT, _STAKE, _ROLLOUTS, _LIGHT_MEMBERS),
+    *(_CHAIN, _GOSSIP),
     *_SETTINGS,
 )

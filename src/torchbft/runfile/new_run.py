@@ -45,11 +45,15 @@ class RunSettings:
     gossip: Gossip | None = None
     overlap: bool = False
     adaptive_steps: bool = False
+    light_members: bool = False
     rl: Rl | UnsetType = UNSET
     local: tuple[str, ...] = ()
 
     def draft(self, name: str, seed: bytes, members: tuple[Member, ...], data: Data) -> RunSpec:
         """Return the run, with the presets of its topology and codec. It is not yet checked."""
+        bits: Literal[4, 8] | UnsetType = UNSET
+        if self.light_members:  # a mask's values are all of one size, and have only a bit or two
+            bits = 4 if self.codec.partition(":")[0] == "mask" else 8
         run = RunSpec(
             name=name,
             seed=seed.hex(),
@@ -67,7 +71,7 @@ class RunSettings:
                 local=self.local or UNSET,
             ),
             outer=runspec.NEW_OUTER if self.contribution == "pseudo_gradient" else Outer(),
-            aggregation=runspec.Aggregation(rule=self.rule, codec=self.codec),
+            aggregation=runspec.Aggregation(self.rule, self.codec, aggregate_bits=bits),
             ledger=runspec.Ledger(kind=self.kind),
             transport=runspec.Transport(
                 encrypt_payloads=self.encrypt, max_payload_bytes=runspec.NEW_MAX_PAYLOAD_BYTES

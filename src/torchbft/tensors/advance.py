@@ -1,8 +1,9 @@
 """Compute the next agreed state from a round's updates.
 
-``advance_stream`` is a pure function that yields the next state in blocks. The node writes them to
-its checkpoint, and ``advance`` collects them in memory for the offline verifier and the simulator.
-Sums run in float64 in a fixed order, so the result is bitwise identical on every CPU.
+``aggregate_round`` and ``step_stream`` are pure functions, of which the second yields the next
+state in blocks. The node writes them to its checkpoint, and ``advance`` collects them in memory for
+the offline verifier. Sums run in float64 in a fixed order, so the result is bitwise identical on
+every CPU.
 
 Only parameters go through the aggregation rule and the outer optimizer. Buffers stay out of both: a
 running variance in the thousands would dominate every distance, and outer momentum could drive it
@@ -50,6 +51,8 @@ from torchbft.tensors.outer import STEP_VALUES as STEP_VALUES
 from torchbft.tensors.outer import OuterOptimizer
 from torchbft.tensors.outer_step import OuterStep
 from torchbft.tensors.parameter_step import RoundUpdates
+from torchbft.tensors.round_aggregate import Advanced as Advanced
+from torchbft.tensors.round_aggregate import AggregateCodec, RoundAggregate, moving_buffers
 from torchbft.tensors.spectral_norm import fit_singular_vectors_, singular_vector_names
 from torchbft.tensors.state import AgreedState
 from torchbft.tensors.state_file import RULE, StateHeader
@@ -83,21 +86,6 @@ class LedgerFields:
     steps: Mapping[str, int] = field(default_factory=dict)
 
 
-@dataclass(frozen=True)
-class Advanced:
-    """How the rule treated each peer's update. For reporting only; not part of the state.
-
-    Attributes:
-        weights: Each update's effective share of the aggregate.
-        refused_by_norm: Peers whose update was dropped for being too far from the median.
-        norms: The Euclidean norm of each update.
-    """
-
-    weights: Mapping[PeerId, float]
-    refused_by_norm: tuple[PeerId, ...]
-    norms: Mapping[PeerId, float]
-
-
 def advance(
     state: AgreedState,
     updates: Sequence[tuple[PeerId, Update | PayloadReader]],
@@ -106,6 +94,7 @@ def advance(
     f: int,
     outer: OuterOptimizer,
     ledger: LedgerFields,
+    rounding: AggregateCodec | None = None,
 ) -> tuple[AgreedState, Advanced]:
     """Apply one round's accepted updates to the state that they were trained from.
 
@@ -117,6 +106,7 @@ def advance(
             already excluded.
         outer: The outer optimizer.
         ledger: The counters and digests of the next state.
+        rounding: In a run with light members, rounds the aggregate before the outer step.
 
     Returns:
         The next state, and how the rule treated each update.
@@ -142,11 +132,13 @@ def advance(
         >>> state.round, state.parameters_D
         (1, tensor([-1., -1.]))
     """
-    stream, advanced = advance_stream(state, updates, rule=rule, f=f, outer=outer, ledger=ledger)
-    return stream.collect(), advanced
+    aggregate = aggregate_round(state, updates, rule=rule, f=f, outer=outer, ledger=ledger)
+    if rounding is not None:
+        aggregate = rounding.decode(rounding.encode(aggregate), state)
+    return step_stream(state, aggregate, outer, ledger).collect(), aggregate.advanced
 
 
-def advance_stream(
+def aggregate_round(
     state: AgreedState,
     updates: Sequence[tuple[PeerId, Update | PayloadReader]],
     *,
@@ -154,56 +146,67 @@ def advance_stream(
     f: int,
     outer: OuterOptimizer,
     ledger: LedgerFields,
-) -> tuple[StateStream, Advanced]:
-    """Like ``advance``, but take the outer step only as the next state is consumed.
-
-    The stream holds the aggregate and the buffers, and no longer reads the updates.
-    """
+) -> RoundAggregate:
+    """Do the first half of ``advance``. The result no longer reads the updates."""
     refuse_flushed_subnormals("advance")
     ordered = _validate_and_sort(updates, state.layout, f)
     peers = [peer for peer, _ in ordered]
     updates_of_round = RoundUpdates(state, ordered, rule, f, ledger.inner_step, ledger.steps)
-    rows = updates_of_round.rows
-    moving = layout = state.layout
+    rows, moving = updates_of_round.rows, state.layout
     followers: set[str] = set()
-    if layout.version > 1:
+    if moving.version > 1:
         trained, followers = _moving_tensors([own for _, own in rows], f)
-        moving = layout.select(trained)
-        if moving is not layout or followers:  # keep the tensors that were trained earlier
-            layout = layout.select(state.trained() | trained | followers)
-    aggregate, statistics, info = updates_of_round.aggregate(moving, outer)
+        moving = moving.select(trained)
+    parameters, statistics, info = updates_of_round.aggregate(moving, outer)
+    return RoundAggregate(
+        moving,
+        parameters,
+        updates_of_round.pool(state.layout.select(followers)) if followers else None,
+        _pooled_buffers(state, rows, moving, f),
+        statistics,
+        Advanced(
+            dict(zip(peers, info.weights_N, strict=True)),
+            tuple(peers[row] for row in info.refused_by_norm),
+            dict(zip(peers, info.norms_N, strict=True)),
+        ),
+    )
+
+
+def step_stream(
+    state: AgreedState, aggregate: RoundAggregate, outer: OuterOptimizer, ledger: LedgerFields
+) -> StateStream:
+    """Do the second half of ``advance``: take the outer step as the next state is consumed."""
+    refuse_flushed_subnormals("advance")
+    layout, moving, followers = state.layout, aggregate.moving, aggregate.followers
+    if moving is not layout or followers:  # keep the tensors that were trained earlier
+        changed = {*moving.slices, *(followers[0].places if followers else ())}
+        layout = layout.select(state.trained() | changed)
+    rule_state = aggregate.parameters.rule_state
     parts = _NextTensors(
         state,
         moving,
-        OuterStep(state, aggregate, outer),
-        updates_of_round.pool(layout.select(followers)) if followers else None,
-        _pooled_buffers(state, rows, moving, f),
-        (MOMENTUM, *(RULE + key for key in aggregate.rule_state)),
+        OuterStep(state, aggregate.parameters, outer),
+        followers,
+        aggregate.buffers,
+        (MOMENTUM, *(RULE + key for key in rule_state)),
     )
     counters = ledger.round, ledger.inner_step, ledger.pass_index, ledger.cursor
-    stream = StateStream(
-        StateHeader(layout, counters, ledger.membership_digest, ledger.credit_digest, statistics),
-        {key: values_P.dtype for key, values_P in aggregate.rule_state.items()},
+    digests = ledger.membership_digest, ledger.credit_digest
+    return StateStream(
+        StateHeader(layout, counters, *digests, aggregate.statistics),
+        {key: values_P.dtype for key, values_P in rule_state.items()},
         state.initial_values,
         parts.blocks(layout),
-    )
-    return stream, Advanced(
-        dict(zip(peers, info.weights_N, strict=True)),
-        tuple(peers[row] for row in info.refused_by_norm),
-        dict(zip(peers, info.norms_N, strict=True)),
     )
 
 
 @dataclass(frozen=True, eq=False)
 class _NextTensors:
-    """The sources of the next state's tensors.
+    """The sources of the next state's tensors. See ``RoundAggregate`` for the other attributes.
 
     Attributes:
         state: The state before the round.
-        moving: Stores the trained parameters and the buffers that move.
-        step: Moves those parameters.
-        followers: The pooled change of the followers that move, if any do.
-        buffers: Stores those buffers, pooled.
+        step: Moves the trained parameters.
         histories: The vectors of the momentum and of the rule's state.
     """
 
@@ -257,7 +260,7 @@ def _pooled_buffers(
     f: int,
 ) -> AgreedState:
     """Return a state that stores only the buffers that move, with their new values."""
-    before = state.select({spec.name for spec in moving.tensors if spec.kind != "parameter"})
+    before = moving_buffers(state, moving)
     floats_NB = buffer_rows("float_buffer", rows, before)
     return replace(
         before,

@@ -13,6 +13,7 @@ from torchbft.tensors.aggregation import Rule
 from torchbft.tensors.compression import BaseCodec, get_codec
 from torchbft.tensors.compression.lowbit import LowBitCodec
 from torchbft.tensors.outer import AdaptiveOuterSGD, OuterSGD
+from torchbft.tensors.round_aggregate import AggregateCodec
 
 
 @dataclass(frozen=True)
@@ -22,6 +23,7 @@ class UpdatePipeline:
     rule: Rule
     codec: BaseCodec
     outer: OuterSGD
+    rounding: AggregateCodec | None = None
 
     @staticmethod
     def from_run(run: RunSpec) -> UpdatePipeline:
@@ -56,7 +58,7 @@ class UpdatePipeline:
             raise _config_error(run, error, f"rules that fit: {fitting}") from None
         if run.is_gossip:
             return UpdatePipeline(rule, get_codec("float32"), OuterSGD(1.0))
-        return UpdatePipeline(rule, codec, outer_optimizer_for(run))
+        return UpdatePipeline(rule, codec, outer_optimizer_for(run), rounding_for(run))
 
 
 def _check_low_bit(run: RunSpec, codec: LowBitCodec) -> None:
@@ -105,6 +107,12 @@ def min_updates_by_f(rule: str) -> tuple[int, ...]:
         next((n for n in sizes if known.withstands(n=n, f=f)), MAX_CONTRIBUTORS + 1)
         for f in range(most + 1)
     )
+
+
+def rounding_for(run: RunSpec) -> AggregateCodec | None:
+    """Return how a run with light members rounds its aggregates, or None for any other run."""
+    bits = run.aggregation.aggregate_bits
+    return AggregateCodec(bits, get_codec(run.aggregation.codec)) if bits else None
 
 
 def outer_optimizer_for(run: RunSpec) -> OuterSGD:

@@ -435,6 +435,7 @@ class ModelReplay:
             f=ended.f_accepted,
             outer=self.pipeline.outer,
             ledger=fields_after(self.run, before, ended),
+            rounding=self.pipeline.rounding,
         )
         self.findings.count("rounds aggregated again")
         return result

@@ -9,7 +9,7 @@ import pytest
 
 from streamed_rounds import CASES, fingerprint, round_arguments, start_state
 from torchbft.tensors import state as state_module
-from torchbft.tensors.advance import advance, advance_stream
+from torchbft.tensors.advance import advance, aggregate_round, step_stream
 
 FINGERPRINTS = {
     "1-dense": ["d1b8b0f03e8f", "85655c30ad84", "6b01152fbc34"],
@@ -26,7 +26,8 @@ FINGERPRINTS = {
 
 
 def streamed(state, updates, options, path):
-    stream, _ = advance_stream(state, updates, **options)
+    aggregate = aggregate_round(state, updates, **options)
+    stream = step_stream(state, aggregate, options["outer"], options["ledger"])
     stream.write(path)
     return stream.load(path)
 

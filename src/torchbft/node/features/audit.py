@@ -110,6 +110,8 @@ class AuditService(FeatureService):
         claim = task.claim
         # The store no longer indexes old rounds, but keeps their files for the audit window.
         payload = self._node.payloads.folder / str(claim.round) / claim.payload_root.hex()
+        fetched = self._openings.path(claim.payload_root)
+        payload = fetched if fetched.exists() else payload
         request = wire.encode(AuditJob(task, str(payload.resolve())))
         self._node.jobs.submit(JOB_KIND, task, request, done, list(io.Duty).index(task.duty))
 
@@ -150,7 +152,8 @@ class AuditService(FeatureService):
         self._written = {c.number: self._written.get(c.number, b"") for c in known.cases}
         if not any(task.duty in io.OPENING_DUTIES for task in plan.tasks):
             announced = (root for case in known.cases for root, _ in openings_of(state, case))
-            self._openings.prune({*announced, *self._written.values()})
+            audited = (case.claim.payload_root for case in known.cases)
+            self._openings.prune({*announced, *audited, *self._written.values()})
         own = (claim for claim in claims if claim.member == node.me)
         roots = {root for claim in own for root in (claim.trace_root, *claim.links)}
         roots.update(standing(state, node.me).links)

@@ -5,6 +5,8 @@ from __future__ import annotations
 import asyncio
 import logging
 import time
+from collections.abc import Callable
+from functools import partial
 
 from torchbft.net.control import ControlChannel
 from torchbft.node.context import HostedPeer
@@ -19,7 +21,7 @@ from torchbft.primitives.runspec import RunSpec
 from torchbft.protocols.peer import BlockCommitted, PeerSuspected
 from torchbft.protocols.round.ledger.jury import threshold_of
 from torchbft.protocols.round.ledger.membership import vote_counts
-from torchbft.protocols.round.ledger.rules import enabled_rules, steps_of
+from torchbft.protocols.round.ledger.rules import enabled_rules, is_light, steps_of
 from torchbft.protocols.round.ledger.standing import standings
 from torchbft.protocols.round.ledger.state import RoundPhase
 from torchbft.protocols.round.roles import interface as rounds
@@ -50,6 +52,9 @@ class TelemetrySubscriber:
         self._votes: tuple[telemetry.VoteCount, ...] = ()
         self._roster: tuple[telemetry.MemberRoles, ...] = ()
         self._ended = False
+        self._applied = -1
+        self._unapplied: dict[int, Callable[[], None]] = {}
+        """Writes each round that was signed before this light member had applied it."""
 
     def handle(self, event: object) -> None:
         """Record one event.
@@ -79,6 +84,8 @@ class TelemetrySubscriber:
                 recorder.mark(event.round, "fetch", now)
             case AppliedRound():
                 recorder.aggregated(event.round, event.advanced, now)
+                self._applied = event.round
+                self._write_unapplied(event.round + 1)
             case rounds.RootAgreed():
                 recorder.mark(event.round, "root", now)
                 self._end_round(event.round, root=event.root)
@@ -98,6 +105,7 @@ class TelemetrySubscriber:
                     recorder.write(event)
             case telemetry.RunEnded():
                 self._ended = True
+                self._write_unapplied(state.current.number + 1)
                 recorder.write(event)
                 recorder.update_status(
                     force=True, phase=event.status, waiting_for=(), until=None, root=event.root
@@ -111,9 +119,15 @@ class TelemetrySubscriber:
         ended = state.round_of(number)
         threshold = threshold_of(state, ended) if ended else None
         steps = steps_of(state.genesis, ended) if ended and not void else None
-        self._recorder.round_ended(
-            number, ended, root=root, void=void, threshold=threshold, steps=steps
-        )
+        write = partial(self._recorder.round_ended, number, ended, root=root, void=void)
+        self._unapplied[number] = partial(write, threshold=threshold, steps=steps)
+        is_early = bool(root) and number > self._applied
+        waits = is_early and is_light(state, ended or state.current, self._control.endpoint.me)
+        self._write_unapplied(number if waits else number + 1)
+
+    def _write_unapplied(self, before: int) -> None:
+        for number in sorted(number for number in self._unapplied if number < before):
+            self._unapplied.pop(number)()
 
     def _on_block(self, block: BlockCommitted, now: float) -> None:
         recorder, state = self._recorder, self._machine.application.state

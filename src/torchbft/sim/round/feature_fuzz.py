@@ -116,7 +116,7 @@ class FeatureFuzzer(RoundFuzzer):
         }
         joiners = [*late, *[self.joiner] * ("join" in changes), *outsiders]
         everyone = (*attackers, *(name for name, attacks in outsiders.items() if attacks))
-        peers = sorted({*names, *joiners})
+        peers = sorted({*(PeerId(member.name) for member in run.members), *joiners})
         drawn = {
             name: draw_mixed(random, run.training.rounds, peers, everyone) for name in everyone
         }

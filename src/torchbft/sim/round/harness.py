@@ -92,6 +92,9 @@ TRACE_ROOT = sha256("sim/trace")
 ADVANCE_SECONDS = 0.02
 """Time to aggregate, take the outer step and store the new state."""
 
+AGGREGATE_PAYLOADS = 4
+"""The size of an aggregate in payloads: that of ``mask``, with 4 bits for each payload's one."""
+
 
 _NOTIFICATIONS = (
     rounds.Finished,
@@ -314,6 +317,8 @@ class RoundHarness(ClusterObserver):
             name: SimulatedModel(name, self.cluster, self.plane, is_honest=name in self.honest)
             for name in self.names
         }
+        for model in self.models.values() if run.aggregation.aggregate_bits else ():
+            model.aggregate_bytes = AGGREGATE_PAYLOADS * self.trainer.payload_bytes
         self._add_parts(parts)
         self._add_checkers()
 
@@ -379,7 +384,7 @@ class RoundHarness(ClusterObserver):
         """Start the given peers, or all that are down, from their stored state."""
         for name in names or self.names:
             if name not in self.halted and not self.cluster.is_up(name):
-                self.models[name].sync_target = None
+                self.models[name].restart()
                 self.cluster.start(name)
                 if self.cluster.is_up(name):
                     self.cluster.feed(name, rounds.SetProposals(self.proposals))
@@ -574,8 +579,9 @@ class RoundHarness(ClusterObserver):
     def _on_stored(self, peer: PeerId, root: bytes) -> None:
         if self.models[peer].is_syncing(root):
             self.models[peer].finish_sync()
-        elif not any(part.on_stored(peer, root) for part in self.parts):
-            self._report_payloads(peer, root)
+            return
+        any(part.on_stored(peer, root) for part in self.parts)
+        self._report_payloads(peer, root)  # an audit and a scorer may both want it
 
     def _serves(self, holder: PeerId) -> bool:
         """Return whether a holder answers a request. Byzantine peers answer half of them."""

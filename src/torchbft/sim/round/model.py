@@ -8,7 +8,7 @@ from torchbft.primitives.digests import sha256
 from torchbft.primitives.errors import MisuseError
 from torchbft.primitives.ids import PeerId, Round
 from torchbft.primitives.wire import encode
-from torchbft.protocols.round.roles.interface import Advance, StateAdvanced
+from torchbft.protocols.round.roles.interface import Advance, AggregateStored, StateAdvanced
 from torchbft.sim.runtime.cluster import Cluster
 from torchbft.sim.runtime.dataplane import SimulatedDataPlane
 
@@ -16,6 +16,11 @@ START_ROOT = sha256("sim/start")
 
 STATE_BYTES = 50_000
 """The size of a model state in a transfer."""
+
+
+def aggregate_root(effect: Advance) -> bytes:
+    """Return the payload root of a round's true aggregate."""
+    return sha256("sim/aggregate", effect.from_root, encode((effect.round, effect.accepted)))
 
 
 class SimulatedModel:
@@ -26,8 +31,10 @@ class SimulatedModel:
     Attributes:
         number: The last round applied, or -1.
         root: The root of the state after that round.
-        sync_target: The round and root being fetched. The harness clears it at a restart.
+        sync_target: The round and root being fetched.
         incorrect_from: If set, the peer computes one incorrect state, in this round or later.
+        aggregate_bytes: In a run with light members, the size of an aggregate. Otherwise 0.
+        forges_aggregates: Whether it offers false aggregates.
     """
 
     def __init__(
@@ -37,7 +44,21 @@ class SimulatedModel:
         self.number, self.root = -1, START_ROOT
         self.sync_target: tuple[int, bytes] | None = None
         self.incorrect_from: int | None = None
+        self.aggregate_bytes, self.forges_aggregates = 0, False
+        self._aggregates: list[bytes] = []
         self._previous: tuple[int, bytes] | None = None
+
+    def restart(self) -> None:
+        """Lose what a node keeps only while it runs."""
+        self.sync_target = None
+        while self._aggregates:
+            self._plane.drop(self._peer, self._aggregates.pop())
+
+    def store_aggregate(self, number: Round, root: bytes, length: int) -> None:
+        """Keep an aggregate, and report it to the peer's machine."""
+        self._plane.put(self._peer, root, length)
+        self._aggregates.append(root)
+        self._cluster.feed(self._peer, AggregateStored(number, root, length))
 
     def report(self) -> None:
         """Send the current round and root to the peer's machine."""
@@ -51,12 +72,20 @@ class SimulatedModel:
         """
         if self.number >= effect.round:  # a state transfer finished first
             return
-        held = all(self._plane.has(self._peer, item.payload_root) for item in effect.accepted)
+        inputs = (
+            [effect.aggregate] if effect.aggregate else [x.payload_root for x in effect.accepted]
+        )
+        held = all(self._plane.has(self._peer, root) for root in inputs)
         if self.root == effect.from_root and held:
             parts = [item.author.encode() + item.payload_root for item in effect.accepted]
             root = sha256("sim/state", effect.from_root, *parts, encode(effect.ledger))
-            if self.incorrect_from is not None and self.incorrect_from <= effect.round:
+            slips = self.incorrect_from is not None and self.incorrect_from <= effect.round
+            if slips:
                 root, self.incorrect_from = sha256("sim/slip", root), None
+            if self.aggregate_bytes and not effect.aggregate:
+                true, is_false = aggregate_root(effect), slips or self.forges_aggregates
+                offered = sha256("sim/slip", true) if is_false else true
+                self.store_aggregate(effect.round, offered, self.aggregate_bytes)
             self._move_to(effect.round, root)
         elif self._is_honest:
             raise MisuseError(f"{self._peer} lacks the state or payloads for round {effect.round}")

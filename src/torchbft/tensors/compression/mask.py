@@ -232,7 +232,7 @@ class PartColumns(Columns):
 
     def __init__(self, codec: MaskCodec, layout: StateLayout, part: int) -> None:
         super().__init__(layout, codec.counts(layout, part))
-        self._codec, self._part = codec, part
+        self._codec, self.part = codec, part
 
     def locate(self, spec: TensorSpec, span: slice) -> tuple[slice, Array | None]:
         """See ``Columns.locate``. The span may begin and end inside a stripe."""
@@ -241,7 +241,7 @@ class PartColumns(Columns):
             return super().locate(spec, span)
         stripe, before = divmod(span.start, parts)
         stripes = slice(span.start - before, min(span.stop + -span.stop % parts, spec.size))
-        indices_S = self._codec.indices(spec, stripes, self._part)
+        indices_S = self._codec.indices(spec, stripes, self.part)
         low, high = map(int, np.searchsorted(indices_S, (before, span.stop - stripes.start)))
         first, indices_S = self.places[spec.name].start + stripe, indices_S[low:high]
         return slice(first + low, first + high), indices_S - before if before else indices_S

@@ -11,11 +11,12 @@ Earlier versions keep no juries, and use the present membership instead.
 from __future__ import annotations
 
 from collections.abc import Iterable
+from itertools import accumulate
 
 from msgspec.structs import replace
 
 from torchbft.primitives.faults import FaultModel, Threshold
-from torchbft.protocols.round.ledger.rules import Right, enabled_rules, lacking
+from torchbft.protocols.round.ledger.rules import Right, enabled_rules, has_light_members, lacking
 from torchbft.protocols.round.ledger.state import (
     FeaturedState,
     Juries,
@@ -52,6 +53,18 @@ def threshold_of(state: LedgerState, known: RoundState) -> Threshold:
 def judges_of(state: LedgerState, number: int) -> Jury:
     """Return the jury that judges an audit or a batch of an earlier round."""
     return _frozen(state, number) or _present(state, state.current)
+
+
+def committee_of(state: LedgerState, known: RoundState, jury: Jury) -> Jury | None:
+    """Return who scores and judges for a jury in a run with light members, or None if all do.
+
+    These are the jury's validators in round ``known``, which hold every payload anyway. Their f is
+    the most of them that f_W power can be, and they must be more than 3f.
+    """
+    voters = [x for x in known.validators if x.name in jury.members]
+    f = sum(total <= known.voting.f for total in accumulate(sorted(x.power for x in voters)))
+    is_usable = has_light_members(state) and len(voters) > 3 * f
+    return Jury(jury.since, tuple(x.name for x in voters), f) if is_usable else None
 
 
 def counted(state: LedgerState, names: Iterable[str]) -> set[str]:

@@ -172,6 +172,7 @@ class FeatureRules:
         open_rounds: Returns the rounds whose juries still have something to decide.
         change_error: Returns why it forbids a membership change, or None.
         has_workers: Whether a member that neither contributes nor validates has a use.
+        has_light_members: Whether members that do not vote get aggregates instead of payloads.
         assign: Replaces the assignment of samples to the named contributors.
         steps: Returns each contributor's inner steps in a round, if they can differ.
         summary: Returns its entries of a node's ``status.json``.
@@ -190,6 +191,7 @@ class FeatureRules:
     open_rounds: Callable[[LedgerState], Iterable[int]] = lambda state: ()
     change_error: Callable[[LedgerState, Change], str | None] = lambda state, change: None
     has_workers: bool = False
+    has_light_members: bool = False
     assign: Callable[[LedgerState, Sequence[str]], tuple[LedgerState, Assignments]] | None = None
     steps: Callable[[GenesisConfig, RoundState], Mapping[str, int]] = lambda genesis, known: {}
     summary: Callable[[LedgerState], Mapping[str, object]] = lambda state: {}
@@ -220,6 +222,18 @@ def restrictions(state: LedgerState) -> tuple[Restriction, ...]:
 def lacking(state: LedgerState, right: Right) -> list[str]:
     """Return the members to which a feature denies a right, worst first."""
     return list(dict.fromkeys(one.name for one in restrictions(state) if right in one.denies))
+
+
+@cache_by_identity
+def has_light_members(state: LedgerState) -> bool:
+    """Return whether members that do not vote get aggregates instead of payloads."""
+    return any(rules.has_light_members for rules in enabled_rules(state))
+
+
+def is_light(state: LedgerState, known: RoundState, name: str) -> bool:
+    """Return whether a peer gets a round's aggregate instead of its payloads."""
+    member = known.member(name)
+    return has_light_members(state) and (member is None or not member.validator)
 
 
 def steps_of(genesis: GenesisConfig, known: RoundState) -> dict[str, int]:

@@ -74,6 +74,18 @@ class PayloadRejected:
 
 
 @dataclass(frozen=True, slots=True)
+class AggregateStored:
+    """In a run with light members, a round's aggregate is stored as a transient payload.
+
+    Report it for ``FetchAggregate``, and before ``StateAdvanced`` if this peer computed it.
+    """
+
+    round: Round
+    root: bytes
+    length: int
+
+
+@dataclass(frozen=True, slots=True)
 class StateAdvanced:
     """This peer now durably holds the model state after ``round``, which has this root.
 
@@ -186,15 +198,26 @@ class FetchPayload:
 
 
 @dataclass(frozen=True, slots=True)
+class FetchAggregate:
+    """Fetch a round's aggregate from any of ``holders``. Answer ``AggregateStored``."""
+
+    round: Round
+    root: bytes
+    length: int
+    holders: tuple[PeerId, ...]
+
+
+@dataclass(frozen=True, slots=True)
 class Advance:
     """Aggregate a decided round and take the outer step. Answer ``StateAdvanced``.
 
     Attributes:
-        accepted: The payloads to aggregate, all of them stored.
+        accepted: The payloads to aggregate. All are stored, unless there is an ``aggregate``.
         ledger: The ledger's part of the new state.
         from_root: The root of the state to apply them to.
         f: The number of Byzantine updates that the aggregation rule must tolerate.
         steps: Each contributor's inner steps. Empty if the run does not adapt them.
+        aggregate: For a light member, the payload root of the stored aggregate.
     """
 
     round: Round
@@ -203,6 +226,7 @@ class Advance:
     from_root: bytes
     f: int
     steps: tuple[tuple[str, int], ...] = ()
+    aggregate: bytes = b""
 
 
 @dataclass(frozen=True, slots=True)

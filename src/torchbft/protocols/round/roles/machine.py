@@ -8,6 +8,7 @@ committed state and on what the peer has seen itself. Its roles are:
 - ``WindowVoter``: upon a window's timeout, vote to close it; upon the close of the reveal window,
   fetch the payloads and attest.
 - ``StateFollower``: upon a decided round, aggregate it, or copy the state if this peer is behind.
+- ``AggregateExchange``: in a run with light members, offer or fetch each round's aggregate.
 - ``RootCertifier``: upon the new state, vote for its root; upon a quorum, submit the certificate.
 - ``EvidenceReporter`` and ``MembershipProposals``: submit evidence, and the operator's votes.
 - A ``FeatureRole`` for each optional feature that the genesis enables.
@@ -44,6 +45,7 @@ from torchbft.protocols.round.roles.accusations import (
     conviction_report,
     fault_reports,
 )
+from torchbft.protocols.round.roles.aggregates import AggregateExchange
 from torchbft.protocols.round.roles.context import RoundContext
 from torchbft.protocols.round.roles.contributor import Contributor
 from torchbft.protocols.round.roles.feature_role import FeatureRole
@@ -101,7 +103,8 @@ class RoundMachine:
         self._contributor = Contributor(ctx)
         self._voter = WindowVoter(ctx)
         self._roots = RootCertifier(ctx)
-        self._follower = StateFollower(ctx, self._roots, self.results)
+        self._aggregates = AggregateExchange(ctx)
+        self._follower = StateFollower(ctx, self._roots, self._aggregates, self.results)
         self._stalls = StallDetector(ctx, self._voter, self._roots)
         self._evidence = EvidenceReporter(ctx)
         self._proposals = MembershipProposals(ctx)
@@ -155,7 +158,10 @@ class RoundMachine:
             case io.EvidenceFound():
                 self._evidence.add(event.evidence)
             case Received():
-                return self._roots.on_message(event, state, now)
+                answers = self._aggregates.on_message(event, state)
+                return [*answers, *self._roots.on_message(event, state, now)]
+            case io.AggregateStored():
+                return self._aggregates.on_stored(event)
             case io.VoidRequested():
                 reason = event.reason[: m.MAX_REASON_BYTES]
                 return ctx.log.sign(m.VoidVote(*ctx.header(event.round), reason))
@@ -238,6 +244,7 @@ class RoundMachine:
         for role in self._features:
             yield role.step(state, follower.applied, now)
         yield follower.advance(state, now)
+        yield follower.fetch_aggregates(state, now)
         root = follower.training_root(state)
         if follower.is_catching_up(state):
             yield self._contributor.sit_out(state, root, now)

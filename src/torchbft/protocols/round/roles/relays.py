@@ -1,9 +1,9 @@
 """Where an author pushes its payload, and where the other members fetch it.
 
-In a small run every author pushes to everyone. Otherwise it pushes to the validators, and the other
-members fetch from those. A contributor without a vote pushes a large payload only to its *relays*:
-validators with more than f_W power, one of which must be honest. Its upload then depends on the
-size of the committee, but not on the number of contributors.
+In a small run without light members, every author pushes to everyone. Otherwise it pushes to the
+validators, and the other members fetch what they need from those. A contributor without a vote
+pushes a large payload only to its *relays*: validators with more than f_W power, one of which must
+be honest. Its upload then depends on the number of validators, but not on that of contributors.
 
 These are local choices that the ledger does not check. See ``docs/protocol/network.md``.
 """
@@ -14,6 +14,7 @@ from torchbft.primitives.digests import sha256
 from torchbft.primitives.ids import PeerId
 from torchbft.primitives.topology import FULL_MESH_MEMBERS
 from torchbft.primitives.wire import encode
+from torchbft.protocols.round.ledger.rules import has_light_members
 from torchbft.protocols.round.ledger.state import LedgerState, RoundState
 
 DIRECT_BYTES = 8 * 1024 * 1024
@@ -44,6 +45,7 @@ def push_targets(state: LedgerState, author: str, length: int) -> tuple[PeerId, 
     """Return who gets a payload of the current round from its author. Empty means everyone."""
     current, size = state.current, len(state.current.members)
     is_small = size <= FULL_MESH_MEMBERS and length * (size - 1) <= DIRECT_BYTES
+    is_small &= not has_light_members(state)
     if is_small or state.genesis.version == 1 or len(current.validators) == size:
         return ()
     if is_relayed(state, current, author, length):

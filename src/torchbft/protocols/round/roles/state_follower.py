@@ -1,7 +1,8 @@
 """The role that keeps this peer's model state in step with the ledger.
 
 Copying a state can take many rounds. The rounds that are decided meanwhile are remembered, and are
-aggregated one by one once the copy has arrived.
+aggregated one by one once the copy has arrived. A light member applies each round's aggregate
+instead, and copies no state while the validators still serve the aggregates that it lacks.
 """
 
 from __future__ import annotations
@@ -10,9 +11,10 @@ from torchbft.primitives.effects import Effect
 from torchbft.primitives.ids import Round
 from torchbft.protocols.round.ledger.messages import PayloadStatus
 from torchbft.protocols.round.ledger.outcomes import payload_holders
-from torchbft.protocols.round.ledger.rules import steps_of
+from torchbft.protocols.round.ledger.rules import has_light_members, is_light, steps_of
 from torchbft.protocols.round.ledger.state import LedgerState, RoundState, RoundVerdict, SignedRoot
 from torchbft.protocols.round.roles import interface as io
+from torchbft.protocols.round.roles.aggregates import SERVED_ROUNDS, AggregateExchange
 from torchbft.protocols.round.roles.context import RoundContext
 from torchbft.protocols.round.roles.relays import is_relayed
 from torchbft.protocols.round.roles.results import RoundResults
@@ -30,8 +32,14 @@ class StateFollower:
             while the host rolls back a void round.
     """
 
-    def __init__(self, ctx: RoundContext, roots: RootCertifier, results: RoundResults) -> None:
-        self._ctx, self._roots, self._results = ctx, roots, results
+    def __init__(
+        self,
+        ctx: RoundContext,
+        roots: RootCertifier,
+        aggregates: AggregateExchange,
+        results: RoundResults,
+    ) -> None:
+        self._ctx, self._roots, self._aggregates, self._results = ctx, roots, aggregates, results
         self.applied: io.StateAdvanced | None = None
         self._copied_round: int | None = None
         self._backlog: dict[int, tuple[SignedRoot | None, RoundState]] = {}
@@ -39,8 +47,8 @@ class StateFollower:
         self._first_copy: int | None = None
         """While catching up, the round of the oldest state that was requested."""
         self._caught_up_in: int | None = None
-        self._replaying = (0, 0.0)
-        """The latest round of the backlog that was left to aggregate after a copy, and when."""
+        self._replaying = (-1, 0.0)
+        """The latest signed round whose data this peer began to wait for, and when."""
 
     @property
     def computed(self) -> io.StateAdvanced | None:
@@ -80,9 +88,11 @@ class StateFollower:
             return []
         if (reason := _void_reason(state, applied.round)) is not None:
             return [self.drop_round(applied.round, reason)]
-        if self._first_copy is not None:  # one batch of blocks can both decide and sign a round
+        if self._first_copy is not None or has_light_members(state):
+            # One batch of blocks can both decide and sign a round.
             for base, decided in self._ctx.application.signed_rounds:
-                if decided.number > max(applied.round, self._first_copy):
+                is_usable = self._first_copy is not None or self._is_served(state, decided)
+                if is_usable and decided.number > self._newest_covered(applied):
                     self._remember(base, decided, applied.round)
         if (unsigned := state.unsigned_round) is not None:
             self._remember(state.signed, unsigned, applied.round)
@@ -93,13 +103,31 @@ class StateFollower:
             return self._copy_state(state, newest, applied)
         has_copied = self._first_copy is not None and applied.round >= self._first_copy
         for number, (base, decided) in self._backlog.items():
-            known = state.round_of(number) or (decided if has_copied else None)
+            is_usable = has_copied or self._is_served(state, decided)
+            known = state.round_of(number) or (decided if is_usable else None)
             is_ahead = known and known.verdict == RoundVerdict.DECIDED and number > applied.round
             if known is not None and is_ahead and self.is_at(base):
                 return self._aggregate(state, known, applied, now)
         if newest is not None and applied.round < newest.round:
             return self._copy_state(state, newest, applied)
         return []
+
+    def fetch_aggregates(self, state: LedgerState, now: float) -> list[Effect]:
+        """As a light member, fetch the aggregates of the rounds that are still to be applied."""
+        if self.applied is None or not has_light_members(state):
+            return []
+        covered = self._newest_covered(self.applied)
+        ahead = (self._backlog[number][1] for number in sorted(self._backlog) if number > covered)
+        wanted = [decided for decided in ahead if is_light(state, decided, self._ctx.me)]
+        return self._aggregates.obtain(state, wanted, now)
+
+    def _newest_covered(self, applied: io.StateAdvanced) -> int:
+        """Return the last round that is part of this peer's state, or of one that it copies."""
+        return applied.round if self._first_copy is None else max(applied.round, self._first_copy)
+
+    def _is_served(self, state: LedgerState, decided: RoundState) -> bool:
+        is_recent = decided.number >= state.current.number - SERVED_ROUNDS
+        return is_recent and is_light(state, decided, self._ctx.me)
 
     def _remember(self, base: SignedRoot | None, decided: RoundState, applied: int) -> None:
         if decided.number not in self._backlog:
@@ -112,12 +140,11 @@ class StateFollower:
     ) -> list[Effect]:
         """Aggregate once all accepted payloads are here. Copy the state if they take too long."""
         ctx, number, accepted = self._ctx, Round(decided.number), decided.accepted
+        if is_light(state, decided, ctx.me):
+            return self._apply_aggregate(state, decided, applied, now)
         missing = [x for x in accepted if ctx.arrivals.status(number, x) != PayloadStatus.HELD]
         if not missing:
-            if decided.agreed is None or not ctx.once("advance", number):
-                return []
-            f, steps = decided.f_accepted, tuple(steps_of(state.genesis, decided).items())
-            return [io.Advance(number, accepted, decided.agreed, applied.root, f, steps)]
+            return self._step(state, decided, applied)
         effects: list[Effect] = []
         for item in missing:
             if ctx.once("fetch-accepted", number, item.author):
@@ -127,14 +154,43 @@ class StateFollower:
                 effects.append(io.FetchPayload.of(number, item, holders))
         newest, quorum_at = self._roots.newest_root(state), self._roots.quorum_at
         if state.round_of(number) is None:  # The latest quorum keeps moving, so time this round.
-            self._replaying = self._replaying if self._replaying[0] == number else (number, now)
-            quorum_at = self._replaying[1]
+            quorum_at = self._waiting_since(number, now)
         if newest is None or newest.round < number or quorum_at is None:
             return effects
         size = sum(item.payload_length for item in missing)
         if ctx.wait_until(quorum_at + ctx.timeouts.timeout("attest", size=size), now):
             return effects
         return [*effects, *self._copy_state(state, newest, applied)]
+
+    def _apply_aggregate(
+        self, state: LedgerState, decided: RoundState, applied: io.StateAdvanced, now: float
+    ) -> list[Effect]:
+        """Step once the aggregate is here. Copy the state if it is late: a restart deletes it."""
+        number, newest = decided.number, self._roots.newest_root(state)
+        if (aggregate := self._aggregates.held(number)) is not None:
+            return self._step(state, decided, applied, aggregate)
+        if newest is None or newest.round < number:
+            return []
+        timeout = self._ctx.timeouts.timeout("root", size=self._aggregates.length(number))
+        is_early = self._ctx.wait_until(self._waiting_since(number, now) + timeout, now)
+        return [] if is_early else self._copy_state(state, newest, applied)
+
+    def _waiting_since(self, number: int, now: float) -> float:
+        self._replaying = self._replaying if self._replaying[0] == number else (number, now)
+        return self._replaying[1]
+
+    def _step(
+        self,
+        state: LedgerState,
+        decided: RoundState,
+        applied: io.StateAdvanced,
+        aggregate: bytes = b"",
+    ) -> list[Effect]:
+        number, ledger = Round(decided.number), decided.agreed
+        if ledger is None or not self._ctx.once("advance", number):
+            return []
+        f, steps = decided.f_accepted, tuple(steps_of(state.genesis, decided).items())
+        return [io.Advance(number, decided.accepted, ledger, applied.root, f, steps, aggregate)]
 
     def _copy_state(
         self, state: LedgerState, newest: SignedRoot, applied: io.StateAdvanced

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 from torchbft.primitives.effects import Effect
 from torchbft.protocols.round.ledger import messages as m
+from torchbft.protocols.round.ledger.rules import is_light
 from torchbft.protocols.round.ledger.state import LedgerState, RoundPhase, RoundState, RoundVerdict
 from torchbft.protocols.round.roles.context import RoundContext
 from torchbft.protocols.round.roles.interface import FetchPayload
@@ -81,6 +82,8 @@ class WindowVoter:
         """
         ctx, current, number = self._ctx, state.current, state.current.number
         if state.phase != RoundPhase.ATTEST or ctx.phase_start is None:
+            return []
+        if is_light(state, current, ctx.me):
             return []
         status = {item.author: ctx.arrivals.status(number, item) for item in current.revealed}
         missing = [x for x in current.revealed if status[x.author] == m.PayloadStatus.MISSING]

@@ -150,9 +150,15 @@ class Audits(JobPart):
             if self.is_new(peer, task):
                 done, seconds = partial(self.finish, peer, task), self._seconds(peer, task)
                 self.run_job(peer, task.duty, seconds, done, io.AuditDone(task, None))
+                needs_payload = task.duty == io.Duty.REPLAY and self._is_light_and_tolerant()
+                if needs_payload and not plane.has(peer, task.claim.payload_root):
+                    self.violations.append(f"{peer} judges audit {task.case} without its payload")
                 is_judging = task.high and task.duty != io.Duty.OPEN_STATE
                 if is_judging and not all(plane.has(peer, one.root) for one in task.opened):
                     self.violations.append(f"{peer} judges audit {task.case} without an opening")
+
+    def _is_light_and_tolerant(self) -> bool:
+        return bool(self.harness.run.aggregation.aggregate_bits) and not self.harness.run.is_exact
 
     def _seconds(self, peer: PeerId, task: io.AuditTask) -> float:
         seconds = 0.0 if task.duty == io.Duty.ANSWER else self.harness.trainer.seconds

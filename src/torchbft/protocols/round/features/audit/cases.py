@@ -8,7 +8,8 @@
   verdict, halve the disputed steps, until one is left (``bisection.py``). If it finds none in a
   round that f + 1 replays find far off, ask for all states.
 - Upon a named step, ask 2f + 1 of the round's jury to replay it. Upon f + 1 failures, suspend the
-  member, or convict it if the arithmetic is exact. Upon f + 1 passes, clear it.
+  member, or convict it if the arithmetic is exact. Upon f + 1 passes, clear it. With light
+  members, a majority of the committee decides instead.
 - Upon a quorum of timeouts that blame the member, suspend it until it answers. If an exact replay
   needs nothing from the member, let the panel decide without it.
 - Upon a second such quorum, which takes ``stake.silence_limit``, convict the member.
@@ -59,7 +60,8 @@ from torchbft.protocols.round.features.audit.statements import (
 )
 from torchbft.protocols.round.ledger import events as ev
 from torchbft.protocols.round.ledger.convictions import convict
-from torchbft.protocols.round.ledger.jury import judges_of
+from torchbft.protocols.round.ledger.jury import committee_of, judges_of
+from torchbft.protocols.round.ledger.rules import has_light_members
 from torchbft.protocols.round.ledger.state import LedgerState, find_slot, with_extension
 
 MIN_AUDITORS = 3
@@ -224,9 +226,21 @@ def _bisect(state: LedgerState, case: Case, known: Bisection, verdict: AuditVerd
 
 def _call_panel(state: LedgerState, case: Case, stage: Stage, step: int = 0) -> _Step:
     f = judges_of(state, case.round).f
-    panel = tuple(sorted(candidates(state, case)[: 2 * f + 1]))
+    if committee := _committee(state, case):
+        panel, needed = committee, len(committee) // 2 + 1
+    else:
+        panel, needed = tuple(sorted(candidates(state, case)[: 2 * f + 1])), f + 1
     votes = {"failed_by": (), "passed_by": ()}
-    return _move(state, case, stage=stage, step=step, panel=panel, needed=f + 1, **votes)
+    return _move(state, case, stage=stage, step=step, panel=panel, needed=needed, **votes)
+
+
+def _committee(state: LedgerState, case: Case) -> tuple[str, ...]:
+    """Return the committee's members that can judge a case, if most of them must be honest."""
+    committee = committee_of(state, state.current, judges_of(state, case.round))
+    if committee is None:
+        return ()
+    able = tuple(sorted(set(candidates(state, case)).intersection(committee.members)))
+    return able if len(able) > 2 * committee.f else ()
 
 
 def _accuse(state: LedgerState, case: Case) -> _Step:
@@ -400,9 +414,10 @@ def _replace_auditor(state: LedgerState, case: Case) -> _Step:
 
 def _widen_panel(state: LedgerState, case: Case) -> _Step:
     everyone = tuple(sorted({*case.panel, *candidates(state, case)}))
-    if everyone == case.panel:
+    if everyone == case.panel or _committee(state, case):
         return _close(state, case, AuditOutcome.EXPIRED)
-    return _move(state, case, panel=everyone)
+    needed = judges_of(state, case.round).f + 1 if has_light_members(state) else 0
+    return _move(state, case, panel=everyone, needed=max(needed, case.needed))
 
 
 def _flag(state: LedgerState, name: str, case: Case, reason: str) -> _Step:

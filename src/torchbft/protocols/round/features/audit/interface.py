@@ -73,7 +73,7 @@ class AuditResult(Wire, frozen=True):
 
 @dataclass(frozen=True, slots=True)
 class WantedOpening:
-    """An opening to fetch from any of ``holders``, or to keep serving if it is stored."""
+    """An opening or an audited payload to fetch from ``holders``, or to keep serving."""
 
     root: bytes
     length: int

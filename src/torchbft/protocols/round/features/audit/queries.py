@@ -15,6 +15,7 @@ from torchbft.protocols.round.features.audit.records import (
     AuditState,
     Bisection,
     Case,
+    PayloadLengths,
     Stage,
     Standing,
 )
@@ -57,6 +58,13 @@ def openings_of(state: LedgerState, case: Case) -> list[tuple[bytes, int]]:
     if bisection := bisection_of(state, case.number):
         return [(one.root, one.length) for one in bisection.opened]
     return [case.opening] if case.opening_root else []
+
+
+def payload_of(state: LedgerState, case: Case) -> tuple[bytes, int] | None:
+    """Return the root and the length of an audit's payload, if a judge may have to fetch it."""
+    held = extension(state, PayloadLengths).held
+    lengths = (length for *place, length in held if place == [case.round, case.member])
+    return next(((case.claim.payload_root, length) for length in lengths), None)
 
 
 def with_deadline(state: LedgerState, number: int, *, is_owed: bool) -> LedgerState:

@@ -249,6 +249,12 @@ class Bisection(Wire, frozen=True, order=True):
     spare: Count = 0
 
 
+class PayloadLengths(Wire, frozen=True, tag="audit-lengths"):
+    """The round, author and length of each payload that a light member may have to fetch."""
+
+    held: tuple[tuple[Count, Name, Count], ...] = ()
+
+
 class AuditMarks(Wire, frozen=True, tag="audit-marks"):
     """More audit state, from version 3 on. Every field is sorted.
 

@@ -36,6 +36,7 @@ from torchbft.protocols.round.features.audit.queries import (
     is_urgent,
     marks,
     openings_of,
+    payload_of,
     settings_of,
 )
 from torchbft.protocols.round.features.audit.records import AuditSettings, Case, Stage
@@ -123,11 +124,13 @@ class AuditRole(FeatureRole):
                 for opening in openings_of(state, case)
                 if is_party or is_late or owes_receipt or opening in self._stored
             ]
+            payload = self._wanted_payload(state, case)
+            openings += [payload] if payload else []
             if owes_receipt and self._holds_all(state, case):
                 effects += self._sign_receipt(state, case)
             if task is not None and self._has_result(case, task, now):
                 effects += self._sign(state, self._statement(state, case, task))
-            elif task is not None and (not task.opening_root or self._holds_all(state, case)):
+            elif task is not None and self._can_start(state, case, task):
                 tasks.append(task)
             if is_late and not self._ctx.wait_until(self._due(state, case, patience), now):
                 effects += self._vote_timeout(state, case)
@@ -148,6 +151,7 @@ class AuditRole(FeatureRole):
         self._late_at = {turn: at for turn, at in self._late_at.items() if turn in self._turns}
         numbers, roots = {case.number for case in cases}, set[tuple[bytes, int]]()
         roots.update(*(openings_of(state, case) for case in cases))
+        roots.update(filter(None, (payload_of(state, case) for case in cases)))
         self._results = {key: one for key, one in self._results.items() if key[0] in numbers}
         self._retries = {key: one for key, one in self._retries.items() if key[0] in numbers}
         self._stored = {root: one for root, one in self._stored.items() if root in roots}
@@ -192,6 +196,21 @@ class AuditRole(FeatureRole):
         return AuditTask(
             case.number, duty, case.claim, case.opening_root, case.step, case.opening_tx, *known
         )
+
+    def _wanted_payload(self, state: LedgerState, case: Case) -> WantedOpening | None:
+        """Light judges fetch the payload, so the validators serve it while its audit is open."""
+        ctx, payload = self._ctx, payload_of(state, case)
+        is_wanted = ctx.me in (case.auditor, *case.panel) or ctx.is_validator(state.current)
+        if payload is None or not is_wanted:
+            return None
+        holders = (*(member.name for member in state.current.validators), case.member)
+        others = (PeerId(name) for name in dict.fromkeys(holders) if name != ctx.me)
+        return WantedOpening(*payload, tuple(others))
+
+    def _can_start(self, state: LedgerState, case: Case, task: AuditTask) -> bool:
+        payload = None if self._ctx.me == case.member else payload_of(state, case)
+        has_payload = payload is None or payload in self._stored
+        return has_payload and (not task.opening_root or self._holds_all(state, case))
 
     def _holds_all(self, state: LedgerState, case: Case) -> bool:
         """Return whether the member has answered, and each of its openings is stored here."""

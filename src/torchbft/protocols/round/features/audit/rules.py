@@ -6,7 +6,12 @@ from collections.abc import Iterator
 
 from torchbft.protocols.round.features.audit import cases, queries, selection
 from torchbft.protocols.round.features.audit import statements as s
-from torchbft.protocols.round.features.audit.records import AuditMarks, AuditSettings, AuditState
+from torchbft.protocols.round.features.audit.records import (
+    AuditMarks,
+    AuditSettings,
+    AuditState,
+    PayloadLengths,
+)
 from torchbft.protocols.round.features.audit.summary import audit_notice, summarize
 from torchbft.protocols.round.ledger.rules import (
     FeatureRules,
@@ -36,7 +41,7 @@ def _restrictions(state: LedgerState) -> Iterator[Restriction]:
 RULES = FeatureRules(
     settings=(AuditSettings,),
     from_run=lambda run: filter(None, [AuditSettings.from_run(run)]),
-    extensions=(AuditState, AuditMarks),
+    extensions=(AuditState, AuditMarks, PayloadLengths),
     statements={
         s.AuditVerdict: feature_statement(
             Role.CONTRIBUTOR, cases.verdict_error, cases.apply_verdict

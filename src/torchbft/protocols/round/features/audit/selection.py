@@ -26,16 +26,23 @@ from torchbft.protocols.round.features.audit.queries import (
     with_marks,
     with_standings,
 )
-from torchbft.protocols.round.features.audit.records import RATE_SCALE, Case, Claim, Standing
+from torchbft.protocols.round.features.audit.records import (
+    RATE_SCALE,
+    Case,
+    Claim,
+    PayloadLengths,
+    Standing,
+)
 from torchbft.protocols.round.ledger import events as ev
 from torchbft.protocols.round.ledger.draws import SecretsOpened, draw
 from torchbft.protocols.round.ledger.jury import judges_of
 from torchbft.protocols.round.ledger.outcomes import delivered
-from torchbft.protocols.round.ledger.rules import Right, Step, lacking
+from torchbft.protocols.round.ledger.rules import Right, Step, has_light_members, lacking
 from torchbft.protocols.round.ledger.state import (
     LedgerState,
     RoundPhase,
     RoundState,
+    extension,
     with_extension,
 )
 
@@ -86,6 +93,11 @@ def _record_claims(state: LedgerState, decided: RoundState) -> LedgerState:
         for item in delivered(decided)
     )
     state = with_marks(state, accepted=(item.author for item in decided.accepted))
+    if has_light_members(state) and not settings.exact:  # an exact replay only compares roots
+        audited = {(case.round, case.member) for case in known.cases}
+        kept = (one for one in extension(state, PayloadLengths).held if one[:2] in audited)
+        new = ((decided.number, x.author, x.payload_length) for x in delivered(decided))
+        state = with_extension(state, PayloadLengths((*kept, *new)))
     return with_extension(state, replace(known, undrawn=claims))
 
 

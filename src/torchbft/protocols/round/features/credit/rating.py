@@ -1,6 +1,7 @@
 """The ledger's rules for credit: from decided rounds, through score sheets, to reputations.
 
-- Upon a decided round r, open its sheet. Scorers commit to their scores in round r + 1.
+- Upon a decided round r, open its sheet. Scorers commit to their scores in round r + 1. With light
+  members, the scorers are a committee.
 - Upon an answer from every scorer that delivered an update in r, seal the sheet. From round r + 2
   on, 2f + 1 commitments suffice.
 - Upon all reveals, and once r is signed, rate its updates. After the commit window of r + 2,
@@ -17,7 +18,9 @@ from collections.abc import Iterable, Sequence
 
 from msgspec.structs import replace
 
+from torchbft.primitives.digests import sha256
 from torchbft.protocols.round.features.audit.events import AuditClosed
+from torchbft.protocols.round.features.audit.records import AuditSettings
 from torchbft.protocols.round.features.credit import scores, sheets
 from torchbft.protocols.round.features.credit.events import (
     ProbationChanged,
@@ -35,9 +38,9 @@ from torchbft.protocols.round.features.rollouts.events import TicketClosed, Tick
 from torchbft.protocols.round.features.rollouts.queries import ticket_credit, worker_credits
 from torchbft.protocols.round.ledger import events as ev
 from torchbft.protocols.round.ledger.changes import Admit
-from torchbft.protocols.round.ledger.jury import jury_of
+from torchbft.protocols.round.ledger.jury import committee_of, jury_of
 from torchbft.protocols.round.ledger.outcomes import delivered
-from torchbft.protocols.round.ledger.rules import Step
+from torchbft.protocols.round.ledger.rules import Step, has_light_members
 from torchbft.protocols.round.ledger.state import (
     LedgerState,
     RoundPhase,
@@ -45,6 +48,12 @@ from torchbft.protocols.round.ledger.state import (
     feature,
     with_extension,
 )
+
+SCORED_UPDATES = 16
+"""The most updates of a round that are scored in a run with light members and audits."""
+PROBATION_PLACES = SCORED_UPDATES // 4
+"""Those of them reserved for members on probation. Any number of these may be Byzantine, and the
+median update sets the unit of the scores."""
 
 _AUDIT_OBSERVATIONS = {"passed": scores.UNIT, "cleared": scores.UNIT, "failed": 0, "convicted": 0}
 
@@ -119,14 +128,31 @@ def _open_sheet(state: LedgerState, number: int) -> LedgerState:
     decided = state.round_of(number)
     assert decided is not None, "a round that was just decided is current or previous"
     jury = jury_of(state, decided)
+    jury = committee_of(state, decided, jury) or jury
     sheet = RoundScores(
         number,
         state.signed.root if state.signed is not None else b"",
-        tuple(sorted(item.author for item in delivered(decided))),
+        tuple(sorted(_scored(state, [item.author for item in delivered(decided)]))),
         jury.members,
         jury.f,
     )
     return _put_sheet(state, number, sheet)
+
+
+def _scored(state: LedgerState, authors: list[str]) -> list[str]:
+    """Return the authors whose updates are scored: a sample, if audits decide most of the pay.
+
+    The newest beacon was still unknown when they committed.
+    """
+    if not has_light_members(state) or feature(state, AuditSettings) is None:
+        return authors
+    known = sheets.standings(state)
+    drawn = sorted(authors, key=lambda x: sha256("credit/sample", *state.beacons, x.encode()))
+    waiting = [name for name in drawn if known[name].on_probation]
+    waiting.sort(key=lambda name: known[name].probation_rounds)
+    others = [name for name in drawn if not known[name].on_probation]
+    ordered = [*waiting[:PROBATION_PLACES], *others, *waiting[PROBATION_PLACES:]]
+    return ordered[:SCORED_UPDATES]
 
 
 def _is_out_of_time(state: LedgerState, sheet: RoundScores) -> bool:

@@ -1,0 +1,1 @@
+"""Light members, which download a round's aggregate instead of its updates."""
