@@ -9,6 +9,8 @@ ledger run in the simulator, so pay and places are those that a run would comput
   Members score once with the correct labels of their shards, and once with the noisy ones.
 - ``attacks``: what two attackers earn and when they lose their place, on shared and non-IID data.
 - ``honest``: places lost without attackers, on Dirichlet(0.5) shards.
+- ``audited``: with audits and light members, how equal the pay of identical members is, and what
+  free riders earn that collude as scorers and auditors. The replays' verdicts are simulated.
 - ``overhead``: CPU time of scoring against that of training, with 100 inner steps.
 - ``gas``: gas per checkpoint. Needs the ``chain`` extra and ``make chain``.
 """
@@ -42,7 +44,7 @@ from torchbft.node.model_store import ledger_fields
 from torchbft.primitives.effects import Effect
 from torchbft.primitives.ids import PeerId
 from torchbft.primitives.incentives import Stake
-from torchbft.primitives.runspec import Data, RunSpec, Training
+from torchbft.primitives.runspec import Aggregation, Audit, Data, RunSpec, Training
 from torchbft.primitives.wire import encode
 from torchbft.protocols.round.features.credit.events import ProbationChanged
 from torchbft.protocols.round.features.credit.interface import ScoreUpdates
@@ -60,6 +62,7 @@ from torchbft.pytorch.round.local_round import LocalRound, initial_state
 from torchbft.pytorch.scoring import UpdateScorer, scoring_batches
 from torchbft.pytorch.task import Task, TaskStep, build_model, evaluate
 from torchbft.pytorch.tasks.digits import Digits
+from torchbft.sim.round.features.audit import Audits
 from torchbft.sim.round.features.credit import Scores
 from torchbft.sim.round.harness import RoundHarness, simulated_run
 from torchbft.tensors.advance import advance
@@ -137,6 +140,8 @@ class TrainedRun(RoundHarness):
         colluders = ATTACKERS if scenario and scenario.colludes else ()
         super().__init__(run, byzantine=dict.fromkeys(colluders, colluder))
         self.part(Scores).score = self._score
+        if run.audit and scenario:
+            self.part(Audits).tricks = {name: {"cheat", "shield"} for name in ATTACKERS}
         self._directory, self._pipeline = directory, UpdatePipeline.from_run(run)
         self._task, self._model = task, build_model(task, run)
         self._agreed, self._trained_round = initial_state(self._model, run), -1
@@ -199,7 +204,13 @@ class TrainedRun(RoundHarness):
         updates = [(x, pipeline.codec.open(Path(file), before.layout)) for x, file in files.items()]
         ledger = ledger_fields(self.run, before, effect.round, effect.ledger)
         self._agreed, _ = advance(
-            before, updates, rule=pipeline.rule, f=effect.f, outer=pipeline.outer, ledger=ledger
+            before,
+            updates,
+            rule=pipeline.rule,
+            f=effect.f,
+            outer=pipeline.outer,
+            ledger=ledger,
+            rounding=pipeline.rounding,
         )
         for name, (work, *_) in self._trainers.items():
             work.settle(RoundOutcome(effect.round, name in files, False, "", self._agreed))
@@ -227,6 +238,7 @@ def train(
     scenario: Scenario | None = None,
     length: int = ROUNDS,
     inner_steps: int = 20,
+    is_audited: bool = False,
 ) -> TrainedRun:
     """Run seven members with stake to the end. One validator orders the blocks, to save time."""
     run = simulated_run(NAMES, rounds=length, version=2)
@@ -238,6 +250,14 @@ def train(
         training=Training(rounds=length, inner_steps=inner_steps),
         stake=Stake(),
     )
+    if is_audited:  # one attacker is among four validators, which score
+        run = replace(
+            run,
+            version=3,
+            members=tuple(replace(x, validator=x.name in NAMES[2:6]) for x in run.members),
+            aggregation=Aggregation(aggregate_bits=8),
+            audit=Audit(rate=0.1),
+        )
     with scratch_directory() as directory:
         trained = TrainedRun(task, run, directory, shards, scoring_data, scenario)
         trained.start()
@@ -358,6 +378,16 @@ def measure_honest(task: Digits, seeds: Sequence[int]) -> dict[str, Any]:
     }
 
 
+def measure_audited(task: Digits, seeds: Sequence[int]) -> dict[str, Any]:
+    scenario, ratios = SCENARIOS["free_rider, colluding scorers"], []
+    for seed in seeds:
+        rows = summarize_accounts(train(task, seed, length=20, is_audited=True).state).accounts
+        earned = [row.earned for row in rows.values()]
+        ratios.append(round(max(earned) / min(earned), 3))
+    runs = [train(task, seed, scenario=scenario, length=20, is_audited=True) for seed in seeds]
+    return {"highest_over_lowest_pay": ratios, "colluding_free_riders": attack_row(runs)}
+
+
 def measure_overhead(task: Digits, seeds: Sequence[int]) -> dict[str, Any]:
     rows: dict[str, Any] = {}
     for name, own, length in (("mlp", task, 10), ("cnn", DigitsCnn(), 2)):
@@ -381,6 +411,7 @@ SECTIONS: dict[str, Callable[[Digits, Sequence[int]], dict[str, Any]]] = {
     "ranking": measure_ranking,
     "attacks": measure_attacks,
     "honest": measure_honest,
+    "audited": measure_audited,
     "overhead": measure_overhead,
     "gas": measure_checkpoint_gas,
 }

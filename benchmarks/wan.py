@@ -1,12 +1,15 @@
 """Training on ordinary links, with unequal machines and with many members.
 
-    python benchmarks/wan.py [--json] [--parts links,slow,loss,processes,simulation]
+    python benchmarks/wan.py [--json] [--parts links,slow,loss,rounding,processes,simulation,light]
 
 * ``links``: four members with 25M parameters and 30 s of simulated compute per round, in network
   namespaces with 50 ms of one-way delay, 100 Mbit/s and 1 % packet loss. One is behind NAT. Reports
   ``compute_utilization``, the share of the time that trainers spend in their steps.
 * ``slow``: the same with ``adaptive_steps``, and with one member ten times slower.
 * ``loss``: what overlap costs in validation loss.
+* ``rounding``: what the rounded aggregate of light members costs in validation loss.
+* ``light``: the bytes that a member without a vote receives as the run grows, with and without
+  light members.
 * ``processes``: 4, 16 and 24 members on loopback, each with a real node and trainer.
 * ``simulation``: each member's traffic with 4 to 256 contributors, the CPU time of the rules, and
   256 contributors of which 85 are Byzantine.
@@ -66,6 +69,26 @@ def measure_loss() -> list[dict[str, Any]]:
     return [row for codec in ("float32", "mask") for row in wan_overlap.overlap_costs(codec, 2)]
 
 
+def measure_rounding() -> list[dict[str, Any]]:
+    """Train with and without a rounded aggregate."""
+    return [wan_overlap.rounding_cost(model, 2) for model in ("llama", "gpt")]
+
+
+def measure_light() -> dict[str, Any]:
+    """Count a contributor's bytes in the simulator, and in real processes."""
+    return {
+        "simulated": [
+            wan_scaling.light_traffic(members, is_light=is_light)
+            for is_light, sizes in ((False, (8, 24)), (True, (8, 24, 64)))
+            for members in sizes
+        ],
+        "processes": [
+            wan_swarms.run_many(members, 5, codec="mask", credit=True, light_members=True)
+            for members in (8, 24)
+        ],
+    }
+
+
 def measure_processes() -> list[dict[str, Any]]:
     """Run real members on loopback."""
     return [wan_swarms.run_many(members, rounds=3) for members in (4, 16, 24)]
@@ -86,7 +109,9 @@ PARTS: dict[str, Callable[[], Any]] = {
     "slow": measure_slow,
     "simulation": measure_simulation,
     "loss": measure_loss,
+    "rounding": measure_rounding,
     "processes": measure_processes,
+    "light": measure_light,
 }
 ASLEEP = ("links", "slow")
 """These parts measure wall time and mostly sleep. They run together, before the others."""

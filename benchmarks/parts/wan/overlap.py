@@ -1,4 +1,4 @@
-"""The part of ``wan.py`` that measures what overlap costs in validation loss.
+"""The parts of ``wan.py`` that measure what overlap and rounding cost in validation loss.
 
 Seven members train the Llama of ``learning.py``, with the trainer's own code for a head start. The
 runs of one seed have the same batches, and differ only in when the agreed model arrives.
@@ -9,19 +9,21 @@ from __future__ import annotations
 import statistics
 from typing import Any
 
-from parts.learning.models import load_workload
+from parts.learning.models import LEARNING_RATES, load_workload
 from parts.learning.runs import Cohort, Trial
 
-MODEL, LEARNING_RATE, MEMBERS, ROUNDS, STEPS = "llama", 4e-3, 7, 50, 10
+MODEL, MEMBERS, ROUNDS, STEPS = "llama", 7, 50, 10
 DELAYS = (0, 1, 3, STEPS)
 """The steps that a member takes before the previous round's outcome arrives. 0 is no overlap."""
 
 
-def final_loss(codec: str, delay: int, seed: int, rounds: int = ROUNDS) -> float:
+def final_loss(
+    codec: str, delay: int, seed: int, rounds: int = ROUNDS, name: str = MODEL, **aggregation: Any
+) -> float:
     """Return the validation loss at the end of one run."""
     training = {"inner_steps": STEPS, "rounds": rounds, "overlap": delay > 0}
-    settings = {"aggregation": {"codec": codec}, "training": training}
-    cohort = Cohort(Trial(MODEL, LEARNING_RATE, rounds * STEPS, seed, MEMBERS, settings))
+    settings = {"aggregation": {"codec": codec, **aggregation}, "training": training}
+    cohort = Cohort(Trial(name, LEARNING_RATES[name][0], rounds * STEPS, seed, MEMBERS, settings))
     for round in range(1, rounds + 1):
         payloads = cohort.train_round(STEPS - delay if round > 1 else STEPS)
         if delay and round < rounds:
@@ -31,7 +33,17 @@ def final_loss(codec: str, delay: int, seed: int, rounds: int = ROUNDS) -> float
         cohort.settle(payloads)
     model = cohort.learners[0].model
     cohort.state.load_into(model)
-    return load_workload(MODEL).validation_loss(model)
+    return load_workload(name).validation_loss(model)
+
+
+def rounding_cost(name: str, seeds: int) -> dict[str, Any]:
+    """Return the losses of ``mask`` without rounding and with 4 bits, and their mean's increase."""
+    exact, rounded = (
+        [final_loss("mask", 0, seed, ROUNDS // 2, name, **bits) for seed in range(seeds)]
+        for bits in ({}, {"aggregate_bits": 4})
+    )
+    cost = statistics.mean(rounded) / statistics.mean(exact) - 1
+    return {"model": name, "losses": exact, "rounded_losses": rounded, "cost": cost}
 
 
 def overlap_costs(codec: str, seeds: int) -> list[dict[str, Any]]:

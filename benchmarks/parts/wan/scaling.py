@@ -19,6 +19,8 @@ from msgspec.structs import replace
 
 from torchbft import robust
 from torchbft.primitives.ids import PeerId
+from torchbft.primitives.incentives import Credit
+from torchbft.primitives.runspec import Aggregation, Audit, Timing
 from torchbft.protocols.round.roles.interface import FetchPayload
 from torchbft.runfile.runnable import LARGE_RUN_RULE
 from torchbft.sim.round.adversaries import ATTACKERS, MALFORMED
@@ -43,7 +45,8 @@ class CountingNetwork(Network):
 
     def arrivals(self, sender: PeerId, to: PeerId, size: int, now: float) -> list[float]:
         """Count a message. See ``Network.arrivals``."""
-        what, amount = ("payloads", 1) if size == PAYLOAD_BYTES else ("control_bytes", size)
+        payloads, rest = divmod(size, PAYLOAD_BYTES)  # an aggregate has the size of several
+        what, amount = ("control_bytes", size) if rest else ("payloads", payloads)
         self.counts[sender, f"sent_{what}"] += amount
         self.counts[to, f"received_{what}"] += amount
         return super().arrivals(sender, to, size, now)
@@ -94,6 +97,39 @@ def simulate(members: int, validators: int, *, rounds: int, attacked: bool) -> d
                 for key in (f"{way}_payloads", f"{way}_control_bytes")
             }
     return result | {"cpu_seconds": time.process_time() - cpu}
+
+
+def light_traffic(members: int, *, is_light: bool, rounds: int = 6) -> dict[str, Any]:
+    """Return the mean bytes per round that a member without a vote gets, with audits and credit.
+
+    The optimizer has no state, so an audit needs only the payload.
+    """
+    names = [PeerId(f"peer-{n:03d}") for n in range(members)]
+    print(f"simulating {members} contributors...", file=sys.stderr, flush=True)
+    run = replace(
+        simulated_run(names, rounds=rounds, version=3, validators=4),
+        aggregation=Aggregation(aggregate_bits=4) if is_light else Aggregation(),
+        timing=Timing(first_round=120.0),
+        audit=Audit(rate=0.1, probation=1),
+        credit=Credit(),
+    )
+    harness = SpreadingHarness(run, trainer=SimulatedTrainer(30.0, payload_bytes=PAYLOAD_BYTES))
+    harness.cluster.network = network = CountingNetwork()
+    harness.start()
+    if not harness.cluster.run(3600.0, lambda: len(harness.finished) == members):
+        raise RuntimeError(f"the simulated run failed: {harness.halted}")
+    payloads, control = (
+        statistics.mean(network.counts[name, key] for name in names[4:]) / rounds
+        for key in ("received_payloads", "received_control_bytes")
+    )
+    return {
+        "members": members,
+        "light": is_light,
+        "received_payloads": payloads,
+        "received_control_bytes": control,
+        "received_bytes": payloads * PAYLOAD_BYTES + control,
+        "violations": harness.violations(),
+    }
 
 
 def rule_costs(members: int) -> dict[str, float]:

@@ -182,11 +182,11 @@ def run_asleep(
     }
 
 
-def run_many(members: int, rounds: int) -> dict[str, Any]:
+def run_many(members: int, rounds: int, **options: Any) -> dict[str, Any]:
     """Train the digits task on loopback, with four of the members as validators."""
     cpu = _cpu_seconds()
     with scratch_directory() as directory:
-        options: dict[str, Any] = {"rule": LARGE_RUN_RULE} if members > MEMBERS else {}
+        options |= {"rule": LARGE_RUN_RULE} if members > MEMBERS else {}
         plan = SwarmPlan(directory / "run", peers=members, voters=4, rounds=rounds, **options)
         local = create_local_run(plan)
         change_run(local, timing=PATIENT)

@@ -1,0 +1,191 @@
+"""Light members in the simulator: aggregates, and the committee that scores and judges."""
+
+from collections import Counter
+
+import pytest
+from msgspec.structs import replace
+
+from checks import raises
+from credit_runs import events_of, in_round, play
+from torchbft.primitives.effects import Received
+from torchbft.primitives.errors import ConfigError
+from torchbft.primitives.incentives import Credit
+from torchbft.primitives.runspec import Aggregation, Audit, Gossip
+from torchbft.primitives.wire import encode
+from torchbft.protocols.peer import ROUND, PbftPeer, create_application
+from torchbft.protocols.round.features.audit.events import AuditClosed
+from torchbft.protocols.round.features.credit import rating
+from torchbft.protocols.round.features.credit.events import RoundRated
+from torchbft.protocols.round.features.credit.records import CreditStanding, CreditState
+from torchbft.protocols.round.ledger.jury import committee_of, jury_of
+from torchbft.protocols.round.ledger.state import with_extension
+from torchbft.protocols.round.roles import interface as io
+from torchbft.protocols.round.roles.aggregates import AggregateOffer
+from torchbft.sim.round.adversaries import ByzantineWrapper
+from torchbft.sim.round.features.audit import Audits
+from torchbft.sim.round.features.credit import Scores
+from torchbft.sim.round.features.light import LightMembers
+from torchbft.sim.round.harness import RoundHarness, simulated_run
+
+NAMES = tuple("abcdefghijklmnopqrstuvwx")
+VALIDATORS = NAMES[:4]
+
+
+def light_run(members, rounds, committee_trains=True, **tables):
+    options = {"version": 3, "validators": 4, "committee_trains": committee_trains}
+    run = simulated_run(NAMES[:members], rounds=rounds, **options)
+    return replace(run, aggregation=Aggregation(aggregate_bits=4), **tables)
+
+
+def as_attackers(names):
+    return dict.fromkeys(names, lambda *arguments: ByzantineWrapper(PbftPeer(*arguments)))
+
+
+def effects_of(harness, *kinds):
+    seen = []
+    harness.listeners.append(
+        lambda peer, x: seen.append((peer, x)) if isinstance(x, kinds) else None
+    )
+    return seen
+
+
+def downloads(harness):
+    """Count the bytes that reach each peer on the data plane."""
+    counts, store = Counter(), harness.plane._store
+
+    def counted(to, root, length):
+        counts[to] += length * (not harness.plane.has(to, root))
+        store(to, root, length)
+
+    harness.plane._store = counted
+    return counts
+
+
+def has_one_model(harness):
+    return len({harness.models[name].root for name in harness.honest}) == 1
+
+
+def test_a_light_members_download_does_not_grow_with_the_run():
+    def payloads_per_round(run):
+        counts = downloads(harness := RoundHarness(run))
+        assert has_one_model(play(harness))
+        return counts["e"] / 2 / harness.trainer.payload_bytes
+
+    small, large = light_run(6, 2, credit=Credit()), light_run(9, 2, credit=Credit())
+    assert payloads_per_round(small) == payloads_per_round(large) == 4
+    assert payloads_per_round(replace(large, aggregation=Aggregation())) == 8
+
+
+@pytest.mark.parametrize(("forgers", "is_fooled"), [("a", False), ("abc", True)])
+def test_a_false_aggregate_needs_more_than_f_validators(forgers, is_fooled):
+    harness = RoundHarness(light_run(6, 3), byzantine=as_attackers(forgers))
+    copies = effects_of(harness, io.CatchUp, io.Diverged)
+    for name in forgers:
+        harness.models[name].forges_aggregates = True
+    harness.start()
+    assert harness.cluster.run(600.0, lambda: set("def") <= harness.finished)
+    assert bool(harness.violations()) == is_fooled
+    assert is_fooled or (not copies and has_one_model(harness))
+
+
+def test_offers_of_members_that_do_not_vote_count_for_nothing():
+    harness = RoundHarness(light_run(8, 2))
+    fetches = effects_of(harness, io.FetchAggregate)
+    harness.start()
+    for sender in "afgh":
+        harness.cluster.feed("e", Received(sender, ROUND + encode(AggregateOffer(0, bytes(32), 9))))
+    assert has_one_model(play(harness))
+    assert fetches
+    assert all(effect.root != bytes(32) for _, effect in fetches)
+
+
+def test_a_light_member_that_computes_another_root_copies_the_signed_state():
+    harness = RoundHarness(light_run(5, 3))
+    diverged = effects_of(harness, io.Diverged)
+    harness.models["e"].incorrect_from = 1
+    assert has_one_model(play(harness))
+    assert [peer for peer, _ in diverged] == ["e"]
+
+
+@pytest.mark.parametrize(("away", "restarts", "copies"), [(3, "", 0), (3, "abc", 1), (12, "", 1)])
+def test_a_returning_member_copies_the_state_only_if_its_aggregates_are_gone(
+    away, restarts, copies
+):
+    harness = RoundHarness(light_run(5, away + 3))
+    copied = effects_of(harness, io.CatchUp)
+    play(harness, in_round(harness, 2)).cluster.crash("e")
+    assert harness.cluster.run(600.0, in_round(harness, 2 + away))
+    for name in restarts:
+        harness.cluster.crash(name)
+    assert has_one_model(play(harness))
+    assert min(len([peer for peer, _ in copied if peer == "e"]), 1) == copies
+
+
+@pytest.mark.parametrize(
+    ("powers", "training", "f"),
+    [
+        ((1, 1, 1, 1), 4, 1),
+        ((1, 1, 1, 1), 3, None),
+        ((1, 1, 1, 1), 0, None),
+        ((5, 1, 1, 1), 4, None),  # two validators together are within the bound
+        ((3, 3, 3, 2), 4, 1),
+    ],
+)
+def test_the_committee_is_used_only_if_the_validators_bound_covers_it(powers, training, f):
+    run = light_run(10, 1)
+    voters = (
+        replace(member, power=power, contributor=place < training)
+        for place, (member, power) in enumerate(zip(run.members, powers, strict=False))
+    )
+    state = create_application(replace(run, members=(*voters, *run.members[4:]))).state
+    committee = committee_of(state, state.current, jury_of(state, state.current))
+    assert (committee and (committee.members, committee.f)) == (f and (VALIDATORS, f))
+
+
+def test_half_of_the_seats_can_neither_frame_a_member_nor_shield_one_nor_decide_its_credit():
+    """The contributors' bound is broken, and only the validators' holds."""
+    attackers, audits, scores = "afgh", Audits(), Scores()
+    audits.tricks = {name: {"accuse", "shield"} for name in attackers}
+    audits.tricks["h"].add("cheat")
+    scores.colluding = set(attackers)
+    run = light_run(8, 5, audit=Audit(rate=1.0), credit=Credit())
+    harness = play(RoundHarness(run, byzantine=as_attackers(attackers), parts=[audits, scores]))
+    outcomes = {(x.case.member, x.outcome) for x in events_of(harness, AuditClosed) if x.case.panel}
+    assert {member for member, outcome in outcomes if outcome == "failed"} == {"h"}
+    assert any(outcome == "cleared" for _, outcome in outcomes)
+    rated = events_of(harness, RoundRated)
+    assert rated
+    assert all(set(one.scorers) <= set(VALIDATORS) and dict(one.credits)["e"] > 0 for one in rated)
+
+
+def test_without_validators_that_train_the_jury_scores_a_sample_and_judges(monkeypatch):
+    monkeypatch.setattr(rating, "SCORED_UPDATES", 3)
+    run = light_run(9, 4, committee_trains=False, audit=Audit(rate=1.0), credit=Credit())
+    harness = RoundHarness(run, parts=[Audits(lambda claim: claim.member == "i")])
+    fetches = effects_of(harness, io.FetchPayload)
+    play(harness)
+    assert max(Counter((x, y.round) for x, y in fetches if x not in VALIDATORS).values()) == 3
+    assert {closed.case.member for closed in harness.closed("failed")} == {"i"}
+    assert len({name for one in events_of(harness, RoundRated) for name, _ in one.credits}) > 3
+    assert all(harness.part(LightMembers).applied[name] == 4 for name in NAMES[4:9])
+
+
+def test_the_sample_takes_members_on_probation_in_turn_but_is_not_filled_with_them():
+    state = create_application(light_run(24, 1, audit=Audit(rate=0.1), credit=Credit())).state
+    waiting = tuple(CreditStanding(x, 0, 0, True, n) for n, x in enumerate(NAMES[16:]))
+    state = with_extension(state, CreditState(waiting))
+    samples = [
+        set(rating._scored(replace(state, beacons=(b"", bytes([n]), b"")), list(NAMES)))
+        for n in range(8)
+    ]
+    assert all(len(one) == 16 and one & set(NAMES[16:]) == set(NAMES[16:20]) for one in samples)
+    assert set().union(*samples) == set(NAMES[:20])
+    unaudited = create_application(light_run(24, 1, credit=Credit())).state
+    assert rating._scored(unaudited, list(NAMES)) == list(NAMES)
+
+
+def test_light_members_need_version_3_and_a_common_aggregate():
+    with raises(ConfigError, "needs-version-3"):
+        replace(light_run(5, 1), version=2).check()
+    with raises(ConfigError, "gossip-unsupported"):
+        replace(light_run(4, 1), gossip=Gossip()).check()
