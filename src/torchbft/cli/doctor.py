@@ -173,7 +173,8 @@ def _forecast(
                 model = forecasts.size_from_task(run, task)
         if model is None:
             return None, []
-        forecast = forecasts.forecast(run, model)
+        votes = directory is None or member_entry(run, directory, directory.name).validator
+        forecast = forecasts.forecast(run, model, votes=votes)
     except TorchbftError as error:
         return None, [CheckResult("forecast", WARN, f"skipped: {error}", error.hint or hint)]
     stored = forecasts.stored_bytes(directory) if directory is not None else 0

@@ -14,6 +14,7 @@ from torchbft.cli.quantities import parse_count
 from torchbft.primitives.errors import ConfigError
 from torchbft.primitives.ids import Round
 from torchbft.primitives.runspec import RunSpec
+from torchbft.protocols.round.roles.aggregates import SERVED_ROUNDS
 from torchbft.storage.checkpoints import CHECKPOINTS_KEPT, checkpoint_name
 from torchbft.storage.payloads import ROUNDS_NEEDED
 
@@ -76,8 +77,8 @@ class Forecast:
     audit_bytes: int = 0
 
 
-def forecast(run: RunSpec, size: ModelSize) -> Forecast:
-    """Return the forecast for a whole run. Raises PreconditionError for an unknown codec."""
+def forecast(run: RunSpec, size: ModelSize, *, votes: bool = True) -> Forecast:
+    """Return a member's forecast for a whole run. Raises PreconditionError for an unknown codec."""
     from torchbft.tensors.compression import get_codec
     from torchbft.tensors.layout import StateLayout, TensorSpec
 
@@ -88,8 +89,10 @@ def forecast(run: RunSpec, size: ModelSize) -> Forecast:
     payload = get_codec(run.aggregation.codec).payload_bytes(StateLayout((trained,)))
     trainable = FLOAT32_BYTES * count
     is_lossless = run.aggregation.codec == "float32"
-    trainer_memory, node_memory = _memory(run, trainable, payload)
-    rounds, per_round = run.training.rounds, len(run.contributors) * payload
+    is_light = bool(run.aggregation.aggregate_bits) and not votes
+    held = 1 if is_light else len(run.contributors)
+    trainer_memory, node_memory = _memory(run, trainable, payload, held)
+    rounds, per_round = run.training.rounds, held * payload
     kept, payloads = rounds, rounds * per_round
     if run.payload_budget is not None:
         payloads = min(payloads, max(run.payload_budget, ROUNDS_NEEDED * per_round))
@@ -98,6 +101,10 @@ def forecast(run: RunSpec, size: ModelSize) -> Forecast:
         (START_FILE_T + min(CHECKPOINTS_KEPT, rounds) * CHECKPOINT_T) * trainable
     )
     traffic, carry = (len(run.members) - 1) * payload, _carry_bytes(run, trainable)
+    aggregate = _aggregate_bytes(run, count)
+    states += aggregate * (1 if is_light else SERVED_ROUNDS + 1)
+    if is_light:  # it downloads the aggregate, and uploads its payload to the validators
+        traffic = max(aggregate, len(run.validators) * payload)
     if run.audit:
         states += CARRIES_KEPT * carry + int(AUDIT_STATES * CHECKPOINT_T * trainable)
         trainer_memory += carry + int(REPLAY_MEMORY_T * trainable)
@@ -128,6 +135,18 @@ def forecast(run: RunSpec, size: ModelSize) -> Forecast:
     )
 
 
+def _aggregate_bytes(run: RunSpec, count: int) -> int:
+    """Return the size of a round's aggregate in a run with light members, or else 0."""
+    from torchbft.tensors import aggregation, rounding
+    from torchbft.tensors.compression import get_codec
+    from torchbft.tensors.compression.mask import MaskCodec
+
+    bits, codec = run.aggregation.aggregate_bits, get_codec(run.aggregation.codec)
+    groups = -(-count // (codec.parts if isinstance(codec, MaskCodec) else 1) // rounding.GROUP)
+    vectors = 1 + len(aggregation.get(run.aggregation.rule).init(0))
+    return vectors * groups * rounding.record_bytes(bits) if bits else 0
+
+
 def _carry_bytes(run: RunSpec, trainable: int) -> int:
     """Return the size of the state that an audited member carries from round to round."""
     training = run.training
@@ -141,8 +160,11 @@ def _forced_audits(run: RunSpec) -> int:
     return min(run.audit.probation + 1, run.training.rounds) if run.audit else 0
 
 
-def _memory(run: RunSpec, trainable: int, payload: int) -> tuple[int, int]:
-    """Return the bytes that the trainer, with all its ranks, and the node need."""
+def _memory(run: RunSpec, trainable: int, payload: int, held: int) -> tuple[int, int]:
+    """Return the bytes that the trainer, with all its ranks, and the node need.
+
+    The node holds ``held`` payloads of a round.
+    """
     from torchbft.tensors import aggregation
     from torchbft.tensors.compression import get_codec
     from torchbft.tensors.compression.lowbit import LowBitCodec
@@ -154,7 +176,7 @@ def _memory(run: RunSpec, trainable: int, payload: int) -> tuple[int, int]:
     vectors = 1 + 2 * len(aggregation.get(run.aggregation.rule).init(0))
     if run.is_gossip:
         aggregate, vectors = trainable, GOSSIP_NODE_MEMORY_T
-    parsed = 2 * len(run.contributors) * payload * isinstance(codec, LowBitCodec)
+    parsed = 2 * held * payload * isinstance(codec, LowBitCodec)
     return int(copies * trainable + payload + working), int(vectors * aggregate + parsed + working)
 
 

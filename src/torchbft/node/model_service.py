@@ -13,6 +13,7 @@ from torchbft.node.telemetry.events import NodeStarted
 from torchbft.primitives.errors import ConfigError
 from torchbft.primitives.ids import PeerId, Round
 from torchbft.protocols.round.roles import interface as rounds
+from torchbft.protocols.round.roles.aggregates import SERVED_ROUNDS
 from torchbft.protocols.round.roles.state_follower import MAX_BACKLOG
 
 
@@ -99,7 +100,9 @@ class ModelService:
         first = max(state.round if state else 0, current - MAX_BACKLOG - 1)
         self._aggregates = {number: x for number, x in self._aggregates.items() if number >= first}
         for wanted in self._aggregates.values():
-            self._node.payloads.keep(wanted.root, Round(current + 1), pushed=True)
+            is_stored = self._node.payloads.keep(wanted.root, Round(current + 1), pushed=True)
+            if not is_stored and wanted.round >= current - SERVED_ROUNDS:
+                self.fetch_aggregate(wanted)  # or the download would end with its round
         return self.state_sync.follow_round()
 
     def drop_round(self, effect: rounds.DropRound) -> None:

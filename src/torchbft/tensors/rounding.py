@@ -27,7 +27,7 @@ BLOCK_VALUES = 1024 * GROUP
 def rounded_bytes(columns: Columns, bits: int) -> int:
     """Return the length of a rounded vector."""
     groups = sum(-(-(place.stop - place.start) // GROUP) for place in columns.places.values())
-    return groups * _record_bytes(bits)
+    return groups * record_bytes(bits)
 
 
 def write_rounded(values_P: Tensor, columns: Columns, bits: int, out: Array) -> None:
@@ -64,7 +64,8 @@ def read_rounded(data: Array, columns: Columns, bits: int) -> Tensor:
     return torch.from_numpy(values_P)
 
 
-def _record_bytes(bits: int) -> int:
+def record_bytes(bits: int) -> int:
+    """Return the length of one group's record."""
     return 2 + GROUP * bits // 8
 
 
@@ -74,7 +75,7 @@ def _steps(halves_G: Array) -> Array:
 
 def _blocks(columns: Columns, bits: int, data: Array) -> Iterator[tuple[slice, Array]]:
     """Yield spans of the columns, each within one tensor, and a view of their records."""
-    records_GR, first = data.reshape(-1, _record_bytes(bits)), 0
+    records_GR, first = data.reshape(-1, record_bytes(bits)), 0
     for place in columns.places.values():
         for span in spans(place.stop - place.start, BLOCK_VALUES):
             count = -(-(span.stop - span.start) // GROUP)

@@ -56,6 +56,16 @@ def test_traffic_and_disk_grow_with_the_members_and_memory_does_not() -> None:
     assert T < four.node_memory_bytes < 2 * T
 
 
+def test_a_light_members_traffic_and_disk_do_not_grow_with_the_members() -> None:
+    def light(members: int, votes: bool = False) -> Any:
+        run = run_of(members, version=3, aggregation=Aggregation(aggregate_bits=8))
+        roster = (msgspec.structs.replace(x, validator=x.name == "m0") for x in run.members)
+        return forecast(msgspec.structs.replace(run, members=tuple(roster)), MILLION, votes=votes)
+
+    assert light(8) == light(24)
+    assert light(24, votes=True).traffic_bytes > 20 * light(24).traffic_bytes
+
+
 def test_a_mask_needs_memory_for_one_part_at_the_node() -> None:
     halves, eighths = (
         forecast(run_of(aggregation=Aggregation(codec=f"mask:parts={n}")), MILLION) for n in (2, 8)

@@ -171,7 +171,8 @@ class StateFollower:
             return self._step(state, decided, applied, aggregate)
         if newest is None or newest.round < number:
             return []
-        timeout = self._ctx.timeouts.timeout("root", size=self._aggregates.length(number))
+        sharing = -(-len(decided.members) // len(decided.validators))  # one validator's uplink
+        timeout = self._ctx.timeouts.timeout("root", size=sharing * self._aggregates.length(number))
         is_early = self._ctx.wait_until(self._waiting_since(number, now) + timeout, now)
         return [] if is_early else self._copy_state(state, newest, applied)
 
