@@ -4,7 +4,8 @@
 
 * ``links``: four members with 25M parameters and 30 s of simulated compute per round, in network
   namespaces with 50 ms of one-way delay, 100 Mbit/s and 1 % packet loss. One is behind NAT. Reports
-  ``compute_utilization``, the share of the time that trainers spend in their steps.
+  ``compute_utilization``, the share of the time that trainers spend in their steps, and a
+  payload's rate with and without BBR.
 * ``slow``: the same with ``adaptive_steps``, and with one member ten times slower.
 * ``loss``: what overlap costs in validation loss.
 * ``rounding``: what the rounded aggregate of light members costs in validation loss.
@@ -28,6 +29,7 @@ from multiprocessing import get_context
 from typing import Any
 
 import torch
+from parts.wan import lossy as wan_lossy
 from parts.wan import overlap as wan_overlap
 from parts.wan import scaling as wan_scaling
 from parts.wan import swarms as wan_swarms
@@ -45,6 +47,7 @@ def measure_links() -> dict[str, Any]:
         connection = {name: probe(net, name) for name in ("bbr", "cubic")}
     return {
         "one_connection": connection,
+        "payload_mbit_per_second": wan_lossy.payload_rates(),
         "mask": run_asleep(Workload(), 3, codec="mask"),
         "mask_overlap": run_asleep(Workload(), 3, codec="mask", overlap=True),
         "dense": run_asleep(Workload(), 1),

@@ -33,13 +33,15 @@ from torchbft.node.launch import run_node
 from torchbft.node.supervisor import Role, Supervisor
 from torchbft.primitives.ids import PeerId
 from torchbft.primitives.runspec import Data, Task, Timing, dump_run
-from torchbft.primitives.telemetry import RoundEnded, read_trace
+from torchbft.primitives.telemetry import PhaseTimed, RoundEnded, read_trace
 from torchbft.pytorch.links.ipc import ProcessLink
 from torchbft.pytorch.session import Swarm
 from torchbft.runfile.runnable import LARGE_RUN_RULE
 from torchbft.verify.run import verify
 
 MEMBERS, VALIDATORS, STEPS, PORT = 4, 3, 100, 7700
+RUN_ROUNDS = 100
+"""The length of a run of which the first rounds are timed. A short one would compress less."""
 TIMEOUT_SECONDS = 900.0
 PATIENT = Timing(300.0, 300.0, 300.0, 300.0, first_round=300.0)
 """Dozens of processes share a few cores, which must not make a round void."""
@@ -135,9 +137,10 @@ def train_asleep(
                 (folder / "rounds.part").replace(folder / "rounds.json")
             if step in (1, 2, 4, 8, 16, 32, 64, STEPS):  # touching every weight is expensive
                 before = 64 if step == STEPS else step // 2
-                model[0].detach().add_(signal_D, alpha=1e-4 * (step - before))
+                model[0].grad, optimizer.param_groups[0]["lr"] = signal_D, 1e-4 * (step - before)
                 model[0].detach().add_(noise_D, alpha=1e-3 * (step**0.5 - before**0.5))
             optimizer.step()
+            model[0].grad = None
             time.sleep(max(began + step_seconds - time.monotonic(), 0.0))
             record["compute"] += time.monotonic() - began
             record["steps"] += 1
@@ -155,7 +158,7 @@ def run_asleep(
     with scratch_directory() as directory, WideAreaNetwork(MEMBERS, work.link, nat) as net:
         sizes = {"peers": MEMBERS, "voters": VALIDATORS, "inner_steps": STEPS, "batch_size": 1}
         local = create_local_run(
-            SwarmPlan(directory / "run", rounds=rounds + 2, **sizes, **options)
+            SwarmPlan(directory / "run", rounds=RUN_ROUNDS, **sizes, **options)
         )
         timing = replace(local.run.timing, first_round=TIMEOUT_SECONDS)
         place_members(local, nat, task=Task(), data=Data(samples=100_000), timing=timing)
@@ -164,6 +167,7 @@ def run_asleep(
             _wait(supervisor, lambda: _has_timed(local, rounds))
         timed = {name: _timed_rounds(local, name)[: rounds + 1] for name in local.names}
         ended = {name: ended_rounds(local, name)[:rounds] for name in local.names}
+        phases = _phase_seconds(local, range(1, rounds + 1))
     fast = [timed[name] for name in local.names[: MEMBERS if slowness == 1 else -1]]
     elapsed = [own[-1]["began"] - own[0]["began"] for own in fast]
     compute = [sum(each["compute"] for each in own[:-1]) for own in fast]
@@ -174,6 +178,7 @@ def run_asleep(
         "compute_utilization": sum(compute) / sum(elapsed),
         "round_seconds": statistics.mean(elapsed) / rounds,
         "first_member_began": [each["began"] - timed[first][0]["began"] for each in timed[first]],
+        "phase_seconds": phases,
         "accepted": [len(each.accepted) for each in ended[first]],
         "last_member_steps": [each["steps"] for each in timed[last][:-1]],
         "last_member_weights": [each.weights.get(last, 0.0) for each in ended[first]],
@@ -207,6 +212,16 @@ def run_many(members: int, rounds: int, **options: Any) -> dict[str, Any]:
             "traffic_per_round": traffic,
             "cpu_seconds": _cpu_seconds() - cpu,
         }
+
+
+def _phase_seconds(local: LocalRun, rounds: range) -> dict[str, float]:
+    """Return the mean duration of each phase over all members."""
+    found: dict[str, list[float]] = {}
+    for name in local.names:
+        for record in read_trace(local.peer_directory(name) / "trace.jsonl"):
+            if isinstance(record, PhaseTimed) and record.round in rounds:
+                found.setdefault(record.name, []).append(record.seconds)
+    return {phase: statistics.mean(seconds) for phase, seconds in found.items()}
 
 
 def _timed_rounds(local: LocalRun, name: str) -> list[dict[str, float]]:

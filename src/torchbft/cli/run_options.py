@@ -124,6 +124,12 @@ class RunOptions:
         settings = {key: value for key, value in asdict(self).items() if hasattr(RunSettings, key)}
         settings["audit"] = _audit_table(self.audit_rate, self.exact, self.audit_tolerances)
         settings["public"] = self.preset == "public"
+        if settings["public"] and not self.audit_rate:
+            what, hint = (
+                "--preset public needs audits, or a seat costs nothing",
+                "use at least 0.01",
+            )
+            raise ConfigError(what, code="conflicting-options", where="--audit-rate", hint=hint)
         if self.topology:
             check_choice("--topology", self.topology, TOPOLOGIES)
             settings["gossip"] = msgspec.convert({"topology": self.topology}, Gossip)

@@ -14,6 +14,7 @@ from torchbft.protocols.round.features.credit import grants
 from torchbft.protocols.round.features.credit.bridge import stake_state
 from torchbft.protocols.round.features.credit.claims import Seat
 from torchbft.protocols.round.features.credit.summary import summarize_accounts
+from torchbft.protocols.round.ledger.changes import Remove
 from torchbft.protocols.round.roles.interface import Abstained, Trained
 from torchbft.sim.round.features.audit import Audits
 from torchbft.sim.round.features.credit import Scores, Stakes, application_of
@@ -154,6 +155,15 @@ def test_only_validators_give_grants_and_each_controls_its_own_token():
     assert grants.public_tokens(harness.state) == {"a": KEY}
     members = tuple(replace(x, convicted=x.name == "a") for x in harness.state.members)
     assert grants.public_tokens(replace(harness.state, members=members)) == {}
+
+
+def test_a_removed_validators_token_does_not_return_with_it():
+    harness = RoundHarness(granting(9))
+    play(harness, in_round(harness, 1)).part(Stakes).order("d", KEY)
+    before = play(harness, lambda: bool(grants.public_tokens(harness.state))).state
+    harness.propose(Remove("d"))
+    play(harness, lambda: harness.state.member("d").left)
+    assert grants.public_tokens(replace(harness.state, members=before.members)) == {}
 
 
 def test_grants_need_open_admission_audits_and_version_3():

@@ -88,6 +88,12 @@ def apply_token(statement: PublishToken, state: LedgerState) -> Step:
     return with_extension(state, replace(extension(state, GrantState), tokens=kept)), []
 
 
+def drop_stale_tokens(state: LedgerState) -> LedgerState:
+    """Forget the tokens of former validators, which must not become valid again with them."""
+    known, kept = extension(state, GrantState), tuple(public_tokens(state).items())
+    return state if kept == known.tokens else with_extension(state, replace(known, tokens=kept))
+
+
 def is_validator(state: LedgerState, name: str) -> bool:
     """Return whether a member may give grants and issue a token."""
     member = state.member(name)

@@ -55,6 +55,7 @@ def on_events(state: LedgerState, events: Sequence[ev.Event]) -> Step:
                 state, more = _slash(state, event.peer, events)
                 emitted += more
             case ev.MembershipChanged():
+                state = grants.drop_stale_tokens(state)
                 for name in (change.name for change in event.made if isinstance(change, Remove)):
                     identity = staking.identity_of(state, name)
                     state = staking.start_unbonding(state, identity, accounts.MAX_UNITS)
