@@ -219,11 +219,13 @@ def submit_order(directory: Path, order: StakeOrder) -> bool:
         os.kill(pid, ADMIN_SIGNAL)
     deadline = time.monotonic() + WAIT_SECONDS
     with report_if_slow(f"waiting up to {WAIT_SECONDS:.0f} s for the ledger"):
-        while (error := order_result(directory, order)) is None:
+        while order_result(directory, order) is None:
             if time.monotonic() > deadline or lock_holder(directory) is None:
-                print_status("not on the ledger yet; the order stays open, see node.log")
-                return False
+                break
             time.sleep(0.1)
+    if (error := order_result(directory, order)) is None:  # again: a node may answer and then exit
+        print_status("not on the ledger yet; the order stays open, see node.log")
+        return False
     if error:
         raise ConfigError(error, hint="see torchbft accounts", code="stake-order-rejected")
     return True

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 from pathlib import Path
 
 import pytest
@@ -9,6 +10,7 @@ from msgspec.structs import replace
 
 from checks import raises
 from credit_runs import NAMES, staked_run
+from torchbft.cli import stake as command
 from torchbft.cli.main import main
 from torchbft.cli.stake import own_claim
 from torchbft.primitives.errors import ConfigError
@@ -104,6 +106,22 @@ def test_the_answer_to_an_old_order_does_not_remove_a_newer_one(tmp_path: Path) 
     assert (load_orders(tmp_path), order_result(tmp_path, 6)) == ((6,), None)
     end_order(tmp_path, 6, "too much")
     assert (load_orders(tmp_path), order_result(tmp_path, 6)) == ((), "too much")
+
+
+@pytest.mark.parametrize("answers", [True, False])
+def test_the_answer_of_a_node_that_exits_right_away_is_read(tmp_path, monkeypatch, answers) -> None:
+    pids = [os.getpid()]
+
+    def lock_holder(directory: Path) -> int | None:
+        if pids:
+            return pids.pop()
+        if answers:
+            end_order(directory, 0, "")
+        return None
+
+    monkeypatch.setattr(command, "lock_holder", lock_holder)
+    monkeypatch.setattr(command, "ADMIN_SIGNAL", 0)
+    assert command.submit_order(tmp_path, 0) == answers
 
 
 def test_a_run_without_credit_has_no_accounts(tmp_path, monkeypatch, capsys) -> None:

@@ -13,6 +13,7 @@ from torchbft.node.feature_service import FeatureService
 from torchbft.node.invitations.handler import Query
 from torchbft.primitives import wire
 from torchbft.primitives.errors import ConfigError, DecodeError, StorageError
+from torchbft.protocols.peer import BlockCommitted
 from torchbft.protocols.round.features.credit import grants, staking
 from torchbft.protocols.round.features.credit.bridge import stake_state
 from torchbft.protocols.round.features.credit.claims import Seat
@@ -42,6 +43,18 @@ class StakeService(FeatureService):
         """Give the machine the operator's open orders."""
         if orders := load_orders(self._node.folder):
             self._node.effects.feed(SetStakeOrders(orders))
+
+    def on_block(self, block: BlockCommitted) -> None:
+        """Answer the order to leave if this member has left, before the node exits.
+
+        One block can record the order, end the round and remove the member. The staking role acts
+        only for members, so it never sees that order carried out.
+        """
+        node = self._node
+        member = node.state.member(node.me)
+        if member is not None and member.left and 0 in load_orders(node.folder):
+            self.on_order_ended(StakeOrderEnded(0, ""))
+            node.effects.feed(SetStakeOrders(load_orders(node.folder)))
 
     def on_order_ended(self, effect: StakeOrderEnded) -> None:
         """Log the result of an order, and leave it for ``torchbft stake`` to read."""
