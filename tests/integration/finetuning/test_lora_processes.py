@@ -12,7 +12,7 @@ import pytest
 from torchbft.net.ports import free_ports
 from torchbft.pytorch.task import evaluate
 from torchbft.pytorch.tasks import DEFAULT_LANGUAGE_MODEL
-from torchbft.pytorch.tasks.lora import LoraFineTuning
+from torchbft.pytorch.tasks.lora import DEFAULT_TEXT, LoraFineTuning
 
 EXAMPLE = Path(__file__).parents[3] / "examples" / "finetune_lora.py"
 TIMEOUT = 3000
@@ -27,7 +27,7 @@ def python(*arguments):
     return done.stdout
 
 
-def check_demo(torchbft, peft, out, model, *options):
+def check_demo(torchbft, peft, out, model, text, *options):
     printed = python(
         "-m", "torchbft.cli.main", "demo", "--data", "lora", "--peers", 4, "--byzantine", 1,
         "--json", "--out", out, *options,
@@ -45,19 +45,21 @@ def check_demo(torchbft, peft, out, model, *options):
     exported = torchbft("export", out, "--json").data
     assert (exported["root"], exported["final"]) == (result["root"], True)
     loaded = peft.AutoPeftModelForCausalLM.from_pretrained(out / "export")
-    loss, accuracy = evaluate(LoraFineTuning(model), loaded)
+    loss, accuracy = evaluate(LoraFineTuning(model, text), loaded)
     assert loss == pytest.approx(result["loss"], abs=1e-4)
     assert 100 * accuracy == pytest.approx(result["accuracy"], abs=0.1)
 
 
 def test_the_demo_fine_tunes_a_local_model_despite_an_attacker(torchbft, peft, tiny_gpt2, tmp_path):
     options = ("--model", tiny_gpt2, "--rounds", 3, "--batch-size", 8)
-    check_demo(torchbft, peft, tmp_path / "run", str(tiny_gpt2), *options)
+    check_demo(torchbft, peft, tmp_path / "run", str(tiny_gpt2), DEFAULT_TEXT, *options)
 
 
 def test_the_demo_fine_tunes_distilgpt2_despite_an_attacker(torchbft, peft, tmp_path):
-    options = ("--rounds", 2, "--inner-steps", 2)
-    check_demo(torchbft, peft, tmp_path / "run", DEFAULT_LANGUAGE_MODEL, *options)
+    text = tmp_path / "text.txt"
+    text.write_text(DEFAULT_TEXT.read_text()[:13_000])  # 6 windows to evaluate instead of 24
+    options = ("--rounds", 2, "--inner-steps", 2, "--text", text)
+    check_demo(torchbft, peft, tmp_path / "run", DEFAULT_LANGUAGE_MODEL, text, *options)
 
 
 def losses_in(printed):
