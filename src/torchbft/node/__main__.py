@@ -1,5 +1,6 @@
 """Run a node as a standalone process. See ``torchbft.node.launch.main`` for the arguments."""
 
+import gc
 import sys
 
 from torchbft.node.launch import main
@@ -13,3 +14,5 @@ if __name__ == "__main__":
     except TorchbftError as error:
         log_error(error)
         sys.exit(EXIT_REJECTED)
+    finally:
+        gc.freeze()  # or the trainer waits a second longer, while Python collects torch's objects
