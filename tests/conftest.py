@@ -1,9 +1,39 @@
 """Settings for all tests."""
 
+import gc
 import os
+from collections.abc import Iterator
 
-from hypothesis import settings
+import pytest
+from hypothesis import HealthCheck, settings
 
-settings.register_profile("torchbft", deadline=None)  # no test fails because a machine is busy
+# No test fails because a machine is busy.
+settings.register_profile("torchbft", deadline=None, suppress_health_check=[HealthCheck.too_slow])
 settings.load_profile("torchbft")
 os.environ["XDG_DATA_HOME"] = os.devnull  # hides a CometBFT from torchbft install
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_collection() -> Iterator[None]:
+    """Collect without the garbage collector, which would scan the imports dozens of times."""
+    gc.disable()
+    try:
+        return (yield)
+    finally:
+        gc.freeze()
+        gc.enable()
+
+
+@pytest.fixture(autouse=True, scope="module")
+def _freeze_heap() -> None:
+    """Exempt what outlived the earlier modules from garbage collection.
+
+    Libraries and test items are two million objects. Scanning them takes two seconds, in which the
+    nodes that run in this process stand still, and every test of ``node_swarm`` ends with a scan.
+    """
+    gc.collect()
+    gc.freeze()
+
+
+def pytest_sessionfinish() -> None:
+    gc.unfreeze()  # so that pytest's last collection reports the errors of every finalizer
