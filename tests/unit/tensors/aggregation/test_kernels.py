@@ -5,6 +5,7 @@ pyproject.toml, which also covers a checkout without the extension, and emulate 
 this CPU lacks.
 """
 
+import hashlib
 import os
 import shutil
 import subprocess
@@ -35,32 +36,41 @@ from torchbft.tensors.kernels import Kernels, RowPointers
 ROOT = Path(__file__).resolve().parents[4]
 SOURCES = Path(kernels.__file__).parent
 COMPILER = os.environ.get("CC") or shutil.which("cc") or shutil.which("gcc")
+EMULATED = Path(__file__).with_name("emulated")
 pytestmark = pytest.mark.xdist_group("kernels")
 
 
-def built(directory: Path, *more: str) -> Path:
+def built(*more: str) -> Path:
+    """Compile the library, unless ``build/`` has it from the same compiler, flags and sources."""
     if COMPILER is None:
         pytest.skip("no C compiler")
     (extension,) = tomllib.loads((ROOT / "pyproject.toml").read_text())["tool"]["setuptools"][
         "ext-modules"
     ]
-    path = directory / "_kernels.so"
     strict = ["-Wall", "-Wextra", "-Werror", "-shared", "-fPIC", *more]
     sources = [str(ROOT / source) for source in extension["sources"]]
-    command = [str(COMPILER), *extension["extra-compile-args"], *strict, *sources, "-o", str(path)]
-    subprocess.run(command, check=True, capture_output=True, text=True)
+    command = [str(COMPILER), *extension["extra-compile-args"], *strict, *sources]
+    inputs = [*Path(sources[0]).parent.glob("*.[ch]"), *EMULATED.iterdir()]
+    contents = [file.read_bytes() for file in sorted(inputs)]
+    version = subprocess.check_output([COMPILER, "--version"])
+    key = hashlib.sha256(repr((version, command, contents)).encode()).hexdigest()[:16]
+    path = ROOT / "build" / "test-kernels" / key / "_kernels.so"
+    if not path.exists():
+        path.parent.mkdir(parents=True, exist_ok=True)
+        draft = path.with_suffix(f".{os.getpid()}")
+        subprocess.run([*command, "-o", draft], check=True, capture_output=True, text=True)
+        draft.replace(path)
     return path
 
 
 @pytest.fixture(scope="session")
-def library(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    return built(tmp_path_factory.mktemp("kernels"))
+def library() -> Path:
+    return built()
 
 
 @pytest.fixture(scope="session")
-def emulated(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    headers = Path(__file__).with_name("emulated")
-    return built(tmp_path_factory.mktemp("emulated"), f"-I{headers}", "-Og", "-Wno-psabi")
+def emulated() -> Path:
+    return built(f"-I{EMULATED}", "-Og", "-Wno-psabi")
 
 
 @pytest.fixture(
@@ -160,8 +170,8 @@ def test_many_rows_are_merged_from_sorted_runs(compiled: Kernels, n: int, middle
 
 
 @pytest.mark.slow
-def test_the_portable_build_matches_the_reference(tmp_path: Path) -> None:
-    (compiled,) = kernels.load(built(tmp_path, "-DTB_PORTABLE"))
+def test_the_portable_build_matches_the_reference() -> None:
+    (compiled,) = kernels.load(built("-DTB_PORTABLE"))
     for n in range(1, 34):
         x_ND, found_D = hostile(n, n, 100), np.empty(100, np.float32)
         compiled.ranks(rows_of(x_ND), kernel_comparators(n, 0, n), (0, n), found_D, exact=True)
@@ -528,7 +538,7 @@ def test_a_child_process_has_threads_of_its_own(library: Path) -> None:
         env=environment,
         capture_output=True,
         text=True,
-        timeout=120,
+        timeout=1800,  # only ends a deadlock; CI runs this test at the lowest priority
     )
     assert finished.stdout.split() == ["served", "child", "0"], finished.stderr
 
