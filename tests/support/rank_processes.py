@@ -5,6 +5,7 @@ from __future__ import annotations
 import multiprocessing
 import os
 import pickle
+import sys
 import tempfile
 import traceback
 from collections.abc import Callable
@@ -28,6 +29,9 @@ def run_ranks(
 
         def main(rank: int) -> None:
             torch.set_num_threads(1)
+            if sys.platform == "linux":
+                # With more ranks than cores, preemption on every wakeup makes gloo much slower.
+                os.sched_setscheduler(0, os.SCHED_BATCH, os.sched_param(0))
             store, limit = f"file://{directory}/store", timedelta(seconds=PATIENCE_SECONDS)
             try:
                 dist.init_process_group("gloo", store, limit, count, rank)
