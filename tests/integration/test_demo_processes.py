@@ -18,7 +18,7 @@ SECONDS = 240
 """Time limit of one run. It is about twenty times what an idle machine needs."""
 FLIPS = 24
 
-pytestmark = [pytest.mark.integration, pytest.mark.xdist_group("swarms")]
+pytestmark = [pytest.mark.integration, pytest.mark.xdist_group("features")]
 
 
 def demo(out: Path, *options: str) -> tuple[int, dict[str, Any]]:

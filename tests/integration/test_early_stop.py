@@ -24,7 +24,7 @@ SECONDS = 300.0
 PATIENT = Timing(commit_floor=60.0, open_floor=60.0, attest_floor=60.0)
 """No member may miss a round because the machine is busy."""
 
-pytestmark = [pytest.mark.integration, pytest.mark.slow, pytest.mark.xdist_group("swarms")]
+pytestmark = [pytest.mark.integration, pytest.mark.slow, pytest.mark.xdist_group("features")]
 
 
 def train(out: Path, engine: str) -> list[dict]:
