@@ -14,20 +14,30 @@ ANVIL_VERSION := 1.7.1
 # titanoboa pins packages that the docs need in other versions, so it has its own environment.
 CONTRACT := $(TOOLS)/contract
 EXTRAS := $(addprefix --extra=,accelerate bench chain docs huggingface lightning lora tensorboard)
+# These tests only compute: none has a short timeout, so they also pass with little of a core.
+COMPUTE := tests/conformance $(filter-out %/pytorch %/__pycache__,$(wildcard tests/property/*)) \
+	$(addprefix tests/unit/,attacks exact protocols sim tensors verify)
+# .ci/run sets this, because it runs test-compute beside the other tiers.
+OTHERS := $(if $(WITHOUT_COMPUTE),$(addprefix --ignore=,$(COMPUTE)))
 # The tests' processes already use every core, and spinning threads slow them down.
-test test-slow test-gpu test-oldest: export OMP_NUM_THREADS ?= 1
+test test-slow test-compute test-gpu test-oldest: export OMP_NUM_THREADS ?= 1
 unexport PYTHONDONTWRITEBYTECODE  # or each of the tests' many processes compiles the package again
 
-.PHONY: demo test test-slow test-gpu test-contract test-oldest oldest-pins lint docs bench libraries minilm attacks cometbft chain contract proto clean
+.PHONY: demo environments test test-slow test-compute test-gpu test-contract test-oldest oldest-pins lint docs bench libraries minilm attacks cometbft chain contract proto clean
 
 demo: $(READY) ## seven processes, two of them Byzantine, one model
 	$(BIN)/torchbft demo --out runs/demo --force
 
+environments: $(OLDEST)/.ready $(CONTRACT)/.ready ## install the Python packages of all test tiers
+
 test: $(READY) ## the quick tests; they need no network, Go or root
-	$(BIN)/python -m pytest -n 2 --dist loadgroup -m 'not slow'
+	$(BIN)/python -m pytest -n 2 --dist loadgroup -m 'not slow' $(OTHERS)
 
 test-slow: $(READY) cometbft chain test-contract ## all other tests: CometBFT, pretrained models, long sweeps
-	$(BIN)/python -m pytest -n 2 --dist loadgroup -m slow
+	$(BIN)/python -m pytest -n 2 --dist loadgroup -m slow $(OTHERS)
+
+test-compute: $(READY) ## the quick and slow tests that only compute: simulations, kernels, oracles
+	$(BIN)/python -m pytest -n 2 --dist loadgroup $(COMPUTE)
 
 test-gpu: $(READY) ## the device tests, on this machine's CUDA, MPS or XPU accelerator
 	$(BIN)/python -m pytest -m gpu --accelerator $(wildcard tests/devices/*_on_device.py)

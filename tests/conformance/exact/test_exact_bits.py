@@ -52,7 +52,7 @@ def test_every_vector_width_and_thread_count_gives_the_same_bits():
     for settings in CPU_PATHS[:supported]:
         environment = os.environ | settings | {"OMP_NUM_THREADS": "2", "OMP_WAIT_POLICY": "passive"}
         command = [sys.executable, exact_cases.__file__]
-        report = json.loads(subprocess.check_output(command, env=environment, timeout=600))
+        report = json.loads(subprocess.check_output(command, env=environment, timeout=1800))
         assert report["capability"].lower() == settings["ATEN_CPU_CAPABILITY"]
         runs += report["runs"]
 
