@@ -692,3 +692,4 @@ def test_a_change_has_a_description_and_is_in_force_once_applied() -> None:
     world.play_round(0)
     for change in (admit, rotate, Remove("peer-3")):
         assert is_in_force(world.state, change)
+    assert not is_in_force(world.state, replace(admit, identity=bytes(32)))

@@ -242,7 +242,10 @@ def is_in_force(state: LedgerState, change: Change) -> bool:
     member = state.member(change.name)
     if isinstance(change, Remove):
         return member is not None and member.left
-    return member is not None and not member.left and member.voting == change.voting
+    if member is None or member.left or member.voting != change.voting:
+        return False
+    # Any identity can certify another applicant's name and public voting key as its own.
+    return not isinstance(change, Admit) or member.identity == change.identity
 
 
 # --- Votes ----------------------------------------------------------------------------------------
