@@ -17,6 +17,7 @@ from __future__ import annotations
 
 import atexit
 import logging
+import sys
 import threading
 from collections.abc import Callable, Generator, Iterable, Iterator, Sequence
 from contextlib import ExitStack, closing, contextmanager
@@ -581,7 +582,8 @@ class Swarm:
         self, read: RoundReader, guard: PrefetchGuard, source: tuple[Any, Any]
     ) -> Generator[Batch, None, None]:
         self._check_only_loop()
-        cycle, hooks = self._cycle, self._hooks
+        # At exit, ``leave`` has run, and module globals may be gone before the loop is closed.
+        cycle, hooks, is_exiting = self._cycle, self._hooks, sys.is_finalizing
         try:
             hooks.observer = TrainingObserver()  # callbacks and data loading are not training
             cycle.rewind(optimizers=self._opener.stepped)
@@ -606,6 +608,8 @@ class Swarm:
                 else:
                     cycle.exchange()
         except GeneratorExit:
+            if is_exiting():
+                raise
             hooks.observer = TrainingObserver()
             if guard.stepped and cycle.is_at_last_batch():  # the loop counted the steps itself
                 self._work.unsuspend()
@@ -613,10 +617,11 @@ class Swarm:
                 cycle.open()
             raise
         finally:
-            hooks.observer = guard
-            if not guard.close():
-                hooks.remove()
-            self.leave()
+            if not is_exiting():
+                hooks.observer = guard
+                if not guard.close():
+                    hooks.remove()
+                self.leave()
 
     def _check_only_loop(self) -> None:
         """Reject a second loop, which would wait forever for the first one's batches."""
