@@ -98,7 +98,8 @@ class MatrixCell:
 
     Attributes:
         weight: The update's weight in the aggregate, or None if no trace recorded it.
-        equal_share: The weight that a plain mean would give it: 1 / accepted updates.
+        equal_share: The weight that a plain mean would give it: 1 / accepted updates, or less
+            for an update of fewer steps than the others.
         source: Where the outcome comes from: ``LEDGER`` or ``UNSIGNED``.
         weight_source: ``LEDGER`` only if the verifier repeated the round's aggregation.
     """
@@ -456,6 +457,9 @@ class RunView:
         cells: Matrix = {name: {} for name in self.members}
         for ended in self.rounds():
             row = round_cells(ended, self.members_of(ended))
+            for name, per_step in with_weights_per_step(ended).weights.items():
+                if (cell := row.get(name)) and cell.weight and per_step > cell.weight:
+                    row[name] = replace(cell, equal_share=cell.equal_share * cell.weight / per_step)
             if self.ledger is not None:
                 weights = LEDGER if self.ledger[ended.round].weights else UNSIGNED
                 row = {n: replace(c, source=LEDGER, weight_source=weights) for n, c in row.items()}
@@ -545,13 +549,14 @@ def _round_record(verified: VerifiedRound, traced: RoundEnded | None) -> RoundEn
         weights={name: weights[name] for name in verified.accepted if name in weights},
         root=verified.root,
         threshold=verified.threshold,
+        steps=traced.steps if traced else {},
     )
 
 
 def _consensus_fields(ended: RoundEnded) -> object:
     """Return the fields of a round record that are equal on all honest peers."""
     membership = ended.members, ended.contributors, ended.f, ended.threshold
-    return ended.void, ended.accepted, ended.root, membership
+    return ended.void, ended.accepted, ended.root, membership, tuple(ended.steps.items())
 
 
 def round_cells(ended: RoundEnded, members: Iterable[str]) -> dict[str, MatrixCell]:
@@ -564,6 +569,23 @@ def round_cells(ended: RoundEnded, members: Iterable[str]) -> dict[str, MatrixCe
     for r in ended.refusals:
         cells[r.peer] = MatrixCell(r.outcome, r.reason, r.evidence, weight_of(r.peer), share)
     return cells
+
+
+def with_weights_per_step(ended: RoundEnded) -> RoundEnded:
+    """Undo the scaling of short updates by their steps, up to an equal weight.
+
+    A member with a tenth of the median steps has a tenth of the weight by design; see
+    ``tensors.short_updates``. Only a weight below that reflects the aggregation rule.
+    """
+    steps = {name: count for name in ended.accepted if (count := ended.steps.get(name))}
+    if not steps:
+        return ended
+    typical, equal = statistics.median_high(steps.values()), 1.0 / len(ended.accepted)
+    weights = {
+        name: max(weight, min(weight * typical / steps.get(name, typical), equal))
+        for name, weight in ended.weights.items()
+    }
+    return msgspec.structs.replace(ended, weights=weights)
 
 
 def median(values: Iterable[float | None]) -> float | None:

@@ -19,7 +19,15 @@ from torchbft.primitives.telemetry import (
 )
 from torchbft.report.accusations import unverified_reports
 from torchbft.report.html import render
-from torchbft.report.run_view import MatrixCell, RunFollower, RunView, load_run_view, round_cells
+from torchbft.report.run_view import (
+    MatrixCell,
+    PeerView,
+    RunFollower,
+    RunView,
+    load_run_view,
+    round_cells,
+)
+from torchbft.verify.findings import VerifiedRound
 
 NAMES = tuple(f"peer-{letter}" for letter in "abcdefg")
 Make = Callable[..., Path]
@@ -60,6 +68,18 @@ def test_weight_below_half_an_equal_share_is_down_weighted(make_run: Make) -> No
 @pytest.mark.parametrize(("weight", "expected"), [(0.1, True), (0.124, True), (0.126, False)])
 def test_down_weighted_threshold(weight: float, expected: bool) -> None:
     assert MatrixCell("accepted", weight=weight, equal_share=0.25).down_weighted is expected
+
+
+@pytest.mark.parametrize("is_verified", [False, True])
+def test_a_short_update_is_down_weighted_only_below_its_share_of_steps(is_verified: bool) -> None:
+    weights = {"a": 0.32, "b": 0.32, "c": 0.32, "slow": 0.032, "bad": 0.008}
+    steps, names = {"a": 20, "b": 20, "c": 20, "slow": 2, "bad": 2}, tuple(weights)
+    ended = RoundEnded(at=0, round=0, void=False, accepted=names, weights=weights, steps=steps)
+    ledger = {0: VerifiedRound(0, False, "", names, (), weights=weights)} if is_verified else None
+    matrix = RunView(Path(), {"a": PeerView("a", rounds={0: ended})}, ledger=ledger).matrix()
+    assert [name for name, row in matrix.items() if row[0].down_weighted] == ["bad"]
+    assert matrix["slow"][0].relative_weight == pytest.approx(1.0)
+    assert matrix["slow"][0].weight == weights["slow"]
 
 
 def test_a_cell_without_a_weight_is_not_down_weighted() -> None:

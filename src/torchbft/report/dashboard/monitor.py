@@ -25,10 +25,9 @@ from torchbft.report.dashboard.throughput import (
     format_count,
     format_estimate,
     measure_throughput,
-    with_weights_per_step,
 )
 from torchbft.report.html import render
-from torchbft.report.run_view import RunFollower
+from torchbft.report.run_view import RunFollower, with_weights_per_step
 
 READ_BYTES = 4 * 1024 * 1024
 """Read per trace and step, before old rounds leave the view."""

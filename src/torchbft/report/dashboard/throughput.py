@@ -3,9 +3,6 @@
 from __future__ import annotations
 
 from dataclasses import dataclass
-from statistics import median_high
-
-from msgspec.structs import replace
 
 from torchbft.primitives.runspec import RunSpec
 from torchbft.primitives.telemetry import RoundEnded
@@ -34,23 +31,6 @@ def accepted_samples(run: RunSpec, ended: RoundEnded) -> int:
     training, full = run.training, run.training.inner_steps
     steps = sum(min(ended.steps.get(name, full), full) for name in ended.accepted)
     return steps * training.accumulate * training.batch_size
-
-
-def with_weights_per_step(ended: RoundEnded) -> RoundEnded:
-    """Undo the scaling of short updates by their steps, up to an equal weight.
-
-    A member with a tenth of the median steps has a tenth of the weight by design; see
-    ``tensors.short_updates``. Only a weight below that reflects the aggregation rule.
-    """
-    steps = {name: count for name in ended.accepted if (count := ended.steps.get(name))}
-    if not steps:
-        return ended
-    typical, equal = median_high(steps.values()), 1.0 / len(ended.accepted)
-    weights = {
-        name: max(weight, min(weight * typical / steps.get(name, typical), equal))
-        for name, weight in ended.weights.items()
-    }
-    return replace(ended, weights=weights)
 
 
 def measure_throughput(view: RunView, rounds_used: int) -> Throughput | None:
