@@ -26,6 +26,7 @@ from torchbft.primitives.errors import ConfigError, StorageError
 from torchbft.primitives.ids import PeerId
 from torchbft.primitives.printable import shell_path
 from torchbft.primitives.runspec import Member, RunSpec, load_run
+from torchbft.primitives.telemetry import VOTED_OUT
 from torchbft.primitives.user_code import user_code_errors
 from torchbft.pytorch.pinning import check_pinned_task
 from torchbft.report.formatting import without_countdown
@@ -266,7 +267,9 @@ def _train(run_file: Path, name: str, options: TrainingOptions, *, as_json: bool
         print_status(f"checkpoints are in {directory / 'checkpoints'}")
         quoted = shell_path(run_dir)
         print_status(f"next: torchbft report {quoted}, or torchbft export {quoted}")
-    if over.status == "stopped":
+    if over.reason == VOTED_OUT and run.stake and run.stake.grants:
+        print_status(f"see {log} for why the seat ended; to apply again: torchbft join TOKEN")
+    elif over.status == "stopped":
         print_status(f"see {log} for details; run torchbft join again to resume")
     if over.reason == NODE_ENDED:
         raise typer.Exit(ExitCode.CHECK_FAILED)

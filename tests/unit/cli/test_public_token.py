@@ -5,10 +5,12 @@ import threading
 from contextlib import contextmanager
 from types import SimpleNamespace
 
+import msgspec
 import pytest
 from msgspec.structs import replace
 
-from torchbft.cli.invitation import enrolment
+from torchbft.cli.invitation import application, enrolment
+from torchbft.cli.stake import own_claim
 from torchbft.net import admission
 from torchbft.net.endpoint import Contact, Endpoint
 from torchbft.net.metering import Meter
@@ -22,9 +24,12 @@ from torchbft.primitives import wire
 from torchbft.primitives.errors import ConfigError
 from torchbft.primitives.incentives import PUBLIC_STAKE
 from torchbft.primitives.runspec import Audit, Data, dump_run, load_run, new_member
+from torchbft.primitives.telemetry import VOTED_OUT, RunEnded
 from torchbft.protocols.round.features.credit import grants, staking
 from torchbft.protocols.round.features.credit.claims import Seat, sign_claim
 from torchbft.protocols.round.features.credit.statements import PublishToken, SeatRequest
+from torchbft.protocols.round.ledger.changes import Remove
+from torchbft.protocols.round.ledger.membership import planned_roster
 from torchbft.protocols.round.ledger.state import GenesisConfig, genesis_state
 from torchbft.runfile.new_run import RunSettings
 from torchbft.sim.round.features.credit import application_of
@@ -188,6 +193,41 @@ def test_one_validator_cannot_hide_a_rejection(network):
         network.services["a"].on_guest = lambda _: next(answers, "")
         network.join(token).assert_error("not-admissible")
     assert next(answers, ""), "the guest kept asking"
+
+
+@pytest.mark.parametrize("lie", ["a seat: place 1 of 1", ""])
+def test_one_validator_cannot_hide_a_revocation(network, lie, monkeypatch):
+    def revoke_and_claim(*arguments):
+        for name in "bcd":
+            network.services[name].is_guest = lambda _: False
+        network.services["a"].on_guest = lambda _: next(answers, "")
+        return own_claim(*arguments)
+
+    monkeypatch.setattr(application, "own_claim", revoke_and_claim)
+    token, answers = network.invite().out.strip(), iter([lie] * 20)
+    with network.serving():
+        ran = network.join(token)
+    assert "revoked" in ran.err or "no longer works" in ran.err
+    assert "has a seat" not in ran.err
+    assert next(answers, None) is not None, "the guest kept asking"
+
+
+def test_a_dismissed_guest_applies_again_with_a_new_key(network):
+    token, directory = network.invite().out.strip(), network.root / "guest" / "peers" / "eve"
+    with network.serving():
+        assert network.join(token, "--name", "eve").code == 0
+        (first,) = network.state.passed
+        roster, _ = planned_roster(replace(network.state, passed=(first, Remove("eve"))))
+        state = replace(network.state, members=roster.members, retired=roster.retired, passed=())
+        network.state = staking.update_stake(state, newcomers=())
+        ended = RunEnded(at=1.0, status="stopped", reason=VOTED_OUT)
+        (directory / "trace.jsonl").write_bytes(msgspec.json.encode(ended) + b"\n")
+        (directory / "status.json").write_text("{}")
+        ran = network.join(token, "--name", "eve")
+        assert (ran.code, "lost its seat" in ran.err) == (0, True), ran.err
+        assert "already joined" in network.join(token, "--name", "eve").err
+    (second,) = network.state.passed
+    assert (second.identity, second.voting != first.voting) == (first.identity, True)
 
 
 def test_a_public_token_takes_no_lifetime_or_names(network):

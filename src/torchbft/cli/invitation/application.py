@@ -29,7 +29,8 @@ from torchbft.primitives.errors import ConfigError
 from torchbft.primitives.ids import parse_peer_id
 from torchbft.primitives.keys import SigningKey
 from torchbft.primitives.runspec import Member, RunSpec, dump_run, load_run, new_member
-from torchbft.storage.keystore import save_contact
+from torchbft.primitives.telemetry import VOTED_OUT, RunEnded, RunStarted, read_trace
+from torchbft.storage.keystore import create_rotated_key, own_entry, rotated_keys, save_contact
 from torchbft.storage.peer_keys import KEY_FILES, PeerKeys
 
 NAME_PREFIX = "guest-"
@@ -58,7 +59,10 @@ def apply_with_token(
     fresh = NAME_PREFIX + keys.identity.public.hex()[:8]
     name = parse_peer_id(options.name or next(iter(earlier), fresh))
     directory = run_file.parent / "peers" / name
-    if enrolment.has_joined(run_file, name, token.guest_key):
+    is_out = _has_lost_seat(directory)
+    if is_out:
+        print_status(f"{name} has lost its seat; it can apply again, for a new probation")
+    elif enrolment.has_joined(run_file, name, token.guest_key):
         return run_file, name
     has_keys = (directory / KEY_FILES[0]).exists()
     keys = PeerKeys.load(directory) if has_keys else keys
@@ -78,7 +82,10 @@ def apply_with_token(
     check_agreed(run)
     if not has_keys:
         keys.save(directory)
-    write_atomic(directory / "member.toml", to_toml(member))
+    if not (own_entry(directory) and rotated_keys(directory)):  # it lists the first voting key
+        write_atomic(directory / "member.toml", to_toml(member))
+    if is_out:
+        _prepare_return(directory)
     write_atomic(run_file, dump_run(run))
     if validators.wait_for_seat(own_claim(run_file, name, b""), directory):
         enrolment.save_receipt(directory, token.guest_key, run)
@@ -103,6 +110,22 @@ def describe_terms(run: RunSpec) -> str:
         "risk": "a failed audit costs the held pay and the seat",
     }
     return "\n".join(f"  {key:10} {text}" for key, text in rows.items())
+
+
+def _has_lost_seat(directory: Path) -> bool:
+    """Return whether the member's node has seen its removal, and it has not applied since."""
+    if not (directory / "status.json").exists():
+        return False
+    records = read_trace(directory / "trace.jsonl")
+    last = next((x for x in reversed(records) if isinstance(x, RunStarted | RunEnded)), None)
+    return isinstance(last, RunEnded) and last.reason == VOTED_OUT
+
+
+def _prepare_return(directory: Path) -> None:
+    """Forget the lost seat, and create a voting key. The ledger accepts none twice."""
+    create_rotated_key(directory)
+    for name in (enrolment.RECEIPT_FILE, "status.json"):
+        (directory / name).unlink(missing_ok=True)
 
 
 def _check_options(options: GuestOptions) -> None:
@@ -155,6 +178,8 @@ class _Validators:
                     break
                 waiting_for, answered = " ".join(found.offer.waiting_for.split())[:200], polls
             elif answered is None:
+                if isinstance(found, GuestRejectedError) and polls >= LOST_POLLS:
+                    raise _contact_error(found)
                 waiting_for = f"a validator ({_contact_error(found).what})"
             elif polls - answered >= LOST_POLLS:
                 return False
@@ -174,7 +199,8 @@ class _Validators:
         """Return a link with an offer, or else a connection error.
 
         A seat counts once f + 1 validators have reported it, or all that answer. A rejection is
-        raised if f + 1 give one, or if nobody makes an offer.
+        raised if f + 1 give one, or if nobody makes an offer. Nor does an offer count once f + 1
+        have turned the token away.
         """
         errors: list[Exception] = []
         rejections: list[ConfigError] = []
@@ -189,13 +215,20 @@ class _Validators:
                 continue
             if not link.offer.waiting_for:
                 self._confirmed.add(link)
-            if link.offer.waiting_for or len(self._confirmed) > self._faulty:
+            if len(self._confirmed) > self._faulty:
+                return link
+            if link.offer.waiting_for and not self._is_turned_away(errors):
                 return link
         if len(rejections) > (self._faulty if self._confirmed else 0):
             raise rejections[0]
-        if self._confirmed:
+        if self._confirmed and not self._is_turned_away(errors):
             return next(iter(self._confirmed))
         return next((error for error in errors if isinstance(error, GuestRejectedError)), errors[0])
+
+    def _is_turned_away(self, errors: list[Exception]) -> bool:
+        """Return whether an honest validator has just rejected an applicant's token."""
+        count = sum(isinstance(error, GuestRejectedError) for error in errors)
+        return bool(self._links[0].query.request) and count > self._faulty
 
     def _try(self, link: InviterLink) -> Exception | None:
         try:
