@@ -37,6 +37,35 @@ def account_table(accounts: Mapping[str, AccountRow]) -> list[list[str]]:
     return rows
 
 
+def describe_unpaid(view: RunView) -> list[str]:
+    """Return why it has no pay yet, for each newcomer whose directory is here."""
+    summary, founders = accounts_view(view), view.members_of(None)
+    if summary is None or not summary.has_stake or view.end:
+        return []
+    own = (name for name in summary.accounts if name in view.peers and name not in founders)
+    reasons = {name: unpaid_reason(summary.accounts[name]) for name in own}
+    return [f"{name} {reason}" for name, reason in reasons.items() if reason]
+
+
+def unpaid_reason(row: AccountRow) -> str:
+    """Return how far a member's probation is, or until when its first pay is held, or nothing."""
+    if (probation := row.probation) is None:
+        if row.held_until is None or row.earned > row.escrow:
+            return ""
+        until = f"the first is due after round {row.held_until}"
+        return f"earns pay, which is held in case it fails an audit; {until}"
+    needs = []
+    if probation.scored is not None:
+        needed = probation.scored_needed
+        needs.append(f"{min(probation.scored, needed)} of {needed} updates scored")
+        needs.append(f"reputation {row.reputation:.2f} (needs {probation.reputation_needed:.2f})")
+    if needed := probation.audited_needed:
+        needs.append(f"{min(probation.audited, needed)} of {needed} audits passed")
+    last = probation.last_round
+    limit = "" if last is None else f"; it must pass by round {last}"
+    return f"is on probation, so not paid yet: {', '.join(needs) or 'almost over'}{limit}"
+
+
 def describe_pool(summary: AccountsSummary) -> str:
     """Return a sentence on the units that belong to no member, or nothing without stake."""
     if not summary.has_stake:

@@ -21,6 +21,7 @@ from torchbft.primitives.evidence import ContributionOutcome, Fault
 from torchbft.primitives.printable import printable
 from torchbft.primitives.runspec import RunSpec
 from torchbft.primitives.telemetry import RoundEnded
+from torchbft.report.accounts import describe_unpaid
 from torchbft.report.accusations import Accusation, ledger_accusations, unverified_reports
 from torchbft.report.chart import MAX_PLOTTED
 from torchbft.report.consensus_stats import consensus_stats
@@ -156,6 +157,7 @@ def render_status(
         *(Text(printable(f"vote   {count}"), "yellow") for count in view.votes),
         *_ledger_lines(view),
         *_partial_view_lines(view),
+        *(Text(printable(f"pay    {line}")) for line in describe_unpaid(view)),
         Text(""),
         _matrix_table(view, matrix, width, ascii_only),
         _legend_line(matrix, ascii_only),
@@ -356,11 +358,13 @@ class _LineLog:
         self._next_round = 0
         self._printed: Counter[str] = Counter()
         self._missed: list[RoundEnded] = []
+        self._unpaid: list[str] = []
         self._missed_at, self._last_wait, self._is_behind = 0.0, "", False
 
     def new_lines(self, view: RunView, *, final: bool) -> list[str]:
         """Return the lines that have not been returned before."""
-        lines = self._new_notices(view)
+        shown, self._unpaid = self._unpaid, describe_unpaid(view)
+        lines = [*self._new_notices(view), *(line for line in self._unpaid if line not in shown)]
         for ended in view.rounds():
             if ended.round < self._next_round:
                 continue

@@ -23,6 +23,7 @@ from torchbft.primitives.telemetry import (
     RunEnded,
     VoteCount,
 )
+from torchbft.protocols.round.features.credit.rows import AccountRow, AccountsSummary, Probation
 from torchbft.report.html import render
 from torchbft.report.run_view import PeerStatus, load_run_view
 from torchbft.report.summary import consensus_overhead
@@ -368,3 +369,25 @@ def test_excluded_updates_are_grouped_by_peer_and_reason(make_run: Make) -> None
 )
 def test_sparkline(values: list[float], bars: str) -> None:
     assert sparkline(values) == bars
+
+
+def test_a_newcomer_is_shown_its_probation_whenever_it_advances(make_run: Make) -> None:
+    def report(scored: int) -> None:
+        probation = Probation(scored, 4, 0.4, 1, 3, 130)
+        row = AccountRow(0.0, 0.25, 0, 0, 0, 0, 0, 0, "probation", probation)
+        status = PeerStatus(accounts=AccountsSummary({"eve": row, "far": row}, has_stake=True))
+        (run_dir / "peers" / "eve" / "status.json").write_bytes(msgspec.json.encode(status))
+        live.refresh()
+
+    run_dir = make_run(2)
+    for path in run_dir.glob("peers/*/trace.jsonl"):  # the run goes on
+        path.write_text("".join(path.read_text().splitlines(keepends=True)[:-1]))
+    (run_dir / "peers" / "eve").mkdir()
+    live, stream = plain_view(run_dir)
+    for scored in (1, 1, 2):
+        report(scored)
+    assert re.findall(r"(\w+) is on probation.*(\d) of 4", stream.getvalue()) == [
+        ("eve", "1"),
+        ("eve", "2"),
+    ]
+    assert "eve is on probation, so not paid yet: 2 of 4" in status_text(run_dir)

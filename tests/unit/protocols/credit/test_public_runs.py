@@ -15,6 +15,7 @@ from torchbft.protocols.round.features.credit.bridge import stake_state
 from torchbft.protocols.round.features.credit.claims import Seat
 from torchbft.protocols.round.features.credit.summary import summarize_accounts
 from torchbft.protocols.round.roles.interface import Abstained, Trained
+from torchbft.report.accounts import unpaid_reason
 from torchbft.sim.round.features.audit import Audits
 from torchbft.sim.round.features.credit import Scores, Stakes, application_of
 from torchbft.sim.round.harness import RoundHarness, identity_of
@@ -84,6 +85,25 @@ def test_a_granted_member_is_paid_and_takes_only_its_pay_with_it():
         1,
         issued,
     )
+
+
+def test_a_newcomer_learns_why_it_has_no_pay_yet():
+    def is_paid_out():
+        if row := accounts_of(harness).get("e"):
+            reasons.append(unpaid_reason(row))
+        return bool(row and row.balance)
+
+    harness, reasons = RoundHarness(granting(14, unbonding_rounds=3), joiners=["e"]), []
+    play(harness, in_round(harness, 1))
+    apply(harness, "a", "e")
+    play(harness, is_paid_out)
+    first, *_, held = filter(None, reasons)
+    last = harness.state.member("e").since + harness.run.stake.probation_limit - 1
+    for part in ("0 of 2 updates scored", "0 of 2 audits passed", f"by round {last}"):
+        assert part in first
+    assert any("1 of 2 audits passed" in reason for reason in reasons)
+    assert held.endswith(f"due after round {harness.state.signed.round}")
+    assert unpaid_reason(accounts_of(harness)["e"]) == ""
 
 
 @pytest.mark.slow

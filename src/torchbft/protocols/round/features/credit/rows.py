@@ -5,6 +5,23 @@ from __future__ import annotations
 import msgspec
 
 
+class Probation(msgspec.Struct, frozen=True):
+    """How far a member's probation has come. It ends once all needs are met.
+
+    Attributes:
+        scored: Its scored updates. None once they and its reputation have been enough.
+        audited: The audits that it has passed.
+        last_round: It loses its seat if the probation is not over by then. None if it does not.
+    """
+
+    scored: int | None
+    scored_needed: int
+    reputation_needed: float
+    audited: int
+    audited_needed: int
+    last_round: int | None
+
+
 class AccountRow(msgspec.Struct, frozen=True):
     """One member's account. The amounts are integer units, and 0 in a run without stake.
 
@@ -15,6 +32,8 @@ class AccountRow(msgspec.Struct, frozen=True):
         earned: All of its rewards and reporter's shares, including those in escrow.
         slashed: All that evidence has cost it.
         status: As in ``MemberStanding``.
+        probation: None unless it is on probation.
+        held_until: The round after which the oldest part of its escrow is due, if it has any.
     """
 
     credit: float
@@ -26,6 +45,8 @@ class AccountRow(msgspec.Struct, frozen=True):
     unbonding: int
     balance: int
     status: str
+    probation: Probation | None = None
+    held_until: int | None = None
 
 
 class SybilCost(msgspec.Struct, frozen=True):

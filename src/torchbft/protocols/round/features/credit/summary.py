@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from torchbft.protocols.round.features.audit.queries import standing as audit_standing
 from torchbft.protocols.round.features.audit.records import AuditSettings
 from torchbft.protocols.round.features.credit.accounts import Account, total_of
 from torchbft.protocols.round.features.credit.bridge import stake_state
@@ -11,10 +12,15 @@ from torchbft.protocols.round.features.credit.records import (
     CreditStanding,
     StakeSettings,
 )
-from torchbft.protocols.round.features.credit.rows import AccountRow, AccountsSummary, SybilCost
-from torchbft.protocols.round.features.credit.scores import UNIT
+from torchbft.protocols.round.features.credit.rows import (
+    AccountRow,
+    AccountsSummary,
+    Probation,
+    SybilCost,
+)
+from torchbft.protocols.round.features.credit.scores import REGAINS_PLACE, UNIT
 from torchbft.protocols.round.features.credit.sheets import standings
-from torchbft.protocols.round.features.credit.staking import newcomer_names
+from torchbft.protocols.round.features.credit.staking import newcomer_names, stake_settings
 from torchbft.protocols.round.ledger import standing
 from torchbft.protocols.round.ledger.membership import feasible_bounds
 from torchbft.protocols.round.ledger.state import LedgerState, feature
@@ -28,7 +34,7 @@ def summarize_accounts(state: LedgerState) -> AccountsSummary | None:
     held = {account.identity: account for account in stake.books.accounts}
     rows = {
         x.name: _row(
-            known[x.name], held.get(x.identity) or Account(x.identity), status[x.name].status
+            state, known[x.name], held.get(x.identity) or Account(x.identity), status[x.name].status
         )
         for x in state.members
     }
@@ -46,7 +52,7 @@ def summarize_accounts(state: LedgerState) -> AccountsSummary | None:
     return AccountsSummary(rows, True, settings.is_open, *totals, present, beyond, *granted)
 
 
-def _row(rated: CreditStanding, account: Account, status: str) -> AccountRow:
+def _row(state: LedgerState, rated: CreditStanding, account: Account, status: str) -> AccountRow:
     return AccountRow(
         rated.credit / UNIT,
         rated.reputation / UNIT,
@@ -57,6 +63,24 @@ def _row(rated: CreditStanding, account: Account, status: str) -> AccountRow:
         total_of(account.unbonding),
         account.balance,
         status,
+        _probation(state, rated) if status == "probation" else None,
+        min((lot.due for lot in account.escrow), default=None),
+    )
+
+
+def _probation(state: LedgerState, rated: CreditStanding) -> Probation | None:
+    credit, audit = feature(state, CreditSettings), feature(state, AuditSettings)
+    assert credit is not None, "the run has accounts"
+    new = next((x for x in stake_state(state).newcomers if x.admit.name == rated.name), None)
+    if new is None and not rated.on_probation:
+        return None
+    return Probation(
+        rated.probation_rounds if rated.on_probation else None,
+        credit.probation_rounds,
+        REGAINS_PLACE / UNIT,
+        audit_standing(state, rated.name).passed,
+        audit.probation if new and audit else 0,
+        new.since + stake_settings(state).probation_limit - 1 if new else None,
     )
 
 
