@@ -46,6 +46,7 @@ DEFECTS = {
     "token": ("node.invitations.token.DecodeError", KeyError),
     "inviter": ("node.invitations.handler.TorchbftError", KeyError),
     "guest": ("cli.invitation.enrolment.DecodeError", KeyError),
+    "applicant": ("node.features.stake.DecodeError", KeyError),
     "tunnels": ("net.tunnel.suppress", no_blame),
     "state_sync": ("node.state_sync.protocol.DecodeError", KeyError),
     "fingerprints": ("node.fingerprints.suppress", no_blame),

@@ -49,6 +49,7 @@ from torchbft.net.endpoint import Contact, Endpoint
 from torchbft.net.framing import frame
 from torchbft.net.metering import Meter
 from torchbft.net.tls import server_context
+from torchbft.node.features.stake import StakeService
 from torchbft.node.fingerprints import Fingerprint, Fingerprints
 from torchbft.node.invitations import token as tokens
 from torchbft.node.invitations.handler import PROOF_DOMAIN, Query, Rejection, RunOffer
@@ -59,10 +60,27 @@ from torchbft.node.state_sync.protocol import StateOffered, StateSyncProtocol, S
 from torchbft.primitives import wire
 from torchbft.primitives.digests import payload_root, sha256
 from torchbft.primitives.errors import ConfigError, DecodeError, HaltError
-from torchbft.primitives.runspec import MAX_RUN_FILE_BYTES, dump_run, new_member, parse_run
+from torchbft.primitives.incentives import default_tables
+from torchbft.primitives.runspec import (
+    MAX_RUN_FILE_BYTES,
+    VOTED_DOMAIN,
+    Audit,
+    dump_run,
+    new_member,
+    parse_run,
+    voted_body,
+)
+from torchbft.protocols.round.features.credit import staking
 from torchbft.protocols.round.features.credit.bridge import settlement
+from torchbft.protocols.round.features.credit.claims import sign_claim
+from torchbft.protocols.round.features.credit.records import SeatClaim
+from torchbft.protocols.round.features.credit.statements import SeatRequest
+from torchbft.protocols.round.ledger.membership import planned_roster
+from torchbft.protocols.round.ledger.state import GenesisConfig, genesis_state
+from torchbft.sim.round.features.credit import application_of
 from torchbft.sim.round.harness import identity_of, key_of, simulated_run
 from torchbft.storage.payloads import PayloadStore
+from torchbft.storage.stake_orders import load_orders
 from torchbft.tensors.pipeline import UpdatePipeline
 from torchbft.tensors.state import AgreedState
 
@@ -161,6 +179,48 @@ def guest(c):
     except ConfigError:
         return "rejected"
     assert parse_run(dump_run(link.run)).run_id == link.run.run_id
+    return "accepted"
+
+
+@cache
+def public_run():
+    run = replace(simulated_run("abcd", rounds=8, version=3), audit=Audit(rate=0.1))
+    run = replace(run, **default_tables(credit=True, stake=True, public=True))
+    return run, genesis_state(GenesisConfig.from_run(run))
+
+
+def application_bytes(run, c):
+    """Return an application that is signed after it was changed, if it is still well-formed."""
+    data = mutated_message(application_of(run, "e"), c, WORDS)
+    with contextlib.suppress(DecodeError):
+        claim = wire.decode(data, SeatClaim)
+        if not c.rarely() and claim.admit:
+            key, admit = identity_of("e"), claim.admit
+            certificate = key.sign(VOTED_DOMAIN, voted_body(run.run_id, admit.name, admit.voting))
+            admit = replace(admit, certificate=certificate)
+            return wire.encode(sign_claim(run.run_id, key, claim.address, admit))
+    return data
+
+
+def applicant(c):
+    """A public application is rejected with a code, or buys no more than a contributor's seat."""
+    run, state = public_run()
+    text = application_bytes(run, c).hex().encode()
+    text = (spliced(text, c) if c.rarely() else text).decode(errors="replace")
+    with tempfile.TemporaryDirectory() as folder:
+        service = StakeService(Mock(state=state, me="a", folder=Path(folder)))
+        try:
+            service.on_guest(Query(bytes(32), bytes(64), request=text))
+        except ConfigError:
+            assert not load_orders(Path(folder))
+            return "rejected"
+        (order,) = load_orders(Path(folder))
+    request = SeatRequest(0, run.run_id, 0, 0, "a", order.claim, order.sponsored)
+    state = staking.seat_applicants(staking.apply_seat(request, state)[0])
+    roster, refused = planned_roster(state)
+    (new,) = set(roster.members) - set(state.members)
+    assert (new.host, new.port, new.validator, new.power, refused) == ("", 0, False, 1, ())
+    assert new.identity == identity_of("e").public
     return "accepted"
 
 

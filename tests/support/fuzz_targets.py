@@ -15,6 +15,7 @@ EXAMPLES = {
     messages.token: 100,
     messages.inviter: 40,
     messages.guest: 30,
+    messages.applicant: 100,
     messages.tunnels: 60,
     messages.state_sync: 30,
     messages.fingerprints: 40,
