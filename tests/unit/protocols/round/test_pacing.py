@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import random
 from collections import Counter
+from functools import partial
 from itertools import pairwise
 
 import pytest
@@ -162,6 +163,25 @@ def test_a_member_that_recovers_gets_all_its_steps_back() -> None:
     steps = finish(harness)["d"]
     assert steps[1] < 25
     assert steps[-2:] == [100, 100]
+
+
+@pytest.mark.parametrize("overlap", [False, True])
+def test_a_member_that_is_late_once_recovers_although_most_time_is_not_steps(overlap: bool) -> None:
+    """Encoding takes 20 s. Or, with overlap, the steps end long before the aggregation does."""
+    harness = simulate(10, {}, adaptive_steps=True, overlap=overlap)
+
+    def train(peer: str, effect: io.StartTraining) -> None:
+        root = bytes([effect.round]) + peer.encode() * 31
+        harness.plane.put(peer, root, 100)
+        seconds = 0.05 * sample_count(effect.assignment) / 32
+        delay = (1.0 if overlap else 20.0 + seconds) + 4.0 * ((peer, effect.round) == ("d", 3))
+        harness.cluster.feed(peer, io.Trained(effect.round, 100, root, bytes(32), seconds), delay)
+
+    harness._train = train
+    for model in harness.models.values() if overlap else ():
+        model.report = partial(harness.cluster.clock.after, 20.0, model.report)
+    steps = finish(harness)["d"]
+    assert (min(steps) == 100, steps[-3:]) == (overlap, [100] * 3)
 
 
 def test_with_overlap_a_member_that_is_ahead_does_not_shorten_the_timeout() -> None:

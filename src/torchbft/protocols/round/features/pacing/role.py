@@ -4,6 +4,9 @@ The *target* of a round is how long a full round takes at the (f + 1)-th fastest
 members do, it lies between the times of two honest ones. A member that would take longer declares
 the steps that fit. Only its own steps depend on what it measures or claims.
 
+Fewer steps save neither the time to encode an update nor, with overlap, the wait for the previous
+round. If those were scaled with the steps, a member that was late once would never recover.
+
 With overlap, a member that is ahead holds its commitment back for most of its training time. The
 timeouts and the target then reflect how long training takes, and not how far ahead it is.
 """
@@ -43,11 +46,17 @@ HOLD = 0.9
 
 @dataclass(slots=True)
 class _Attempt:
-    """One round of this peer's training. ``result`` is (steps, seconds) once it has ended."""
+    """One round of this peer's training.
+
+    Attributes:
+        head_start: The seconds from ``start`` until the agreed model was there. 0 without overlap.
+        result: Once it has ended: its steps, its seconds, and how many of those the steps took.
+    """
 
     start: float
     steps: int
-    result: tuple[int, float] | None = None
+    head_start: float | None = None
+    result: tuple[int, float, float] | None = None
     is_stopped: bool = False
 
 
@@ -94,7 +103,7 @@ class Pacer(FeatureRole):
             if self._settings.overlap and now < due:
                 self._held, attempt.is_stopped = (due, event), True
                 return []
-            attempt.result = (attempt.steps, now - attempt.start)
+            attempt.result = (attempt.steps, now - attempt.start, event.seconds)
         return self._contributor.on_trained(event, state, now)
 
     def _on_abstained(self, event: io.Abstained, state: LedgerState, now: float) -> list[Effect]:
@@ -116,11 +125,13 @@ class Pacer(FeatureRole):
         for number, attempt in list(self._attempts.items()):
             if not attempt.steps:
                 continue
+            if attempt.head_start is None:
+                attempt.head_start = now - attempt.start if self._settings.overlap else 0.0
             self._update_target(state, self._settings, number, attempt.start)
             is_open = (number, RoundPhase.COMMIT) == (state.current.number, state.phase)
             if attempt.result is not None and not is_open:
                 del self._attempts[number]
-                effects += self._declare(state, *attempt.result)
+                effects += self._declare(state, *attempt.result, attempt.head_start)
             elif attempt.result is None and not attempt.is_stopped:
                 attempt.is_stopped = not is_open or self._is_overdue(state, attempt, now)
                 effects += [io.StopTraining(Round(number))] if attempt.is_stopped else []
@@ -148,14 +159,32 @@ class Pacer(FeatureRole):
         allowed = max(factor * self._target, self._target + GRACE_SECONDS)
         return not self._ctx.wait_until(attempt.start + allowed, now)
 
-    def _declare(self, state: LedgerState, steps: int, seconds: float) -> list[Effect]:
-        """Declare the steps that fit in the target, given that ``steps`` took ``seconds``."""
+    def _declare(
+        self,
+        state: LedgerState,
+        steps: int,
+        seconds: float,
+        trained: float = 0.0,
+        free: float = 0.0,
+    ) -> list[Effect]:
+        """Declare the steps that fit in the target.
+
+        Args:
+            state: The ledger state.
+            steps: The steps of the last attempt.
+            seconds: How long that took in all.
+            trained: How long the steps took, or 0 if that is not known.
+            free: The head start. Steps within it do not delay the commitment.
+        """
         ctx = self._ctx
         if self._target is None:
             return []
         fitting = most = full_steps(state.genesis, self._settings)
-        if seconds * most / steps > TOLERANCE * self._target + JITTER_SECONDS:
-            fitting = min(max(int(steps * AIM * self._target / seconds), 1), most)
+        trained = min(trained or seconds, seconds)
+        fixed = seconds - max(trained, free)
+        if max(trained * most / steps, free) + fixed > TOLERANCE * self._target + JITTER_SECONDS:
+            available = max(AIM * self._target - fixed, free)
+            fitting = max(int(min(steps * available / trained, most)), 1) if trained else most
         if fitting == dict(extension(state, Paces).declared).get(ctx.me, most):
             return []
         return ctx.log.sign(Pace(*ctx.header(state.current.number), fitting))
