@@ -13,8 +13,8 @@ are killed with SIGKILL, one at a time, and restarted. Exits with 1 unless all c
 - ``honest_members_paid``, ``cheaters_took_part``, ``killed_members_returned``: without these, the
   other checks could hold because nothing happened.
 - ``cheaters_unpaid_or_out``.
-- ``lower_loss``: than the founders reach alone, on held-out text. That reference runs in one
-  process with the same run file. It has no crashes and no overlap, which favours it.
+- ``lower_loss``: than the founders reach alone, on held-out text. That reference is a second run
+  with the same settings, in which nobody is killed.
 
 It also reports pay, the bytes received per round, and one node's memory and round time late in the
 run over early in it. These figures cover only rounds after the membership has settled.
@@ -40,16 +40,14 @@ from parts.network.members import Killer, Member, Network, log
 from support.host import Host
 from support.measuring import scratch_directory
 
-from torchbft.bench.baselines import simulate
 from torchbft.cli.run_options import PRESETS, RunOptions
 from torchbft.local.swarm import LocalRun, SwarmPlan, create_local_run
+from torchbft.primitives.errors import TorchbftError
 from torchbft.primitives.ids import PeerId
 from torchbft.pytorch.task import build_model, evaluate
 from torchbft.report.run_view import RunView, load_run_view
-from torchbft.tensors.pipeline import UpdatePipeline
-from torchbft.tensors.state import AgreedState
-from torchbft.verify.findings import Verdict
 from torchbft.verify.run import verify
+from torchbft.verify.signed_checkpoint import signed_checkpoint
 
 TASK_FILE = Path(__file__).parent / "parts" / "network" / "task.py"
 MODELS = {"small": "SmallGpt", "tiny": "TinyGpt"}
@@ -77,20 +75,30 @@ def create_run(directory: Path, options: argparse.Namespace) -> LocalRun:
     return create_local_run(SwarmPlan(out, task, options.founders, options.seed, **settings))
 
 
-def signed_loss(local: LocalRun, verdict: Verdict) -> float | None:
-    """Return the held-out loss of the model that the verifier checked, if a quorum signed it."""
-    if verdict.model is None or not verdict.model.signed:
-        return None
+def signed_loss(local: LocalRun) -> float | None:
+    """Return the held-out loss of the newest signed model, or None if there is none."""
     model = build_model(local.task, local.run)
-    AgreedState.load(Path(verdict.model.file)).load_into(model)
+    try:
+        signed_checkpoint(local.plan.out).state.load_into(model)
+    except TorchbftError:
+        return None
     return evaluate(local.task, model)[0]
 
 
-def founders_loss(local: LocalRun) -> float:
-    """Return the held-out loss that the founders reach alone."""
-    run = local.run
-    rule, f = UpdatePipeline.from_run(run).rule.name, run.contributor_faults.f
-    return simulate(local.task, run, rule=rule, f=f, evaluate_every=0).losses[-1]
+def run_alone(directory: Path, options: argparse.Namespace) -> dict[str, Any]:
+    """Run the founders alone, and return their loss and samples. No loss unless they finish."""
+    log("the founders alone...")
+    local = create_run(directory, options)
+    founders = [member for member in cast(local.plan, options) if member.is_founder]
+    network = Network(local, founders, Killer(options.seed, 0, options.rounds))
+    network.run()
+    history = read_history(local.run, [local.peer_directory(name) for name in local.names])
+    is_finished = load_run_view(local.plan.out).rounds_used() == options.rounds
+    return {
+        "loss": signed_loss(local) if is_finished else None,
+        "samples": sum(sum(own.samples.values()) for own in history.values()),
+        "problems": network.errors,
+    }
 
 
 def measure(outcome: results.Outcome, view: RunView, network: Network) -> dict[str, Any]:
@@ -129,10 +137,18 @@ def run(directory: Path, options: argparse.Namespace) -> dict[str, Any]:
     history = read_history(local.run, [local.peer_directory(name) for name in local.names])
     ends = {name: peer.ended for name, peer in view.peers.items() if peer.ended}
     roots = {name: end.root for name, end in ends.items() if end.status == "finished"}
-    log("training the founders alone...")
-    losses = signed_loss(local, verdict), founders_loss(local)
+    wants_reference = options.reference and any(not (m.is_founder or m.attack) for m in members)
+    alone = run_alone(directory / "alone", options) if wants_reference else None
+    losses = signed_loss(local), alone["loss"] if alone else None
     outcome = results.Outcome(
-        members, verdict, history, roots, *losses, killer.kills, options.kill_every > 0
+        members,
+        verdict,
+        history,
+        roots,
+        *losses,
+        killer.kills,
+        options.kill_every > 0,
+        wants_reference,
     )
     checks = results.check(outcome)
     return {
@@ -140,7 +156,8 @@ def run(directory: Path, options: argparse.Namespace) -> dict[str, Any]:
         "checks": checks,
         "problems": [*network.errors, *(f"{p.where}: {p.what}" for p in verdict.problems[:5])],
         "loss": outcome.loss,
-        "founders_loss": outcome.founders_loss,
+        "samples": sum(sum(own.samples.values()) for own in history.values()),
+        "founders_alone": alone,
         "rounds_counted": sum(not ended.void for ended in verdict.rounds),
         "rounds_void": sum(ended.void for ended in verdict.rounds),
         "rounds_not_replayed": len(verdict.not_replayed),
@@ -176,6 +193,9 @@ def parse_options(arguments: Sequence[str] | None = None) -> argparse.Namespace:
     parser.add_argument("--inner-steps", type=int, default=8)
     parser.add_argument("--batch-size", type=int, default=8)
     parser.add_argument("--step-seconds", type=float, default=0.1, help="sleep in each step")
+    parser.add_argument(
+        "--no-reference", dest="reference", action="store_false", help="omit lower_loss"
+    )
     parser.add_argument("--seed", type=int, default=0)
     parser.add_argument("--out", type=Path, help="keep the members' directories here")
     parser.add_argument("--json", action="store_true")

@@ -204,7 +204,7 @@ class Network:
 
     def _admit(self, number: int) -> None:
         """Issue the token, let one newcomer apply per round, and start those that have a seat."""
-        if number and not self._token and not self._commands:
+        if number and self._applicants and not (self._token or self._commands):
             run_file = self._local.plan.out / "run.toml"
             self._command(self._first, "invite", "--public", "--run", run_file)
         if self._token and self._applicants and number > self._applied_in:

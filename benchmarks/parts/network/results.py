@@ -28,6 +28,7 @@ class Outcome:
         loss: The held-out loss of the signed model, or None without one.
         founders_loss: The loss that the founders reach alone.
         wants_kills: Whether the options asked for kills.
+        wants_reference: Whether they asked for honest newcomers, and for the founders' loss.
     """
 
     members: Sequence[Member]
@@ -35,13 +36,14 @@ class Outcome:
     history: History
     roots: Mapping[str, str]
     loss: float | None
-    founders_loss: float
+    founders_loss: float | None
     kills: Sequence[Kill]
     wants_kills: bool
+    wants_reference: bool
 
 
 def check(outcome: Outcome) -> dict[str, bool]:
-    """Return whether each requirement holds. Without newcomers, there is no loss to compare."""
+    """Return whether each requirement holds."""
     verdict, history, loss = outcome.verdict, outcome.history, outcome.loss
     honest = [member.name for member in outcome.members if not member.attack]
     cheaters = [history[member.name] for member in outcome.members if member.attack]
@@ -60,8 +62,9 @@ def check(outcome: Outcome) -> dict[str, bool]:
         checks["killed_members_returned"] = bool(outcome.kills) and all(
             max(history[kill.member].samples, default=-1) > kill.round for kill in outcome.kills
         )
-    if not all(member.is_founder or member.attack for member in outcome.members):
-        checks["lower_loss"] = loss is not None and loss < outcome.founders_loss
+    if outcome.wants_reference:
+        alone = outcome.founders_loss
+        checks["lower_loss"] = loss is not None and alone is not None and loss < alone
     return checks
 
 

@@ -39,7 +39,7 @@ def outcome(histories=(), **changes):
     history.update({"cheat": MemberHistory(delivered=3), **dict(histories)})
     roots, kills = dict.fromkeys(("a", "b", "c", "slow"), "aa"), [Kill("c", 50, 1.0)]
     return replace(
-        results.Outcome(members, VERDICT, history, roots, 1.5, 1.6, kills, True), **changes
+        results.Outcome(members, VERDICT, history, roots, 1.5, 1.6, kills, True, True), **changes
     )
 
 
@@ -61,6 +61,7 @@ DEFECTS = [
     ("killed_members_returned", outcome(kills=[])),
     ("killed_members_returned", outcome(kills=[Kill("b", ROUNDS[-1], 1.0)])),
     *(("lower_loss", outcome(loss=loss)) for loss in (1.6, float("nan"), None)),
+    ("lower_loss", outcome(founders_loss=None)),
 ]
 
 
