@@ -1,7 +1,7 @@
 """Run ``--preset public`` in real processes, with newcomers, cheaters and crashes.
 
-    python benchmarks/network.py [--json] [--rounds 160] [--newcomers 8] [--slow 2] [--seed 0]
-    python benchmarks/network.py --rounds 1000 --newcomers 0 --slow 0 --cheaters none --model tiny
+    python benchmarks/network.py [--json] [--rounds 150] [--newcomers 8] [--slow 2] [--seed 0]
+    python benchmarks/network.py --rounds 1000 --newcomers 0 --slow 0 --cheaters none --kill-every 0
 
 Four founders train a small GPT on loopback. Newcomers apply with ``torchbft join TOKEN``, so none
 of them has an open port. Some are slow, and three cheat from their first round on. Honest members
@@ -40,6 +40,7 @@ from parts.network.members import Killer, Member, Network, log
 from support.host import Host
 from support.measuring import scratch_directory
 
+from torchbft import attacks
 from torchbft.cli.run_options import PRESETS, RunOptions
 from torchbft.local.swarm import LocalRun, SwarmPlan, create_local_run
 from torchbft.primitives.errors import TorchbftError
@@ -52,7 +53,7 @@ from torchbft.verify.signed_checkpoint import signed_checkpoint
 TASK_FILE = Path(__file__).parent / "parts" / "network" / "task.py"
 MODELS = {"small": "SmallGpt", "tiny": "TinyGpt"}
 CHEATERS = "free_rider,skip_steps,sign_flip"
-SLOWDOWN = 3.0
+SLOWDOWN = 8.0
 
 
 def cast(plan: SwarmPlan, options: argparse.Namespace) -> list[Member]:
@@ -183,16 +184,16 @@ def describe(result: dict[str, Any], indent: str = "") -> str:
 def parse_options(arguments: Sequence[str] | None = None) -> argparse.Namespace:
     """Parse and check the command line."""
     parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
-    parser.add_argument("--rounds", type=int, default=160)
+    parser.add_argument("--rounds", type=int, default=150)
     parser.add_argument("--founders", type=int, default=4)
     parser.add_argument("--newcomers", type=int, default=8, help="including slow ones and cheaters")
     parser.add_argument("--slow", type=int, default=2, help=f"newcomers at 1/{SLOWDOWN:g} speed")
     parser.add_argument("--cheaters", default=CHEATERS, help="one attack for each, or none")
     parser.add_argument("--kill-every", type=int, default=10, help="rounds; 0 kills nobody")
-    parser.add_argument("--model", choices=MODELS, default="small")
+    parser.add_argument("--model", choices=MODELS, default="tiny")
     parser.add_argument("--inner-steps", type=int, default=8)
-    parser.add_argument("--batch-size", type=int, default=8)
-    parser.add_argument("--step-seconds", type=float, default=0.1, help="sleep in each step")
+    parser.add_argument("--batch-size", type=int, default=4)
+    parser.add_argument("--step-seconds", type=float, default=0.05, help="sleep in each step")
     parser.add_argument(
         "--no-reference", dest="reference", action="store_false", help="omit lower_loss"
     )
@@ -203,6 +204,8 @@ def parse_options(arguments: Sequence[str] | None = None) -> argparse.Namespace:
     options.cheaters = [] if options.cheaters == "none" else options.cheaters.split(",")
     if options.newcomers < (needed := options.slow + len(options.cheaters)):
         parser.error(f"--slow and --cheaters need {needed} --newcomers, got {options.newcomers}")
+    if unknown := set(options.cheaters) - {*attacks.known("vector"), *attacks.known("cheat")}:
+        parser.error(f"--cheaters takes attacks on gradients or training, got {min(unknown)!r}")
     if options.founders < 4 and options.kill_every:
         parser.error(f"kills need at least 4 --founders, got {options.founders}")
     return options

@@ -21,14 +21,18 @@ from typing import Any
 import psutil
 import torch
 
+from torchbft import attacks
+from torchbft.attacks.adversary import Adversary
+from torchbft.attacks.cheats.training import Cheat
+from torchbft.attacks.declaration import Knowledge
 from torchbft.cli.invitation.public import TOKEN_FILE
 from torchbft.cli.main import main as run_command
-from torchbft.local.attackers import install_attack
 from torchbft.local.swarm import POLL_SECONDS, LocalRun, preload
 from torchbft.node.ipc import IpcEndpoint
 from torchbft.node.launch import run_node
 from torchbft.node.supervisor import Supervisor, last_error_line
 from torchbft.primitives.ids import PeerId
+from torchbft.pytorch.links.base import TrainerHook
 from torchbft.pytorch.links.ipc import ProcessLink
 from torchbft.pytorch.train import train_with
 from torchbft.report.run_view import PeerStatus, read_status
@@ -132,9 +136,6 @@ class Network:
     def run(self) -> None:
         """Run until all honest members have finished or the run stalls, then end every process."""
         preload(self._local)
-        for member in self._members.values():
-            if member.attack:
-                install_attack(self._local, member.attack, [member.name], None)
         try:
             for name in self._local.names:
                 self._start(name)
@@ -246,11 +247,20 @@ class Network:
     def _trainer(self, name: PeerId, sock: socket.socket) -> int:
         task, run, link = self._local.task, self._local.run, ProcessLink(IpcEndpoint(sock))
         task.loss = _delayed(task.loss, self._members[name].step_seconds)
-        hook, folder = self._local.hooks.get(name), self.directory(name)
+        hook, folder = self._hook(self._members[name]), self.directory(name)
         over = train_with(
             task, link, run, peer=name, adversary=hook, evaluate_every=0, folder=folder
         )
         return int(over.status != "finished")
+
+    def _hook(self, member: Member) -> TrainerHook | None:
+        """Return a member's attack. Unlike in the demo, it is not shown the honest updates."""
+        if not member.attack:
+            return None
+        if issubclass(kind := attacks.get(member.attack), Cheat):
+            return kind()
+        n, seed = len(self._members), f"{self._local.plan.seed}/{member.name}".encode()
+        return Adversary(kind(knowledge=Knowledge.OWN), n=n, f=1, seed=seed)
 
 
 def _delayed(loss: Callable[..., Any], seconds: float) -> Callable[..., Any]:

@@ -90,7 +90,7 @@ class SmallGpt(torchbft.Task):
 
 
 class TinyGpt(SmallGpt):
-    """One layer of width 32, for tests and for runs of many rounds."""
+    """One layer of width 32, with which twelve members fit on two cores."""
 
     width, layers = 32, 1
 
