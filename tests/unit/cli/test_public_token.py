@@ -5,7 +5,6 @@ import threading
 from contextlib import contextmanager
 from types import SimpleNamespace
 
-import msgspec
 import pytest
 from msgspec.structs import replace
 
@@ -24,7 +23,6 @@ from torchbft.primitives import wire
 from torchbft.primitives.errors import ConfigError
 from torchbft.primitives.incentives import PUBLIC_STAKE
 from torchbft.primitives.runspec import Audit, Data, dump_run, load_run, new_member
-from torchbft.primitives.telemetry import VOTED_OUT, RunEnded
 from torchbft.protocols.round.features.credit import grants, staking
 from torchbft.protocols.round.features.credit.claims import Seat, sign_claim
 from torchbft.protocols.round.features.credit.statements import PublishToken, SeatRequest
@@ -213,16 +211,18 @@ def test_one_validator_cannot_hide_a_revocation(network, lie, monkeypatch):
 
 
 def test_a_dismissed_guest_applies_again_with_a_new_key(network):
-    token, directory = network.invite().out.strip(), network.root / "guest" / "peers" / "eve"
+    def claim_dismissal(query):
+        raise ConfigError("one validator is not enough", code="seat-ended")
+
+    token = network.invite().out.strip()
     with network.serving():
         assert network.join(token, "--name", "eve").code == 0
         (first,) = network.state.passed
+        network.services["a"].on_guest = claim_dismissal
+        assert "already joined" in network.join(token, "--name", "eve").err
         roster, _ = planned_roster(replace(network.state, passed=(first, Remove("eve"))))
         state = replace(network.state, members=roster.members, retired=roster.retired, passed=())
         network.state = staking.update_stake(state, newcomers=())
-        ended = RunEnded(at=1.0, status="stopped", reason=VOTED_OUT)
-        (directory / "trace.jsonl").write_bytes(msgspec.json.encode(ended) + b"\n")
-        (directory / "status.json").write_text("{}")
         ran = network.join(token, "--name", "eve")
         assert (ran.code, "lost its seat" in ran.err) == (0, True), ran.err
         assert "already joined" in network.join(token, "--name", "eve").err

@@ -29,7 +29,6 @@ from torchbft.primitives.errors import ConfigError
 from torchbft.primitives.ids import parse_peer_id
 from torchbft.primitives.keys import SigningKey
 from torchbft.primitives.runspec import Member, RunSpec, dump_run, load_run, new_member
-from torchbft.primitives.telemetry import VOTED_OUT, RunEnded, RunStarted, read_trace
 from torchbft.storage.keystore import create_rotated_key, own_entry, rotated_keys, save_contact
 from torchbft.storage.peer_keys import KEY_FILES, PeerKeys
 
@@ -59,7 +58,7 @@ def apply_with_token(
     fresh = NAME_PREFIX + keys.identity.public.hex()[:8]
     name = parse_peer_id(options.name or next(iter(earlier), fresh))
     directory = run_file.parent / "peers" / name
-    is_out = _has_lost_seat(directory)
+    is_out = _has_lost_seat(token, run_file, directory)
     if is_out:
         print_status(f"{name} has lost its seat; it can apply again, for a new probation")
     elif enrolment.has_joined(run_file, name, token.guest_key):
@@ -85,7 +84,8 @@ def apply_with_token(
     if not (own_entry(directory) and rotated_keys(directory)):  # it lists the first voting key
         write_atomic(directory / "member.toml", to_toml(member))
     if is_out:
-        _prepare_return(directory)
+        (directory / enrolment.RECEIPT_FILE).unlink(missing_ok=True)
+        create_rotated_key(directory)  # the ledger accepts no voting key twice
     write_atomic(run_file, dump_run(run))
     if validators.wait_for_seat(own_claim(run_file, name, b""), directory):
         enrolment.save_receipt(directory, token.guest_key, run)
@@ -112,20 +112,14 @@ def describe_terms(run: RunSpec) -> str:
     return "\n".join(f"  {key:10} {text}" for key, text in rows.items())
 
 
-def _has_lost_seat(directory: Path) -> bool:
-    """Return whether the member's node has seen its removal, and it has not applied since."""
-    if not (directory / "status.json").exists():
+def _has_lost_seat(token: PublicToken, run_file: Path, directory: Path) -> bool:
+    """Ask the validators whether an earlier seat has ended. A removed node cannot connect."""
+    had_seat = any((directory / name).exists() for name in (enrolment.RECEIPT_FILE, "trace.jsonl"))
+    if not (had_seat and own_entry(directory) and run_file.exists()):
         return False
-    records = read_trace(directory / "trace.jsonl")
-    last = next((x for x in reversed(records) if isinstance(x, RunStarted | RunEnded)), None)
-    return isinstance(last, RunEnded) and last.reason == VOTED_OUT
-
-
-def _prepare_return(directory: Path) -> None:
-    """Forget the lost seat, and create a voting key. The ledger accepts none twice."""
-    create_rotated_key(directory)
-    for name in (enrolment.RECEIPT_FILE, "status.json"):
-        (directory / name).unlink(missing_ok=True)
+    validators = _Validators(token, PeerKeys.load(directory).identity)
+    count = validators.count_dismissals(own_claim(run_file, directory.name, b""))
+    return count > load_run(run_file).validator_faults.f
 
 
 def _check_options(options: GuestOptions) -> None:
@@ -160,6 +154,15 @@ class _Validators:
         self._faulty, self._confirmed = run.validator_faults.f, set()
         self._add([(x.host, x.port, bytes.fromhex(x.identity)) for x in run.validators])
         return run
+
+    def count_dismissals(self, claim: bytes) -> int:
+        """Return how many contacts answer that the seat for this application has ended."""
+        for link in self._links:
+            link.query = replace(link.query, request=claim.hex())
+        errors = map(self._try, self._links)
+        return sum(
+            isinstance(error, ConfigError) and error.code == "seat-ended" for error in errors
+        )
 
     def wait_for_seat(self, claim: bytes, directory: Path) -> bool:
         """Repeat the application until it has a seat, and save a validator that answers.

@@ -79,6 +79,11 @@ class StakeService(FeatureService):
         assert claim.admit is not None, "_read_claim has passed"
         if claim.admit in state.passed or is_in_force(state, claim.admit):
             return ""
+        former = state.member(claim.admit.name)
+        keys = claim.admit.identity, claim.admit.voting
+        if former and former.left and (former.identity, former.voting) == keys:
+            hint = "run torchbft join TOKEN in the same directory to apply again"
+            raise ConfigError(f"{former.name} has lost its seat", code="seat-ended", hint=hint)
         if claim.admit in queue:
             return (
                 f"a seat: place {queue.index(claim.admit) + 1} of {len(queue)} in the queue; the"
