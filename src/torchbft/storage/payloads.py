@@ -379,8 +379,13 @@ class PayloadStore:
             )
             self._fit_budget()
             for root, entry in list(self._payloads.items()):
-                if self._is_contribution(root, entry) and entry.round > int(entry.path.parent.name):
+                if self._is_repeated(root, entry):
                     self._link_to_last_round(root, entry)
+
+    def _is_repeated(self, root: bytes, entry: _StoredPayload) -> bool:
+        """Return whether a later round reveals a payload. Serving it for an audit is not that."""
+        is_contribution = self._is_contribution(root, entry)
+        return is_contribution and self._revealed[root] > int(entry.path.parent.name)
 
     def _fit_budget(self) -> None:
         if not self._over_budget():
@@ -403,14 +408,14 @@ class PayloadStore:
         return self._round_bytes.total() - unrevealed > self.budget
 
     def _delete_round(self, round: int) -> None:
-        """Delete a round's files, except the only copy of a payload that a later round uses too."""
+        """Delete a round's files, except the only copy of a payload that is still needed."""
         directory, left = self.folder / str(round), 0
         for _, root, length in list(stored_files(self.folder, str(round))):
             path = directory / root.hex()
             with self._index_lock:
                 entry = self._payloads.get(root)
                 if entry is not None and entry.path == path:
-                    if entry.round > round:
+                    if entry.round >= self._needed_from or self._is_repeated(root, entry):
                         left += length
                         continue
                     self._forget(root)
@@ -433,7 +438,7 @@ class PayloadStore:
                 os.link(entry.path, link)
             except OSError:  # a file system without hard links
                 replace_file(link, lambda copy: shutil.copyfile(entry.path, copy))
-            self._install(link, root, entry.length, entry.round, False)
+            self._install(link, root, entry.length, self._revealed[root], False)
         except OSError as error:
             raise storage_error(error, entry.path, "keeping a payload") from error
 

@@ -169,3 +169,19 @@ def test_files_that_are_not_payloads_are_left_alone(tmp_path: Path) -> None:
     (tmp_path / "0" / "notes.txt").write_text("mine")
     play(store, range(1, 4))
     assert [path.name for path in (tmp_path / "0").iterdir()] == ["notes.txt"]
+
+
+def test_a_payload_that_is_served_for_an_audit_counts_once(tmp_path: Path) -> None:
+    store = PayloadStore(tmp_path, 6 * ROUND_BYTES)
+    root = store.put(contribution(0, 0), Round(0))
+    for round_ in range(6):
+        assert store.keep(root, Round(round_), pushed=True)
+        play(store, range(round_, round_ + 1))
+    assert [number for number, found, _ in stored_files(tmp_path) if found == root] == [0]
+    assert rounds_on_disk(tmp_path) == [0, 1, 2, 3, 4, 5]
+    for round_ in range(6, 18):
+        assert store.keep(root, Round(round_), pushed=True)
+        play(store, range(round_, round_ + 1))
+    assert store.path(root).read_bytes() == contribution(0, 0)
+    play(store, range(18, 21))
+    assert root not in {found for _, found, _ in stored_files(tmp_path)}
