@@ -105,6 +105,10 @@ def forecast(run: RunSpec, size: ModelSize, *, votes: bool = True) -> Forecast:
     states += aggregate * (1 if is_light else SERVED_ROUNDS + 1)
     if is_light:  # it downloads the aggregate, and uploads its payload to the validators
         traffic = max(aggregate, len(run.validators) * payload)
+    elif aggregate:  # it serves its share of the light members
+        others = len(run.validators) - 1
+        served = -(-(len(run.members) - len(run.validators)) // len(run.validators))
+        traffic = max(traffic, others * payload + served * aggregate)
     if run.audit:
         states += CARRIES_KEPT * carry + int(AUDIT_STATES * CHECKPOINT_T * trainable)
         trainer_memory += carry + int(REPLAY_MEMORY_T * trainable)

@@ -189,3 +189,11 @@ def test_a_container_limit_counts_as_the_machines_memory(
     (tmp_path / "memory.max").write_text(limit)
     monkeypatch.setattr(forecasts, "CGROUP_LIMITS", (tmp_path / "memory.max", tmp_path / "none"))
     assert (forecasts.machine_memory() == 4096) == is_limited
+
+
+def test_a_validators_traffic_includes_the_aggregates_that_it_serves() -> None:
+    run = run_of(24, version=3, aggregation=Aggregation(codec="mask", aggregate_bits=4))
+    roster = (msgspec.structs.replace(x, validator=x.name == "m0") for x in run.members)
+    run = msgspec.structs.replace(run, members=tuple(roster))
+    light = forecast(run, MILLION, votes=False).traffic_bytes_per_round
+    assert forecast(run, MILLION).traffic_bytes_per_round == 23 * light
