@@ -79,7 +79,8 @@ def describe_sybil_cost(summary: AccountsSummary) -> list[str]:
     present, beyond = summary.f_plus_one, summary.beyond_f
     if present is None or beyond is None:
         return []
-    lines = [f"Reaching f+1 = {present.seats} seats takes {_describe_cost(present)}."]
+    noun = "seat" if present.seats == 1 else "seats"
+    lines = [f"Reaching f+1 = {present.seats} {noun} takes {_describe_cost(present)}."]
     if beyond.seats > present.seats:
         lines.append(
             f"As f grows with each seat, exceeding it takes {beyond.seats} seats:"

@@ -225,7 +225,7 @@ def _quorum_line(view: RunView, now: float) -> Text:
     members = view.members_of(ended)
     if now and not view.end and view.peers and view.peers.keys() >= {*members}:  # all are local
         line.append(f"   active {view.active_peers(now)}/{len(members)}")
-    if (cost := view.cost(view.last_round)) and cost.consensus is not None:
+    if (cost := view.cost(view.last_round)) and not cost.void and cost.consensus is not None:
         line.append(f"   consensus {format_seconds(cost.consensus)} ({format_percent(cost.share)})")
     return line
 
@@ -250,9 +250,8 @@ def _partial_view_lines(view: RunView) -> Iterator[Text]:
     if local and len(local) < len(view.members):
         statuses = [status for name in local if (status := view.peers[name].status)]
         connected = sorted({name for status in statuses for name in status.connected} - set(local))
-        line = (
-            f"local traces only: {', '.join(local)}; connected to {', '.join(connected) or 'none'}"
-        )
+        line = f"local traces only: {', '.join(local)}"
+        line += "" if view.end else f"; connected to {', '.join(connected) or 'none'}"
         yield Text(printable(line), "dim")
 
 

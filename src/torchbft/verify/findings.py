@@ -309,7 +309,7 @@ class Verdict:
         return (
             f"{_format_rounds(self.not_replayed)} not aggregated again: payloads or the preceding"
             " state are missing here, so only blocks, accepted sets and signed roots were checked."
-            " For a full replay, copy the directory of a member that took part into peers/"
+            " For a full replay, copy the directory of a validator that took part into peers/"
         )
 
 

@@ -96,6 +96,7 @@ def test_all_members_are_listed_even_with_only_local_traces(make_run: Make) -> N
     run_dir = make_run(4)
     for name in NAMES[1:]:
         shutil.rmtree(run_dir / "peers" / name)
+    without_end(run_dir)
     set_status(run_dir, "peer-a", phase="train", connected=["peer-b", "peer-d"])
     lines = status_text(run_dir, width=160).splitlines()
     rows = [line.split()[0] for line in lines if line.startswith("peer-")]
@@ -391,3 +392,16 @@ def test_a_newcomer_is_shown_its_probation_whenever_it_advances(make_run: Make) 
         ("eve", "2"),
     ]
     assert "eve is on probation, so not paid yet: 2 of 4" in status_text(run_dir)
+
+
+def test_a_stopped_member_is_not_shown_as_connected(make_run: Make) -> None:
+    run_dir = make_run(4)
+    for name in NAMES[1:]:
+        shutil.rmtree(run_dir / "peers" / name)
+    set_status(run_dir, "peer-a", phase="stopped", connected=["peer-b"])
+    assert "local traces only: peer-a" in status_text(run_dir, width=160).splitlines()
+
+
+def test_a_void_round_has_no_consensus_time(make_run: Make) -> None:
+    assert "consensus" in status_text(make_run(8), width=200).splitlines()[1]
+    assert "consensus" not in status_text(make_run(8, void=frozenset({7})), width=200)

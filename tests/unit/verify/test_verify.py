@@ -232,6 +232,7 @@ def test_a_late_member_verifies_and_lists_the_rounds_it_cannot_replay(late: Path
     assert verdict.ok
     assert verdict.not_replayed == (0, 1)
     assert verdict.left_out.startswith("rounds 0 to 1 not aggregated again")
+    assert "directory of a validator" in verdict.left_out, "a light member's has no payloads"
     assert verdict.checked["signed roots"] == 5
     assert verdict.checked["rounds aggregated again"] == 3, "starting at the state that it fetched"
 

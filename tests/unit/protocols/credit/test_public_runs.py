@@ -13,6 +13,7 @@ from torchbft.protocols.round.features.audit.events import AuditClosed
 from torchbft.protocols.round.features.credit import grants
 from torchbft.protocols.round.features.credit.bridge import stake_state
 from torchbft.protocols.round.features.credit.claims import Seat
+from torchbft.protocols.round.features.credit.events import ProbationChanged, credit_notice
 from torchbft.protocols.round.features.credit.summary import summarize_accounts
 from torchbft.protocols.round.ledger.changes import Remove
 from torchbft.protocols.round.roles.interface import Abstained, Trained
@@ -195,3 +196,8 @@ def test_grants_need_open_admission_audits_and_version_3():
     ):
         with raises(ConfigError, code):
             changed.check()
+
+
+def test_good_scores_are_not_reported_as_the_end_of_a_probation():
+    """A newcomer may still have audits to pass."""
+    assert "completed" not in credit_notice(ProbationChanged("eve", on_probation=False))

@@ -63,7 +63,7 @@ def credit_notice(event: object) -> str:
         case ProbationChanged(name, on_probation=True):
             return f"{name} is on probation: its updates have not been lowering the loss"
         case ProbationChanged(name):
-            return f"{name} has completed its probation"
+            return f"{name} has scored well enough for its probation"
         case RoundUnrated(number, scorers, needed):
             return f"round {number} earns no credit: {scorers} of {needed} needed members scored it"
         case Slashed(name, amount):
