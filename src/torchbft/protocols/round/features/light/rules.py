@@ -1,4 +1,4 @@
-"""Light members, as the ledger sees them. ``roles/aggregates.py`` gets them their aggregates."""
+"""Light members, as the ledger sees them. ``AggregateExchange`` gets them their aggregates."""
 
 from __future__ import annotations
 
