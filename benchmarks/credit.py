@@ -219,7 +219,8 @@ class TrainedRun(RoundHarness):
         number = effect.round
         files = self._files(number, effect.updates), self._files(number - 1, effect.previous)
         base = str(self._directory / f"state-{number}")
-        request = encode(ScoreRequest(base, *files, effect.trained, effect.seed))
+        reference = tuple(item.author for item in effect.reference)
+        request = encode(ScoreRequest(base, *files, effect.trained, effect.seed, reference))
         began = time.process_time()
         try:
             next(self._scorers[peer].run_job(request))

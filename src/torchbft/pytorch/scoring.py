@@ -14,7 +14,7 @@ from __future__ import annotations
 
 import logging
 import math
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from functools import partial
 from pathlib import Path
@@ -120,7 +120,9 @@ class UpdateScorer:
         """Handle the node's ``ScoreRequest``, in one step because it borrows the model."""
         request = decode(data, ScoreRequest, limit=len(data))
         base, updates, previous = self._ranks.lead(lambda: self._open(request)) or (None, {}, {})
-        scores = self.score(base, updates, previous, request.seed, request.trained)
+        scores = self.score(
+            base, updates, previous, request.seed, request.trained, request.reference
+        )
         yield from ()
         return b"" if scores is None else encode_scores(scores)
 
@@ -131,6 +133,7 @@ class UpdateScorer:
         previous: Mapping[str, PayloadReader],
         seed: bytes,
         trained: Sequence[Slice] = (),
+        reference: Collection[str] = (),
     ) -> tuple[int, ...] | None:
         """Return each update's score, or None if the loss does not respond to most of them.
 
@@ -144,6 +147,7 @@ class UpdateScorer:
             previous: Those of the round before.
             seed: Draws the batches.
             trained: The samples that the round assigned.
+            reference: The authors whose updates set the unit of the scores. Empty means all.
         """
         ranks, number = self._ranks, int.from_bytes(seed[:8], "big") >> 1
         authors = ranks.broadcast([*updates])
@@ -169,7 +173,8 @@ class UpdateScorer:
                     _log.warning("the update of %s gets the lowest score: %s", author, fault)
                 gain = -math.inf if fault else before - after
                 gains.append(gain / part.copies if gain > 0 else gain)
-        return normalize_gains(gains) if ranks.is_first else None
+        typical = [gain for name, gain in zip(authors, gains, strict=True) if name in reference]
+        return normalize_gains(gains, typical) if ranks.is_first else None
 
     @standard_tensor_defaults()
     def _open(

@@ -33,7 +33,9 @@ def loss(model: nn.Module, batch: tuple) -> torch.Tensor:
     return functional.mse_loss(model(batch[0]), batch[1])
 
 
-def score(updates: dict, previous: dict | None = None, model: nn.Module | None = None) -> dict:
+def score(
+    updates: dict, previous: dict | None = None, model: nn.Module | None = None, reference: str = ""
+) -> dict:
     """Score updates to the weights of a linear model that starts at zero, on all 64 samples."""
     model = model or nn.Linear(SIZE, 1, bias=False)
     for parameter in model.parameters():
@@ -48,7 +50,9 @@ def score(updates: dict, previous: dict | None = None, model: nn.Module | None =
         return {name: codec.read(payload, base.layout) for name, (payload, _) in payloads.items()}
 
     scorer = UpdateScorer(RUN, model, loss, Feed(DATA, 32), base.initial_values)
-    scores = scorer.score(base, read(updates), read(previous or {}), SEED)
+    scores = scorer.score(
+        base, read(updates), read(previous or {}), SEED, reference=tuple(reference)
+    )
     return dict(zip(updates, scores, strict=True)) if scores else {}
 
 
@@ -70,6 +74,12 @@ def test_scores_are_the_loss_reductions_of_clipped_updates_relative_to_the_typic
     expected = 1000 * gains / np.median(np.abs(gains))
     assert list(score(updates).values()) == pytest.approx(expected.tolist(), abs=2)
     assert expected[3] < 0 < expected[4] < 2000
+
+
+def test_the_reference_updates_set_the_unit_of_the_scores() -> None:
+    updates = HONEST | {"flipped": -gradient(48)}
+    assert [score(updates, reference=name)[name] for name in "abc"] == [1000] * 3
+    assert len({score(updates)[name] for name in "abc"}) == 3
 
 
 def test_zeros_and_any_update_of_the_previous_round_score_nothing() -> None:

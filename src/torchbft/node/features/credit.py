@@ -35,6 +35,7 @@ class ScoreRequest(Wire, frozen=True):
         previous: The same for the round that was scored before.
         trained: The samples that the round assigned.
         seed: Draws the batch.
+        reference: The authors whose updates set the unit of the scores. Empty means all.
     """
 
     base: str
@@ -42,6 +43,7 @@ class ScoreRequest(Wire, frozen=True):
     previous: tuple[tuple[str, str], ...]
     trained: tuple[Slice, ...]
     seed: bytes
+    reference: tuple[str, ...] = ()
 
 
 class CreditService(FeatureService):
@@ -61,19 +63,23 @@ class CreditService(FeatureService):
 
         def done(result: bytes | None) -> None:
             self._scoring.discard(number)
-            scores = decode_scores(result) if result else None
+            scores = decode_scores(result)[: len(effect.updates)] if result else None
             if scores and len(scores) == len(steps):
                 scores = lift_short_updates(scores, steps)
             if not node.effects.stopped:
                 node.effects.feed(Scored(number, scores))
 
         steps = self._audited_steps(effect)
-        base, updates = self._state_file(effect.base), self._files(effect.updates)
-        if base is None or len(updates) < len(effect.updates):
+        items = tuple(dict.fromkeys((*effect.updates, *effect.reference)))
+        base, updates = self._state_file(effect.base), self._files(items)
+        if base is None or len(updates) < len(items):
             done(None)
             return
-        previous = self._files(effect.previous)
-        request = ScoreRequest(str(base), updates, previous, effect.trained, effect.seed)
+        previous, reference = (
+            self._files(effect.previous),
+            tuple(x.author for x in effect.reference),
+        )
+        request = ScoreRequest(str(base), updates, previous, effect.trained, effect.seed, reference)
         self._scoring.add(number)
         node.jobs.submit(SCORE_JOB, number, encode(request), done)
 

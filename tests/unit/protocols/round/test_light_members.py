@@ -158,6 +158,17 @@ def test_half_of_the_seats_can_neither_frame_a_member_nor_shield_one_nor_decide_
     assert all(set(one.scorers) <= set(VALIDATORS) and dict(one.credits)["e"] > 0 for one in rated)
 
 
+def test_harmful_updates_from_half_of_the_seats_do_not_shrink_an_honest_credit():
+    def credit_of_e(run):
+        scores = Scores(lambda author, number: -100.0 if author in "afgh" else 1.0)
+        harness = play(RoundHarness(run, parts=[scores]))
+        return dict(events_of(harness, RoundRated)[0].credits)["e"]
+
+    run = light_run(8, 1, credit=Credit())
+    assert credit_of_e(run) > 500
+    assert credit_of_e(replace(run, aggregation=Aggregation())) == 0
+
+
 def test_without_validators_that_train_the_jury_scores_a_sample_and_judges(monkeypatch):
     monkeypatch.setattr(rating, "SCORED_UPDATES", 3)
     run = light_run(9, 4, committee_trains=False, audit=Audit(rate=1.0), credit=Credit())

@@ -114,7 +114,11 @@ class Scores(JobPart):
         if peer in self.colluding:
             return tuple(-MAX_SCORE if x in harness.honest else MAX_SCORE for x in authors)
         noise = partial(harness.random.uniform, 1 - NOISE, 1 + NOISE)
-        return normalize_gains([self.quality(name, effect.round) * noise() for name in authors])
+        gains, reference = (
+            [self.quality(item.author, effect.round) * noise() for item in items]
+            for items in (effect.updates, effect.reference)
+        )
+        return normalize_gains(gains, reference)
 
     def _finish(self, peer: PeerId, effect: ScoreUpdates) -> None:
         scores = self.score(peer, effect)

@@ -19,6 +19,8 @@ class ScoreUpdates:
         previous: The updates of the round that this peer scored before.
         trained: The samples that the round assigned, which the batch should avoid.
         seed: Draws the batch. Nobody else knows it until the scores are revealed.
+        reference: If not empty, the updates that set the unit of the scores, which get a score
+            only if they are among ``updates``.
     """
 
     round: int
@@ -27,6 +29,7 @@ class ScoreUpdates:
     previous: tuple[PayloadRef, ...]
     trained: tuple[Slice, ...]
     seed: bytes = field(repr=False)
+    reference: tuple[PayloadRef, ...] = ()
 
 
 @dataclass(frozen=True, slots=True)

@@ -15,17 +15,34 @@ from torchbft.protocols.round.features.credit.statements import (
     ScoreTimeout,
 )
 from torchbft.protocols.round.ledger import messages as m
-from torchbft.protocols.round.ledger.outcomes import payload_holders
-from torchbft.protocols.round.ledger.state import LedgerState, PayloadRef, RoundPhase
+from torchbft.protocols.round.ledger.jury import committee_of, jury_of
+from torchbft.protocols.round.ledger.outcomes import delivered, payload_holders
+from torchbft.protocols.round.ledger.state import LedgerState, PayloadRef, RoundPhase, RoundState
 from torchbft.protocols.round.roles.context import RoundContext
 from torchbft.protocols.round.roles.contributor import Contributor
 from torchbft.protocols.round.roles.feature_role import FeatureRole
 from torchbft.protocols.round.roles.interface import GENESIS_ROUND, FetchPayload, StateAdvanced
 
+MIN_REFERENCE = 5
+"""Fewer updates would give a noisy unit."""
+
 
 def batch_seed(salt: bytes, updates: tuple[PayloadRef, ...]) -> bytes:
     """Return the seed of a scorer's batch, which anyone can derive once the salt is revealed."""
     return sha256("credit/batch", salt, contributions_root(updates))
+
+
+def _reference(
+    state: LedgerState, sheet: RoundScores, decided: RoundState
+) -> tuple[PayloadRef, ...]:
+    """Return 2f + 1 or more updates of the committee, whose median is within the honest ones.
+
+    Members outside the committee could be the authors of most of a sample.
+    """
+    if committee_of(state, decided, jury_of(state, decided)) is None:
+        return ()
+    own = tuple(item for item in delivered(decided) if item.author in sheet.scorers)
+    return own[: max(2 * sheet.f + 1, MIN_REFERENCE)] if len(own) > 2 * sheet.f else ()
 
 
 class Scorer(FeatureRole):
@@ -79,7 +96,12 @@ class Scorer(FeatureRole):
             return []
         authors = set(sheet.authors)
         updates = tuple(item for item in decided.revealed if item.author in authors)
-        missing = [x for x in updates if ctx.arrivals.status(number, x) != m.PayloadStatus.HELD]
+        reference = _reference(state, sheet, decided)
+        missing = [
+            x
+            for x in (*updates, *reference)
+            if ctx.arrivals.status(number, x) != m.PayloadStatus.HELD
+        ]
         if missing:
             return [
                 FetchPayload.of(
@@ -93,7 +115,7 @@ class Scorer(FeatureRole):
         previous, self._previous = self._previous, updates
         trained = tuple(part for _, assignment in decided.assignments for part in assignment)
         seed = batch_seed(ctx.derive("score", sheet.round), updates)
-        return [ScoreUpdates(number, sheet.base, updates, previous, trained, seed)]
+        return [ScoreUpdates(number, sheet.base, updates, previous, trained, seed, reference)]
 
     def _vote_timeout(self, state: LedgerState, sheet: RoundScores, now: float) -> list[Effect]:
         ctx = self._ctx

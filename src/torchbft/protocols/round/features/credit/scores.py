@@ -36,15 +36,20 @@ SHORT_UPDATE_SCORE = UNIT // 2
 """Enough to complete a probation, and too little to make few steps pay."""
 
 
-def normalize_gains(gains: Sequence[float]) -> tuple[int, ...] | None:
+def normalize_gains(
+    gains: Sequence[float], reference: Sequence[float] = ()
+) -> tuple[int, ...] | None:
     """Turn a scorer's loss reductions into scores, or return None if most are zero or not finite.
+
+    The typical reduction is the median among ``reference``, or without one among ``gains``.
 
     Example:
         >>> normalize_gains([0.02, 0.04, -0.02, 0.0, math.nan])
         (1000, 2000, -1000, 0, -4000)
     """
     gains = [gain if math.isfinite(gain) else -math.inf for gain in gains]
-    typical = statistics.median_high(abs(gain) for gain in gains)
+    sizes = (abs(gain) if math.isfinite(gain) else math.inf for gain in reference or gains)
+    typical = statistics.median_high(sizes)
     if not 0.0 < typical < math.inf:
         return None
     return tuple(round(max(-MAX_SCORE, min(UNIT * gain / typical, MAX_SCORE))) for gain in gains)
