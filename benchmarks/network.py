@@ -1,7 +1,7 @@
 """Run ``--preset public`` in real processes, with newcomers, cheaters and crashes.
 
-    python benchmarks/network.py [--json] [--rounds 150] [--newcomers 8] [--slow 2] [--seed 0]
-    python benchmarks/network.py --rounds 1000 --newcomers 0 --slow 0 --cheaters none --kill-every 0
+    python benchmarks/network.py [--json] [--rounds 180] [--newcomers 8] [--slow 2] [--seed 0]
+    python benchmarks/network.py --rounds 1000 --newcomers 0 --slow 0 --cheaters none --step-seconds 0
 
 Four founders train a small GPT on loopback. Newcomers apply with ``torchbft join TOKEN``, so none
 of them has an open port. Some are slow, and three cheat from their first round on. Honest members
@@ -184,7 +184,7 @@ def describe(result: dict[str, Any], indent: str = "") -> str:
 def parse_options(arguments: Sequence[str] | None = None) -> argparse.Namespace:
     """Parse and check the command line."""
     parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
-    parser.add_argument("--rounds", type=int, default=150)
+    parser.add_argument("--rounds", type=int, default=180)
     parser.add_argument("--founders", type=int, default=4)
     parser.add_argument("--newcomers", type=int, default=8, help="including slow ones and cheaters")
     parser.add_argument("--slow", type=int, default=2, help=f"newcomers at 1/{SLOWDOWN:g} speed")

@@ -1,9 +1,12 @@
 """A newcomer joins a run with ``--preset public``, in real processes."""
 
 import json
+import os
+import signal
 import subprocess
 import sys
 import time
+from contextlib import suppress
 from pathlib import Path
 
 import pytest
@@ -15,6 +18,7 @@ from torchbft.report.accounts import accounts_view
 from torchbft.report.run_view import load_run_view
 
 SCRIPT = Path(__file__).with_name("public_member.py")
+BENCHMARK = Path(__file__).parents[2] / "benchmarks" / "network.py"
 SECONDS = 200.0
 
 pytestmark = [pytest.mark.integration, pytest.mark.slow]
@@ -66,3 +70,19 @@ def test_a_newcomer_with_the_public_token_is_paid(tmp_path, capsys, monkeypatch)
     result = printed("verify", founder.parent)
     assert result["accounts"][name]["stake"] == 0
     assert result["accounts"][name]["balance"] == result["accounts"][name]["earned"] > 0
+
+
+def test_the_network_benchmark_pays_a_slow_newcomer_and_no_cheater_despite_kills(tmp_path):
+    """It is too short for one more member to lower the loss reliably, so it has no reference."""
+    options = "--rounds 70 --batch-size 16 --newcomers 2 --slow 1 --cheaters skip_steps"
+    options += " --no-reference --json"
+    command = [sys.executable, BENCHMARK, "--out", tmp_path, *options.split()]
+    with subprocess.Popen(command, stdout=subprocess.PIPE, start_new_session=True) as benchmark:
+        try:
+            result = json.loads(benchmark.communicate(timeout=4 * SECONDS)[0])
+        finally:
+            with suppress(ProcessLookupError):
+                os.killpg(benchmark.pid, signal.SIGKILL)
+    assert benchmark.returncode == 0, result
+    assert result["checks"]["killed_members_returned"]
+    assert all(min(row.values()) > 0 for row in result["received_per_round"].values())

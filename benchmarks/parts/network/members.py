@@ -37,9 +37,8 @@ from torchbft.pytorch.links.ipc import ProcessLink
 from torchbft.pytorch.train import train_with
 from torchbft.report.run_view import PeerStatus, read_status
 
-DOWN_SECONDS = (0.1, 5.0)
-"""Range of the uniform time for which a killed member stays down."""
-QUIET_ROUNDS = 8
+MAX_DOWN_ROUNDS = 4
+QUIET_ROUNDS = 15
 """Nobody is killed in this many rounds at the end, so that all can return before it."""
 STALL_SECONDS = 180.0
 """The run is given up if no round ends for this long, or if its end takes this long."""
@@ -64,11 +63,11 @@ class Member:
 
 @dataclass(frozen=True)
 class Kill:
-    """A member was killed in a round, and restarted after some seconds."""
+    """A member was killed in a round, and restarted that many rounds later, or at once."""
 
     member: PeerId
     round: int
-    down_seconds: float
+    down_rounds: int
 
 
 @dataclass(frozen=True)
@@ -100,9 +99,9 @@ class Killer:
             self._due = number + self._gap()
         if self._due is None or not self._due <= number < self._last_round or not working:
             return None
-        victim, seconds = self._random.choice(working), self._random.uniform(*DOWN_SECONDS)
+        victim, rounds = self._random.choice(working), self._random.randint(0, MAX_DOWN_ROUNDS)
         self._due = None
-        self.kills.append(Kill(victim, number, round(seconds, 2)))
+        self.kills.append(Kill(victim, number, rounds))
         return self.kills[-1]
 
     def _gap(self) -> int:
@@ -123,7 +122,7 @@ class Network:
         self._applicants = [member for member in members if not member.is_founder]
         self._supervisors: dict[PeerId, Supervisor] = {}
         self._commands: dict[PeerId, BaseProcess] = {}
-        self._down_until: dict[PeerId, float] = {}
+        self._down_until: dict[PeerId, int] = {}
         self._token, self._applied_in = "", -1
         self.usage: dict[int, Usage] = {}
         self.errors: list[str] = []
@@ -153,7 +152,7 @@ class Network:
             time.sleep(POLL_SECONDS)
             now, status = time.monotonic(), self._status(self._first)
             for name, supervisor in self._supervisors.items():
-                if now >= self._down_until.get(name, 0.0):
+                if status.round >= self._down_until.get(name, 0):
                     supervisor.poll()
             if status.round and status.round not in self.usage:
                 advanced = now
@@ -196,11 +195,11 @@ class Network:
         if kill := self._killer.draw(number, working):
             for role in ("node", "trainer"):
                 self._supervisors[kill.member].kill(kill.member, role)
-            self._down_until[kill.member] = time.monotonic() + kill.down_seconds
+            self._down_until[kill.member] = number + kill.down_rounds
 
     def _keeps_up(self, name: PeerId, number: int) -> bool:
         status, pids = self._status(name), self._supervisors[name].peers[name].pids
-        is_up = time.monotonic() >= self._down_until.get(name, 0.0)
+        is_up = number > self._down_until.get(name, 0)
         return is_up and status.pid == pids.get("node") and status.round >= number - 1
 
     def _admit(self, number: int) -> None:

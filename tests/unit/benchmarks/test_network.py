@@ -37,7 +37,7 @@ def outcome(histories=(), **changes):
     history = History()
     history.update(a=working(100), b=working(110), c=working(300), slow=working(25, 16))
     history.update({"cheat": MemberHistory(delivered=3), **dict(histories)})
-    roots, kills = dict.fromkeys(("a", "b", "c", "slow"), "aa"), [Kill("c", 50, 1.0)]
+    roots, kills = dict.fromkeys(("a", "b", "c", "slow"), "aa"), [Kill("c", 50, 1)]
     return replace(
         results.Outcome(members, VERDICT, history, roots, 1.5, 1.6, kills, True, True), **changes
     )
@@ -59,7 +59,7 @@ DEFECTS = [
     ("cheaters_took_part", outcome({"cheat": MemberHistory(seated=3)})),
     ("cheaters_unpaid_or_out", outcome({"cheat": working(1, punishments={"failed audit": 9})})),
     ("killed_members_returned", outcome(kills=[])),
-    ("killed_members_returned", outcome(kills=[Kill("b", ROUNDS[-1], 1.0)])),
+    ("killed_members_returned", outcome(kills=[Kill("b", ROUNDS[-1], 1)])),
     *(("lower_loss", outcome(loss=loss)) for loss in (1.6, float("nan"), None)),
     ("lower_loss", outcome(founders_loss=None)),
 ]
