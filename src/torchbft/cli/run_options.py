@@ -27,6 +27,7 @@ PRESETS: dict[str, dict[str, Any]] = {
         "stake": True,
         "overlap": True,
         "adaptive_steps": True,
+        "light_members": True,
     },
 }
 """The values that each preset gives to the options that the command line omits."""
@@ -41,7 +42,7 @@ class RunOptions:
         typer.Option(
             metavar="NAME",
             help="public: a network that anyone may join, with compression, overlap, unequal"
-            " steps, audits, pay and granted seats. Other options override it.",
+            " steps, light members, audits, pay and granted seats. Other options override it.",
         ),
     ] = ""
     rounds: Annotated[int, typer.Option(help="Number of training rounds.", min=1)] = (
@@ -101,6 +102,13 @@ class RunOptions:
     adaptive_steps: Annotated[
         bool, typer.Option("--adaptive-steps", help="Assign fewer steps to slower members.")
     ] = False
+    light_members: Annotated[
+        bool,
+        typer.Option(
+            "--light-members",
+            help="Members that do not vote download one rounded aggregate, not every update.",
+        ),
+    ] = False
     max_staleness: Annotated[
         int | None,
         typer.Option(
@@ -116,6 +124,12 @@ class RunOptions:
         settings = {key: value for key, value in asdict(self).items() if hasattr(RunSettings, key)}
         settings["audit"] = _audit_table(self.audit_rate, self.exact, self.audit_tolerances)
         settings["public"] = self.preset == "public"
+        if settings["public"] and not self.audit_rate:
+            what, hint = (
+                "--preset public needs audits, or a seat costs nothing",
+                "use at least 0.01",
+            )
+            raise ConfigError(what, code="conflicting-options", where="--audit-rate", hint=hint)
         if self.topology:
             check_choice("--topology", self.topology, TOPOLOGIES)
             settings["gossip"] = msgspec.convert({"topology": self.topology}, Gossip)
