@@ -1,7 +1,7 @@
 """Run ``--preset public`` in real processes, with newcomers, cheaters and crashes.
 
     python benchmarks/network.py [--json] [--rounds 180] [--newcomers 8] [--slow 2] [--seed 0]
-    python benchmarks/network.py --rounds 1000 --newcomers 0 --slow 0 --cheaters none --step-seconds 0
+    python benchmarks/network.py --rounds 1000 --newcomers 0 --slow 0 --cheaters none --kill-every 0
 
 Four founders train a small GPT on loopback. Newcomers apply with ``torchbft join TOKEN``, so none
 of them has an open port. Some are slow, and three cheat from their first round on. Honest members
