@@ -58,18 +58,23 @@ def normalize_gains(
 def lift_short_updates(scores: Sequence[int], steps: Sequence[int]) -> tuple[int, ...]:
     """Score each update of fewer steps than a typical one per step, up to ``SHORT_UPDATE_SCORE``.
 
-    A slow member would otherwise never count as useful. This also magnifies noise, so it is only
-    for runs in which audits check that the steps were taken.
+    A slow member would otherwise never count as useful. The score of at most half of the typical
+    steps is mostly noise, so such an update is ``USEFUL`` unless it clearly does harm. All this is
+    only for runs in which audits check that the steps were taken.
 
     Example:
-        >>> lift_short_updates([1000, 900, 50, 10, -50, 700], steps=[20, 20, 1, 2, 1, 20])
-        (1000, 900, 500, 100, -50, 700)
+        >>> lift_short_updates([1000, 900, 700, 950, 20, -50, -900], steps=[20] * 4 + [1] * 3)
+        (1000, 900, 700, 950, 400, 200, -900)
     """
     typical = statistics.median_high(steps)
-    return tuple(
-        max(score, min(score * typical // own, SHORT_UPDATE_SCORE)) if score > 0 else score
-        for score, own in zip(scores, steps, strict=True)
-    )
+
+    def lift(score: int, own: int) -> int:
+        if score > 0:
+            score = max(score, min(score * typical // own, SHORT_UPDATE_SCORE))
+        is_noise = 2 * own <= typical and score > -SHORT_UPDATE_SCORE
+        return max(score, USEFUL) if is_noise else score
+
+    return tuple(lift(score, own) for score, own in zip(scores, steps, strict=True))
 
 
 def encode_scores(scores: Sequence[int]) -> bytes:
