@@ -21,8 +21,8 @@ from pathlib import Path
 USER_TIMEOUT_SECONDS = 10
 """Allows six transmissions. With 20% packet loss, about one segment in a thousand fails them all.
 """
-PIDFD_GETFD = 438
-"""The system call number. Python has no wrapper for it."""
+PIDFD_OPEN, PIDFD_GETFD = 434, 438
+"""System call numbers. Python has no wrapper for the second, and conda's none for either."""
 
 
 def set_child_tcp_user_timeout(pid: int, seconds: int = USER_TIMEOUT_SECONDS) -> int:
@@ -31,13 +31,13 @@ def set_child_tcp_user_timeout(pid: int, seconds: int = USER_TIMEOUT_SECONDS) ->
     Raises:
         OSError: Access was denied, or the process or a socket is gone.
     """
-    if sys.platform != "linux" or not hasattr(os, "pidfd_open"):
+    if sys.platform != "linux":
         return 0
-    pidfd, count = os.pidfd_open(pid), 0
+    pidfd, count = open_pidfd(pid), 0
     try:
         for entry in Path(f"/proc/{pid}/fd").iterdir():
             if os.readlink(entry).startswith("socket:"):
-                with socket.socket(fileno=_duplicate_descriptor(pidfd, int(entry.name))) as shared:
+                with socket.socket(fileno=_call(PIDFD_GETFD, pidfd, int(entry.name), 0)) as shared:
                     if shared.proto == socket.IPPROTO_TCP:  # the listener uses MPTCP
                         shared.setsockopt(shared.proto, socket.TCP_USER_TIMEOUT, 1000 * seconds)
                         count += 1
@@ -51,9 +51,14 @@ def _libc() -> ctypes.CDLL:
     return ctypes.CDLL(None, use_errno=True)
 
 
-def _duplicate_descriptor(pidfd: int, number: int) -> int:
-    """Duplicate another process's file descriptor into this one. Raises OSError."""
-    descriptor = int(_libc().syscall(PIDFD_GETFD, pidfd, number, 0))
+def open_pidfd(pid: int) -> int:
+    """Return a descriptor of a process, on Linux. Raises OSError."""
+    return _call(PIDFD_OPEN, pid, 0)
+
+
+def _call(number: int, *arguments: int) -> int:
+    """Make a system call that returns a descriptor. Raises OSError."""
+    descriptor = int(_libc().syscall(number, *arguments))
     if descriptor < 0:
         raise OSError(ctypes.get_errno(), os.strerror(ctypes.get_errno()))
     return descriptor

@@ -19,6 +19,7 @@ from checks import raises
 from fake_engine import turns
 from torchbft.cometbft import process as supervisor
 from torchbft.cometbft.process import EngineProcess, format_log_line, is_failure
+from torchbft.cometbft.tcp_user_timeout import open_pidfd
 from torchbft.primitives.errors import HaltError
 
 LIMIT = 60.0
@@ -359,7 +360,7 @@ def test_the_child_dies_with_a_killed_parent(tmp_path: Path) -> None:
         assert b"up" in parent.stdout.readline(), (
             "before this, the wrapper checks the parent itself"
         )
-        descriptor = os.pidfd_open(pid)
+        descriptor = open_pidfd(pid)
         try:
             assert alive(pid)
             parent.kill()
