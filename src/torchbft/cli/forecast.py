@@ -14,7 +14,6 @@ from torchbft.cli.quantities import parse_count
 from torchbft.primitives.errors import ConfigError
 from torchbft.primitives.ids import Round
 from torchbft.primitives.runspec import RunSpec
-from torchbft.protocols.round.roles.aggregates import SERVED_ROUNDS
 from torchbft.storage.checkpoints import CHECKPOINTS_KEPT, checkpoint_name
 from torchbft.storage.payloads import ROUNDS_NEEDED
 
@@ -79,6 +78,7 @@ class Forecast:
 
 def forecast(run: RunSpec, size: ModelSize, *, votes: bool = True) -> Forecast:
     """Return a member's forecast for a whole run. Raises PreconditionError for an unknown codec."""
+    from torchbft.protocols.round.roles.aggregates import SERVED_ROUNDS
     from torchbft.tensors.compression import get_codec
     from torchbft.tensors.layout import StateLayout, TensorSpec
 

@@ -61,7 +61,8 @@ def test_a_light_member_gets_the_signed_model_from_aggregates_alone(tmp_path):
     run_swarm(swarm := light_swarm(tmp_path, timing=PATIENT), story)
     assert len({swarm.root(name) for name in swarm.names}) == 1
     own, full = swarm.rounds(LIGHT), swarm.rounds("peer-a")
-    assert [own[n].weights for n in range(3)] == [full[n].weights for n in range(3)]
+    for n in range(3):  # a validator records none if the others signed the root first
+        assert own[n].weights in [swarm.rounds(name)[n].weights for name in swarm.names[:4]]
     assert all(len(one.weights) == 5 and one.consensus_seconds is not None for one in own.values())
     received = [sum(one.received_payload for one in rounds.values()) for rounds in (own, full)]
     assert received[0] < received[1] / 2

@@ -244,6 +244,6 @@ def test_a_payload_that_a_holder_offers_as_the_state_still_reaches_its_own_servi
     host, root = Mock(), b"u" * 32
     host._effects.stopped, host._features = False, [Mock(), Mock()]
     PeerHost._on_stored(host, A, root)
-    for service in (host._model.state_sync, *host._features):
+    for service in (host._model, *host._features):
         service.on_stored.assert_called_once_with(root)
     host._payloads.validate.assert_called_once_with(root)
