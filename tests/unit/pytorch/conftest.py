@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import gc
 from collections.abc import Callable
 
 import pytest
@@ -50,3 +51,9 @@ def run_loop(
 @pytest.fixture
 def loop() -> Callable[..., int]:
     return run_loop
+
+
+@pytest.fixture(autouse=True)
+def _close_abandoned_loops() -> None:
+    """A loop restores the global generators when it is collected, which must not be in a test."""
+    gc.collect()
