@@ -54,7 +54,7 @@ class TelemetrySubscriber:
         self._ended = False
         self._applied = -1
         self._unapplied: dict[int, Callable[[], None]] = {}
-        """Writes each round that was signed before this light member had applied it."""
+        """By round, the call that writes its trace record once this light member has applied it."""
 
     def handle(self, event: object) -> None:
         """Record one event.

@@ -19,8 +19,8 @@ class ScoreUpdates:
         previous: The updates of the round that this peer scored before.
         trained: The samples that the round assigned, which the batch should avoid.
         seed: Draws the batch. Nobody else knows it until the scores are revealed.
-        reference: If not empty, the updates that set the unit of the scores, which get a score
-            only if they are among ``updates``.
+        reference: The updates that set the unit of the scores. Empty means ``updates``. One that
+            is not among ``updates`` is evaluated, but gets no score.
     """
 
     round: int

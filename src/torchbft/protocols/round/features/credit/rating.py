@@ -52,8 +52,8 @@ from torchbft.protocols.round.ledger.state import (
 SCORED_UPDATES = 16
 """The most updates of a round that are scored in a run with light members and audits."""
 PROBATION_PLACES = SCORED_UPDATES // 4
-"""Those of them reserved for members on probation. Any number of these may be Byzantine, and the
-median update sets the unit of the scores."""
+"""The places in that sample for members on probation. They are few, because all such members may
+be Byzantine, and half of a sample can keep a round from being rated."""
 
 _AUDIT_OBSERVATIONS = {"passed": scores.UNIT, "cleared": scores.UNIT, "failed": 0, "convicted": 0}
 

@@ -58,8 +58,8 @@ def normalize_gains(
 def lift_short_updates(scores: Sequence[int], steps: Sequence[int]) -> tuple[int, ...]:
     """Score each update of fewer steps than a typical one per step, up to ``SHORT_UPDATE_SCORE``.
 
-    A slow member would otherwise never count as useful. The score of at most half of the typical
-    steps is mostly noise, so such an update is ``USEFUL`` unless it clearly does harm. All this is
+    A slow member would otherwise never count as useful. An update of at most half the typical steps
+    has a very noisy score, so it counts as ``USEFUL`` unless it clearly does harm. Both rules are
     only for runs in which audits check that the steps were taken.
 
     Example:
