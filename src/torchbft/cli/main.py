@@ -21,6 +21,7 @@ from torchbft.cli.output import ExitCode, configure_logging, exit_code, print_er
 from torchbft.primitives.console import DEBUG_VARIABLE
 from torchbft.primitives.errors import ConfigError, TorchbftError, as_storage_error
 from torchbft.primitives.platforms import check_platform
+from torchbft.primitives.user_code import as_user_error
 
 COMMANDS = (
     *("demo", "init", "invite", "request", "admit", "install"),
@@ -113,6 +114,9 @@ def main(arguments: Sequence[str] | None = None) -> int:
             return exit_code(expected)
         if os.environ.get(DEBUG_VARIABLE):
             raise
+        if (own := as_user_error(error)) is not None:
+            print_error(own)
+            return exit_code(own)
         what = f"unexpected {type(error).__name__}: {error}"
         hint = f"this is a bug in torchbft; rerun with {DEBUG_VARIABLE}=1 to get a traceback"
         print_error(TorchbftError(what, code="internal-error", hint=hint))

@@ -3,12 +3,14 @@
 from pathlib import Path
 
 import pytest
+import torch
 
 from checks import raises
 from torchbft.local.attackers import demo_workers, suspects
 from torchbft.local.swarm import SwarmPlan, create_local_run
 from torchbft.primitives.errors import ConfigError
 from torchbft.primitives.runspec import load_run
+from torchbft.pytorch.task import evaluate, load_task
 
 TASK = """
 import torch, torchbft
@@ -57,6 +59,22 @@ def test_the_options_are_rejected_in_other_runs(torchbft, tmp_path, monkeypatch,
     monkeypatch.chdir(tmp_path)
     torchbft(*command.split()).assert_error(code)
     assert list(tmp_path.iterdir()) == []
+
+
+@pytest.mark.parametrize(
+    ("code", "fail"),
+    [
+        ("user-code", lambda task: task.reward(torch.ones(2), torch.ones(2))),
+        ("user-code", lambda task: evaluate(task, torch.nn.Linear(5, 5))),
+        ("internal-error", lambda task: evaluate(task, None)),
+    ],
+    ids=["its file", "its model", "our code"],
+)
+def test_an_exception_in_a_task_is_not_called_our_bug(torchbft, tmp_path, monkeypatch, code, fail):
+    (tmp_path / "task.py").write_text(TASK)
+    task = load_task(f"{tmp_path}/task.py:Echo")
+    monkeypatch.setattr("torchbft.cli.main.check_platform", lambda: fail(task))
+    assert code in torchbft("status").err
 
 
 def test_a_local_run_needs_a_learner(tmp_path):
