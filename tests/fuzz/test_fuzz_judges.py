@@ -80,11 +80,6 @@ def failing_for(prompts, error):
     return rollouts_of(Failing(), 0)
 
 
-def test_a_claimed_reward_that_cannot_be_computed_fails_its_worker():
-    assert finding(*failing_for(["a"], KeyError())) == "wrong-reward"
-
-
 @pytest.mark.parametrize(("prompts", "error"), [(["a"], OSError), (Robust.prompts, ImportError)])
 def test_a_reward_that_is_broken_at_the_learner_fails_no_worker(prompts, error):
-    with pytest.raises(error):
-        finding(*failing_for(prompts, error()))
+    assert finding(*failing_for(prompts, error())) == "pass"

@@ -187,17 +187,17 @@ def rollouts(c):
     for _ in range(c.below(3)):
         tokens = c.pick(completions)
         tokens[c.below(len(tokens))] = c.below(8)
-    rewards = [float(tokens[0] == 1) for tokens in completions]
+    rewards = [float(tokens[0] == 1) if c.below(4) else torch.nan for tokens in completions]
     batch = [work.order, completions, rewards]
     data = mutated_message(batch, c) if c.below(2) else wire.encode(batch)
-    if all(tokens[0] > 1 for tokens in sampled):
-        return "rejected"  # The reward works for none of them, so a learner gives no verdict.
     checked = complete(work.verify(data, 0.002))
     if checked.finding != "pass":
         return "rejected"
-    assert [tokens for group in checked.groups for tokens in group.completions] == sampled
-    task.loss(work.model, checked.groups, None).backward()
-    assert work.model.logits.weight.grad.isfinite().all()
+    rewarded = [pair for pair in (sampled[:2], sampled[2:]) if all(x[0] < 2 for x in pair)]
+    assert [list(group.completions) for group in checked.groups] == rewarded
+    if rewarded:
+        task.loss(work.model, checked.groups, None).backward()
+        assert work.model.logits.weight.grad.isfinite().all()
     return "accepted"
 
 

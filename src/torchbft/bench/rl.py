@@ -63,22 +63,24 @@ class _Workers:
             self._turns.rotate(-1)
             seed = sha256("bench/ticket", bytes.fromhex(self._run.seed), wire.encode(number))
             order = Order(Ticket(number, name, seed, policy.version), policy)
-            if groups := self._groups(Rollouts(self._task, self._run, order, self.model)):
+            groups = self._groups(Rollouts(self._task, self._run, order, self.model))
+            if groups is not None:
                 batches.append(groups)
         return [group for groups in batches for group in groups]
 
-    def _groups(self, work: Rollouts) -> Sequence[Group]:
+    def _groups(self, work: Rollouts) -> Sequence[Group] | None:
         name = work.order.ticket.worker
         hook = self._hooks[name]
         data = hook.forge_rollouts(work) if hook else wire.encode(complete(work.generate()))
         if data is None:
-            return ()
+            return None
         if not self._checks:
             return work.trust(wire.decode(data, RolloutBatch, limit=len(data)))
         checked = complete(work.verify(data, self._rl.tolerance))
-        if not checked.groups:
+        if checked.finding != "pass":
             self._turns.remove(name)
             self.suspended.append(name)
+            return None
         return checked.groups
 
 

@@ -23,9 +23,10 @@ from torch import Tensor, nn
 from torchbft.bench.audit_calibration import WIDTHS, available_widths
 from torchbft.primitives.children import inherited_imports
 from torchbft.primitives.errors import ConfigError
-from torchbft.primitives.rl import Rl
+from torchbft.primitives.rl import MAX_TOLERANCE, Rl
+from torchbft.pytorch.rl.model_settings import keep_weight_layout
 from torchbft.pytorch.rl.sampling import Tokens, complete, log_probs, padded
-from torchbft.pytorch.rl.task import Task, sampler_of, tokens_of
+from torchbft.pytorch.rl.task import PromptBatch, Task
 from torchbft.pytorch.solo import local_run
 from torchbft.pytorch.task import build_model, load_task
 from torchbft.tensors.state import AgreedState
@@ -37,7 +38,7 @@ SAFETY = 10.0
 class SampledGroup(msgspec.Struct, frozen=True):
     """One prompt's completions, with the log-probabilities that their worker saw."""
 
-    prompt: Tokens
+    index: int
     seed: bytes
     completions: list[Tokens]
     log_probs: list[list[float]]
@@ -60,25 +61,34 @@ class RolloutCalibration:
     honest: dict[str, Drift]
 
 
+def _prompt(task: Task, model: nn.Module, index: int) -> PromptBatch:
+    """Return the first usable prompt from ``index`` on."""
+    for at in range(index, index + len(task.train_set)):
+        if (prompt := PromptBatch(task, model, [task.prompts[at % len(task.prompts)]])).tokens:
+            return prompt
+    raise prompt.errors[0]
+
+
 def sample_group(task: Task, model: nn.Module, index: int, seed: bytes) -> SampledGroup:
     """Sample for one prompt, and record the logits on the way."""
-    (prompt,), seen = tokens_of(task, [task.prompts[index % len(task.prompts)]]), list[Tensor]()
+    prompt, seen = _prompt(task, model, index), list[Tensor]()
 
     def record(module: nn.Module, inputs: object, output: Any) -> None:
         seen.append(getattr(output, "logits", output)[:, -1].clone())
 
     with model.register_forward_hook(record):
-        completions = complete(sampler_of(task).generate(model, [prompt], seed))
+        completions = complete(prompt.sampler.generate(model, prompt.tokens, seed))
     own = log_probs(torch.stack(seen, dim=1), padded(completions), task.temperature).tolist()
     rows = [row[: len(tokens)] for row, tokens in zip(own, completions, strict=True)]
-    return SampledGroup(prompt, seed, completions, rows)
+    return SampledGroup(index, seed, completions, rows)
 
 
 def measure_drift(task: Task, model: nn.Module, groups: list[SampledGroup]) -> Drift:
     """Check sampled groups as a learner does."""
     errors, margin = list[float](), 0.0
     for group in groups:
-        check = sampler_of(task).check(model, [group.prompt], group.seed, group.completions)
+        prompt = _prompt(task, model, group.index)
+        check = prompt.sampler.check(model, prompt.tokens, group.seed, group.completions)
         margins_BL, own_BL = complete(check)
         margin = max(margin, float(margins_BL.max()))
         for own, theirs in zip(own_BL.tolist(), group.log_probs, strict=True):
@@ -91,6 +101,7 @@ def _load(spec: str, state: Path | None) -> tuple[Task, nn.Module]:
         what, hint = f"{spec} is not a torchbft.rl.Task", "pass --task rl, or file.py:Class"
         raise ConfigError(what, code="rl-task-mismatch", where="--task", hint=hint)
     model = build_model(task, local_run()).eval()
+    keep_weight_layout(model)
     if state is not None:
         AgreedState.load(state).load_into(model)
     return task, model
@@ -142,7 +153,8 @@ def calibrate_rollouts(
             found = msgspec.json.decode(out.read_bytes(), type=dict[str, list[SampledGroup]])
             honest |= {name: measure_drift(task, model, groups) for name, groups in found.items()}
     bound = max(max(2 * one.error, one.margin) for one in honest.values())
-    return RolloutCalibration(max(float(f"{SAFETY * bound:.2g}"), Rl().tolerance), honest)
+    tolerance = max(float(f"{SAFETY * bound:.2g}"), Rl().tolerance)
+    return RolloutCalibration(min(tolerance, MAX_TOLERANCE), honest)
 
 
 def _sample_with_each_thread_count(out: str, width: str, spec: str, state: str, count: str) -> None:

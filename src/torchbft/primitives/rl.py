@@ -7,6 +7,7 @@ from typing import Annotated
 import msgspec
 
 MAX_STALENESS = 16
+MAX_TOLERANCE = 10.0
 
 
 class Rl(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_only=True):
@@ -20,9 +21,9 @@ class Rl(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_only=True):
     """The batches into which a learner's prompts of a round are split. Raise it so that more
     workers than learners have work.
     """
-    tolerance: Annotated[float, msgspec.Meta(gt=0.0, le=10.0)] = 0.002
-    """How far a token's score may be below the best one. The default is for float32;
-    ``torchbft calibrate rollouts`` measures it.
+    tolerance: Annotated[float, msgspec.Meta(gt=0.0, le=MAX_TOLERANCE)] = 0.002
+    """How far a token's score may be below the best one. The default is for float32, and
+    ``init`` raises it for a half-precision model; ``torchbft calibrate rollouts`` measures it.
     """
     suspension_rounds: Annotated[int, msgspec.Meta(ge=1, le=2**20)] = 64
     """Rounds for which a worker is suspended after its first failure. Each further one doubles it.

@@ -77,7 +77,7 @@ def pin_task(
             run.check()
         rl.check_rl_task(task, run)
         if ".py:" in spec and isinstance(task, RlTask):
-            rl.try_rl_task(task, run)
+            run = rl.try_rl_task(task, run)
         elif ".py:" in spec:
             run = pin_generator(run, dry_run(task, run))
         state, data = start_state(task, run), Data(mode=run.data.mode)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+import sys
 
 import pytest
 import torch
@@ -67,7 +68,7 @@ def finding(work, batch):
 
 def test_tokens_follow_the_softmax_at_the_temperature():
     model, count = torch.nn.Embedding.from_pretrained(torch.tensor([[0.0, 1.0, 2.0, -1.0]])), 20_000
-    drawn = complete(Sampler(count, 1, 2.0, None, 1).generate(model, [(0,)], b"seed"))
+    drawn = complete(Sampler(count, 1, 2.0, frozenset(), 1).generate(model, [(0,)], b"seed"))
     shares, wanted = torch.tensor(drawn)[:, 0].bincount() / count, (model.weight[0] / 2).softmax(0)
     assert ((shares - wanted).abs() < 4 * (wanted * (1 - wanted) / count).sqrt()).all()
 
@@ -122,9 +123,52 @@ def test_damaged_batches_are_rejected_without_an_exception():
         ("malformed", replace(batch, completions=((2**40, 3), *rest))),
         ("malformed", replace(batch, completions=((3, 0, 3), *rest))),
         ("oversized", replace(batch, completions=((0,) * 6, *rest))),
-        ("wrong-reward", replace(batch, rewards=(math.nan, *batch.rewards[1:]))),
+        ("wrong-reward", replace(batch, rewards=(math.inf, *batch.rewards[1:]))),
     ]
     assert [finding(work, damaged) for _, damaged in cases] == [reason for reason, _ in cases]
+
+
+def groups_of(work, batch=None):
+    checked = complete(work.verify(wire.encode(batch or complete(work.generate())), TOLERANCE))
+    assert checked.finding == "pass"
+    return checked.groups
+
+
+@pytest.mark.parametrize("fail", [lambda: 1 / 0, lambda: None, lambda: math.inf, str, sys.exit])
+def test_a_failing_reward_costs_only_its_sample(fail, caplog):
+    task = Bigram()
+    task.eval_prompts = task.prompts * 8
+    task.reward = lambda prompt, text: fail() if text[:2] == "ab" else torch.tensor(0.5)
+    work, whole = work_of(task), [group.completions for group in groups_of(work_of(Bigram()))]
+    kept = [tuple(tokens for tokens in group if tokens[:2] != (0, 1)) for group in whole]
+    assert [group.completions for group in groups_of(work)] == kept != whole
+    assert evaluate(task, work.model) == (-0.5, None)
+    assert len(caplog.records) == 1
+    task.reward = lambda prompt, text: fail()
+    assert groups_of(work) == []
+    assert math.isnan(evaluate(task, work.model)[0])
+
+
+def test_a_worker_gains_no_choice_by_claiming_that_rewards_failed():
+    work = work_of()
+    batch = complete(work.generate())
+    failed = replace(batch, rewards=(math.nan,) * len(batch.rewards))
+    assert tuple(x for group in groups_of(work, failed) for x in group.rewards_G) == batch.rewards
+    other = tuple(work.sample(work.model, b"other"))
+    assert finding(work, replace(failed, completions=other)) == "wrong-tokens"
+
+
+@pytest.mark.parametrize("unusable", ["a" * 12, "", "unknown letters", None])
+def test_an_unusable_prompt_costs_only_its_group(unusable):
+    task = Echo()
+    task.prompts = (unusable, "a", "b", "c" * 10)
+    work = work_of(task)
+    assert sorted(len(group.prompt) for group in groups_of(work)) == [1, 1, 1, 1, 10, 10]
+    assert task.loss(work.model, groups_of(work), None).isfinite()
+    assert math.isfinite(evaluate(task, work.model)[0])
+    batch = complete(work.generate())
+    fewer = replace(batch, completions=batch.completions[:-8], rewards=batch.rewards[:-8])
+    assert finding(work, fewer) == "malformed"
 
 
 def naive_loss(old, new, groups, task):
@@ -191,6 +235,8 @@ def test_calibration_sees_rounding_as_small_and_another_model_as_large():
     [
         ("bad-rl-task", {"group_size": 1}),
         ("bad-rl-task", {"temperature": 0}),
+        ("bad-rl-task", {"max_total_tokens": 0}),
+        ("bad-rl-task", {"max_total_tokens": 2, "prompts": ["ab"]}),
         ("bad-rl-task", {"prompts": []}),
         ("bad-rl-task", {"prompts": [""]}),
         ("bad-rl-task", {"prompts": [{"question": "a"}]}),

@@ -15,6 +15,7 @@ from dataclasses import dataclass
 import torch
 from torch import Tensor, nn
 
+from torchbft.pytorch.rl.model_settings import checkpointing_in_eval
 from torchbft.pytorch.rl.sampling import Tokens, forward, log_probs, padded
 
 MAX_RATIO = 4.0
@@ -28,7 +29,7 @@ class Group:
 
     Attributes:
         prompt: The prompt's tokens.
-        completions: Each rollout's tokens.
+        completions: Each rollout's tokens. Those without a reward are left out.
         rewards_G: The rewards, as this learner computed them.
         log_probs_GL: The log-probabilities under the policy that sampled the tokens, as this
             learner computed them. Padded with zeros.
@@ -62,10 +63,12 @@ def grpo_loss(model: nn.Module, groups: Sequence[Group], temperature: float, cli
     offsets_L = torch.arange(width, device="cpu")
     places_BL = (spans_B2[:, :1] + offsets_L).clamp(max=tokens_BT.shape[1] - 2)
     old_BL = torch.cat([nn.functional.pad(g.log_probs_GL, (0, width))[:, :width] for g in groups])
-    logits_BTV = forward(model, tokens_BT[:, :-1])[0]
+    first = int(places_BL.min())
+    with checkpointing_in_eval(model):
+        logits_BTV = forward(model, tokens_BT[:, :-1], tokens_BT.shape[1] - 1 - first)[0]
     device = logits_BTV.device
     logits_BLV = logits_BTV[
-        torch.arange(len(rollouts), device=device)[:, None], places_BL.to(device)
+        torch.arange(len(rollouts), device=device)[:, None], (places_BL - first).to(device)
     ]
     new_BL = log_probs(logits_BLV, tokens_BT.gather(1, places_BL + 1), temperature)
     is_token_BL = (offsets_L < spans_B2[:, 1:]).to(device)

@@ -22,6 +22,7 @@ from torchbft.node.features.rollouts import CHECK_JOB, GENERATE_JOB, RolloutJob
 from torchbft.primitives import wire
 from torchbft.primitives.errors import ConfigError
 from torchbft.primitives.printable import printable_record
+from torchbft.primitives.rl import MAX_TOLERANCE, Rl
 from torchbft.primitives.runspec import RunSpec
 from torchbft.protocols.round.features.rollouts.ledger import REVIEW_ROUNDS
 from torchbft.protocols.round.features.rollouts.records import Order, Policy, Ticket
@@ -35,6 +36,11 @@ from torchbft.pytorch.model_checks import check_model
 from torchbft.pytorch.model_config import save_model_config
 from torchbft.pytorch.rl.batches import Rollouts, copy_policy, max_batch_bytes
 from torchbft.pytorch.rl.grpo import Group
+from torchbft.pytorch.rl.model_settings import (
+    keep_weight_layout,
+    machine_epsilon,
+    unsupported_settings,
+)
 from torchbft.pytorch.rl.sampling import complete
 from torchbft.pytorch.rl.task import Task, sampler_of
 from torchbft.pytorch.round.cycle import RoundCycle
@@ -43,6 +49,11 @@ from torchbft.pytorch.round.model_sync import ModelSync
 from torchbft.pytorch.round.randomness import forked_generators
 from torchbft.storage.keystore import member_entry
 from torchbft.tensors.state import AgreedState
+
+TRIAL_TICKETS = 8
+"""A task is broken if none of this many small tickets gives anything to train on."""
+TOLERANCE_EPSILONS = 128
+"""The tolerance for a half-precision model at temperature 1, in machine epsilons."""
 
 _log = logging.getLogger(__name__)
 _log.addFilter(printable_record)
@@ -70,22 +81,39 @@ def check_rl_task(task: supervised.Task, run: RunSpec) -> None:
             )
 
 
-def try_rl_task(task: Task, run: RunSpec) -> None:
-    """Generate, check and score two prompts, to find a broken task before a run starts.
+def try_rl_task(task: Task, run: RunSpec) -> RunSpec:
+    """Generate, check and score a few prompts, to find a broken task before a run starts.
+
+    Returns:
+        The run. If it has the default tolerance, that is raised to suit the model's precision.
 
     Raises:
         ConfigError: The task is invalid, or a learner would reject an honest worker's rollouts.
     """
-    assert run.rl is not msgspec.UNSET
-    training = replace(run.training, inner_steps=1, accumulate=1, batch_size=2)
-    small = replace(run, training=training, rl=replace(run.rl, batches_per_round=1))
-    order = Order(Ticket(0, "trial", bytes(32), 0), Policy(0, bytes(32)))
+    rl = run.rl
+    assert rl is not msgspec.UNSET
     with forked_generators():
         model = supervised.build_model(task, run).eval()
+        keep_weight_layout(model)
         task.build_optimizer(model)
-        work = Rollouts(task, small, order, model)
-        checked = complete(work.verify(wire.encode(complete(work.generate())), run.rl.tolerance))
-        if not checked.groups:
+        if ignored := unsupported_settings(model):
+            _log.warning("rollouts ignore %s in the generation_config", ", ".join(ignored))
+        needed = min(TOLERANCE_EPSILONS * machine_epsilon(model) / task.temperature, MAX_TOLERANCE)
+        if rl.tolerance == Rl().tolerance < needed:
+            _log.warning("rl.tolerance is set to %.2g for this model's precision", needed)
+            rl = replace(rl, tolerance=float(f"{needed:.2g}"))
+        training = replace(run.training, inner_steps=1, accumulate=1, batch_size=2)
+        small = replace(run, training=training, rl=replace(rl, batches_per_round=1))
+        task.loss(model, _trial_groups(task, small, model, rl.tolerance), torch.Generator())
+    return replace(run, rl=rl)
+
+
+def _trial_groups(task: Task, run: RunSpec, model: nn.Module, tolerance: float) -> Sequence[Group]:
+    for number in range(TRIAL_TICKETS):
+        order = Order(Ticket(0, "trial", bytes([number]) * 32, 0), Policy(0, bytes(32)))
+        work = Rollouts(task, run, order, model)
+        checked = complete(work.verify(wire.encode(complete(work.generate())), tolerance))
+        if checked.finding != "pass":
             raise ConfigError(
                 f"learners would reject an honest worker: {checked.detail}",
                 code="rollouts-not-reproducible",
@@ -93,7 +121,9 @@ def try_rl_task(task: Task, run: RunSpec) -> None:
                 hint="the reward must be deterministic, and the model causal; for a model in"
                 " reduced precision, set rl.tolerance as torchbft calibrate rollouts prints it",
             )
-        task.loss(model, checked.groups, torch.Generator())
+        if checked.groups:
+            return checked.groups
+    raise work.prompts.errors[0]
 
 
 def training_batches(groups: Sequence[Group], run: RunSpec) -> Iterator[list[Group]]:
@@ -147,7 +177,10 @@ class RolloutMember:
         work = Rollouts(self._task, self._run, job.order, self._generating.load(job))
         if (forge := getattr(self._hook, "forge_rollouts", None)) is not None:
             return wire.encode(forge(work))
-        return wire.encode(wire.encode((yield from work.generate())))
+        batch = yield from work.generate()
+        if not self.is_learner:  # a learner logs them when it checks a batch
+            work.prompts.log_errors(f"batch {job.order.ticket.number}")
+        return wire.encode(wire.encode(batch))
 
     def check(self, request: bytes) -> JobSteps:
         """Handle a verification job."""
@@ -160,7 +193,8 @@ class RolloutMember:
             data = file.read(max_batch_bytes(self._task, self._run) + 1)
         checked = yield from work.verify(data, self._tolerance)
         self._passed = {k: v for k, v in self._passed.items() if v[0] + REVIEW_ROUNDS >= job.round}
-        if checked.groups:
+        if checked.finding == "pass":
+            work.prompts.log_errors(f"batch {ticket.number}")
             self._passed[ticket.number] = job.round, checked.groups
         else:
             what = f"{checked.finding}: {checked.detail}"

@@ -11,7 +11,9 @@ Shape suffixes: B sequences, T tokens, L completion tokens, V vocabulary.
 from __future__ import annotations
 
 import inspect
-from collections.abc import Generator, Iterator, Sequence
+import sys
+from bisect import bisect_left
+from collections.abc import Callable, Generator, Iterator, Sequence
 from dataclasses import dataclass
 from typing import Any, TypeVar
 
@@ -20,6 +22,8 @@ import torch
 from torch import Tensor, nn
 
 from torchbft.primitives.errors import ConfigError
+from torchbft.pytorch.blame import is_local
+from torchbft.pytorch.rl.model_settings import logits_processors
 
 Tokens = tuple[int, ...]
 _T = TypeVar("_T")
@@ -28,6 +32,8 @@ Steps = Generator[None, None, _T]
 
 CACHE_NAMES = ("cache", "past_key_values")
 """What current and earlier versions of ``transformers`` call the key-value cache."""
+MAX_LOGIT = 1e9
+"""Replaces a processor's infinities, whose difference would be NaN and pass any tolerance."""
 
 
 def complete(steps: Steps[_T]) -> _T:
@@ -45,19 +51,25 @@ def _is_hugging_face(model: nn.Module) -> bool:
     return has_cache or hasattr(model, "prepare_inputs_for_generation")
 
 
-def forward(model: nn.Module, tokens_BT: Tensor, **options: Any) -> tuple[Tensor, dict[str, Any]]:
-    """Return a causal model's logits, and the keyword argument for its cache if it has one.
+def forward(
+    model: nn.Module, tokens_BT: Tensor, keep: int, **options: Any
+) -> tuple[Tensor, dict[str, Any]]:
+    """Return the logits of the last ``keep`` tokens, and the keyword argument for a cache, if any.
 
     The model is called as in ``transformers`` if it takes a cache, and otherwise with only the
     tokens.
     """
     tokens_BT = tokens_BT.to(next(model.parameters()).device)
     if _is_hugging_face(model):
+        base = getattr(model, "get_base_model", lambda: model)()
+        if "logits_to_keep" in inspect.signature(base.forward).parameters:
+            options["logits_to_keep"] = keep
         output = model(input_ids=tokens_BT, **{"use_cache": False, **options})
     else:
         output = model(tokens_BT)
     logits_BTV = getattr(output, "logits", output)
-    if not isinstance(logits_BTV, Tensor) or logits_BTV.shape[:-1] != tokens_BT.shape:
+    expected = len(tokens_BT), options.get("logits_to_keep", tokens_BT.shape[1])
+    if not isinstance(logits_BTV, Tensor) or logits_BTV.shape[:-1] != expected:
         shape = tuple(logits_BTV.shape) if isinstance(logits_BTV, Tensor) else type(output).__name__
         raise ConfigError(
             f"returned {shape} for tokens of shape {tuple(tokens_BT.shape)}",
@@ -67,7 +79,23 @@ def forward(model: nn.Module, tokens_BT: Tensor, **options: Any) -> tuple[Tensor
         )
     name = next((name for name in CACHE_NAMES if hasattr(output, name)), "")
     cache = getattr(output, name, None)
-    return logits_BTV, {} if cache is None else {name: cache}
+    return logits_BTV[:, -keep:], {} if cache is None else {name: cache}
+
+
+def probe_context(model: nn.Module, wanted: int) -> int:
+    """Return the longest sequence, up to ``wanted`` tokens, on which the model does not raise."""
+
+    def is_too_long(length: int) -> bool:
+        try:
+            with torch.no_grad():
+                forward(model, padded([(0,) * length]), 1)
+        except Exception as error:
+            if length == 1 or is_local(error):
+                raise
+            return True
+        return False
+
+    return bisect_left(range(1, wanted), True, key=is_too_long) if is_too_long(wanted) else wanted
 
 
 def padded(rows: Sequence[Tokens]) -> Tensor:
@@ -78,38 +106,48 @@ def padded(rows: Sequence[Tokens]) -> Tensor:
 
 @dataclass(frozen=True)
 class Sampler:
-    """How completions are drawn. The fields are attributes of ``torchbft.rl.Task``.
+    """How completions are drawn. Most fields are attributes of ``torchbft.rl.Task``.
 
     Completions are listed prompt by prompt, ``group_size`` for each.
+
+    Attributes:
+        uses_processors: Apply the logits processors of the model's ``generation_config``.
     """
 
     group_size: int
     max_new_tokens: int
     temperature: float
-    end_token: int | None
+    end_tokens: frozenset[int]
     prompts_per_pass: int
+    max_total_tokens: int = sys.maxsize
+    uses_processors: bool = False
+
+    def limit(self, prompt: Tokens) -> int:
+        """Return the length at which a completion without an end token stops."""
+        return min(self.max_new_tokens, self.max_total_tokens - len(prompt))
 
     def generate(
         self, model: nn.Module, prompts: Sequence[Tokens], seed: bytes
     ) -> Steps[list[Tokens]]:
-        """Sample the completions. Each has its end token, or else ``max_new_tokens`` tokens."""
+        """Sample the completions. Each has an end token, or else ``limit`` tokens."""
         completions: dict[int, Tokens] = {}
         for chunk in self._chunks(prompts):
             rows, cache = self._rows(chunk), dict[str, Any]()
             tokens_BT = padded([prompts[row // self.group_size] for row in rows])
             start, is_over_B = tokens_BT.shape[1], tokens_BT.new_zeros(len(rows), dtype=torch.bool)
-            for position in range(self.max_new_tokens):
+            score = self._scorer(model, prompts[chunk[0]], seed, chunk)
+            for _ in range(self.limit(prompts[chunk[0]])):
                 with torch.no_grad():
                     new_BT = tokens_BT[:, -1:] if cache else tokens_BT
-                    logits_BTV, cache = forward(model, new_BT, use_cache=True, **cache)
-                chosen_B = self._scores(logits_BTV[:, -1], seed, chunk, position).argmax(-1)
+                    logits_BTV, cache = forward(model, new_BT, 1, use_cache=True, **cache)
+                chosen_B = score(tokens_BT, logits_BTV[:, -1]).argmax(-1)
                 tokens_BT = torch.cat([tokens_BT, chosen_B[:, None]], dim=1)
-                is_over_B |= chosen_B == (-1 if self.end_token is None else self.end_token)
+                is_over_B |= torch.isin(chosen_B, chosen_B.new_tensor(list(self.end_tokens)))
                 yield
                 if is_over_B.all():
                     break
             for row, tokens in zip(rows, tokens_BT[:, start:].tolist(), strict=True):
-                end = tokens.index(self.end_token) + 1 if self.end_token in tokens else None
+                end = next((at for at, x in enumerate(tokens, 1) if x in self.end_tokens), None)
                 completions[row] = tuple(tokens[:end])
         return [completions[row] for row in range(len(completions))]
 
@@ -117,16 +155,17 @@ class Sampler:
         self, model: nn.Module, prompts: Sequence[Tokens], seed: bytes, claimed: Sequence[Tokens]
     ) -> Steps[tuple[Tensor, Tensor]]:
         """Return the margin and the log-probability of each claimed token, padded with zeros."""
-        margins_BL = torch.zeros(len(claimed), max(map(len, claimed)), device="cpu")
+        margins_BL = torch.zeros(len(claimed), max(map(len, claimed), default=0), device="cpu")
         log_probs_BL = torch.zeros_like(margins_BL)
         for chunk in self._chunks(prompts):
             rows, start = self._rows(chunk), len(prompts[chunk[0]])
             tokens_BT = padded([prompts[row // self.group_size] + claimed[row] for row in rows])
             with torch.no_grad():
-                logits_BLV = forward(model, tokens_BT[:, :-1])[0][:, start - 1 :]
+                logits_BLV = forward(model, tokens_BT[:, :-1], tokens_BT.shape[1] - start)[0]
+            score = self._scorer(model, prompts[chunk[0]], seed, chunk)
             targets_BL, margins = tokens_BT[:, start:], []
             for position, targets_B in enumerate(targets_BL.unbind(1)):
-                scores_BV = self._scores(logits_BLV[:, position], seed, chunk, position)
+                scores_BV = score(tokens_BT[:, : start + position], logits_BLV[:, position])
                 margins.append(scores_BV.amax(-1) - scores_BV.gather(1, targets_B[:, None])[:, 0])
             place = rows, slice(len(margins))
             margins_BL[place] = torch.stack(margins, dim=1).float()
@@ -149,13 +188,27 @@ class Sampler:
         size = self.group_size
         return [index * size + sample for index in chunk for sample in range(size)]
 
-    def _scores(self, logits_BV: Tensor, seed: bytes, chunk: Sequence[int], at: int) -> Tensor:
-        if not logits_BV.amax(-1).isfinite().all():  # margins would be NaN, and pass any tolerance
-            what, hint = "its logits contain NaN or Inf", "lower the learning rate"
-            raise ConfigError(what, where="the policy", hint=hint, code="bad-policy-output")
-        blocks = [index * self.max_new_tokens + at for index in chunk]
-        noise_BV = gumbel_noise(seed, blocks, self.group_size * logits_BV.shape[1])
-        return logits_BV.cpu().double() / self.temperature + noise_BV.view(logits_BV.shape)
+    def _scorer(
+        self, model: nn.Module, prompt: Tokens, seed: bytes, chunk: Sequence[int]
+    ) -> Callable[[Tensor, Tensor], Tensor]:
+        """Return a function from a chunk's tokens so far and its next logits to their scores."""
+        ends, start, stop = sorted(self.end_tokens), len(prompt), len(prompt) + self.limit(prompt)
+        processors = logits_processors(model, ends, start, stop) if self.uses_processors else []
+
+        def score(tokens_BT: Tensor, logits_BV: Tensor) -> Tensor:
+            if not logits_BV.amax(-1).isfinite().all():  # NaN margins would pass any tolerance
+                what, hint = "its logits contain NaN or Inf", "lower the learning rate"
+                raise ConfigError(what, where="the policy", hint=hint, code="bad-policy-output")
+            logits_BV = logits_BV.cpu().double()
+            for process in processors:
+                logits_BV = process(tokens_BT, logits_BV)
+            if processors:
+                logits_BV = logits_BV.nan_to_num(-MAX_LOGIT, MAX_LOGIT, -MAX_LOGIT)
+            blocks = [index * self.max_new_tokens + tokens_BT.shape[1] - start for index in chunk]
+            noise_BV = gumbel_noise(seed, blocks, self.group_size * logits_BV.shape[1])
+            return logits_BV / self.temperature + noise_BV.view(logits_BV.shape)
+
+        return score
 
 
 def gumbel_noise(seed: bytes, blocks: Sequence[int], size: int) -> Tensor:
