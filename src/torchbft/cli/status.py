@@ -112,7 +112,7 @@ def status_data(view: RunView, now: float, verdict: Verdict | None = None) -> di
         "end": view.end,
         "gossip": gossip_view(view),
         "run_file_problem": view.spec_problem,
-        "peers": {name: _peer_data(peer) for name, peer in view.peers.items()},
+        "peers": {name: _peer_data(view, peer) for name, peer in view.peers.items()},
     }
     return {
         **unsigned,
@@ -122,13 +122,14 @@ def status_data(view: RunView, now: float, verdict: Verdict | None = None) -> di
     }
 
 
-def _peer_data(peer: PeerView) -> dict[str, Any]:
+def _peer_data(view: RunView, peer: PeerView) -> dict[str, Any]:
     latest = peer.last_evaluation
     roots = [ended.root for _, ended in sorted(peer.rounds.items()) if ended.root]
     return {
         "rounds": len(peer.rounds),
         "height": max(peer.blocks, default=0),
         "loss": latest.loss if latest else None,
+        "reward": 0 - latest.loss if latest and view.has_rewards else None,
         "accuracy": latest.accuracy if latest else None,
         "root": roots[-1] if roots else "",
         "last_seen": peer.last_at,

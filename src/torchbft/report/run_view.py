@@ -291,6 +291,11 @@ class RunView:
         self._agreed.clear()
 
     @property
+    def has_rewards(self) -> bool:
+        """Whether this is reinforcement learning, whose traces hold minus the reward as a loss."""
+        return self.spec is not None and bool(self.spec.rl)
+
+    @property
     def source(self) -> str:
         """Where the rounds and their outcomes come from: ``LEDGER`` or ``UNSIGNED``."""
         return UNSIGNED if self.ledger is None else LEDGER

@@ -38,7 +38,7 @@ from torchbft.report.formatting import (
     without_countdown,
 )
 from torchbft.report.gossip import gossip_line
-from torchbft.report.run_view import VOID, Matrix, PeerView, RunFollower, RunView, median
+from torchbft.report.run_view import VOID, Matrix, RunFollower, RunView, median
 from torchbft.verify.findings import Verdict
 
 REFRESH_SECONDS = 0.5
@@ -266,10 +266,11 @@ def _matrix_table(view: RunView, matrix: Matrix, width: int, ascii_only: bool) -
     columns = max(10, width - max(map(len, names), default=4) - TREND_ROUNDS - 24)
     rounds = range(max(0, view.last_round + 1 - columns), view.last_round + 1)
     table = Table(box=None, pad_edge=False, padding=(0, 1))
-    losses = {name: _loss_columns(view.peers.get(name), ascii_only) for name in names}
+    losses = {name: _loss_columns(view, name, ascii_only) for name in names}
     shown = [index for index in range(3) if any(row[index] for row in losses.values())]
-    for title in ("peer", *(("loss", "acc.", "trend")[index] for index in shown), _ruler(rounds)):
-        is_number = title in ("loss", "acc.")
+    metric = "reward" if view.has_rewards else "loss"
+    for title in ("peer", *((metric, "acc.", "trend")[index] for index in shown), _ruler(rounds)):
+        is_number = title in (metric, "acc.")
         table.add_column(title, justify="right" if is_number else "left", no_wrap=True)
     for name in names:
         styles = groupby(cell_style(matrix.get(name, {}).get(number)) for number in rounds)
@@ -287,12 +288,14 @@ def _ruler(rounds: range) -> str:
     return line or "rounds"
 
 
-def _loss_columns(peer: PeerView | None, ascii_only: bool) -> tuple[str, str, str]:
+def _loss_columns(view: RunView, name: str, ascii_only: bool) -> tuple[str, str, str]:
+    peer = view.peers.get(name)
     if peer is None or (last := peer.last_evaluation) is None:
         return "", "", ""
     accuracy = f"{100 * last.accuracy:.1f}" if last.accuracy is not None else ""
     losses = [peer.evaluations[number].loss for number in sorted(peer.evaluations)[-TREND_ROUNDS:]]
-    return f"{last.loss:.4f}", accuracy, sparkline(losses, ascii_only=ascii_only)
+    values = [0 - loss for loss in losses] if view.has_rewards else losses
+    return f"{values[-1]:.4f}", accuracy, sparkline(values, ascii_only=ascii_only)
 
 
 def sparkline(values: list[float], *, ascii_only: bool = False) -> str:
@@ -435,8 +438,7 @@ def round_line(view: RunView, ended: RoundEnded, total: int) -> str:
     parts.append(f"void: {ended.reason}" if ended.void else f"accepted {len(ended.accepted)}/{n}")
     evaluations = [p.evaluations[number] for p in view.peers.values() if number in p.evaluations]
     if (loss := median(each.loss for each in evaluations)) is not None:
-        is_rl = view.spec is not None and bool(view.spec.rl)
-        parts.append(f"reward {0 - loss:.4f}" if is_rl else f"loss {loss:.4f}")
+        parts.append(f"reward {0 - loss:.4f}" if view.has_rewards else f"loss {loss:.4f}")
     if (accuracy := median(each.accuracy for each in evaluations)) is not None:
         parts.append(f"accuracy {format_percent(accuracy)}")
     if (cost := view.cost(number)) and cost.consensus is not None:

@@ -78,6 +78,7 @@ class RunHistory:
     def __init__(self) -> None:
         self.numbers: list[int] = []
         self.void_rounds = self.samples = 0
+        self._has_rewards = False
         self._rounds: dict[int, _Round] = {}
         self._evaluations: dict[int, tuple[int, tuple[float | None, ...]]] = {}
         self._members: dict[str, int] = {}
@@ -88,6 +89,7 @@ class RunHistory:
 
     def record(self, view: RunView, number: int) -> None:
         """Take a round from the view, unless more traces had it when it was last taken."""
+        self._has_rewards = view.has_rewards
         found = [p.evaluations[number] for p in view.peers.values() if number in p.evaluations]
         if len(found) >= self._evaluations.get(number, (1,))[0]:
             values = (median(getattr(each, key) for each in found) for key in EVALUATIONS)
@@ -158,7 +160,8 @@ class RunHistory:
         with np.errstate(all="ignore"):
             sums = np.add.reduceat(np.where(known_RS, values_RS, 0.0), starts)
             means = sums / np.add.reduceat(known_RS, starts, dtype=np.int64)
-        return dict(zip(("round", *EVALUATIONS, *COSTS), means.T.tolist(), strict=True))
+        series = dict(zip(("round", *EVALUATIONS, *COSTS), means.T.tolist(), strict=True))
+        return series | ({"reward": [0 - x for x in series["loss"]]} if self._has_rewards else {})
 
     def matrix(self, first: int, last: int, columns: int) -> dict[str, Any]:
         """Return the member-by-round matrix of a range of rounds, in at most ``columns`` columns.

@@ -24,6 +24,8 @@ const CHARTS = {
   latency: [seconds, [["train", "train", "c0"], ["wait", "wait", "c4"], ["consensus", "consensus", "c1"]]],
   traffic: [bytes, [["sent_payload", "updates sent", "c0"], ["sent_control", "control", "c1"]]],
 };
+// In reinforcement learning, the reward takes the place of the losses.
+const REWARD_CHARTS = { ...CHARTS, loss: [short, [["reward", "eval reward", "c0"], ["accuracy", "accuracy", "c2"]]] };
 const steps = (base, factors, powers) => powers.flatMap((p) => factors.map((f) => f * base ** p));
 const ROUND_STEPS = steps(10, [1, 2, 5], [...Array(13).keys()]);
 const BYTE_STEPS = steps(1024, [1, 2, 5, 10, 20, 50, 100, 200, 512], [0, 1, 2, 3, 4]);
@@ -58,10 +60,10 @@ const LOG_AXIS = {
   },
 };
 
-// A loss can be zero or negative, as in reinforcement learning. The axis is then linear.
+// The axis is linear for a reward, and for a loss that is zero or negative.
 function isLossLogarithmic(data) {
   const box = document.getElementById("log-loss");
-  const isPossible = ![...data.loss, ...data.train_loss].some((value) => value != null && value <= 0);
+  const isPossible = !data.reward && ![...data.loss, ...data.train_loss].some((value) => value != null && value <= 0);
   box.parentElement.hidden = !isPossible;
   return box.checked && isPossible;
 }
@@ -102,7 +104,8 @@ function create(element, format, lines, isLog, onSelect) {
 }
 
 export function drawCharts(data, onSelect) {
-  for (const [id, [format, all]] of Object.entries(CHARTS)) {
+  document.getElementById("loss-title").textContent = data.reward ? "Reward" : "Loss";
+  for (const [id, [format, all]] of Object.entries(data.reward ? REWARD_CHARTS : CHARTS)) {
     const element = document.getElementById(id);
     const lines = all.filter(([key]) => data[key].some((value) => value != null));
     const isLog = id === "loss" && isLossLogarithmic(data);
