@@ -21,6 +21,7 @@ from torchbft.pytorch.round.optimizer_state import hookable, max_abs, optimizer_
 from torchbft.pytorch.round.weight_copies import find_mirrors, has_modes, is_in_train_mode
 from torchbft.tensors.dtensors import local_values
 from torchbft.tensors.layout import FLOAT_DTYPES, INT_DTYPES
+from torchbft.tensors.quantized import is_packed, keep_layout_, plain_parts
 
 MAX_WATCHED_VALUES = 1 << 16
 """Larger non-persistent buffers are masks and lookup tables, which are not worth a copy."""
@@ -52,12 +53,13 @@ def check_model(
         has_values: The model's own weights matter.
 
     Raises:
-        MisuseError: A tensor is lazy, on the meta device, or of an unsupported dtype.
+        MisuseError: A tensor is lazy, on the meta device, or of an unsupported type or dtype.
         ConfigError: Anything else cannot work, such as a sparse, flattened or non-finite tensor.
     """
     tensors = dict(_shared_tensors(model))
     for name, tensor in tensors.items():
         _check_kind(name, tensor)
+    keep_layout_(model)
     _check_interfaces(optimizers, schedulers)
     mirrors = find_mirrors(model, optimizers) if is_followed else {}
     if foreign := _foreign_parameters(model, optimizers, mirrors):
@@ -87,8 +89,9 @@ def _buffers(model: nn.Module, *, persistent: bool) -> Iterator[tuple[str, Tenso
 
 
 def _shared_tensors(model: nn.Module) -> Iterator[tuple[str, Tensor]]:
-    yield from model.named_parameters()
-    yield from _buffers(model, persistent=True)
+    for name, tensor in (*model.named_parameters(), *_buffers(model, persistent=True)):
+        module, dot, attribute = name.rpartition(".")
+        yield from ((module + dot + key, part) for key, part in plain_parts(attribute, tensor))
 
 
 def _check_kind(name: str, tensor: Tensor) -> None:
@@ -115,6 +118,15 @@ def _check_kind(name: str, tensor: Tensor) -> None:
             where="join",
             hint=f"store it with to_dense() (sparse gradients are supported); {_IF_CONSTANT}",
             code="sparse-tensor",
+        )
+    values = getattr(tensor, "_local_tensor", tensor)
+    if type(values) not in (Tensor, nn.Parameter) and values.numel() and not values.data_ptr():
+        raise MisuseError(
+            f"tensor {name!r} is a {type(values).__name__}, which hides its values",
+            where="join",
+            hint="a quantized weight must be frozen and not sharded: train an adapter such as LoRA"
+            " on it. Convert other tensor subclasses to plain tensors",
+            code="unsupported-tensor",
         )
     if tensor.dtype not in _SUPPORTED_DTYPES:
         remedy = (
@@ -209,6 +221,8 @@ def _model_warnings(model: nn.Module) -> Iterator[str]:
 def _extra_state(model: nn.Module) -> Iterator[str]:
     """The keys of the model's ``state_dict`` that are neither parameters nor buffers."""
     for prefix, module in model.named_modules():
+        if is_packed(module._parameters.get("weight")):  # its scales never change
+            continue
         kind = type(module)
         saved: dict[str, Any] = {}
         if kind.get_extra_state is not nn.Module.get_extra_state:

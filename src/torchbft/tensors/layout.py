@@ -8,7 +8,8 @@ Tensors are sorted by name and flattened into three groups:
 
 Tied weights are stored once, under the smallest of their names. The prefix that ``torch.compile``
 adds to names is removed, and in version 3 that of activation checkpointing. Buffers with
-``persistent=False`` are ignored. A sharded tensor counts with its whole shape.
+``persistent=False`` are ignored. A sharded tensor counts with its whole shape, and a quantized one
+as its plain parts.
 
 A version 1 layout stores every tensor. A version 2 layout records a digest of each tensor's initial
 values and may omit tensors from the flat groups by listing them as ``frozen``. The layout of an
@@ -38,6 +39,7 @@ from torch.nn.parameter import is_lazy
 from torchbft.primitives.digests import blake3_digest
 from torchbft.primitives.errors import DecodeError, MisuseError
 from torchbft.tensors.dtensors import is_dtensor, reshard
+from torchbft.tensors.quantized import plain_parts
 from torchbft.tensors.workspace import lazy_zeros
 
 Kind = Literal["parameter", "float_buffer", "int_buffer"]
@@ -444,16 +446,17 @@ def _named_tensors(model: nn.Module, version: int) -> dict[str, tuple[Tensor, nn
             *((name, tensor, None) for name, tensor in module._parameters.items()),
             *((n, tensor, module) for n, tensor in module._buffers.items() if n not in unsaved),
         ]
-        for name, tensor, owner in owned:
-            if tensor is not None:
-                full = _without_wrappers(f"{prefix}.{name}" if prefix else name, version)
+        for attribute, whole, owner in owned:
+            for name, tensor in () if whole is None else plain_parts(attribute, whole):
+                full = without_wrappers(f"{prefix}.{name}" if prefix else name, version)
                 if full in found and found[full][0] is not tensor:
                     raise MisuseError(f"two tensors are named {full!r}", code="unsupported-tensor")
                 found[full] = (tensor, owner)
     return found
 
 
-def _without_wrappers(name: str, version: int) -> str:
+def without_wrappers(name: str, version: int = 3) -> str:
+    """Remove what ``torch.compile`` and activation checkpointing add to a tensor's name."""
     wrappers = (_COMPILED, _CHECKPOINTED) if version > 2 else (_COMPILED,)
     return ".".join(part for part in name.split(".") if part not in wrappers)
 

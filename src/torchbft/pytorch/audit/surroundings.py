@@ -14,6 +14,7 @@ from torch.optim.lr_scheduler import LRScheduler
 from torchbft.pytorch.replays import LoopStep
 from torchbft.pytorch.round.inner_optimizer import step_count
 from torchbft.pytorch.round.model_sync import checksum
+from torchbft.tensors.quantized import plain_parts
 
 MAX_ENTRIES = 256
 """A larger dictionary is data, and not settings."""
@@ -60,7 +61,7 @@ def other_state(step: LoopStep) -> dict[str, object]:
     found: dict[str, object] = {}
     for name, value in referenced(step.function).items():
         if isinstance(value, nn.Module):
-            found[name] = [*map(checksum, value.parameters())]
+            found[name] = [checksum(x) for p in value.parameters() for _, x in plain_parts("", p)]
         elif isinstance(value, LRScheduler):
             found[name] = step_count(value)
     return found
