@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterator
 from enum import StrEnum
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated
@@ -55,13 +56,15 @@ def export(
 
     Exports the newest checkpoint whose root a quorum signed on the ledger. A peft model becomes
     adapter_model.safetensors and adapter_config.json, a transformers model model.safetensors and
-    config.json, and any other model a model.safetensors for load_state_dict. If the run has local
-    tensors, those of one member are included. The model need not fit in memory.
+    config.json, and any other model a model.safetensors for load_state_dict. Further adapters,
+    and the transformers or peft models inside a wrapper, go into subdirectories. If the run has
+    local tensors, those of one member are included. The model need not fit in memory.
 
     Example: torchbft export runs/demo --out adapter
     """
     with report_if_slow("checking the ledger and the checkpoint"):
-        from torchbft.verify.exported_model import ExportedModel
+        from torchbft.pytorch.model_config import PLAIN, load_constants
+        from torchbft.verify.exported_model import ExportedModel, check_complete
         from torchbft.verify.run_directory import member_directories, member_name
         from torchbft.verify.signed_checkpoint import signed_checkpoint
 
@@ -69,28 +72,37 @@ def export(
     for reason in checkpoint.skipped:
         print_status(f"warning: {reason}")
     folders = [checkpoint.folder] if name else member_directories(run_dir, checkpoint.run.run_id)
-    config = _common_config(folders)
+    config, source = _common_config(folders) or (PLAIN, checkpoint.folder)
     local = _local_tensors(checkpoint, folders)
     is_dcp = file_format == ExportFormat.DCP
-    kind = "dcp" if is_dcp else config.library if config else "state_dict"
-    weights, texts = _targets(out or run_dir / "export", config, is_dcp=is_dcp)
-    if not force and (existing := [p for p in (*_files(weights, is_dcp), *texts) if p.exists()]):
+    targets = _targets(out := out or run_dir / "export", config, is_dcp=is_dcp)
+    weights = next(iter(targets))
+    directories = {out: config} if is_dcp else {p.parent: x for p, x in targets.items() if p != out}
+    texts = {p / name: text for p, x in directories.items() for name, text in x.files.items()}
+    if not force and (existing := [p for p in (*_files(targets, is_dcp), *texts) if p.exists()]):
         hint = "choose another --out, or add --force"
         raise ConfigError("already exists", code="output-exists", where=str(existing[0]), hint=hint)
     with report_if_slow(f"writing {weights}"):
-        model = ExportedModel(checkpoint, None if is_dcp else config, local)
-        (weights if is_dcp else weights.parent).mkdir(parents=True, exist_ok=True)
-        (model.save_dcp if is_dcp else model.save_safetensors)(weights)
+        constants = load_constants(source) if any(x.constants for x in targets.values()) else {}
+        every = [part for _, part in _parts(out, config)]
+        models = {
+            path: ExportedModel(checkpoint, part, local, constants, every)
+            for path, part in targets.items()
+        }
+        check_complete(checkpoint.state.layout, models.values())
+        for path, model in models.items():
+            (path if is_dcp else path.parent).mkdir(parents=True, exist_ok=True)
+            (model.save_dcp if is_dcp else model.save_safetensors)(path)
         for path, content in texts.items():
             path.write_text(content, encoding="utf-8")
     root = checkpoint.state.root().hex()
     if not checkpoint.is_final:
         print_status("warning: this is not the final model of a finished run")
     result = {
-        "format": kind,
+        "format": "dcp" if is_dcp else config.library,
         "weights": str(weights),
-        "files": [str(path) for path in (*_files(weights, is_dcp), *texts)],
-        "tensors": len(model.entries),
+        "files": [str(path) for path in (*_files(targets, is_dcp), *texts)],
+        "tensors": len(models[weights].entries),
         "run_id": checkpoint.run.run_id.hex(),
         "round": checkpoint.state.round,
         "root": root,
@@ -99,9 +111,12 @@ def export(
     }
     last = checkpoint.state.round - 1
     text = f"wrote {weights}: the model after round {last}, signed root {root}"
-    if texts or config is None or is_dcp:
-        usage = _LOAD_WITH[kind].format(weights=str(weights), folder=str(weights.parent))
-        text += f"\nload it with {usage}"
+    for path, part in targets.items() if directories or not config.files else ():
+        usage = _LOAD_WITH["dcp" if is_dcp else part.library]
+        what = "it" if path == weights else f"its part {path.parent.name!r}"
+        text += f"\nload {what} with {usage.format(weights=str(path), folder=str(path.parent))}"
+        if len(targets) > 1 and models[path].names.isdisjoint(checkpoint.state.layout.slices):
+            text += " (frozen in this run)"
     print_result(result, as_json=as_json, text=text)
 
 
@@ -120,46 +135,52 @@ def _local_tensors(checkpoint: SignedCheckpoint, folders: list[Path]) -> dict[st
     return {}
 
 
-def _common_config(directories: list[Path]) -> ModelConfig | None:
-    """Return the config that most members stored. Unlike the weights, it is not signed."""
+def _common_config(directories: list[Path]) -> tuple[ModelConfig, Path] | None:
+    """Return the config that most members stored, and where. It is not signed."""
     from torchbft.pytorch.model_config import load_model_config
 
-    configs = []
+    found = []
     for directory in directories:
         try:
             if (config := load_model_config(directory)) is not None:
-                configs.append(config)
+                found.append((config, directory))
         except DecodeError as error:
             print_status(f"warning: {error}")
+    configs = [config for config, _ in found]
     if any(config != configs[0] for config in configs):
         print_status(
             "warning: the members' model configs differ; using the most common (--name picks one)"
         )
-    return max(configs, key=configs.count, default=None)
+    return max(found, key=lambda each: configs.count(each[0]), default=None)
 
 
-def _targets(
-    out: Path, config: ModelConfig | None, *, is_dcp: bool
-) -> tuple[Path, dict[Path, str]]:
-    """Return the path of the weights, and the content of each config file by its path."""
+def _targets(out: Path, config: ModelConfig, *, is_dcp: bool) -> dict[Path, ModelConfig]:
+    """Return what to write to each path of weights, the main one first."""
+    from torchbft.pytorch.model_config import PLAIN
+
     is_weights_file = out.suffix == ".safetensors" and not out.is_dir()
     if is_weights_file and not is_dcp:
-        return out, {}
+        return {out: config}
     if is_weights_file or (out.exists() and not out.is_dir()):
         other = "with --format dcp" if is_dcp else "or a .safetensors file"
         hint = f"--out must be a directory {other}"
         raise ConfigError("not a directory", code="bad-path", where=str(out), hint=hint)
-    texts = {out / name: content for name, content in config.files.items()} if config else {}
     if is_dcp:
-        return out, texts
-    is_adapter = config is not None and config.library == "peft"
-    return out / ("adapter_model.safetensors" if is_adapter else "model.safetensors"), texts
+        return {out: PLAIN if config.library == "peft" else config}
+    return dict(_parts(out, config))
 
 
-def _files(weights: Path, is_dcp: bool) -> list[Path]:
+def _parts(directory: Path, config: ModelConfig) -> Iterator[tuple[Path, ModelConfig]]:
+    stem = "adapter_model" if config.library == "peft" else "model"
+    yield directory / f"{stem}.safetensors", config
+    for name, part in config.parts.items():
+        yield from _parts(directory / name, part)
+
+
+def _files(targets: dict[Path, ModelConfig], is_dcp: bool) -> list[Path]:
     """Return the files that hold the weights."""
     if not is_dcp:
-        return [weights]
+        return [*targets]
     from torchbft.storage.distributed_checkpoint import checkpoint_files
 
-    return checkpoint_files(weights)
+    return checkpoint_files(*targets)

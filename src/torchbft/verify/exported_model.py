@@ -2,19 +2,37 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+import json
+from collections.abc import Collection, Iterable, Mapping
 from dataclasses import replace
 from pathlib import Path
 
+import torch
 from torch import Tensor
 
-from torchbft.primitives.errors import DecodeError, MisuseError, StorageError
-from torchbft.pytorch.model_config import ModelConfig
+from torchbft.primitives.errors import (
+    INPUT_ERRORS,
+    ConfigError,
+    DecodeError,
+    MisuseError,
+    StorageError,
+)
+from torchbft.primitives.filemap import map_file
+from torchbft.pytorch.model_config import PLAIN, ModelConfig
 from torchbft.storage.fsync import replace_file
 from torchbft.tensors import tensor_file
-from torchbft.tensors.layout import StateLayout
+from torchbft.tensors.layout import StateLayout, is_local_name, without_wrappers
+from torchbft.tensors.state import values_digest
 from torchbft.tensors.tensor_file import TensorEntry
 from torchbft.verify.signed_checkpoint import SignedCheckpoint
+
+_PROMPT_ENCODERS = {
+    "CARTRIDGE": "CartridgeEncoder",
+    "CPT": "CPTEmbedding",
+    "PREFIX_TUNING": "PrefixEncoder",
+    "P_TUNING": "PromptEncoder",
+}
+_OTHER_CONFIG = "use another member's config (--name), or delete model_config.json in peers/*/"
 
 
 class ExportedModel:
@@ -25,9 +43,12 @@ class ExportedModel:
         config: With that of a peft model, only the adapter is exported, under peft's keys.
             Otherwise the keys are those of the model's ``state_dict``, tied names included.
         local: One member's local tensors.
+        constants: The constants that the config names.
+        adapters: The configs of all adapters, whose tensors are not base weights.
 
     Attributes:
         entries: The tensors by key, in the model's dtypes.
+        names: The agreed tensors that they hold.
 
     Raises:
         DecodeError: The config names a tensor that the model lacks.
@@ -35,18 +56,51 @@ class ExportedModel:
     """
 
     def __init__(
-        self, checkpoint: SignedCheckpoint, config: ModelConfig | None, local: Mapping[str, Tensor]
+        self,
+        checkpoint: SignedCheckpoint,
+        config: ModelConfig | None,
+        local: Mapping[str, Tensor],
+        constants: Mapping[str, Tensor] = {},
+        adapters: Iterable[ModelConfig] = (),
     ) -> None:
         self._checkpoint, self._root = checkpoint, checkpoint.state.root()
-        layout = checkpoint.state.layout
-        sources = {name: name for name in layout.specs} | dict(layout.aliases)
-        sources |= {name: name for name in local}
-        if config is not None and config.library == "peft":
-            sources = _adapter_sources(sources, layout, config)
-        self._names = set(sources.values()) - local.keys()
+        self._config = config = config or PLAIN
+        sources = _sources(checkpoint.state.layout, local, config, adapters)
+        self.names = set(sources.values()) - local.keys()
         found = {name: TensorEntry.of(tensor) for name, tensor in local.items()}
-        found |= {name: self._entry(name) for name in sorted(self._names)}
+        found |= {name: self._entry(name) for name in sorted(self.names)}
         self.entries = {key: found[name] for key, name in sources.items()}
+        _require(config.constants.values(), constants)
+        for key, name in config.constants.items():
+            self.entries[key] = TensorEntry.of(constants[name])
+            self.names.discard(sources.get(key, ""))
+        if config.prompt_encoder:
+            self.entries["prompt_embeddings"] = TensorEntry.of(self._encode_prompt())
+
+    def _encode_prompt(self) -> Tensor:
+        """Replace the prompt encoder by its output, which is what peft loads."""
+        prefix, weights = self._config.prompt_encoder.removeprefix(self._config.module), {}
+        for key in [key for key in self.entries if key.startswith(prefix)]:
+            entry = self.entries.pop(key)
+            weights[key.removeprefix(prefix)] = next(iter(entry.parts)).view(entry.shape)
+        try:
+            import peft
+
+            settings = json.loads(self._config.files["adapter_config.json"])
+            config = peft.PeftConfig.from_peft_type(**settings | {"inference_mode": False})
+            config.token_dim = settings["token_dim"]  # CPTConfig resets it
+            kind, size = settings["peft_type"], config.num_virtual_tokens
+            with torch.device("meta"):
+                words = [torch.nn.Embedding(1, config.token_dim)] if kind == "CPT" else []
+                encoder = getattr(peft, _PROMPT_ENCODERS[kind])(config, *words)
+            encoder.load_state_dict(weights, assign=True)
+            size *= config.num_transformer_submodules if kind == "P_TUNING" else 1
+            prompt: Tensor = encoder.eval()(torch.arange(size)[None])
+        except (ImportError, RuntimeError, *INPUT_ERRORS) as error:
+            what = f"peft cannot compute the prompt: {error}"
+            hint = "install peft" if isinstance(error, ImportError) else _OTHER_CONFIG
+            raise DecodeError(what, code="adapter-mismatch", hint=hint) from None
+        return prompt[0].detach()
 
     def _entry(self, name: str) -> TensorEntry:
         state = self._checkpoint.state
@@ -64,7 +118,7 @@ class ExportedModel:
     def _check_unchanged(self) -> None:
         """Hash the mapped files again: another process may have written to them meanwhile."""
         state = self._checkpoint.state
-        for name in self._names - state.layout.slices.keys():
+        for name in self.names - state.layout.slices.keys():
             self._entry(name)
         if replace(state).root() != self._root:
             raise StorageError(
@@ -74,9 +128,22 @@ class ExportedModel:
                 hint="wait until nothing is copying files into this directory, and export again",
             )
 
+    def _check_written(self, path: Path) -> None:
+        written = tensor_file.decode(map_file(path))[0]
+        for key, entry in self.entries.items():
+            found, dtype = written.get(key), entry.dtype
+            if (
+                found is None
+                or (found.shape, found.dtype) != (entry.shape, dtype)
+                or values_digest(found, dtype) != values_digest(entry.parts, dtype)
+            ):
+                what, hint = f"{key!r} was not written as agreed", "check the disk, and try again"
+                raise StorageError(what, code="export-differs", where=str(path), hint=hint)
+
     def save_safetensors(self, path: Path) -> None:
-        """Write one safetensors file atomically. Raises ``StorageError``."""
+        """Write one safetensors file atomically, and read it back. Raises ``StorageError``."""
         metadata = {
+            **self._config.metadata,
             "format": "pt",
             "torchbft_run_id": self._checkpoint.run.run_id.hex(),
             "torchbft_root": self._root.hex(),
@@ -87,7 +154,8 @@ class ExportedModel:
                 file.writelines(tensor_file.encode(self.entries, metadata))
             try:
                 self._check_unchanged()
-            except StorageError:
+                self._check_written(temporary)
+            except (StorageError, DecodeError):
                 temporary.unlink()
                 raise
 
@@ -100,18 +168,42 @@ class ExportedModel:
         save_checkpoint(directory, self.entries, self._check_unchanged)
 
 
-def _adapter_sources(
-    sources: Mapping[str, str], layout: StateLayout, config: ModelConfig
-) -> dict[str, str]:
-    """Convert a map from the model's keys to stored names into one from peft's keys."""
-    adapter, frozen = set(config.adapter_keys.values()), {spec.name for spec in layout.frozen}
-    if unknown := sorted(adapter - sources.keys()):
-        raise DecodeError(
-            f"the stored adapter config names {unknown[0]!r}, which the agreed model lacks",
-            code="adapter-mismatch",
-            hint="use another member's config (--name), or delete model_config.json in peers/*/",
+def check_complete(layout: StateLayout, models: Iterable[ExportedModel]) -> None:
+    """Raise ConfigError unless the files of an export hold every tensor that is not frozen."""
+    if dropped := sorted(set(layout.slices).difference(*(model.names for model in models))):
+        raise ConfigError(
+            f"the export would lack {len(dropped)} trained tensors, such as {dropped[0]!r}",
+            code="export-incomplete",
+            hint=f"several adapters need a directory as --out. Otherwise {_OTHER_CONFIG}",
         )
-    # Base weights that were trained beside the adapter are part of the result; peft loads them.
-    others = (key for key, name in sources.items() if key not in adapter and name not in frozen)
-    keys = {config.key_prefix + key: key for key in others} | config.adapter_keys
-    return {key: sources[own] for key, own in keys.items()}
+
+
+def _sources(
+    layout: StateLayout, local: Iterable[str], config: ModelConfig, adapters: Iterable[ModelConfig]
+) -> dict[str, str]:
+    """Return the stored name of the tensor for each key of a weights file."""
+    pairs = (*((name, name) for name in (*layout.specs, *local)), *layout.aliases)
+    stored = {without_wrappers(name): kept for name, kept in pairs}  # version 2 kept some wrappers
+    keys = {
+        without_wrappers(key): without_wrappers(name)
+        for key, name in (config.adapter_keys | config.renamed).items()
+        if name in stored or not is_local_name(name, layout.local)
+    }
+    _require(keys.values(), stored)
+    others = {name for name in stored if name.startswith(config.module)} - {*keys.values()}
+    if config.library == "peft":  # it also loads base weights that were trained beside an adapter
+        omitted: set[str | None] = {spec.name for spec in layout.frozen}
+        omitted |= {stored.get(name) for each in adapters for name in each.adapter_keys.values()}
+        others = {
+            name
+            for name in others
+            if stored[name] not in omitted or name.startswith(config.prompt_encoder or ())
+        }
+    keys = {config.key_prefix + name.removeprefix(config.module): name for name in others} | keys
+    return {key: stored[name] for key, name in sorted(keys.items())}
+
+
+def _require(names: Iterable[str], known: Collection[str]) -> None:
+    if unknown := sorted(set(names).difference(known)):
+        what = f"the stored config names {unknown[0]!r:.200}, which the agreed model lacks"
+        raise DecodeError(what, code="adapter-mismatch", hint=_OTHER_CONFIG)

@@ -5,9 +5,15 @@ from types import SimpleNamespace
 
 import pytest
 import torch
+from torch.utils.data import TensorDataset
 
+from exporting import TOKENS, outputs
+from torchbft import join
 from torchbft.cli.main import main
+from torchbft.pytorch.model_config import save_model_config
+from torchbft.pytorch.solo import SoloNode, local_run
 from torchbft.pytorch.tasks.lora import DEFAULT_TEXT
+from torchbft.verify import signed_checkpoint as signed
 
 VOCABULARY = 300
 
@@ -64,3 +70,29 @@ def torchbft(capsys):
         return SimpleNamespace(code=code, out=out, err=err, data=data)
 
     return run
+
+
+@pytest.fixture
+def trained(tmp_path, monkeypatch):
+    """Train a model for two rounds, and make its agreed state the one that ``export`` finds."""
+
+    def train(model, **settings):
+        folder = tmp_path / "peers" / "a"
+        folder.mkdir(parents=True)
+        save_model_config(model, folder)
+        run = local_run(training={"rounds": 2, "inner_steps": 2, "batch_size": 4}, **settings)
+        optimizer = torch.optim.Adam([p for p in model.parameters() if p.requires_grad], lr=0.01)
+        swarm = join(run, model.train(), optimizer, link=SoloNode(run, samples=len(TOKENS)))
+        before = outputs(model)
+        model.train()
+        for (batch,) in swarm.batches(TensorDataset(TOKENS)):
+            optimizer.zero_grad()
+            result = model(batch)
+            (getattr(result, "logits", result) - 1).square().mean().backward()
+            optimizer.step()
+        found = signed.SignedCheckpoint(run, swarm.state, folder, True, ())
+        monkeypatch.setattr(signed, "signed_checkpoint", lambda *_: found)
+        assert not outputs(model).equal(before)
+        return outputs(model)
+
+    return train

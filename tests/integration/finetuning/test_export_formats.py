@@ -4,53 +4,21 @@ The models train in this process. Choosing the checkpoint from a ledger is teste
 """
 
 import copy
-import logging
+import json
 from dataclasses import replace
 
 import pytest
 import torch
 from safetensors.torch import load_file
 from torch import nn
-from torch.utils.data import TensorDataset
+from torch.distributed.algorithms._checkpoint.checkpoint_wrapper import checkpoint_wrapper
 
-from torchbft import join
+from exporting import outputs
 from torchbft.pytorch.model_config import MODEL_CONFIG, load_model_config, save_model_config
-from torchbft.pytorch.solo import SoloNode, local_run
+from torchbft.tensors import tensor_file
 from torchbft.verify import signed_checkpoint as signed
 
-TOKENS = torch.randint(1, 300, (8, 12), generator=torch.Generator().manual_seed(0))
-
 pytestmark = pytest.mark.filterwarnings("ignore:fan_in_fan_out")
-
-
-def outputs(model):
-    result = model.eval()(TOKENS)
-    return getattr(result, "logits", result)
-
-
-@pytest.fixture
-def trained(tmp_path, monkeypatch):
-    """Train a model for two rounds, and make its agreed state the one that ``export`` finds."""
-
-    def train(model):
-        before = outputs(model)
-        folder = tmp_path / "peers" / "a"
-        folder.mkdir(parents=True)
-        save_model_config(model, folder)
-        run = local_run(training={"rounds": 2, "inner_steps": 2, "batch_size": 4})
-        optimizer = torch.optim.Adam([p for p in model.parameters() if p.requires_grad], lr=0.01)
-        swarm = join(run, model.train(), optimizer, link=SoloNode(run, samples=len(TOKENS)))
-        for (batch,) in swarm.batches(TensorDataset(TOKENS)):
-            optimizer.zero_grad()
-            result = model(batch)
-            (getattr(result, "logits", result) - 1).square().mean().backward()
-            optimizer.step()
-        found = signed.SignedCheckpoint(run, swarm.state, folder, True, ())
-        monkeypatch.setattr(signed, "signed_checkpoint", lambda *_: found)
-        assert not outputs(model).equal(before)
-        return outputs(model)
-
-    return train
 
 
 def tied_model():
@@ -100,13 +68,16 @@ def test_a_transformers_model_loads_with_from_pretrained(
         ("LoraConfig", {"use_dora": True, "modules_to_save": ["ln_f"]}, "weight_adapter"),
         ("IA3Config", {}, "default"),
         ("PromptTuningConfig", {"num_virtual_tokens": 3}, "default"),
+        ("PromptEncoderConfig", {"num_virtual_tokens": 3, "encoder_hidden_size": 8}, "default"),
+        ("ShiraConfig", {"r": 2}, "default"),
     ],
-    ids=["lora", "modules_to_save", "named-dora", "ia3", "prompt"],
+    ids=["lora", "modules_to_save", "named-dora", "ia3", "prompt", "p-tuning", "shira"],
 )
 def test_an_adapter_has_the_keys_that_peft_saves_and_loads_in_peft(
-    trained, torchbft, tmp_path, transformers, peft, tiny_gpt2, method, options, adapter
+    trained, torchbft, tmp_path, transformers, peft, save_model, method, options, adapter
 ):
-    base = transformers.AutoModelForCausalLM.from_pretrained(tiny_gpt2)
+    source = save_model("llama" if method == "ShiraConfig" else "gpt2")
+    base = transformers.AutoModelForCausalLM.from_pretrained(source)
     config = getattr(peft, method)(task_type="CAUSAL_LM", **options)
     model = peft.get_peft_model(base, config, adapter_name=adapter)
     expected = trained(model)
@@ -176,12 +147,94 @@ def test_a_plain_model_removes_the_config_of_an_earlier_model(tmp_path, transfor
     assert load_model_config(tmp_path) is None
 
 
-def test_a_model_with_two_adapters_gets_a_warning_instead_of_a_config(
-    tmp_path, transformers, peft, tiny_gpt2, caplog
+@pytest.mark.parametrize("injected", [False, True], ids=["get_peft_model", "add_adapter"])
+def test_further_adapters_go_into_subdirectories(
+    trained, torchbft, tmp_path, transformers, peft, tiny_gpt2, injected
 ):
-    base = transformers.AutoModelForCausalLM.from_pretrained(tiny_gpt2)
-    model = peft.get_peft_model(base, peft.LoraConfig())
-    model.add_adapter("second", peft.LoraConfig())
-    save_model_config(model, tmp_path)
-    assert load_model_config(tmp_path) is None
-    assert [r.levelno for r in caplog.records if r.name.startswith("torchbft")] == [logging.WARNING]
+    model = transformers.AutoModelForCausalLM.from_pretrained(tiny_gpt2)
+    first, second = (peft.LoraConfig(r=r, init_lora_weights=False) for r in (2, 3))
+    if injected:
+        model.add_adapter(first)
+        model.add_adapter(second, "second")
+    else:
+        model = peft.get_peft_model(model, first)
+        model.add_adapter("second", second)
+    model.set_adapter("second")
+    trained(model)
+    assert torchbft("export", tmp_path).code == 0
+    for name, path in ("default", tmp_path / "export"), ("second", tmp_path / "export/second"):
+        model.set_adapter(name)
+        assert outputs(peft.AutoPeftModel.from_pretrained(path)).equal(outputs(model))
+        assert len(load_file(path / "adapter_model.safetensors")) == 4
+    single = tmp_path / "one.safetensors"
+    assert "export-incomplete" in torchbft("export", tmp_path, "--out", single).err
+    assert not single.exists()
+
+
+@pytest.mark.parametrize("is_tied", [False, True])
+@pytest.mark.parametrize(
+    "options",
+    [
+        {},
+        {"target_modules": ["q_proj", "embed_tokens"]},
+        {"modules_to_save": ["embed_tokens"]},
+        {"trainable_token_indices": [298, 299]},
+    ],
+    ids=lambda options: next(iter(options), "frozen"),
+)
+def test_resized_embeddings_are_exported_with_an_adapter(
+    trained, torchbft, tmp_path, transformers, peft, save_model, options, is_tied
+):
+    source = save_model("llama", vocab_size=250, tie_word_embeddings=is_tied)
+
+    def resized():
+        model = transformers.AutoModelForCausalLM.from_pretrained(source)
+        model.resize_token_embeddings(300, mean_resizing=False)
+        return model
+
+    expected = trained(peft.get_peft_model(base := resized(), peft.LoraConfig(**options)))
+    assert torchbft("export", tmp_path).code == 0
+    assert not (fresh := resized()).lm_head.weight.equal(base.lm_head.weight)
+    assert outputs(peft.PeftModel.from_pretrained(fresh, tmp_path / "export")).equal(expected)
+
+
+@pytest.mark.parametrize("version", [2, 3])
+@pytest.mark.parametrize("has_adapter", [False, True])
+def test_a_wrapped_model_loads_with_and_without_its_wrappers(
+    trained, torchbft, tmp_path, transformers, peft, tiny_gpt2, has_adapter, version
+):
+    model = transformers.AutoModelForCausalLM.from_pretrained(tiny_gpt2, use_cache=False)
+    if has_adapter:
+        model = peft.get_peft_model(model, peft.LoraConfig(modules_to_save=["ln_1"]))
+    model.transformer.h[0] = checkpoint_wrapper(model.transformer.h[0])
+    fresh = copy.deepcopy(wrapped := nn.Sequential(model))
+    expected = trained(wrapped, version=version)
+    assert torchbft("export", tmp_path).code == 0
+    fresh.load_state_dict(load_file(tmp_path / "export/model.safetensors"))
+    assert outputs(fresh).equal(expected)
+    auto = peft.AutoPeftModel if has_adapter else transformers.AutoModelForCausalLM
+    assert outputs(auto.from_pretrained(tmp_path / "export/0")).equal(expected)
+
+
+def test_keys_follow_a_hook_of_state_dict(trained, torchbft, tmp_path):
+    model = tied_model()
+    model.register_state_dict_post_hook(lambda _, x, *__: x.update(gamma=x.pop("1.weight")))
+    trained(model)
+    written = load_file(torchbft("export", tmp_path, "--json").data["weights"])
+    torch.testing.assert_close(written, dict(model.state_dict()), rtol=0, atol=0)
+
+
+def test_a_file_that_differs_from_the_state_is_not_kept(trained, torchbft, tmp_path, monkeypatch):
+    trained(tied_model())
+    encode, zeros = tensor_file.encode, {"1.bias": tensor_file.TensorEntry.of(torch.zeros(12))}
+    monkeypatch.setattr(tensor_file, "encode", lambda entries, rest: encode(entries | zeros, rest))
+    assert "export-differs" in torchbft("export", tmp_path).err
+    assert not [*(tmp_path / "export").iterdir()]
+
+
+def test_a_config_cannot_name_a_directory_outside_the_export(trained, torchbft, tmp_path):
+    trained(tied_model())
+    plain = {"library": "state_dict", "files": {}}
+    (tmp_path / "peers/a" / MODEL_CONFIG).write_text(json.dumps(plain | {"parts": {"..": plain}}))
+    assert "warning: " in torchbft("export", tmp_path).err
+    assert [*tmp_path.rglob("*.safetensors")] == [tmp_path / "export/model.safetensors"]
