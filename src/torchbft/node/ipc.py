@@ -102,10 +102,10 @@ class TrainerWarning(wire.Wire, frozen=True, tag="notice"):
 
 
 class Evaluation(wire.Wire, frozen=True, tag="evaluation"):
-    """Trainer to node: the loss and accuracy of the agreed model."""
+    """Trainer to node: the loss and accuracy of the agreed model, or only the training loss."""
 
     round: wire.Count
-    loss: float
+    loss: float | None
     accuracy: float | None
     train_loss: float | None
     seconds: float

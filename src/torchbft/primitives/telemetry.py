@@ -122,6 +122,8 @@ class RoundEnded(Record, frozen=True, tag="round"):
     """None if the writer did not know the round's members."""
     steps: dict[str, Annotated[int, msgspec.Meta(ge=0, le=2**40)]] = {}
     """The inner steps assigned to each contributor. Empty unless the run adapts them."""
+    train_loss: float | None = None
+    """The mean of the losses that this peer's trainer recorded in the round."""
 
 
 class MemberRoles(msgspec.Struct, frozen=True):

@@ -106,6 +106,9 @@ class Swarm:
         peer: The member's name.
         private: Whether the member trains on its own data.
         replays: Where an integration describes its framework's step.
+        report_evaluation: Takes the loss and accuracy that a framework found for the agreed model.
+        folder: The directory for local state. None with a ``link``, and on ranks other than 0.
+        ranks: The member's processes.
 
     Raises:
         ConfigError: The model, optimizers or data mode do not fit the run.
@@ -159,11 +162,11 @@ class Swarm:
         ranks: Ranks | None = None,
     ) -> None:
         self.run, self.peer, self.private, self.model = run, peer, private, unwrap(model)
-        self._hook, self._ranks = hook, ranks or Ranks()
+        self._hook, self.ranks, self.folder = hook, ranks or Ranks(), residual_folder or folder
         self._loop_style: Literal["", "batches", "step"] = ""
         self._looping, self._thread = False, threading.get_ident()
         self._sampler: RoundBatchSampler | None = None
-        ranks = self._ranks
+        ranks = self.ranks
         is_first = ranks.is_first if ranks.size > 1 else share[0] == 0
         self._notices = Notices(run, peer, folder, WAIT_SECONDS, quiet=not is_first)
         for weakness in known_weaknesses(run) if is_first else ():
@@ -190,7 +193,7 @@ class Swarm:
                 start=initial,
                 hook=hook,
                 cadence_path=folder / SCHEDULER_CADENCE_FILE if folder and is_alone else None,
-                residual_folder=residual_folder or folder,
+                residual_folder=self.folder,
                 **({"ranks": ranks} if ranks.size > 1 else {}),
             )
             with ranks.together():
@@ -219,6 +222,7 @@ class Swarm:
         if isinstance(link, RankLink):
             link.share = share
         self.replays.attach(link, share)
+        self.report_evaluation = self._cycle.report_evaluation
         self._data.read_seed = self.replays.read_seed if self.replays.is_audited else None
         for extension in self._extensions:
             extension.attach(link, self.peer, share[1], self._notices.once)
@@ -232,7 +236,7 @@ class Swarm:
         folder: Path | None,
     ) -> AgreedState:
         """Check the model on every rank, and return the state that it starts from."""
-        run, ranks = self.run, self._ranks
+        run, ranks = self.run, self.ranks
         with ranks.together():
             has_weights = materialize_(self.model, run)
             has_values, is_followed = has_weights and not run.task.weights, follows_optimizers(run)
@@ -540,7 +544,7 @@ class Swarm:
                 self._hooks.remove_from_model()
             else:
                 self._hooks.remove()
-            with closing(self._ranks):
+            with closing(self.ranks):
                 self._cycle.leave()
 
     def __enter__(self) -> Swarm:

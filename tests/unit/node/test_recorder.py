@@ -236,6 +236,15 @@ def test_notices_are_logged_at_their_level(
     assert logged == [("INFO", "100% routine"), ("WARNING", "unusual")]
 
 
+def test_a_training_loss_goes_into_its_rounds_record(
+    recorder: TelemetryRecorder, tmp_path: Path
+) -> None:
+    recorder.evaluated(Evaluation(0, None, None, 2.5, 0.0))
+    for number in (0, 1):
+        record_round(recorder, number)
+    assert [ended.train_loss for ended in records(tmp_path, telemetry.RoundEnded)] == [2.5, None]
+
+
 def test_round_statistics_are_bounded(recorder: TelemetryRecorder) -> None:
     for number in range(200):
         record_round(recorder, number)

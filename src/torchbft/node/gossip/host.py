@@ -379,6 +379,9 @@ class GossipHost:
         """Contribute this member's model, and give the trainer the final one."""
         assert self._closing_link is not None
         link, first = self._closing_link, 0 if over.has_mixed else self._config.rounds
+        last = self._config.rounds - 1
+        if (train_loss := self._trace.recorder.train_loss(last)) is not None:
+            self._forward(ipc.Evaluation(last, None, None, train_loss, 0.0))
         result = await asyncio.to_thread(contribute, link, self._start, self._replica, first)
         end = result.end or ipc.EndRun("halted", "the closing round failed; see node.log", "")
         status, reason = end.status, "; ".join(filter(None, (end.reason, end.hint)))

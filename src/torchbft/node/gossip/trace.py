@@ -112,5 +112,6 @@ class GossipTrace:
                     payload_bytes=self.payload_bytes,
                     train_seconds=self._train_seconds,
                     consensus_seconds=seconds,
+                    train_loss=self.recorder.train_loss(effect.round),
                 )
             )

@@ -58,6 +58,7 @@ class _RoundStats:
     marks: dict[str, float] = field(default_factory=dict)
     evaluation_seconds: float = 0.0
     train_seconds: float = 0.0
+    train_loss: float | None = None
     blocks: int = 0
     payload_bytes: int = 0
     accepted: tuple[str, ...] = ()
@@ -178,8 +179,15 @@ class TelemetryRecorder:
         stats.payload_bytes, stats.train_seconds = payload_bytes, train_seconds
         stats.evaluation_seconds, self._evaluation_seconds = self._evaluation_seconds, 0.0
 
+    def train_loss(self, round_: int) -> float | None:
+        """Return the training loss that the trainer reported for a recent round."""
+        return self._stats(round_).train_loss
+
     def evaluated(self, result: Evaluation) -> None:
         """Record an evaluation of the agreed model. Its time is excluded from the next round."""
+        if result.loss is None:
+            self._stats(result.round).train_loss = result.train_loss
+            return
         fields = msgspec.structs.asdict(result)
         self._evaluation_seconds += fields.pop("seconds")
         self.write(telemetry.Evaluated(at=time.time(), **fields))
@@ -287,6 +295,7 @@ class TelemetryRecorder:
                 consensus_seconds=overhead if complete else None,
                 threshold=threshold,
                 steps=dict(steps or {}),
+                train_loss=stats.train_loss,
             )
         )
 

@@ -144,7 +144,10 @@ class NodeLink(Protocol):
         train_loss: float | None,
         seconds: float = 0.0,
     ) -> None:
-        """Report an evaluation of the agreed model after a round, and how long it took."""
+        """Report an evaluation of the agreed model after a round, and how long it took.
+
+        A framework evaluates later: once the next round has opened, or after ``leave``.
+        """
 
     def leave(self) -> None:
         """Leave the run. May be called more than once."""

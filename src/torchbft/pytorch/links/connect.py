@@ -3,12 +3,15 @@
 from __future__ import annotations
 
 import subprocess
+import time
+from contextlib import closing, suppress
 from pathlib import Path
 
 from torchbft.node import launch
 from torchbft.node.ipc import IpcEndpoint
 from torchbft.primitives.errors import ConfigError
 from torchbft.primitives.runspec import RunSpec
+from torchbft.primitives.telemetry import Evaluated, TraceWriter
 from torchbft.pytorch.links.base import NodeLink
 from torchbft.pytorch.links.ipc import ProcessLink
 from torchbft.runfile.runnable import check_runnable
@@ -77,7 +80,7 @@ def connect(
         ConfigError: ``run`` is not a path.
     """
     spawned = launch.spawn(_run_path(run), folder.resolve(), listen, head, metrics_port)
-    return _SpawnedLink(*spawned)
+    return _SpawnedLink(*spawned, folder.resolve() / "trace.jsonl")
 
 
 def stop_node(link: NodeLink) -> None:
@@ -105,14 +108,31 @@ def _members_with_keys(peers: Path) -> list[str]:
 class _SpawnedLink(ProcessLink):
     """The link to a child process, which is terminated if the trainer leaves before it started."""
 
-    def __init__(self, endpoint: IpcEndpoint, process: subprocess.Popen[bytes]) -> None:
+    def __init__(
+        self, endpoint: IpcEndpoint, process: subprocess.Popen[bytes], trace: Path
+    ) -> None:
         super().__init__(endpoint)
-        self.process, self._joined = process, False
+        self.process, self._joined, self._trace = process, False, trace
 
     def start(self, initial: AgreedState) -> AgreedState:
         state = super().start(initial)
         self._joined = True
         return state
+
+    def report(
+        self,
+        round: int,
+        loss: float,
+        accuracy: float | None,
+        train_loss: float | None,
+        seconds: float = 0.0,
+    ) -> None:
+        """The last evaluation can outlast the link or the node. It is then appended from here."""
+        if not self._left and self.process.poll() is None:
+            super().report(round, loss, accuracy, train_loss, seconds)
+            return
+        with suppress(OSError), closing(TraceWriter(self._trace)) as trace:
+            trace.write(Evaluated(round, loss, accuracy, train_loss, at=time.time()))
 
     def leave(self) -> None:
         super().leave()

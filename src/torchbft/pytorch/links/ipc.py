@@ -121,6 +121,10 @@ class ProcessLink:
         """See ``NodeLink.report``."""
         self._send(ipc.Evaluation(round, loss, accuracy, train_loss, seconds))
 
+    def report_training(self, round: int, loss: float) -> None:
+        """Report the mean training loss of a round, before ``submit``."""
+        self._send(ipc.Evaluation(round, None, None, loss, 0.0))
+
     def abstain(self, round: int, reason: str) -> None:
         """See ``ControlLink.abstain``."""
         self._send(ipc.Abstain(round, reason[: ipc.MAX_TEXT_CHARS]))

@@ -103,6 +103,11 @@ class RankLink:
         if self.node:
             self.node.report(*args, **kwargs)
 
+    def report_training(self, round: int, loss: float) -> None:
+        """Pass rank 0's training loss to the node, if its link takes it."""
+        if report := getattr(self.node, "report_training", None):
+            report(round, loss)
+
     def abstain(self, round: int, reason: str) -> None:
         """See ``ControlLink.abstain``."""
         if self._control:

@@ -116,6 +116,9 @@ class RoundCycle:
         self._began = 0.0
         self._voted = self._submitted = self._trained = False
         self._reported_step = state.inner_step
+        self._evaluated_step = 0
+        self._train_loss: float | None = None
+        """The mean training loss of the round that ended at ``_reported_step``."""
         work.resume(state)
         self._notices.resumed(self.round)
 
@@ -200,6 +203,13 @@ class RoundCycle:
             self._pending, self._submitted = submitted, False
         elif (outcome := self._outcome(submitted)) is not None:
             self._settle(submitted, outcome)
+
+    def report_evaluation(self, loss: float, accuracy: float | None) -> None:
+        """Report an evaluation of the agreed model, unless it has one. Works after ``leave``."""
+        if (step := self.state.inner_step) > self._evaluated_step:
+            self._evaluated_step = step
+            train_loss = self._train_loss if step == self._reported_step else None
+            self._link.report(self.state.round - 1, loss, accuracy, train_loss)
 
     def vote_stop(self) -> None:
         """Vote to end the run. See ``Swarm.stop``."""
@@ -349,6 +359,8 @@ class RoundCycle:
         """Hand the round's contribution to the node; returns whether the member abstained."""
         contribution = self._work.finish()
         self._submitted = True
+        if self.losses and (report := getattr(self._link, "report_training", None)):
+            report(self.ledger_round, self._mean_loss())
         if contribution.fault:
             self._notices.abstained(self.ledger_round, contribution.fault)
         if contribution.is_empty and self._run.rl:
@@ -398,11 +410,14 @@ class RoundCycle:
             self._evaluate(self.final_callbacks, self._completed_rounds() - 1, None)
         self._notices.ended(over, self._completed_rounds())
 
+    def _mean_loss(self) -> float | None:
+        return sum(map(float, self.losses)) / len(self.losses) if self.losses else None
+
     def _report_round(self, values: dict[str, float]) -> None:
         """Run the callbacks on a new agreed model, then update the metrics and the bar."""
         round = self._completed_rounds() - 1 if self._run.version > 1 else self.ledger_round
         self._reported_step = self.state.inner_step
-        train_loss = sum(map(float, self.losses)) / len(self.losses) if self.losses else None
+        train_loss = self._train_loss = self._mean_loss()
         values = {"round": round, **values, **self._evaluate(self.callbacks, round, train_loss)}
         if train_loss is not None:
             values["train_loss"] = train_loss
@@ -436,6 +451,7 @@ class RoundCycle:
                 loss, accuracy = measured if isinstance(measured, tuple) else (measured, None)
                 score = None if accuracy is None else float(accuracy)
                 self._link.report(self.ledger_round, float(loss), score, train_loss, seconds)
+                self._evaluated_step = self.state.inner_step
                 values |= {"loss": float(loss)} | ({} if score is None else {"accuracy": score})
         for module, training in modes:
             module.training = training
