@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import inspect
 import logging
-from collections.abc import Callable, Generator, Iterator, Sequence
+import re
+from collections.abc import Callable, Generator, Iterator, Mapping, Sequence
 from contextlib import suppress
 from itertools import islice
 from pathlib import Path
@@ -16,6 +17,7 @@ from torch.optim import Optimizer
 from torch.optim.lr_scheduler import LRScheduler
 
 from torchbft.integrations import loaders
+from torchbft.integrations.state_file import FrameworkStateFile, decode_state
 from torchbft.primitives.errors import ConfigError, MisuseError
 from torchbft.primitives.runspec import RunSpec, load_run
 from torchbft.pytorch.data import MapStyle
@@ -28,6 +30,9 @@ RESUME_HINT = (
     "remove it: a member resumes from the agreed model in its own directory. To start a new run"
     " from a checkpoint, load its weights into the model first"
 )
+
+RUN_KEY = "torchbft_run_id"
+"""The entry that marks a framework's checkpoint as written in a run."""
 
 FP16_HINT = "its loss scale is state that an audit cannot replay: use bfloat16, or float32"
 
@@ -55,6 +60,22 @@ def reject_conflicts(conflicts: Sequence[tuple[object, str, str]]) -> None:
             )
 
 
+def check_checkpoint(setting: str, *, is_own: bool) -> None:
+    """Raise ConfigError for a checkpoint from outside the run, whose weights would be dropped."""
+    what = f"{setting}, which names no checkpoint of this run,"
+    reject_conflicts([(not is_own, what, RESUME_HINT)])
+
+
+def _validation_metric(metrics: Mapping[str, Any], kind: str) -> float | None:
+    """Return the metric with the shortest name that has the word ``kind`` and one like "val"."""
+    words = [rf"(?i)(?<![a-z])({each})(?![a-z])" for each in (kind, "e?val|valid|validation|dev")]
+    for name in sorted(metrics, key=len):
+        if all(re.search(word, name) for word in words):
+            with suppress(TypeError, ValueError):  # not a number
+                return float(metrics[name])
+    return None
+
+
 class BaseSwarmCallback:
     """The framework-independent half of a ``SwarmCallback``.
 
@@ -69,6 +90,9 @@ class BaseSwarmCallback:
         swarm: The member's session; None until training starts.
     """
 
+    _state_name: str
+    """The file in the member's directory that keeps the framework's state."""
+
     def __init__(self, run: str | Path | RunSpec, **options: Any) -> None:
         inspect.signature(join).bind(run, None, None, None, **options)  # fail on a typo now
         self.run = run if isinstance(run, RunSpec) else load_run(Path(run))
@@ -79,6 +103,7 @@ class BaseSwarmCallback:
         self._round_callbacks: list[Callable[[int], Measured]] = []
         self._scoring: Callable[[Swarm], None] = lambda swarm: None
         self._loader: Any = None
+        self._holds_agreed = False
         self._repeated: Generator[Any, None, None] | None = None
         self._batch_size, self._accumulate, self._share = 0, 1, (0, 1)
 
@@ -196,18 +221,39 @@ class BaseSwarmCallback:
         for function in self._round_callbacks:
             swarm.on_round(function)
         self._scoring(swarm)
+        self._read_state(swarm)
         if swarm.replays.is_audited:
             swarm.replays.use(step(swarm, self._loader))
         if not self._private:
             self._loader = loaders.assigned_loader(swarm, self._loader, self._batch_size)
-        swarm.begin()
+        self._holds_agreed = not swarm.begin()
         if self._private:
             self._repeated = loaders.repeat_loader(self._loader, swarm.round)
         return swarm
 
+    def _read_state(self, swarm: Swarm) -> None:
+        """Give all ranks the saved state. In a finished run they disconnect at ``Swarm.begin``."""
+        self._file = FrameworkStateFile(swarm.folder / self._state_name if swarm.folder else None)
+        self._saved = decode_state(swarm.ranks.broadcast_bytes(self._file.read()))
+
+    def _report_evaluation(self, metrics: Mapping[str, Any]) -> None:
+        """Pass an evaluation during training on to the trace, if it is of the agreed model."""
+        swarm, loss = self.swarm, _validation_metric(metrics, "loss")
+        if swarm is not None and self._holds_agreed and loss is not None:
+            accuracy = _validation_metric(metrics, "acc|accuracy")
+            swarm.report_evaluation(loss, accuracy if 0 <= (accuracy or 0) <= 1 else None)
+
+    def _step(self) -> bool:
+        """Count an optimizer step. If it ends the epoch, load the agreed model and return True."""
+        swarm = self._joined()
+        if not (swarm.step() and swarm.batch_index):
+            swarm.load_agreed()
+            self._holds_agreed = True
+        return self._holds_agreed
+
     def _before_step(self) -> None:
         """Undo ``Swarm.load_agreed``, which lets an epoch end with the agreed model."""
-        swarm = self._joined()
+        swarm, self._holds_agreed = self._joined(), False
         if swarm.over is None and not swarm.batch_index:
             swarm.begin()
 
@@ -245,3 +291,4 @@ class BaseSwarmCallback:
         if self._repeated is not None:
             self._repeated.close()
         self._loader = self._repeated = None
+        self._holds_agreed = False

@@ -6,8 +6,10 @@ the ``train`` method of its Trainer instance. See ``docs/guides/integrations.md`
 
 from __future__ import annotations
 
+import copy
 import functools
 import inspect
+import json
 import logging
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack
@@ -17,18 +19,23 @@ from torch import Tensor
 
 from torchbft.integrations.callback import (
     FP16_HINT,
-    RESUME_HINT,
+    RUN_KEY,
     BaseSwarmCallback,
     missing_extra,
     reject_conflicts,
 )
+from torchbft.integrations.callback import RESUME_HINT as RESUME_HINT
 from torchbft.integrations.patching import replacing
 from torchbft.integrations.trainer_step import follow_run, trainer_step
 from torchbft.primitives.errors import MisuseError
+from torchbft.pytorch.session import Swarm
 
 try:
     import accelerate  # noqa: F401
     from transformers import EarlyStoppingCallback, Trainer, TrainerCallback, TrainingArguments
+    from transformers.trainer_callback import DefaultFlowCallback
+
+    from torchbft.integrations.trainer_state import capture_state, latest_checkpoint, restore_state
 except ImportError as error:
     raise missing_extra("huggingface", error) from error
 
@@ -48,6 +55,9 @@ class SwarmCallback(BaseSwarmCallback, TrainerCallback):  # type: ignore[misc]
     exception. One epoch is one round, and ``global_step`` follows the agreed step. The run file
     overrides ``max_steps`` and ``num_train_epochs``.
 
+    After a restart, the log history, the best checkpoint and early stopping continue, with or
+    without ``resume_from_checkpoint``. ``load_best_model_at_end`` applies once the member has left.
+
     A job of several processes is one member, with DDP, FSDP2 or tensor parallelism. Every process
     needs the callback, and its data-parallel ranks divide each batch.
 
@@ -64,15 +74,21 @@ class SwarmCallback(BaseSwarmCallback, TrainerCallback):  # type: ignore[misc]
     Raises:
         TypeError: An option is not an argument of ``join``.
         ConfigError: The run file is invalid. Also raised by ``train`` if a setting conflicts with
-            the run, such as FSDP1, DeepSpeed, ``resume_from_checkpoint`` or
-            ``load_best_model_at_end``.
+            the run, such as FSDP1, DeepSpeed or a checkpoint from outside the run.
 
     Example:
         >>> callback = SwarmCallback("run.toml", name="clinic-a")  # doctest: +SKIP
         >>> Trainer(model, args, train_dataset=data, callbacks=[callback]).train()  # doctest: +SKIP
     """
 
+    _state_name = "huggingface.state"
     _trainer: Any = None
+    _checkpoint: Any = None
+    """The Trainer's state in the latest checkpoint of an earlier process."""
+    _handled = 0
+    """The step at which the Trainer last ended a round, and evaluated and saved if that was due."""
+    _missed = range(0)
+    """The steps that passed while the member was down, until the next round ends."""
     _part = 0
     """The batches of the step in progress that have been trained."""
 
@@ -108,8 +124,15 @@ class SwarmCallback(BaseSwarmCallback, TrainerCallback):  # type: ignore[misc]
             )
         optimizer, scheduler = parts["optimizer"], parts["lr_scheduler"]
         step = functools.partial(trainer_step, self._trainer)
-        self._join(parts["model"], [optimizer], [scheduler], args.world_size, step)
+        swarm = self._join(parts["model"], [optimizer], [scheduler], args.world_size, step)
+        state.stateful_callbacks[RUN_KEY] = self.run.run_id.hex()
+        self._handled = restore_state(
+            self._trainer, self._saved, self._checkpoint, swarm.inner_step
+        )
+        self._missed = range(self._handled + 1, swarm.inner_step + 1)
         self._follow_run(state, control)
+        if swarm.over is not None:
+            self._catch_up(state, control)
         steps = self.run.training.inner_steps
         for kind in ("eval", "save"):
             interval = getattr(state, f"{kind}_steps")
@@ -122,6 +145,10 @@ class SwarmCallback(BaseSwarmCallback, TrainerCallback):  # type: ignore[misc]
                     kind, interval, steps, kind,
                 )  # fmt: skip
 
+    def on_epoch_begin(self, args: Any, state: Any, control: Any, **_: Any) -> None:
+        """Save the Trainer's state, now that it has evaluated and saved the previous round."""
+        self._file.save(capture_state(self._trainer) | {"global_step": self._handled})
+
     def on_step_begin(self, args: Any, state: Any, control: Any, **_: Any) -> None:
         """Load the weights that the round starts from."""
         self._before_step()
@@ -129,17 +156,31 @@ class SwarmCallback(BaseSwarmCallback, TrainerCallback):  # type: ignore[misc]
 
     def on_step_end(self, args: Any, state: Any, control: Any, **_: Any) -> None:
         """Count the optimizer step. This runs before the Trainer evaluates or saves."""
-        swarm = self._joined()
-        if swarm.step() and swarm.batch_index:
+        state.epoch = state.global_step / self.run.training.inner_steps
+        if not self._step():
             return
-        swarm.load_agreed()
+        self._catch_up(state, control)
         control.should_epoch_stop = True
         if state.global_step >= state.max_steps:
             control.should_training_stop = False  # the last round may have been void
         self._follow_run(state, control)
 
+    def on_epoch_end(self, args: Any, state: Any, control: Any, **_: Any) -> None:
+        """Do not evaluate a model twice, as after a void round: early stopping would count it."""
+        if state.global_step == self._handled:
+            control.should_evaluate = control.should_save = False
+        self._handled = state.global_step
+
+    def on_evaluate(self, args: Any, state: Any, control: Any, **parts: Any) -> None:
+        """Report the evaluation loss."""
+        self._report_evaluation(parts.get("metrics") or {})
+
     def on_train_end(self, args: Any, state: Any, control: Any, **_: Any) -> None:
         """Leave the run."""
+        self._finish()
+
+    def _finish(self) -> None:
+        self._file.save(capture_state(self._trainer))
         self._leave(
             stopped_early=any(
                 each.early_stopping_patience_counter >= each.early_stopping_patience
@@ -147,6 +188,25 @@ class SwarmCallback(BaseSwarmCallback, TrainerCallback):  # type: ignore[misc]
                 if isinstance(each, EarlyStoppingCallback)
             )
         )
+
+    def _load_best(self, load: Callable[[], None]) -> None:
+        self._finish()  # first, because leaving loads the agreed weights
+        load()
+
+    def _read_state(self, swarm: Swarm) -> None:
+        super()._read_state(swarm)
+        self._checkpoint = json.loads(swarm.ranks.broadcast(json.dumps(self._checkpoint)))
+
+    def _catch_up(self, state: Any, control: Any) -> None:
+        """Log, evaluate and save now if that was due at a step that this member did not take."""
+        agreed, is_stopping = self._joined().inner_step, control.should_training_stop
+        probe, flow = copy.copy(state), DefaultFlowCallback()
+        for step in (*self._missed, *range(state.global_step + 1, agreed + 1)):
+            probe.global_step = step
+            flow.on_step_end(self._trainer.args, probe, control)
+        self._missed, control.should_training_stop = range(0), is_stopping
+        if agreed == self._handled:
+            control.should_evaluate = False
 
     def _follow_run(self, state: Any, control: Any) -> None:
         """Set the Trainer's counters after a restart, a void round or missed rounds."""
@@ -165,7 +225,11 @@ class SwarmCallback(BaseSwarmCallback, TrainerCallback):  # type: ignore[misc]
         def wrapped(*args: Any, **kwargs: Any) -> Any:
             if self not in trainer.callback_handler.callbacks:
                 return train(*args, **kwargs)
-            _check_settings(trainer, args[0] if args else kwargs.get("resume_from_checkpoint"))
+            _check_settings(trainer)
+            resume = args[0] if args else kwargs.pop("resume_from_checkpoint", None)
+            args = args and (None, *args[1:])
+            run_id = self.run.run_id.hex()
+            self._checkpoint = latest_checkpoint(trainer.args.output_dir, resume, run_id)
             reject_conflicts(
                 [(self.run.audit and trainer.args.fp16, "fp16 with audits", FP16_HINT)]
             )
@@ -173,9 +237,11 @@ class SwarmCallback(BaseSwarmCallback, TrainerCallback):  # type: ignore[misc]
             with ExitStack() as stack:
                 stack.callback(self._leave)
                 load, step = trainer.get_train_dataloader, trainer.training_step
+                load_best = trainer._load_best_model
                 for name, method in (
                     ("get_train_dataloader", lambda: self._epochs(load())),
                     ("training_step", functools.partial(self._training_step, step)),
+                    ("_load_best_model", lambda: self._load_best(load_best)),
                 ):
                     stack.enter_context(replacing(trainer, name, method))
                 return train(*args, **kwargs)
@@ -229,21 +295,14 @@ def _data_share(trainer: Trainer) -> tuple[int, int]:
     return trainer.args.process_index // alike, trainer.args.world_size // alike
 
 
-def _check_settings(trainer: Trainer, checkpoint: object) -> None:
+def _check_settings(trainer: Trainer) -> None:
     args = trainer.args
     is_fsdp1 = trainer.is_fsdp_enabled and not getattr(trainer.accelerator, "is_fsdp2", False)
     reject_conflicts(
         [
-            (checkpoint, "resume_from_checkpoint", RESUME_HINT),
             (is_fsdp1, "FSDP1", SHARDED_HINT),
             (trainer.is_fsdp_xla_enabled, "FSDP on XLA", SHARDED_HINT),
             (args.deepspeed or trainer.is_deepspeed_enabled, "DeepSpeed", SHARDED_HINT),
-            (
-                args.load_best_model_at_end,
-                "load_best_model_at_end",
-                "it would replace the agreed model: turn it off, and load"
-                " trainer.state.best_model_checkpoint yourself if you want that one",
-            ),
             (
                 args.auto_find_batch_size,
                 "auto_find_batch_size",

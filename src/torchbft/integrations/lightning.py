@@ -5,21 +5,26 @@ from __future__ import annotations
 import copy
 import functools
 from collections.abc import Callable, Iterator, Mapping
+from contextlib import ExitStack
 from typing import Any
 
 from torchbft.integrations.callback import (
     FP16_HINT,
-    RESUME_HINT,
+    RUN_KEY,
     BaseSwarmCallback,
+    check_checkpoint,
     missing_extra,
     reject_conflicts,
 )
+from torchbft.integrations.callback import RESUME_HINT as RESUME_HINT
+from torchbft.integrations.lightning_intervals import skipping
 
 try:
     from lightning.pytorch import Callback, LightningModule, Trainer, strategies
     from lightning.pytorch.trainer.states import RunningStage
     from lightning.pytorch.utilities import CombinedLoader
 
+    from torchbft.integrations import lightning_state
     from torchbft.integrations.lightning_step import follow_run, lightning_step
 except ImportError as error:
     raise missing_extra("lightning", error) from error
@@ -46,6 +51,8 @@ class SwarmCallback(BaseSwarmCallback, Callback):  # type: ignore[misc]
     exception. One epoch is one round, so validation and checkpoints at the end of an epoch use the
     agreed model. The run file overrides ``max_steps`` and ``max_epochs``.
 
+    After a restart, the best checkpoint and early stopping continue, with or without ``ckpt_path``.
+
     A job of several processes is one member, with DDP or with ``ModelParallelStrategy`` (FSDP2,
     tensor parallelism or both). Its data-parallel ranks divide each batch.
 
@@ -62,20 +69,31 @@ class SwarmCallback(BaseSwarmCallback, Callback):  # type: ignore[misc]
     Raises:
         TypeError: An option is not an argument of ``join``.
         ConfigError: The run file is invalid. Also raised by ``fit`` if a setting conflicts with the
-            run, such as ``FSDPStrategy``, DeepSpeed, ``ckpt_path``, ``limit_train_batches`` or
-            weight averaging.
+            run, such as ``FSDPStrategy``, DeepSpeed, ``limit_train_batches``, weight averaging or a
+            checkpoint from outside the run.
 
     Example:
         >>> callback = SwarmCallback("run.toml", name="clinic-a")  # doctest: +SKIP
         >>> Trainer(callbacks=[callback]).fit(module, loader)  # doctest: +SKIP
     """
 
+    _state_name = "lightning.state"
+    _has_checkpointed = False
+    """Whether Lightning has written a checkpoint since the callbacks' states were saved."""
+
+    @functools.cached_property
+    def _patches(self) -> ExitStack:
+        """Changes to the Trainer that last until the next epoch."""
+        return ExitStack()
+
     def setup(self, trainer: Trainer, pl_module: LightningModule, stage: str) -> None:
         """Set the length of training before ``configure_optimizers`` reads it, and the data."""
         if stage != "fit":
             return
         _check_settings(trainer)
-        self._trainer = trainer
+        self._trainer, self._checkpoint_step = trainer, -1
+        self._movable = [x for x in trainer.checkpoint_callbacks if not getattr(x, "dirpath", True)]
+        self._patches.enter_context(lightning_state.sparing_optimizers(trainer.strategy))
         rounds, loop = self.run.training.rounds, trainer.fit_loop
         if trainer.max_steps not in (-1, self._total_steps):
             self._report_length(f"max_steps={trainer.max_steps}")
@@ -89,9 +107,19 @@ class SwarmCallback(BaseSwarmCallback, Callback):  # type: ignore[misc]
             lambda: self._load_data(trainer, source), self._round_batches
         )
 
-    def on_load_checkpoint(self, trainer: Trainer, *_: Any) -> None:
-        """Reject a checkpoint, whose schedulers and counters would contradict the agreed step."""
-        reject_conflicts([(trainer.state.fn == "fit", "fit(ckpt_path=...)", RESUME_HINT)])
+    def on_save_checkpoint(self, trainer: Trainer, pl_module: Any, checkpoint: Any) -> None:
+        """Mark the checkpoint as this run's."""
+        checkpoint[RUN_KEY], self._has_checkpointed = self.run.run_id.hex(), True
+
+    def on_load_checkpoint(self, trainer: Trainer, *rest: Any) -> None:
+        """Leave out the counters, optimizers and schedulers, which follow the agreed step."""
+        if trainer.state.fn == "fit":
+            _, checkpoint = rest
+            is_own = checkpoint.get(RUN_KEY) == self.run.run_id.hex()
+            check_checkpoint(f"ckpt_path={trainer.ckpt_path}", is_own=is_own)
+            checkpoint.update(loops=None, optimizer_states=[], lr_schedulers=[])
+            self._checkpoint_step = checkpoint["global_step"]
+            lightning_state.restore_callbacks(self._movable, checkpoint["callbacks"], self._movable)
 
     def on_train_start(self, trainer: Trainer, pl_module: LightningModule) -> None:
         """Join the run, and continue the Trainer's counters from the agreed step."""
@@ -110,10 +138,23 @@ class SwarmCallback(BaseSwarmCallback, Callback):  # type: ignore[misc]
         loop.epoch_loop._batches_that_stepped = swarm.state.inner_step
         steps = loop.epoch_loop.automatic_optimization.optim_progress.optimizer.step.total
         steps.ready = steps.completed = swarm.state.inner_step
+        follow_run(trainer, swarm, 0)
+        loop.epoch_loop.batch_progress.total.ready = swarm.inner_step * self._accumulate
         trainer.should_stop = swarm.over is not None
+        if (saved := self._saved) and saved["global_step"] >= self._checkpoint_step:
+            lightning_state.restore_callbacks(trainer.callbacks, saved["callbacks"], self._movable)
+        self._states: dict[str, Any] = {}
+
+    def on_train_epoch_start(self, trainer: Trainer, pl_module: LightningModule) -> None:
+        """Save the callbacks' states, now that they have seen the previous round."""
+        self._patches.close()
+        self._first_step = self._joined().inner_step
+        self._save_states(trainer.callbacks)
 
     def on_train_batch_start(self, *_: Any) -> None:
         """Load the weights that the round starts from."""
+        if self._has_checkpointed:  # a restart repeats the round, but finds these files
+            self._save_states(self._trainer.checkpoint_callbacks)
         self._before_step()
 
     def on_train_batch_end(
@@ -123,27 +164,42 @@ class SwarmCallback(BaseSwarmCallback, Callback):  # type: ignore[misc]
         swarm = self._joined()
         if isinstance(outputs, Mapping) and outputs.get("loss") is not None:
             swarm.record(outputs["loss"] * trainer.accumulate_grad_batches)
-        if (index + 1) % self._accumulate:
+        if (index + 1) % self._accumulate or not self._step():
             return
-        if not swarm.step():
+        passed = swarm.inner_step - self._first_step
+        skipped = max(passed - (index + 1) // self._accumulate, 0)
+        missed = max(passed // self.run.training.inner_steps - 1, 0)
+        self._patches.enter_context(skipping(trainer, skipped, skipped * self._accumulate, missed))
+        if swarm.over is not None:
             trainer.should_stop = True
-        elif not swarm.batch_index:  # a void round takes an epoch of its own
-            swarm.load_agreed()
+        else:  # a void round takes an epoch of its own
             left, loop = self.run.training.rounds - swarm.round, trainer.fit_loop
             loop.max_epochs = max(loop.max_epochs, trainer.current_epoch + 1 + left)
             if pl_module.automatic_optimization:
                 steps = trainer.global_step + left * self.run.training.inner_steps
                 loop.epoch_loop.max_steps = max(trainer.max_steps, steps)
 
+    def on_validation_end(self, trainer: Trainer, pl_module: LightningModule) -> None:
+        """Report the validation loss."""
+        self._report_evaluation(trainer.callback_metrics)
+
     def on_train_end(self, trainer: Trainer, pl_module: LightningModule) -> None:
         """Leave the run."""
+        self._patches.close()
+        self._save_states(trainer.callbacks)
         self._leave(
             stopped_early=any(each.stopped_epoch for each in trainer.early_stopping_callbacks)
         )
 
     def on_exception(self, trainer: Trainer, *_: Any) -> None:
         """Leave the run."""
+        self._patches.close()
         self._leave()
+
+    def _save_states(self, callbacks: list[Any]) -> None:
+        self._states |= copy.deepcopy(lightning_state.capture_callbacks(callbacks))
+        self._file.save({"global_step": self._trainer.global_step, "callbacks": self._states})
+        self._has_checkpointed = False
 
     def _before_batch(self, index: int) -> None:
         """Seed now, since moving a batch to its device may augment it."""

@@ -113,7 +113,6 @@ def test_checkpoints_inside_a_round_are_reported(caplog: pytest.LogCaptureFixtur
 @pytest.mark.parametrize(
     ("name", "value"),
     [
-        ("load_best_model_at_end", True),
         ("auto_find_batch_size", True),
         ("deepspeed", "zero3.json"),
         ("train_sampling_strategy", "group_by_length"),
@@ -130,10 +129,11 @@ def test_a_conflicting_setting_is_rejected_before_joining(name: str, value: obje
     assert member.callback.swarm is None
 
 
-def test_resuming_from_a_trainer_checkpoint_is_rejected() -> None:
-    with raises(ConfigError, "conflicting-setting") as caught:
-        hf_trainer(Member()).train(resume_from_checkpoint=True)
-    assert "resume_from_checkpoint" in str(caught.value)
+def test_resuming_from_another_runs_checkpoint_is_rejected() -> None:
+    hf_trainer(Member(), save_strategy="epoch").train(resume_from_checkpoint=True)
+    for checkpoint in (True, f"out/checkpoint-{STEPS}", "missing"):
+        with raises(ConfigError, "conflicting-setting"):
+            hf_trainer(Member()).train(checkpoint)
 
 
 def test_a_callback_added_later_must_be_attached() -> None:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import functools
 import io
 import os
 import re
@@ -22,6 +23,7 @@ import transformers
 from accelerate.state import AcceleratorState, GradientState
 from lightning.pytorch.callbacks import ModelCheckpoint
 from lightning.pytorch.strategies import ModelParallelStrategy
+from msgspec.structs import replace
 from safetensors.torch import save_file
 from torch.distributed.algorithms._checkpoint.checkpoint_wrapper import checkpoint_wrapper
 from torch.distributed.device_mesh import init_device_mesh
@@ -39,6 +41,7 @@ from torchbft.integrations import huggingface
 from torchbft.integrations import lightning as lightning_integration
 from torchbft.primitives.errors import ConfigError
 from torchbft.pytorch.model_config import load_model_config, save_model_config
+from torchbft.pytorch.session import Swarm
 from torchbft.pytorch.solo import SoloNode, local_run
 from torchbft.tensors.layout import named_tensors
 
@@ -305,7 +308,7 @@ class Parallel(lightning.LightningModule):
         return torch.optim.SGD(self.parameters(), lr=0.5, momentum=0.5)
 
 
-def with_lightning(run, shares=1, alike=1, out="out"):
+def with_lightning(run, shares=1, alike=1, out="out", resume=None):
     module, callback = Parallel(), lightning_integration.SwarmCallback(run, link=link_for(run))
     module.record.watch(callback)
     strategy = ModelParallelStrategy(shares, alike, save_distributed_checkpoint=False)
@@ -320,7 +323,9 @@ def with_lightning(run, shares=1, alike=1, out="out"):
     )
     # Lightning shuffles private data only in a job, so each step takes all of it.
     data = SAMPLES[: BATCH * ACCUMULATE] if run.data.mode == "private" else SAMPLES
-    trainer.fit(module, DataLoader(data, BATCH // shares), DataLoader(SAMPLES[:shares]))
+    trainer.fit(
+        module, DataLoader(data, BATCH // shares), DataLoader(SAMPLES[:shares]), None, resume
+    )
     return module.record.finish(module)
 
 
@@ -335,6 +340,38 @@ def test_lightning_trains_validates_and_saves_with_fsdp2_or_tensor_parallelism()
     for (name, shares, _), *jobs in zip(cases, *launch(2, job), strict=True):
         assert_trains_as(jobs, alone[name], shares)
         assert_epochs_end_agreed(jobs[0], f"{name}{shares}")
+
+
+def test_every_rank_continues_after_a_restart(tmp_path, monkeypatch):
+    def restarted(script, **resuming):
+        node = SoloNode(run)
+        node.leave = lambda: None
+        monkeypatch.setitem(globals(), "link_for", lambda _: node if is_first() else None)
+        with monkeypatch.context() as patch, contextlib.suppress(InterruptedError):
+            patch.setattr(Swarm, "record", crash)
+            script()
+        dist.barrier()
+        return script(**resuming)
+
+    def crash(swarm, loss):
+        if swarm.round:
+            raise InterruptedError
+
+    def job():
+        swarm = functools.partial(Swarm, residual_folder=tmp_path if is_first() else None)
+        monkeypatch.setattr("torchbft.pytorch.session.Swarm", swarm)
+        trainer = restarted(lambda: with_trainer(run, llama(), 2, "job", **worst, **fsdp2()))
+        fit = functools.partial(with_lightning, run, 2, 1, "fit")
+        return trainer, restarted(fit, resume="fit/epoch=0.ckpt")
+
+    run = run_of()  # a reset would return to any momentum that was loaded from the checkpoint
+    run = replace(run, training=replace(run.training, inner_state="reset", inner_steps=1))
+    worst = {"load_best_model_at_end": True, "greater_is_better": True, "save_strategy": "epoch"}
+    alone = with_trainer(run, llama(), **worst), with_lightning(run)
+    for trainer, fit in launch(2, job):
+        assert trainer.losses == pytest.approx(alone[0].losses, rel=1e-4)
+        assert loss_of(trainer.weights) == pytest.approx(trainer.losses[0])
+        torch.testing.assert_close(fit.weights, alone[1].weights, atol=1e-4, rtol=0)
 
 
 def assert_epochs_end_agreed(record, folder):
