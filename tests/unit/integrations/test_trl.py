@@ -1,0 +1,68 @@
+"""TRL's trainers reach the same model and logs in a run as they do by themselves."""
+
+import functools
+
+import datasets
+import peft
+import pytest
+import torch
+import trl
+
+import tiny_models
+from torchbft.integrations.huggingface import SwarmCallback
+from torchbft.pytorch.solo import SoloNode, local_run
+
+pytestmark = pytest.mark.slow
+
+ROWS = {
+    "SFT": [{"prompt": f"{n}+1=", "completion": f"{n + 1}"} for n in range(7, 11)],
+    "DPO": [{"prompt": f"{n}+1=", "chosen": f"{n + 1}", "rejected": "no"} for n in range(7, 11)],
+}
+
+
+def run_of(outer_rate=1.0, **tables):
+    """Each step takes all rows, so their order does not matter."""
+    training = {"rounds": 2, "inner_steps": 2, "batch_size": 2, "accumulate": 2}
+    outer = {"learning_rate": outer_rate, "momentum": 0.0}
+    return local_run(training=training, data={"samples": 4}, outer=outer, **tables)
+
+
+def train(kind, link=None, *, lora=True):
+    settings = {"per_device_train_batch_size": 2, "gradient_accumulation_steps": 2, "max_steps": 4}
+    settings |= {"optim": "sgd", "learning_rate": 0.1, "logging_steps": 1, "eval_strategy": "steps"}
+    settings |= {"eval_steps": 2, "save_strategy": "no", "use_cpu": True, "bf16": False}
+    data = datasets.Dataset.from_list(ROWS[kind])
+    trainer = getattr(trl, f"{kind}Trainer")(
+        tiny_models.build("Llama", num_hidden_layers=1),
+        args=getattr(trl, f"{kind}Config")("out", disable_tqdm=True, **settings),
+        train_dataset=data,
+        eval_dataset=data,
+        processing_class=tiny_models.tokenizer(),
+        peft_config=peft.LoraConfig(task_type="CAUSAL_LM", r=2) if lora else None,
+        callbacks=[SwarmCallback(link.swarm.run, link=link)] if link else [],
+    )
+    trainer.train()
+    rows, keys = trainer.state.log_history, ("loss", "eval_loss", "num_tokens", "learning_rate")
+    logs = {key: [row[key] for row in rows if key in row] for key in keys}
+    return logs, dict(trainer.model.state_dict())
+
+
+plain = functools.cache(train)
+
+
+def assert_same(found, expected):
+    torch.testing.assert_close(found, expected, atol=1e-4, rtol=1e-4)
+
+
+@pytest.mark.parametrize(("kind", "lora"), [("SFT", False), ("DPO", True)])
+def test_a_member_trains_as_the_plain_trainer_does(kind, lora, caplog):
+    run = run_of(audit={"rate": 1.0}) if lora else run_of()  # the member replays its own steps
+    found = train(kind, node := SoloNode(run), lora=lora)
+    assert_same(found, plain(kind, lora=lora))
+    assert [report[2] for report in node.swarm.reports] == found[0]["eval_loss"]
+    assert not [record for record in caplog.records if record.name.startswith("torchbft")]
+
+
+def test_the_comparison_notices_another_outer_step():
+    with pytest.raises(AssertionError, match="not close"):
+        assert_same(train("SFT", SoloNode(run_of(0.5)), lora=False), plain("SFT", lora=False))
