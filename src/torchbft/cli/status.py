@@ -130,6 +130,7 @@ def _peer_data(view: RunView, peer: PeerView) -> dict[str, Any]:
         "height": max(peer.blocks, default=0),
         "loss": latest.loss if latest else None,
         "reward": 0 - latest.loss if latest and view.has_rewards else None,
+        "train_loss": peer.last_train_loss,
         "accuracy": latest.accuracy if latest else None,
         "root": roots[-1] if roots else "",
         "last_seen": peer.last_at,

@@ -7,7 +7,7 @@ labels, and this package's CSS and JavaScript are inserted as markup.
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from datetime import UTC, datetime
 from functools import cache
 from importlib.resources import files
@@ -128,6 +128,8 @@ def _environment() -> Environment:
 
 def _training_charts(view: RunView) -> list[Markup]:
     charts = [line_chart(_curves(view, "loss", 1.0), title="Loss per round", y_label="loss")]
+    if not view.has_rewards and (losses := _curves(view, "train_loss", 1.0)):
+        charts.append(line_chart(losses, title="Training loss per round", y_label="loss"))
     if accuracies := _curves(view, "accuracy", 100.0):
         charts.append(line_chart(accuracies, title="Accuracy per round", y_label="accuracy (%)"))
     return [Markup(chart) for chart in charts]
@@ -137,10 +139,11 @@ def _curves(view: RunView, metric: str, scale: float) -> list[Series]:
     """Return one series per distinct curve. Peers with equal values share a line and a label."""
     groups: dict[tuple[tuple[float, float], ...], list[str]] = {}
     for name, peer in sorted(view.peers.items()):
+        records: Mapping[int, object] = peer.rounds if metric == "train_loss" else peer.evaluations
         points = tuple(
             (float(number), scale * value)
-            for number, evaluation in sorted(peer.evaluations.items())
-            if (value := getattr(evaluation, metric)) is not None
+            for number, record in sorted(records.items())
+            if (value := getattr(record, metric)) is not None
         )
         if points:
             groups.setdefault(points, []).append(name)

@@ -164,6 +164,12 @@ class PeerView:
         """The evaluation of the latest evaluated round, if any."""
         return self.evaluations[max(self.evaluations)] if self.evaluations else None
 
+    @property
+    def last_train_loss(self) -> float | None:
+        """The training loss of the latest round that has one."""
+        losses = (self.rounds[number].train_loss for number in sorted(self.rounds, reverse=True))
+        return next((loss for loss in losses if loss is not None), None)
+
     def add(self, record: TraceRecord) -> None:
         """Add a record, replacing any earlier one on the same subject. Ignore an impossible one."""
         if not _is_possible(record):

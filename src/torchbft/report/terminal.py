@@ -290,6 +290,10 @@ def _ruler(rounds: range) -> str:
 
 def _loss_columns(view: RunView, name: str, ascii_only: bool) -> tuple[str, str, str]:
     peer = view.peers.get(name)
+    if peer and not (peer.evaluations or view.has_rewards) and peer.last_train_loss is not None:
+        trained = [x.train_loss for _, x in sorted(peer.rounds.items()) if x.train_loss is not None]
+        trend = sparkline(trained[-TREND_ROUNDS:], ascii_only=ascii_only)
+        return f"train {trained[-1]:.4f}", "", trend
     if peer is None or (last := peer.last_evaluation) is None:
         return "", "", ""
     accuracy = f"{100 * last.accuracy:.1f}" if last.accuracy is not None else ""
