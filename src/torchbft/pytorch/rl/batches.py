@@ -31,6 +31,9 @@ from torchbft.pytorch.rl.task import PromptBatch, Task
 
 REWARD_TOLERANCE = 1e-6
 """The relative and absolute error by which rounding may change a reward."""
+MARGIN_BUDGET, MARGIN_BUDGET_PER_TOKEN = 2.0, 0.02
+"""Limit the sum of a batch's margins, in tolerances. Half precision needs a wide tolerance, within
+which a worker could otherwise choose many of its tokens. Rounding changes only a few."""
 MODEL_SETTINGS_VERSION = 3
 """Earlier runs keep their sampler, or an upgraded learner would reject honest batches."""
 
@@ -123,8 +126,10 @@ class Rollouts:
             yield from self.sampler.check(*ticket, honest)  # raises if the policy is at fault
             return Checked("malformed", error.what)
         margin = float(margins_BL.max()) if batch.completions else 0.0
-        if margin > tolerance:
-            count, total = int((margins_BL > tolerance).sum()), sum(map(len, batch.completions))
+        total = sum(map(len, batch.completions))
+        budget = tolerance * (MARGIN_BUDGET + MARGIN_BUDGET_PER_TOKEN * total)
+        if margin > tolerance or margins_BL.sum() > budget:
+            count = int((margins_BL > 0).sum())
             what = f"{count} of {total} tokens are not the sampler's, by up to {margin:.2g}"
             return Checked("wrong-tokens", f"{what} (tolerance {tolerance:g})", margin=margin)
         rewards = self.prompts.rewards(batch.completions)
