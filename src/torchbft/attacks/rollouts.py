@@ -186,15 +186,18 @@ class WithheldRollouts(RolloutAttack):
 
 
 class ByzantineLearner(Cheat):
-    """Reject every good batch, pass every bad one, and send the update times -``strength``."""
+    """Reject every other good batch, pass bad ones, and send the update times -``strength``."""
 
     name = "byzantine_learner"
     kind: ClassVar[Kind] = "rollout"
     default_strength = 4.0
 
     def judge_rollouts(self, finding: Finding) -> Finding:
-        """Return the opposite of the true finding."""
-        return "wrong-tokens" if finding == "pass" else "pass"
+        """A learner that rejected all batches would have none to train on, and send no update."""
+        if finding != "pass":
+            return "pass"
+        accuses = self._remembered["accuses"] = not self._remembered.get("accuses")
+        return "wrong-tokens" if accuses else "pass"
 
     def update(
         self,

@@ -111,6 +111,21 @@ def test_an_old_policy_claimed_as_the_new_one_is_rejected():
     assert finding(work, attack.forge_rollouts(work)) == "wrong-tokens"
 
 
+@pytest.mark.parametrize(("shift", "expected"), [(0.1, "pass"), (0.79, "wrong-tokens")])
+def test_a_wide_tolerance_allows_rounding_but_no_steady_bias(shift, expected):
+    work = work_of(Bigram())
+    logits = work.model.weight.detach().zero_()
+    biased = torch.nn.Embedding.from_pretrained(logits + torch.tensor([shift, shift, 0, 0]))
+    batch = work.batch_of(work.sample(biased, ORDER.ticket.seed))
+    checked = complete(work.verify(wire.encode(batch), 1.0))
+    assert (checked.finding, 0 < checked.margin < 1.0) == (expected, True)
+
+
+def test_a_byzantine_learner_accuses_and_shields_but_keeps_a_batch_to_train_on():
+    judge = attacks.get("byzantine_learner")().judge_rollouts
+    assert list(map(judge, ["pass", "empty", "pass"])) == ["wrong-tokens", "pass", "pass"]
+
+
 def test_damaged_batches_are_rejected_without_an_exception():
     work = work_of()
     batch = complete(work.generate())
