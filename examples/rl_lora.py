@@ -1,6 +1,7 @@
-"""Reinforcement learning on a Hugging Face model with LoRA: reward the right sum of two digits.
+r"""Reinforcement learning on a Hugging Face model with LoRA: reward the right sum of two digits.
 
-torchbft up --task examples/rl_lora.py:Sums --peers 3 --workers 2 --rounds 8 --inner-steps 1
+torchbft up --task examples/rl_lora.py:Sums --peers 2 --workers 1 \
+    --rounds 12 --inner-steps 4 --batch-size 4 --max-staleness 1
 
 Needs ``pip install '.[lora]'``. docs/guides/reinforcement-learning.md explains the task, and how to
 run it on several machines.
@@ -18,7 +19,7 @@ from transformers import AutoModelForCausalLM, AutoTokenizer
 
 import torchbft
 
-MODEL = os.environ.get("RL_MODEL", "HuggingFaceTB/SmolLM2-135M")
+MODEL = os.environ.get("RL_MODEL", "HuggingFaceTB/SmolLM2-135M-Instruct")
 """A hub name or a directory. The run file pins the weights, so all members need the same."""
 
 
@@ -31,7 +32,7 @@ class Sums(torchbft.rl.Task):
         self.tokenizer = AutoTokenizer.from_pretrained(MODEL)
         sums = [{"prompt": f"{a} + {b} =", "answer": a + b} for a in range(10) for b in range(10)]
         random.Random(0).shuffle(sums)
-        self.eval_prompts, self.prompts = sums[:25], sums[25:]
+        self.eval_prompts, self.prompts = sums[:25] * 2, sums[25:]
 
     def build_model(self) -> torch.nn.Module:
         """Return the pretrained model with a new adapter."""
@@ -40,7 +41,7 @@ class Sums(torchbft.rl.Task):
         return get_peft_model(base, lora)
 
     def reward(self, prompt: dict, completion: str) -> float:
-        """Return 1 for the right number, 0.1 for another one, and otherwise 0."""
+        """Return 1 for the right number, less the further off it is, and 0 for no number."""
         if (number := re.match(r"\s*([0-9]+)", completion)) is None:
             return 0.0
-        return 1.0 if int(number[1]) == prompt["answer"] else 0.1
+        return 1 / (1 + abs(int(number[1]) - prompt["answer"]))
