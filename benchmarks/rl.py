@@ -6,6 +6,7 @@
   Byzantine, beside synchronous trusted GRPO on equally many rollouts.
 - ``detection``: the share of forged batches that a learner rejects, early and late in training.
 - ``honest``: the margins of honest workers with each vector width and thread count.
+- ``bfloat16``: the margins of an honest worker on SmolLM2 in bfloat16. Needs the ``lora`` extra.
 - ``cost``: CPU time of verification against that of generation. Needs the ``lora`` extra.
 - ``slow``: throughput with one worker 10 times slower, in the simulator's virtual time.
 """
@@ -44,13 +45,14 @@ from torchbft.pytorch.rl.sampling import complete
 from torchbft.pytorch.solo import local_run
 from torchbft.pytorch.task import build_model, evaluate, load_task
 from torchbft.pytorch.tasks.rl import Arithmetic
-from torchbft.sim.round.features.rollouts import rollout_run
+from torchbft.sim.round.features import rollouts as simulated
 from torchbft.sim.round.harness import RoundHarness
 
 LEARNERS, EVALUATIONS = 4, 10
 FORGERIES = (
     *("wrong_model", "stale_policy", "forged_reward", "cherry_picked", "truncated"),
-    *("injected_tokens", "copied_rollouts"),
+    *("injected_tokens", "copied_rollouts", "empty_rollouts", "oversized_rollouts"),
+    "malformed_rollouts",
 )
 DETECTION_PROMPTS, TRIALS = 12, 17
 """12 prompts with 8 samples of 3 tokens are just over 256 tokens. Trials per seed and stage."""
@@ -133,6 +135,31 @@ def measure_honest(seeds: Sequence[int]) -> dict[str, Any]:
     return asdict(calibrate_rollouts("rl", None, 256, lambda line: None))
 
 
+def measure_bfloat16(seeds: Sequence[int]) -> dict[str, Any]:
+    """Products are computed in float32 and then rounded, as few CPUs are fast in bfloat16."""
+    task: Any = load_task(f"{EXAMPLE}:Sums")
+    task.max_new_tokens, report = 64, {}
+    task.prompts = [
+        [{"role": "user", "content": f"Tell a story about {what}"}] for what in ("cats", "dogs")
+    ]
+    model = build_model(task, run_of(0)).unload().eval().bfloat16()
+    for layer in (layer for layer in model.modules() if isinstance(layer, torch.nn.Linear)):
+        weight = layer.weight.float()
+        layer.forward = lambda x, weight=weight: (x.float() @ weight.T).to(x.dtype)
+    work = work_for(task, model, 2, seeds[0])
+    sampled = work.sample(model, seed := work.order.ticket.seed)
+    for dtype in (torch.bfloat16, torch.float32):
+        check = work.sampler.check(model.to(dtype), work.prompts.tokens, seed, sampled)
+        margins_BL = complete(check)[0]
+        report[f"checked in {dtype}"] = {
+            "tokens": sum(map(len, sampled)),
+            "differing": int((margins_BL > 0).sum()),
+            "largest": float(margins_BL.max()),
+            "sum": float(margins_BL.sum()),
+        }
+    return report
+
+
 def measure_cost(seeds: Sequence[int]) -> dict[str, Any]:
     example: Any = load_task(f"{EXAMPLE}:Sums")
     example.max_new_tokens, report = 24, {}
@@ -157,8 +184,9 @@ def measure_cost(seeds: Sequence[int]) -> dict[str, Any]:
 
 def throughputs(seed: int, slowdown: float) -> tuple[float, float]:
     """Return the batches per second that passed: from all workers but ``w0``, and from all."""
-    harness = RoundHarness(rollout_run(LEARNERS, 4, rounds=6, batches_per_round=2), seed=seed)
-    harness.generation_seconds, harness.slowdowns = 4.0, {"w0": slowdown}
+    run = simulated.rollout_run(LEARNERS, 4, rounds=6, batches_per_round=2)
+    harness = RoundHarness(run, seed=seed, parts=[part := simulated.Rollouts()])
+    part.generation_seconds, part.slowdowns = 4.0, {"w0": slowdown}
     harness.start()
     assert harness.cluster.run(900.0, lambda: len(harness.finished) == len(harness.names))
     workers = [event.ticket.worker for event in harness.closed(TicketOutcome.PASSED)]
@@ -181,6 +209,7 @@ SECTIONS: dict[str, Callable[[Sequence[int]], dict[str, Any]]] = {
     "reward": measure_reward,
     "detection": measure_detection,
     "honest": measure_honest,
+    "bfloat16": measure_bfloat16,
     "cost": measure_cost,
     "slow": measure_slow,
 }
