@@ -83,6 +83,18 @@ def test_an_honest_member_passes_every_stage(task, settings, tmp_path):
         assert not judge(auditor, presented, step).is_failure
 
 
+def test_the_learning_rate_after_the_last_step_does_not_change_the_payload():
+    """A member's schedule may have reached zero by then, while a replay's has not."""
+    work, payloads = Replica(Plain(), tiny_run()).work, []
+    for base, rate in ((0.1, 0.1), (0.1, 0.0), (0.0, 0.0)):
+        work.begin_with(work.start, {})
+        group = work.optimizers[0].param_groups[0]
+        group["params"][0].data += 1  # the others stay unchanged
+        group.update(initial_lr=base, lr=rate)
+        payloads.append(bytes(work.finish().payload))
+    assert payloads[0] == payloads[1] != payloads[2]
+
+
 @pytest.mark.parametrize("name", CHEATS)
 def test_a_cheat_fails_in_the_tolerance_tier(name, tmp_path):
     run = tiny_run()

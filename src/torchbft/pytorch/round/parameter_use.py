@@ -39,7 +39,8 @@ class ParameterUse:
         optimizers: The inner optimizers.
         mirrors: The model's parameter for each copy that an optimizer steps instead.
         reads_gradients: False makes the marks depend only on the round's start and end, as the
-            replay of a single step needs.
+            replay of a single step needs. A scheduler's base rate then counts, because a member's
+            scheduler has moved past the last step, and a replay's has not.
     """
 
     def __init__(
@@ -50,6 +51,7 @@ class ParameterUse:
         reads_gradients: bool,
     ) -> None:
         self._optimizers, self._mirrors = optimizers, mirrors
+        self._rate_key = "lr" if reads_gradients else "initial_lr"
         self._watched: dict[str, Tensor] = {}
         """The parameters that may still have an idle row."""
         self._seen: dict[str, tuple[slice, Tensor]] = {}
@@ -98,7 +100,11 @@ class ParameterUse:
     def _rates(self) -> dict[Tensor, Any]:
         """Return the learning rate of each parameter that belongs to an optimizer."""
         groups = (group for optimizer in self._optimizers for group in param_groups(optimizer))
-        return {self._mirrors.get(p, p): g.get("lr") for g in groups for p in g["params"]}
+        return {
+            self._mirrors.get(parameter, parameter): group.get(self._rate_key, group.get("lr"))
+            for group in groups
+            for parameter in group["params"]
+        }
 
     def _before_step(self, _: Optimizer, args: Any, kwargs: Any) -> None:
         if not has_closure(args, kwargs):
