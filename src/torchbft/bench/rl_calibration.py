@@ -24,11 +24,11 @@ from torchbft.bench.audit_calibration import WIDTHS, available_widths
 from torchbft.primitives.children import inherited_imports
 from torchbft.primitives.errors import ConfigError
 from torchbft.primitives.rl import MAX_TOLERANCE, Rl
-from torchbft.pytorch.rl.model_settings import keep_weight_layout
 from torchbft.pytorch.rl.sampling import Tokens, complete, log_probs, padded
 from torchbft.pytorch.rl.task import PromptBatch, Task
 from torchbft.pytorch.solo import local_run
 from torchbft.pytorch.task import build_model, load_task
+from torchbft.tensors.quantized import keep_layout_
 from torchbft.tensors.state import AgreedState
 
 SAFETY = 10.0
@@ -101,7 +101,7 @@ def _load(spec: str, state: Path | None) -> tuple[Task, nn.Module]:
         what, hint = f"{spec} is not a torchbft.rl.Task", "pass --task rl, or file.py:Class"
         raise ConfigError(what, code="rl-task-mismatch", where="--task", hint=hint)
     model = build_model(task, local_run()).eval()
-    keep_weight_layout(model)
+    keep_layout_(model)
     if state is not None:
         AgreedState.load(state).load_into(model)
     return task, model

@@ -25,9 +25,9 @@ from torchbft.protocols.round.features.rollouts.records import (
 )
 from torchbft.pytorch.blame import blaming_sender
 from torchbft.pytorch.rl.grpo import Group
-from torchbft.pytorch.rl.model_settings import keep_weight_layout
 from torchbft.pytorch.rl.sampling import Steps, Tokens, complete, forward
 from torchbft.pytorch.rl.task import PromptBatch, Task
+from torchbft.tensors.quantized import keep_layout_
 
 REWARD_TOLERANCE = 1e-6
 """The relative and absolute error by which rounding may change a reward."""
@@ -61,7 +61,7 @@ def max_batch_bytes(task: Task, run: RunSpec) -> int:
 
 def copy_policy(model: nn.Module) -> nn.Module:
     """Return a copy for inference, which shares the frozen parameters."""
-    keep_weight_layout(model)
+    keep_layout_(model)
     frozen = {id(weight): weight for weight in model.parameters() if not weight.requires_grad}
     return copy.deepcopy(model, frozen).eval()
 

@@ -37,7 +37,6 @@ from torchbft.pytorch.model_config import save_model_config
 from torchbft.pytorch.rl.batches import Rollouts, copy_policy, max_batch_bytes
 from torchbft.pytorch.rl.grpo import Group
 from torchbft.pytorch.rl.model_settings import (
-    keep_weight_layout,
     machine_epsilon,
     unsupported_settings,
 )
@@ -48,6 +47,7 @@ from torchbft.pytorch.round.local_round import initial_state
 from torchbft.pytorch.round.model_sync import ModelSync
 from torchbft.pytorch.round.randomness import forked_generators
 from torchbft.storage.keystore import member_entry
+from torchbft.tensors.quantized import keep_layout_
 from torchbft.tensors.state import AgreedState
 
 TRIAL_TICKETS = 8
@@ -94,7 +94,7 @@ def try_rl_task(task: Task, run: RunSpec) -> RunSpec:
     assert rl is not msgspec.UNSET
     with forked_generators():
         model = supervised.build_model(task, run).eval()
-        keep_weight_layout(model)
+        keep_layout_(model)
         task.build_optimizer(model)
         if ignored := unsupported_settings(model):
             _log.warning("rollouts ignore %s in the generation_config", ", ".join(ignored))

@@ -101,13 +101,6 @@ def machine_epsilon(model: nn.Module) -> float:
     return torch.finfo(lowest).eps
 
 
-def keep_weight_layout(model: nn.Module) -> None:
-    """Stop bitsandbytes from repacking frozen weights in place, as it does on some CPUs."""
-    for fields in map(vars, model.modules()):
-        if "support_avx512bf16_for_cpu" in fields:
-            fields["support_avx512bf16_for_cpu"] = False
-
-
 @contextmanager
 def checkpointing_in_eval(model: nn.Module) -> Iterator[None]:
     """Keep gradient checkpointing on, which ``transformers`` does only in training mode.
