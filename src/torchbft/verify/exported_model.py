@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import json
 from collections.abc import Collection, Iterable, Mapping
 from dataclasses import replace
 from pathlib import Path
@@ -18,6 +17,7 @@ from torchbft.primitives.errors import (
     StorageError,
 )
 from torchbft.primitives.filemap import map_file
+from torchbft.primitives.nesting import decode_json
 from torchbft.pytorch.model_config import PLAIN, ModelConfig
 from torchbft.storage.fsync import replace_file
 from torchbft.tensors import tensor_file
@@ -86,7 +86,7 @@ class ExportedModel:
         try:
             import peft
 
-            settings = json.loads(self._config.files["adapter_config.json"])
+            settings = decode_json(self._config.files["adapter_config.json"])
             config = peft.PeftConfig.from_peft_type(**settings | {"inference_mode": False})
             config.token_dim = settings["token_dim"]  # CPTConfig resets it
             kind, size = settings["peft_type"], config.num_virtual_tokens

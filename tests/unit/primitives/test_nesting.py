@@ -21,10 +21,13 @@ OWN_DATA = {
     "bench/rl_calibration.py",
     "bench/speed.py",
     "chain/encoding.py",
-    "pytorch/model_config.py",
+    "integrations/huggingface.py",
+    "integrations/state_file.py",
+    "integrations/trainer_state.py",
     "pytorch/round/plateau.py",
+    "pytorch/saved_form.py",
 }
-"""Modules that parse JSON which this package wrote."""
+"""Modules that parse JSON which this package or the user's own training wrote."""
 
 
 @given(st.lists(st.text('"\\[]{}a'), min_size=MAX_DEPTH, max_size=MAX_DEPTH))

@@ -107,6 +107,26 @@ def test_a_conversation_gets_the_tokens_and_the_end_tokens_of_grpo_trainer(tmp_p
     assert [list(work.prompts.tokens[0])] == trainer._tokenize_prompts([chat])[0]
 
 
+def test_a_template_may_use_the_date_and_require_a_system_message():
+    task = Letters(tiny_models.build("GPT2"), [{"role": "system", "content": "s"}])
+    task.tokenizer.chat_template = (
+        "{{ strftime_now('%F') if messages[0].role == 'system' else raise_exception('no') }}"
+    )
+    work = Rollouts(task, RUN, ORDER, task.model)
+    assert task.tokenizer.decode(work.prompts.tokens[0]) == "2025-01-01"
+
+
+def test_a_prompt_with_a_token_that_the_model_lacks_is_skipped():
+    work = work_of(tiny_models.build("GPT2", vocab_size=200), tiny_models.END)
+    assert (work.prompts.tokens, check(work).finding) == ([], "pass")
+
+
+def test_a_completion_stops_before_longrope_changes_its_factors():
+    rope = {"rope_type": "longrope", "rope_theta": 1e4, "original_max_position_embeddings": 5}
+    rope |= {"factor": 4.0, "short_factor": [1.0] * 4, "long_factor": [4.0] * 4}
+    assert check(work_of(tiny_models.build("Llama", rope_parameters=rope))).finding == "pass"
+
+
 @pytest.mark.parametrize(("space", "lengths"), [(2, [2] * 4), (0, [])])
 def test_a_completion_stops_at_the_end_of_the_context(space, lengths):
     work = work_of(tiny_models.build("GPT2"), "a" * (tiny_models.CONTEXT - space))

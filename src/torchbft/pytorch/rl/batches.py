@@ -25,7 +25,7 @@ from torchbft.protocols.round.features.rollouts.records import (
 )
 from torchbft.pytorch.blame import blaming_sender
 from torchbft.pytorch.rl.grpo import Group
-from torchbft.pytorch.rl.sampling import Steps, Tokens, complete, forward
+from torchbft.pytorch.rl.sampling import Steps, Tokens, complete
 from torchbft.pytorch.rl.task import PromptBatch, Task
 from torchbft.tensors.quantized import keep_layout_
 
@@ -80,7 +80,7 @@ class Rollouts:
         self.order, self.model, self._limit = order, model, max_batch_bytes(task, run)
         indices = prompt_indices(order.ticket.seed, prompts_per_batch(run), len(task.train_set))
         items = [task.prompts[index] for index in indices]
-        follows_model = run.version >= MODEL_SETTINGS_VERSION
+        follows_model = self._has_budget = run.version >= MODEL_SETTINGS_VERSION
         self.prompts = PromptBatch(task, model, items, follows_model=follows_model)
         self.sampler, self._tokens = self.prompts.sampler, self.prompts.tokens
 
@@ -128,7 +128,7 @@ class Rollouts:
         margin = float(margins_BL.max()) if batch.completions else 0.0
         total = sum(map(len, batch.completions))
         budget = tolerance * (MARGIN_BUDGET + MARGIN_BUDGET_PER_TOKEN * total)
-        if margin > tolerance or margins_BL.sum() > budget:
+        if margin > tolerance or (self._has_budget and margins_BL.sum() > budget):
             count = int((margins_BL > 0).sum())
             what = f"{count} of {total} tokens are not the sampler's, by up to {margin:.2g}"
             return Checked("wrong-tokens", f"{what} (tolerance {tolerance:g})", margin=margin)
@@ -173,8 +173,7 @@ class Rollouts:
         for length, limit in zip(map(len, completions), limits, strict=True):
             if length > limit:
                 return Checked("oversized", f"a completion has {length} tokens, more than {limit}")
-        with torch.no_grad():
-            vocabulary = forward(self.model, torch.zeros(1, 1, dtype=torch.int64), 1)[0].shape[2]
+        vocabulary = self.prompts.vocabulary
         if (largest := max(map(max, completions), default=0)) >= vocabulary:
             return Checked("malformed", f"token {largest} is not in a vocabulary of {vocabulary}")
         for row, tokens in enumerate(completions):

@@ -7,10 +7,11 @@ As in TRL's ``GRPOTrainer``, the ``temperature``, ``top_k``, ``top_p``, ``min_p`
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator
-from contextlib import ExitStack, contextmanager
+from contextlib import ExitStack, contextmanager, suppress
 from typing import Any
 
 import torch
+from jinja2 import TemplateError
 from torch import Tensor, nn
 
 Processor = Callable[[Tensor, Tensor], Tensor]
@@ -38,13 +39,17 @@ def end_tokens(model: nn.Module) -> set[int]:
 
 
 def end_of_turn(tokenizer: Any) -> set[int]:
-    """Return the added token with which the chat template closes a reply, if there is one."""
+    """Return the added tokens with which the chat template closes a reply."""
     if not getattr(tokenizer, "chat_template", None):
         return set()
-    chat = [{"role": "user", "content": "QUESTION"}, {"role": "assistant", "content": "ANSWER"}]
-    closing = tokenizer.apply_chat_template(chat, tokenize=False).partition("ANSWER")[2]
-    last = tokenizer.encode(closing.rstrip(), add_special_tokens=False)[-1:]
-    return set(last).intersection(tokenizer.get_added_vocab().values())
+    chat = [{"role": role, "content": role.upper() * 2} for role in ("system", "user", "assistant")]
+    for messages in chat[1:], chat:
+        with suppress(TemplateError):  # templates forbid or require a system message
+            text = tokenizer.apply_chat_template(messages, tokenize=False)
+            closing = text.partition(chat[-1]["content"])[2].strip()
+            tokens = tokenizer.encode(closing, add_special_tokens=False)
+            return {*tokens[:1], *tokens[-1:]}.intersection(tokenizer.get_added_vocab().values())
+    return set()
 
 
 def declared_context(model: nn.Module) -> int | None:
@@ -52,6 +57,9 @@ def declared_context(model: nn.Module) -> int | None:
     config: Any = getattr(model, "config", None)
     text = config.get_text_config() if hasattr(config, "get_text_config") else config
     length = getattr(text, "max_position_embeddings", None)
+    rope = getattr(text, "rope_parameters", None) or {}
+    if rope.get("rope_type") == "longrope":  # beyond this, earlier logits depend on the length
+        length = rope.get("original_max_position_embeddings", length)
     return length if isinstance(length, int) and length > 0 else None
 
 

@@ -82,18 +82,29 @@ def forward(
     return logits_BTV[:, -keep:], {} if cache is None else {name: cache}
 
 
+def forward_error(model: nn.Module, tokens: Tokens) -> Exception | None:
+    """Return what the model raises on a sequence. An error of this machine is raised instead."""
+    try:
+        with torch.no_grad():
+            forward(model, padded([tokens]), 1)
+    except Exception as error:
+        if is_local(error):
+            raise
+        return error
+    return None
+
+
+def count_logits(model: nn.Module) -> int:
+    """Return the size of the model's vocabulary."""
+    with torch.no_grad():
+        return forward(model, padded([(0,)]), 1)[0].shape[2]
+
+
 def probe_context(model: nn.Module, wanted: int) -> int:
     """Return the longest sequence, up to ``wanted`` tokens, on which the model does not raise."""
 
     def is_too_long(length: int) -> bool:
-        try:
-            with torch.no_grad():
-                forward(model, padded([(0,) * length]), 1)
-        except Exception as error:
-            if length == 1 or is_local(error):
-                raise
-            return True
-        return False
+        return forward_error(model, (0,) * length) is not None
 
     return bisect_left(range(1, wanted), True, key=is_too_long) if is_too_long(wanted) else wanted
 

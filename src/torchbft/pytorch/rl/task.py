@@ -6,8 +6,10 @@ import logging
 import math
 import statistics
 from abc import abstractmethod
+from asyncio import CancelledError
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
+from datetime import date
 from typing import Any, SupportsFloat
 
 import torch
@@ -22,10 +24,19 @@ from torchbft.pytorch.blame import is_local
 from torchbft.pytorch.data import MapStyle, is_map_style
 from torchbft.pytorch.rl.grpo import Group, grpo_loss
 from torchbft.pytorch.rl.model_settings import declared_context, end_of_turn, end_tokens
-from torchbft.pytorch.rl.sampling import Sampler, Tokens, complete, probe_context
+from torchbft.pytorch.rl.sampling import (
+    Sampler,
+    Tokens,
+    complete,
+    count_logits,
+    forward_error,
+    probe_context,
+)
 
 EVALUATED_PROMPTS = 64
 """How many of the training prompts are evaluated if a task holds none out."""
+TEMPLATE_DATE = date(2025, 1, 1)
+"""What a chat template takes for today. The members' own dates differ."""
 
 _log = logging.getLogger(__name__)
 _log.addFilter(printable_record)
@@ -103,7 +114,8 @@ class Task(supervised.Task):
         if isinstance(content, str):
             tokens: Sequence[int] = self.tokenizer.encode(content)
         elif _is_chat(content):
-            options = {"add_generation_prompt": True, **(self.chat_template_kwargs or {})}
+            options = {"add_generation_prompt": True, "strftime_now": _format_date}
+            options.update(self.chat_template_kwargs or {})
             tokens = self.tokenizer.apply_chat_template(content, return_dict=False, **options)
         else:
             what = (
@@ -174,6 +186,10 @@ def sampler_of(task: Task) -> Sampler:
     )
 
 
+def _format_date(form: str) -> str:
+    return TEMPLATE_DATE.strftime(form)
+
+
 def _content(item: Any) -> Any:
     return item.get("prompt") if isinstance(item, Mapping) else item
 
@@ -194,6 +210,7 @@ class PromptBatch:
     Attributes:
         sampler: Samples for these prompts.
         tokens: The tokens of each usable prompt.
+        vocabulary: The number of tokens that can be sampled.
         errors: Why prompts were skipped, and why completions got no reward.
     """
 
@@ -202,6 +219,7 @@ class PromptBatch:
     ) -> None:
         self._task, self.sampler, self.errors = task, sampler_of(task), list[BaseException]()
         encoded = [(item, tokens) for item in items if (tokens := self._encode(item))]
+        self.vocabulary = count_logits(model)
         if follows_model and encoded:
             ends = self.sampler.end_tokens | end_tokens(model)
             if _is_chat(_content(task.train_set[0])):
@@ -213,7 +231,10 @@ class PromptBatch:
             )
         self._items, self.tokens = list[Any](), list[Tokens]()
         for item, tokens in encoded:
-            if self.sampler.limit(tokens) > 0:
+            is_unusual = not 0 <= min(tokens) <= max(tokens) < self.vocabulary
+            if is_unusual and (error := forward_error(model, tokens)):
+                self.errors.append(error)
+            elif self.sampler.limit(tokens) > 0:
                 self._items.append(item)
                 self.tokens.append(tokens)
             else:
@@ -251,7 +272,7 @@ class PromptBatch:
             reward = self._task.reward(item, text)
             if isinstance(reward, SupportsFloat) and math.isfinite(reward):
                 return float(reward)
-        except (Exception, SystemExit) as error:  # noqa: BLE001  (it may run generated code)
+        except (Exception, SystemExit, CancelledError) as error:  # noqa: BLE001
             self.errors.append(error)
         else:
             what = f"returned {reward!r:.60} for the completion {text!r:.60}"
