@@ -185,7 +185,9 @@ def _is_resized(base: Any, source: str | None) -> bool:
     if not (source and size):
         return False
     try:
-        original = type(base.config).from_pretrained(source, local_files_only=True)
+        original = type(base.config).from_pretrained(
+            source, local_files_only=True, trust_remote_code=False
+        )
     except (OSError, ValueError):
         return True  # storing them is never wrong
     return bool(original.get_text_config().vocab_size != size)

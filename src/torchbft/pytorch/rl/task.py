@@ -21,6 +21,7 @@ from torchbft.primitives.printable import printable_record
 from torchbft.primitives.user_code import describe_error
 from torchbft.pytorch import task as supervised
 from torchbft.pytorch.blame import is_local
+from torchbft.pytorch.chat_template import date_options
 from torchbft.pytorch.data import MapStyle, is_map_style
 from torchbft.pytorch.rl.grpo import Group, grpo_loss
 from torchbft.pytorch.rl.model_settings import declared_context, end_of_turn, end_tokens
@@ -114,7 +115,7 @@ class Task(supervised.Task):
         if isinstance(content, str):
             tokens: Sequence[int] = self.tokenizer.encode(content)
         elif _is_chat(content):
-            options = {"add_generation_prompt": True, "strftime_now": _format_date}
+            options = {"add_generation_prompt": True, **date_options(self.tokenizer, TEMPLATE_DATE)}
             options.update(self.chat_template_kwargs or {})
             tokens = self.tokenizer.apply_chat_template(content, return_dict=False, **options)
         else:
@@ -184,10 +185,6 @@ def sampler_of(task: Task) -> Sampler:
     return Sampler(
         task.group_size, task.max_new_tokens, task.temperature, ends, task.prompts_per_pass
     )
-
-
-def _format_date(form: str) -> str:
-    return TEMPLATE_DATE.strftime(form)
 
 
 def _content(item: Any) -> Any:
