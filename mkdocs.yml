@@ -35,6 +35,7 @@ nav:
       - guides/ddp-backend.md
       - guides/inference.md
       - guides/serving.md
+      - guides/receipts.md
       - guides/membership.md
       - guides/stake.md
       - guides/public-network.md
@@ -72,6 +73,7 @@ nav:
       - protocol/collectives.md
       - protocol/tensor-parallel.md
       - protocol/serving.md
+      - protocol/receipts.md
       - protocol/chain.md
       - protocol/wire-and-versioning.md
   - benchmarks.md

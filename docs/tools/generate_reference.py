@@ -49,7 +49,7 @@ API = {
     },
     "Exact arithmetic": {"torchbft.exact": "convert arithmetic is_converted"},
     "Reinforcement learning": {"torchbft.rl": "Task Group grpo_loss"},
-    "Inference": {"torchbft": "parallelize vote vote_among_ranks"},
+    "Inference": {"torchbft": "parallelize vote vote_among_ranks verify_receipt ReceiptError"},
     "Stored runs": {
         "torchbft.primitives.runspec": "load_run",
         "torchbft.tensors.state": "AgreedState",

@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Any
 from torchbft._version import __version__
 
 __all__ = [
+    "ReceiptError",
     "RunOver",
     "Swarm",
     "Task",
@@ -23,6 +24,7 @@ __all__ = [
     "robust_hook",
     "save_weights",
     "train",
+    "verify_receipt",
     "vote",
     "vote_among_ranks",
 ]
@@ -31,8 +33,10 @@ if TYPE_CHECKING:
     from torchbft import rl, robust
     from torchbft.distributed.comm_hook import robust_hook
     from torchbft.distributed.process_group import all_reduce
+    from torchbft.inference.receipts.client import verify_receipt
     from torchbft.inference.redundant import vote, vote_among_ranks
     from torchbft.inference.tensor_parallel.module import parallelize
+    from torchbft.primitives.errors import ReceiptError
     from torchbft.pytorch.links.base import RunOver
     from torchbft.pytorch.round.start_state import save_weights
     from torchbft.pytorch.session import Swarm, join
@@ -43,12 +47,14 @@ _LAZY = {
     "all_reduce": "distributed.process_group",
     "join": "pytorch.session",
     "parallelize": "inference.tensor_parallel.module",
+    "ReceiptError": "primitives.errors",
     "robust_hook": "distributed.comm_hook",
     "RunOver": "pytorch.links.base",
     "save_weights": "pytorch.round.start_state",
     "Swarm": "pytorch.session",
     "Task": "pytorch.task",
     "train": "pytorch.train",
+    "verify_receipt": "inference.receipts.client",
     "vote": "inference.redundant",
     "vote_among_ranks": "inference.redundant",
 }

@@ -54,6 +54,7 @@ DEFECTS = {
     "objects": ("distributed.object_decoder.INPUT_ERRORS", ()),
     "mailbox": ("distributed.mailbox.DecodeError", KeyError),
     "hellos": ("inference.sessions.Admissions.missing", lambda *_: [1, 2]),
+    "claims": ("inference.receipts.signer.ReceiptSigner._check_text", lambda *_: None),
     "batches": ("inference.user_code.UserCodeError", lambda *_, code: KeyError()),
 }
 """For each target, a defence to remove. ``lowbit`` and ``openings`` have tests of their own."""

@@ -23,6 +23,7 @@ from safetensors.torch import save_file
 from serving_ranks import SECONDS, Servers, servers, wait_for
 
 import tiny_models
+from torchbft import verify_receipt
 from torchbft.cli.main import main
 from torchbft.inference.tensor_parallel.module import WRONG_PART
 from torchbft.net.ports import free_ports
@@ -133,6 +134,16 @@ def test_a_language_model_embeds_with_its_hidden_states(client: Any) -> None:
     torch.testing.assert_close(torch.tensor(found.data[0].embedding), mean / mean.norm())
 
 
+@pytest.mark.parametrize("redundancy", [None, 0, 3])
+def test_every_mode_gives_a_receipt(client: Any, group: Servers, redundancy: int | None) -> None:
+    request = {"model": "tiny", "prompt": "Once", "max_tokens": 2, "logprobs": 1}
+    request["extra_body"] = {"receipt": True, "redundancy": redundancy}
+    answer = client.completions.create(**request)
+    receipt = verify_receipt(group.directory / "run.toml", request, answer)
+    assert answer.choices[0].text == plain("Once", 2)
+    assert receipt.model.digest == group.printed("a")["model_digest"]
+
+
 def test_errors_become_the_clients_exceptions(client: Any, group: Servers) -> None:
     assert [model.id for model in client.models.list()] == [client.models.retrieve("tiny").id]
     with pytest.raises(openai.AuthenticationError), connect(group.printed("a"), "other") as other:
@@ -142,7 +153,7 @@ def test_errors_become_the_clients_exceptions(client: Any, group: Servers) -> No
     with pytest.raises(openai.NotFoundError):
         client.completions.create(model="gpt-4", prompt="Once")
     for options, code in [
-        ({"logprobs": 2}, "unsupported_parameter"),
+        ({"suffix": "more"}, "unsupported_parameter"),
         ({"max_tokens": tiny_models.CONTEXT}, "context_length_exceeded"),
         ({"redundancy": 4}, "invalid_value"),
     ]:
@@ -275,6 +286,8 @@ def test_an_exported_task_is_served_without_optional_packages(tmp_path: Path) ->
             printed = json.loads("".join(takewhile("}\n".__ne__, server.stdout)) + "}")
             with connect(printed) as client:
                 answer = client.completions.create(model="any", prompt="In the", max_tokens=3)
+                request = {"model": "kjv", "prompt": "a", "extra_body": {"receipt": True}}
+                verify_receipt(printed["run_file"], request, client.completions.create(**request))
                 descendants = psutil.Process(server.pid).children(recursive=True)
                 next(rank for rank in descendants if rank.ppid() != server.pid).kill()
                 ask = partial(client.completions.create, model="kjv", prompt="a", max_tokens=1)

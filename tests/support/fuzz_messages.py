@@ -27,6 +27,7 @@ from torch import nn
 from chain_runs import FOUNDERS, signed_by
 from fuzz_input import mutated, mutated_message, spliced
 from fuzz_ledger import history, run_of
+from receipt_ranks import claim_of, signer_of
 from torchbft.chain.encoding import Deployment
 from torchbft.chain.signatures import (
     CheckpointVotes,
@@ -40,6 +41,8 @@ from torchbft.distributed import mailbox as mail
 from torchbft.distributed.object_decoder import decode_object
 from torchbft.inference.decoding import Continuation, Sampling
 from torchbft.inference.models import CharacterModel, Served
+from torchbft.inference.receipts.collection import SignatureReply
+from torchbft.inference.receipts.signer import AnswerClaim
 from torchbft.inference.serving import BATCH_ERRORS, Batch, ServingRank, decode_batch
 from torchbft.inference.sessions import Admissions, RankHello, RankWelcome, SessionTicket
 from torchbft.inference.user_code import call_user_code
@@ -399,6 +402,20 @@ def hellos(c):
     Endpoint("0", key_of("0"), roster, run_id=session.id, meter=Meter())
     server_context("0", key_of("0"), {name: x.public for name, x in roster.items()}, ["fuzz"])
     return "accepted" if session.tickets[3] else "rejected"
+
+
+def claims(c):
+    """Whatever rank 0 claims, a rank replies, and signs only the model's own text."""
+    model = nn.Embedding.from_pretrained(9 * torch.eye(4).roll(1, 1))  # counts up
+    signer = signer_of(Served(model, generator=CharacterModel(model, "abcd", 4)), 1)
+    tokens = [c.below(4) if c.rarely() else right for right in (1, 2)]
+    data = claim_of(signer, {"prompt": "a", "max_tokens": 2}, [tokens])
+    if c.below(2):
+        claim = wire.decode(data, AnswerClaim)
+        data = mutated_message(replace(claim, receipt=spliced(claim.receipt, c)), c)
+    reply = wire.decode(wire.encode(signer.reply(data)), SignatureReply)
+    assert tokens == [1, 2] or not reply.signature
+    return "accepted" if reply.signature else "rejected"
 
 
 class LoneRank(ServingRank):

@@ -23,6 +23,7 @@ EXAMPLES = {
     messages.objects: 200,
     messages.mailbox: 60,
     messages.hellos: 50,
+    messages.claims: 100,
     messages.batches: 150,
 }
 """How many inputs each target gets in CI."""

@@ -27,7 +27,7 @@ COMMANDS = (
     *("demo", "init", "invite", "request", "admit", "install"),
     *("doctor", "up", "join", "status", "dashboard", "leave", "members", "stake", "accounts"),
     *("void", "report", "verify", "verify-evidence", "export", "sim", "bench", "calibrate"),
-    *("serve", "chain"),
+    *("serve", "verify-receipt", "chain"),
 )
 """In the order in which a new user needs them, which is also the order in ``--help``."""
 ALIASES = {"vote": "members"}

@@ -9,24 +9,29 @@ import signal
 import sys
 import tempfile
 import threading
+import time
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, closing, contextmanager
+from dataclasses import replace
+from enum import StrEnum
 from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
+from torchbft.cli.forecast import machine_memory
 from torchbft.cli.member_files import find_member
 from torchbft.cli.options import Json, MemberName
 from torchbft.cli.output import configure_logging, exit_code, print_error, print_result
 from torchbft.net.ports import check_port, format_address, free_ports, is_loopback, parse_address
 from torchbft.primitives.children import safe_child_imports
 from torchbft.primitives.console import print_status, report_if_slow
-from torchbft.primitives.errors import ConfigError, TorchbftError
+from torchbft.primitives.errors import ConfigError, StorageError, TorchbftError
 from torchbft.primitives.faults import FaultModel
 from torchbft.primitives.keys import load_key
-from torchbft.primitives.runspec import load_run
+from torchbft.primitives.runspec import RunSpec, dump_run, load_run
+from torchbft.storage.fsync import replace_file
 from torchbft.storage.peer_keys import KEY_FILES
 
 if TYPE_CHECKING:
@@ -37,6 +42,14 @@ DEFAULT_PEERS = 4
 NO_SECRET = bytes(32)
 """The secret of ranks that meet without a run file, and so are not authenticated."""
 RESTART_SECONDS = 1.0
+
+
+class ServingDtype(StrEnum):
+    """The dtype that the ranks compute in."""
+
+    FLOAT32 = "float32"
+    BFLOAT16 = "bfloat16"
+    FLOAT16 = "float16"
 
 
 def serve(
@@ -93,11 +106,18 @@ def serve(
         Path | None,
         typer.Option(help="Directory of serving.jsonl. Default: the run file's, or the current."),
     ] = None,
+    dtype: Annotated[
+        ServingDtype, typer.Option(help="Dtype to compute in. All but float32 need --redundancy.")
+    ] = ServingDtype.FLOAT32,
+    device: Annotated[
+        str, typer.Option(help="Device to compute on, as in cuda:0. All but cpu need --redundancy.")
+    ] = "cpu",
 ) -> None:
     """Serve a model over HTTP, computed jointly by several peers.
 
     Answers are correct as long as fewer than a third of the peers (ranks) are Byzantine, and
-    rank 0, which talks to the clients, is not. The routes
+    rank 0, which talks to the clients, is not. A client that sends "receipt": true need not trust
+    rank 0 either; see torchbft verify-receipt. The routes
     /v1/chat/completions, /v1/completions, /v1/embeddings and /v1/models follow the OpenAI API.
     Without --run or --rank, all peers run on this machine. torchbft status shows the peers that
     were excluded or outvoted. Press Ctrl-C to stop.
@@ -108,6 +128,8 @@ def serve(
     seat = _find_seat(secret, peers, rank, meet, run, name, front)
     peers = len(seat.publics)
     _check_options(peers, redundancy, shards_only, api_key, timeout)
+    if (dtype, device) != ("float32", "cpu"):
+        _check_placement(dtype, device, redundancy)
     if task and tokenizer:
         raise _conflict("--task brings its own alphabet, so it takes no --tokenizer")
     if seat.rank == 0:
@@ -118,12 +140,15 @@ def serve(
             from torchbft.inference.checkpoint import find_model
 
             files = find_model(model, scratch, tokenizer, task)
+        files = replace(files, dtype=str(dtype), device=device)
         signal.signal(signal.SIGTERM, signal.default_int_handler)
         if seat.rank:
             _follow(files, seat, shards_only)
             return
         if secret != NO_SECRET:
-            child = partial(_run_child, files, secret, peers, seat.meet, shards_only)
+            child = partial(
+                _run_child, files, files.stamps(), secret, peers, seat.meet, shards_only
+            )
             stack.enter_context(safe_child_imports())
             stack.enter_context(_children(child, peers, uses_transformers=not task))
         log_dir = log_dir or (run.parent if run else Path())
@@ -182,6 +207,18 @@ def _check_options(
         raise _conflict("--timeout must be a number, got nan")
 
 
+def _check_placement(dtype: str, device: str, redundancy: int) -> None:
+    if not redundancy:
+        raise _conflict(f"{dtype} on {device} needs --redundancy; shards use float32 on the CPU")
+    import torch
+
+    try:
+        torch.ones(1, dtype=getattr(torch, dtype), device=device).cpu()
+    except Exception as error:  # each backend raises its own type
+        reason = str(error).partition("\n")[0][:200]
+        raise _conflict(f"--device {device} is not available for {dtype}: {reason}") from None
+
+
 def _check_http_port(host: str, port: int) -> None:
     try:
         check_port(host, port)
@@ -202,12 +239,29 @@ def _load(files: ModelFiles, seat: RankIdentity) -> Any:
     return Served.load(files)
 
 
+def _load_checked(files: ModelFiles, seat: RankIdentity, modes: dict[str, Any]) -> Any:
+    """Load rank 0's model, compare it with the plain one, and report what it can serve."""
+    from torchbft.inference.startup_check import check_served, describe_served
+
+    memory = 0 if modes["shards_only"] else machine_memory() // 2
+    served = check_served(_load(files, seat), files, len(seat.publics), memory)
+    print_status(describe_served(served, shards_only=modes["shards_only"]))
+    return served
+
+
 def _follow(files: ModelFiles, seat: RankIdentity, shards_only: bool) -> None:
+    from torchbft.inference.openai_api import Offering
+    from torchbft.inference.receipts.signer import ReceiptSigner
     from torchbft.inference.rendezvous import WorkerRendezvous
     from torchbft.inference.serving import follow
 
     served = _load(files, seat)
-    with closing(WorkerRendezvous(seat, files.digest)) as rendezvous:
+    offering = Offering(files.name, served, len(seat.publics), shards_only=shards_only)
+    signer = ReceiptSigner.of(offering, files, seat)
+    with (
+        closing(WorkerRendezvous(seat, files.session_digest)) as rendezvous,
+        rendezvous.signing(signer.reply),
+    ):
         follow(served, rendezvous, shards_only=shards_only)
 
 
@@ -226,21 +280,32 @@ def _lead(
     with report_if_slow("loading the model"):
         from torchbft.inference import http
         from torchbft.inference.asgi import BackgroundServer
+        from torchbft.inference.front_worker import FrontWorker
         from torchbft.inference.jobs import RequestQueue
         from torchbft.inference.openai_api import Offering
+        from torchbft.inference.receipts.signer import ReceiptSigner
         from torchbft.inference.rendezvous import FrontRendezvous
         from torchbft.inference.scheduler import Scheduler
         from torchbft.inference.serving_log import ServingLog
 
-        offering = Offering(files.name, _load(files, seat), len(seat.publics), **modes)
+        served = _load_checked(files, seat, modes)
+        signer = ReceiptSigner.of(
+            Offering(files.name, served, len(seat.publics), **modes), files, seat
+        )
+        offering = signer.offering
     if offering.f == 0:
         print_status(f"warning: with {offering.peers} peers, f is 0 and nothing is verified")
     jobs, log = RequestQueue(), ServingLog(log_dir, seat.names)
-    app = http.InferenceApp(offering, jobs, api_key, is_exposed=not is_loopback(address[0]))
-    with (
-        closing(FrontRendezvous(seat, files.digest, timeout)) as rendezvous,
-        closing(BackgroundServer(app, *address)) as server,
-    ):
+    with ExitStack() as stack:
+        rendezvous = FrontRendezvous(seat, files.session_digest, timeout)
+        stack.callback(rendezvous.close)
+        worker = FrontWorker(signer, jobs, rendezvous, log, timeout)
+        is_exposed = not is_loopback(address[0])
+        app = http.InferenceApp(
+            offering, jobs, api_key, is_exposed=is_exposed, submit=worker.submit
+        )
+        server = stack.enter_context(closing(BackgroundServer(app, *address)))
+        stack.callback(worker.close)
         origin = f"http://{format_address(address[0], server.port)}"
         route = http.COMPLETIONS if offering.served.generator else http.EMBEDDINGS
         result = {"url": origin + route, "peers": offering.peers, "base_url": f"{origin}/v1"}
@@ -248,29 +313,46 @@ def _lead(
         where = f"{files.name} at {origin}/v1 with {offering.peers} peers"
         log.append("started", detail=where)
         text = f"serving {where}; requests wait until the peers have loaded the model"
+        result["model_digest"] = signer.identity.digest
+        if seat.run and not seat.names and (path := _write_run(seat.run, log_dir)):
+            result["run_file"] = str(path)
+            text += f"\nclients verify receipts with the run file {path}"
         print_result(result, as_json=as_json, text=text)
         try:
-            Scheduler(offering, jobs, rendezvous, log).run()
+            Scheduler(offering, jobs, rendezvous, log).run(worker.start)
         finally:
             log.append("stopped")
+
+
+def _write_run(run: RunSpec, directory: Path) -> Path | None:
+    """Each start has new keys and its own file, so that earlier receipts can still be checked."""
+    path = directory.absolute() / f"serve-{run.run_id.hex()[:8]}.toml"
+    try:
+        directory.mkdir(parents=True, exist_ok=True)
+        replace_file(path, lambda temporary: temporary.write_text(dump_run(run)))
+    except (OSError, StorageError) as error:
+        print_status(f"warning: receipts need a run file, but {error}; see --log-dir")
+        return None
+    return path
 
 
 @contextmanager
 def _children(
     target: Callable[[int], None], peers: int, *, uses_transformers: bool
 ) -> Iterator[None]:
-    """Run ranks 1 and up on this machine, and restart any that a signal kills."""
+    """Run ranks 1 and up on this machine, and restart any that exits."""
+    from torchbft.inference.supervisor import RankSupervisor
+
     context, stopping = multiprocessing.get_context("forkserver"), threading.Event()
     library = ["transformers.modeling_utils", "transformers.models.auto.tokenization_auto"]
     context.set_forkserver_preload(["torchbft.inference.serving", *library * uses_transformers])
-    children: dict[int, Any] = {}
+    children = RankSupervisor(
+        lambda rank: context.Process(target=target, args=(rank,), daemon=True), range(1, peers)
+    )
 
     def supervise() -> None:
         while True:
-            for rank in range(1, peers):
-                if rank not in children or (children[rank].exitcode or 0) < 0:
-                    children[rank] = context.Process(target=target, args=(rank,), daemon=True)
-                    children[rank].start()
+            children.poll(time.monotonic())
             if stopping.wait(RESTART_SECONDS):
                 return
 
@@ -280,13 +362,17 @@ def _children(
     finally:
         stopping.set()
         supervisor.join()
-        for child in children.values():
-            child.kill()  # a rank keeps no state
-            child.join()
+        children.close()
 
 
 def _run_child(
-    files: ModelFiles, secret: bytes, peers: int, meet: Any, shards_only: bool, rank: int
+    files: ModelFiles,
+    stamps: object,
+    secret: bytes,
+    peers: int,
+    meet: Any,
+    shards_only: bool,
+    rank: int,
 ) -> None:
     # Ctrl-C reaches the whole process group, but rank 0 coordinates the shutdown.
     signal.signal(signal.SIGINT, signal.SIG_IGN)
@@ -300,6 +386,9 @@ def _run_child(
     threading.Thread(target=exit_with_parent, daemon=True).start()
     configure_logging()
     try:
+        if files.stamps() != stamps:  # a restarted rank would load them under the old digest
+            what, hint = "the weights have changed since the server started", "restart the server"
+            raise ConfigError(what, where=str(files.path), hint=hint, code="weights-changed")
         _follow(files, RankIdentity.from_secret(secret, rank, peers, meet), shards_only)
     except TorchbftError as error:
         print_error(error)

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import logging
 import re
+import shutil
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass
@@ -20,6 +21,10 @@ from safetensors import SafetensorError, safe_open
 from torch import Tensor, nn
 from torch.nn.modules.module import register_module_parameter_registration_hook
 
+from torchbft.inference.adapters import merge_adapter
+from torchbft.inference.plain_model import load_plain, unused_keys
+from torchbft.inference.receipts.format import ModelIdentity
+from torchbft.inference.receipts.identity import identify_model, identify_task
 from torchbft.inference.sentence_modules import read_modules
 from torchbft.inference.tensor_parallel.sharding import (
     StoredLinear,
@@ -50,6 +55,9 @@ class ModelFiles:
         digest: The digest of its weights, which the ranks compare.
         tokenizer: The directory of its tokenizer, if that is not ``path``.
         task: The task that it was trained on, if it is not a Hugging Face model.
+        identity: What a receipt states about it.
+        dtype: The dtype to compute in.
+        device: The device to compute on.
     """
 
     name: str
@@ -57,6 +65,26 @@ class ModelFiles:
     digest: bytes
     tokenizer: Path | None = None
     task: str = ""
+    identity: ModelIdentity | None = None
+    dtype: str = "float32"
+    device: str = "cpu"
+
+    @property
+    def is_cpu_float32(self) -> bool:
+        """Whether the dtype and device allow tensor parallelism."""
+        return (self.dtype, torch.device(self.device).type) == ("float32", "cpu")
+
+    @property
+    def session_digest(self) -> bytes:
+        """What ranks must have in common: the weights, the dtype and the possible modes."""
+        if self.is_cpu_float32:
+            return self.digest
+        return sha256("serve/redundant-only", self.digest, self.dtype.encode())
+
+    def stamps(self) -> list[tuple[int, int]]:
+        """Return the size and modification time of each file of weights."""
+        with library_errors(self.path):
+            return [*map(_stamp, [self.path] if self.task else _weight_files(self.path))]
 
 
 def _unusable(what: object, where: object, hint: str = "") -> ConfigError:
@@ -68,7 +96,7 @@ def library_errors(where: object, hint: str = "download or save the model again"
     """Turn the errors with which libraries reject a model's files into ConfigError."""
     try:
         yield
-    except (OSError, SafetensorError, *INPUT_ERRORS) as error:
+    except (OSError, ImportError, AssertionError, SafetensorError, *INPUT_ERRORS) as error:
         raise _unusable(str(error).strip().partition("\n")[0], where, hint) from error
 
 
@@ -115,7 +143,8 @@ def find_model(name: str, scratch: Path, tokenizer: str = "", task: str = "") ->
     """
     if task:
         path = Path(name) / "model.safetensors" if Path(name).is_dir() else Path(name)
-        return ModelFiles(task, path, weights_digest([path]), task=task)
+        identity = identify_task(task, digest := weights_digest([path]), path)
+        return ModelFiles(task, path, digest, task=task, identity=identity)
     require("transformers")
     folder = locate(name)
     title = Path(name).expanduser().absolute().name if folder == Path(name).expanduser() else name
@@ -132,7 +161,9 @@ def find_model(name: str, scratch: Path, tokenizer: str = "", task: str = "") ->
     digest = weights_digest([file for source in sources for file in _weight_files(source)])
     if len(sources) > 1:
         folder = _merge_adapter(folder, sources[1], scratch)
-    return ModelFiles(title, folder, digest, words)
+    return ModelFiles(
+        title, folder, digest, words, identity=identify_model(title, digest, sources, words)
+    )
 
 
 def _transformer_directory(folder: Path) -> Path:
@@ -164,26 +195,38 @@ def _adapter_base(folder: Path) -> Path:
 
 def _merge_adapter(adapter: Path, base: Path, scratch: Path) -> Path:
     """Write the base model with the adapter merged in. This once holds the whole model."""
-    import peft
-
     if not (adapter / "adapter_model.safetensors").is_file():
         raise _unusable("no adapter_model.safetensors", adapter, "pickled adapters are not loaded")
     with library_errors(adapter, "only adapters that can be merged, such as LoRA, are served"):
-        model = _auto_class(base).from_pretrained(
-            base, trust_remote_code=False, dtype=torch.float32
-        )
-        peft.PeftModel.from_pretrained(model, adapter).merge_and_unload().save_pretrained(scratch)
+        home = adapter if read_modules(adapter) else base
+        auto = _auto_class(base, generates=read_modules(home) is None)
+        merge_adapter(load_plain(auto, base), adapter).save_pretrained(scratch)
+        for pattern in ("modules.json", "*sentence_*.json", "[1-9]*_*"):  # pooling and prompts
+            for path in home.glob(pattern):
+                (shutil.copytree if path.is_dir() else shutil.copyfile)(path, scratch / path.name)
     return scratch
 
 
 def _weight_files(folder: Path) -> list[Path]:
     """Return the files of the transformer's weights, and those of later sentence modules."""
     home = _transformer_directory(folder)
-    files = sorted(home.glob("*model*.safetensors")) or sorted(home.glob("pytorch_model*.bin"))
+    files = sorted({*home.glob("*model*.safetensors"), *_loaded_files(home)})
+    files = files or sorted(home.glob("pytorch_model*.bin"))
     if not files:
         raise _unusable("no model.safetensors", home, "only safetensors weights are downloaded")
     later = folder.glob("[1-9]*_*/model.safetensors")
     return [*files, *sorted(later)]
+
+
+def _loaded_files(folder: Path) -> list[Path]:
+    """Return the safetensors files that ``transformers`` reads, without variants or old shards."""
+    if (single := folder / "model.safetensors").is_file():
+        return [single]
+    if not (index := folder / "model.safetensors.index.json").is_file():
+        return []
+    with library_errors(index):
+        names = decode_json(index.read_bytes(), dict[str, Any])["weight_map"].values()
+        return sorted({folder / name for name in names})
 
 
 def _read(path: Path, key: str) -> Tensor:
@@ -214,32 +257,48 @@ def weights_digest(files: list[Path]) -> bytes:
 
 def is_causal_lm(folder: Path) -> bool:
     """Return whether a ``transformers`` directory holds a model that generates text."""
+    return _auto_name(folder) != "AutoModel"
+
+
+def _auto_name(folder: Path) -> str:
+    from transformers.models.auto import modeling_auto as auto
+
     with library_errors(folder / "config.json"):
         config = decode_json((folder / "config.json").read_bytes(), dict[str, Any])
-        names = config.get("architectures") or ()
-        return any(name.endswith(("ForCausalLM", "GPT2LMHeadModel")) for name in names)
+        for name in config.get("architectures") or ():
+            if name.endswith(("ForCausalLM", "GPT2LMHeadModel")):
+                return "AutoModelForCausalLM"
+            if name in auto.MODEL_FOR_IMAGE_TEXT_TO_TEXT_MAPPING_NAMES.values():
+                return "AutoModelForImageTextToText"
+    return "AutoModel"
 
 
 def _auto_class(folder: Path, *, generates: bool = True) -> Any:
     import transformers
 
-    causal = generates and is_causal_lm(folder)
-    return transformers.AutoModelForCausalLM if causal else transformers.AutoModel
+    return getattr(transformers, _auto_name(folder) if generates else "AutoModel")
+
+
+def load_reference(folder: Path, dtype: str = "float32") -> Any:
+    """Load a directory's whole transformer with ``transformers``. Raises ConfigError."""
+    home = _transformer_directory(folder)
+    with library_errors(home):
+        return load_plain(_auto_class(home, generates=read_modules(folder) is None), home, dtype)
 
 
 def load_model(folder: Path | str, *, generates: bool = True) -> Any:
     """Load a ``transformers`` model in float32, leaving the layers to be sharded on disk.
 
     ``parallelize`` then reads only the shards that a rank needs. Called directly, the model reads
-    one layer at a time. If the files do not match the model's parameters one to one, it is loaded
-    whole, with a warning.
+    one layer at a time. If the files are quantized or do not match the model's parameters one to
+    one, ``transformers`` loads it whole, with a warning.
 
     Args:
         folder: A directory written by ``save_pretrained``.
         generates: Keep the head of a causal language model.
 
     Raises:
-        ConfigError: The files are missing or damaged.
+        ConfigError: The files are missing or damaged, or a tensor is missing or unused.
     """
     import transformers
 
@@ -249,11 +308,10 @@ def load_model(folder: Path | str, *, generates: bool = True) -> Any:
         config = transformers.AutoConfig.from_pretrained(folder, trust_remote_code=False)
         with register_module_parameter_registration_hook(_without_storage):
             model = auto.from_config(config, trust_remote_code=False, dtype=torch.float32)
-        if missing := _attach_weights(model, folder):
-            _log.warning("%s is not in a safetensors file, so the model is loaded whole", missing)
-            model = auto.from_pretrained(
-                folder, local_files_only=True, trust_remote_code=False, dtype=torch.float32
-            )
+        is_quantized = getattr(config, "quantization_config", None)
+        if reason := "it is quantized" if is_quantized else _attach_weights(model, folder):
+            _log.warning("the model is loaded whole, because %s", reason)
+            model = load_plain(auto, folder)
         elif model.can_generate() and (folder / "generation_config.json").is_file():
             model.generation_config = transformers.GenerationConfig.from_pretrained(folder)
     return model.eval()
@@ -265,10 +323,8 @@ def _without_storage(module: nn.Module, name: str, parameter: nn.Parameter) -> A
 
 
 def _attach_weights(model: Any, folder: Path) -> str:
-    """Give a model without storage its weights. Return the name of one that is missing, if any."""
-    places = {
-        key: path for path in sorted(folder.glob("model*.safetensors")) for key in _keys(path)
-    }
+    """Give a model without storage its weights. Return the reason if that is not possible."""
+    places = {key: path for path in _loaded_files(folder) for key in _keys(path)}
     prefix = f"{model.base_model_prefix}."
     stored = {key.removeprefix(prefix): key for key in places}
     tensors = model.state_dict(keep_vars=True)
@@ -276,14 +332,18 @@ def _attach_weights(model: Any, folder: Path) -> str:
     for name, tensor in tensors.items():
         name = name.removeprefix(prefix)
         old = [name.replace(new, old) for new, old in _OLD_NAMES.items()]
-        if key := next((stored[each] for each in (name, *old) if each in stored), None):
+        if key := next((stored.pop(each) for each in (name, *old) if each in stored), None):
             if (shape := _read(places[key], key).shape) != tensor.shape:
-                raise ValueError(f"{key} has shape {[*shape]}, but config.json needs another")
+                return f"{key} is stored with the shape {[*shape]}"
+            if (tied := readers.get(id(tensor))) and not tied().equal(_read(places[key], key)):
+                return f"{key} differs from the tensor that it is tied to"
             readers[id(tensor)] = partial(_read_unchanged, places[key], key, _stamp(places[key]))
         elif name.startswith("pooler."):  # language models are saved without it, and it is unused
             readers[id(tensor)] = partial(torch.zeros, tensor.shape)
-    if missing := [name for name, t in tensors.items() if t.is_meta and id(t) not in readers]:
-        return str(missing[0])
+    if missing := [name for name, t in tensors.items() if id(t) not in readers]:
+        return f"{missing[0]} is not in a safetensors file under that name"
+    if unused := unused_keys(model, stored.values()):
+        return f"{unused[0]} is not one of its tensors"
     for name, (layer, _) in planned_layers(model).items():
         bias = None if layer.bias is None else readers[id(layer.bias)]().float().clone()
         read = readers[id(layer.weight)]

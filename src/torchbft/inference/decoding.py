@@ -21,7 +21,7 @@ from torchbft.inference.models import Generator, LanguageModel
 from torchbft.inference.tensor_parallel import kv_cache
 
 MAX_NEW_TOKENS = 1024
-"""Tokens to generate per text."""
+"""Tokens to generate per text, for a model without a context length."""
 
 PREFILL_TOKENS = 512
 """Prompt tokens per pass. This bounds the time between calls, and the partial sums to keep."""
@@ -52,7 +52,7 @@ class Continuation(msgspec.Struct, forbid_unknown_fields=True):
     """
 
     prompt: Annotated[list[int], msgspec.Meta(min_length=1)]
-    limit: Annotated[int, msgspec.Meta(ge=1, le=MAX_NEW_TOKENS)]
+    limit: Annotated[int, msgspec.Meta(ge=0)]
     sampling: Sampling = Sampling()
     variant: int = 0
     tokens: list[int] = []
@@ -63,22 +63,53 @@ class Continuation(msgspec.Struct, forbid_unknown_fields=True):
         return len(self.prompt) + len(self.tokens)
 
     def choose(self, logits_V: Tensor) -> int:
-        """Return the next token."""
-        how, scores_V = self.sampling, logits_V.cpu().double()
+        """Return the next token. Raises ValueError if the logits contain NaN or Inf."""
+        how, scores_V = self.sampling, self._shift(logits_V)
+        if how.temperature == 0:
+            return int(scores_V.argmax())
+        scores_V /= how.temperature
+        if how.top_p < 1:
+            probabilities_V, order_V = scores_V.softmax(0).sort(descending=True, stable=True)
+            scores_V[order_V[1:][probabilities_V.cumsum(0)[:-1] >= how.top_p]] = -torch.inf
+        return int((scores_V + self._noise(len(scores_V))).argmax())
+
+    def candidates(self, logits_V: Tensor, error: float) -> list[int]:
+        """Return the tokens that ``choose`` could give if differences of logits had this error."""
+        how, shifted_V = self.sampling, self._shift(logits_V)
+        scores_V = shifted_V + (how.temperature and how.temperature * self._noise(len(logits_V)))
+        rivals_V = scores_V
+        if how.temperature and how.top_p < 1:
+            rivals_V, scores_V = (
+                scores_V.where(is_in_V, -torch.inf) for is_in_V in _nuclei(shifted_V, how, error)
+            )
+        is_possible_V = (scores_V >= rivals_V.max() - error) & scores_V.isfinite()
+        return is_possible_V.nonzero()[:, 0].tolist()
+
+    def _shift(self, logits_V: Tensor) -> Tensor:
+        """Apply the penalties and biases, and make the largest logit 0."""
+        how, scores_V = self.sampling, logits_V.cpu().to(torch.float64, copy=True)
         if how.presence_penalty or how.frequency_penalty:
             counts_V = torch.tensor(self.tokens, dtype=torch.int64).bincount(None, len(scores_V))
             scores_V -= how.frequency_penalty * counts_V + how.presence_penalty * (counts_V > 0)
         for token, bias in how.logit_bias.items():
             scores_V[token] += bias
-        if how.temperature == 0:
-            return int(scores_V.argmax())
-        scores_V = (scores_V - scores_V.max()) / how.temperature
-        if how.top_p < 1:
-            probabilities_V, order_V = scores_V.softmax(0).sort(descending=True, stable=True)
-            scores_V[order_V[1:][probabilities_V.cumsum(0)[:-1] >= how.top_p]] = -torch.inf
-        generator = np.random.default_rng([how.seed % 2**64, self.variant, len(self.tokens)])
-        uniform_V = torch.from_numpy(generator.random(len(scores_V)))
-        return int((scores_V - (-uniform_V.log()).log()).argmax())
+        if not (largest := scores_V.max()).isfinite():
+            raise ValueError("the model's logits contain NaN or Inf")
+        return scores_V - largest
+
+    def _noise(self, size: int) -> Tensor:
+        place = [self.sampling.seed % 2**64, self.variant, len(self.tokens)]
+        return -(-torch.from_numpy(np.random.default_rng(place).random(size)).log()).log()
+
+
+def _nuclei(logits_V: Tensor, how: Sampling, error: float) -> tuple[Tensor, Tensor]:
+    """Return which tokens ``top_p`` certainly keeps despite an error, and which it may keep."""
+    sorted_V = logits_V.sort(descending=True).values
+    odds_V = (sorted_V / how.temperature).softmax(0).cumsum(0)[:-1].clamp(max=1).logit()
+    limit, slack = odds_V.new_tensor(how.top_p).logit(), error / how.temperature
+    fewest, most = 1 + int((odds_V < limit - slack).sum()), 1 + int((odds_V < limit + slack).sum())
+    outside = sorted_V[fewest] if fewest < len(sorted_V) else -torch.inf
+    return logits_V > outside + error, logits_V >= sorted_V[most - 1] - error
 
 
 class Decoding:
@@ -89,6 +120,7 @@ class Decoding:
 
     Attributes:
         rows: The unfinished texts.
+        logits_BV: The logits of the last drafted tokens.
     """
 
     def __init__(self, generator: Generator, rows: list[Continuation]) -> None:
@@ -120,7 +152,7 @@ class Decoding:
             self._logits(model, rows, cache, self._columns, self._prefilled + self._slice)
         while not self.is_prefilling and drafted < steps and not all(map(self._has_ended, rows)):
             columns, drafted = self._columns + drafted, drafted + 1
-            logits_BV = self._logits(model, rows, cache, columns, columns)
+            logits_BV = self.logits_BV = self._logits(model, rows, cache, columns, columns)
             for row, logits_V in zip(rows, logits_BV, strict=True):
                 row.tokens.append(row.choose(logits_V))
         new = [row.tokens[len(row.tokens) - drafted :] for row in rows]
@@ -146,7 +178,7 @@ class Decoding:
             row.tokens += tokens
         kept = keep_B.nonzero()[:, 0]
         if self._cache is not None and len(kept) < len(self.rows):
-            self._cache.batch_select_indices(kept)
+            self._cache.reorder_cache(kept)  # unlike batch_select_indices, every layer has it
         self.rows = [self.rows[index] for index in kept.tolist()]
 
     def _has_ended(self, row: Continuation) -> bool:

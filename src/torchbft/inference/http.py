@@ -1,7 +1,7 @@
 """The routes of ``torchbft serve``: authentication, limits, and streaming.
 
-Clients must trust this server: it reads their requests and could return anything. It puts jobs into
-a queue, from which rank 0 takes them (``serving``).
+It reads the clients' requests, and could return anything to one that checks no receipt. It puts
+jobs into a queue, from which rank 0 takes them (``serving``).
 """
 
 from __future__ import annotations
@@ -26,9 +26,8 @@ from starlette.types import Receive, Scope, Send
 
 from torchbft.inference import openai_api as api
 from torchbft.inference.jobs import Job, RequestError, RequestQueue, TextPiece
+from torchbft.inference.openai_api import MAX_BODY_BYTES
 from torchbft.net.origins import cross_site_error
-
-MAX_BODY_BYTES = 1 << 20
 
 MAX_QUEUED = 64
 """Requests that may wait or be computed. Further ones get status 429."""
@@ -70,6 +69,7 @@ class InferenceApp:
         api_key: The bearer token that every route requires. If None, other web sites are rejected.
         is_exposed: It listens beyond loopback. Without a key, only embeddings and completions are
             then served, with a warning.
+        submit: Takes each job with its request and body, in place of ``jobs``.
     """
 
     def __init__(
@@ -79,7 +79,9 @@ class InferenceApp:
         api_key: str | None = None,
         *,
         is_exposed: bool = False,
+        submit: Callable[[Job, api.ApiRequest, bytes], None] | None = None,
     ) -> None:
+        self._submit = submit or (lambda job, request, body: jobs.put(job))
         self._offering, self._jobs, self._key = offering, jobs, api_key
         self._is_open, self._active = is_exposed and api_key is None, 0
         self._created, self._has_warned = int(time.time()), False
@@ -143,7 +145,7 @@ class InferenceApp:
         return _json(model if name else {"object": "list", "data": [model]})
 
     async def _post(self, kind: type[api.ApiRequest], http: Request) -> Response:
-        request, loop = api.parse(await _read_body(http), kind), asyncio.get_running_loop()
+        request, loop = api.parse(body := await _read_body(http), kind), asyncio.get_running_loop()
         if self._active >= MAX_QUEUED:
             message = f"{MAX_QUEUED} requests are in progress; retry in {RETRY_SECONDS} seconds"
             raise RequestError(429, "rate_limit_exceeded", message)
@@ -155,11 +157,11 @@ class InferenceApp:
                 self._has_warned = True
                 _log.warning("warning: %s (logged only once)", job.warning)
             job.emit = lambda event: loop.call_soon_threadsafe(events.put_nowait, event)
-            self._jobs.put(job)
+            self._submit(job, request, body)
             streams = isinstance(request, api.TextRequest) and request.stream
             first = await _wait_for_event(http, events, skip_pieces=not streams)
             if not (isinstance(request, api.TextRequest) and streams):
-                return _json(request.response(job, self._offering))
+                return _json(await asyncio.to_thread(request.response, job, self._offering))
             is_streaming, chunks = True, api.ChunkWriter(request, job, self._offering)
             return _EventStream(_stream(chunks, first, events), partial(self._release, job))
         finally:
@@ -215,6 +217,6 @@ async def _stream(
     while isinstance(event, TextPiece):
         yield b"data: %b\n\n" % msgspec.json.encode(chunks.chunk(*event))
         event = await events.get()
-    for body in chunks.last_chunks() if event is None else [event.body]:
+    for body in await asyncio.to_thread(chunks.last_chunks) if event is None else [event.body]:
         yield b"data: %b\n\n" % msgspec.json.encode(body)
     yield b"data: [DONE]\n\n"

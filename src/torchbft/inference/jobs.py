@@ -2,15 +2,21 @@
 
 from __future__ import annotations
 
+import secrets
 import threading
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
+from datetime import UTC, date, datetime
+from functools import partial
+from os.path import commonprefix
 from typing import Any, NamedTuple
 
 from torch import Tensor
 
 from torchbft.inference.decoding import Continuation
 from torchbft.inference.models import MAX_PASS_TOKENS, MAX_TEXT_TOKENS, Generator
+from torchbft.inference.receipts.format import Receipt
+from torchbft.inference.token_scores import TokenScore
 from torchbft.primitives.errors import HaltError
 
 MAX_TEXTS = 256
@@ -20,7 +26,10 @@ MAX_ROWS = 32
 """Texts that are generated together."""
 
 MAX_PROMPT_TOKENS = 8192
-"""The number of texts to generate times the longest prompt, per request."""
+"""The number of texts to generate times the longest prompt, unless the context is longer."""
+
+MAX_REQUEST_TOKENS = 1 << 20
+"""The same, including the tokens to generate."""
 
 
 class RequestError(Exception):
@@ -77,6 +86,10 @@ class Choice:
         continues_prompt: The text directly follows its prompt, unlike a chat reply.
         text: What has been released. It never includes a part of a character or stop string.
         finish_reason: ``"stop"`` or ``"length"`` once it has ended.
+        echo: The text of the prompt, if the response repeats it.
+        top: How many of the most likely tokens to report, or None for no log probabilities.
+        scores: The log probabilities.
+        ties: For a receipt, the positions at which rounding could give another token.
     """
 
     row: Continuation
@@ -84,25 +97,50 @@ class Choice:
     continues_prompt: bool = True
     text: str = ""
     finish_reason: str | None = None
+    echo: str | None = None
+    top: int | None = None
+    scores: list[TokenScore] = field(default_factory=list)
+    ties: list[int] = field(default_factory=list)
+
+    @property
+    def scores_prompt(self) -> bool:
+        """Whether ``scores`` begins with the second token of the prompt."""
+        return self.echo is not None and self.top is not None
 
     def accept(self, token: int, generator: Generator) -> str:
         """Append a token, and return the text that this releases."""
         row, is_end = self.row, token in generator.end_tokens
         row.tokens.append(token)
-        after = row.prompt if self.continues_prompt else ()
-        text = generator.decode(row.tokens[:-1] if is_end else row.tokens, after)
-        if found := [text.index(stop) for stop in self.stop if stop in text]:
-            text, self.finish_reason = text[: min(found)], "stop"
-        elif is_end or len(row.tokens) >= row.limit:
-            self.finish_reason = "stop" if is_end else "length"
+        decode = partial(generator.decode, after=row.prompt if self.continues_prompt else ())
+        text = decode(row.tokens[:-1] if is_end else row.tokens)
+        forms = text, decode(row.tokens, special=True) if self.stop else ""
+        cuts = [[form.index(stop) for stop in self.stop if stop in form] for form in forms]
+        if any(cuts) or is_end or len(row.tokens) >= row.limit:
+            self.finish_reason = "stop" if any(cuts) or is_end else "length"
+        elif generator.is_open(token):
+            return ""
         else:
             text = text.rstrip("\ufffd")
-            starts = range(len(self.text), len(text))
-            open_ = (i for i in starts if any(stop.startswith(text[i:]) for stop in self.stop))
-            text = text[: next(open_, len(text))]
+            cuts = [self._open_stops(form.rstrip("\ufffd")) for form in forms]
+        text = text[: min(cuts[0], default=None)]
+        if cuts[1]:
+            head = self._without_special(forms[1][: min(cuts[1])], decode)
+            text = commonprefix([text, head])  # noqa: RUF071
         piece = text[len(self.text) :]
         self.text += piece
         return piece
+
+    def _open_stops(self, text: str) -> list[int]:
+        """Return where a stop string may have begun."""
+        starts = range(max(0, len(text) - max(map(len, self.stop), default=0)), len(text))
+        return [at for at in starts if any(stop.startswith(text[at:]) for stop in self.stop)]
+
+    def _without_special(self, head: str, decode: Callable[..., str]) -> str:
+        """Remove the special tokens from a start of the text."""
+        tokens = [*self.row.tokens]
+        while not head.startswith(whole := decode(tokens, special=True)):
+            tokens.pop()
+        return decode(tokens) + head[len(whole) :]
 
 
 class TextPiece(NamedTuple):
@@ -128,6 +166,11 @@ class Job:
         is_alone: It must not share a batch, since one that it was in has failed.
         is_cancelled: The client has gone.
         interruptions: How often the group of ranks broke up while computing it.
+        is_drafted: Rank 0 computes it alone, and the signers of its receipt check it.
+        seed: Used unless the request has one.
+        nonce: Likewise.
+        day: What a chat template takes for today.
+        receipt: Its receipt, once that is signed.
     """
 
     id: str
@@ -141,6 +184,16 @@ class Job:
     is_alone: bool = False
     is_cancelled: bool = False
     interruptions: int = 0
+    is_drafted: bool = False
+    seed: int = field(default_factory=lambda: secrets.randbits(63))
+    nonce: str = field(default_factory=lambda: secrets.token_hex(16))
+    day: date = field(default_factory=lambda: datetime.now(UTC).date())
+    receipt: Receipt | None = None
+
+    @property
+    def has_scores(self) -> bool:
+        """Whether the response has log probabilities."""
+        return any(choice.top is not None for choice in self.choices)
 
     @property
     def lengths(self) -> list[int]:

@@ -6,8 +6,10 @@ Shapes: B texts, T tokens, H hidden width, E embedding width, V vocabulary.
 from __future__ import annotations
 
 import inspect
+import re
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
+from datetime import date
 from functools import cached_property, partial
 from pathlib import Path
 from typing import Any
@@ -21,6 +23,7 @@ from torchbft.inference.checkpoint import (
     check_model_directory,
     library_errors,
     load_model,
+    load_reference,
 )
 from torchbft.inference.sentence_modules import (
     NORMALIZED_MEAN,
@@ -30,8 +33,9 @@ from torchbft.inference.sentence_modules import (
     SentenceModules,
     read_modules,
 )
-from torchbft.inference.tensor_parallel.kv_cache import cache_argument
+from torchbft.inference.tensor_parallel.kv_cache import NAMES, cache_argument
 from torchbft.primitives.errors import ConfigError
+from torchbft.pytorch.chat_template import date_options
 from torchbft.pytorch.task import load_task
 from torchbft.tensors.layout import StateLayout
 from torchbft.tensors.state import AgreedState
@@ -68,8 +72,10 @@ class TextEncoder:
     modules: SentenceModules | None = None
 
     @staticmethod
-    def load(folder: Path, tokenizer_folder: Path | None = None) -> TextEncoder:
+    def load(folder: Path, tokenizer_folder: Path | None = None, model: Any = None) -> TextEncoder:
         """Load a directory of sentence-transformers or of ``save_pretrained``.
+
+        ``model`` is its transformer, if that is already loaded.
 
         Raises:
             ConfigError: A package or file is missing, or the model is not supported.
@@ -79,7 +85,7 @@ class TextEncoder:
 
         modules = read_modules(folder)
         folder = modules.transformer if modules else folder
-        model = load_model(folder, generates=modules is None)
+        model = load_model(folder, generates=modules is None) if model is None else model
         tokenizer = _load_tokenizer(tokenizer_folder or folder)
         if tokenizer.pad_token is None:
             tokenizer.pad_token = tokenizer.eos_token
@@ -132,8 +138,9 @@ class TextEncoder:
     def embed(self, model: Callable[..., Any], tokens: Tensor) -> Tensor:
         """Embed ids and mask (2, B, T) with this model or its tensor-parallel version."""
         options: dict[str, Any] = {"use_cache": False} if cache_argument(self.model) else {}
-        if isinstance(getattr(self.model, "lm_head", None), nn.Module):
+        if hasattr(self.model, "lm_head") or hasattr(self.model, "generate"):
             options |= {"output_hidden_states": True, **_last_logits_only(self.model)}
+        tokens = tokens.to(getattr(self.model, "device", "cpu"))
         return embed_in_parts(partial(model, **options), tokens, self.head)
 
     def _encode(self, texts: Texts) -> tuple[Tensor, Tensor]:
@@ -145,11 +152,11 @@ class TextEncoder:
 def embed(
     model: Callable[..., Any], tokens: Tensor, head: EmbeddingHead = NORMALIZED_MEAN
 ) -> Tensor:
-    """Map ids and mask (2, B, T) to embeddings (B, E)."""
+    """Map ids and mask (2, B, T) to float32 embeddings (B, E) on the CPU."""
     ids_BT, mask_BT = tokens
     output = model(input_ids=ids_BT, attention_mask=mask_BT.clamp(max=1))
     hidden_BTH = output.hidden_states[-1] if hasattr(output, "logits") else output.last_hidden_state
-    embeddings_BE: Tensor = head(hidden_BTH, mask_BT)
+    embeddings_BE: Tensor = head(hidden_BTH.cpu().float(), mask_BT.cpu())
     return embeddings_BE
 
 
@@ -173,6 +180,19 @@ def _last_logits_only(model: nn.Module) -> dict[str, int]:
     return {"logits_to_keep": 1} if "logits_to_keep" in parameters else {}
 
 
+def _cache_parameter(model: nn.Module) -> str:
+    parameters = inspect.signature(type(model).forward).parameters
+    return next((name for name in (*NAMES, "cache_params") if name in parameters), "")
+
+
+def _context_length(config: Any) -> int:
+    """Beyond its original length, LongRoPE changes all positions, in the whole batch and cache."""
+    rope = getattr(config, "rope_parameters", None) or {}
+    if rope.get("rope_type") == "longrope":
+        return int(rope["original_max_position_embeddings"])
+    return getattr(config, "max_position_embeddings", MAX_PASS_TOKENS)
+
+
 class LanguageModel:
     """Generates text with a ``transformers`` causal language model.
 
@@ -186,30 +206,48 @@ class LanguageModel:
 
     def __init__(self, model: Any, tokenizer: Any) -> None:
         self.model, self.tokenizer = model, tokenizer
-        self.context: int = getattr(model.config, "max_position_embeddings", MAX_PASS_TOKENS)
-        self.vocabulary: int = model.config.vocab_size
+        self.context = _context_length(model.config.get_text_config())
+        self.vocabulary: int = model.config.get_text_config().vocab_size
         ends = model.generation_config.eos_token_id
         ends = tokenizer.eos_token_id if ends is None else ends
         self.end_tokens = frozenset(ends if isinstance(ends, list) else [ends])
-        self.cache_argument = cache_argument(model)
+        self.cache_argument = _cache_parameter(model)
         self.options = {"use_cache": True, **_last_logits_only(model)}
 
     def encode(self, prompt: str) -> list[int]:
-        """Return the tokens of a prompt."""
-        return list(self.tokenizer(prompt, verbose=False)["input_ids"])
+        """Return the tokens of a prompt. An empty one begins a document."""
+        tokens, first = (
+            self.tokenizer(prompt, verbose=False)["input_ids"],
+            self.tokenizer.bos_token_id,
+        )
+        return list(tokens) if tokens or first is None else [first]
 
-    def encode_chat(self, messages: list[dict[str, str]]) -> list[int]:
+    def encode_chat(self, messages: list[dict[str, str]], day: date) -> list[int]:
         """Return the tokens of a conversation in the model's chat template, up to its reply."""
-        apply = self.tokenizer.apply_chat_template
+        apply = partial(self.tokenizer.apply_chat_template, **date_options(self.tokenizer, day))
         text = apply(messages, add_generation_prompt=True, tokenize=False)
         return list(self.tokenizer(text, add_special_tokens=False, verbose=False)["input_ids"])
 
-    def decode(self, tokens: Sequence[int], after: Sequence[int] = ()) -> str:
-        """Return the text of ``tokens``, as a continuation of ``after``."""
-        options = {"skip_special_tokens": True, "clean_up_tokenization_spaces": False}
-        lead_in = [*after[-LEAD_IN_TOKENS:]]
-        start = len(self.tokenizer.decode(lead_in, **options))
-        return str(self.tokenizer.decode([*lead_in, *tokens], **options)[start:])
+    def decode(
+        self, tokens: Sequence[int], after: Sequence[int] = (), *, special: bool = False
+    ) -> str:
+        """Return the text of ``tokens`` as a continuation of ``after``, with ``special`` tokens."""
+        options = {"skip_special_tokens": not special, "clean_up_tokenization_spaces": False}
+        decode: Callable[[list[int]], str] = partial(self.tokenizer.decode, **options)
+        for count in (*range(LEAD_IN_TOKENS, min(len(after), 2 * LEAD_IN_TOKENS)), len(after)):
+            if (head := decode([*after[-count:]]))[:1] not in ("", "\ufffd"):
+                break  # it begins with a whole character
+        text = decode([*after[-count:], *tokens])
+        return text[len(head) :] if text.startswith(head) else decode([*tokens])
+
+    def is_open(self, token: int) -> bool:
+        """Return whether later tokens can change the text up to this one.
+
+        With byte fallback, one invalid byte turns a whole run of bytes into replacement characters.
+        Special tokens do not end a run.
+        """
+        piece = self.tokenizer.convert_ids_to_tokens(token) or ""
+        return bool(re.fullmatch("<0x..>", piece)) or not self.decode([token])
 
 
 @dataclass
@@ -236,9 +274,15 @@ class CharacterModel:
         """Return the ids of a prompt's end. Unknown characters get id 0."""
         return [max(0, self.alphabet.find(character)) for character in prompt[-self.context :]]
 
-    def decode(self, tokens: Sequence[int], after: Sequence[int] = ()) -> str:
+    def decode(
+        self, tokens: Sequence[int], after: Sequence[int] = (), *, special: bool = False
+    ) -> str:
         """Return the text of ``tokens``."""
         return "".join(self.alphabet[token] for token in tokens)
+
+    def is_open(self, token: int) -> bool:
+        """Return False, since every token is a whole character."""
+        return False
 
 
 Generator = LanguageModel | CharacterModel
@@ -253,27 +297,41 @@ class Served:
         encoder: Set if it embeds texts.
         generator: Set if it generates text.
         heads: Its number of attention heads, or 0 to read it from its config.
+        dtype: The dtype that it computes in.
+        sharding_error: Why tensor parallelism is not possible, if the startup check found that.
+        held_until: The monotonic time until which another thread needs the whole model in memory.
     """
 
     model: nn.Module
     encoder: TextEncoder | None = None
     generator: Generator | None = None
     heads: int = 0
+    dtype: str = "float32"
+    sharding_error: str = ""
+    held_until: float = 0.0
 
     @staticmethod
     def load(files: ModelFiles) -> Served:
         """Load a model. Raises ConfigError if it cannot be served."""
+        hint, whole = "choose another --device or --dtype", None
         if files.task:
-            return _load_task_model(files.path, files.task)
-        encoder = TextEncoder.load(files.path, files.tokenizer)
+            served = _load_task_model(files.path, files.task)
+            with library_errors(files.device, hint):
+                served.model.to(files.device, getattr(torch, files.dtype))
+            served.dtype = files.dtype
+            return served
+        if not files.is_cpu_float32:
+            with library_errors(files.device, hint):
+                whole = load_reference(files.path, files.dtype).to(files.device)
+        encoder = TextEncoder.load(files.path, files.tokenizer, whole)
         model: Any = encoder.model
         with library_errors(files.path, "serve an encoder or a causal language model"):
             _ = encoder.width
-        if not model.can_generate() or not cache_argument(model):
-            return Served(model, encoder)
+        if not model.can_generate() or not _cache_parameter(model):
+            return Served(model, encoder, dtype=files.dtype)
         # A tokenizer of its own: the encoder's is reconfigured while another thread decodes.
         tokenizer = _load_tokenizer(files.tokenizer or files.path)
-        return Served(model, encoder, LanguageModel(model, tokenizer))
+        return Served(model, encoder, LanguageModel(model, tokenizer), dtype=files.dtype)
 
 
 def _load_task_model(path: Path, name: str) -> Served:

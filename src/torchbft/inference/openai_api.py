@@ -1,21 +1,29 @@
-"""The requests and responses of the OpenAI API. A parameter is honoured or rejected."""
+"""The requests and responses of the OpenAI API.
+
+A parameter that would change the answer is honoured or rejected.
+"""
 
 from __future__ import annotations
 
 import base64
 import secrets
 import time
+from collections.abc import Iterable
 from dataclasses import dataclass
 from functools import partial
+from itertools import chain
 from typing import Annotated, Any, ClassVar, Literal, TypeVar
 
 import msgspec
+import torch
 from msgspec import Meta
 from torch import nn
 
+from torchbft.inference.chat_messages import ChatMessage
 from torchbft.inference.decoding import MAX_NEW_TOKENS, Continuation, Sampling
 from torchbft.inference.jobs import (
     MAX_PROMPT_TOKENS,
+    MAX_REQUEST_TOKENS,
     MAX_ROWS,
     MAX_TEXTS,
     Choice,
@@ -23,7 +31,9 @@ from torchbft.inference.jobs import (
     RequestError,
     request_shape,
 )
-from torchbft.inference.models import LanguageModel, Served
+from torchbft.inference.logprobs import chat_logprobs, completion_logprobs
+from torchbft.inference.models import Generator, LanguageModel, Served
+from torchbft.inference.receipts.format import short_name
 from torchbft.inference.user_code import call_user_code
 from torchbft.primitives.errors import HaltError, UserCodeError
 from torchbft.primitives.faults import FaultModel
@@ -35,26 +45,54 @@ CHECK_RISK = 1e-6
 NEUTRAL: dict[str, list[object]] = {
     "best_of": [1],
     "echo": [False],
+    "function_call": ["none", "auto"],
+    "functions": [[]],
     "logprobs": [False],
     "modalities": [["text"]],
+    "reasoning_effort": ["none"],
     "response_format": [{"type": "text"}],
-    "store": [False],
     "suffix": [""],
-    "tool_choice": ["none"],
+    "tool_choice": ["none", "auto"],
     "tools": [[]],
+    "verbosity": ["medium"],
 }
 """Parameters that are not implemented, with the values that ask for what the server does anyway."""
 
+IGNORED = (
+    *("metadata", "parallel_tool_calls", "prediction", "safety_identifier", "service_tier"),
+    *("prompt_cache_key", "prompt_cache_options", "prompt_cache_retention", "store", "user"),
+)
+"""Labels and hints that by definition change no answer."""
+
+MAX_BODY_BYTES = 1 << 20
+
 Json = dict[str, Any]
-_Text = Annotated[str, Meta(min_length=1)]
-_Stop = Annotated[str, Meta(min_length=1, max_length=256)]
-_NewTokens = Annotated[int, Meta(ge=1, le=MAX_NEW_TOKENS)]
+_Stop = Annotated[str, Meta(max_length=1024)]
+_NewTokens = Annotated[int, Meta(ge=1)]
+_TopCount = Annotated[int, Meta(ge=0, le=20)]
+_Texts = str | Annotated[list[int | str | list[int]], Meta(min_length=1)]
 _Penalty = Annotated[float, Meta(ge=-2, le=2)]
 _R = TypeVar("_R", bound="ApiRequest")
 
 
 def _invalid(code: str, message: object, param: str | None = None) -> RequestError:
     return RequestError(400, code, str(message), param)
+
+
+def _split_texts(given: Any, most: int, param: str) -> list[Any]:
+    """Return a list of strings, or a list of lists of token ids."""
+    if isinstance(given, str) or (kinds := {*map(type, given)}) == {int}:
+        return [given]
+    if len(kinds) > 1 or len(given) > most:
+        message = f"{param} must be at most {most} strings, or as many lists of token ids"
+        raise _invalid("invalid_value", message, param)
+    return [*given]
+
+
+def _check_tokens(tokens: Iterable[int], vocabulary: int, param: str) -> None:
+    if unknown := [token for token in tokens if not 0 <= token < vocabulary]:
+        message = f"there is no token {unknown[0]}; the model's ids are 0 to {vocabulary - 1}"
+        raise _invalid("invalid_value", message, param)
 
 
 @dataclass(frozen=True)
@@ -68,6 +106,7 @@ class Offering:
         redundancy: The default committee size, or 0 for tensor parallelism.
         shards_only: Reject requests for redundancy, for which ranks must hold the whole model.
         is_local: The model was given as a path, not as a hub name.
+        has_keys: A run file lists the ranks' keys, so they can sign receipts.
     """
 
     name: str
@@ -76,6 +115,7 @@ class Offering:
     redundancy: int = 0
     shards_only: bool = False
     is_local: bool = False
+    has_keys: bool = False
 
     @property
     def f(self) -> int:
@@ -84,7 +124,7 @@ class Offering:
 
     def check_name(self, name: str | None) -> None:
         """Raise RequestError unless ``name`` is the model's, with or without a path, or None."""
-        if name is not None and name.rstrip("/").split("/")[-1] != self.name.split("/")[-1]:
+        if name is not None and short_name(name) != short_name(self.name):
             message = f"the model {name[:80]!r} is not served here; use {self.name!r}"
             raise RequestError(404, "model_not_found", message, "model")
 
@@ -105,6 +145,8 @@ class Offering:
         done, mode = job.assurance, "redundant" if job.redundancy else "tensor_parallel"
         outliers = {str(rank): reason for rank, reason in sorted(done.outliers.items())}
         risk = done.risk if job.redundancy else CHECK_RISK
+        if job.is_drafted:
+            mode, risk = "receipt", 0.0
         assurance = {
             "mode": mode if self.f else "unchecked",
             "redundancy": job.redundancy,
@@ -113,26 +155,34 @@ class Offering:
             "workers": sorted(done.workers),
             "outliers": outliers,
         }
+        if job.has_scores and not job.receipt:
+            assurance["unchecked"] = ["logprobs"]
         fields = {"excluded": outliers, "risk": done.risk, "assurance": assurance}
         return fields | ({"warning": job.warning} if job.warning else {})
 
 
 class ApiRequest(msgspec.Struct, kw_only=True, forbid_unknown_fields=True):
-    """The parameters of all routes. ``user`` is a label that by definition changes no answer."""
+    """The parameters of all routes."""
 
     model: str | None = None
     redundancy: int | None = None
-    user: str = ""
+    receipt: bool = False
+    nonce: Annotated[str, Meta(max_length=256)] = ""
     id_prefix: ClassVar[str]
 
-    def job(self, offering: Offering) -> Job:
-        """Tokenize the request. Raises RequestError if it is invalid."""
+    def job(self, offering: Offering, **chosen: Any) -> Job:
+        """Tokenize the request, with ``chosen`` fields of ``Job``. Raises RequestError."""
+        if self.receipt and not offering.has_keys:
+            message = "ranks that meet without a run file have no keys; start them with --run"
+            raise _invalid("receipts_unavailable", message, "receipt")
         name = f"{self.id_prefix}-{secrets.token_hex(12)}"
-        job = Job(name, offering.choose_redundancy(self.redundancy))
+        job = Job(name, offering.choose_redundancy(self.redundancy), **chosen)
+        if self.receipt and self.redundancy is None and not offering.shards_only:
+            job.is_drafted, job.redundancy = True, 0
         try:
             offering.check_name(self.model)
         except RequestError as error:
-            if not (offering.is_local and self._accepts_any_model(offering.served)):
+            if self.receipt or not (offering.is_local and self._accepts_any_model(offering.served)):
                 raise
             job.warning = f"{error}, which gave this answer"
         try:
@@ -155,8 +205,14 @@ class ApiRequest(msgspec.Struct, kw_only=True, forbid_unknown_fields=True):
 
 def parse(body: bytes, kind: type[_R]) -> _R:
     """Decode a request. A null is the same as an absent parameter. Raises RequestError."""
+    if len(body) > MAX_BODY_BYTES:
+        raise RequestError(413, "request_too_large", f"the limit is {MAX_BODY_BYTES} bytes")
     try:
-        fields = decode_json(body, Json)
+        fields = decode_json(body, Json) | dict.fromkeys(IGNORED)
+        if fields.get("best_of") == fields.get("n"):
+            fields["best_of"] = None
+        if kind is CompletionRequest and fields.get("prompt", "") is None:
+            fields["prompt"] = ""
         known = {field.name for field in msgspec.structs.fields(kind)}
         for name, value in fields.items():
             allowed = [(type(each), each) for each in (None, *NEUTRAL.get(name, ()))]
@@ -172,7 +228,7 @@ def parse(body: bytes, kind: type[_R]) -> _R:
 class EmbeddingsRequest(ApiRequest, kw_only=True):
     """``prompt_name`` extends the API. It selects a prompt of a sentence-transformers model."""
 
-    input: str | Annotated[list[str], Meta(min_length=1, max_length=MAX_TEXTS)]
+    input: _Texts
     prompt_name: str | None = None
     encoding_format: Literal["float", "base64"] = "float"
     dimensions: Annotated[int, Meta(ge=1)] | None = None
@@ -186,12 +242,23 @@ class EmbeddingsRequest(ApiRequest, kw_only=True):
         if self.dimensions and self.dimensions > (width := served.encoder.width):
             message = f"dimensions must be at most {width}, got {self.dimensions}"
             raise _invalid("invalid_value", message, "dimensions")
-        texts = [self.input] if isinstance(self.input, str) else self.input
-        job.tokens = call_user_code(partial(served.encoder.tokens, texts, self.prompt_name))
+        texts = _split_texts(self.input, MAX_TEXTS, "input")
         try:
+            if isinstance(texts[0], str):
+                job.tokens = call_user_code(partial(served.encoder.tokens, texts, self.prompt_name))
+            else:
+                job.tokens = self._pad(texts, served.encoder)
             request_shape(*job.tokens.shape[1:])
         except HaltError as error:
             raise _invalid("invalid_input", error, "input") from None
+
+    def _pad(self, texts: list[list[int]], encoder: Any) -> torch.Tensor:
+        if self.prompt_name or not all(0 < len(ids) <= encoder.max_tokens for ids in texts):
+            message = f"a text must have 1 to {encoder.max_tokens} token ids, and no prompt_name"
+            raise _invalid("invalid_input", message, "input")
+        _check_tokens(chain(*texts), len(encoder.tokenizer), "input")
+        padded = encoder.tokenizer.pad({"input_ids": texts}, return_tensors="pt")
+        return torch.stack([padded["input_ids"], padded["attention_mask"]])
 
     def response(self, job: Job, offering: Offering) -> Json:
         """Return the response for a finished job."""
@@ -208,22 +275,39 @@ class EmbeddingsRequest(ApiRequest, kw_only=True):
         data = [{"object": "embedding", "index": i, "embedding": row} for i, row in enumerate(rows)]
         usage = {"prompt_tokens": used, "total_tokens": used}
         body = {"id": job.id, "object": "list", "model": offering.name, "data": data}
-        return body | {"usage": usage} | offering.assurance_fields(job)
+        return body | {"usage": usage} | offering.assurance_fields(job) | _receipt_field(job)
 
 
-class _StreamOptions(msgspec.Struct, forbid_unknown_fields=True):
-    include_usage: bool = False
+def _receipt_field(job: Job) -> Json:
+    return {"receipt": job.receipt} if job.receipt else {}
+
+
+class _StreamOptions(msgspec.Struct):
+    include_usage: bool | None = None
+
+
+def _check_lengths(generator: Generator, rows: int, prompt: int, new: int) -> None:
+    if isinstance(generator, LanguageModel) and prompt + new > generator.context:
+        message = f"{prompt} prompt tokens and {new} new ones exceed {generator.context}"
+        raise _invalid("context_length_exceeded", f"{message}, the model's context length")
+    for what, count, most in (
+        ("choices", rows, MAX_ROWS),
+        ("new tokens per choice", new, max(generator.context, MAX_NEW_TOKENS)),
+        ("prompt tokens in all choices", rows * prompt, max(generator.context, MAX_PROMPT_TOKENS)),
+        ("tokens in all choices", rows * (prompt + new), MAX_REQUEST_TOKENS),
+    ):
+        if count > most:
+            raise _invalid("invalid_value", f"a request may have {most} {what}, got {count}")
 
 
 class TextRequest(ApiRequest, kw_only=True):
     """The parameters of both routes that generate text."""
 
-    max_tokens: _NewTokens | None = None
     temperature: Annotated[float, Meta(ge=0, le=2)] | None = None
     top_p: Annotated[float, Meta(ge=0, le=1)] = 1.0
     seed: Annotated[int, Meta(ge=-(2**63), le=2**63 - 1)] | None = None
     n: Annotated[int, Meta(ge=1, le=MAX_ROWS)] = 1
-    stop: _Stop | Annotated[list[_Stop], Meta(max_length=4)] = []
+    stop: _Stop | Annotated[list[_Stop], Meta(max_length=64)] = []
     presence_penalty: _Penalty = 0.0
     frequency_penalty: _Penalty = 0.0
     logit_bias: Annotated[
@@ -235,40 +319,45 @@ class TextRequest(ApiRequest, kw_only=True):
     """The ``object`` of a response and of a chunk."""
 
     def _add_choices(
-        self, job: Job, served: Served, prompts: list[list[int]], limit: int, *, is_chat: bool
+        self,
+        job: Job,
+        served: Served,
+        prompts: list[list[int]],
+        limit: int,
+        top: int | None,
+        *,
+        is_chat: bool,
     ) -> None:
         generator, longest = served.generator, max(map(len, prompts))
         assert generator is not None
-        if self.stream_options and not self.stream:
-            raise _invalid("invalid_value", "stream_options needs stream", "stream_options")
-        if unknown := [token for token in self.logit_bias if not 0 <= token < generator.vocabulary]:
-            raise _invalid("invalid_value", f"there is no token {unknown[0]}", "logit_bias")
+        _check_tokens(self.logit_bias, generator.vocabulary, "logit_bias")
+        _check_tokens(chain(*prompts), generator.vocabulary, "prompt")
         if not all(prompts):
-            raise _invalid("invalid_input", "a prompt has no tokens", "prompt")
-        if isinstance(generator, LanguageModel) and longest + limit > generator.context:
-            message = f"{longest} prompt tokens and {limit} new ones exceed {generator.context}"
-            raise _invalid("context_length_exceeded", f"{message}, the model's context length")
-        if (rows := len(prompts) * self.n) > MAX_ROWS or rows * longest > MAX_PROMPT_TOKENS:
-            message = f"{rows} choices of {longest} prompt tokens exceed the limits of {MAX_ROWS}"
-            raise _invalid("invalid_value", f"{message} choices and {MAX_PROMPT_TOKENS} tokens")
+            raise _invalid("invalid_value", "a prompt has no tokens", "prompt")
+        _check_lengths(generator, len(prompts) * self.n, longest, limit)
         samples = self.top_p < 1 or self.n > 1
         sampling = Sampling(
             float(samples) if self.temperature is None else self.temperature,
             self.top_p,
-            secrets.randbits(63) if self.seed is None else self.seed,
+            job.seed if self.seed is None else self.seed,
             self.presence_penalty,
             self.frequency_penalty,
             self.logit_bias,
         )
-        stop = [self.stop] if isinstance(self.stop, str) else self.stop
+        stop = [*filter(None, [self.stop] if isinstance(self.stop, str) else self.stop)]
         job.choices = [
-            Choice(Continuation(prompt, limit, sampling, variant), stop, not is_chat)
+            Choice(Continuation(prompt, limit, sampling, variant), stop, not is_chat, top=top)
             for prompt in prompts
             for variant in range(self.n)
         ]
 
     def _content(self, text: str, *, is_chunk: bool, is_first: bool) -> Json:
         raise NotImplementedError
+
+    def _ending(self, choice: Choice, generator: Any) -> Json:
+        describe = completion_logprobs if choice.continues_prompt else chat_logprobs
+        logprobs = None if choice.top is None else describe(choice, generator)
+        return {"finish_reason": choice.finish_reason, "logprobs": logprobs}
 
     def _usage(self, job: Job) -> Json:
         prompt = sum(len(choice.row.prompt) for choice in job.choices[:: self.n])
@@ -278,13 +367,14 @@ class TextRequest(ApiRequest, kw_only=True):
     def response(self, job: Job, offering: Offering) -> Json:
         """Return the response for a finished job."""
         choices = [
-            {"index": index, "finish_reason": choice.finish_reason}
-            | self._content(choice.text, is_chunk=False, is_first=True)
+            {"index": index}
+            | self._content((choice.echo or "") + choice.text, is_chunk=False, is_first=True)
+            | self._ending(choice, offering.served.generator)
             for index, choice in enumerate(job.choices)
         ]
         body = {"id": job.id, "object": self.objects[0], "created": int(time.time())}
         body |= {"model": offering.name, "choices": choices, "usage": self._usage(job)}
-        return body | offering.assurance_fields(job)
+        return body | offering.assurance_fields(job) | _receipt_field(job)
 
 
 class ChunkWriter:
@@ -296,29 +386,35 @@ class ChunkWriter:
         self._head["model"] = offering.name
         self._begun: set[int] = set()
 
-    def chunk(self, index: int, text: str, finish_reason: str | None = None) -> Json:
+    def chunk(self, index: int, text: str, *, is_last: bool = False) -> Json:
         """Return the chunk for a piece of a choice."""
-        content = self._request._content(text, is_chunk=True, is_first=index not in self._begun)
+        choice, is_first = self._job.choices[index], index not in self._begun
         self._begun.add(index)
-        return self._head | {
-            "choices": [{"index": index, "finish_reason": finish_reason} | content]
-        }
+        text = (choice.echo or "") * is_first + text
+        content = self._request._content(text, is_chunk=True, is_first=is_first)
+        if is_last:
+            content |= self._request._ending(choice, self._offering.served.generator)
+        return self._head | {"choices": [{"index": index, "finish_reason": None} | content]}
 
     def last_chunks(self) -> list[Json]:
         """Return each choice's finish reason, then the usage if asked. They carry the assurance."""
         job, options = self._job, self._request.stream_options
-        chunks = [self.chunk(i, "", choice.finish_reason) for i, choice in enumerate(job.choices)]
+        chunks = [self.chunk(index, "", is_last=True) for index in range(len(job.choices))]
         if options and options.include_usage:
             chunks.append(self._head | {"choices": [], "usage": self._request._usage(job)})
         elif options is None and isinstance(self._request, CompletionRequest):
             chunks[-1]["usage"] = self._request._usage(job)
+        chunks[-1] |= _receipt_field(job)
         return [chunk | self._offering.assurance_fields(job) for chunk in chunks]
 
 
 class CompletionRequest(TextRequest, kw_only=True):
     """The body of ``/v1/completions``."""
 
-    prompt: _Text | Annotated[list[_Text], Meta(min_length=1, max_length=MAX_ROWS)]
+    prompt: _Texts
+    max_tokens: Annotated[int, Meta(ge=0)] | None = None
+    echo: bool = False
+    logprobs: _TopCount | bool = False
     id_prefix: ClassVar[str] = "cmpl"
     objects: ClassVar[tuple[str, str]] = ("text_completion", "text_completion")
 
@@ -326,43 +422,31 @@ class CompletionRequest(TextRequest, kw_only=True):
         return not isinstance(served.generator, LanguageModel)
 
     def _fill(self, job: Job, served: Served) -> None:
-        assert served.generator is not None
-        texts = [self.prompt] if isinstance(self.prompt, str) else self.prompt
-        prompts = [call_user_code(partial(served.generator.encode, text)) for text in texts]
-        self._add_choices(job, served, prompts, self.max_tokens or 16, is_chat=False)
+        generator, texts = served.generator, _split_texts(self.prompt, MAX_ROWS, "prompt")
+        assert generator is not None
+        prompts = [
+            call_user_code(partial(generator.encode, x)) if isinstance(x, str) else x for x in texts
+        ]
+        limit = 16 if self.max_tokens is None else self.max_tokens
+        top = None if self.logprobs is False else int(self.logprobs)
+        self._add_choices(job, served, prompts, limit, top, is_chat=False)
+        for index, choice in enumerate(job.choices):
+            text, choice.finish_reason = texts[index // self.n], None if limit else "length"
+            if self.echo:
+                choice.echo = text if isinstance(text, str) else generator.decode(text)
 
     def _content(self, text: str, *, is_chunk: bool, is_first: bool) -> Json:
         return {"text": text, "logprobs": None}
 
 
-class _TextPart(msgspec.Struct, forbid_unknown_fields=True):
-    type: Literal["text"]
-    text: str
-
-
-class _ChatMessage(msgspec.Struct, forbid_unknown_fields=True):
-    """Clients send a reply back with the last five fields, which must be empty."""
-
-    role: Literal["system", "developer", "user", "assistant"]
-    content: str | list[_TextPart]
-    refusal: None = None
-    audio: None = None
-    function_call: None = None
-    annotations: tuple[()] | None = None
-    tool_calls: tuple[()] | None = None
-
-    def for_template(self) -> dict[str, str]:
-        """Return the message as chat templates take it."""
-        parts = self.content
-        text = parts if isinstance(parts, str) else "\n".join(part.text for part in parts)
-        return {"role": "system" if self.role == "developer" else self.role, "content": text}
-
-
 class ChatRequest(TextRequest, kw_only=True):
     """The body of ``/v1/chat/completions``."""
 
-    messages: Annotated[list[_ChatMessage], Meta(min_length=1)]
+    messages: Annotated[list[ChatMessage], Meta(min_length=1)]
+    max_tokens: _NewTokens | None = None
     max_completion_tokens: _NewTokens | None = None
+    logprobs: bool = False
+    top_logprobs: _TopCount = 0
     id_prefix: ClassVar[str] = "chatcmpl"
     objects: ClassVar[tuple[str, str]] = ("chat.completion", "chat.completion.chunk")
 
@@ -376,10 +460,19 @@ class ChatRequest(TextRequest, kw_only=True):
             message = "max_tokens and max_completion_tokens differ; pass only one"
             raise _invalid("invalid_value", message, "max_tokens")
         messages = [message.for_template() for message in self.messages]
-        prompt = call_user_code(partial(generator.encode_chat, messages))
-        rest = max(1, min(MAX_NEW_TOKENS, generator.context - len(prompt)))
-        self._add_choices(job, served, [prompt], next(iter(limits), 0) or rest, is_chat=True)
+        prompt = call_user_code(partial(generator.encode_chat, messages, job.day))
+        rest = max(1, min(MAX_REQUEST_TOKENS // self.n, generator.context) - len(prompt))
+        top = self.top_logprobs if self.logprobs or self.top_logprobs else None
+        self._add_choices(job, served, [prompt], next(iter(limits), 0) or rest, top, is_chat=True)
 
     def _content(self, text: str, *, is_chunk: bool, is_first: bool) -> Json:
         message = {"role": "assistant", "content": text} if is_first else {"content": text}
         return {"delta" if is_chunk else "message": message, "logprobs": None}
+
+
+KINDS: dict[str, type[ApiRequest]] = {
+    "chat.completion": ChatRequest,
+    "text_completion": CompletionRequest,
+    "list": EmbeddingsRequest,
+}
+"""The requests by the ``object`` of their response."""

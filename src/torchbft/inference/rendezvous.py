@@ -4,14 +4,16 @@ from __future__ import annotations
 
 import asyncio
 import atexit
+import dataclasses
 import logging
 import secrets
 import socket
 import threading
 import time
-from collections.abc import Callable
+from collections import deque
+from collections.abc import Callable, Iterator
 from concurrent import futures
-from contextlib import suppress
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from typing import Any
 
@@ -36,7 +38,7 @@ from torchbft.primitives.digests import sha256
 from torchbft.primitives.errors import ConfigError, DecodeError, HaltError
 from torchbft.primitives.ids import PeerId
 from torchbft.primitives.keys import SigningKey
-from torchbft.primitives.runspec import RunSpec
+from torchbft.primitives.runspec import LATEST_VERSION, RunSpec, new_member
 from torchbft.primitives.wire import decode, encode
 from torchbft.protocols.allreduce.messages import CallSpec
 from torchbft.protocols.allreduce.state import Group
@@ -49,6 +51,10 @@ RECONNECT_SECONDS = 15.0
 """Without a run file, a rank exits if it has lost rank 0 for this long."""
 STOP_SECONDS = 5.0
 MAX_WELCOME_BYTES = 1 << 16
+MAX_CLAIMS = 8
+"""Answers that wait for a rank's signature. A further one displaces the oldest."""
+RECEIPT = b"R"
+"""Precedes a message about a receipt. The others are arrays, which begin with another byte."""
 FRONT = PeerId("server")
 """Rank 0's name in the rendezvous. It sorts last, so the other ranks dial without delay."""
 
@@ -68,6 +74,7 @@ class RankIdentity:
         meet: Where rank 0 listens for the others.
         names: The member name of every rank, with a run file.
         addresses: Where every rank listens in a session, with a run file.
+        run: The run file that lists the keys, unless everyone knows their secret.
     """
 
     rank: int
@@ -77,13 +84,24 @@ class RankIdentity:
     meet: Address
     names: tuple[str, ...] = ()
     addresses: tuple[Address, ...] = ()
+    run: RunSpec | None = None
 
     @staticmethod
     def from_secret(secret: bytes, rank: int, peers: int, meet: Address) -> RankIdentity:
         """Derive all ranks' keys from a secret. Whoever knows it can pose as any rank."""
         keys = [SigningKey.derive(secret, f"serve/{number}") for number in range(peers)]
         publics = tuple(key.public for key in keys)
-        return RankIdentity(rank, keys[rank], publics, sha256("serve/id", *publics), meet)
+        seat = RankIdentity(rank, keys[rank], publics, sha256("serve/id", *publics), meet)
+        if not any(secret):
+            return seat
+        named = sorted((seat.member_name(number), key) for number, key in enumerate(keys))
+        members = tuple(new_member(n, key, SigningKey.derive(secret, n)) for n, key in named)
+        run = RunSpec(
+            name="serve", seed=seat.server_id.hex(), members=members, version=LATEST_VERSION
+        )
+        for name, key in named:
+            run = run.signed(name, key)
+        return dataclasses.replace(seat, run=run)
 
     @staticmethod
     def from_run(
@@ -116,7 +134,12 @@ class RankIdentity:
             meet or first.ledger_address,
             tuple(member.name for member in members),
             tuple((member.host, member.port) for member in members),
+            run,
         )
+
+    def member_name(self, rank: int) -> str:
+        """Return a rank's name in ``run``."""
+        return self.names[rank] if self.names else f"rank-{rank}"
 
     def own_address(self) -> Address:
         """Return where this rank listens in a session. Raises ConfigError if it cannot."""
@@ -272,11 +295,19 @@ class FrontRendezvous(_Rendezvous):
     def __init__(self, seat: RankIdentity, weights: bytes, timeout: float) -> None:
         self._admissions = Admissions(len(seat.publics), weights, timeout)
         self._weights, self._is_stopping = weights, False
+        self.on_reply: Callable[[int, bytes], None] = lambda rank, data: None
         self._ranks = {_rendezvous_name(rank): rank for rank in range(len(seat.publics))}
         roster = {name: Contact("", 0, seat.publics[rank]) for name, rank in self._ranks.items()}
         super().__init__(seat, roster | {FRONT: Contact(*seat.meet, seat.publics[0])})
 
+    def send_claim(self, rank: int, data: bytes) -> None:
+        """Ask a rank to sign a receipt. ``on_reply`` gets its reply."""
+        self._loop.call_soon_threadsafe(self._channel.send, _rendezvous_name(rank), RECEIPT + data)
+
     def _handle(self, peer: PeerId, data: bytes) -> None:
+        if data.startswith(RECEIPT):
+            self.on_reply(self._ranks[peer], data[1:])
+            return
         hello, rank = decode(data, RankHello), self._ranks[peer]
         if self.seat.addresses:  # so that no rank can direct connections elsewhere
             hello = replace(
@@ -342,7 +373,7 @@ class WorkerRendezvous(_Rendezvous):
         self._weights, self._key = weights, SigningKey.generate()
         self._welcome: RankWelcome | None = None
         self._invitation: tuple[ServingSession, SigningKey] | None = None
-        self._session = b""
+        self._session, self._claims = b"", deque[bytes](maxlen=MAX_CLAIMS)
         self._ended: futures.Future[None] = futures.Future()
         own = Contact("", 0, seat.key.public)
         front = Contact(*seat.meet, seat.publics[0])
@@ -357,7 +388,34 @@ class WorkerRendezvous(_Rendezvous):
             self._channel.send(FRONT, encode(hello))
         self._loop.call_later(HELLO_SECONDS, self._send_hello)
 
+    @contextmanager
+    def signing(self, reply: Callable[[bytes], object]) -> Iterator[None]:
+        """Reply to rank 0's claims on a thread, whether or not this rank is in a session."""
+        is_over = False
+
+        def serve() -> None:
+            while True:
+                with self._changed:
+                    self._changed.wait_for(lambda: self._claims or is_over)
+                    if is_over:
+                        return
+                    claim = self._claims.popleft()
+                data = RECEIPT + encode(reply(claim))
+                self._loop.call_soon_threadsafe(self._channel.send, FRONT, data)
+
+        (thread := threading.Thread(target=serve, name="signer", daemon=True)).start()
+        try:
+            yield
+        finally:
+            with self._changed:
+                is_over = True
+                self._changed.notify_all()
+            thread.join(STOP_SECONDS)
+
     def _handle(self, peer: PeerId, data: bytes) -> None:
+        if data.startswith(RECEIPT):
+            self._claims.append(data[1:])
+            return
         self._welcome = welcome = decode(data, RankWelcome, limit=MAX_WELCOME_BYTES)
         session, ticket = welcome.session, SessionTicket(self._key.public, *self._address)
         is_whole = session and len(session.tickets) == len(self.seat.publics)

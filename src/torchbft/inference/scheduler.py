@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import logging
 import time
+from collections.abc import Callable
 from contextlib import suppress
 from functools import partial
 
@@ -18,9 +19,16 @@ from torchbft.inference.decoding import Continuation
 from torchbft.inference.jobs import Assurance, Choice, Job, RequestError, RequestQueue, TextPiece
 from torchbft.inference.openai_api import Offering
 from torchbft.inference.rendezvous import HELLO_SECONDS, FrontRendezvous
-from torchbft.inference.serving import BATCH_ERRORS, Batch, NoAnswerError, ServingRank
+from torchbft.inference.serving import (
+    BATCH_ERRORS,
+    SESSION_ERRORS,
+    Batch,
+    NoAnswerError,
+    ServingRank,
+)
 from torchbft.inference.serving_log import ServingLog
-from torchbft.primitives.errors import HaltError, MisuseError, PreconditionError, TorchbftError
+from torchbft.inference.user_code import call_user_code
+from torchbft.primitives.errors import PreconditionError, TorchbftError, UserCodeError
 
 HEARTBEAT_SECONDS = 5.0
 """How often an idle rank 0 broadcasts; at least three times per timeout."""
@@ -51,8 +59,11 @@ class Scheduler:
         self._excluded: dict[int, str] = {}
         self._batch: list[Job] = []
 
-    def run(self) -> None:
+    def run(self, on_ready: Callable[[], None] = lambda: None) -> None:
         """Serve until Ctrl-C, and then stop the other ranks.
+
+        Args:
+            on_ready: Called whenever a session has formed.
 
         Raises:
             HaltError: More than f ranks were caught cheating.
@@ -63,7 +74,7 @@ class Scheduler:
         try:
             with suppress(KeyboardInterrupt):
                 while True:
-                    timeout = self._run_session(deadline)
+                    timeout = self._run_session(deadline, on_ready)
                     deadline = time.monotonic() + timeout
         finally:
             for job in self._batch:
@@ -76,7 +87,7 @@ class Scheduler:
             message = f"more than {self._offering.f} ranks are unavailable; retry later"
             self._jobs.fail_all(RequestError(503, "too_few_ranks", message))
 
-    def _run_session(self, deadline: float) -> float:
+    def _run_session(self, deadline: float, on_ready: Callable[[], None]) -> float:
         """Form a session and serve in it. Return its timeout. After ``deadline``, no job waits."""
         offering, group = (
             self._offering,
@@ -91,15 +102,19 @@ class Scheduler:
             self._record(rank)
             _log.info("the ranks have connected; checking them with a first forward pass")
             self._warm_up(rank)
+            on_ready()
             _log.info("ready with %d of %d ranks", group.size() - len(rank.excluded), group.size())
-            self._serve(rank, min(HEARTBEAT_SECONDS, timeout / 3))
-        except (HaltError, MisuseError) as error:  # MisuseError: too many calls behind
+            call_user_code(partial(self._serve, rank, min(HEARTBEAT_SECONDS, timeout / 3)))
+        except SESSION_ERRORS as error:
             _log.warning("the ranks must regroup: %s", error)
             self._record(rank)
             for job in self._batch:
                 job.interruptions += 1
+                job.is_alone |= isinstance(error, UserCodeError)
                 if job.interruptions < MAX_INTERRUPTIONS:
                     self._jobs.put(job)
+                elif isinstance(error, UserCodeError):
+                    job.emit(RequestError(500, "model_failed", str(error)))
                 else:
                     job.emit(RequestError(503, "too_few_ranks", str(error)))
             self._batch = []
@@ -117,7 +132,7 @@ class Scheduler:
                 job = Job("", 0, choices=[Choice(Continuation([0, 1, 0], 1))])
             try:
                 self._compute(rank, [job])
-            except PreconditionError as error:
+            except (PreconditionError, UserCodeError) as error:
                 hint = "this model cannot be sharded; serve it with --redundancy"
                 raise PreconditionError(error.what, hint=hint, code=error.code) from None
         self._record(rank)
@@ -154,6 +169,9 @@ class Scheduler:
 
     def _compute(self, rank: ServingRank, jobs: list[Job]) -> None:
         """Run one batch, or send a heartbeat if there is none."""
+        if jobs and not jobs[0].redundancy and (reason := self._offering.served.sharding_error):
+            rank.exchange(None)
+            raise PreconditionError(f"redundancy must be at least 1: {reason}", code="cannot-shard")
         rows = [(j, n) for j in jobs for n, c in enumerate(j.choices) if not c.finish_reason]
         if rows:
             batch = Batch(jobs[0].redundancy, [job.choices[number].row for job, number in rows])

@@ -11,6 +11,7 @@ Shapes: B texts, T tokens, S steps, E embedding width.
 from __future__ import annotations
 
 import logging
+import time
 from collections.abc import Callable, Collection
 from contextlib import suppress
 from functools import cached_property, partial
@@ -63,11 +64,17 @@ class NoAnswerError(HaltError):
 BATCH_ERRORS = (NoAnswerError, PreconditionError, UserCodeError)
 """Errors that all ranks get alike, and after which they continue with the next batch."""
 
+SESSION_ERRORS = (HaltError, MisuseError, UserCodeError)
+"""Errors after which the ranks may be out of step, and continue in a new session.
+
+``MisuseError`` means too many calls behind, and ``UserCodeError`` wraps any unexpected exception.
+"""
+
 OnRound = Callable[[Tensor, Assurance], list[bool]]
 """Takes a round's tokens (B, S) and their assurance, and returns which texts go on."""
 
 
-def decode_batch(data: bytes) -> Batch:
+def decode_batch(data: bytes, context: int = 0) -> Batch:
     """Decode rank 0's batch. Raises HaltError if it is malformed or exceeds the limits."""
     try:
         batch = msgspec.msgpack.decode(data, type=Batch)
@@ -76,9 +83,11 @@ def decode_batch(data: bytes) -> Batch:
         raise HaltError(f"rank 0 sent an invalid batch: {error}", code="bad-batch") from None
     if not batch.rows:
         request_shape(*(shape[1:] if len(shape) == 3 and shape[0] == 2 else (0, 0)))
-    elif (
-        max(row.length for row in batch.rows) > MAX_PROMPT_TOKENS / len(batch.rows) + MAX_NEW_TOKENS
-    ):
+        return batch
+    new, prompts = max(context, MAX_NEW_TOKENS), max(context, MAX_PROMPT_TOKENS)
+    if not all(0 < row.limit <= new for row in batch.rows):
+        raise HaltError(f"rank 0 must ask for 1 to {new} tokens per text", code="bad-batch")
+    if max(row.length for row in batch.rows) > prompts / len(batch.rows) + new:
         raise HaltError("rank 0 sent prompts that exceed the limits", code="request-too-large")
     return batch
 
@@ -111,7 +120,7 @@ class ServingRank:
         return self.group.missed | self._excluded
 
     def _release_whole_model(self) -> None:
-        for layer in self._stored:
+        for layer in self._stored if time.monotonic() > self._served.held_until else ():
             layer.held = None
 
     def exchange(self, batch: Batch | None) -> Batch | None:
@@ -122,7 +131,8 @@ class ServingRank:
             raise HaltError(f"rank 0 sent a batch of {size} bytes", code="request-too-large")
         if size:
             own = torch.frombuffer(bytearray(data or size), dtype=torch.uint8)
-            return decode_batch(self.group.from_rank_0(own).numpy().tobytes())
+            context = getattr(self._served.generator, "context", 0)
+            return decode_batch(self.group.from_rank_0(own).numpy().tobytes(), context)
         if "_parallel" in vars(self):
             self._release_whole_model()
         return None
@@ -234,8 +244,8 @@ def follow(served: Served, rendezvous: WorkerRendezvous, *, shards_only: bool = 
         if rendezvous.seat.names:
             _log.info("serving as rank %d of %d", group.rank(), group.size())
         try:
-            ServingRank(served, group, shards_only=shards_only).follow()
-        except (HaltError, MisuseError) as error:  # MisuseError: too many calls behind
+            call_user_code(ServingRank(served, group, shards_only=shards_only).follow)
+        except SESSION_ERRORS as error:
             if error.code != "session-ended":
                 _log.warning("rank %d has left the session: %s", group.rank(), error)
         finally:

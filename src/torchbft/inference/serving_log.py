@@ -38,7 +38,7 @@ class ServingEvent(msgspec.Struct, omit_defaults=True):
         rank: The rank.
         member: Its name in the run file.
         detail: The reason, or the model and URL.
-        mode: ``tensor_parallel``, ``redundant``, or empty outside a request.
+        mode: ``tensor_parallel``, ``redundant``, ``receipt``, or empty outside a request.
         requests: The ids of the requests that were being computed.
     """
 

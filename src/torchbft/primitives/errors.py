@@ -64,6 +64,12 @@ class UserCodeError(TorchbftError):
     code = "user-code"
 
 
+class ReceiptError(TorchbftError):
+    """A served answer has no valid receipt."""
+
+    code = "receipt"
+
+
 class StorageError(TorchbftError):
     """A file could not be read or written."""
 

@@ -82,16 +82,20 @@ def split_cache(
 def _is_dynamic(cache: Any) -> bool:
     if type(cache).__name__ != "DynamicCache" or cache.offloading:
         return False
-    kinds = {type(layer).__name__ for layer in cache.layers}
-    return kinds <= {"DynamicLayer", "DynamicSlidingWindowLayer"}
+    return all(map(_only_appends, cache.layers))
+
+
+def _only_appends(layer: Any) -> bool:
+    """Other layers, such as those with a recurrent state, modify their tensors in place."""
+    return type(layer).__name__ in ("DynamicLayer", "DynamicSlidingWindowLayer")
 
 
 def fork(cache: Any) -> Any:
-    """Return a cache that shares the tensors of ``cache``, and grows independently of it."""
+    """Return a cache that grows independently of ``cache``, and shares its tensors if it can."""
     if not hasattr(cache, "layers"):
         return cache
     forked = copy.copy(cache)
-    forked.layers = [copy.copy(layer) for layer in cache.layers]
+    forked.layers = [copy.copy(x) if _only_appends(x) else copy.deepcopy(x) for x in cache.layers]
     return forked
 
 

@@ -542,6 +542,8 @@ class TensorParallelRank:
                 parent = self._module.get_submodule(name.rpartition(".")[0])
                 if hasattr(parent, "split_size") and self._layers[name].kind == Column(fused=3):
                     layer.register_forward_hook(partial(_set_split_size, proxy(parent)))
+                elif name.endswith(".q_proj") and {"num_heads", "head_dim"} <= vars(parent).keys():
+                    layer.register_forward_hook(partial(_set_head_count, proxy(parent)))
             elif next(layer.parameters(), None) is not None and not [*layer.children()]:
                 layer.forward = partial(_forward_unsharded, rank, layer.forward)
 
@@ -753,6 +755,11 @@ def _forward_unsharded(rank: TensorParallelRank, forward: Any, /, *args: Any, **
 def _set_split_size(attention: Any, layer: nn.Module, inputs: Any, output: Tensor) -> None:
     """GPT-2 splits query, key and value by a stored width, which must be that of the shard."""
     attention.split_size = output.chunk(3, -1)[0].shape[-1]
+
+
+def _set_head_count(attention: Any, layer: nn.Module, inputs: Any, output: Tensor) -> None:
+    """OPT reshapes by a stored number of heads, which must be that of the shard."""
+    attention.num_heads = output.shape[-1] // attention.head_dim
 
 
 def _shallow_copy(module: nn.Module) -> nn.Module:

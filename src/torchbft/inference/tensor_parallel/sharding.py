@@ -81,6 +81,9 @@ class StoredLinear(nn.Module):
         self._read, self.bias, self._transposed = read, bias, transposed
         self.held: Tensor | None = None
 
+    def __getstate__(self) -> dict[str, Any]:
+        return {**vars(self), "held": None}  # a copy would never release it
+
     @property
     def weight(self) -> Tensor:
         """The stored weight (outputs, inputs). It maps the file, so indexing reads only a part."""
@@ -93,7 +96,7 @@ class StoredLinear(nn.Module):
 
     def forward(self, x: Tensor) -> Tensor:
         """Return x·Wᵀ + b."""
-        weight_OI = self.weight.float() if self.held is None else self.held
+        weight_OI = self.weight.float() if (held := self.held) is None else held
         return nn.functional.linear(x, weight_OI, self.bias)
 
 
@@ -285,6 +288,7 @@ def shard_layers(
 def count_heads(module: nn.Module) -> int:
     """Return the number of key-value heads, or else attention heads, in ``module.config``."""
     config = getattr(module, "config", None)
+    config = getattr(config, "text_config", None) or config
     for name in ("num_key_value_heads", "num_attention_heads"):
         if heads := getattr(config, name, None):
             return int(heads)

@@ -1,0 +1,1 @@
+"""Signed receipts for served answers. See ``docs/protocol/receipts.md``."""

@@ -1,0 +1,169 @@
+"""Check a receipt against the run file, the request and the response. It does not import torch."""
+
+from __future__ import annotations
+
+import os
+import struct
+from collections.abc import Iterable, Mapping
+from pathlib import Path
+from typing import Any, NamedTuple
+
+import msgspec
+
+from torchbft.inference.receipts.format import (
+    SIGN_DOMAIN,
+    Json,
+    Receipt,
+    digest_of,
+    output_of,
+    request_digest,
+    short_name,
+)
+from torchbft.primitives.errors import INPUT_ERRORS, ReceiptError
+from torchbft.primitives.faults import FaultModel
+from torchbft.primitives.keys import verify
+from torchbft.primitives.nesting import MAX_DEPTH, decode_json
+from torchbft.primitives.runspec import RunSpec, load_run
+
+_CLIENT_OPTIONS = ("extra_body", "extra_headers", "extra_query", "timeout")
+_CHUNK_KINDS = {"chat.completion.chunk": "chat.completion", "text_completion": "text_completion"}
+_DISTRUST = "do not rely on this answer"
+
+
+class VerifiedAnswer(NamedTuple):
+    """A valid receipt, with the request and the output that it binds."""
+
+    receipt: Receipt
+    request: Json
+    output: list[Json]
+
+
+def verify_receipt(
+    run: str | os.PathLike[str] | RunSpec, request: Any, response: Any, *, model: str = ""
+) -> Receipt:
+    """Check that f + 1 members of a run have signed this answer to this request.
+
+    It needs neither the network nor the model, and does not import torch.
+    ``docs/guides/receipts.md`` has an example.
+
+    Args:
+        run: The server's run file, from a source that you trust.
+        request: The keyword arguments of the ``openai`` client's call, or the JSON body.
+        response: What the call returned, or its JSON. For a stream, a list of all its chunks.
+        model: If given, the model must have this digest, digest of its weights or signed root.
+
+    Returns:
+        The receipt. Its ``signatures`` are by member name, ``model`` identifies the model, and
+        ``ties`` lists the positions at which rounding could have given another token.
+
+    Raises:
+        ReceiptError: The receipt is missing or invalid, or is for something else.
+        ConfigError: The run file is invalid or not signed.
+    """
+    spec = run if isinstance(run, RunSpec) else load_run(Path(run))
+    return verify_answer(spec, request, response, model).receipt
+
+
+def verify_answer(run: RunSpec, request: Any, response: Any, model: str = "") -> VerifiedAnswer:
+    """Do what ``verify_receipt`` does, and also return what the receipt binds."""
+    run.check_signed()
+    try:
+        given, answer = _parse(request), _parse(response)
+        body = given | dict.fromkeys(_CLIENT_OPTIONS) | (given.get("extra_body") or {})
+        return _check(
+            run, body, _join_chunks(answer) if isinstance(answer, list) else answer, model
+        )
+    except (msgspec.DecodeError, struct.error, *INPUT_ERRORS) as error:
+        what = f"the request, the response or its receipt is malformed: {error!r:.200}"
+        hint = "pass the call's arguments as a dict, and its result unchanged"
+        raise ReceiptError(what, code="receipt-malformed", hint=hint) from None
+
+
+def _check(run: RunSpec, body: Json, response: Json, model: str) -> VerifiedAnswer:
+    if response.get("receipt") is None:
+        hint = 'send "receipt": true, and for a stream pass a list of all its chunks'
+        raise ReceiptError("the response has no receipt", code="receipt-missing", hint=hint)
+    receipt = msgspec.convert(response["receipt"], Receipt)
+    _check_signatures(run, receipt)
+    if receipt.request != request_digest(body):
+        hint = f"pass exactly the arguments that were sent, extra_body included; else {_DISTRUST}"
+        raise ReceiptError("the receipt is for another request", code="receipt-request", hint=hint)
+    if model not in ("", receipt.model.digest, receipt.model.weights, receipt.model.root):
+        what = f"the receipt is for the model {receipt.model.digest}, not {model[:80]}"
+        raise ReceiptError(what, code="receipt-model", hint=_DISTRUST)
+    output, usage = output_of(response), response.get("usage") or receipt.usage
+    for name, found, signed in (
+        ("object", response["object"], receipt.kind),
+        ("model", short_name(response["model"]), receipt.model.name),
+        ("usage", {key: x for key, x in usage.items() if x is not None}, receipt.usage),
+        ("output", digest_of("output", output), receipt.output),
+    ):
+        if found != signed:
+            what = f"the response's {name} is not what the members signed"
+            raise ReceiptError(what, code="receipt-output", hint=_DISTRUST)
+    return VerifiedAnswer(receipt, body, output)
+
+
+def _check_signatures(run: RunSpec, receipt: Receipt) -> None:
+    if receipt.run_id != run.run_id.hex():
+        what = f"the receipt is from run {receipt.run_id[:16]}, not {run.run_id.hex()[:16]}"
+        hint = "use the server's run file; a server without --run writes a new one at each start"
+        raise ReceiptError(what, code="receipt-run", hint=hint)
+    keys, digest = {x.name: bytes.fromhex(x.identity) for x in run.members}, receipt.digest
+    for name, signature in receipt.signatures.items():
+        if not verify(keys.get(name, b""), SIGN_DOMAIN, digest, bytes.fromhex(signature)):
+            what = f"the receipt has an invalid signature of {name[:40]!r}"
+            raise ReceiptError(what, code="receipt-signatures", hint=_DISTRUST)
+    if (count := len(receipt.signatures)) < (needed := FaultModel(len(keys)).f + 1):
+        what = f"the receipt has {count} of the {needed} required signatures"
+        raise ReceiptError(what, code="receipt-signatures", hint=_DISTRUST)
+
+
+def _parse(value: Any) -> Any:
+    return decode_json(value) if isinstance(value, str | bytes) else _to_json(value, MAX_DEPTH)
+
+
+def _to_json(value: Any, depth: int) -> Any:
+    """Convert objects as the ``openai`` client does when it sends them."""
+    if not depth:
+        raise ValueError(f"values are nested more than {MAX_DEPTH} deep")
+    if isinstance(value, str | int | float | None):
+        return value
+    if hasattr(value, "model_dump"):
+        value = value.model_dump(exclude_unset=True, warnings=False)
+    if isinstance(value, Mapping):
+        return {str(key): _to_json(each, depth - 1) for key, each in value.items()}
+    if isinstance(value, Iterable):
+        return [_to_json(each, depth - 1) for each in value]
+    if type(value).__name__ in ("NotGiven", "Omit", "Timeout"):
+        return None
+    raise TypeError(f"a {type(value).__name__} is not JSON")
+
+
+def _join_chunks(chunks: list[Json]) -> Json:
+    """Return the whole response. Reject a stream that clients could read in different ways."""
+    whole: Json = {}
+    choices: dict[int, Json] = {}
+    for chunk in chunks:
+        head = {name: chunk.get(name) for name in ("model", "usage", "receipt")}
+        _extend(whole, head | {"object": _CHUNK_KINDS[chunk["object"]]})
+        for piece in chunk["choices"]:
+            choice = choices.setdefault(piece["index"], {})
+            if len(chunk["choices"]) > 1 or "message" in piece or "finish_reason" in choice:
+                raise ValueError("a chunk must continue one unfinished choice")
+            _extend(choice, piece | {"message": piece.get("delta"), "delta": None})
+    return whole | {"choices": [choices[index] for index in sorted(choices)]}
+
+
+def _extend(whole: Json, piece: Json) -> None:
+    for key, value in piece.items():
+        if value is None:
+            continue
+        if key == "message":
+            _extend(whole.setdefault(key, {}), value)
+        elif key in ("text", "content"):
+            whole[key] = whole.get(key, "") + value
+        elif key in whole and (whole[key] != value or key in ("logprobs", "role")):
+            raise ValueError(f"the chunks have more than one {key!r}")
+        else:
+            whole[key] = value

@@ -1,0 +1,59 @@
+"""Decide whether two valid receipts prove that their signers are not all honest."""
+
+from __future__ import annotations
+
+import math
+from typing import Any
+
+from torchbft.inference.receipts.client import VerifiedAnswer
+from torchbft.inference.receipts.format import request_digest
+
+APART = 4
+"""Tolerances between two honest values: each is one from its signer's, which are one apart."""
+
+_LABELS = ("nonce", "model", "redundancy", "user", "safety_identifier", "metadata", "seed")
+
+
+def find_contradiction(first: VerifiedAnswer, second: VerifiedAnswer) -> str | None:
+    """Return how two answers to the same question differ by more than rounding, or None."""
+    if _question(first) != _question(second):
+        return None
+    a, b = first.receipt, second.receipt
+    if len({*map(len, (a.tokens, a.ties, b.tokens, b.ties))}) > 1:
+        return "they have different numbers of choices"
+    if len(first.output) != len(second.output):
+        return "they have different numbers of results"
+    for index, outputs in enumerate(zip(first.output, second.output, strict=True)):
+        pairs = zip(a.tokens[index], b.tokens[index], strict=False) if a.tokens[index:] else ()
+        place = next((at for at, (x, y) in enumerate(pairs) if x != y), None)
+        if place is None and not _is_close(*outputs, APART * max(a.tolerance, b.tolerance)):
+            return f"result {index} differs by more than rounding"
+        if place is not None and not (place in a.ties[index] and place in b.ties[index]):
+            return f"choice {index} differs at token {place}, which was signed as certain"
+    return None
+
+
+def _question(answer: VerifiedAnswer) -> object:
+    receipt, request = answer.receipt, answer.request
+    is_greedy = request.get("temperature") == 0 or not (
+        request.get("temperature")
+        or request.get("top_p") not in (None, 1)
+        or request.get("n") not in (None, 1)
+    )
+    seed = receipt.seed if request.get("seed") is None else str(request["seed"])
+    setup = receipt.run_id, receipt.model, receipt.dtype, receipt.tolerance, receipt.date
+    return setup, request_digest(request | dict.fromkeys(_LABELS)), is_greedy or seed
+
+
+def _is_close(x: Any, y: Any, limit: float, key: str = "") -> bool:
+    if isinstance(x, dict) and isinstance(y, dict):
+        keys = {*x, *y} - {"top_logprobs"}  # rounding may change which tokens it lists
+        return all(_is_close(x.get(each), y.get(each), limit, each) for each in keys)
+    if isinstance(x, list) and isinstance(y, list) and len(x) == len(y):
+        if key == "embedding" and all(isinstance(each, int | float) for each in x + y):
+            # Normalizing a shortened vector can double its relative error.
+            return math.dist(x, y) <= 2 * limit * max(math.hypot(*x), math.hypot(*y))
+        return all(_is_close(*pair, limit, key) for pair in zip(x, y, strict=True))
+    if "logprob" in key and isinstance(x, int | float) and isinstance(y, int | float):
+        return abs(x - y) <= limit
+    return bool(x == y)

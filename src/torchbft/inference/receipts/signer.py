@@ -1,0 +1,220 @@
+"""A member's check of an answer before it signs the receipt.
+
+It trusts nothing from rank 0. It parses, templates and tokenizes the client's request, decodes the
+claimed tokens, builds the response, and reads the text once with its own model.
+
+Shapes: B texts, E embedding width.
+"""
+
+from __future__ import annotations
+
+import dataclasses
+import logging
+import time
+from collections.abc import Callable
+from dataclasses import dataclass
+from datetime import UTC, datetime
+from typing import Any
+
+import msgspec
+import torch
+
+from torchbft.inference import openai_api as api
+from torchbft.inference.checkpoint import ModelFiles
+from torchbft.inference.jobs import Choice, Job
+from torchbft.inference.receipts import format as receipts
+from torchbft.inference.receipts.collection import MAX_REASON, SignatureReply
+from torchbft.inference.receipts.format import SIGN_DOMAIN, ModelIdentity, Receipt
+from torchbft.inference.rendezvous import RankIdentity
+from torchbft.inference.token_scores import TokenScore, WholeModel, read_text
+from torchbft.inference.user_code import call_user_code
+from torchbft.primitives import wire
+from torchbft.primitives.errors import DecodeError, ReceiptError, TorchbftError
+from torchbft.primitives.keys import SigningKey
+from torchbft.primitives.nesting import decode_json
+from torchbft.primitives.printable import printable
+from torchbft.primitives.rl import Rl
+from torchbft.pytorch.chat_template import uses_date
+from torchbft.pytorch.rl.member import TOLERANCE_EPSILONS
+from torchbft.tensors.tensor_file import tensor_from_bytes
+
+MUST_LIST, LISTED, MAY_LIST = 2, 3, 4
+"""A position is a tie if another token is within this many tolerances. Rank 0 lists ties by the
+middle value, so that rounding cannot make a signer disagree."""
+EMBEDDING_SHARE = 1 / 16
+"""The tolerance for the relative error of an embedding, as a share of that for logits."""
+DATE_SECONDS = (-6 * 3600, 600)
+"""How far from its own clock a signer accepts the date of a chat template."""
+
+_log = logging.getLogger(__name__)
+
+
+class AnswerClaim(wire.Wire, frozen=True):
+    """What rank 0 asks a rank to sign.
+
+    Attributes:
+        receipt: The receipt as JSON, without signatures.
+        body: The client's request.
+        scores: The log probabilities of each choice.
+        embeddings: The embeddings in float32, before they are shortened.
+    """
+
+    receipt: bytes
+    body: bytes
+    scores: list[list[TokenScore]]
+    embeddings: bytes
+
+
+@dataclass(frozen=True)
+class ReceiptSigner:
+    """One member's part in receipts.
+
+    Attributes:
+        offering: What it serves.
+        model: Its model.
+        identity: The digests of that.
+        run_id: The run that lists its key.
+        key: Its identity key.
+        clock: Returns the Unix time.
+    """
+
+    offering: api.Offering
+    model: WholeModel
+    identity: ModelIdentity
+    run_id: bytes
+    key: SigningKey
+    clock: Callable[[], float] = time.time
+
+    @staticmethod
+    def of(offering: api.Offering, files: ModelFiles, seat: RankIdentity) -> ReceiptSigner:
+        """Return the signer of a rank. Without a run file, it rejects every claim."""
+        assert files.identity is not None
+        model = WholeModel(offering.served, shards_only=offering.shards_only)
+        offering = dataclasses.replace(offering, has_keys=seat.run is not None)
+        if seat.rank:  # it checks the answers of any mode
+            offering = dataclasses.replace(offering, shards_only=False)
+        run_id = seat.run.run_id if seat.run else b""
+        return ReceiptSigner(offering, model, files.identity, run_id, seat.key)
+
+    @property
+    def tolerance(self) -> float:
+        """The error that rounding may cause in a difference of logits, as for rollouts."""
+        epsilon = torch.finfo(getattr(torch, self.offering.served.dtype)).eps
+        return max(Rl().tolerance, TOLERANCE_EPSILONS * epsilon)
+
+    def describe(self, job: Job, request: api.ApiRequest, body: bytes) -> Receipt:
+        """Return the unsigned receipt of a finished job."""
+        response, served = request.response(job, self.offering), self.offering.served
+        settings: object = job.choices[0].row.sampling if job.choices else {}
+        sampling = msgspec.to_builtins(settings, str_keys=True)
+        seed, tokenizer = sampling.pop("seed", ""), getattr(served.generator, "tokenizer", None)
+        return Receipt(
+            version=3,
+            run_id=self.run_id.hex(),
+            model=self.identity,
+            dtype=served.dtype,
+            tolerance=self.tolerance * (1 if job.choices else EMBEDDING_SHARE),
+            kind=response["object"],
+            request=receipts.request_digest(decode_json(body)),
+            sampling=sampling,
+            seed=str(seed),
+            nonce=request.nonce or job.nonce,
+            date=str(job.day) * (isinstance(request, api.ChatRequest) and uses_date(tokenizer)),
+            output=receipts.digest_of("output", receipts.output_of(response)),
+            usage=response["usage"],
+            tokens=[choice.row.tokens for choice in job.choices],
+            ties=[choice.ties for choice in job.choices],
+            signatures={},
+        )
+
+    def reply(self, data: bytes) -> SignatureReply:
+        """Check an untrusted ``AnswerClaim``, and sign it or give a reason. Never raises."""
+        digest = bytes(32)
+        try:
+            claim = wire.decode(data, AnswerClaim, limit=wire.MAX_CONTROL_BYTES)
+            stated = decode_json(claim.receipt, Receipt)
+            digest = stated.digest
+            call_user_code(lambda: self._check(stated, claim))
+        except (TorchbftError, msgspec.DecodeError) as error:
+            _log.warning("not signing an answer: %s", reason := printable(str(error))[:MAX_REASON])
+            return SignatureReply(digest, b"", reason)
+        return SignatureReply(digest, self.key.sign(SIGN_DOMAIN, digest), "")
+
+    @torch.no_grad()
+    def _check(self, stated: Receipt, claim: AnswerClaim) -> None:
+        _require_equal(stated.model, self.identity, "model's ")
+        request, served = api.parse(claim.body, api.KINDS[stated.kind]), self.offering.served
+        _require(request.receipt, "the request asks for no receipt")
+        days = [datetime.fromtimestamp(self.clock() + x, UTC).date() for x in DATE_SECONDS]
+        day = days[stated.date == str(days[1])]
+        job = request.job(self.offering, seed=int(stated.seed or 0), nonce=stated.nonce, day=day)
+        claimed = zip(job.choices, stated.tokens, stated.ties, claim.scores, strict=True)
+        for choice, tokens, ties, scores in claimed:
+            choice.ties, choice.scores = ties, scores
+            _replay(choice, tokens, served.generator)
+        if job.tokens is not None and served.encoder is not None:
+            values = tensor_from_bytes(memoryview(bytearray(claim.embeddings)), torch.float32)
+            job.embeddings = values.view(job.tokens.shape[1], served.encoder.width)
+        _require_equal(stated, self.describe(job, request, claim.body))
+        with self.model.using(holds=request.redundancy != 0) as model:
+            for choice in job.choices:
+                self._check_text(choice, model)
+            if isinstance(request, api.EmbeddingsRequest):
+                self._check_embeddings(job, model, request.dimensions, stated.tolerance)
+
+    def _check_text(self, choice: Choice, model: Any) -> None:
+        generator, tolerance = self.offering.served.generator, self.tolerance
+        assert generator is not None
+        row, scores, ties = choice.row, iter(choice.scores), {*choice.ties}
+        _require(choice.ties == sorted(ties & {*range(len(row.tokens))}), "the ties are malformed")
+        for place, token, logits_V in read_text(generator, model, row, choice.scores_prompt):
+            if choice.top is not None:
+                is_right = next(scores).is_close(logits_V, token, choice.top, tolerance)
+                _require(is_right, f"the log probabilities of token {place} are not the model's")
+            if place < 0:
+                continue
+            before = msgspec.structs.replace(row, tokens=row.tokens[:place])
+            if before.candidates(logits_V, MAY_LIST * tolerance) == [token]:
+                _require(place not in ties, f"token {place} is not a tie")
+                continue
+            is_possible = token in before.candidates(logits_V, tolerance)
+            _require(is_possible, f"token {place} is not the model's")
+            is_certain = before.candidates(logits_V, MUST_LIST * tolerance) == [token]
+            _require(is_certain or place in ties, f"token {place} is an unlisted tie")
+
+    def _check_embeddings(self, job: Job, model: Any, width: int | None, tolerance: float) -> None:
+        encoder: Any = self.offering.served.encoder
+        assert job.embeddings is not None
+        own_BE = encoder.embed(model, job.tokens)[:, :width].double()
+        errors_B = (job.embeddings[:, :width] - own_BE).norm(dim=1)
+        is_close_B = errors_B.isfinite() & (errors_B <= tolerance * own_BE.norm(dim=1))
+        _require(is_close_B.all(), "an embedding is not the model's")
+
+
+def encode_claim(receipt: Receipt, job: Job, body: bytes) -> bytes:
+    """Return the message that asks for a signature. Raises DecodeError if it is too large."""
+    vectors = b"" if job.embeddings is None else job.embeddings.numpy().tobytes()
+    scores = [choice.scores for choice in job.choices]
+    data = wire.encode(AnswerClaim(msgspec.json.encode(receipt), body, scores, vectors))
+    if len(data) >= wire.MAX_CONTROL_BYTES:
+        what = f"the request and its answer take {len(data):,} bytes, but a receipt covers only"
+        raise DecodeError(f"{what} {wire.MAX_CONTROL_BYTES:,}; send fewer texts", code="oversized")
+    return data
+
+
+def _replay(choice: Choice, tokens: list[int], generator: Any) -> None:
+    for token in tokens:
+        _require(not choice.finish_reason, "a text continues after its end")
+        _require(0 <= token < generator.vocabulary, "a token is not in the vocabulary")
+        choice.accept(token, generator)
+    _require(choice.finish_reason, "a text stops before its end")
+
+
+def _require(condition: object, what: str) -> None:
+    if not condition:
+        raise ReceiptError(what, code="answer-rejected")
+
+
+def _require_equal(stated: msgspec.Struct, own: msgspec.Struct, prefix: str = "") -> None:
+    for name in own.__struct_fields__:
+        _require(getattr(stated, name) == getattr(own, name), f"its own {prefix}{name} differs")

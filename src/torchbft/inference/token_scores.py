@@ -1,0 +1,116 @@
+"""Read a finished text in one teacher-forced pass, as a learner reads a rollout.
+
+Shapes: V vocabulary, K most likely tokens.
+"""
+
+from __future__ import annotations
+
+import copy
+import time
+from collections.abc import Iterator
+from contextlib import contextmanager
+from typing import Any
+
+import torch
+from torch import Tensor, nn
+
+from torchbft.inference.decoding import PREFILL_TOKENS, Continuation
+from torchbft.inference.models import Generator, LanguageModel, Served
+from torchbft.inference.tensor_parallel.sharding import StoredLinear
+from torchbft.primitives.wire import Count, Wire
+from torchbft.pytorch.rl.sampling import forward
+
+MIN_LOG_PROB = -9999.0
+"""What the OpenAI API reports for an impossible token."""
+HOLD_SECONDS = 60.0
+"""How long a rank that also has shards keeps the whole model after using it."""
+
+
+class TokenScore(Wire, frozen=True):
+    """The log probability of a token, and the most likely tokens in its place with theirs."""
+
+    value: float
+    top: tuple[tuple[Count, float], ...]
+
+    @staticmethod
+    def of(logits_V: Tensor, token: int, count: int) -> TokenScore:
+        """Return the model's own scores, before any temperature, penalty or bias."""
+        values_V = _log_probs(logits_V)
+        values_K, tokens_K = values_V.topk(min(count, len(values_V)))
+        top = zip(tokens_K.tolist(), values_K.tolist(), strict=True)
+        return TokenScore(float(values_V[token]), tuple(top))
+
+    def is_close(self, logits_V: Tensor, token: int, count: int, tolerance: float) -> bool:
+        """Return whether rounding can explain the difference from ``TokenScore.of``."""
+        values_V, listed = _log_probs(logits_V), dict(self.top)
+        best, values = values_V.topk(min(count, len(values_V)))[0].tolist(), [*listed.values()]
+        pairs = [(value, float(values_V[each])) for each, value in (*self.top, (token, self.value))]
+        return (
+            len(self.top) == len(listed) == len(best)
+            and values == sorted(values, reverse=True)
+            and listed.get(token, self.value) == self.value
+            and all(abs(x - y) <= tolerance for x, y in (*pairs, *zip(values, best, strict=True)))
+        )
+
+
+def _log_probs(logits_V: Tensor) -> Tensor:
+    return logits_V.cpu().float().log_softmax(0).clamp(min=MIN_LOG_PROB)
+
+
+class WholeModel:
+    """The model for a thread beside the sessions. It shares their weights, but no other state.
+
+    Args:
+        served: The model.
+        shards_only: Always read one layer at a time.
+    """
+
+    def __init__(self, served: Served, *, shards_only: bool = False) -> None:
+        stored = [each for each in served.model.modules() if isinstance(each, StoredLinear)]
+        shared = {id(x): x for x in (*served.model.parameters(), *served.model.buffers(), *stored)}
+        self._model, self._served = copy.deepcopy(served.model, shared), served
+        self._stored, self._users = [] if shards_only else stored, 0
+
+    @contextmanager
+    def using(self, *, holds: bool) -> Iterator[nn.Module]:
+        """Yield the model, with all its weights in memory if it ``holds`` them."""
+        if not holds:
+            yield self._model
+            return
+        self._users, self._served.held_until = self._users + 1, float("inf")
+        try:
+            for layer in self._stored:
+                layer.hold()
+            yield self._model
+        finally:
+            self._users -= 1
+            if not self._users:
+                self._served.held_until = time.monotonic() + HOLD_SECONDS
+
+
+@torch.no_grad()
+def forced_logits(
+    generator: Generator, model: nn.Module, tokens: list[int], start: int
+) -> Iterator[Tensor]:
+    """Yield the logits (V,) that predict each of ``tokens[start:]``, for a start of at least 1."""
+    if not isinstance(generator, LanguageModel):
+        for end in range(start, len(tokens)):
+            yield forward(model, torch.tensor([tokens[:end][-generator.context :]]), 1)[0][0, 0]
+        return
+    cache: dict[str, Any] = {}
+    for first in range(0, len(tokens) - 1, PREFILL_TOKENS):
+        end = min(first + PREFILL_TOKENS, len(tokens) - 1)
+        keep, new = end - max(first, start - 1), tokens[first if cache else 0 : end]
+        logits, cache = forward(model, torch.tensor([new]), max(keep, 1), use_cache=True, **cache)
+        yield from logits[0, : max(keep, 0)].cpu()
+
+
+def read_text(
+    generator: Generator, model: nn.Module, row: Continuation, with_prompt: bool
+) -> Iterator[tuple[int, int, Tensor]]:
+    """Yield each token's position, id and logits. Positions in the prompt are negative."""
+    tokens, start = row.prompt + row.tokens, 1 if with_prompt else len(row.prompt)
+    for index, logits_V in enumerate(forced_logits(generator, model, tokens, start), start):
+        if not logits_V.max().isfinite():
+            raise ValueError("the model's logits contain NaN or Inf")
+        yield index - len(row.prompt), tokens[index], logits_V

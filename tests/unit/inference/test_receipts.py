@@ -1,0 +1,329 @@
+"""An honest answer gets a receipt. A dishonest rank 0 gets none, and cannot reuse one."""
+
+import copy
+import dataclasses
+import hashlib
+import json
+import math
+import random
+import struct
+import subprocess
+import sys
+from datetime import date
+
+import msgspec
+import openai
+import pytest
+import torch
+from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PublicKey
+from msgspec.structs import replace
+from safetensors.torch import load_file, save_file
+
+import tiny_models
+from checks import raises
+from receipt_ranks import IDENTITY, RUN, SEATS, claim_of, serving, signer_of
+from torchbft import ReceiptError, verify_receipt
+from torchbft.cli.main import main
+from torchbft.inference.checkpoint import find_model
+from torchbft.inference.decoding import Continuation, Sampling
+from torchbft.inference.models import CharacterModel, Served
+from torchbft.inference.receipts.client import verify_answer
+from torchbft.inference.receipts.collection import SignatureCollection, SignatureReply
+from torchbft.inference.receipts.contradictions import find_contradiction
+from torchbft.inference.receipts.format import SIGN_DOMAIN, Receipt, digest_of, output_of
+from torchbft.inference.token_scores import TokenScore
+from torchbft.primitives.keys import SigningKey
+from torchbft.primitives.runspec import dump_run
+
+pytestmark = pytest.mark.filterwarnings("ignore:deprecated")
+
+ASK = {"model": "tiny", "extra_body": {"receipt": True, "nonce": "once"}}
+CHAT = {"messages": [{"role": "user", "content": "Hé"}], "max_tokens": 5}
+CHAT |= {"temperature": 1.5, "seed": 2**60}
+OTHER = {
+    **{"run_id": "0" * 64, "dtype": "bfloat16", "tolerance": 9.0, "kind": "text_completion"},
+    **{"request": "0" * 64, "sampling": {}, "seed": "7", "nonce": "other", "date": "2020-01-01"},
+    **{"output": "0" * 64, "usage": {}, "tokens": [[1] * 5], "ties": [[0]], "version": 4},
+}
+"""Another value for each field of a receipt, except those of the model."""
+CHANGES = [{name: value} for name, value in OTHER.items()]
+CHANGES += [{"model": replace(IDENTITY, **{name: "x"})} for name in IDENTITY.__struct_fields__]
+
+
+@pytest.fixture(scope="module")
+def answer(tiny_server):
+    return tiny_server.client.chat.completions.create(**ASK, **CHAT).model_dump()
+
+
+@pytest.mark.parametrize("redundancy", [None, 3])
+@pytest.mark.parametrize("stream", [False, True])
+def test_the_clients_objects_verify(tiny_server, stream, redundancy):
+    client, extra = tiny_server.client, {"receipt": True, "redundancy": redundancy}
+    common = {"model": "org/tiny", "extra_body": extra, "timeout": 60, "user": openai.omit}
+    text = {"stream": stream, "n": 2, "top_p": 0.9, "logit_bias": {7: 1}, "max_tokens": 4}
+    for route, fields in (
+        (client.chat.completions, CHAT | text | {"logprobs": True, "top_logprobs": 2}),
+        (client.completions, text | {"prompt": ["a", "bcd"], "echo": True, "logprobs": 1}),
+        (client.embeddings, {"input": ["a", "bcd"], "dimensions": 8 if stream else openai.omit}),
+    ):
+        receipt = verify_receipt(RUN, common | fields, route.create(**common, **fields))
+        assert (len(receipt.signatures), receipt.model) == (2, IDENTITY)
+
+
+def test_a_receipt_does_not_change_the_answer(tiny_server, answer):
+    plain = tiny_server.client.chat.completions.create(model="tiny", **CHAT).model_dump()
+    assert plain["choices"] == answer["choices"]
+    with raises(ReceiptError, "receipt-missing"):
+        verify_receipt(RUN, ASK | CHAT, plain)
+
+
+@pytest.mark.parametrize("stated", [{}, *CHANGES], ids=lambda change: next(iter(change), "honest"))
+def test_rank_0_can_change_no_field_before_or_after_signing(tiny_server, answer, stated):
+    assert {*OTHER, "model", "signatures"} == {*Receipt.__struct_fields__}
+    signer, receipt = tiny_server.signers[1], answer["receipt"]
+    claim = claim_of(signer, CHAT | {"nonce": "once"}, receipt["tokens"], stated=stated)
+    assert bool(signer.reply(claim).signature) == (not stated)
+    if stated:
+        with pytest.raises(ReceiptError):
+            verify_receipt(RUN, ASK | CHAT, forged(answer, [0], **stated))
+
+
+def forged(answer, ranks, **stated):
+    """Return a response whose changed receipt these ranks have signed again."""
+    stated = {"output": digest_of("output", output_of(answer))} | stated
+    receipt = replace(msgspec.convert(answer["receipt"], Receipt), **stated)
+    for rank in ranks:
+        receipt.signatures[f"rank-{rank}"] = SEATS[rank].key.sign(SIGN_DOMAIN, receipt.digest).hex()
+    return answer | {"receipt": msgspec.to_builtins(receipt)}
+
+
+@pytest.mark.parametrize(
+    "other",
+    [
+        {"seed": 1},
+        {"temperature": 0},
+        {"logit_bias": {70: 100}},
+        {"messages": [{"role": "system", "content": "Lie"}, *CHAT["messages"]]},
+        {"max_tokens": 4},
+        {"max_tokens": 6},
+    ],
+    ids=lambda other: next(iter(other)),
+)
+def test_the_answer_to_another_request_is_neither_signed_nor_accepted(tiny_server, other):
+    reply = tiny_server.client.chat.completions.create(**ASK, **CHAT | other)
+    signer = tiny_server.signers[1]
+    assert not signer.reply(claim_of(signer, CHAT, reply.receipt["tokens"])).signature
+    with raises(ReceiptError, "receipt-request"):
+        verify_receipt(RUN, ASK | CHAT, reply)
+
+
+def test_a_signer_decodes_the_tokens_and_checks_the_models_name(tiny_server, answer):
+    signer, tokens = tiny_server.signers[1], answer["receipt"]["tokens"]
+    claim = claim_of(signer, CHAT, tokens, lambda job: setattr(job.choices[0], "text", "Yes"))
+    assert not signer.reply(claim).signature
+    posing = dataclasses.replace(signer, offering=dataclasses.replace(signer.offering, name="big"))
+    assert not signer.reply(claim_of(posing, CHAT | {"model": "big"}, tokens)).signature
+
+
+@pytest.mark.parametrize("error", [0, 0.01, math.nan])
+def test_wrong_numbers_are_not_signed(tiny_server, error):
+    signer, served = tiny_server.signers[1], tiny_server.served
+
+    def embed(job):
+        job.embeddings = served.encoder.embed(served.model, job.tokens).detach() * (1 + error)
+
+    def score(job):
+        right = TokenScore.of(served.model(torch.tensor([[1]])).logits[0, 0].detach(), 2, 1)
+        job.choices[0].scores = [replace(right, value=right.value + error)]
+
+    echo = {"prompt": [1, 2], "max_tokens": 0, "echo": True, "logprobs": 1}
+    for claim in claim_of(signer, {"input": "a"}, [], embed), claim_of(signer, echo, [[]], score):
+        assert bool(signer.reply(claim).signature) == (error == 0)
+
+
+@pytest.mark.parametrize(("day", "is_signed"), [(2, True), (1, False), (3, False)])
+def test_rank_0_cannot_choose_the_date_of_a_template(tiny_server, monkeypatch, day, is_signed):
+    tokenizer = tiny_server.served.generator.tokenizer
+    monkeypatch.setattr(tokenizer, "chat_template", "{{ strftime_now('%d') }}")
+    signer = dataclasses.replace(tiny_server.signers[1], clock=lambda: 1.5 * 86400)
+    fields = CHAT | {"logit_bias": {256: 100}}
+    claim = claim_of(signer, fields, [[256]], lambda job: setattr(job, "day", date(1970, 1, day)))
+    assert bool(signer.reply(claim).signature) == is_signed
+
+
+@pytest.mark.parametrize(
+    ("edit", "code"),
+    [
+        (lambda x: x["choices"][0]["message"].update(content="Yes"), "output"),
+        (lambda x: x["choices"][0]["message"].update(tool_calls=[{"id": "1"}]), "output"),
+        (lambda x: x["choices"][0].update(finish_reason="stop"), "output"),
+        (lambda x: x["usage"].update(total_tokens=1), "output"),
+        (lambda x: x.update(model="big"), "output"),
+        (lambda x: x["receipt"]["signatures"].popitem(), "signatures"),
+        (lambda x: x["receipt"]["signatures"].update(stranger="0" * 128), "signatures"),
+        (lambda x: x.update(choices=3), "malformed"),
+    ],
+)
+def test_a_changed_response_is_rejected(answer, edit, code):
+    edit(changed := copy.deepcopy(answer))
+    with raises(ReceiptError, f"receipt-{code}"):
+        verify_receipt(RUN, ASK | CHAT, changed)
+
+
+def test_a_client_can_require_a_model_and_a_nonce(answer):
+    assert verify_receipt(RUN, ASK | CHAT, answer, model="root").seed == str(2**60)
+    with raises(ReceiptError, "receipt-model"):
+        verify_receipt(RUN, ASK | CHAT, answer, model="other")
+    with raises(ReceiptError, "receipt-request"):
+        verify_receipt(RUN, CHAT | {"model": "tiny", "nonce": "twice"}, answer)
+
+
+@pytest.mark.parametrize(
+    "edit",
+    [
+        lambda x: x.pop(1),
+        lambda x: x.append(x.pop(-2)),
+        lambda x: x[0]["choices"].extend(x.pop(1)["choices"]),
+        lambda x: x[1].update(object="ignored"),
+        lambda x: x[1]["choices"][0].update(message=x[1]["choices"][0].pop("delta")),
+    ],
+)
+def test_a_stream_cannot_hide_signed_text_from_its_reader(tiny_server, edit):
+    request = ASK | CHAT | {"stream": True, "logit_bias": {70: 100}}
+    chunks = [x.model_dump() for x in tiny_server.client.chat.completions.create(**request)]
+    verify_receipt(RUN, request, chunks)
+    edit(chunks)
+    with pytest.raises(ReceiptError):
+        verify_receipt(RUN, request, chunks)
+
+
+def test_signers_that_reject_are_replaced_while_any_is_left(tiny_server, monkeypatch):
+    def break_signer(rank, **changes):
+        monkeypatch.setitem(tiny_server.signers, rank, dataclasses.replace(honest, **changes))
+
+    honest, create = tiny_server.signers[1], tiny_server.client.chat.completions.create
+    break_signer(1, identity=replace(IDENTITY, tokenizer="other"))
+    break_signer(2, key=SigningKey.generate())
+    assert [*verify_receipt(RUN, ASK | CHAT, create(**ASK, **CHAT)).signatures] == [
+        "rank-0",
+        "rank-3",
+    ]
+    break_signer(3)
+    with pytest.raises(openai.InternalServerError) as caught:
+        create(**ASK, **CHAT)
+    assert caught.value.code == "no_receipt"
+
+
+@pytest.mark.parametrize("seed", range(20))
+def test_f_honest_ranks_complete_a_collection_and_fewer_do_not(seed):
+    draws, keys, digest = random.Random(seed), [SigningKey.generate() for _ in range(7)], bytes(32)
+    honest, replies = draws.sample(range(1, 7), 1 + seed % 3), []
+    found = SignatureCollection(digest, [key.public for key in keys], range(1, 7), 5, 20)
+    for now in range(20):
+        for rank in found.next_ranks(now):
+            key = keys[rank if rank in honest else honest[0]]  # others replay, or stay silent
+            reply = SignatureReply(digest, key.sign(SIGN_DOMAIN, digest), "")
+            replies += [(now + draws.randrange(9), rank, reply)] * draws.randint(rank in honest, 2)
+        for _, rank, reply in (each for each in replies if each[0] == now):
+            found.on_reply(rank, reply)
+    assert found.signatures.keys() <= {*honest}
+    assert found.is_complete == (len(honest) > 1) != found.has_failed(20)
+
+
+@pytest.mark.parametrize("temperature", [0, 1e-320, 0.3, 1.5])
+@pytest.mark.parametrize("top_p", [0, 0.6, 1])
+def test_candidates_cover_every_error_within_the_tolerance(temperature, top_p):
+    draws = torch.Generator().manual_seed(0)
+    for seed in range(30):
+        row = Continuation([0], 1, Sampling(temperature, top_p, seed))
+        logits_V = torch.randn(6, generator=draws).double()
+        assert row.candidates(logits_V, 1e-9) == [row.choose(logits_V)]
+        errors_NV = 0.299 * torch.randint(2, (12, 6), generator=draws)
+        assert {*map(row.choose, logits_V + errors_NV)} <= {*row.candidates(logits_V, 0.3)}
+
+
+def test_a_near_tie_is_listed_and_contradicts_nothing(tmp_path):
+    model = torch.nn.Embedding.from_pretrained(torch.tensor([[1.0, 0.999, 0.997]] * 3))
+    served, fields = (
+        Served(model, generator=CharacterModel(model, "abc", 4)),
+        {"prompt": "a", "max_tokens": 1},
+    )
+    signer = signer_of(served, 1)
+    for token, ties, is_signed in (1, [0], True), (1, [], False), (0, [], False), (2, [0], False):
+        claim = claim_of(signer, fields, [[token]], stated={"ties": [ties]})
+        assert bool(signer.reply(claim).signature) == is_signed
+    with serving(served, tmp_path) as server:
+        first = server.client.completions.create(**ASK, **fields).model_dump()
+    second = forged(first | {"choices": [{"text": "b"}]}, [0, 1], tokens=[[1]])
+    assert not find_contradiction(*(verify_answer(RUN, ASK | fields, x) for x in (first, second)))
+
+
+@pytest.mark.parametrize(("factor", "contradicts"), [(1 + 1e-6, False), (1.1, True)])
+def test_embeddings_contradict_each_other_beyond_rounding(tiny_server, factor, contradicts):
+    first = tiny_server.client.embeddings.create(**(request := ASK | {"input": "a"})).model_dump()
+    data = [row | {"embedding": [factor * x for x in row["embedding"]]} for row in first["data"]]
+    answers = first, forged(first | {"data": data}, range(4))
+    assert (
+        bool(find_contradiction(*(verify_answer(RUN, request, x) for x in answers))) == contradicts
+    )
+
+
+def test_the_command_checks_a_file_and_finds_a_contradiction(tiny_server, answer, tmp_path, capsys):
+    def check(response, fields=CHAT):
+        (tmp_path / "b").write_text(json.dumps({"request": ASK | fields, "response": response}))
+        code = main([*command, "--against", str(tmp_path / "b"), "--json"])
+        return code, json.loads(capsys.readouterr().out).get("faulty")
+
+    (tmp_path / "run").write_text(dump_run(RUN))
+    (tmp_path / "a").write_text(json.dumps({"request": ASK | CHAT, "response": answer}), "utf-16")
+    command = ["verify-receipt", str(tmp_path / "a"), "--run", str(tmp_path / "run")]
+    other = tiny_server.client.chat.completions.create(**ASK, **CHAT | {"seed": 1}).model_dump()
+    assert check(answer) == check(other, CHAT | {"seed": 1}) == (0, [])
+    wrong, signers = answer | {"choices": other["choices"]}, sorted(answer["receipt"]["signatures"])
+    assert check(wrong) == (1, None)
+    for stated in {}, {"tokens": other["receipt"]["tokens"], "ties": [[*range(5)]], "seed": "1"}:
+        assert check(forged(wrong, range(4), **stated)) == (1, signers)
+    script = (
+        f"import sys, torchbft.cli.main as m; exit(m.main({command}) or 'torch' in sys.modules)"
+    )
+    assert subprocess.run([sys.executable, "-c", script], check=False).returncode == 0
+
+
+def test_a_checker_written_from_the_specification_agrees(answer):
+    def encode(x):
+        if isinstance(x, dict):
+            pairs = sorted((k.encode(), v) for k, v in x.items() if v is not None)
+            return b"o%d:" % len(pairs) + b"".join(encode(k.decode()) + encode(v) for k, v in pairs)
+        if isinstance(x, list):
+            return b"a%d:" % len(x) + b"".join(map(encode, x))
+        if isinstance(x, str):
+            return b"s%d:" % len(x.encode()) + x.encode()
+        return b"i%d:" % x if abs(x) > 2**53 else b"d" + struct.pack(">d", x)
+
+    def digest(purpose, value):
+        name, data = b"torchbft/1/receipt/" + purpose, encode(value)
+        return hashlib.sha256(len(name).to_bytes(2) + name + len(data).to_bytes(8) + data).digest()
+
+    receipt = answer["receipt"]
+    assert digest(b"request", CHAT | {"model": "tiny", "nonce": "once"}).hex() == receipt["request"]
+    assert digest(b"output", answer["choices"]).hex() == receipt["output"]
+    signed = b"torchbft/1/receipt/signature\0" + digest(
+        b"statement", receipt | {"signatures": None}
+    )
+    for name, signature in receipt["signatures"].items():
+        key = Ed25519PublicKey.from_public_bytes(bytes.fromhex(RUN.member(name).identity))
+        key.verify(bytes.fromhex(signature), signed)
+
+
+def test_each_file_of_a_model_changes_its_identity(tmp_path):
+    def identify():
+        return msgspec.structs.asdict(find_model(str(tmp_path), tmp_path).identity).items()
+
+    weights = tiny_models.save("GPT2", tmp_path) / "model.safetensors"
+    for name in "config.json", "generation_config.json", "tokenizer.json", "chat_template.jinja":
+        before, path = identify(), tmp_path / name
+        path.write_text(path.read_text() + " ")
+        assert [*dict(identify() - before)] == [path.stem.removeprefix("generation_")]
+    before, tensors = identify(), {key: x.clone() for key, x in load_file(weights).items()}
+    save_file(tensors, weights, {"torchbft_run_id": "ab", "torchbft_root": "cd"})
+    assert dict(identify() - before) == {"run_id": "ab", "root": "cd"}
