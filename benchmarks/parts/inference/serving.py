@@ -11,7 +11,9 @@ import subprocess
 import sys
 import time
 from collections import Counter
+from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import contextmanager
 from functools import partial
 from itertools import takewhile
 from pathlib import Path
@@ -98,9 +100,6 @@ def _requests(client: Any, server: psutil.Process, decode: Any) -> dict[str, Any
         options = {"max_tokens": tokens, "extra_body": {"redundancy": redundancy}}
         return client.chat.completions.create(model=model, messages=MESSAGES, **options)
 
-    def cpu_seconds() -> float:
-        return sum(sum(process.cpu_times()[:2]) for process in processes)
-
     def outcome(_: int) -> str:
         try:
             client.completions.create(model=model, prompt="The sky is", max_tokens=CLIENT_TOKENS)
@@ -113,20 +112,20 @@ def _requests(client: Any, server: psutil.Process, decode: Any) -> dict[str, Any
     processes = [server, *server.children(recursive=True)]
     ways = {"tensor_parallel": (0, SHARDED_TOKENS), "redundant": (full, TOKENS)}
     for way, (redundancy, tokens) in ways.items():
-        wall, cpu = time.perf_counter(), cpu_seconds()
+        wall, cpu = time.perf_counter(), cpu_seconds(server)
         answer = chat(redundancy, tokens)
         used = answer.usage.completion_tokens
-        results[way] = _speed(used, time.perf_counter() - wall, cpu_seconds() - cpu)
+        results[way] = _speed(used, time.perf_counter() - wall, cpu_seconds(server) - cpu)
         results[way]["equals_plain"] = answer.choices[0].message.content == decode(tokens)
         results[way]["outliers"] = answer.excluded
         memory = [process.memory_info() for process in processes]
         private = max(each.rss - getattr(each, "shared", 0) for each in memory)
         results[way]["megabytes_of_largest_rank"] = round(private / 1e6)
-    wall, cpu = time.perf_counter(), cpu_seconds()
+    wall, cpu = time.perf_counter(), cpu_seconds(server)
     with ThreadPoolExecutor(CLIENTS) as pool:
         statuses = Counter(pool.map(outcome, range(CLIENTS)))
     tokens = max(1, statuses["200"] * CLIENT_TOKENS)
-    speed = _speed(tokens, time.perf_counter() - wall, cpu_seconds() - cpu)
+    speed = _speed(tokens, time.perf_counter() - wall, cpu_seconds(server) - cpu)
     return results | {"concurrent_clients": {"statuses": statuses, **speed}}
 
 
@@ -145,15 +144,27 @@ def measure(name: str, peers: int) -> dict[str, Any]:
     def decode(count: int) -> str:
         return tokenizer.decode(tokens[:count], skip_special_tokens=True)
 
-    command = [sys.executable, "-m", "torchbft.cli.main", "serve", name, "--peers", str(peers)]
-    command += ["--port", "0", "--timeout", "120", "--api-key", "benchmark", "--json"]
+    with running_server(name, "--peers", str(peers)) as (client, server, _):
+        return results | _requests(client, server, decode)
+
+
+@contextmanager
+def running_server(name: str, *options: str) -> Iterator[tuple[Any, psutil.Process, Any]]:
+    """Run ``torchbft serve``. Yield a client, the process and what it has printed."""
+    command = [sys.executable, "-m", "torchbft.cli.main", "serve", name, *options]
+    command += ["--port", "0", "--timeout", "120", "--json"]
     with (
         scratch_directory() as directory,
         subprocess.Popen([*command, "--log-dir", directory], stdout=subprocess.PIPE) as server,
     ):
         try:
-            url = json.loads(b"".join(takewhile(b"}\n".__ne__, server.stdout)) + b"}")["base_url"]
-            with openai.OpenAI(base_url=url, api_key="benchmark", max_retries=0) as client:
-                return results | _requests(client, psutil.Process(server.pid), decode)
+            printed = json.loads(b"".join(takewhile(b"}\n".__ne__, server.stdout)) + b"}")
+            with openai.OpenAI(base_url=printed["base_url"], api_key="-", max_retries=0) as client:
+                yield client, psutil.Process(server.pid), printed
         finally:
             server.terminate()
+
+
+def cpu_seconds(server: psutil.Process) -> float:
+    """Return the CPU time of all ranks."""
+    return sum(sum(each.cpu_times()[:2]) for each in (server, *server.children(recursive=True)))
