@@ -236,6 +236,10 @@ def _load(files: ModelFiles, seat: RankIdentity) -> Any:
     hosts = [host for host, _ in seat.addresses]
     neighbours = hosts.count(hosts[seat.rank]) if hosts else len(seat.publics)
     torch.set_num_threads(max(1, (os.cpu_count() or 1) // neighbours))
+    if not files.task:
+        from transformers.utils import logging
+
+        logging.disable_progress_bar()  # type: ignore[no-untyped-call, unused-ignore]
     return Served.load(files)
 
 

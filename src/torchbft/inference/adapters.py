@@ -24,7 +24,8 @@ def merge_adapter(model: Any, adapter: Path) -> Any:
     if getattr(model, "hf_quantizer", None):
         model = model.dequantize().float()  # merging would round the adapter's change away
     _resize_embeddings(model, adapter)
-    head, config = model.get_output_embeddings(), peft.PeftConfig.from_pretrained(str(adapter))
+    embeddings, head = model.get_input_embeddings(), model.get_output_embeddings()
+    config = peft.PeftConfig.from_pretrained(str(adapter))
     if config.is_prompt_learning:
         raise ValueError("a learned prompt cannot be merged into the weights")
     tuned = peft.PeftModel(model, config)
@@ -33,15 +34,12 @@ def merge_adapter(model: Any, adapter: Path) -> Any:
         raise ValueError(f"the adapter does not fit its base model: {keys[0]} is missing or unused")
     ids = torch.arange(8, device="cpu")[None]
     expected = tuned.eval()(input_ids=ids)[0]
-    if head is not None:  # the adapter may change only one of two tied layers
+    layers = model.get_input_embeddings(), model.get_output_embeddings()
+    if head is not None and layers != (embeddings, head):  # it may change one of two tied layers
         head.weight = nn.Parameter(head.weight.clone())
+        model.config.tie_word_embeddings = False
+        model.config.get_text_config().tie_word_embeddings = False
     model = tuned.merge_and_unload()
-    if (head := model.get_output_embeddings()) is not None:
-        if not torch.equal(head.weight, model.get_input_embeddings().weight):
-            model.config.tie_word_embeddings = False
-            model.config.get_text_config().tie_word_embeddings = False
-        elif getattr(model.config, "tie_word_embeddings", False):
-            head.weight = model.get_input_embeddings().weight
     check_same_output(model(input_ids=ids)[0], expected, "the merged adapter's outputs")
     return model
 

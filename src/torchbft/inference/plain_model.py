@@ -8,7 +8,10 @@ from pathlib import Path
 from typing import Any
 
 import torch
+from safetensors import safe_open
 from torch import Tensor
+
+from torchbft.tensors.quantized import keep_layout_
 
 TOLERANCES = {"float32": 1e-3, "float16": 0.02, "bfloat16": 0.1}
 """By dtype, the relative L2 error up to which two outputs count as those of the same model."""
@@ -20,19 +23,37 @@ def load_plain(auto: Any, folder: Path, dtype: str = "float32") -> Any:
     """Load a model with an auto class. Raises ValueError if a tensor is missing or unused."""
     import transformers
 
-    options: dict[str, Any] = {"local_files_only": True, "trust_remote_code": False}
-    config = transformers.AutoConfig.from_pretrained(folder, **options)
+    config = transformers.AutoConfig.from_pretrained(folder, trust_remote_code=False)
     quantization = getattr(config, "quantization_config", None) or {}
     if quantization.get("quant_method") in ("fp8", "mxfp4"):
+        _check_scales(folder)
         quantization["dequantize"] = True  # on a GPU, the library would download kernels instead
     model, report = auto.from_pretrained(
-        folder, config=config, dtype=getattr(torch, dtype), output_loading_info=True, **options
+        folder,
+        config=config,
+        dtype=getattr(torch, dtype),
+        output_loading_info=True,
+        local_files_only=True,
+        trust_remote_code=False,
     )
     if missing := [key for key in report["missing_keys"] if not key.startswith("pooler.")]:
         raise ValueError(f"the weights lack {min(missing)}, which would be random")
     if unused := unused_keys(model, report["unexpected_keys"]):
         raise ValueError(f"{unused[0]} is unused: a wrong config.json, or an unknown quantization")
+    keep_layout_(model)
     return model.eval()
+
+
+def _check_scales(folder: Path) -> None:
+    """The library does not report a missing scale, and uses the FP8 weight without it."""
+    dtypes: dict[str, str] = {}
+    for path in folder.glob("model*.safetensors"):
+        with safe_open(path, "pt") as file:
+            dtypes |= {key: file.get_slice(key).get_dtype() for key in list(file.keys())}
+    scaled = {key.rpartition(".")[0] for key in dtypes if "scale" in key}
+    for key, dtype in dtypes.items():
+        if dtype.startswith("F8") and key.rpartition(".")[0] not in scaled:
+            raise ValueError(f"the quantized weight {key} has no scale")
 
 
 def unused_keys(model: Any, unexpected: Iterable[str]) -> list[str]:

@@ -86,18 +86,13 @@ def _compare(served: Served, model: Any, plain: Any) -> None:
 
 def _generate(generator: LanguageModel, model: Any) -> Iterator[tuple[list[int], Tensor]]:
     """Yield texts and their next logits, with padding, a discarded draft and a row that ends."""
-    logits: list[Tensor] = []
-
-    def record(**inputs: Any) -> Any:
-        logits.append((output := model(**inputs)).logits[:, -1])
-        return output
-
     ids = [generator.vocabulary * number // 8 for number in range(1, 8)]
     decoding = Decoding(generator, [Continuation(ids[:5], 8), Continuation(ids[5:], 8)])
     for agreed, keep in (([ids[:1], ids[1:2]], [0, 1]), ([ids[2:4]], [1]), ([ids[4:5]], [0])):
-        if not decoding.draft(record, 1).numel():  # one of the ids is an end token
+        if not decoding.draft(model, 1).numel():  # one of the ids is an end token
             return
-        yield from zip([row.prompt + row.tokens for row in decoding.rows], logits[-1], strict=True)
+        texts = [row.prompt + row.tokens for row in decoding.rows]
+        yield from zip(texts, decoding.logits_BV, strict=True)
         decoding.advance(torch.tensor(agreed), torch.tensor(keep))
 
 

@@ -89,5 +89,5 @@ def test_every_loader_of_transformers_declines_remote_code():
         and getattr(node.func, "attr", "") in ("from_pretrained", "from_config")
         and "trust_remote_code=False" not in map(ast.unparse, node.keywords)
     }
-    without_code = {"peft.PeftModel", "transformers.GenerationConfig"}
+    without_code = {"peft.PeftConfig", "transformers.GenerationConfig"}
     assert unguarded == {f"{name}.from_pretrained" for name in without_code}
