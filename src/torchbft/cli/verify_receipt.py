@@ -45,6 +45,9 @@ def verify_receipt(
 
     Example: torchbft verify-receipt answer.json --run run.toml
     """
+    if not run.exists():
+        hint = "pass the server's run file as --run; a local server writes serve-ID.toml"
+        raise ConfigError("no such file", where=str(run), hint=hint, code="run-file-unreadable")
     spec = load_run(run)
     answer = _verify_file(file, spec, model, as_json)
     receipt, signers = answer.receipt, sorted(answer.receipt.signatures)

@@ -18,7 +18,7 @@ from torch import Tensor
 
 from torchbft.inference.decoding import Continuation, Decoding
 from torchbft.inference.jobs import Assurance, Job, RequestError, RequestQueue, TextPiece
-from torchbft.inference.openai_api import ApiRequest
+from torchbft.inference.openai_api import ApiRequest, EmbeddingsRequest
 from torchbft.inference.receipts.collection import SignatureCollection, SignatureReply
 from torchbft.inference.receipts.format import SIGN_DOMAIN
 from torchbft.inference.receipts.signer import LISTED, ReceiptSigner, encode_claim
@@ -26,7 +26,7 @@ from torchbft.inference.rendezvous import MAX_CLAIMS, RankIdentity
 from torchbft.inference.serving_log import ServingLog
 from torchbft.inference.token_scores import TokenScore, read_text
 from torchbft.primitives import wire
-from torchbft.primitives.errors import DecodeError
+from torchbft.primitives.errors import DecodeError, ReceiptError
 
 WIDEN_SECONDS = 2.0
 """All ranks are asked to sign once the first have taken this much longer than rank 0 did."""
@@ -130,6 +130,8 @@ class FrontWorker:
             job.emit(error)
         except DecodeError as error:
             job.emit(RequestError(400, "invalid_input", str(error)))
+        except ReceiptError as error:
+            job.emit(RequestError(503, "no_receipt", f"rank 0 did not sign: {error.what}"))
         except Exception as error:  # noqa: BLE001 - the model may raise anything
             job.emit(RequestError(500, "model_failed", f"{type(error).__name__}: {error}"))
         return None
@@ -141,8 +143,10 @@ class FrontWorker:
                 job.embeddings = self._served.encoder.embed(model, job.tokens)
             elif job.is_drafted and job.lengths:
                 yield from self._generate(job, model)
+            elif isinstance(request, EmbeddingsRequest):
+                self._signer.check_embeddings(job, model, request.dimensions)
             if job.has_scores or not job.is_drafted:
-                yield from self._score(job, model, finds_ties=request.receipt)
+                yield from self._score(job, model, signs=request.receipt)
         job.assurance.workers.add(0)
         if request.receipt:
             yield from self._collect(job, request, body, time.monotonic() - began)
@@ -165,15 +169,20 @@ class FrontWorker:
             live = [each for each in live if not each[1].finish_reason]
             yield True
 
-    def _score(self, job: Job, model: Any, *, finds_ties: bool) -> Iterator[bool]:
+    def _score(self, job: Job, model: Any, *, signs: bool) -> Iterator[bool]:
+        """Read each text. Check it before signing, since a Byzantine committee may have made it."""
         for choice in job.choices:
             row, generator, choice.ties = choice.row, self._served.generator, []
             for place, token, logits_V in read_text(generator, model, row, choice.scores_prompt):
                 if choice.top is not None:
                     choice.scores.append(TokenScore.of(logits_V, token, choice.top))
                 before = msgspec.structs.replace(row, tokens=row.tokens[:place])
-                if finds_ties and place >= 0 and self._is_tie(before, logits_V):
-                    choice.ties.append(place)
+                if signs and place >= 0:
+                    if token not in before.candidates(logits_V, self._signer.tolerance):
+                        what = f"token {place} is not the model's"
+                        raise ReceiptError(what, code="answer-rejected")
+                    if self._is_tie(before, logits_V):
+                        choice.ties.append(place)
                 if not place % 64:
                     yield True
 

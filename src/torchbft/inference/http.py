@@ -214,6 +214,8 @@ async def _wait_for_event(http: Request, events: _Events, *, skip_pieces: bool) 
 async def _stream(
     chunks: api.ChunkWriter, event: TextPiece | RequestError | None, events: _Events
 ) -> AsyncIterator[bytes]:
+    for body in chunks.first_chunks():
+        yield b"data: %b\n\n" % msgspec.json.encode(body)
     while isinstance(event, TextPiece):
         yield b"data: %b\n\n" % msgspec.json.encode(chunks.chunk(*event))
         event = await events.get()

@@ -6,6 +6,7 @@ A parameter that would change the answer is honoured or rejected.
 from __future__ import annotations
 
 import base64
+import math
 import secrets
 import time
 from collections.abc import Iterable
@@ -17,7 +18,6 @@ from typing import Annotated, Any, ClassVar, Literal, TypeVar
 import msgspec
 import torch
 from msgspec import Meta
-from torch import nn
 
 from torchbft.inference.chat_messages import ChatMessage
 from torchbft.inference.decoding import MAX_NEW_TOKENS, Continuation, Sampling
@@ -268,7 +268,9 @@ class EmbeddingsRequest(ApiRequest, kw_only=True):
         assert job.tokens is not None
         vectors, used = vectors[:, : self.dimensions], int(job.tokens[1].count_nonzero())
         if self.dimensions and encoder.head.normalizes:
-            vectors = nn.functional.normalize(vectors)
+            # Signers need bitwise identical values, so the order of summation must not matter.
+            norms = [[math.sqrt(math.fsum(x * x for x in row)) or 1.0] for row in vectors.tolist()]
+            vectors = (vectors / torch.tensor(norms, dtype=torch.float64)).float()
         rows: list[Any] = vectors.tolist()
         if self.encoding_format == "base64":
             rows = [base64.b64encode(row.astype("<f4")).decode() for row in vectors.numpy()]
@@ -395,6 +397,11 @@ class ChunkWriter:
         if is_last:
             content |= self._request._ending(choice, self._offering.served.generator)
         return self._head | {"choices": [{"index": index, "finish_reason": None} | content]}
+
+    def first_chunks(self) -> list[Json]:
+        """Begin several replies in order: the ``openai`` client numbers them as they arrive."""
+        count = self._request.n if isinstance(self._request, ChatRequest) else 1
+        return [self.chunk(index, "") for index in range(count)] if count > 1 else []
 
     def last_chunks(self) -> list[Json]:
         """Return each choice's finish reason, then the usage if asked. They carry the assurance."""

@@ -19,6 +19,7 @@ from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PublicKey
 from msgspec.structs import replace
 from safetensors.torch import load_file, save_file
 
+import receipt_ranks
 import tiny_models
 from checks import raises
 from receipt_ranks import IDENTITY, RUN, SEATS, claim_of, serving, signer_of
@@ -185,6 +186,7 @@ def test_a_client_can_require_a_model_and_a_nonce(answer):
         lambda x: x.append(x.pop(-2)),
         lambda x: x[0]["choices"].extend(x.pop(1)["choices"]),
         lambda x: x[1].update(object="ignored"),
+        lambda x: x[1]["choices"][0].update(index=False),
         lambda x: x[1]["choices"][0].update(message=x[1]["choices"][0].pop("delta")),
     ],
 )
@@ -195,6 +197,38 @@ def test_a_stream_cannot_hide_signed_text_from_its_reader(tiny_server, edit):
     edit(chunks)
     with pytest.raises(ReceiptError):
         verify_receipt(RUN, request, chunks)
+
+
+def test_the_stream_helper_shows_what_was_signed(tiny_server):
+    request, chat = ASK | CHAT | {"n": 3, "logprobs": True}, tiny_server.client.chat.completions
+    with chat.stream(**request) as stream:
+        chunks = [event.chunk.model_dump() for event in stream if event.type == "chunk"]
+    shown = stream.current_completion_snapshot.model_dump() | {"object": "chat.completion"}
+    assert output_of(shown) == verify_answer(RUN, request, chunks).output
+    swapped, early = [chunks[0], chunks[2], chunks[1], *chunks[3:]], copy.deepcopy(chunks)
+    early[2]["choices"][0]["logprobs"] = early[-1]["choices"][0].pop("logprobs")
+    for misread in swapped, early:
+        with raises(ReceiptError, "receipt-malformed"):
+            verify_receipt(RUN, request, misread)
+
+
+def test_rank_0_does_not_sign_a_wrong_result_of_a_session(tiny_server, monkeypatch):
+    def compute_wrongly(served, job):
+        job.embeddings = None if job.choices else torch.ones(1, served.encoder.width)
+        for choice in job.choices:
+            choice.accept(70, served.generator)
+        job.emit(None)
+
+    monkeypatch.setattr(receipt_ranks, "_compute_alone", compute_wrongly)
+    monkeypatch.setattr(type(tiny_server.signers[1]), "_check", lambda *_: None)  # it colludes
+    client, extra = tiny_server.client, {"receipt": True, "redundancy": 1}
+    for route, fields in (
+        (client.completions, {"prompt": "a", "max_tokens": 1}),
+        (client.embeddings, {"input": "a"}),
+    ):
+        with pytest.raises(openai.InternalServerError) as caught:
+            route.create(model="tiny", extra_body=extra, **fields)
+        assert caught.value.code == "no_receipt"
 
 
 def test_signers_that_reject_are_replaced_while_any_is_left(tiny_server, monkeypatch):
@@ -287,6 +321,11 @@ def test_the_command_checks_a_file_and_finds_a_contradiction(tiny_server, answer
         f"import sys, torchbft.cli.main as m; exit(m.main({command}) or 'torch' in sys.modules)"
     )
     assert subprocess.run([sys.executable, "-c", script], check=False).returncode == 0
+
+
+def test_a_client_without_a_run_file_is_pointed_to_the_servers(tmp_path, capsys):
+    assert main(["verify-receipt", "answer.json", "--run", str(tmp_path / "run")])
+    assert "--run" in capsys.readouterr().err
 
 
 def test_a_checker_written_from_the_specification_agrees(answer):

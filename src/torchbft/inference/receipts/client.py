@@ -26,7 +26,8 @@ from torchbft.primitives.nesting import MAX_DEPTH, decode_json
 from torchbft.primitives.runspec import RunSpec, load_run
 
 _CLIENT_OPTIONS = ("extra_body", "extra_headers", "extra_query", "timeout")
-_CHUNK_KINDS = {"chat.completion.chunk": "chat.completion", "text_completion": "text_completion"}
+_CHAT = "chat.completion"
+_CHUNK_KINDS = {"chat.completion.chunk": _CHAT, "text_completion": "text_completion"}
 _DISTRUST = "do not rely on this answer"
 
 
@@ -148,7 +149,12 @@ def _join_chunks(chunks: list[Json]) -> Json:
         head = {name: chunk.get(name) for name in ("model", "usage", "receipt")}
         _extend(whole, head | {"object": _CHUNK_KINDS[chunk["object"]]})
         for piece in chunk["choices"]:
-            choice = choices.setdefault(piece["index"], {})
+            if type(index := piece["index"]) is not int:
+                raise TypeError("a choice's index must be an integer")
+            begins_later_reply = index and index not in choices and whole["object"] == _CHAT
+            if begins_later_reply and (index != len(choices) or piece.get("logprobs")):
+                raise ValueError("replies must begin in order, and without logprobs")
+            choice = choices.setdefault(index, {})
             if len(chunk["choices"]) > 1 or "message" in piece or "finish_reason" in choice:
                 raise ValueError("a chunk must continue one unfinished choice")
             _extend(choice, piece | {"message": piece.get("delta"), "delta": None})

@@ -160,7 +160,7 @@ class ReceiptSigner:
             for choice in job.choices:
                 self._check_text(choice, model)
             if isinstance(request, api.EmbeddingsRequest):
-                self._check_embeddings(job, model, request.dimensions, stated.tolerance)
+                self.check_embeddings(job, model, request.dimensions)
 
     def _check_text(self, choice: Choice, model: Any) -> None:
         generator, tolerance = self.offering.served.generator, self.tolerance
@@ -182,7 +182,9 @@ class ReceiptSigner:
             is_certain = before.candidates(logits_V, MUST_LIST * tolerance) == [token]
             _require(is_certain or place in ties, f"token {place} is an unlisted tie")
 
-    def _check_embeddings(self, job: Job, model: Any, width: int | None, tolerance: float) -> None:
+    def check_embeddings(self, job: Job, model: Any, width: int | None) -> None:
+        """Raise ReceiptError unless the first ``width`` values of each are the model's."""
+        tolerance = self.tolerance * EMBEDDING_SHARE
         encoder: Any = self.offering.served.encoder
         assert job.embeddings is not None
         own_BE = encoder.embed(model, job.tokens)[:, :width].double()
