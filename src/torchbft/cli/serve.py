@@ -2,46 +2,36 @@
 
 from __future__ import annotations
 
-import multiprocessing
-import os
 import secrets
 import signal
-import sys
 import tempfile
-import threading
-import time
-from collections.abc import Callable, Iterator
-from contextlib import ExitStack, closing, contextmanager
+from contextlib import ExitStack
 from dataclasses import replace
 from enum import StrEnum
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated, Any
+from typing import TYPE_CHECKING, Annotated
 
 import typer
 
-from torchbft.cli.forecast import machine_memory
 from torchbft.cli.member_files import find_member
 from torchbft.cli.options import Json, MemberName
-from torchbft.cli.output import configure_logging, exit_code, print_error, print_result
-from torchbft.net.ports import check_port, format_address, free_ports, is_loopback, parse_address
+from torchbft.cli.serve_ranks import local_ranks, run_front, run_local_rank, run_worker
+from torchbft.net.ports import check_port, free_ports, is_loopback, parse_address
 from torchbft.primitives.children import safe_child_imports
 from torchbft.primitives.console import print_status, report_if_slow
-from torchbft.primitives.errors import ConfigError, StorageError, TorchbftError
+from torchbft.primitives.errors import ConfigError
 from torchbft.primitives.faults import FaultModel
 from torchbft.primitives.keys import load_key
-from torchbft.primitives.runspec import RunSpec, dump_run, load_run
-from torchbft.storage.fsync import replace_file
+from torchbft.primitives.runspec import load_run
 from torchbft.storage.peer_keys import KEY_FILES
 
 if TYPE_CHECKING:
-    from torchbft.inference.checkpoint import ModelFiles
     from torchbft.inference.rendezvous import RankIdentity
 
 DEFAULT_PEERS = 4
 NO_SECRET = bytes(32)
 """The secret of ranks that meet without a run file, and so are not authenticated."""
-RESTART_SECONDS = 1.0
 
 
 class ServingDtype(StrEnum):
@@ -104,7 +94,7 @@ def serve(
     ] = False,
     log_dir: Annotated[
         Path | None,
-        typer.Option(help="Directory of serving.jsonl. Default: the run file's, or the current."),
+        typer.Option(help="Directory for the server's files. Default: that of --run, or this."),
     ] = None,
     dtype: Annotated[
         ServingDtype, typer.Option(help="Dtype to compute in. All but float32 need --redundancy.")
@@ -143,18 +133,18 @@ def serve(
         files = replace(files, dtype=str(dtype), device=device)
         signal.signal(signal.SIGTERM, signal.default_int_handler)
         if seat.rank:
-            _follow(files, seat, shards_only)
+            run_worker(files, seat, shards_only)
             return
         if secret != NO_SECRET:
             child = partial(
-                _run_child, files, files.stamps(), secret, peers, seat.meet, shards_only
+                run_local_rank, files, files.stamps(), secret, peers, seat.meet, shards_only
             )
             stack.enter_context(safe_child_imports())
-            stack.enter_context(_children(child, peers, uses_transformers=not task))
+            stack.enter_context(local_ranks(child, peers, uses_transformers=not task))
         log_dir = log_dir or (run.parent if run else Path())
         modes = {"redundancy": redundancy, "shards_only": shards_only}
         modes["is_local"] = Path(model).expanduser().exists()
-        _lead(files, seat, modes, timeout, log_dir, (host, port), api_key, as_json=as_json)
+        run_front(files, seat, modes, timeout, log_dir, (host, port), api_key, as_json=as_json)
 
 
 def _conflict(what: str) -> ConfigError:
@@ -225,175 +215,3 @@ def _check_http_port(host: str, port: int) -> None:
     except ConfigError as error:
         hint = "choose another --host or --port"
         raise ConfigError(error.what, where=error.where, hint=hint, code=error.code) from None
-
-
-def _load(files: ModelFiles, seat: RankIdentity) -> Any:
-    """Load the model, and take this rank's share of the machine's cores."""
-    import torch
-
-    from torchbft.inference.models import Served
-
-    hosts = [host for host, _ in seat.addresses]
-    neighbours = hosts.count(hosts[seat.rank]) if hosts else len(seat.publics)
-    torch.set_num_threads(max(1, (os.cpu_count() or 1) // neighbours))
-    if not files.task:
-        from transformers.utils import logging
-
-        logging.disable_progress_bar()  # type: ignore[no-untyped-call, unused-ignore]
-    return Served.load(files)
-
-
-def _load_checked(files: ModelFiles, seat: RankIdentity, modes: dict[str, Any]) -> Any:
-    """Load rank 0's model, compare it with the plain one, and report what it can serve."""
-    from torchbft.inference.startup_check import check_served, describe_served
-
-    memory = 0 if modes["shards_only"] else machine_memory() // 2
-    served = check_served(_load(files, seat), files, len(seat.publics), memory)
-    print_status(describe_served(served, shards_only=modes["shards_only"]))
-    return served
-
-
-def _follow(files: ModelFiles, seat: RankIdentity, shards_only: bool) -> None:
-    from torchbft.inference.openai_api import Offering
-    from torchbft.inference.receipts.signer import ReceiptSigner
-    from torchbft.inference.rendezvous import WorkerRendezvous
-    from torchbft.inference.serving import follow
-
-    served = _load(files, seat)
-    offering = Offering(files.name, served, len(seat.publics), shards_only=shards_only)
-    signer = ReceiptSigner.of(offering, files, seat)
-    with (
-        closing(WorkerRendezvous(seat, files.session_digest)) as rendezvous,
-        rendezvous.signing(signer.reply),
-    ):
-        follow(served, rendezvous, shards_only=shards_only)
-
-
-def _lead(
-    files: ModelFiles,
-    seat: RankIdentity,
-    modes: dict[str, Any],
-    timeout: float,
-    log_dir: Path,
-    address: tuple[str, int],
-    api_key: str | None,
-    *,
-    as_json: bool,
-) -> None:
-    """Run rank 0 and the HTTP server."""
-    with report_if_slow("loading the model"):
-        from torchbft.inference import http
-        from torchbft.inference.asgi import BackgroundServer
-        from torchbft.inference.front_worker import FrontWorker
-        from torchbft.inference.jobs import RequestQueue
-        from torchbft.inference.openai_api import Offering
-        from torchbft.inference.receipts.signer import ReceiptSigner
-        from torchbft.inference.rendezvous import FrontRendezvous
-        from torchbft.inference.scheduler import Scheduler
-        from torchbft.inference.serving_log import ServingLog
-
-        served = _load_checked(files, seat, modes)
-        signer = ReceiptSigner.of(
-            Offering(files.name, served, len(seat.publics), **modes), files, seat
-        )
-        offering = signer.offering
-    if offering.f == 0:
-        print_status(f"warning: with {offering.peers} peers, f is 0 and nothing is verified")
-    jobs, log = RequestQueue(), ServingLog(log_dir, seat.names)
-    with ExitStack() as stack:
-        rendezvous = FrontRendezvous(seat, files.session_digest, timeout)
-        stack.callback(rendezvous.close)
-        worker = FrontWorker(signer, jobs, rendezvous, log, timeout)
-        is_exposed = not is_loopback(address[0])
-        app = http.InferenceApp(
-            offering, jobs, api_key, is_exposed=is_exposed, submit=worker.submit
-        )
-        server = stack.enter_context(closing(BackgroundServer(app, *address)))
-        stack.callback(worker.close)
-        origin = f"http://{format_address(address[0], server.port)}"
-        route = http.COMPLETIONS if offering.served.generator else http.EMBEDDINGS
-        result = {"url": origin + route, "peers": offering.peers, "base_url": f"{origin}/v1"}
-        result |= {"model": files.name, "weights": files.digest.hex()}
-        where = f"{files.name} at {origin}/v1 with {offering.peers} peers"
-        log.append("started", detail=where)
-        text = f"serving {where}; requests wait until the peers have loaded the model"
-        result["model_digest"] = signer.identity.digest
-        if seat.run and not seat.names and (path := _write_run(seat.run, log_dir)):
-            result["run_file"] = str(path)
-            text += f"\nclients verify receipts with the run file {path}"
-        print_result(result, as_json=as_json, text=text)
-        try:
-            Scheduler(offering, jobs, rendezvous, log).run(worker.start)
-        finally:
-            log.append("stopped")
-
-
-def _write_run(run: RunSpec, directory: Path) -> Path | None:
-    """Each start has new keys and its own file, so that earlier receipts can still be checked."""
-    path = directory.absolute() / f"serve-{run.run_id.hex()[:8]}.toml"
-    try:
-        directory.mkdir(parents=True, exist_ok=True)
-        replace_file(path, lambda temporary: temporary.write_text(dump_run(run)))
-    except (OSError, StorageError) as error:
-        print_status(f"warning: receipts need a run file, but {error}; see --log-dir")
-        return None
-    return path
-
-
-@contextmanager
-def _children(
-    target: Callable[[int], None], peers: int, *, uses_transformers: bool
-) -> Iterator[None]:
-    """Run ranks 1 and up on this machine, and restart any that exits."""
-    from torchbft.inference.supervisor import RankSupervisor
-
-    context, stopping = multiprocessing.get_context("forkserver"), threading.Event()
-    library = ["transformers.modeling_utils", "transformers.models.auto.tokenization_auto"]
-    context.set_forkserver_preload(["torchbft.inference.serving", *library * uses_transformers])
-    children = RankSupervisor(
-        lambda rank: context.Process(target=target, args=(rank,), daemon=True), range(1, peers)
-    )
-
-    def supervise() -> None:
-        while True:
-            children.poll(time.monotonic())
-            if stopping.wait(RESTART_SECONDS):
-                return
-
-    (supervisor := threading.Thread(target=supervise, daemon=True)).start()
-    try:
-        yield
-    finally:
-        stopping.set()
-        supervisor.join()
-        children.close()
-
-
-def _run_child(
-    files: ModelFiles,
-    stamps: object,
-    secret: bytes,
-    peers: int,
-    meet: Any,
-    shards_only: bool,
-    rank: int,
-) -> None:
-    # Ctrl-C reaches the whole process group, but rank 0 coordinates the shutdown.
-    signal.signal(signal.SIGINT, signal.SIG_IGN)
-    from torchbft.inference.rendezvous import RankIdentity
-
-    def exit_with_parent() -> None:
-        parent: Any = multiprocessing.parent_process()
-        parent.join()
-        os._exit(1)
-
-    threading.Thread(target=exit_with_parent, daemon=True).start()
-    configure_logging()
-    try:
-        if files.stamps() != stamps:  # a restarted rank would load them under the old digest
-            what, hint = "the weights have changed since the server started", "restart the server"
-            raise ConfigError(what, where=str(files.path), hint=hint, code="weights-changed")
-        _follow(files, RankIdentity.from_secret(secret, rank, peers, meet), shards_only)
-    except TorchbftError as error:
-        print_error(error)
-        sys.exit(exit_code(error))

@@ -30,6 +30,10 @@ from torchbft.inference.tensor_parallel.module import GroupPeers, TensorParallel
 from torchbft.inference.tensor_parallel.sharding import StoredLinear, count_heads
 from torchbft.inference.user_code import call_user_code
 from torchbft.primitives.errors import HaltError, MisuseError, PreconditionError, UserCodeError
+from torchbft.tensors.verification.tolerance import Tolerance, default
+
+EMBEDDING_EPSILONS = 8
+"""The relative distance of equal embeddings in half precision, in machine epsilons."""
 
 VOTE_TOKENS = 16
 """Tokens per vote. They must take a worker less than the timeout."""
@@ -146,7 +150,9 @@ class ServingRank:
         if not batch.redundancy:
             return self._sharded(compute)
         size = 4 * shape[0] * shape[1]
-        answer, assurance = self._vote(compute, batch.redundancy, "relative_l2", size)
+        rounding = EMBEDDING_EPSILONS * torch.finfo(getattr(torch, self._served.dtype)).eps
+        distance = Tolerance("relative_l2", max(default("relative_l2").epsilon, rounding))
+        answer, assurance = self._vote(compute, batch.redundancy, distance, size)
         if not isinstance(answer, Tensor) or (answer.shape, answer.dtype) != (shape, torch.float32):
             raise self._malformed(assurance)
         return answer, assurance
@@ -191,7 +197,7 @@ class ServingRank:
         self,
         compute: Callable[[Any], Tensor],
         k: int,
-        distance: str,
+        distance: str | Tolerance,
         size: int,
         first: Collection[int] = (),
     ) -> tuple[Any, Assurance]:
