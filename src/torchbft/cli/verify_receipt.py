@@ -11,7 +11,7 @@ import typer
 from torchbft.cli.options import Json
 from torchbft.cli.output import ExitCode, print_error, print_result
 from torchbft.inference.receipts.client import VerifiedAnswer, verify_answer
-from torchbft.inference.receipts.contradictions import find_contradiction
+from torchbft.inference.receipts.contradictions import find_contradiction, is_same_question
 from torchbft.primitives.errors import ConfigError, DecodeError, ReceiptError
 from torchbft.primitives.nesting import decode_json
 from torchbft.primitives.runspec import RunSpec, load_run
@@ -62,11 +62,14 @@ def verify_receipt(
         other = _verify_file(against, spec, model, as_json)
         found = find_contradiction(answer, other)
         both = [name for name in signers if found and name in other.receipt.signatures]
-        data |= {"contradiction": found, "faulty": both}
-        lines.append(
-            f"CONTRADICTS {against}: {found}" if found else f"does not contradict {against}"
-        )
-        if found:
+        is_same = is_same_question(answer, other)
+        data |= {"same_question": is_same, "contradiction": found, "faulty": both}
+        if not is_same:
+            lines.append(f"not comparable: {against} has another request, seed or model")
+        elif not found:
+            lines.append(f"does not contradict {against}")
+        else:
+            lines.append(f"CONTRADICTS {against}: {found}")
             lines.append(f"all signers of one are faulty; signed both: {', '.join(both) or 'none'}")
     print_result(data, as_json=as_json, text="\n".join(lines))
     if data.get("contradiction"):

@@ -33,7 +33,7 @@ from torchbft.inference.jobs import (
 )
 from torchbft.inference.logprobs import chat_logprobs, completion_logprobs
 from torchbft.inference.models import Generator, LanguageModel, Served
-from torchbft.inference.receipts.format import short_name
+from torchbft.inference.receipts.format import IGNORED, short_name
 from torchbft.inference.user_code import call_user_code
 from torchbft.primitives.errors import HaltError, UserCodeError
 from torchbft.primitives.faults import FaultModel
@@ -57,12 +57,6 @@ NEUTRAL: dict[str, list[object]] = {
     "verbosity": ["medium"],
 }
 """Parameters that are not implemented, with the values that ask for what the server does anyway."""
-
-IGNORED = (
-    *("metadata", "parallel_tool_calls", "prediction", "safety_identifier", "service_tier"),
-    *("prompt_cache_key", "prompt_cache_options", "prompt_cache_retention", "store", "user"),
-)
-"""Labels and hints that by definition change no answer."""
 
 MAX_BODY_BYTES = 1 << 20
 

@@ -162,6 +162,7 @@ def test_rank_0_cannot_choose_the_date_of_a_template(tiny_server, monkeypatch, d
         (lambda x: x.update(model="big"), "output"),
         (lambda x: x["receipt"]["signatures"].popitem(), "signatures"),
         (lambda x: x["receipt"]["signatures"].update(stranger="0" * 128), "signatures"),
+        (lambda x: x["receipt"].update(version="3"), "malformed"),
         (lambda x: x.update(choices=3), "malformed"),
     ],
 )
@@ -169,6 +170,10 @@ def test_a_changed_response_is_rejected(answer, edit, code):
     edit(changed := copy.deepcopy(answer))
     with raises(ReceiptError, f"receipt-{code}"):
         verify_receipt(RUN, ASK | CHAT, changed)
+
+
+def test_the_spelling_of_numbers_does_not_matter(answer):
+    assert verify_receipt(RUN, ASK | CHAT, json.loads(json.dumps(answer), parse_int=float))
 
 
 def test_a_client_can_require_a_model_and_a_nonce(answer):

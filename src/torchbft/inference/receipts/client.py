@@ -14,6 +14,7 @@ from torchbft.inference.receipts.format import (
     SIGN_DOMAIN,
     Json,
     Receipt,
+    canonical,
     digest_of,
     output_of,
     request_digest,
@@ -75,7 +76,8 @@ def verify_answer(run: RunSpec, request: Any, response: Any, model: str = "") ->
             run, body, _join_chunks(answer) if isinstance(answer, list) else answer, model
         )
     except (msgspec.DecodeError, struct.error, *INPUT_ERRORS) as error:
-        what = f"the request, the response or its receipt is malformed: {error!r:.200}"
+        reason = f"{error} is missing or unknown" if isinstance(error, KeyError) else str(error)
+        what = f"the request, the response or its receipt is malformed: {reason:.200}"
         hint = "pass the call's arguments as a dict, and its result unchanged"
         raise ReceiptError(what, code="receipt-malformed", hint=hint) from None
 
@@ -84,7 +86,9 @@ def _check(run: RunSpec, body: Json, response: Json, model: str) -> VerifiedAnsw
     if response.get("receipt") is None:
         hint = 'send "receipt": true, and for a stream pass a list of all its chunks'
         raise ReceiptError("the response has no receipt", code="receipt-missing", hint=hint)
-    receipt = msgspec.convert(response["receipt"], Receipt)
+    receipt = msgspec.convert(response["receipt"], Receipt, strict=False)  # 3.0 is 3
+    if canonical(msgspec.to_builtins(receipt)) != canonical(response["receipt"]):
+        raise TypeError("a field of the receipt has another type")
     _check_signatures(run, receipt)
     if receipt.request != request_digest(body):
         hint = f"pass exactly the arguments that were sent, extra_body included; else {_DISTRUST}"

@@ -6,17 +6,22 @@ import math
 from typing import Any
 
 from torchbft.inference.receipts.client import VerifiedAnswer
-from torchbft.inference.receipts.format import request_digest
+from torchbft.inference.receipts.format import IGNORED, request_digest
 
 APART = 4
 """Tolerances between two honest values: each is one from its signer's, which are one apart."""
 
-_LABELS = ("nonce", "model", "redundancy", "user", "safety_identifier", "metadata", "seed")
+_LABELS = ("nonce", "model", "redundancy", "seed", *IGNORED)
+
+
+def is_same_question(first: VerifiedAnswer, second: VerifiedAnswer) -> bool:
+    """Return whether two answers must be equal up to rounding."""
+    return _question(first) == _question(second)
 
 
 def find_contradiction(first: VerifiedAnswer, second: VerifiedAnswer) -> str | None:
     """Return how two answers to the same question differ by more than rounding, or None."""
-    if _question(first) != _question(second):
+    if not is_same_question(first, second):
         return None
     a, b = first.receipt, second.receipt
     if len({*map(len, (a.tokens, a.ties, b.tokens, b.ties))}) > 1:

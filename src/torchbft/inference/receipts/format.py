@@ -5,7 +5,7 @@ from __future__ import annotations
 import base64
 import struct
 from collections.abc import Mapping
-from typing import Any, Literal
+from typing import Annotated, Any, Literal
 
 import msgspec
 
@@ -15,6 +15,11 @@ from torchbft.primitives.runspec import Hex32, Hex64
 SIGN_DOMAIN = "receipt/signature"
 DELIVERY_FIELDS = ("receipt", "stream", "stream_options", "encoding_format")
 """Parameters that only say how an answer is sent. Client libraries add some by themselves."""
+IGNORED = (
+    *("metadata", "parallel_tool_calls", "prediction", "safety_identifier", "service_tier"),
+    *("prompt_cache_key", "prompt_cache_options", "prompt_cache_retention", "store", "user"),
+)
+"""Labels and hints that by definition change no answer."""
 
 Json = dict[str, Any]
 Kind = Literal["chat.completion", "text_completion", "list"]
@@ -70,7 +75,7 @@ class Receipt(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_only=T
         signatures: By member name.
     """
 
-    version: Literal[3]
+    version: Annotated[int, msgspec.Meta(ge=3, le=3)]
     run_id: Hex32
     model: ModelIdentity
     dtype: str
