@@ -69,6 +69,7 @@ def costs(name: str, dtype: str) -> dict[str, Any]:
                 (tokens,), before = receipt.tokens, time.process_time()
                 prompt = tokenizer.apply_chat_template(chat, add_generation_prompt=True).input_ids
                 options = {"max_new_tokens": len(tokens), "eos_token_id": None, **sampling}
+                options["attention_mask"] = torch.ones(1, len(prompt), dtype=torch.int64)
                 plain = model.generate(torch.tensor([prompt]), do_sample=bool(sampling), **options)
                 seconds["plain"] += time.process_time() - before
                 counts.update(answers=1, prompt_tokens=len(prompt), tokens=len(tokens))
