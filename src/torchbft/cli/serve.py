@@ -18,7 +18,6 @@ from torchbft.cli.member_files import find_member
 from torchbft.cli.options import Json, MemberName
 from torchbft.cli.serve_ranks import local_ranks, run_front, run_local_rank, run_worker
 from torchbft.net.ports import check_port, free_ports, is_loopback, parse_address
-from torchbft.primitives.children import safe_child_imports
 from torchbft.primitives.console import print_status, report_if_slow
 from torchbft.primitives.errors import ConfigError
 from torchbft.primitives.faults import FaultModel
@@ -139,7 +138,6 @@ def serve(
             child = partial(
                 run_local_rank, files, files.stamps(), secret, peers, seat.meet, shards_only
             )
-            stack.enter_context(safe_child_imports())
             stack.enter_context(local_ranks(child, peers, uses_transformers=not task))
         log_dir = log_dir or (run.parent if run else Path())
         modes = {"redundancy": redundancy, "shards_only": shards_only}

@@ -16,6 +16,7 @@ from typing import TYPE_CHECKING, Any
 from torchbft.cli.forecast import machine_memory
 from torchbft.cli.output import configure_logging, exit_code, print_error, print_result
 from torchbft.net.ports import format_address, is_loopback
+from torchbft.primitives.children import safe_child_imports
 from torchbft.primitives.console import print_status, report_if_slow
 from torchbft.primitives.errors import ConfigError, StorageError, TorchbftError
 from torchbft.primitives.runspec import RunSpec, dump_run
@@ -55,6 +56,7 @@ def _load_checked(files: ModelFiles, seat: RankIdentity, modes: dict[str, Any]) 
 
 
 def run_worker(files: ModelFiles, seat: RankIdentity, shards_only: bool) -> None:
+    """Run a rank other than 0, which computes in sessions and signs receipts."""
     from torchbft.inference.openai_api import Offering
     from torchbft.inference.receipts.signer import ReceiptSigner
     from torchbft.inference.rendezvous import WorkerRendezvous
@@ -163,13 +165,14 @@ def local_ranks(
             if stopping.wait(RESTART_SECONDS):
                 return
 
-    (supervisor := threading.Thread(target=supervise, daemon=True)).start()
-    try:
-        yield
-    finally:
-        stopping.set()
-        supervisor.join()
-        children.close()
+    with safe_child_imports():
+        (supervisor := threading.Thread(target=supervise, daemon=True)).start()
+        try:
+            yield
+        finally:
+            stopping.set()
+            supervisor.join()
+            children.close()
 
 
 def run_local_rank(
@@ -181,6 +184,7 @@ def run_local_rank(
     shards_only: bool,
     rank: int,
 ) -> None:
+    """Run a worker as a child of rank 0, and exit with it."""
     # Ctrl-C reaches the whole process group, but rank 0 coordinates the shutdown.
     signal.signal(signal.SIGINT, signal.SIG_IGN)
     from torchbft.inference.rendezvous import RankIdentity
