@@ -36,6 +36,7 @@ from torchbft.inference.sentence_modules import (
 from torchbft.inference.tensor_parallel.kv_cache import NAMES, cache_argument
 from torchbft.primitives.errors import ConfigError
 from torchbft.pytorch.chat_template import date_options
+from torchbft.pytorch.rl.model_settings import declared_context
 from torchbft.pytorch.task import load_task
 from torchbft.tensors.layout import StateLayout
 from torchbft.tensors.state import AgreedState
@@ -185,14 +186,6 @@ def _cache_parameter(model: nn.Module) -> str:
     return next((name for name in (*NAMES, "cache_params") if name in parameters), "")
 
 
-def _context_length(config: Any) -> int:
-    """Beyond its original length, LongRoPE changes all positions, in the whole batch and cache."""
-    rope = getattr(config, "rope_parameters", None) or {}
-    if rope.get("rope_type") == "longrope":
-        return int(rope["original_max_position_embeddings"])
-    return getattr(config, "max_position_embeddings", MAX_PASS_TOKENS)
-
-
 class LanguageModel:
     """Generates text with a ``transformers`` causal language model.
 
@@ -206,7 +199,7 @@ class LanguageModel:
 
     def __init__(self, model: Any, tokenizer: Any) -> None:
         self.model, self.tokenizer = model, tokenizer
-        self.context = _context_length(model.config.get_text_config())
+        self.context = declared_context(model) or MAX_PASS_TOKENS
         self.vocabulary: int = model.config.get_text_config().vocab_size
         ends = model.generation_config.eos_token_id
         ends = tokenizer.eos_token_id if ends is None else ends
@@ -216,10 +209,8 @@ class LanguageModel:
 
     def encode(self, prompt: str) -> list[int]:
         """Return the tokens of a prompt. An empty one begins a document."""
-        tokens, first = (
-            self.tokenizer(prompt, verbose=False)["input_ids"],
-            self.tokenizer.bos_token_id,
-        )
+        tokens = self.tokenizer(prompt, verbose=False)["input_ids"]
+        first = self.tokenizer.bos_token_id
         return list(tokens) if tokens or first is None else [first]
 
     def encode_chat(self, messages: list[dict[str, str]], day: date) -> list[int]:
