@@ -14,7 +14,7 @@ from checks import raises
 from torchbft import join, save_weights
 from torchbft.net.ports import free_ports
 from torchbft.node.model_store import ModelStore
-from torchbft.primitives.errors import ConfigError, HaltError
+from torchbft.primitives.errors import ConfigError, HaltError, StorageError
 from torchbft.primitives.runspec import load_run
 from torchbft.pytorch.round.start_state import initial_state
 from torchbft.runfile.runnable import check_runnable
@@ -131,3 +131,10 @@ def test_the_founder_starts_from_the_pinned_weights_whatever_its_model_holds(ini
     model[3].bias.detach().fill_(torch.nan)  # as after to_empty
     with join("run.toml", model, torch.optim.SGD(model.parameters()), private=True):
         assert is_pinned(model)
+
+
+def test_saving_weights_below_a_file_is_a_storage_error(tmp_path):
+    (tmp_path / "notes").write_text("kept")
+    with raises(StorageError, "disk-error"):
+        save_weights(build(), tmp_path / "notes" / "start.safetensors")
+    assert (tmp_path / "notes").read_text() == "kept"

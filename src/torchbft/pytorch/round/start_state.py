@@ -20,6 +20,7 @@ from torchbft.pytorch.sharding.job_checks import check_job, is_sharded, unwrap
 from torchbft.pytorch.sharding.ranks import Ranks
 from torchbft.pytorch.sharding.state_shard import StateShard
 from torchbft.pytorch.sharding.whole import WholeTensor, assemble, shards_of
+from torchbft.storage.fsync import storage_error
 from torchbft.storage.peer_keys import WEIGHTS_FILE
 from torchbft.tensors.aggregation import Rule
 from torchbft.tensors.dtensors import is_dtensor
@@ -153,11 +154,18 @@ def save_weights(
         check_job(model, ranks, has_values=True)
         model, directory = unwrap(model), Path(path).resolve().parent
         layout = StateLayout.from_module(model, version=LATEST_VERSION)
-        ranks.lead(lambda: directory.mkdir(parents=True, exist_ok=True))
+        ranks.lead(lambda: _create_directory(directory))
         state = _gather(
             model, replace(layout, format_version=LATEST_VERSION), None, ranks, directory
         )
         ranks.lead(lambda: state.save(path) if state else None)
+
+
+def _create_directory(directory: Path) -> None:
+    try:
+        directory.mkdir(parents=True, exist_ok=True)
+    except OSError as error:
+        raise storage_error(error, directory, "creating a directory") from error
 
 
 def _gather(
