@@ -8,6 +8,7 @@ import importlib
 import inspect
 import json
 from pathlib import Path
+from typing import NewType
 
 import pytest
 import torch
@@ -42,7 +43,8 @@ def incompatibility(key, released):
         return str(error)
     if released is None:
         return None
-    signature = inspect.signature(value)
+    # Early releases of Python 3.11 cannot inspect a NewType, but they can inspect its __call__.
+    signature = inspect.signature(value.__call__ if isinstance(value, NewType) else value)
     positional = [name for name, kind, _ in released if kind in POSITIONAL]
     required = [(name, kind) for name, kind, needed in released if needed]
     try:
@@ -70,6 +72,7 @@ def test_released_names_accept_their_released_calls(release):
     ("key", "released"),
     [
         ("torchbft:no_such_name", None),
+        ("torchbft.primitives.ids:Epoch", []),
         ("torchbft.primitives.runspec:load_run", []),
         ("torchbft.primitives.runspec:load_run", [["file", "POSITIONAL_OR_KEYWORD", True]]),
     ],
