@@ -32,6 +32,7 @@ from torchbft.node.ipc import IpcEndpoint
 from torchbft.node.launch import run_node
 from torchbft.node.supervisor import Supervisor, last_error_line
 from torchbft.primitives.ids import PeerId
+from torchbft.protocols.round.ledger.liveness import MAX_RECOVERY_ROUNDS
 from torchbft.pytorch.links.base import TrainerHook
 from torchbft.pytorch.links.ipc import ProcessLink
 from torchbft.pytorch.train import train_with
@@ -39,7 +40,7 @@ from torchbft.report.run_view import PeerStatus, read_status
 
 MAX_DOWN_ROUNDS = 4
 QUIET_ROUNDS = 15
-"""Nobody is killed in this many rounds at the end, so that all can return before it."""
+"""Nobody is killed in this many rounds at the end, so that all can restart before it."""
 STALL_SECONDS = 180.0
 """The run is given up if no round ends for this long, or if its end takes this long."""
 PROGRESS_SECONDS = 10.0
@@ -97,12 +98,18 @@ class Killer:
         """Return the kill that is due in a round, given the members that keep up with the run."""
         if self._due is None and self.kills[-1].member in working:
             self._due = number + self._gap()
-        if self._due is None or not self._due <= number < self._last_round or not working:
+        working = [name for name in working if number + self._back_off(name) < self._last_round]
+        if self._due is None or number < self._due or not working:
             return None
         victim, rounds = self._random.choice(working), self._random.randint(0, MAX_DOWN_ROUNDS)
         self._due = None
         self.kills.append(Kill(victim, number, rounds))
         return self.kills[-1]
+
+    def _back_off(self, name: PeerId) -> int:
+        """Return how many rounds would not wait for a member after one more absence."""
+        absences = 1 + sum(kill.member == name for kill in self.kills)
+        return min(2**absences, MAX_RECOVERY_ROUNDS)
 
     def _gap(self) -> int:
         return self._random.randint(2, max(2, 2 * self._every - 2))

@@ -150,3 +150,13 @@ def test_the_default_run_has_eight_newcomers_with_three_kinds_of_cheater():
         "skip_steps",
     ]
     assert sum(member.is_slow and not member.attack for member in members) == 2
+
+
+def test_a_member_is_not_killed_if_its_back_off_would_outlast_the_run():
+    def draw(earlier_kills):
+        killer = Killer(0, 5, 180)
+        killer.kills += [Kill("b", 0, 1)] * earlier_kills
+        return killer.draw(180 - QUIET_ROUNDS - 10, ["b"])
+
+    assert draw(2) is not None
+    assert draw(3) is None
