@@ -44,7 +44,15 @@ from torchbft.node.model_store import ledger_fields
 from torchbft.primitives.effects import Effect
 from torchbft.primitives.ids import PeerId
 from torchbft.primitives.incentives import Stake
-from torchbft.primitives.runspec import Aggregation, Audit, Data, RunSpec, Training
+from torchbft.primitives.runspec import (
+    LATEST_VERSION,
+    NEW_OUTER,
+    Aggregation,
+    Audit,
+    Data,
+    RunSpec,
+    Training,
+)
 from torchbft.primitives.wire import encode
 from torchbft.protocols.round.features.credit.events import ProbationChanged
 from torchbft.protocols.round.features.credit.interface import ScoreUpdates
@@ -242,19 +250,19 @@ def train(
     is_audited: bool = False,
 ) -> TrainedRun:
     """Run seven members with stake to the end. One validator orders the blocks, to save time."""
-    run = simulated_run(NAMES, rounds=length, version=2)
+    run = simulated_run(NAMES, rounds=length, version=LATEST_VERSION)
     run = replace(
         run,
         members=tuple(replace(x, validator=x.name == NAMES[0]) for x in run.members),
         seed=seed.to_bytes(32, "big").hex(),
         data=Data(mode="private") if shards else Data(samples=len(task.train_set)),
-        training=Training(rounds=length, inner_steps=inner_steps),
+        training=Training(rounds=length, inner_steps=inner_steps, inner_state="keep"),
+        outer=NEW_OUTER,
         stake=Stake(),
     )
     if is_audited:  # one attacker is among four validators, which score
         run = replace(
             run,
-            version=3,
             members=tuple(replace(x, validator=x.name in NAMES[2:6]) for x in run.members),
             aggregation=Aggregation(aggregate_bits=8),
             audit=Audit(rate=0.1),

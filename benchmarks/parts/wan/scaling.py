@@ -20,7 +20,7 @@ from msgspec.structs import replace
 from torchbft import robust
 from torchbft.primitives.ids import PeerId
 from torchbft.primitives.incentives import Credit
-from torchbft.primitives.runspec import Aggregation, Audit, Timing
+from torchbft.primitives.runspec import LATEST_VERSION, Aggregation, Audit, Timing
 from torchbft.protocols.round.roles.interface import FetchPayload
 from torchbft.runfile.runnable import LARGE_RUN_RULE
 from torchbft.sim.round.adversaries import ATTACKERS, MALFORMED
@@ -64,7 +64,7 @@ def simulate(members: int, validators: int, *, rounds: int, attacked: bool) -> d
     """Run the complete protocol. If ``attacked``, f contributors and f validators are Byzantine."""
     cpu, names = time.process_time(), [PeerId(f"peer-{n:03d}") for n in range(members)]
     print(f"simulating {members} contributors...", file=sys.stderr, flush=True)
-    run = simulated_run(names, rounds=rounds, version=2, validators=validators)
+    run = simulated_run(names, rounds=rounds, version=LATEST_VERSION, validators=validators)
     run = replace(run, timing=replace(run.timing, first_round=120.0))
     voting, f = run.validator_faults.f, run.contributor_faults.f
     faulty = (*names[:voting], *names[validators:][: f - voting]) if attacked else ()
@@ -107,7 +107,7 @@ def light_traffic(members: int, *, is_light: bool, rounds: int = 6) -> dict[str,
     names = [PeerId(f"peer-{n:03d}") for n in range(members)]
     print(f"simulating {members} contributors...", file=sys.stderr, flush=True)
     run = replace(
-        simulated_run(names, rounds=rounds, version=3, validators=4),
+        simulated_run(names, rounds=rounds, version=LATEST_VERSION, validators=4),
         aggregation=Aggregation(aggregate_bits=4) if is_light else Aggregation(),
         timing=Timing(first_round=120.0),
         audit=Audit(rate=0.1, probation=1),
