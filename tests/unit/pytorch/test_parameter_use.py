@@ -10,6 +10,7 @@ from torch.nn.utils import parametrizations
 from torch.utils.data import TensorDataset
 
 from thread_swarm import train_members
+from torchbft.pytorch.round.discarded import _has_moved
 
 CODECS = ("float32", "int8", "mask", "sparseloco")
 
@@ -62,6 +63,13 @@ def test_a_head_that_one_member_uses_learns_and_an_unused_one_stays(points, code
     assert moved == [True] * 4 + [False]
     assert all(accuracy(head(points.tensors[0]), points) > 0.85 for head in heads[:4])
     assert [m.startswith("another member moved") for m in caplog.messages] == [True] * 4
+
+
+def test_a_change_in_the_last_bit_is_not_reported_as_another_members_training():
+    bias = torch.tensor([0.4, -0.01])
+    assert not _has_moved(bias, bias.nextafter(torch.ones(2)))
+    assert _has_moved(bias, bias + 1e-6)
+    assert _has_moved(torch.zeros(2), torch.tensor([0, 1e-12]))
 
 
 def freeze_others(index, heads):

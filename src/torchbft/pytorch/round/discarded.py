@@ -5,6 +5,8 @@ from __future__ import annotations
 import logging
 from collections.abc import Iterable
 
+import torch
+
 from torchbft.primitives.runspec import RunSpec
 from torchbft.tensors.compression import BaseCodec
 from torchbft.tensors.compression.mask import MaskCodec
@@ -16,6 +18,13 @@ from torchbft.tensors.state import AgreedState
 _LOCAL = "name it in local under [training]"
 
 _log = logging.getLogger(__name__)
+
+
+def _has_moved(before: torch.Tensor, after: torch.Tensor) -> bool:
+    """Ignore rounding, which is all the gradient that a bias in front of a batch norm has."""
+    if after.equal(before):
+        return False
+    return bool((after - before).abs_().max() > torch.finfo(torch.float32).eps * before.abs().max())
 
 
 class DiscardWarnings:
@@ -63,7 +72,7 @@ class DiscardWarnings:
         idle_R = idle_rows(sent)
         self._used |= {name for name in sent.slices if not idle_R[sent.rows[name]].all()}
         for name in sorted(agreed.layout.slices.keys() - self._used):
-            if idle_R[sent.rows[name]].any() and not agreed.value(name).equal(before.value(name)):
+            if idle_R[sent.rows[name]].any() and _has_moved(before.value(name), agreed.value(name)):
                 self._used = None
                 _log.warning(
                     "another member moved %r, for which this one has had no gradient. That is"
