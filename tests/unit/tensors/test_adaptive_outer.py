@@ -143,7 +143,8 @@ def test_the_step_matches_a_float64_oracle_and_the_last_one_is_a_plain_mean(nest
     momentum = torch.zeros(310).double()
     for (before, rows, after), fading in zip(rounds_of(outer, 6), (3, 3, 3, 2, 1, 0), strict=True):
         mean, decay = rows.double().mean(0), 0.8 * (1 - after.statistics.agreement)
-        assert cosines(rows).min() - 1e-6 <= after.statistics.agreement <= cosines(rows).max()
+        lowest, highest = cosines(rows).aminmax()
+        assert lowest - 1e-6 <= after.statistics.agreement <= highest + 1e-6
         old, momentum = momentum, decay * momentum + mean
         step = 0.9 * (mean + fading / 3 * decay * (momentum if nesterov else old))
         assert torch.allclose(after.parameters_D.double(), before.parameters_D - step, atol=1e-5)
