@@ -5,15 +5,20 @@ import re
 import shutil
 from collections.abc import Callable
 from dataclasses import dataclass
+from functools import cache
 from pathlib import Path
 from typing import Any
 
 import pytest
+import typer.main
 
 from run_directories import attacked, away, copied, proven  # noqa: F401
 from torchbft.cli.main import main
 from torchbft.net.ports import free_ports
 from torchbft.primitives import console
+
+# typer would inspect every command again in each of the hundreds of calls of main().
+typer.main.get_command = cache(typer.main.get_command)
 
 
 @dataclass(frozen=True)
