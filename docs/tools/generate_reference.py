@@ -176,8 +176,10 @@ def allowed_values(kind: schema.Type) -> str:
     """Describe a field's type and bounds."""
     if isinstance(kind, schema.LiteralType):
         return ", ".join(f'`"{x}"`' if isinstance(x, str) else f"`{x}`" for x in kind.values)
+    # typing caches Meta(ge=0) and Meta(ge=0.0) as one, so the order of imports decides the type.
+    number = float if isinstance(kind, schema.FloatType) else int
     bounds = [
-        f"{sign} {f'2^{limit.bit_length() - 1}' if limit >= 2**32 else limit}"
+        f"{sign} {f'2^{limit.bit_length() - 1}' if limit >= 2**32 else number(limit)}"
         for key, sign in {"ge": "≥", "gt": ">", "le": "≤", "lt": "<"}.items()
         if (limit := getattr(kind, key, None)) is not None
     ]
