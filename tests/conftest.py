@@ -2,6 +2,7 @@
 
 import gc
 import os
+import signal
 from collections.abc import Iterator
 
 import pytest
@@ -11,6 +12,8 @@ from hypothesis import HealthCheck, settings
 settings.register_profile("torchbft", deadline=None, suppress_health_check=[HealthCheck.too_slow])
 settings.load_profile("torchbft")
 os.environ["XDG_DATA_HOME"] = os.devnull  # hides a CometBFT from torchbft install
+# A background job ignores SIGINT, and the processes that tests interrupt would inherit that.
+signal.signal(signal.SIGINT, signal.default_int_handler)
 
 
 @pytest.hookimpl(wrapper=True)
