@@ -85,8 +85,6 @@ def test_ctrl_c_stops_a_local_run_and_leaves_no_process(tmp_path: Path) -> None:
         stderr=subprocess.PIPE,
         start_new_session=True,
         cwd=ROOT,
-        # A background job inherits an ignored SIGINT, so restore the default.
-        preexec_fn=lambda: signal.signal(signal.SIGINT, signal.SIG_DFL),
     )
     try:
         traces = [out / "peers" / f"peer-{number}" / "trace.jsonl" for number in range(1, 5)]
