@@ -107,7 +107,7 @@ class Killer:
         return self.kills[-1]
 
     def _back_off(self, name: PeerId) -> int:
-        """Return how many rounds would not wait for a member after one more absence."""
+        """Return for how many rounds a member would stay inactive after its next restart."""
         absences = 1 + sum(kill.member == name for kill in self.kills)
         return min(2**absences, MAX_RECOVERY_ROUNDS)
 

@@ -21,7 +21,7 @@ _log = logging.getLogger(__name__)
 
 
 def _has_moved(before: torch.Tensor, after: torch.Tensor) -> bool:
-    """Ignore rounding, which is all the gradient that a bias in front of a batch norm has."""
+    """Return whether a change exceeds rounding noise, such as a bias before a batch norm gets."""
     if after.equal(before):
         return False
     return bool((after - before).abs_().max() > torch.finfo(torch.float32).eps * before.abs().max())
