@@ -32,8 +32,8 @@ from support.measuring import scratch_directory
 from torchbft import Swarm, Task, attacks
 from torchbft.attacks.cheats.training import HalfBatch
 from torchbft.attacks.protocol.byzantine_peer import peer_builder
-from torchbft.bench import audit_calibration as calibration
 from torchbft.bench.audit_trials import SoloMember, audit
+from torchbft.calibration import audit as calibration
 from torchbft.primitives import wire
 from torchbft.primitives.digests import payload_root
 from torchbft.primitives.errors import StorageError
@@ -43,12 +43,12 @@ from torchbft.protocols.round.features.audit.interface import AuditResult, Audit
 from torchbft.protocols.round.features.audit.queries import suspended
 from torchbft.protocols.round.features.audit.summary import draw_chance
 from torchbft.protocols.round.ledger.assignment import sample_indices
-from torchbft.pytorch.audit import carry as carries
-from torchbft.pytorch.audit.snapshots import copied
-from torchbft.pytorch.audit.task_audits import MemberAudits
-from torchbft.pytorch.audit.trial import trial_subject
-from torchbft.pytorch.jobs import JobRunner
+from torchbft.pytorch.features.audit import carry as carries
+from torchbft.pytorch.features.audit.snapshots import copied
+from torchbft.pytorch.features.audit.task_audits import MemberAudits
+from torchbft.pytorch.features.audit.trial import trial_subject
 from torchbft.pytorch.links.base import RoundStart
+from torchbft.pytorch.links.jobs import JobRunner
 from torchbft.pytorch.solo import SoloNode
 from torchbft.pytorch.task import build_model, evaluate
 from torchbft.pytorch.tasks import get_task

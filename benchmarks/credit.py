@@ -63,11 +63,12 @@ from torchbft.protocols.round.ledger.events import RoundDecided
 from torchbft.protocols.round.ledger.state import PayloadRef
 from torchbft.protocols.round.roles import interface as rounds
 from torchbft.pytorch.data import Feed, MapStyle, own_positions, private_seed, round_samples
-from torchbft.pytorch.extension import task_loss
+from torchbft.pytorch.features.extension import task_loss
+from torchbft.pytorch.features.scoring.extension import UpdateScorer, scoring_batches
+from torchbft.pytorch.joining.start_state import initial_state
 from torchbft.pytorch.links.base import RoundOutcome, RoundStart
 from torchbft.pytorch.loading.partition import dirichlet_shards
-from torchbft.pytorch.round.local_round import LocalRound, initial_state
-from torchbft.pytorch.scoring import UpdateScorer, scoring_batches
+from torchbft.pytorch.round.local_round import LocalRound
 from torchbft.pytorch.task import Task, TaskStep, build_model, evaluate
 from torchbft.pytorch.tasks.digits import Digits
 from torchbft.sim.round.features.audit import Audits

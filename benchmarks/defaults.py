@@ -48,8 +48,8 @@ from torchbft.pytorch.solo import local_run
 from torchbft.pytorch.tasks import get_task
 from torchbft.pytorch.tasks.fashion_mnist import FashionMNIST
 from torchbft.tensors import aggregation
-from torchbft.tensors.idle_rows import idle_rows, value_edges
 from torchbft.tensors.layout import StateLayout
+from torchbft.tensors.matrix.idle_rows import idle_rows, value_edges
 from torchbft.tensors.update import Update
 
 VERSIONS = {"version_2": 2, "new": LATEST_VERSION}

@@ -50,7 +50,7 @@ from torchbft.local import swarm as local
 from torchbft.local.swarm import SwarmPlan, create_local_run
 from torchbft.net.ports import free_ports
 from torchbft.node import launch
-from torchbft.node.supervisor import EXIT_FINISHED
+from torchbft.node.exits import EXIT_FINISHED
 from torchbft.primitives.ids import Height, PeerId
 from torchbft.primitives.keys import SigningKey
 from torchbft.primitives.runspec import Data, EngineName, Ledger, RunSpec, new_member

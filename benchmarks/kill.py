@@ -44,8 +44,8 @@ from torchbft.cometbft.privval.signer import PRECOMMIT, STEPS, PrivvalSigner
 from torchbft.cometbft.proto import privval_pb2 as pb
 from torchbft.cometbft.rpc.client import RpcClient, RpcError
 from torchbft.cometbft.sync.block_follower import CHAIN_LOG
+from torchbft.local.supervisor import Supervisor
 from torchbft.local.swarm import LocalRun, SwarmPlan, create_local_run, read_peer_phase, run_swarm
-from torchbft.node.supervisor import Supervisor
 from torchbft.primitives import telemetry
 from torchbft.primitives.ids import PeerId
 from torchbft.primitives.runspec import EngineName

@@ -21,8 +21,8 @@ from typing import Any
 from support.host import Host
 from support.measuring import read_status, scratch_directory
 
+from torchbft.local.supervisor import Supervisor
 from torchbft.local.swarm import LocalRun, SwarmPlan, create_local_run, run_swarm
-from torchbft.node.supervisor import Supervisor
 
 WARM_UP = 50
 """Rounds until caches, buffers and the two retained states are full."""

@@ -32,7 +32,7 @@ from msgspec.structs import replace
 
 from torchbft import attacks
 from torchbft.bench.rl import RlResult, simulate_rl
-from torchbft.bench.rl_calibration import calibrate_rollouts
+from torchbft.calibration.rollouts import calibrate_rollouts
 from torchbft.local.presets import DEMO_SIZES
 from torchbft.primitives import wire
 from torchbft.primitives.digests import sha256
@@ -40,8 +40,8 @@ from torchbft.primitives.rl import Rl
 from torchbft.primitives.runspec import Outer, RunSpec
 from torchbft.protocols.round.features.rollouts.events import TicketOutcome
 from torchbft.protocols.round.features.rollouts.records import Order, Policy, Ticket
-from torchbft.pytorch.rl.batches import Rollouts
-from torchbft.pytorch.rl.sampling import complete
+from torchbft.pytorch.features.rl.batches import Rollouts
+from torchbft.pytorch.features.rl.sampling import complete
 from torchbft.pytorch.solo import local_run
 from torchbft.pytorch.task import build_model, evaluate, load_task
 from torchbft.pytorch.tasks.rl import Arithmetic

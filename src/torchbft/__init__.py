@@ -37,8 +37,8 @@ if TYPE_CHECKING:
     from torchbft.inference.redundant import vote, vote_among_ranks
     from torchbft.inference.tensor_parallel.module import parallelize
     from torchbft.primitives.errors import ReceiptError
+    from torchbft.pytorch.joining.start_state import save_weights
     from torchbft.pytorch.links.base import RunOver
-    from torchbft.pytorch.round.start_state import save_weights
     from torchbft.pytorch.session import Swarm, join
     from torchbft.pytorch.task import Task
     from torchbft.pytorch.train import train
@@ -50,7 +50,7 @@ _LAZY = {
     "ReceiptError": "primitives.errors",
     "robust_hook": "distributed.comm_hook",
     "RunOver": "pytorch.links.base",
-    "save_weights": "pytorch.round.start_state",
+    "save_weights": "pytorch.joining.start_state",
     "Swarm": "pytorch.session",
     "Task": "pytorch.task",
     "train": "pytorch.train",

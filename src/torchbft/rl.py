@@ -3,7 +3,7 @@
 See ``docs/guides/reinforcement-learning.md``.
 """
 
-from torchbft.pytorch.rl.grpo import Group, grpo_loss
-from torchbft.pytorch.rl.task import Task
+from torchbft.pytorch.features.rl.grpo import Group, grpo_loss
+from torchbft.pytorch.features.rl.task import Task
 
 __all__ = ["Group", "Task", "grpo_loss"]

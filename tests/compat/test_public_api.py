@@ -26,6 +26,7 @@ MOVED_MODULES = {
     "torchbft.pytorch.backend": "torchbft.distributed.process_group",
     "torchbft.pytorch.link": "torchbft.pytorch.links.base",
     "torchbft.pytorch.parallel": "torchbft.inference.tensor_parallel.module",
+    "torchbft.pytorch.rl.task": "torchbft.pytorch.features.rl.task",
     "torchbft.pytorch.voting": "torchbft.inference.redundant",
     "torchbft.report.verify": "torchbft.verify.run",
     "torchbft.tensors.tolerance": "torchbft.tensors.verification.tolerance",

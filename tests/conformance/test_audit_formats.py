@@ -22,10 +22,10 @@ from torchbft.protocols.round.features.audit.statements import (
     AuditVerdict,
 )
 from torchbft.protocols.round.ledger.assignment import Slice
-from torchbft.pytorch.audit import snapshots
-from torchbft.pytorch.audit.bundle import BundleWriter
-from torchbft.pytorch.audit.evidence import EvidenceHeader
-from torchbft.pytorch.audit.opening import OpeningHeader, Transcript
+from torchbft.pytorch.features.audit import snapshots
+from torchbft.pytorch.features.audit.bundle import BundleWriter
+from torchbft.pytorch.features.audit.evidence import EvidenceHeader
+from torchbft.pytorch.features.audit.opening import OpeningHeader, Transcript
 
 A, B, C = (bytes([value]) * 32 for value in (1, 2, 3))
 HEAD = (1, A, 0, 7, "a")

@@ -7,7 +7,7 @@ import pytest
 from torchbft.primitives.wire import encode
 from torchbft.protocols.round.features.rollouts import records as r
 from torchbft.protocols.round.features.rollouts.statements import RolloutsMade, RolloutVerdict
-from torchbft.pytorch.rl.sampling import gumbel_noise
+from torchbft.pytorch.features.rl.sampling import gumbel_noise
 
 A, B = bytes([1]) * 32, bytes([2]) * 32
 

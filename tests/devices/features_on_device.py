@@ -20,15 +20,15 @@ from torchbft.primitives import wire
 from torchbft.primitives.errors import ConfigError, PreconditionError
 from torchbft.primitives.runspec import dump_run, parse_run
 from torchbft.protocols.round.features.rollouts.records import Order, Policy, Ticket
-from torchbft.pytorch.audit import generators
-from torchbft.pytorch.audit.task_audits import MemberAudits
 from torchbft.pytorch.data import Feed
-from torchbft.pytorch.jobs import JobRunner
-from torchbft.pytorch.pinning import pin_task
-from torchbft.pytorch.rl.batches import Rollouts, copy_policy
-from torchbft.pytorch.rl.sampling import complete
-from torchbft.pytorch.round.local_round import initial_state
-from torchbft.pytorch.scoring import UpdateScorer
+from torchbft.pytorch.features.audit import generators
+from torchbft.pytorch.features.audit.task_audits import MemberAudits
+from torchbft.pytorch.features.rl.batches import Rollouts, copy_policy
+from torchbft.pytorch.features.rl.sampling import complete
+from torchbft.pytorch.features.scoring.extension import UpdateScorer
+from torchbft.pytorch.joining.start_state import initial_state
+from torchbft.pytorch.links.jobs import JobRunner
+from torchbft.pytorch.pinning.task import pin_task
 from torchbft.pytorch.solo import SoloNode, local_run
 from torchbft.pytorch.task import build_model
 from torchbft.pytorch.tasks.rl import Characters, SmallTransformer

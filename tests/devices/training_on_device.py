@@ -8,8 +8,8 @@ import torch
 import torchbft
 from device_tasks import CPU, DATA, Classify, Wide, loss_of, small_model, small_run, wide_model
 from paced_link import ScriptedNode
-from torchbft.pytorch.jobs import JobRunner
-from torchbft.pytorch.round.local_round import initial_state
+from torchbft.pytorch.joining.start_state import initial_state
+from torchbft.pytorch.links.jobs import JobRunner
 from torchbft.pytorch.solo import SoloNode
 from torchbft.pytorch.task import build_model, dry_run
 from torchbft.pytorch.train import train_with

@@ -17,7 +17,7 @@ from torchbft.primitives import wire
 from torchbft.primitives.errors import ConfigError
 from torchbft.protocols.round.features.credit.scores import MAX_SCORE
 from torchbft.protocols.round.features.rollouts.records import RolloutBatch
-from torchbft.pytorch.rl.sampling import complete
+from torchbft.pytorch.features.rl.sampling import complete
 
 
 def scores_with(error=None, fails=lambda model: model.scale < 0):

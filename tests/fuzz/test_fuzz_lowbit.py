@@ -32,10 +32,10 @@ from lowbit_payloads import (
     valid_payload,
 )
 from torchbft.primitives.errors import DecodeError
-from torchbft.tensors import parameter_step
 from torchbft.tensors.compression import get_codec, rice
 from torchbft.tensors.compression.levels import Levels
-from torchbft.tensors.update_rows import UpdateRows
+from torchbft.tensors.matrix.update_rows import UpdateRows
+from torchbft.tensors.step import parameter_step
 
 SIZE = STATE.layout.parameter_count
 MEMORY_LIMIT = 128 * SIZE

@@ -11,12 +11,12 @@ from torch import nn
 
 from checks import raises
 from torchbft.primitives.errors import DecodeError
-from torchbft.pytorch.round.local_round import initial_state
+from torchbft.pytorch.joining.start_state import initial_state
 from torchbft.pytorch.solo import local_run
 from torchbft.tensors.advance import LedgerFields, advance
 from torchbft.tensors.compression import wire
 from torchbft.tensors.compression.levels import Levels, pack
-from torchbft.tensors.idle_rows import idle_rows, with_idle_rows
+from torchbft.tensors.matrix.idle_rows import idle_rows, with_idle_rows
 from torchbft.tensors.pipeline import UpdatePipeline
 from torchbft.tensors.state import AgreedState
 from torchbft.tensors.update import Update

@@ -16,6 +16,7 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
+from torchbft.local.supervisor import Supervisor
 from torchbft.local.swarm import (
     LocalRun,
     SwarmPlan,
@@ -24,7 +25,6 @@ from torchbft.local.swarm import (
     read_peer_phase,
     wait_for_peers,
 )
-from torchbft.node.supervisor import Supervisor
 from torchbft.primitives import telemetry
 from torchbft.protocols.peer import PbftPeer
 from torchbft.verify.run import verify

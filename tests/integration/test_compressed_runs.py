@@ -11,7 +11,7 @@ from torchbft.local.demo import run_demo
 from torchbft.local.swarm import SwarmPlan, create_local_run, run_swarm
 from torchbft.primitives.runspec import Timing
 from torchbft.pytorch.links.ipc import ProcessLink
-from torchbft.pytorch.round.residual_store import ResidualStore
+from torchbft.pytorch.round.encoding.residual_store import ResidualStore
 from torchbft.tensors.compression import get_codec
 
 pytestmark = [pytest.mark.integration, pytest.mark.slow, pytest.mark.xdist_group("swarms")]

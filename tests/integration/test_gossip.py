@@ -12,10 +12,10 @@ from report_page import Page
 from torchbft.cli.main import main
 from torchbft.local.attackers import install_attack
 from torchbft.local.outcome import assess_run
+from torchbft.local.supervisor import Supervisor
 from torchbft.local.swarm import SwarmPlan, create_local_run, preload, run_swarm, wait_for_peers
 from torchbft.node.gossip.host import STARVED
 from torchbft.node.launch import run_node
-from torchbft.node.supervisor import Supervisor
 from torchbft.primitives.runspec import Gossip, Task, Timing, dump_run
 from torchbft.protocols.gossip.topology import topology_of
 from torchbft.report.run_view import load_run_view, read_status

@@ -21,7 +21,7 @@ import torch
 from torchbft.node.model_store import ModelStore
 from torchbft.storage.payloads import PayloadStore
 from torchbft.pytorch.solo import local_run
-from torchbft.pytorch.round.local_round import initial_state
+from torchbft.pytorch.joining.start_state import initial_state
 from torchbft.tensors.advance import LedgerFields
 from torchbft.tensors.pipeline import UpdatePipeline
 from torchbft.tensors.update import Update
@@ -66,12 +66,12 @@ import torch
 from torchbft.node.model_store import ModelStore
 from torchbft.node.state_sync.protocol import StateOffered, StateSyncProtocol
 from torchbft.primitives.wire import decode
-from torchbft.pytorch.round.local_round import initial_state
+from torchbft.pytorch.joining.start_state import initial_state
 from torchbft.pytorch.solo import local_run
 from torchbft.storage.payloads import PayloadStore
 from torchbft.tensors import workspace
 from torchbft.tensors.advance import LedgerFields
-from torchbft.tensors.idle_rows import with_idle_rows
+from torchbft.tensors.matrix.idle_rows import with_idle_rows
 from torchbft.tensors.pipeline import UpdatePipeline
 from torchbft.tensors.update import Update
 from torchbft.verify.exported_model import ExportedModel

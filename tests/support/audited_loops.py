@@ -16,11 +16,11 @@ from torchbft.primitives.digests import payload_root
 from torchbft.protocols.round.features.audit.interface import AuditResult, AuditTask, Duty
 from torchbft.protocols.round.features.audit.records import AuditSettings, Opened
 from torchbft.protocols.round.ledger.assignment import sample_indices
-from torchbft.pytorch.audit.extension import AuditExtension
-from torchbft.pytorch.audit.trial import trial_subject
-from torchbft.pytorch.jobs import JobRunner
+from torchbft.pytorch.features.audit.extension import AuditExtension
+from torchbft.pytorch.features.audit.trial import trial_subject
+from torchbft.pytorch.links.jobs import JobRunner
 from torchbft.storage.audit_files import JOB_KIND, AuditFiles, AuditJob
-from torchbft.tensors.state_file import START_FILE
+from torchbft.tensors.files.state_file import START_FILE
 
 
 @contextlib.contextmanager

@@ -18,12 +18,12 @@ from torchbft.protocols.round.features.audit import commitments
 from torchbft.protocols.round.features.audit.bisection import exhaustive_step
 from torchbft.protocols.round.features.audit.interface import Duty
 from torchbft.protocols.round.features.audit.records import Opened
-from torchbft.pytorch.audit import carry as carries
-from torchbft.pytorch.audit import snapshots
-from torchbft.pytorch.audit.bundle import BundleWriter, read_sections, read_snapshot
-from torchbft.pytorch.audit.opening import NotedHeader, OpeningHeader
-from torchbft.pytorch.audit.replica import run_to_end
-from torchbft.pytorch.audit.task_audits import MemberAudits
+from torchbft.pytorch.features.audit import carry as carries
+from torchbft.pytorch.features.audit import snapshots
+from torchbft.pytorch.features.audit.bundle import BundleWriter, read_sections, read_snapshot
+from torchbft.pytorch.features.audit.opening import NotedHeader, OpeningHeader
+from torchbft.pytorch.features.audit.replica import run_to_end
+from torchbft.pytorch.features.audit.task_audits import MemberAudits
 from torchbft.storage.audit_files import AuditFiles
 
 

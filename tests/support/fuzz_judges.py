@@ -24,19 +24,19 @@ from torchbft.protocols.round.features.audit.statements import AuditOpening
 from torchbft.protocols.round.features.credit.scores import MAX_SCORE, encode_scores
 from torchbft.protocols.round.features.rollouts.records import Order, Policy, Ticket
 from torchbft.protocols.round.ledger import messages as m
-from torchbft.pytorch.audit.evidence import EvidenceHeader, find_fault, read_evidence
-from torchbft.pytorch.audit.replica import Subject, run_to_end
 from torchbft.pytorch.data import Feed
-from torchbft.pytorch.rl.batches import Rollouts
-from torchbft.pytorch.rl.sampling import complete
-from torchbft.pytorch.round.local_round import initial_state
-from torchbft.pytorch.scoring import UpdateScorer
+from torchbft.pytorch.features.audit.evidence import EvidenceHeader, find_fault, read_evidence
+from torchbft.pytorch.features.audit.replica import Subject, run_to_end
+from torchbft.pytorch.features.rl.batches import Rollouts
+from torchbft.pytorch.features.rl.sampling import complete
+from torchbft.pytorch.features.scoring.extension import UpdateScorer
+from torchbft.pytorch.joining.start_state import initial_state
 from torchbft.pytorch.solo import local_run
 from torchbft.pytorch.task import build_model
 from torchbft.pytorch.tasks.rl import Characters
 from torchbft.storage.audit_files import AuditFiles
-from torchbft.tensors import tensor_file
 from torchbft.tensors.compression import get_codec
+from torchbft.tensors.files import tensor_file
 from torchbft.tensors.update import Update
 
 # --- Low-bit payloads and audit openings ----------------------------------------------------------

@@ -19,6 +19,7 @@ from torch import nn
 from torchbft.net.ports import free_ports
 from torchbft.node import shutdown
 from torchbft.node.driver import PeerHost
+from torchbft.node.exits import EXIT_FINISHED
 from torchbft.node.ipc import (
     CloseRound,
     EndRun,
@@ -28,7 +29,6 @@ from torchbft.node.ipc import (
     TrainerHello,
     endpoint_pair,
 )
-from torchbft.node.supervisor import EXIT_FINISHED
 from torchbft.primitives import telemetry
 from torchbft.primitives.errors import HaltError
 from torchbft.primitives.ids import PeerId

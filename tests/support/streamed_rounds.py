@@ -10,7 +10,7 @@ from torch import nn
 from torchbft import robust
 from torchbft.tensors.advance import LedgerFields
 from torchbft.tensors.compression import get_codec
-from torchbft.tensors.idle_rows import with_idle_rows
+from torchbft.tensors.matrix.idle_rows import with_idle_rows
 from torchbft.tensors.outer import DILOCO, AdaptiveOuterSGD, OuterSGD
 from torchbft.tensors.state import AgreedState
 from torchbft.tensors.update import Update

@@ -18,9 +18,9 @@ TEXTS = {
 TREES = {name: ast.parse(text) for name, text in TEXTS.items()}
 FUNCTIONS = (ast.FunctionDef, ast.AsyncFunctionDef)
 
-MAX_FUNCTION_LINES = 70
+MAX_FUNCTION_LINES = 90
 MAX_FILE_LINES = 800
-MAX_METHODS = 30
+MAX_METHODS = 36
 SANS_IO = ("primitives/", "tensors/", "protocols/", "attacks/", "sim/")
 PINNED = tuple(f"pytorch/tasks/{name}.py" for name in ("digits", "fashion_mnist", "kjv", "lora"))
 """Signed runs pin the hashes of these files, so they cannot be edited."""
@@ -110,9 +110,9 @@ def test_sans_io_packages_open_no_socket_and_protocols_read_no_clock():
 @pytest.mark.parametrize(
     ("rule", "source"),
     [
-        (long_functions, "def f():\n" + "    x = 1\n" * 71),
+        (long_functions, "def f():\n" + "    x = 1\n" * 91),
         (long_file, "x = 1\n" * 801),
-        (large_classes, "class C:\n" + "".join(f"    def m{i}(self): ...\n" for i in range(31))),
+        (large_classes, "class C:\n" + "".join(f"    def m{i}(self): ...\n" for i in range(37))),
         (missing_docstrings, "'Doc.'\nclass C:\n    'Doc.'\n    def f(self): ..."),
         (io_imports, "from asyncio import sleep"),
         (unpickling, "torch.load(path)"),

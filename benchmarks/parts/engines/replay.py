@@ -23,9 +23,10 @@ from typing import Any
 from support.measuring import traced_blocks
 
 from torchbft.cometbft.sync.block_follower import CHAIN_LOG
+from torchbft.local.supervisor import Supervisor
 from torchbft.local.swarm import LocalRun, read_peer_phase
 from torchbft.node import launch
-from torchbft.node.supervisor import EXIT_FINISHED, Supervisor
+from torchbft.node.exits import EXIT_FINISHED
 from torchbft.primitives.effects import Effect, Tick
 from torchbft.primitives.ids import PeerId
 from torchbft.protocols.cometbft.messages import decode_record

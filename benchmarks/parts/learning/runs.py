@@ -24,8 +24,9 @@ from torchbft.attacks.gradient.known import StatefulRule
 from torchbft.attacks.gradient.view import VectorAttack, VectorView
 from torchbft.bench.in_process import next_state
 from torchbft.primitives.ids import PeerId
+from torchbft.pytorch.joining.start_state import initial_state
 from torchbft.pytorch.links.base import RoundOutcome, RoundStart
-from torchbft.pytorch.round.local_round import LocalRound, initial_state
+from torchbft.pytorch.round.local_round import LocalRound
 from torchbft.pytorch.solo import local_run
 from torchbft.tensors.compression.reader import PayloadReader
 from torchbft.tensors.pipeline import UpdatePipeline

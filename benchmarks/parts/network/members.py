@@ -27,10 +27,10 @@ from torchbft.attacks.cheats.training import Cheat
 from torchbft.attacks.declaration import Knowledge
 from torchbft.cli.invitation.public import TOKEN_FILE
 from torchbft.cli.main import main as run_command
+from torchbft.local.supervisor import Supervisor, last_error_line
 from torchbft.local.swarm import POLL_SECONDS, LocalRun, preload
 from torchbft.node.ipc import IpcEndpoint
 from torchbft.node.launch import run_node
-from torchbft.node.supervisor import Supervisor, last_error_line
 from torchbft.primitives.ids import PeerId
 from torchbft.protocols.round.ledger.liveness import MAX_RECOVERY_ROUNDS
 from torchbft.pytorch.links.base import TrainerHook

@@ -21,6 +21,7 @@ from support.measuring import scratch_directory
 from torch import nn
 from torch.utils.data import TensorDataset
 
+from torchbft.local.supervisor import Role, Supervisor
 from torchbft.local.swarm import (
     LocalRun,
     SwarmPlan,
@@ -30,7 +31,6 @@ from torchbft.local.swarm import (
 )
 from torchbft.node.ipc import IpcEndpoint
 from torchbft.node.launch import run_node
-from torchbft.node.supervisor import Role, Supervisor
 from torchbft.primitives.ids import PeerId
 from torchbft.primitives.runspec import Data, Task, Timing, dump_run
 from torchbft.primitives.telemetry import PhaseTimed, RoundEnded, read_trace

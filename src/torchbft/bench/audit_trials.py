@@ -23,14 +23,14 @@ from torchbft.protocols.round.features.audit.interface import AuditResult, Audit
 from torchbft.protocols.round.features.audit.records import AuditSettings, Claim, Opened
 from torchbft.protocols.round.features.audit.selection import LINKS_KEPT
 from torchbft.protocols.round.ledger.assignment import sample_indices
-from torchbft.pytorch.audit.member import AuditDuties
-from torchbft.pytorch.audit.replica import run_to_end
-from torchbft.pytorch.audit.task_audits import MemberAudits
-from torchbft.pytorch.audit.trial import trial_subject
 from torchbft.pytorch.data import Feed
-from torchbft.pytorch.hooks import hooked_step
+from torchbft.pytorch.features.audit.member import AuditDuties
+from torchbft.pytorch.features.audit.replica import run_to_end
+from torchbft.pytorch.features.audit.task_audits import MemberAudits
+from torchbft.pytorch.features.audit.trial import trial_subject
+from torchbft.pytorch.joining.start_state import initial_state
 from torchbft.pytorch.links.base import RoundOutcome, RoundStart, TrainerHook
-from torchbft.pytorch.round.local_round import initial_state
+from torchbft.pytorch.round.attacker import hooked_step
 from torchbft.pytorch.task import Task, TaskStep, build_model
 from torchbft.storage.audit_files import AuditFiles
 from torchbft.tensors import aggregation

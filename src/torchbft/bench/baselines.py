@@ -22,24 +22,25 @@ from torchbft.primitives.errors import DecodeError
 from torchbft.primitives.ids import PeerId
 from torchbft.primitives.runspec import NEW_OUTER, Outer, RunSpec
 from torchbft.pytorch.data import Feed, MapStyle, own_positions, private_seed, round_samples
+from torchbft.pytorch.joining.start_state import initial_state
 from torchbft.pytorch.links.base import RoundOutcome, RoundStart, TrainerHook
-from torchbft.pytorch.round.local_round import LocalRound, initial_state
+from torchbft.pytorch.round.local_round import LocalRound
 from torchbft.pytorch.solo import Slices
 from torchbft.pytorch.task import Task, TaskStep, build_model, evaluate
 from torchbft.tensors.advance import integer_median
 from torchbft.tensors.aggregation import get
-from torchbft.tensors.agreement import agreement
-from torchbft.tensors.columns import Columns
 from torchbft.tensors.compression import get_codec
 from torchbft.tensors.compression.lowbit import LowBitCodec
 from torchbft.tensors.compression.reader import PayloadReader
 from torchbft.tensors.exact import all_finite
+from torchbft.tensors.matrix.columns import Columns
+from torchbft.tensors.matrix.update_rows import UpdateRows, buffer_rows
 from torchbft.tensors.outer import AdaptiveOuterSGD
-from torchbft.tensors.outer_step import Aggregate, OuterStep
 from torchbft.tensors.pipeline import outer_optimizer_for
 from torchbft.tensors.state import AgreedState
+from torchbft.tensors.step.agreement import agreement
+from torchbft.tensors.step.outer_step import Aggregate, OuterStep
 from torchbft.tensors.update import Update
-from torchbft.tensors.update_rows import UpdateRows, buffer_rows
 
 Publish = Callable[[int, PeerId, Tensor], None]
 """Called with (round, peer, update) for each honest update, before the attackers act."""

@@ -7,8 +7,8 @@ from collections.abc import Iterable, Sequence
 from torchbft.primitives.ids import PeerId
 from torchbft.primitives.runspec import RunSpec
 from torchbft.pytorch.data import Batch
-from torchbft.pytorch.hooks import TrainBatch
 from torchbft.pytorch.links.base import RoundStart, TrainerHook
+from torchbft.pytorch.round.attacker import TrainBatch
 from torchbft.pytorch.round.local_round import LocalRound
 from torchbft.tensors.advance import LedgerFields, advance
 from torchbft.tensors.aggregation import Rule

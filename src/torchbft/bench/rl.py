@@ -22,13 +22,14 @@ from torchbft.primitives.errors import DecodeError
 from torchbft.primitives.ids import PeerId
 from torchbft.primitives.runspec import RunSpec
 from torchbft.protocols.round.features.rollouts.records import Order, Policy, RolloutBatch, Ticket
+from torchbft.pytorch.features.rl.batches import Rollouts, copy_policy
+from torchbft.pytorch.features.rl.grpo import Group
+from torchbft.pytorch.features.rl.member import training_batches
+from torchbft.pytorch.features.rl.sampling import complete
+from torchbft.pytorch.features.rl.task import Task
+from torchbft.pytorch.joining.start_state import initial_state
 from torchbft.pytorch.links.base import RoundOutcome, RoundStart
-from torchbft.pytorch.rl.batches import Rollouts, copy_policy
-from torchbft.pytorch.rl.grpo import Group
-from torchbft.pytorch.rl.member import training_batches
-from torchbft.pytorch.rl.sampling import complete
-from torchbft.pytorch.rl.task import Task
-from torchbft.pytorch.round.local_round import LocalRound, initial_state
+from torchbft.pytorch.round.local_round import LocalRound
 from torchbft.pytorch.task import TaskStep, build_model, evaluate
 from torchbft.tensors.aggregation import get
 from torchbft.tensors.state import AgreedState

@@ -34,7 +34,7 @@ from torchbft.primitives.runspec import (
     read_run_text,
 )
 from torchbft.primitives.toml import decode_toml
-from torchbft.pytorch.pinning import draft_error, refresh_pin
+from torchbft.pytorch.pinning.task import draft_error, refresh_pin
 from torchbft.runfile.runnable import run_warnings
 from torchbft.storage.peer_keys import PeerKeys
 from torchbft.storage.run_archive import belongs_to_run

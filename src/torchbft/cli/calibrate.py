@@ -14,7 +14,7 @@ from torchbft.primitives.errors import ConfigError
 from torchbft.primitives.user_code import user_code_errors
 
 if TYPE_CHECKING:
-    from torchbft.bench.calibration import Calibration
+    from torchbft.calibration.vote import Calibration
 
 DTYPES = ("float32", "float64", "bfloat16")
 DISTANCES = ("text_and_logits", "relative_l2", "max_abs", "cosine", "kl", "top_k")
@@ -71,7 +71,7 @@ def calibrate(
     check_choice("--distance", distance, DISTANCES)
     for dtype in dtypes.split(","):
         check_choice("--dtypes", dtype, DTYPES)
-    from torchbft.bench import calibration
+    from torchbft.calibration import vote as calibration
 
     with report_if_slow("running the model in each configuration"):
         results = calibration.calibrate(task, state, steps, samples, tuple(dtypes.split(",")))
@@ -95,7 +95,7 @@ def _calibrate_audit(
         hint = "raise --rounds to cover later training"
         raise ConfigError(what, code="conflicting-options", where="--state", hint=hint)
     with report_if_slow("loading PyTorch"):
-        from torchbft.bench.audit_calibration import calibrate_audit
+        from torchbft.calibration.audit import calibrate_audit
 
     with user_code_errors(task):
         result = calibrate_audit(task, *sizes, lambda line: print_status(f"{line}…"))
@@ -139,7 +139,7 @@ def _calibrate_rollouts(
     task: str, state: Path | None, prompts: int, out: Path | None, as_json: bool
 ) -> None:
     with report_if_slow("loading PyTorch"):
-        from torchbft.bench.rl_calibration import calibrate_rollouts
+        from torchbft.calibration.rollouts import calibrate_rollouts
 
     with user_code_errors(task):
         result = calibrate_rollouts(task, state, prompts, lambda line: print_status(f"{line}…"))

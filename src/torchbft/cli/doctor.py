@@ -28,7 +28,7 @@ from torchbft.primitives.errors import ConfigError, CorruptLogError, TorchbftErr
 from torchbft.primitives.runspec import EngineName, Member, RunSpec, load_run
 from torchbft.primitives.topology import are_neighbours
 from torchbft.primitives.user_code import user_code_errors
-from torchbft.pytorch.pinning import OTHER_START_ROOT, check_pinned_task
+from torchbft.pytorch.pinning.task import OTHER_START_ROOT, check_pinned_task
 from torchbft.report.formatting import format_bytes as size
 from torchbft.report.run_view import load_run_view
 from torchbft.runfile.runnable import (

@@ -17,7 +17,7 @@ from torchbft.primitives.errors import ConfigError, DecodeError
 if TYPE_CHECKING:
     from torch import Tensor
 
-    from torchbft.pytorch.model_config import ModelConfig
+    from torchbft.pytorch.export.model_config import ModelConfig
     from torchbft.verify.signed_checkpoint import SignedCheckpoint
 
 _LOAD_WITH = {
@@ -63,7 +63,7 @@ def export(
     Example: torchbft export runs/demo --out adapter
     """
     with report_if_slow("checking the ledger and the checkpoint"):
-        from torchbft.pytorch.model_config import PLAIN, load_constants
+        from torchbft.pytorch.export.model_config import PLAIN, load_constants
         from torchbft.verify.exported_model import ExportedModel, check_complete
         from torchbft.verify.run_directory import member_directories, member_name
         from torchbft.verify.signed_checkpoint import signed_checkpoint
@@ -137,7 +137,7 @@ def _local_tensors(checkpoint: SignedCheckpoint, folders: list[Path]) -> dict[st
 
 def _common_config(directories: list[Path]) -> tuple[ModelConfig, Path] | None:
     """Return the config that most members stored, and where. It is not signed."""
-    from torchbft.pytorch.model_config import load_model_config
+    from torchbft.pytorch.export.model_config import load_model_config
 
     found = []
     for directory in directories:
@@ -156,7 +156,7 @@ def _common_config(directories: list[Path]) -> tuple[ModelConfig, Path] | None:
 
 def _targets(out: Path, config: ModelConfig, *, is_dcp: bool) -> dict[Path, ModelConfig]:
     """Return what to write to each path of weights, the main one first."""
-    from torchbft.pytorch.model_config import PLAIN
+    from torchbft.pytorch.export.model_config import PLAIN
 
     is_weights_file = out.suffix == ".safetensors" and not out.is_dir()
     if is_weights_file and not is_dcp:

@@ -141,9 +141,10 @@ def forecast(run: RunSpec, size: ModelSize, *, votes: bool = True) -> Forecast:
 
 def _aggregate_bytes(run: RunSpec, count: int) -> int:
     """Return the size of a round's aggregate in a run with light members, or else 0."""
-    from torchbft.tensors import aggregation, rounding
+    from torchbft.tensors import aggregation
     from torchbft.tensors.compression import get_codec
     from torchbft.tensors.compression.mask import MaskCodec
+    from torchbft.tensors.step import rounding
 
     bits, codec = run.aggregation.aggregate_bits, get_codec(run.aggregation.codec)
     groups = -(-count // (codec.parts if isinstance(codec, MaskCodec) else 1) // rounding.GROUP)

@@ -43,7 +43,7 @@ from torchbft.primitives.runspec import (
     load_run,
     new_member,
 )
-from torchbft.pytorch.pinning import draft_error, pin_task
+from torchbft.pytorch.pinning.task import draft_error, pin_task
 from torchbft.runfile.new_run import DEFAULT_RULE, RunSettings
 from torchbft.runfile.runnable import (
     DEFAULT_RULE_MEMBERS,
@@ -289,7 +289,7 @@ def _with_weights(
         return run, None
     run.check_training()
     with report_if_slow(f"hashing the weights of {path}"):
-        from torchbft.pytorch.start_weights import pin_weights
+        from torchbft.pytorch.pinning.weights import pin_weights
 
         directory.mkdir(parents=True, exist_ok=True)
         return pin_weights(run, Path(path), dtype, directory)

@@ -49,7 +49,7 @@ from torchbft.primitives.runspec import (
     new_member,
     read_run_text,
 )
-from torchbft.pytorch.pinning import refresh_pin
+from torchbft.pytorch.pinning.task import refresh_pin
 from torchbft.report.run_view import read_status
 from torchbft.runfile.runnable import builtin_task, check_runnable, run_warnings, task_class
 from torchbft.storage.keystore import member_entry

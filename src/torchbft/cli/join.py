@@ -28,7 +28,7 @@ from torchbft.primitives.printable import shell_path
 from torchbft.primitives.runspec import Member, RunSpec, load_run
 from torchbft.primitives.telemetry import VOTED_OUT
 from torchbft.primitives.user_code import user_code_errors
-from torchbft.pytorch.pinning import check_pinned_task
+from torchbft.pytorch.pinning.task import check_pinned_task
 from torchbft.report.formatting import without_countdown
 from torchbft.report.run_view import PeerView, RunView
 from torchbft.runfile.builtin_tasks import DOWNLOADS

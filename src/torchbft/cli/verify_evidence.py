@@ -16,7 +16,7 @@ from torchbft.primitives.user_code import user_code_errors
 from torchbft.runfile.runnable import builtin_task
 
 if TYPE_CHECKING:
-    from torchbft.pytorch.audit.evidence import EvidenceFile
+    from torchbft.pytorch.features.audit.evidence import EvidenceFile
 
 
 def verify_evidence(
@@ -43,7 +43,7 @@ def verify_evidence(
     Example: torchbft verify-evidence run/peers/peer-1/evidence/peer-3.evidence --task task.py:Mine
     """
     with report_if_slow("loading PyTorch"):
-        from torchbft.pytorch.audit.evidence import read_evidence
+        from torchbft.pytorch.features.audit.evidence import read_evidence
 
     try:
         evidence = read_evidence(file)
@@ -114,10 +114,10 @@ def _check_origin(evidence: EvidenceFile, run_file: Path | None) -> None:
 
 
 def _replay(evidence: EvidenceFile, spec: str) -> str | None:
-    from torchbft.pytorch.audit.evidence import find_fault
-    from torchbft.pytorch.audit.replica import Replica
-    from torchbft.pytorch.audit.trial import check_exact_version, check_replayable
     from torchbft.pytorch.data import check_dataset
+    from torchbft.pytorch.features.audit.evidence import find_fault
+    from torchbft.pytorch.features.audit.replica import Replica
+    from torchbft.pytorch.features.audit.trial import check_exact_version, check_replayable
     from torchbft.pytorch.task import load_task
 
     run, spec = evidence.run, spec or _builtin_task(evidence.run)

@@ -36,8 +36,8 @@ from torchbft.inference.sentence_modules import (
 from torchbft.inference.tensor_parallel.kv_cache import NAMES, cache_argument
 from torchbft.primitives.children import safe_child_imports
 from torchbft.primitives.errors import ConfigError
-from torchbft.pytorch.chat_template import date_options
-from torchbft.pytorch.rl.model_settings import declared_context
+from torchbft.pytorch.features.rl.model_settings import declared_context
+from torchbft.pytorch.pretrained import date_options
 from torchbft.pytorch.task import load_task
 from torchbft.tensors.layout import StateLayout
 from torchbft.tensors.state import AgreedState

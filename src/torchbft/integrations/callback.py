@@ -21,8 +21,8 @@ from torchbft.integrations.state_file import FrameworkStateFile, decode_state
 from torchbft.primitives.errors import ConfigError, MisuseError
 from torchbft.primitives.runspec import RunSpec, load_run
 from torchbft.pytorch.data import MapStyle
-from torchbft.pytorch.extension import LossFunction
-from torchbft.pytorch.replays import LoopStep
+from torchbft.pytorch.features.extension import LossFunction
+from torchbft.pytorch.features.loop_step import LoopStep
 from torchbft.pytorch.round.cycle import Measured
 from torchbft.pytorch.session import Swarm, join
 

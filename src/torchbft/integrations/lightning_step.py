@@ -12,7 +12,7 @@ from lightning.pytorch.loggers.logger import DummyLogger
 
 from torchbft.integrations.patching import replacing
 from torchbft.pytorch.data import Batch
-from torchbft.pytorch.replays import LoopStep, source_of
+from torchbft.pytorch.features.loop_step import LoopStep, source_of
 from torchbft.pytorch.session import Swarm
 
 

@@ -9,7 +9,7 @@ from typing import Any
 
 from torchbft.integrations.patching import replacing
 from torchbft.pytorch.data import Batch
-from torchbft.pytorch.replays import LoopStep, source_of
+from torchbft.pytorch.features.loop_step import LoopStep, source_of
 from torchbft.pytorch.session import Swarm
 
 _SETTINGS = ("max_grad_norm", "label_smoothing_factor", "bf16", "neftune_noise_alpha")

@@ -17,7 +17,7 @@ from torchbft.primitives.telemetry import Evaluated
 from torchbft.report.run_view import RunView
 
 if TYPE_CHECKING:
-    from torchbft.pytorch.rl.task import Task as RlTask
+    from torchbft.pytorch.features.rl.task import Task as RlTask
     from torchbft.pytorch.tasks.lora import LoraFineTuning
 
 BASELINES = {

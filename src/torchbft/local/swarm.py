@@ -22,15 +22,15 @@ from torchbft.primitives.errors import INPUT_ERRORS, ConfigError
 from torchbft.primitives.ids import PeerId
 from torchbft.primitives.runspec import Data, Member, RunSpec, dump_run, new_member
 from torchbft.primitives.user_code import user_code_errors
-from torchbft.pytorch.pinning import pin_task
+from torchbft.pytorch.pinning.task import pin_task
 from torchbft.report.run_view import read_status
 from torchbft.runfile.new_run import RunSettings, needs_rl_error
 from torchbft.storage.peer_keys import PeerKeys
 
 if TYPE_CHECKING:
+    from torchbft.local.supervisor import Supervisor
     from torchbft.node.driver import BuildPeer
     from torchbft.node.gossip.host import BuildGossip
-    from torchbft.node.supervisor import Supervisor
     from torchbft.pytorch.data import MapStyle
     from torchbft.pytorch.links.base import TrainerHook
     from torchbft.pytorch.task import Task
@@ -171,7 +171,7 @@ def _load_task(plan: SwarmPlan) -> Task:
 
 def _check_workers(plan: SwarmPlan, task: object) -> None:
     """Raise ConfigError if a local run cannot have its workers."""
-    from torchbft.pytorch.rl.task import Task
+    from torchbft.pytorch.features.rl.task import Task
 
     if plan.workers and not isinstance(task, Task):
         raise needs_rl_error("--workers")
@@ -241,9 +241,9 @@ def preload(local: LocalRun) -> None:
 
 def build_supervisor(local: LocalRun) -> Supervisor:
     """Return a supervisor that, once started, forks a node and a trainer for each peer."""
+    from torchbft.local.supervisor import Supervisor
     from torchbft.node.ipc import IpcEndpoint
     from torchbft.node.launch import run_node
-    from torchbft.node.supervisor import Supervisor
     from torchbft.pytorch.links.ipc import ProcessLink
     from torchbft.pytorch.train import train_with
 

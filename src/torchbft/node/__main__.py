@@ -3,8 +3,8 @@
 import gc
 import sys
 
+from torchbft.node.exits import EXIT_REJECTED, configure_logging, log_error
 from torchbft.node.launch import main
-from torchbft.node.supervisor import EXIT_REJECTED, configure_logging, log_error
 from torchbft.primitives.errors import TorchbftError
 
 if __name__ == "__main__":

@@ -1,7 +1,7 @@
 """Side jobs: work that needs the user's model, which the node delegates to its trainer.
 
-``pytorch/jobs.py`` runs them. The trainer has at most one job of each kind at a time, so a trainer
-that is busy for hours cannot fill the socket, and an urgent job can overtake the queued ones.
+``pytorch/links/jobs.py`` runs them. The trainer has at most one job of each kind at a time, so a
+trainer that is busy for hours cannot fill the socket, and an urgent job can overtake queued ones.
 """
 
 from __future__ import annotations

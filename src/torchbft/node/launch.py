@@ -15,8 +15,8 @@ from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import TYPE_CHECKING
 
+from torchbft.node.exits import EXIT_FINISHED
 from torchbft.node.ipc import IpcEndpoint, endpoint_pair, startup_failure, stopped_while_starting
-from torchbft.node.supervisor import EXIT_FINISHED
 from torchbft.primitives.errors import (
     ConfigError,
     HaltError,

@@ -13,9 +13,9 @@ import time
 from collections.abc import Callable, Sequence
 
 from torchbft.node.context import NodeContext
+from torchbft.node.exits import EXIT_FAILED, EXIT_FINISHED, EXIT_HALTED, log_error
 from torchbft.node.ipc import IpcEndpoint, stopped_while_starting
 from torchbft.node.shutdown import GracefulShutdown
-from torchbft.node.supervisor import EXIT_FAILED, EXIT_FINISHED, EXIT_HALTED, log_error
 from torchbft.node.trainer_port import TrainerPort
 from torchbft.primitives import telemetry
 from torchbft.primitives.errors import HaltError, StorageError, as_storage_error

@@ -33,12 +33,12 @@ from torchbft.storage.payloads import PayloadStore
 from torchbft.tensors.advance import Advanced, LedgerFields, aggregate_round, step_stream
 from torchbft.tensors.compression.reader import PayloadReader
 from torchbft.tensors.exact import spans
+from torchbft.tensors.files.state_file import START_FILE
+from torchbft.tensors.files.tensor_file import STREAMED_VALUES, evict_tensor
 from torchbft.tensors.layout import StateLayout, first_difference
 from torchbft.tensors.pipeline import UpdatePipeline
-from torchbft.tensors.round_aggregate import RoundAggregate
 from torchbft.tensors.state import AgreedState, is_start_state
-from torchbft.tensors.state_file import START_FILE
-from torchbft.tensors.tensor_file import STREAMED_VALUES, evict_tensor
+from torchbft.tensors.step.round_aggregate import RoundAggregate
 from torchbft.tensors.workspace import lazy_zeros
 
 START = START_FILE

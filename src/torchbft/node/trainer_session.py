@@ -19,7 +19,7 @@ from torchbft.protocols.round.ledger.assignment import Assignment, sample_count,
 from torchbft.protocols.round.ledger.messages import derive_secret
 from torchbft.protocols.round.roles import interface as rounds
 from torchbft.storage.lock import DirectoryLock
-from torchbft.tensors import state_file
+from torchbft.tensors.files import state_file
 from torchbft.tensors.state import AgreedState
 
 

@@ -13,7 +13,7 @@ from torchbft.primitives import wire
 from torchbft.primitives.digests import blake3_digest, sha256
 from torchbft.primitives.errors import ConfigError, MisuseError
 from torchbft.primitives.runspec import RunSpec
-from torchbft.tensors.state_root import tensor_view
+from torchbft.tensors.files.state_root import tensor_view
 
 Batch: TypeAlias = Any
 """The result of collating a list of samples."""

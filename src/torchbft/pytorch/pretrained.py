@@ -8,6 +8,7 @@ from __future__ import annotations
 import os
 from collections.abc import Iterator
 from contextlib import contextmanager
+from datetime import date
 from pathlib import Path
 from typing import Any
 
@@ -20,6 +21,7 @@ _HINT = (
     "name a causal language model with safetensors weights and a tokenizer: a hub name such as"
     " distilbert/distilgpt2 (the first use needs network access), or a save_pretrained directory"
 )
+_DATE_DIRECTIVES = (*"aAbBdDeFHIjmMpSTyY", "-d", "-m")
 _PROBE_TOKENS = 8
 _ROUNDING = 1e-4
 """Relative change of a logit that a different order of summation can explain."""
@@ -115,3 +117,21 @@ def _not_causal(name: str, config: Any) -> ConfigError:
 
 def _model_error(name: str, problem: str) -> ConfigError:
     return ConfigError(problem, where=f"model {name!r}", hint=_HINT, code="unusable-model")
+
+
+def uses_date(tokenizer: Any) -> bool:
+    """Return whether a tokenizer's chat template reads the clock."""
+    return "strftime_now" in str(getattr(tokenizer, "chat_template", ""))
+
+
+def date_options(tokenizer: Any, day: date) -> dict[str, Any]:
+    """Return the arguments with which ``apply_chat_template`` takes ``day`` for today.
+
+    A template that prints the date then gives the same text on every machine.
+    """
+    if not uses_date(tokenizer):
+        return {}
+    # A macro, since transformers passes no function to a template.
+    filters = "".join(f"|replace('%{each}', '{day:%{each}}')" for each in _DATE_DIRECTIVES)
+    macro = "{% macro strftime_now(format) %}{{ format" + filters + " }}{% endmacro %}\n"
+    return {"chat_template": macro + tokenizer.get_chat_template()}

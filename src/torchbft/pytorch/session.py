@@ -33,33 +33,33 @@ from torch.utils.data import get_worker_info
 from torchbft.primitives.errors import ConfigError, MisuseError
 from torchbft.primitives.features import check_without, parts
 from torchbft.primitives.runspec import RunSpec, load_run
-from torchbft.pytorch.activity import ActivityHooks, TrainingObserver
 from torchbft.pytorch.data import Batch, MapStyle, part_of
 from torchbft.pytorch.data import check_dataset as check_dataset
-from torchbft.pytorch.extension import LossFunction, LossMeasure, TrainerExtension
+from torchbft.pytorch.export.model_config import save_model_config
+from torchbft.pytorch.features.extension import LossFunction, LossMeasure, TrainerExtension
+from torchbft.pytorch.features.loop_step import LoopReplays, LoopStep, TrainStep
+from torchbft.pytorch.joining.model_checks import check_model
+from torchbft.pytorch.joining.start_state import materialize_, offered_state
 from torchbft.pytorch.links import connect
 from torchbft.pytorch.links.base import NodeLink, RunOver, TrainerHook
 from torchbft.pytorch.links.ranks import RankLink
 from torchbft.pytorch.loading.member_data import MemberData, RoundReader
 from torchbft.pytorch.loading.prefetch import GuardedBatches, PrefetchGuard, reject_worker_process
 from torchbft.pytorch.loading.sampling import RoundBatchSampler
-from torchbft.pytorch.model_checks import check_model
-from torchbft.pytorch.model_config import save_model_config
-from torchbft.pytorch.notices import Notices
-from torchbft.pytorch.progress import Metrics, MetricsSink, ProgressBar
-from torchbft.pytorch.replays import LoopReplays, LoopStep, TrainStep
+from torchbft.pytorch.reporting.notices import Notices
+from torchbft.pytorch.reporting.progress import Metrics, MetricsSink, ProgressBar
+from torchbft.pytorch.round.activity import ActivityHooks, TrainingObserver
 from torchbft.pytorch.round.cycle import Measured, Reporters, RoundCycle
-from torchbft.pytorch.round.kept_state import follows_optimizers
 from torchbft.pytorch.round.local_round import LocalRound
 from torchbft.pytorch.round.opener import RoundOpener
-from torchbft.pytorch.round.start_state import materialize_, offered_state
+from torchbft.pytorch.round.optimizers.kept_state import follows_optimizers
 from torchbft.pytorch.sharding.job_checks import check_job, data_share, unwrap
 from torchbft.pytorch.sharding.ranks import Ranks
 from torchbft.pytorch.sharding.state_shard import StateShard
 from torchbft.runfile.weaknesses import known_weaknesses
+from torchbft.tensors.files.state_file import START_FILE
 from torchbft.tensors.layout import StateLayout
 from torchbft.tensors.state import AgreedState
-from torchbft.tensors.state_file import START_FILE
 
 WAIT_SECONDS = 10.0
 """A longer wait for the other members is logged, so that the loop does not seem to hang."""

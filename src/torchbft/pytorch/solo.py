@@ -29,11 +29,11 @@ from torchbft.protocols.fingerprints import mismatch_warning
 from torchbft.protocols.round.roles.machine import MAX_VOID_STREAK
 from torchbft.pytorch.data import permutation, round_samples
 from torchbft.pytorch.links.base import RoundOutcome, RoundStart, RunOver
-from torchbft.pytorch.round.local_round import standard_tensor_defaults
 from torchbft.pytorch.sharding.state_shard import StateShard
 from torchbft.tensors.advance import LedgerFields, advance
 from torchbft.tensors.compression.presets import with_codec_preset
 from torchbft.tensors.compression.reader import PayloadReader
+from torchbft.tensors.defaults import standard_tensor_defaults
 from torchbft.tensors.pipeline import UpdatePipeline
 from torchbft.tensors.state import AgreedState
 

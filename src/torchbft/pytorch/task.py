@@ -29,8 +29,8 @@ from torchbft.primitives.errors import ConfigError
 from torchbft.primitives.runspec import RunSpec
 from torchbft.primitives.spelling import did_you_mean
 from torchbft.pytorch.data import Batch, Feed, MapStyle
+from torchbft.pytorch.randomness import forked_generators, noting_draws, seed_torch
 from torchbft.pytorch.round.local_tensors import check_local_patterns
-from torchbft.pytorch.round.randomness import forked_generators, noting_draws, seed_torch
 from torchbft.runfile.builtin_tasks import BUILTIN_TASKS, DOWNLOADS
 from torchbft.tensors import aggregation
 from torchbft.tensors.state import AgreedState

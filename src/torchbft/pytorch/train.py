@@ -10,11 +10,11 @@ import torch
 from torchbft.primitives.features import parts
 from torchbft.primitives.runspec import RunSpec, load_run
 from torchbft.pytorch.data import MapStyle, is_map_style
-from torchbft.pytorch.extension import LossMeasure, TaskMember, TrainerExtension, task_loss
-from torchbft.pytorch.hooks import hooked_step
+from torchbft.pytorch.export.model_config import save_model_config
+from torchbft.pytorch.features.extension import LossMeasure, TaskMember, TrainerExtension, task_loss
 from torchbft.pytorch.links.base import NodeLink, RunOver, TrainerHook
 from torchbft.pytorch.links.connect import check_member, connect, member_directory
-from torchbft.pytorch.model_config import save_model_config
+from torchbft.pytorch.round.attacker import hooked_step
 from torchbft.pytorch.session import Swarm
 from torchbft.pytorch.task import (
     Task,

@@ -586,7 +586,7 @@ def with_weights_per_step(ended: RoundEnded) -> RoundEnded:
     """Undo the scaling of short updates by their steps, up to an equal weight.
 
     A member with a tenth of the median steps has a tenth of the weight by design; see
-    ``tensors.short_updates``. Only a weight below that reflects the aggregation rule.
+    ``tensors.step.short_updates``. Only a weight below that reflects the aggregation rule.
     """
     steps = {name: count for name in ended.accepted if (count := ended.steps.get(name))}
     if not steps:

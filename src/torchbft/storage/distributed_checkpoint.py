@@ -29,7 +29,7 @@ from torch.distributed.checkpoint.state_dict_saver import save
 
 from torchbft.storage.fsync import storage_error, sync_directory
 from torchbft.tensors.exact import spans
-from torchbft.tensors.tensor_file import STREAMED_VALUES, TensorEntry, evict_tensor
+from torchbft.tensors.files.tensor_file import STREAMED_VALUES, TensorEntry, evict_tensor
 
 SHARD_VALUES = 1 << 22
 """The most values in a shard, unless a single row has more."""

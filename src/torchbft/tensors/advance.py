@@ -42,25 +42,25 @@ from torch import Tensor
 from torchbft.primitives.errors import MisuseError, PreconditionError
 from torchbft.primitives.ids import PeerId
 from torchbft.tensors.aggregation import Rule
-from torchbft.tensors.columns import Columns
 from torchbft.tensors.compression.reader import PayloadReader
 from torchbft.tensors.exact import refuse_flushed_subnormals, spans, sum_in_order
-from torchbft.tensors.idle_rows import unused_tensors
+from torchbft.tensors.files.state_file import RULE, StateHeader
+from torchbft.tensors.files.tensor_file import STREAMED_VALUES as STREAMED_VALUES
+from torchbft.tensors.files.tensor_file import evict_tensor
 from torchbft.tensors.layout import StateLayout, TensorSpec
+from torchbft.tensors.matrix.columns import Columns
+from torchbft.tensors.matrix.idle_rows import unused_tensors
+from torchbft.tensors.matrix.update_rows import buffer_rows
 from torchbft.tensors.outer import STEP_VALUES as STEP_VALUES
 from torchbft.tensors.outer import OuterOptimizer
-from torchbft.tensors.outer_step import OuterStep
-from torchbft.tensors.parameter_step import RoundUpdates
-from torchbft.tensors.round_aggregate import Advanced as Advanced
-from torchbft.tensors.round_aggregate import AggregateCodec, RoundAggregate, moving_buffers
-from torchbft.tensors.spectral_norm import fit_singular_vectors_, singular_vector_names
 from torchbft.tensors.state import AgreedState
-from torchbft.tensors.state_file import RULE, StateHeader
-from torchbft.tensors.state_stream import MOMENTUM, VALUES, Block, StateStream
-from torchbft.tensors.tensor_file import STREAMED_VALUES as STREAMED_VALUES
-from torchbft.tensors.tensor_file import evict_tensor
+from torchbft.tensors.step.outer_step import OuterStep
+from torchbft.tensors.step.parameter_step import RoundUpdates
+from torchbft.tensors.step.round_aggregate import Advanced as Advanced
+from torchbft.tensors.step.round_aggregate import AggregateCodec, RoundAggregate, moving_buffers
+from torchbft.tensors.step.spectral_norm import fit_singular_vectors_, singular_vector_names
+from torchbft.tensors.step.state_stream import MOMENTUM, VALUES, Block, StateStream
 from torchbft.tensors.update import WRONG_SHAPE, Update, update_error
-from torchbft.tensors.update_rows import buffer_rows
 
 
 @dataclass(frozen=True)

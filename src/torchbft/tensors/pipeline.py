@@ -13,7 +13,7 @@ from torchbft.tensors.aggregation import Rule
 from torchbft.tensors.compression import BaseCodec, get_codec
 from torchbft.tensors.compression.lowbit import LowBitCodec
 from torchbft.tensors.outer import AdaptiveOuterSGD, OuterSGD
-from torchbft.tensors.round_aggregate import AggregateCodec
+from torchbft.tensors.step.round_aggregate import AggregateCodec
 
 
 @dataclass(frozen=True)

@@ -31,18 +31,18 @@ from torchbft.primitives.digests import blake3_digest, merkle_root
 from torchbft.primitives.errors import INPUT_ERRORS, DecodeError, MisuseError, StorageError
 from torchbft.primitives.filemap import MIN_MAPPED_BYTES, map_file
 from torchbft.primitives.filesync import sync_file
-from torchbft.tensors import state_file
 from torchbft.tensors.aggregation import Rule
-from torchbft.tensors.layout import AGREED_DTYPES, FlatModel, Kind, StateLayout, TensorSpec
-from torchbft.tensors.state_file import (
+from torchbft.tensors.files import state_file
+from torchbft.tensors.files.state_file import (
     FIXED_TENSORS,
     NO_DIGEST,
     START_FILE,
     RoundStatistics,
     StateHeader,
 )
-from torchbft.tensors.state_root import root_of_bytes, tensor_root, tensor_view
-from torchbft.tensors.tensor_file import TensorEntry, evict_tensor, stream
+from torchbft.tensors.files.state_root import root_of_bytes, tensor_root, tensor_view
+from torchbft.tensors.files.tensor_file import TensorEntry, evict_tensor, stream
+from torchbft.tensors.layout import AGREED_DTYPES, FlatModel, Kind, StateLayout, TensorSpec
 from torchbft.tensors.workspace import lazy_zeros
 
 __all__ = ["AgreedState", "FlatModel", "StateLayout", "TensorSpec"]

@@ -16,9 +16,9 @@ import torch
 from torch import Tensor, nn
 
 from torchbft.tensors.exact import all_finite, spans
+from torchbft.tensors.files.tensor_file import STREAMED_VALUES
 from torchbft.tensors.layout import Kind, StateLayout
 from torchbft.tensors.state import AgreedState
-from torchbft.tensors.tensor_file import STREAMED_VALUES
 
 WRONG_SHAPE = "wrong shape"
 WRONG_DTYPE = "wrong dtype"

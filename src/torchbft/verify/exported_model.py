@@ -18,12 +18,12 @@ from torchbft.primitives.errors import (
 )
 from torchbft.primitives.filemap import map_file
 from torchbft.primitives.nesting import decode_json
-from torchbft.pytorch.model_config import PLAIN, ModelConfig
+from torchbft.pytorch.export.model_config import PLAIN, ModelConfig
 from torchbft.storage.fsync import replace_file
-from torchbft.tensors import tensor_file
+from torchbft.tensors.files import tensor_file
+from torchbft.tensors.files.tensor_file import TensorEntry
 from torchbft.tensors.layout import StateLayout, is_local_name, without_wrappers
 from torchbft.tensors.state import values_digest
-from torchbft.tensors.tensor_file import TensorEntry
 from torchbft.verify.signed_checkpoint import SignedCheckpoint
 
 _PROMPT_ENCODERS = {

@@ -20,9 +20,9 @@ from blake3 import blake3
 from torchbft.tensors import aggregation
 from torchbft.tensors.advance import LedgerFields, advance
 from torchbft.tensors.compression import get_codec
+from torchbft.tensors.files.state_root import tensor_view
 from torchbft.tensors.outer import DILOCO
 from torchbft.tensors.state import AgreedState
-from torchbft.tensors.state_root import tensor_view
 
 HERE = Path(__file__).parent
 sys.path.insert(0, str(HERE.parent / "tensors"))

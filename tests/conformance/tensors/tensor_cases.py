@@ -16,9 +16,9 @@ from torchbft.primitives.ids import PeerId
 from torchbft.tensors import aggregation
 from torchbft.tensors.advance import LedgerFields, advance, pool_float_buffers
 from torchbft.tensors.compression import Residual, get_codec
+from torchbft.tensors.files.state_root import tensor_view
 from torchbft.tensors.outer import DILOCO, OuterSGD
 from torchbft.tensors.state import AgreedState
-from torchbft.tensors.state_root import tensor_view
 from torchbft.tensors.update import Update
 
 CODECS = ("float32", "bfloat16", "int8", "topk:4096:64", "topk:256:16:float32", "topk:256:16:int8")

@@ -19,10 +19,10 @@ from torch import nn
 sys.path.insert(0, str(Path(__file__).parent))
 from tensor_cases import numbers
 
-from torchbft.pytorch.round.local_round import initial_state
+from torchbft.pytorch.joining.start_state import initial_state
 from torchbft.pytorch.solo import local_run
 from torchbft.tensors.advance import LedgerFields, advance
-from torchbft.tensors.idle_rows import with_idle_rows
+from torchbft.tensors.matrix.idle_rows import with_idle_rows
 from torchbft.tensors.pipeline import UpdatePipeline
 from torchbft.tensors.update import Update
 

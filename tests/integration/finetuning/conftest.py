@@ -10,7 +10,7 @@ from torch.utils.data import TensorDataset
 from exporting import TOKENS, outputs
 from torchbft import join
 from torchbft.cli.main import main
-from torchbft.pytorch.model_config import save_model_config
+from torchbft.pytorch.export.model_config import save_model_config
 from torchbft.pytorch.solo import SoloNode, local_run
 from torchbft.pytorch.tasks.lora import DEFAULT_TEXT
 from torchbft.verify import signed_checkpoint as signed

@@ -14,8 +14,8 @@ from torch import nn
 from torch.distributed.algorithms._checkpoint.checkpoint_wrapper import checkpoint_wrapper
 
 from exporting import outputs
-from torchbft.pytorch.model_config import MODEL_CONFIG, load_model_config, save_model_config
-from torchbft.tensors import tensor_file
+from torchbft.pytorch.export.model_config import MODEL_CONFIG, load_model_config, save_model_config
+from torchbft.tensors.files import tensor_file
 from torchbft.verify import signed_checkpoint as signed
 
 pytestmark = pytest.mark.filterwarnings("ignore:fan_in_fan_out")

@@ -10,7 +10,7 @@ from transformers import AutoModelForCausalLM, BitsAndBytesConfig, TorchAoConfig
 from checks import raises
 from exporting import outputs
 from torchbft.primitives.errors import MisuseError
-from torchbft.pytorch.model_checks import check_model
+from torchbft.pytorch.joining.model_checks import check_model
 from torchbft.tensors.layout import StateLayout
 from torchbft.tensors.state import AgreedState
 

@@ -18,9 +18,9 @@ from torch.utils.data import TensorDataset
 import torchbft
 from torchbft.protocols.round.roles.machine import MAX_VOID_STREAK
 from torchbft.pytorch.data import own_positions, part_of
+from torchbft.pytorch.joining.start_state import initial_state
 from torchbft.pytorch.loading.partition import dirichlet_shards
-from torchbft.pytorch.round.inner_optimizer import InnerState
-from torchbft.pytorch.round.local_round import initial_state
+from torchbft.pytorch.round.optimizers.inner_optimizer import InnerState
 from torchbft.pytorch.solo import LocalSwarm, Slices, local_run
 
 QUICK = settings(max_examples=40, deadline=None)

@@ -6,8 +6,8 @@ import pytest
 import torch
 from torch import Tensor
 
-from torchbft.bench import calibration
-from torchbft.bench.calibration import (
+from torchbft.calibration import vote as calibration
+from torchbft.calibration.vote import (
     Calibration,
     choose_epsilon,
     fit_tolerance,

@@ -18,10 +18,10 @@ from torchbft.primitives.runspec import Data, Task, dump_run, load_run, new_memb
 from torchbft.protocols.round.features.audit.interface import AuditTask, Duty
 from torchbft.protocols.round.features.audit.statements import AuditOpening
 from torchbft.protocols.round.ledger import messages as m
-from torchbft.pytorch.audit.evidence import read_evidence, write_evidence
-from torchbft.pytorch.audit.replica import Subject, run_to_end
-from torchbft.pytorch.audit.task_audits import MemberAudits
-from torchbft.pytorch.pinning import pin_task
+from torchbft.pytorch.features.audit.evidence import read_evidence, write_evidence
+from torchbft.pytorch.features.audit.replica import Subject, run_to_end
+from torchbft.pytorch.features.audit.task_audits import MemberAudits
+from torchbft.pytorch.pinning.task import pin_task
 from torchbft.report.audits import audit_view
 from torchbft.report.run_view import RunView
 from torchbft.storage.audit_files import AuditFiles

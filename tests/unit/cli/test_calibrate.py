@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from torchbft.bench import calibration
+from torchbft.calibration import vote as calibration
 from torchbft.tensors.verification.tolerance import Tolerance
 
 

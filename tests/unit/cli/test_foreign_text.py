@@ -9,7 +9,7 @@ import pytest
 
 from torchbft.cli.output import print_result
 from torchbft.inference.serving_log import ServingEvent
-from torchbft.node import supervisor
+from torchbft.node import exits
 from torchbft.primitives.errors import ConfigError
 from torchbft.primitives.printable import shell_path
 
@@ -30,7 +30,7 @@ def test_json_output_has_no_controls_and_keeps_its_value(capsys):
 def test_a_peer_cannot_forge_a_line_of_the_node_log(capsys, monkeypatch):
     monkeypatch.setattr(logging.getLogger(), "handlers", [])
     monkeypatch.setattr(logging.getLogger("torchbft"), "setLevel", lambda level: None)
-    supervisor.configure_logging()
+    exits.configure_logging()
     logging.getLogger("torchbft.net").warning("wire version 9 (%s)", HOSTILE)
     assert is_text(output := capsys.readouterr().err)
     assert "\nERROR" not in output

@@ -16,7 +16,7 @@ from torchbft.net.ports import free_ports
 from torchbft.node.model_store import ModelStore
 from torchbft.primitives.errors import ConfigError, HaltError, StorageError
 from torchbft.primitives.runspec import load_run
-from torchbft.pytorch.round.start_state import initial_state
+from torchbft.pytorch.joining.start_state import initial_state
 from torchbft.runfile.runnable import check_runnable
 from torchbft.storage.payloads import PayloadStore
 from torchbft.tensors.pipeline import UpdatePipeline

@@ -21,7 +21,7 @@ from torchbft.primitives.keys import SigningKey
 from torchbft.primitives.runspec import Aggregation, RunSpec, dump_run, load_run, new_member
 from torchbft.primitives.telemetry import Notice, RoundEnded
 from torchbft.protocols.round.ledger.state import GenesisConfig
-from torchbft.pytorch.round.local_round import initial_state
+from torchbft.pytorch.joining.start_state import initial_state
 from torchbft.pytorch.solo import local_run
 from torchbft.pytorch.task import build_model, load_task
 from torchbft.report.run_view import PeerView, RunView

@@ -12,7 +12,7 @@ from fake_engine import LiveChain, LiveEngine, Node
 from node_swarm import PATIENT, TIMING, LocalSwarm, run_swarm
 from torchbft.node import driver, shutdown
 from torchbft.node.driver import APPLICATION_FILE, PeerHost
-from torchbft.node.supervisor import EXIT_FAILED, EXIT_HALTED
+from torchbft.node.exits import EXIT_FAILED, EXIT_HALTED
 from torchbft.primitives import telemetry
 from torchbft.primitives.errors import HaltError, StorageError
 from torchbft.primitives.ids import PeerId

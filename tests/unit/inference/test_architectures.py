@@ -230,7 +230,7 @@ def test_half_precision_is_that_of_transformers(dtype, tmp_path) -> None:
 def test_an_adapter_may_change_the_embeddings(is_tied, size, settings, tmp_path) -> None:
     import peft
 
-    from torchbft.pytorch.saved_form import SavedForm
+    from torchbft.pytorch.export.saved_form import SavedForm
     from torchbft.tensors.layout import named_tensors
 
     base = save("llama", tmp_path / "base", tie_word_embeddings=is_tied)

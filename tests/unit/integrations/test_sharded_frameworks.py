@@ -40,7 +40,7 @@ from rank_processes import run_ranks
 from torchbft.integrations import huggingface
 from torchbft.integrations import lightning as lightning_integration
 from torchbft.primitives.errors import ConfigError
-from torchbft.pytorch.model_config import load_model_config, save_model_config
+from torchbft.pytorch.export.model_config import load_model_config, save_model_config
 from torchbft.pytorch.session import Swarm
 from torchbft.pytorch.solo import SoloNode, local_run
 from torchbft.tensors.layout import named_tensors

@@ -25,9 +25,9 @@ from torchbft.net.payloads import plane
 from torchbft.net.ports import free_ports
 from torchbft.node import driver, payload_service, shutdown
 from torchbft.node.driver import PeerHost
+from torchbft.node.exits import EXIT_FAILED, EXIT_FINISHED
 from torchbft.node.state_sync import service
 from torchbft.node.state_sync.service import STATE
-from torchbft.node.supervisor import EXIT_FAILED, EXIT_FINISHED
 from torchbft.node.telemetry.subscriber import NO_PEER_CONNECTED, TelemetrySubscriber
 from torchbft.primitives import telemetry
 from torchbft.primitives.digests import payload_root

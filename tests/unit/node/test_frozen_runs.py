@@ -14,8 +14,8 @@ from node_swarm import LocalSwarm, run_swarm
 from torchbft.node import shutdown
 from torchbft.primitives.filemap import MIN_MAPPED_BYTES
 from torchbft.primitives.runspec import Data, Task, dump_run
+from torchbft.pytorch.joining.start_state import initial_state
 from torchbft.pytorch.links.ipc import ProcessLink
-from torchbft.pytorch.round.local_round import initial_state
 from torchbft.pytorch.solo import local_run
 from torchbft.verify.run import verify
 

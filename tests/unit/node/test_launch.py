@@ -15,9 +15,9 @@ import pytest
 from checks import raises
 from node_swarm import LocalSwarm, Trainee, honest
 from torchbft.node import launch
+from torchbft.node.exits import EXIT_FINISHED, EXIT_REJECTED
 from torchbft.node.ipc import EndRun, IpcEndpoint, endpoint_pair
 from torchbft.node.launch import run_node
-from torchbft.node.supervisor import EXIT_FINISHED, EXIT_REJECTED
 from torchbft.primitives.errors import ConfigError, StorageError
 from torchbft.primitives.ids import PeerId
 from torchbft.primitives.runspec import RunSpec, Training, dump_run

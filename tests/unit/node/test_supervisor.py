@@ -12,18 +12,9 @@ from pathlib import Path
 
 import pytest
 
-from torchbft.node import supervisor
-from torchbft.node.supervisor import (
-    EXIT_FAILED,
-    EXIT_FINISHED,
-    EXIT_HALTED,
-    EXIT_REJECTED,
-    EXIT_RESTART,
-    MAX_BACKOFF,
-    MAX_CRASHES,
-    Role,
-    Supervisor,
-)
+from torchbft.local import supervisor
+from torchbft.local.supervisor import MAX_BACKOFF, MAX_CRASHES, Role, Supervisor
+from torchbft.node.exits import EXIT_FAILED, EXIT_FINISHED, EXIT_HALTED, EXIT_REJECTED, EXIT_RESTART
 from torchbft.primitives.errors import ConfigError
 from torchbft.primitives.ids import PeerId
 

@@ -15,17 +15,17 @@ from torchbft.primitives.nesting import MAX_DEPTH, decode_json
 from torchbft.primitives.toml import decode_toml
 
 OWN_DATA = {
-    "bench/audit_calibration.py",
+    "calibration/audit.py",
     "bench/audit_trials.py",
     "bench/grid.py",
-    "bench/rl_calibration.py",
+    "calibration/rollouts.py",
     "bench/speed.py",
     "chain/encoding.py",
     "integrations/huggingface.py",
     "integrations/state_file.py",
     "integrations/trainer_state.py",
-    "pytorch/round/plateau.py",
-    "pytorch/saved_form.py",
+    "pytorch/round/optimizers/plateau.py",
+    "pytorch/export/saved_form.py",
 }
 """Modules that parse JSON which this package or the user's own training wrote."""
 

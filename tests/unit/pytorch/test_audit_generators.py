@@ -8,8 +8,8 @@ import audit_tasks
 from checks import raises
 from torchbft.primitives.errors import ConfigError
 from torchbft.primitives.runspec import dump_run, parse_run
-from torchbft.pytorch.audit.generators import check_generator
-from torchbft.pytorch.pinning import pin_task
+from torchbft.pytorch.features.audit.generators import check_generator
+from torchbft.pytorch.pinning.task import pin_task
 
 GENERATOR = "cuda/0123456789abcdef"
 

@@ -23,15 +23,15 @@ from torchbft.bench.audit_trials import SoloMember, audit
 from torchbft.primitives import wire
 from torchbft.primitives.errors import ConfigError, DecodeError, StorageError
 from torchbft.protocols.round.features.audit.interface import AuditTask, Duty
-from torchbft.pytorch.audit import carry as carries
-from torchbft.pytorch.audit import snapshots
-from torchbft.pytorch.audit.bundle import read_sections, read_snapshot
-from torchbft.pytorch.audit.opening import OpeningHeader, RoundNotes, read_opening
-from torchbft.pytorch.audit.own_rounds import OwnRound
-from torchbft.pytorch.audit.replica import Replica, run_to_end
-from torchbft.pytorch.audit.task_audits import MemberAudits
-from torchbft.pytorch.audit.tolerance import Dispute
-from torchbft.pytorch.audit.trial import check_replayable, train_trial, trial_subject
+from torchbft.pytorch.features.audit import carry as carries
+from torchbft.pytorch.features.audit import snapshots
+from torchbft.pytorch.features.audit.bundle import read_sections, read_snapshot
+from torchbft.pytorch.features.audit.opening import OpeningHeader, RoundNotes, read_opening
+from torchbft.pytorch.features.audit.own_rounds import OwnRound
+from torchbft.pytorch.features.audit.replica import Replica, run_to_end
+from torchbft.pytorch.features.audit.task_audits import MemberAudits
+from torchbft.pytorch.features.audit.tolerance import Dispute
+from torchbft.pytorch.features.audit.trial import check_replayable, train_trial, trial_subject
 from torchbft.pytorch.links.base import RoundOutcome, RoundStart
 from torchbft.pytorch.task import exact_version
 from torchbft.pytorch.train import train_with

@@ -18,7 +18,7 @@ from audited_loops import AuditedNode, all_pass, cross_audit, keeping_files_in
 from checks import raises
 from torchbft.primitives.errors import ConfigError, MisuseError
 from torchbft.primitives.runspec import Task
-from torchbft.pytorch.audit import self_check
+from torchbft.pytorch.features.audit import self_check
 from torchbft.pytorch.solo import SoloNode
 
 X, Y = Plain().train_set.tensors

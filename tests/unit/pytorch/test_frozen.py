@@ -11,7 +11,7 @@ from torch.nn import functional
 import torchbft
 from checks import raises
 from torchbft.primitives.errors import DecodeError, MisuseError
-from torchbft.pytorch.round.local_round import initial_state
+from torchbft.pytorch.joining.start_state import initial_state
 from torchbft.pytorch.solo import LocalSwarm, local_run
 from torchbft.tensors.state import AgreedState
 

@@ -14,9 +14,9 @@ from torch.optim import lr_scheduler
 from torch.utils.data import TensorDataset
 
 import torchbft
+from torchbft.pytorch.joining.start_state import initial_state
 from torchbft.pytorch.links.base import RoundOutcome
 from torchbft.pytorch.round.gradients import GradientWatch
-from torchbft.pytorch.round.local_round import initial_state
 from torchbft.pytorch.round.model_sync import ModelSync
 from torchbft.pytorch.session import Swarm
 from torchbft.pytorch.sharding.ranks import Ranks

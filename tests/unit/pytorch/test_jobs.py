@@ -9,9 +9,9 @@ import torch
 
 from torchbft.node import ipc
 from torchbft.node.jobs import JobQueue
-from torchbft.pytorch import jobs
-from torchbft.pytorch.jobs import JobRunner
+from torchbft.pytorch.links import jobs
 from torchbft.pytorch.links.ipc import ProcessLink
+from torchbft.pytorch.links.jobs import JobRunner
 
 
 def shout(request):

@@ -24,12 +24,13 @@ from optimizer_zoo import (
 )
 from paced_link import ScriptedNode
 from torchbft.primitives.errors import ConfigError
+from torchbft.pytorch.joining.start_state import initial_state
 from torchbft.pytorch.links.base import RoundOutcome, RoundStart
 from torchbft.pytorch.round import state_files
 from torchbft.pytorch.round.gradients import GradientWatch
-from torchbft.pytorch.round.local_round import LocalRound, initial_state
+from torchbft.pytorch.round.local_round import LocalRound
 from torchbft.pytorch.round.model_sync import ModelSync
-from torchbft.pytorch.round.optimizer_state import optimizer_chain
+from torchbft.pytorch.round.optimizers.optimizer_state import optimizer_chain
 from torchbft.pytorch.session import Swarm
 from torchbft.pytorch.sharding.ranks import Ranks
 from torchbft.pytorch.solo import SoloNode, local_run

@@ -14,8 +14,9 @@ from torch.utils.data import TensorDataset
 from checks import raises
 from torchbft.primitives.errors import ConfigError
 from torchbft.primitives.runspec import RunSpec
+from torchbft.pytorch.joining.start_state import initial_state
 from torchbft.pytorch.links.base import RoundOutcome, RoundStart
-from torchbft.pytorch.round.local_round import Contribution, LocalRound, initial_state
+from torchbft.pytorch.round.local_round import Contribution, LocalRound
 from torchbft.pytorch.solo import local_run
 from torchbft.tensors.layout import StateLayout
 from torchbft.tensors.pipeline import outer_optimizer_for

@@ -11,10 +11,11 @@ from checks import raises
 from thread_swarm import train_members
 from torchbft.primitives.errors import ConfigError
 from torchbft.pytorch.data import Feed
+from torchbft.pytorch.features.scoring.extension import UpdateScorer
+from torchbft.pytorch.joining.start_state import initial_state
 from torchbft.pytorch.links.base import RoundOutcome, RoundStart
-from torchbft.pytorch.round.local_round import LocalRound, initial_state
+from torchbft.pytorch.round.local_round import LocalRound
 from torchbft.pytorch.round.local_tensors import saved_local_tensors
-from torchbft.pytorch.scoring import UpdateScorer
 from torchbft.pytorch.solo import local_run
 from torchbft.tensors.advance import LedgerFields, advance
 from torchbft.tensors.pipeline import UpdatePipeline

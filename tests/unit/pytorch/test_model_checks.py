@@ -16,7 +16,7 @@ from torch.utils.data import TensorDataset
 import torchbft
 from checks import raises
 from torchbft.primitives.errors import ConfigError, MisuseError, TorchbftError
-from torchbft.pytorch.model_checks import check_model
+from torchbft.pytorch.joining.model_checks import check_model
 from torchbft.pytorch.solo import LocalSwarm, local_run
 
 

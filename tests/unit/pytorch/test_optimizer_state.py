@@ -11,9 +11,9 @@ import pytest
 import torch
 from torch import nn
 
-from torchbft.pytorch.round.inner_optimizer import InnerState
-from torchbft.pytorch.round.local_round import initial_state
-from torchbft.pytorch.round.optimizer_state import OptimizerState
+from torchbft.pytorch.joining.start_state import initial_state
+from torchbft.pytorch.round.optimizers.inner_optimizer import InnerState
+from torchbft.pytorch.round.optimizers.optimizer_state import OptimizerState
 from torchbft.pytorch.solo import local_run
 
 

@@ -10,7 +10,7 @@ from torch.nn.utils import parametrizations
 from torch.utils.data import TensorDataset
 
 from thread_swarm import train_members
-from torchbft.pytorch.round.discarded import _has_moved
+from torchbft.pytorch.reporting.discarded import _has_moved
 
 CODECS = ("float32", "int8", "mask", "sparseloco")
 

@@ -12,8 +12,8 @@ import torch
 from torch import nn
 from torch.optim.lr_scheduler import ExponentialLR, ReduceLROnPlateau
 
-from torchbft.pytorch.round.inner_optimizer import InnerState
-from torchbft.pytorch.round.local_round import initial_state
+from torchbft.pytorch.joining.start_state import initial_state
+from torchbft.pytorch.round.optimizers.inner_optimizer import InnerState
 from torchbft.pytorch.solo import local_run
 
 STEPS = 2

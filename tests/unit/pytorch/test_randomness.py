@@ -14,7 +14,7 @@ from torch.utils.data import DataLoader
 
 import torchbft
 from torchbft.pytorch.links.base import RoundStart, RunOver
-from torchbft.pytorch.round.randomness import RoundRandomness
+from torchbft.pytorch.randomness import RoundRandomness
 from torchbft.pytorch.session import Swarm
 from torchbft.pytorch.solo import SoloNode, local_run
 

@@ -9,10 +9,11 @@ import torch
 from torch import nn
 from torch.nn import functional
 
+from torchbft.pytorch.joining.start_state import initial_state
 from torchbft.pytorch.links.base import RoundOutcome, RoundStart
 from torchbft.pytorch.round import state_files
-from torchbft.pytorch.round.local_round import LocalRound, initial_state
-from torchbft.pytorch.round.residual_store import SETTLED_FILE, SUBMITTED_FILE
+from torchbft.pytorch.round.encoding.residual_store import SETTLED_FILE, SUBMITTED_FILE
+from torchbft.pytorch.round.local_round import LocalRound
 from torchbft.pytorch.solo import local_run
 from torchbft.tensors.advance import LedgerFields, advance
 from torchbft.tensors.pipeline import UpdatePipeline

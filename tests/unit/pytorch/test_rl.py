@@ -14,16 +14,16 @@ import torchbft
 from checks import raises
 from torchbft import attacks
 from torchbft.bench.rl import simulate_rl, train_rl_alone
-from torchbft.bench.rl_calibration import measure_drift, sample_group
+from torchbft.calibration.rollouts import measure_drift, sample_group
 from torchbft.primitives import wire
 from torchbft.primitives.errors import ConfigError
 from torchbft.primitives.rl import Rl
 from torchbft.protocols.round.features.rollouts.records import Order, Policy, Ticket
-from torchbft.pytorch.pinning import pin_task
-from torchbft.pytorch.rl.batches import Rollouts
-from torchbft.pytorch.rl.grpo import MAX_RATIO, MIN_SPREAD
-from torchbft.pytorch.rl.member import try_rl_task
-from torchbft.pytorch.rl.sampling import Sampler, complete
+from torchbft.pytorch.features.rl.batches import Rollouts
+from torchbft.pytorch.features.rl.grpo import MAX_RATIO, MIN_SPREAD
+from torchbft.pytorch.features.rl.member import try_rl_task
+from torchbft.pytorch.features.rl.sampling import Sampler, complete
+from torchbft.pytorch.pinning.task import pin_task
 from torchbft.pytorch.solo import SoloNode, local_run
 from torchbft.pytorch.task import build_model, evaluate
 from torchbft.pytorch.tasks import get_task

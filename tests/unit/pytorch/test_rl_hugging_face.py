@@ -9,9 +9,9 @@ import torchbft
 from torchbft.primitives import wire
 from torchbft.primitives.rl import Rl
 from torchbft.protocols.round.features.rollouts.records import Order, Policy, Ticket
-from torchbft.pytorch.pinning import pin_task
-from torchbft.pytorch.rl.batches import Rollouts, copy_policy
-from torchbft.pytorch.rl.sampling import complete, gumbel_noise
+from torchbft.pytorch.features.rl.batches import Rollouts, copy_policy
+from torchbft.pytorch.features.rl.sampling import complete, gumbel_noise
+from torchbft.pytorch.pinning.task import pin_task
 from torchbft.pytorch.solo import local_run
 
 pytestmark = pytest.mark.slow

@@ -15,11 +15,11 @@ from torchbft.primitives.errors import MisuseError
 from torchbft.protocols.round.features.credit.scores import MAX_SCORE
 from torchbft.protocols.round.ledger.assignment import Slice, sample_indices
 from torchbft.pytorch.data import Feed
-from torchbft.pytorch.round.local_round import initial_state
-from torchbft.pytorch.scoring import UpdateScorer, draw_positions
+from torchbft.pytorch.features.scoring.extension import UpdateScorer, draw_positions
+from torchbft.pytorch.features.scoring.novelty import SKETCH_VALUES, novel_parts
+from torchbft.pytorch.joining.start_state import initial_state
 from torchbft.pytorch.solo import SoloNode, local_run
 from torchbft.tensors.compression import get_codec
-from torchbft.tensors.novelty import SKETCH_VALUES, novel_parts
 from torchbft.tensors.update import Update
 
 SIZE, SEED = 200, b"s" * 32

@@ -19,10 +19,11 @@ from torch.utils.data import IterableDataset, TensorDataset
 import torchbft
 from checks import raises
 from torchbft.primitives.errors import ConfigError, MisuseError
+from torchbft.pytorch.joining.start_state import initial_state
 from torchbft.pytorch.links.base import RoundStart, RunOver
-from torchbft.pytorch.round.local_round import initial_state, standard_tensor_defaults
 from torchbft.pytorch.session import Swarm
 from torchbft.pytorch.solo import SoloNode, local_run
+from torchbft.tensors.defaults import standard_tensor_defaults
 from torchbft.tensors.layout import StateLayout
 from torchbft.tensors.state import AgreedState
 

@@ -11,17 +11,17 @@ from torch import nn
 from checks import raises
 from torchbft import robust
 from torchbft.primitives.errors import ConfigError
-from torchbft.pytorch.hooks import HookRunner
+from torchbft.pytorch.round.attacker import HookRunner
 from torchbft.pytorch.solo import local_run
-from torchbft.tensors import agreement as agreement_module
-from torchbft.tensors import orthogonalize
 from torchbft.tensors.advance import LedgerFields, advance
-from torchbft.tensors.agreement import agreement
 from torchbft.tensors.layout import TensorSpec
-from torchbft.tensors.orthogonalize import BLOCK_SIDE, EVEN_ENOUGH
 from torchbft.tensors.outer import AdaptiveOuterSGD
 from torchbft.tensors.pipeline import UpdatePipeline
 from torchbft.tensors.state import AgreedState
+from torchbft.tensors.step import agreement as agreement_module
+from torchbft.tensors.step import orthogonalize
+from torchbft.tensors.step.agreement import agreement
+from torchbft.tensors.step.orthogonalize import BLOCK_SIDE, EVEN_ENOUGH
 from torchbft.tensors.update import Update
 
 DIGESTS = bytes(32), bytes(32)

@@ -7,9 +7,10 @@ from torch import nn
 
 from torchbft.cli import options
 from torchbft.primitives.errors import DecodeError
-from torchbft.tensors import aggregation, tensor_file
+from torchbft.tensors import aggregation
 from torchbft.tensors.advance import LedgerFields, advance
 from torchbft.tensors.compression import get_codec, section
+from torchbft.tensors.files import tensor_file
 from torchbft.tensors.outer import DILOCO
 from torchbft.tensors.state import AgreedState
 from torchbft.tensors.update import Update

@@ -10,7 +10,7 @@ from torch import nn
 from torchbft import robust
 from torchbft.tensors.advance import LedgerFields, advance
 from torchbft.tensors.compression import get_codec
-from torchbft.tensors.idle_rows import are_covered, covered_span, with_idle_rows
+from torchbft.tensors.matrix.idle_rows import are_covered, covered_span, with_idle_rows
 from torchbft.tensors.outer import DILOCO, OuterSGD
 from torchbft.tensors.state import AgreedState
 from torchbft.tensors.update import Update

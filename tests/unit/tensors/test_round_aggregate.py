@@ -12,14 +12,14 @@ from kernel_selection import use_kernels
 from streamed_rounds import CASES, numbers, round_arguments, start_state
 from torchbft import robust
 from torchbft.primitives.errors import DecodeError
-from torchbft.tensors import rounding
 from torchbft.tensors.advance import LedgerFields, advance, aggregate_round, step_stream
-from torchbft.tensors.columns import Columns
 from torchbft.tensors.compression import get_codec
 from torchbft.tensors.layout import StateLayout, TensorSpec
+from torchbft.tensors.matrix.columns import Columns
 from torchbft.tensors.outer import DILOCO
-from torchbft.tensors.round_aggregate import AggregateCodec
 from torchbft.tensors.state import AgreedState
+from torchbft.tensors.step import rounding
+from torchbft.tensors.step.round_aggregate import AggregateCodec
 from torchbft.tensors.update import Update
 
 both_sizes = pytest.mark.parametrize("bits", [4, 8])

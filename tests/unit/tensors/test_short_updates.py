@@ -6,12 +6,12 @@ import pytest
 import torch
 from torch import Tensor, nn
 
-from torchbft.pytorch.round.local_round import initial_state
+from torchbft.pytorch.joining.start_state import initial_state
 from torchbft.pytorch.solo import local_run
 from torchbft.tensors import aggregation
 from torchbft.tensors.advance import LedgerFields, advance
 from torchbft.tensors.pipeline import UpdatePipeline
-from torchbft.tensors.short_updates import aggregate_by_steps
+from torchbft.tensors.step.short_updates import aggregate_by_steps
 from torchbft.tensors.update import Update
 
 DEFAULT, SIZE = "norm_scaling+min_covariance", 4096

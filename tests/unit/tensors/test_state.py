@@ -17,9 +17,9 @@ from torchbft.primitives.errors import DecodeError, MisuseError, StorageError
 from torchbft.primitives.ids import PeerId
 from torchbft.tensors import aggregation
 from torchbft.tensors.advance import LedgerFields, advance
+from torchbft.tensors.files.state_root import TILE, tensor_root
 from torchbft.tensors.outer import OuterSGD
 from torchbft.tensors.state import AgreedState, StateLayout
-from torchbft.tensors.state_root import TILE, tensor_root
 from torchbft.tensors.update import difference
 
 RULE = aggregation.get("centred_clipping")

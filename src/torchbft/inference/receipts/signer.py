@@ -34,9 +34,9 @@ from torchbft.primitives.keys import SigningKey
 from torchbft.primitives.nesting import decode_json
 from torchbft.primitives.printable import printable
 from torchbft.primitives.rl import Rl
-from torchbft.pytorch.chat_template import uses_date
-from torchbft.pytorch.rl.member import TOLERANCE_EPSILONS
-from torchbft.tensors.tensor_file import tensor_from_bytes
+from torchbft.pytorch.features.rl.member import TOLERANCE_EPSILONS
+from torchbft.pytorch.pretrained import uses_date
+from torchbft.tensors.files.tensor_file import tensor_from_bytes
 
 MUST_LIST, LISTED, MAY_LIST = 2, 3, 4
 """A position is a tie if another token is within this many tolerances. Rank 0 lists ties by the

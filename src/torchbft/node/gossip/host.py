@@ -26,11 +26,11 @@ from torchbft.net.effect_loop import EffectLoop
 from torchbft.net.endpoint import Contact, Endpoint
 from torchbft.net.tensor_plane import TensorPlane
 from torchbft.node import ipc
+from torchbft.node.exits import EXIT_FAILED, EXIT_FINISHED, EXIT_HALTED, log_error
 from torchbft.node.gossip.closing import contribute
 from torchbft.node.gossip.trace import GossipTrace, sketch
 from torchbft.node.model_store import StoredState
 from torchbft.node.shell import NodeShell
-from torchbft.node.supervisor import EXIT_FAILED, EXIT_FINISHED, EXIT_HALTED, log_error
 from torchbft.node.trainer_port import TrainerPort, TrainingAssignment
 from torchbft.primitives import telemetry
 from torchbft.primitives.digests import payload_root

@@ -21,8 +21,8 @@ from torchbft.primitives.errors import (
 )
 from torchbft.primitives.ids import PeerId
 from torchbft.primitives.printable import printable_record
-from torchbft.pytorch.jobs import JobRunner
 from torchbft.pytorch.links.base import RoundOutcome, RoundPlan, RoundStart, RunOver
+from torchbft.pytorch.links.jobs import JobRunner
 from torchbft.pytorch.sharding.state_shard import StateShard, encode_header
 from torchbft.tensors.state import AgreedState
 

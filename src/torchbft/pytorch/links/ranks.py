@@ -22,7 +22,6 @@ from torch import Tensor
 
 from torchbft.primitives.errors import StorageError
 from torchbft.primitives.filemap import map_file
-from torchbft.pytorch.jobs import JobLink, JobRunner
 from torchbft.pytorch.links.base import (
     ControlLink,
     NodeLink,
@@ -33,15 +32,16 @@ from torchbft.pytorch.links.base import (
     RunOver,
 )
 from torchbft.pytorch.links.ipc import ProcessLink
+from torchbft.pytorch.links.jobs import JobLink, JobRunner
 from torchbft.pytorch.sharding.box import Split
 from torchbft.pytorch.sharding.ranks import Ranks
 from torchbft.pytorch.sharding.state_shard import StateShard, encode_header
 from torchbft.pytorch.sharding.whole import Shard, WholeTensor, assemble
-from torchbft.tensors import state_file
+from torchbft.tensors.files import state_file
+from torchbft.tensors.files.state_root import tensor_view
+from torchbft.tensors.files.tensor_file import tensor_from_bytes
 from torchbft.tensors.layout import AGREED_DTYPES
 from torchbft.tensors.state import AgreedState
-from torchbft.tensors.state_root import tensor_view
-from torchbft.tensors.tensor_file import tensor_from_bytes
 
 _REPLY_TYPES = {kind.__name__: kind for kind in (RoundStart, RoundOutcome, RunOver)}
 

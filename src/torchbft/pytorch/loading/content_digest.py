@@ -24,7 +24,7 @@ from torch import Tensor, nn
 from torchbft.primitives.digests import blake3_digest
 from torchbft.primitives.errors import INPUT_ERRORS
 from torchbft.pytorch.data import MapStyle
-from torchbft.pytorch.round.randomness import RoundRandomness
+from torchbft.pytorch.randomness import RoundRandomness
 
 MAX_SAMPLES = 4096
 """Samples that are compared, evenly spaced. A smaller dataset is compared in full."""

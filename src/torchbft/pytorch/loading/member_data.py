@@ -23,9 +23,9 @@ from torchbft.pytorch.data import (
 from torchbft.pytorch.loading.content_digest import content_digest
 from torchbft.pytorch.loading.seeded import SeededDataset, seeded_indices
 from torchbft.pytorch.loading.streams import is_loader, stream_batches
-from torchbft.pytorch.notices import Notices
+from torchbft.pytorch.randomness import seed_all
+from torchbft.pytorch.reporting.notices import Notices
 from torchbft.pytorch.round.cycle import RoundCycle
-from torchbft.pytorch.round.randomness import seed_all
 
 RoundReader = Callable[[], Iterator[Batch]]
 """Returns the batches of the open round."""

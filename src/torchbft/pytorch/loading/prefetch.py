@@ -25,8 +25,8 @@ from torch import Tensor
 from torch.utils.data import get_worker_info
 
 from torchbft.primitives.errors import MisuseError
-from torchbft.pytorch.activity import TrainingObserver
 from torchbft.pytorch.data import Batch
+from torchbft.pytorch.round.activity import TrainingObserver
 
 ALTERNATIVE = (
     "loop directly over swarm.batches(dataset, num_workers=...), or keep your DataLoader and call"

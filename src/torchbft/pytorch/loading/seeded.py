@@ -7,7 +7,7 @@ from typing import Any
 
 from torch.utils.data import Dataset
 
-from torchbft.pytorch.round.randomness import seed_all
+from torchbft.pytorch.randomness import seed_all
 
 
 class _SeededIndices(list[int]):

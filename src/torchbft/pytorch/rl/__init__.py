@@ -1,1 +1,1 @@
-"""The trainer's part of reinforcement learning. ``torchbft.rl`` has the public names."""
+"""Released path of ``torchbft.pytorch.features.rl``, which pinned task files import."""

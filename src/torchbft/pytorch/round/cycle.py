@@ -26,10 +26,10 @@ from torchbft.pytorch.links.base import (
     RoundStart,
     RunOver,
 )
-from torchbft.pytorch.notices import Notices
-from torchbft.pytorch.progress import MetricsSink, ProgressBar
+from torchbft.pytorch.randomness import RoundRandomness
+from torchbft.pytorch.reporting.notices import Notices
+from torchbft.pytorch.reporting.progress import MetricsSink, ProgressBar
 from torchbft.pytorch.round.local_round import LocalRound
-from torchbft.pytorch.round.randomness import RoundRandomness
 from torchbft.tensors.state import AgreedState
 
 Measured = float | tuple[float, float | None] | None

@@ -11,7 +11,7 @@ from torch.optim import Optimizer
 
 from torchbft.primitives.errors import ConfigError
 from torchbft.pytorch.round.model_sync import Changes, ModelSync
-from torchbft.pytorch.round.optimizer_state import has_closure, hookables
+from torchbft.pytorch.round.optimizers.optimizer_state import has_closure, hookables
 from torchbft.pytorch.sharding.ranks import Ranks
 from torchbft.tensors.dtensors import is_dtensor, local_values
 from torchbft.tensors.exact import all_finite

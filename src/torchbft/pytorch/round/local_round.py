@@ -32,23 +32,22 @@ from torch.optim.lr_scheduler import LRScheduler
 from torchbft.primitives.errors import ConfigError
 from torchbft.primitives.filemap import MIN_MAPPED_BYTES
 from torchbft.primitives.runspec import RunSpec
-from torchbft.pytorch.hooks import HookRunner
 from torchbft.pytorch.links.base import RoundOutcome, RoundStart, TrainerHook
-from torchbft.pytorch.round.discarded import DiscardWarnings
-from torchbft.pytorch.round.encoder import UpdateEncoder
-from torchbft.pytorch.round.error_feedback import ErrorFeedback
+from torchbft.pytorch.reporting.discarded import DiscardWarnings
+from torchbft.pytorch.round.attacker import HookRunner
+from torchbft.pytorch.round.encoding.encoder import UpdateEncoder
+from torchbft.pytorch.round.encoding.error_feedback import ErrorFeedback
 from torchbft.pytorch.round.gradients import GradientWatch
 from torchbft.pytorch.round.head_start import HeadStart
-from torchbft.pytorch.round.inner_optimizer import InnerState
-from torchbft.pytorch.round.kept_state import KeptState
 from torchbft.pytorch.round.local_tensors import LocalTensors
 from torchbft.pytorch.round.model_sync import Changes, ModelSync, Origin
+from torchbft.pytorch.round.optimizers.inner_optimizer import InnerState
+from torchbft.pytorch.round.optimizers.kept_state import KeptState
 from torchbft.pytorch.round.parameter_use import ParameterUse
-from torchbft.pytorch.round.start_state import initial_state as initial_state
-from torchbft.pytorch.round.start_state import standard_tensor_defaults as standard_tensor_defaults
 from torchbft.pytorch.sharding.ranks import Ranks
 from torchbft.tensors.compression import Codec, Residual
 from torchbft.tensors.compression.lowbit import LowBitCodec
+from torchbft.tensors.defaults import standard_tensor_defaults
 from torchbft.tensors.dtensors import local_values
 from torchbft.tensors.layout import StateLayout
 from torchbft.tensors.pipeline import UpdatePipeline

@@ -19,9 +19,9 @@ from torchbft.pytorch.sharding.box import Box, block_values
 from torchbft.pytorch.sharding.state_shard import StateShard, agreed_box
 from torchbft.tensors.dtensors import is_dtensor, local_values
 from torchbft.tensors.exact import spans
+from torchbft.tensors.files.tensor_file import evict_tensor
 from torchbft.tensors.layout import AGREED_DTYPES, StateLayout, TensorSpec, named_tensors
 from torchbft.tensors.state import AgreedState, values_digest
-from torchbft.tensors.tensor_file import evict_tensor
 
 FIRST_COMPARED_VALUES = 1 << 10
 """A tensor that trains almost always differs within this many values."""

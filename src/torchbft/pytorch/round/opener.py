@@ -6,7 +6,7 @@ from collections.abc import Callable
 
 from torch import nn
 
-from torchbft.pytorch.activity import TrainingObserver
+from torchbft.pytorch.round.activity import TrainingObserver
 from torchbft.pytorch.round.cycle import RoundCycle
 
 

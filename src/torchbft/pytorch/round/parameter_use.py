@@ -23,13 +23,13 @@ from torch import Tensor
 from torch.optim import Optimizer
 
 from torchbft.pytorch.round.model_sync import Origin
-from torchbft.pytorch.round.optimizer_state import has_closure, hookables, param_groups
+from torchbft.pytorch.round.optimizers.optimizer_state import has_closure, hookables, param_groups
 from torchbft.pytorch.sharding.box import Box, block_values
 from torchbft.pytorch.sharding.ranks import Ranks
 from torchbft.tensors.dtensors import local_values
 from torchbft.tensors.exact import spans
-from torchbft.tensors.idle_rows import with_idle_rows
 from torchbft.tensors.layout import StateLayout
+from torchbft.tensors.matrix.idle_rows import with_idle_rows
 
 
 class ParameterUse:

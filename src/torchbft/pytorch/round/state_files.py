@@ -26,11 +26,11 @@ from torchbft.primitives.nesting import decode_json
 from torchbft.pytorch.sharding.ranks import Ranks
 from torchbft.pytorch.sharding.whole import Shard, WholeTensor, assemble
 from torchbft.storage.fsync import replace_file
-from torchbft.tensors import tensor_file
 from torchbft.tensors.dtensors import local_values
+from torchbft.tensors.files import tensor_file
+from torchbft.tensors.files.state_root import tensor_view
+from torchbft.tensors.files.tensor_file import TensorEntry
 from torchbft.tensors.state import values_digest, values_hasher
-from torchbft.tensors.state_root import tensor_view
-from torchbft.tensors.tensor_file import TensorEntry
 
 _log = logging.getLogger(__name__)
 

@@ -24,7 +24,7 @@ from torchbft.primitives.errors import HaltError, TorchbftError
 from torchbft.primitives.timers import warn_if_slow
 from torchbft.pytorch.sharding.box import Box, Split
 from torchbft.tensors.dtensors import is_dtensor
-from torchbft.tensors.state_root import tensor_view
+from torchbft.tensors.files.state_root import tensor_view
 
 HEARTBEAT_SECONDS, SILENCE_SECONDS = 2.0, 600.0
 """How often a leading rank 0 shows that it is alive, and when the others take it for lost."""

@@ -10,10 +10,10 @@ from torch import Tensor
 
 from torchbft.primitives.errors import MisuseError
 from torchbft.pytorch.sharding.box import Box
-from torchbft.tensors import state_file
+from torchbft.tensors.files import state_file
+from torchbft.tensors.files.state_file import FIXED_TENSORS, NO_DIGEST, StateHeader
+from torchbft.tensors.files.tensor_file import TensorEntry, evict_tensor
 from torchbft.tensors.state import AgreedState
-from torchbft.tensors.state_file import FIXED_TENSORS, NO_DIGEST, StateHeader
-from torchbft.tensors.tensor_file import TensorEntry, evict_tensor
 
 _COUNTERS = ("round", "inner_step", "pass_index", "cursor")
 _VECTORS = ("parameters_D", "float_buffers_B", "int_buffers_I", "outer_momentum_D", "rule_state")

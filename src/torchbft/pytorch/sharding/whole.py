@@ -22,7 +22,7 @@ from torchbft.pytorch.sharding.box import Split
 from torchbft.pytorch.sharding.ranks import Ranks, Request
 from torchbft.tensors.dtensors import local_values
 from torchbft.tensors.exact import spans
-from torchbft.tensors.tensor_file import TensorEntry, evict_tensor
+from torchbft.tensors.files.tensor_file import TensorEntry, evict_tensor
 
 MESSAGE_VALUES = 1 << 18
 """Values that are sent, or copied from a device, at a time."""

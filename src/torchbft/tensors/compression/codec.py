@@ -28,9 +28,9 @@ from torchbft.tensors.compression.section import SectionFormat
 from torchbft.tensors.compression.selector import MAX_CHUNK, ChunkTopK
 from torchbft.tensors.compression.sparseloco import SparseLoCoCodec
 from torchbft.tensors.exact import all_finite, spans
+from torchbft.tensors.files.state_root import tensor_view
+from torchbft.tensors.files.tensor_file import tensor_from_bytes
 from torchbft.tensors.layout import StateLayout
-from torchbft.tensors.state_root import tensor_view
-from torchbft.tensors.tensor_file import tensor_from_bytes
 from torchbft.tensors.update import Update
 from torchbft.tensors.workspace import lazy_zeros
 

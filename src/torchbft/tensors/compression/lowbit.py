@@ -30,10 +30,10 @@ from torchbft.tensors.compression.levels import (
 from torchbft.tensors.compression.reader import PayloadReader
 from torchbft.tensors.compression.residual import PendingRemainder, Residual
 from torchbft.tensors.exact import Array, all_finite, spans
-from torchbft.tensors.idle_rows import are_covered, covered_span, idle_rows, value_edges
+from torchbft.tensors.files.state_root import tensor_view
 from torchbft.tensors.kernels import active
 from torchbft.tensors.layout import MAX_VALUES, Kind, StateLayout, TensorSpec
-from torchbft.tensors.state_root import tensor_view
+from torchbft.tensors.matrix.idle_rows import are_covered, covered_span, idle_rows, value_edges
 from torchbft.tensors.update import Update
 from torchbft.tensors.workspace import lazy_zeros, pooled_bytes
 

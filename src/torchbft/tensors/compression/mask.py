@@ -19,7 +19,6 @@ from torch import Tensor
 
 from torchbft.primitives.digests import blake3_digest
 from torchbft.primitives.errors import DecodeError
-from torchbft.tensors.columns import Columns
 from torchbft.tensors.compression import wire
 from torchbft.tensors.compression.levels import Levels, group_count, group_edges, pack
 from torchbft.tensors.compression.lowbit import (
@@ -31,10 +30,11 @@ from torchbft.tensors.compression.lowbit import (
 )
 from torchbft.tensors.compression.reader import Source
 from torchbft.tensors.exact import Array, spans
-from torchbft.tensors.idle_rows import covered_span, idle_rows, value_edges
 from torchbft.tensors.kernels import active
 from torchbft.tensors.layout import Kind, StateLayout, TensorSpec
-from torchbft.tensors.update_rows import UpdateRows
+from torchbft.tensors.matrix.columns import Columns
+from torchbft.tensors.matrix.idle_rows import covered_span, idle_rows, value_edges
+from torchbft.tensors.matrix.update_rows import UpdateRows
 
 MAX_PARTS = 256
 """A payload names its part in one byte."""

@@ -18,8 +18,8 @@ from torchbft.primitives.errors import DecodeError, StorageError
 from torchbft.tensors.compression import wire
 from torchbft.tensors.compression.section import SectionFormat
 from torchbft.tensors.exact import all_finite, spans
+from torchbft.tensors.files.state_root import tensor_view
 from torchbft.tensors.layout import AGREED_DTYPES, Kind, StateLayout
-from torchbft.tensors.state_root import tensor_view
 from torchbft.tensors.update import NON_FINITE_PARAMETERS, Update, buffers_error
 
 

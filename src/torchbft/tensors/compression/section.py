@@ -17,8 +17,8 @@ from torchbft.primitives.errors import DecodeError
 from torchbft.tensors.compression import wire
 from torchbft.tensors.compression.quantiser import Codes, Quantiser
 from torchbft.tensors.compression.selector import ChunkTopK, padded
-from torchbft.tensors.state_root import tensor_view
-from torchbft.tensors.tensor_file import tensor_from_bytes
+from torchbft.tensors.files.state_root import tensor_view
+from torchbft.tensors.files.tensor_file import tensor_from_bytes
 
 BLOCK_VALUES = 1 << 17
 """Values encoded or decoded at a time, chosen so that the temporaries fit in a core's cache."""

@@ -40,7 +40,7 @@ from torchbft.tensors.compression.selector import MAX_CHUNK
 from torchbft.tensors.exact import Array, workspace
 from torchbft.tensors.kernels import active
 from torchbft.tensors.layout import StateLayout, TensorSpec
-from torchbft.tensors.update_rows import UpdateRows
+from torchbft.tensors.matrix.update_rows import UpdateRows
 
 _COUNTS = struct.Struct("<QQQ")
 """Selected positions, bytes of their code, and outer values."""

@@ -54,8 +54,8 @@ import numpy as np
 
 from torchbft.primitives.errors import DecodeError
 from torchbft.tensors.compression import rice
-from torchbft.tensors.idle_rows import idle_rows, with_idle_rows
 from torchbft.tensors.layout import Kind, StateLayout
+from torchbft.tensors.matrix.idle_rows import idle_rows, with_idle_rows
 from torchbft.tensors.update import Update
 
 MAGIC = b"TBUP"

@@ -15,9 +15,9 @@ from torch import Tensor
 from torchbft.primitives.digests import Buffer
 from torchbft.primitives.errors import DecodeError, PreconditionError
 from torchbft.primitives.wire import Count, Wire, decode, encode
+from torchbft.tensors.files.state_root import tensor_view
+from torchbft.tensors.files.tensor_file import tensor_from_bytes
 from torchbft.tensors.layout import FLOAT_DTYPES, INT_DTYPES, MAX_DIMENSIONS
-from torchbft.tensors.state_root import tensor_view
-from torchbft.tensors.tensor_file import tensor_from_bytes
 
 ModelOutput = str | Tensor | tuple[str, Tensor]
 

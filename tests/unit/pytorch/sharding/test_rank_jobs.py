@@ -14,7 +14,7 @@ from checks import raises
 from rank_processes import run_ranks
 from torchbft.node import ipc
 from torchbft.primitives.errors import ConfigError, HaltError
-from torchbft.pytorch import jobs
+from torchbft.pytorch.links import jobs
 from torchbft.pytorch.links.ipc import ProcessLink
 from torchbft.pytorch.links.ranks import RankLink
 from torchbft.pytorch.sharding.box import Box

@@ -15,8 +15,8 @@ from rank_processes import run_ranks
 from torchbft.node.features.credit import SCORE_JOB, ScoreRequest
 from torchbft.primitives.wire import encode
 from torchbft.protocols.round.features.credit.scores import MAX_SCORE, decode_scores
-from torchbft.pytorch.jobs import JobRunner
-from torchbft.pytorch.round.local_round import initial_state
+from torchbft.pytorch.joining.start_state import initial_state
+from torchbft.pytorch.links.jobs import JobRunner
 from torchbft.pytorch.sharding.job_checks import data_share
 from torchbft.pytorch.solo import SoloNode, local_run
 from torchbft.tensors.compression import get_codec

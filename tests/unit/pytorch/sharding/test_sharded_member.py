@@ -25,8 +25,7 @@ from paced_link import ScriptedNode
 from rank_processes import run_ranks
 from torchbft.primitives.errors import ConfigError, HaltError, MisuseError
 from torchbft.primitives.runspec import Task
-from torchbft.pytorch.round.local_round import initial_state
-from torchbft.pytorch.round.start_state import describe_architecture
+from torchbft.pytorch.joining.start_state import describe_architecture, initial_state
 from torchbft.pytorch.session import Swarm
 from torchbft.pytorch.sharding import box, ranks, whole
 from torchbft.pytorch.sharding.job_checks import data_share

@@ -6,12 +6,12 @@ import numpy as np
 import pytest
 import torch
 
-from torchbft.pytorch.round.encoder import UpdateEncoder
+from torchbft.pytorch.round.encoding.encoder import UpdateEncoder
 from torchbft.pytorch.sharding import box
 from torchbft.pytorch.sharding.ranks import Ranks
 from torchbft.tensors.compression import get_codec
-from torchbft.tensors.idle_rows import with_idle_rows
 from torchbft.tensors.layout import StateLayout, TensorSpec
+from torchbft.tensors.matrix.idle_rows import with_idle_rows
 from torchbft.tensors.update import Update
 
 SHAPES = {"a": (37, 301), "b": (5,), "c": (0, 3), "d": (), "e": (3, 7, 257)}

@@ -1,0 +1,1 @@
+"""Measure tolerances for votes, audits and rollouts, for ``torchbft calibrate``."""

@@ -1,0 +1,1 @@
+"""What ``torchbft export`` needs to know of a model, besides its tensors."""

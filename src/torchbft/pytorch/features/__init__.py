@@ -1,0 +1,1 @@
+"""The optional features' parts in the trainer. Start with ``extension``."""

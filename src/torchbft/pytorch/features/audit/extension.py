@@ -1,0 +1,66 @@
+"""The trainer's part in a run with audits."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from typing import Any
+
+from torchbft.primitives.errors import ConfigError, MisuseError
+from torchbft.primitives.features import check_version
+from torchbft.pytorch.data import check_dataset
+from torchbft.pytorch.features.audit.generators import check_generator
+from torchbft.pytorch.features.audit.loop import LoopAudits
+from torchbft.pytorch.features.audit.task_audits import MemberAudits
+from torchbft.pytorch.features.audit.trial import check_exact_version, check_replayable
+from torchbft.pytorch.features.extension import TaskMember, TrainerExtension
+from torchbft.pytorch.links.jobs import JobLink
+from torchbft.pytorch.round.attacker import TrainBatch
+from torchbft.storage.audit_files import JOB_KIND
+
+
+class AuditExtension(TrainerExtension):
+    """Commits to the member's rounds, and answers the node's audit jobs. It needs a node."""
+
+    _audits: MemberAudits | None = None
+
+    def prepare(self, member: TaskMember) -> None:
+        """Audit the task's own steps, and register the jobs.
+
+        Raises:
+            ConfigError: The task cannot be replayed, or the exact arithmetic or the accelerator's
+                generator is not the run's.
+            MisuseError: The member has no directory.
+        """
+        run, task, train_set = self._run, member.task, member.train_set
+        if not isinstance(member.link, JobLink):
+            return
+        if member.folder is None:
+            what, hint = "a run with audits needs the member's directory", "pass folder=..."
+            raise MisuseError(what, where="train_with", hint=hint, code="missing-member-directory")
+        check_exact_version(run)
+        check_generator(run, member.model)
+        dataset = task.train_set if train_set is None else train_set
+        check_dataset(dataset, samples=run.data.samples, digest="")
+        self._audits = MemberAudits(task, run, member.name, member.folder, train_set, member.hook)
+        check_replayable(self._audits.replica, run)
+        member.link.jobs.register(JOB_KIND, self._audits.run_job)
+
+    def replays(self, peer: str, folder: Path | None) -> LoopAudits:
+        """Audit a plain loop. Raises ConfigError if the run's members train a task."""
+        if self._run.task.digest:
+            raise ConfigError(
+                "the run pins a task, and its auditors replay that and not this loop",
+                where="join",
+                hint="use torchbft join or torchbft.train, or create a run without --task",
+                code="audit-needs-task",
+            )
+        check_version("[audit] without a task", self._run.version, 3)
+        return LoopAudits(self._run, peer, folder)
+
+    def swarm_options(self) -> dict[str, Any]:
+        """Train in rounds that keep a transcript."""
+        return {"local_round": self._audits.local_round} if self._audits else {}
+
+    def wrap_step(self, step: TrainBatch) -> TrainBatch:
+        """Give the transcript the losses."""
+        return self._audits.recording(step) if self._audits else step

@@ -1,0 +1,295 @@
+"""Replay another member's round, or parts of it, on a model that is not being trained.
+
+Replays are generators that yield after each batch, so that they can run as side jobs. Steps count
+from 1. Step 0 stands for the opening itself, and ``claim.steps + 1`` for the encoding of the
+payload. All ranks of a member run a replay together; ``wholes`` says which holds what.
+"""
+
+from __future__ import annotations
+
+import math
+from abc import ABC, abstractmethod
+from collections.abc import Generator, Sequence
+from contextlib import AbstractContextManager
+from dataclasses import dataclass
+from typing import TypeVar
+
+from torchbft.primitives.digests import payload_root
+from torchbft.primitives.errors import DecodeError
+from torchbft.primitives.runspec import RunSpec
+from torchbft.protocols.round.features.audit.records import Claim
+from torchbft.protocols.round.ledger.assignment import sample_indices
+from torchbft.pytorch.data import Feed, MapStyle
+from torchbft.pytorch.features.attribution import blaming_sender
+from torchbft.pytorch.features.audit import carry as carries
+from torchbft.pytorch.features.audit import snapshots
+from torchbft.pytorch.features.audit.audited_round import AuditedRound
+from torchbft.pytorch.features.audit.generators import checking_draws, checking_step
+from torchbft.pytorch.features.audit.opening import RoundNotes, Transcript
+from torchbft.pytorch.features.audit.snapshots import Snapshot
+from torchbft.pytorch.joining.start_state import initial_state
+from torchbft.pytorch.links.base import RoundStart, TrainerHook
+from torchbft.pytorch.round.attacker import hooked_step
+from torchbft.pytorch.round.local_round import Contribution
+from torchbft.pytorch.task import Task, TaskStep, build_model
+from torchbft.tensors.defaults import standard_tensor_defaults
+from torchbft.tensors.state import AgreedState
+from torchbft.tensors.update import Update
+
+_T = TypeVar("_T")
+Steps = Generator[None, None, _T]
+
+
+@dataclass(frozen=True)
+class Subject:
+    """Everything that determines an audited round.
+
+    Attributes:
+        carry: This rank's part of the carry.
+        positions: The samples, if the claim has no assignment.
+    """
+
+    claim: Claim
+    state: AgreedState
+    carry: Snapshot
+    notes: RoundNotes = RoundNotes()  # noqa: RUF009  (it is frozen)
+    positions: Sequence[int] = ()
+
+
+def run_to_end(steps: Steps[_T]) -> _T:
+    """Run a replay without interruption, and return its result."""
+    while True:
+        try:
+            next(steps)
+        except StopIteration as finished:
+            result: _T = finished.value
+            return result
+
+
+class BaseReplica(ABC):
+    """Runs one replay at a time. Subclasses say how a step is taken.
+
+    Attributes:
+        work: The round in progress.
+        initial: A state of the model, for its layout and its frozen values.
+    """
+
+    work: AuditedRound
+    initial: AgreedState
+    _run: RunSpec
+
+    @abstractmethod
+    def _open(self, hook: TrainerHook | None) -> None:
+        """Prepare to take the steps of ``self._subject``."""
+
+    @abstractmethod
+    def _train(self) -> Steps[None]:
+        """Train on the batches of the next step, and count them."""
+
+    def _skip(self, steps: int) -> None:  # noqa: B027
+        """Take note that the round's first steps are left out."""
+
+    def begin(self, subject: Subject, hook: TrainerHook | None = None) -> None:
+        """Go to the start of a round. ``hook`` lets a simulated attacker repeat its own round."""
+        claim, work = subject.claim, self.work
+        if subject.carry:
+            self.learn_forms(subject)
+        self._subject, work.member = subject, claim.member
+        assigned = [index for part in claim.assignment for index in sample_indices(part)]
+        self._positions = subject.positions or assigned
+        self._open(hook)
+        work.digests_steps = work.commits_steps
+        work.keeps_gradient, work.substitute, self._is_opened = False, None, bool(subject.carry)
+        with self.evaluating():
+            start = RoundStart(claim.round, self._positions, subject.state)
+            work.begin_with(start, subject.carry, subject.notes.ahead)
+
+    def learn_forms(self, subject: Subject) -> None:
+        """Take a step from no opened state, once, to see what state the optimizer keeps."""
+        if self.work.forms is None:
+            self.begin(Subject(subject.claim, subject.state, {}, positions=subject.positions))
+            run_to_end(self.step())
+            own = snapshots.part(self.work.snapshot(), snapshots.OPTIMIZER)
+            self.work.forms = {name: (x.dtype, tuple(x.shape)) for name, x in own.items()}
+
+    def evaluating(self) -> AbstractContextManager[None]:
+        """Blame the member for what raises, once the model holds state that the member opened."""
+        what = "the opened state cannot be trained from"
+        return blaming_sender(what, code="opening-malformed", is_foreign=self._is_opened)
+
+    def step(self, substitute: Snapshot | None = None) -> Steps[None]:
+        """Take the next optimizer step, with the member's gradient if that is given.
+
+        Raises:
+            DecodeError: The step raises on a state that the member supplied.
+            ConfigError: It draws from an accelerator that the run does not pin.
+        """
+        self.work.substitute = substitute
+        self._is_opened |= substitute is not None
+        with self.evaluating():
+            self.work.merge_if_due()
+        yield from self._train()
+
+    def advance(self, step: int) -> Steps[Snapshot]:
+        """Train up to a step, and return the whole state after it."""
+        while self.work.steps_done < step:
+            self.work.keeps_gradient = self.work.steps_done == step - 1
+            yield from self.step()
+        return self.work.wholes.copy(self.work.snapshot()) | self.work.gradient
+
+    def replay(self, subject: Subject) -> Steps[Contribution]:
+        """Replay a whole round, and return what an honest member sends for it."""
+        self.begin(subject)
+        for _ in range(subject.claim.steps):
+            yield from self.step()
+        with self.evaluating():
+            return self.work.finish()
+
+    @standard_tensor_defaults()
+    def drift(self, claimed: memoryview, own: Contribution) -> float:
+        """On rank 0: return how far the member's round is from the replay that has just finished.
+
+        That is the largest relative difference of the updates, the buffers and each kind of tensor
+        in the carries, as it was before they were quantised.
+        """
+        state, work, notes = self._subject.state, self.work, self._subject.notes
+        if own.fault:
+            return math.inf
+        theirs, ours = (work.codec.decode(data, state.layout) for data in (claimed, own.payload))
+        if theirs.layout != ours.layout:
+            return math.inf
+        before = (ours.layout or state.layout).gather("float_buffer", state.value)
+        buffers = snapshots.distance(_buffers(theirs), _buffers(ours), {"buffer/": before})
+        sent = snapshots.distance({"": theirs.parameters_D}, {"": ours.parameters_D}, {})
+        if self._run.version < 3:
+            return max(buffers, sent)
+        carry, norms = dict(work.carry), []
+        for name, place in (ours.layout or state.layout).slices.items():
+            if (key := f"{snapshots.ROUNDED}residual/{name}") in carry:
+                # What the member's payload lacks must be in its residual.
+                carry[key] = carry[key] + (ours.parameters_D[place] - theirs.parameters_D[place])
+                norms.append(float(carry[key].norm()))
+        loss = min(math.hypot(*norms) / (float(ours.parameters_D.norm()) or 1.0), 1.0)
+        found = [buffers, carries.drift(sent, loss)]
+        for kind, error in carries.sketch_errors(notes.sketch, carry, notes.digest).items():
+            share = (loss or 1.0) if kind == "residual" else 1.0
+            found.append(carries.drift(error, carries.BFLOAT16_LOSS) * share)
+        return max(found)
+
+    def jump(self, subject: Subject, step: int, state: Snapshot | None) -> None:
+        """Go to this rank's part of the state after a step. None stands for the round's start."""
+        if state is not None:
+            self.learn_forms(subject)
+        self.begin(subject)
+        self._is_opened |= state is not None
+        with self.evaluating():
+            if state is not None:
+                self.work.jump(step, state)
+            self.work.merge_if_due()
+        self._skip(step if state is not None else 0)
+
+    def is_encoding(self, transcript: Transcript) -> bool:
+        """Return whether the model's state encodes to exactly the claimed payload and carry."""
+        work, subject = self.work, self._subject
+        try:
+            with self.evaluating():
+                own = work.finish()
+        except DecodeError:
+            return False
+
+        def is_equal() -> bool:
+            digest, sketch = snapshots.digest(work.carry), subject.notes.sketch
+            if own.fault or carries.carry_root(digest, sketch) != transcript.carry_root:
+                return False
+            if not (
+                carries.is_sketch_of(sketch, work.carry, digest) if work.sketch else not sketch
+            ):
+                return False
+            return payload_root(own.payload) == subject.claim.payload_root
+
+        return work.wholes.decide(is_equal)
+
+    def first_wrong_step(
+        self, subject: Subject, transcript: Transcript, last: int
+    ) -> Steps[int | None]:
+        """In the exact tier, replay up to step ``last``, and return the first step that differs."""
+        step = 0
+        try:
+            self.begin(subject)
+            for step in range(1, min(last, subject.claim.steps) + 1):
+                yield from self.step()
+                if self.work.last_digest != transcript.states[step - 1]:
+                    return step
+        except DecodeError:
+            return step
+        return last if last > subject.claim.steps and not self.is_encoding(transcript) else None
+
+    def state_before(self, subject: Subject, step: int) -> Steps[Snapshot | None]:
+        """Replay up to a step, and return the whole state that it starts from."""
+        if step <= 1:
+            return None
+        self.begin(subject)
+        return (yield from self.advance(step - 1))
+
+    def is_wrong_step(
+        self, subject: Subject, transcript: Transcript, step: int, before: Snapshot | None
+    ) -> Steps[bool]:
+        """Replay one step from a committed state, and return whether the result differs."""
+        try:
+            self.jump(subject, max(step - 1, 0), before)
+            if step > subject.claim.steps:
+                return not self.is_encoding(transcript)
+            if step:
+                yield from self.step()
+        except DecodeError:
+            return True
+        return bool(step) and self.work.last_digest != transcript.states[step - 1]
+
+
+class Replica(BaseReplica):
+    """A second copy of a task's model and optimizer.
+
+    Args:
+        task: The task that the run pins.
+        run: The run's settings.
+        train_set: The assigned dataset, if it is not ``task.train_set``.
+    """
+
+    def __init__(self, task: Task, run: RunSpec, train_set: MapStyle | None = None) -> None:
+        self._task, self._run = task, run
+        self._model = build_model(task, run)
+        self._optimizer = task.build_optimizer(self._model)
+        self.initial = initial_state(self._model, run)
+        self.work = AuditedRound(self._model, [self._optimizer], run, start=self.initial)
+        self._feed = Feed(
+            task.train_set if train_set is None else train_set, run.training.batch_size
+        )
+
+    def _open(self, hook: TrainerHook | None) -> None:
+        model, optimizer, member = self._model, self._optimizer, self._subject.claim.member
+        self._hook, self._honest = hook, TaskStep(self._task, model, optimizer, self._run, member)
+        self._train_batch = hooked_step(self._honest, hook, model, optimizer)
+
+    def _skip(self, steps: int) -> None:
+        self._honest.skip(self._subject.state.inner_step, steps)
+
+    def _train(self) -> Steps[None]:
+        work, claim, size = self.work, self._subject.claim, self._feed.batch_size
+        for _ in range(self._run.training.accumulate):
+            index = work.batches
+            work.seed_batch()
+            with checking_draws(self._run):
+                batch = next(self._feed.batches(self._positions[index * size : (index + 1) * size]))
+            if self._hook is not None and isinstance(batch, tuple | list) and len(batch) == 2:
+                batch = self._hook.batch(*batch)
+            checking = checking_step(self._run, claim.round, index, claim.member, self._hook)
+            with checking, self.evaluating():  # in this order, a mismatch is not blamed on anyone
+                base = self._subject.state.inner_step
+                work.record(self._train_batch(batch, round=claim.round, index=index, base=base))
+            with self.evaluating():
+                work.batch_done()
+            yield
+
+
+def _buffers(update: Update) -> Snapshot:
+    return {"buffer/": update.float_buffers_B, "integer/": update.int_buffers_I}

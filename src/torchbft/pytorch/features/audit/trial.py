@@ -1,0 +1,111 @@
+"""Let a member audit a few of its own steps, so that it learns at once if it would fail."""
+
+from __future__ import annotations
+
+import tempfile
+from dataclasses import replace
+
+import msgspec
+
+from torchbft.primitives import wire
+from torchbft.primitives.digests import payload_root, sha256
+from torchbft.primitives.errors import ConfigError, DecodeError
+from torchbft.primitives.filemap import map_file
+from torchbft.primitives.runspec import RunSpec
+from torchbft.protocols.round.features.audit.records import Claim
+from torchbft.protocols.round.ledger.assignment import Cursor, assign_samples
+from torchbft.pytorch.features.audit.bundle import BundleWriter, read_sections
+from torchbft.pytorch.features.audit.opening import Opening, RoundNotes, checked_snapshot
+from torchbft.pytorch.features.audit.replica import BaseReplica, Replica, Subject, run_to_end
+from torchbft.pytorch.features.audit.tolerance import Dispute
+from torchbft.pytorch.task import exact_version
+from torchbft.storage.audit_files import max_state_bytes
+from torchbft.tensors.state import AgreedState
+
+TRIAL_STEPS = 2
+"""The second step shows whether the state after the first is all that a step depends on."""
+
+
+def trial_subject(run: RunSpec, state: AgreedState, number: int, steps: int) -> Subject:
+    """Return a round from ``state`` without a carry, on samples that depend on ``number``."""
+    key, name = sha256("audit/trial", wire.encode(number)), run.members[0].name
+    size = steps * run.training.accumulate * run.training.batch_size
+    ((_, assignment),), _, _ = assign_samples(
+        [name], Cursor(key, 0, 0), (), size=size, samples=run.data.samples, beacon=key, run_id=key
+    )
+    claim = Claim(number, name, bytes(32), bytes(32), state.root(), assignment, steps, ())
+    return Subject(claim, state, {})
+
+
+def train_trial(replica: BaseReplica, subject: Subject) -> tuple[Subject, Opening] | None:
+    """Train a round, and return it with all its states. Return None if the member would abstain."""
+    work = replica.work
+    replica.begin(subject)
+    with tempfile.TemporaryFile() as file:
+        writer = BundleWriter(file)
+        for step in range(1, subject.claim.steps + 1):
+            writer.add_snapshot(run_to_end(replica.advance(step)))
+        writer.close()
+        file.flush()
+        states = dict(enumerate(read_sections(map_file(file.fileno())), 1))
+    if (made := work.finish()).fault:
+        return None
+    roots = {"payload_root": payload_root(made.payload), "trace_root": made.trace_root}
+    claim, notes = msgspec.structs.replace(subject.claim, **roots), RoundNotes(sketch=work.sketch)
+    return replace(subject, claim=claim, notes=notes), Opening({}, work.transcript, states, notes)
+
+
+def check_replayable(replica: BaseReplica, run: RunSpec) -> None:
+    """Audit two of the member's own steps.
+
+    Raises:
+        ConfigError: The steps cannot be repeated or opened.
+    """
+    assert run.audit is not msgspec.UNSET
+    subject = trial_subject(run, replica.initial, 0, min(TRIAL_STEPS, run.training.inner_steps))
+    is_task, layout = isinstance(replica, Replica), subject.state.layout
+    replica.learn_forms(subject)
+    if (trial := train_trial(replica, subject)) is None:
+        return
+    again = train_trial(replica, subject)
+    if again is None or again[0].claim.trace_root != trial[0].claim.trace_root:
+        source = "torch's generator or the rng argument of loss" if is_task else "global generators"
+        raise _not_replayable(
+            "training on the same batches twice gives different results",
+            f"take randomness only from {source}, and keep no other state, such as a counter or a"
+            " GradScaler; on a GPU, call torch.use_deterministic_algorithms(True)",
+        )
+
+    def check_states() -> None:
+        for step, section in trial[1].states.items():
+            if section.nbytes > max_state_bytes(layout):
+                raise DecodeError(f"the state after step {step} is too large to be opened")
+            checked_snapshot(section, f"the state after step {step}", layout)
+
+    try:
+        replica.work.wholes.decide(check_states)
+    except DecodeError as error:
+        hint = "use an optimizer with at most four values per weight, such as SGD or AdamW"
+        raise _not_replayable(error.what, hint) from None
+    if run_to_end(Dispute(replica, *trial).worst_step(run.audit.tolerance)) is not None:
+        raise _not_replayable(
+            "a step depends on more than the trainable weights, the buffers and optimizer.state",
+            "keep state in persistent buffers, and use an optimizer that keeps none in its groups",
+        )
+
+
+def check_exact_version(run: RunSpec) -> None:
+    """Raise ConfigError if exact arithmetic may give other bits here than the run expects."""
+    own = exact_version()
+    if run.audit is not msgspec.UNSET and run.is_exact and run.audit.exact_version != own:
+        raise ConfigError(
+            f"the run pins {run.audit.exact_version!r}, but this installation has {own!r}",
+            where="audit.exact_version",
+            hint="install those versions of torchbft and torch; others may compute other bits",
+            code="exact-version-mismatch",
+        )
+
+
+def _not_replayable(what: str, hint: str) -> ConfigError:
+    what = f"this training cannot be audited: {what}"
+    return ConfigError(what, where="[audit]", hint=hint, code="not-replayable")

@@ -1,0 +1,1 @@
+"""What ``join`` checks in a model, and the state that it offers the node."""

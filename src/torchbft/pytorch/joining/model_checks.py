@@ -1,0 +1,312 @@
+"""Check at ``join`` that members can agree on a model's state, and report what they will not share.
+
+Members agree on dense parameters and persistent buffers. State that makes a run impossible raises
+an error. State that trains, but stays different at each member, is logged as a warning.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Collection, Iterable, Iterator, Sequence
+from typing import Any
+
+import torch
+from torch import Tensor, nn
+from torch.nn.parameter import is_lazy
+from torch.optim import Optimizer
+from torch.optim.lr_scheduler import LRScheduler
+
+from torchbft.primitives.errors import ConfigError, MisuseError
+from torchbft.pytorch.round.optimizers.inner_optimizer import unwrap_scheduler
+from torchbft.pytorch.round.optimizers.optimizer_state import hookable, max_abs, optimizer_chain
+from torchbft.pytorch.round.optimizers.weight_copies import (
+    find_mirrors,
+    has_modes,
+    is_in_train_mode,
+)
+from torchbft.tensors.dtensors import local_values
+from torchbft.tensors.layout import FLOAT_DTYPES, INT_DTYPES
+from torchbft.tensors.quantized import is_packed, keep_layout_, plain_parts
+
+MAX_WATCHED_VALUES = 1 << 16
+"""Larger non-persistent buffers are masks and lookup tables, which are not worth a copy."""
+
+_SUPPORTED_DTYPES = {*FLOAT_DTYPES.values(), *INT_DTYPES.values()}
+_IF_CONSTANT = "a buffer that never changes can be registered with persistent=False"
+
+_log = logging.getLogger(__name__)
+
+
+def check_model(
+    model: nn.Module,
+    optimizers: Sequence[Optimizer],
+    schedulers: Sequence[LRScheduler],
+    *,
+    is_followed: bool = False,
+    has_values: bool = True,
+) -> None:
+    """Check the state of a model, its optimizers and its schedulers, without copying the model.
+
+    Two problems only show during training: a non-persistent buffer that changes, and a param
+    group that is added with parameters from outside the model. An optimizer hook reports those.
+
+    Args:
+        model: The model that the members agree on.
+        optimizers: Its inner optimizers.
+        schedulers: Their learning-rate schedulers.
+        is_followed: The optimizers' copies of the weights will follow the agreed model.
+        has_values: The model's own weights matter.
+
+    Raises:
+        MisuseError: A tensor is lazy, on the meta device, or of an unsupported type or dtype.
+        ConfigError: Anything else cannot work, such as a sparse, flattened or non-finite tensor.
+    """
+    tensors = dict(_shared_tensors(model))
+    for name, tensor in tensors.items():
+        _check_kind(name, tensor)
+    keep_layout_(model)
+    _check_interfaces(optimizers, schedulers)
+    mirrors = find_mirrors(model, optimizers) if is_followed else {}
+    if foreign := _foreign_parameters(model, optimizers, mirrors):
+        raise ConfigError(
+            f"the optimizer steps {foreign} parameters that are not in the model",
+            where="join",
+            hint="put all modules that train into one nn.ModuleDict; parameters that a member keeps"
+            " to itself need a separate optimizer that is not passed to join",
+            code="foreign-parameters",
+        )
+    if has_values:
+        _check_values(tensors)
+    of_optimizers = _optimizer_warnings(optimizers, schedulers, is_followed=is_followed)
+    for warning in (*_model_warnings(model), *of_optimizers):
+        _log.warning("%s", warning)
+    watch = _TrainingWatch(model, optimizers, mirrors)
+    for optimizer in optimizers:
+        if (target := hookable(optimizer)) is not None:
+            target.register_step_post_hook(watch.after_step)
+
+
+def _buffers(model: nn.Module, *, persistent: bool) -> Iterator[tuple[str, Tensor]]:
+    for prefix, module in model.named_modules():
+        for name, buffer in module.named_buffers(recurse=False):
+            if (name not in module._non_persistent_buffers_set) == persistent:
+                yield f"{prefix}.{name}".lstrip("."), buffer
+
+
+def _shared_tensors(model: nn.Module) -> Iterator[tuple[str, Tensor]]:
+    for name, tensor in (*model.named_parameters(), *_buffers(model, persistent=True)):
+        module, dot, attribute = name.rpartition(".")
+        yield from ((module + dot + key, part) for key, part in plain_parts(attribute, tensor))
+
+
+def _check_kind(name: str, tensor: Tensor) -> None:
+    if (lazy := is_lazy(tensor)) or tensor.is_meta:
+        raise MisuseError(
+            f"tensor {name!r} has no values yet: it is {'lazy' if lazy else 'on the meta device'}",
+            where="join",
+            hint="run one batch through the model before you create the optimizer and join"
+            if lazy
+            else "load the weights onto a real device before join, without CPU or disk offloading",
+            code="uninitialized-tensor",
+        )
+    is_flat = getattr(tensor, "_is_flat_param", False) or hasattr(tensor, "_fsdp_flattened")
+    if is_flat or hasattr(tensor, "ds_id"):
+        raise ConfigError(
+            f"tensor {name!r} is flattened by FSDP1 or DeepSpeed, which hides its shape",
+            where="join",
+            hint="shard the model with torch.distributed.fsdp.fully_shard (FSDP2) instead",
+            code="sharded-tensor",
+        )
+    if tensor.layout != torch.strided or tensor.is_nested:
+        raise ConfigError(
+            f"tensor {name!r} is not dense: its layout is {tensor.layout}",
+            where="join",
+            hint=f"store it with to_dense() (sparse gradients are supported); {_IF_CONSTANT}",
+            code="sparse-tensor",
+        )
+    values = getattr(tensor, "_local_tensor", tensor)
+    if type(values) not in (Tensor, nn.Parameter) and values.numel() and not values.data_ptr():
+        raise MisuseError(
+            f"tensor {name!r} is a {type(values).__name__}, which hides its values",
+            where="join",
+            hint="a quantized weight must be frozen and not sharded: train an adapter such as LoRA"
+            " on it. Convert other tensor subclasses to plain tensors",
+            code="unsupported-tensor",
+        )
+    if tensor.dtype not in _SUPPORTED_DTYPES:
+        remedy = (
+            "store torch.view_as_real(tensor) and call torch.view_as_complex in forward"
+            if tensor.is_complex()
+            else "convert it to float32, bfloat16, float16 or a signed integer dtype"
+        )
+        raise MisuseError(
+            f"tensor {name!r} has dtype {str(tensor.dtype).removeprefix('torch.')}, which peers"
+            " cannot agree on",
+            where="join",
+            hint=f"{remedy}; {_IF_CONSTANT}",
+            code="unsupported-dtype",
+        )
+
+
+def _check_values(tensors: dict[str, Tensor]) -> None:
+    weights = {local_values(t).data_ptr() for t in tensors.values() if isinstance(t, nn.Parameter)}
+    for name, tensor in tensors.items():
+        if not tensor.is_floating_point() or local_values(tensor).numel() == 0:
+            continue
+        is_buffer = not isinstance(tensor, nn.Parameter)
+        if is_buffer and local_values(tensor).data_ptr() in weights:
+            raise ConfigError(
+                f"buffer {name!r} shares the memory of a parameter, but is averaged separately",
+                where="join",
+                hint="register a clone of it, or register it with persistent=False",
+                code="aliased-buffer",
+            )
+        if not max_abs(tensor) <= torch.finfo(torch.float32).max:
+            raise ConfigError(
+                f"{name!r} holds infinity or NaN in float32, so every update would be rejected",
+                where="join",
+                hint="make a mask boolean or register it with persistent=False; run one batch to"
+                " initialise a running minimum or maximum"
+                if is_buffer
+                else "check the initialisation, or the checkpoint that the model was loaded from",
+                code="non-finite-tensor",
+            )
+
+
+def _check_interfaces(optimizers: Sequence[Optimizer], schedulers: Sequence[LRScheduler]) -> None:
+    for optimizer in optimizers:
+        _require(optimizer, "optimizer", ("param_groups", "state"))
+    for scheduler in schedulers:
+        needed = ("optimizer", "step", "state_dict", "load_state_dict")
+        _require(unwrap_scheduler(scheduler), "scheduler", needed)
+
+
+def _require(value: object, role: str, attributes: Sequence[str]) -> None:
+    if missing := [name for name in attributes if not hasattr(value, name)]:
+        raise ConfigError(
+            f"the {role} is a {type(value).__name__}, which has no {', '.join(missing)}",
+            where="join",
+            hint=f"pass the torch.optim {role} itself: join(run, model, optimizer, scheduler)",
+            code="bad-optimizer",
+        )
+
+
+def _foreign_parameters(
+    model: nn.Module, optimizers: Sequence[Optimizer], mirrors: Collection[Tensor]
+) -> int:
+    owned = {id(parameter) for parameter in (*model.parameters(), *mirrors)}
+    groups = [group for optimizer in optimizers for group in optimizer.param_groups]
+    return sum(id(parameter) not in owned for group in groups for parameter in group["params"])
+
+
+def _model_warnings(model: nn.Module) -> Iterator[str]:
+    if extra := list(_extra_state(model)):
+        yield (
+            f"extra state is not agreed between members or restored after a restart:"
+            f" {_listed(extra)}. Keep values that change during training in buffers"
+            " (register_buffer)"
+        )
+    local = [name for name, _ in _buffers(model, persistent=False) if _is_statistic(name)]
+    if local:
+        yield _local_buffers_warning(local)
+    if wide := [name for name, p in model.named_parameters() if p.dtype == torch.float64]:
+        yield (
+            f"float64 parameters are rounded to float32 when members agree on them:"
+            f" {_listed(wide)}. Call model.float() to train in the precision that is kept"
+        )
+
+
+def _extra_state(model: nn.Module) -> Iterator[str]:
+    """The keys of the model's ``state_dict`` that are neither parameters nor buffers."""
+    for prefix, module in model.named_modules():
+        if is_packed(module._parameters.get("weight")):  # its scales never change
+            continue
+        kind = type(module)
+        saved: dict[str, Any] = {}
+        if kind.get_extra_state is not nn.Module.get_extra_state:
+            saved["_extra_state"] = None
+        elif kind._save_to_state_dict is not nn.Module._save_to_state_dict:
+            module._save_to_state_dict(saved, "", True)
+        for key in saved:
+            if key not in module._parameters and key not in module._buffers:
+                yield f"{prefix}.{key}".lstrip(".")
+
+
+def _optimizer_warnings(
+    optimizers: Sequence[Optimizer], schedulers: Sequence[LRScheduler], *, is_followed: bool
+) -> Iterator[str]:
+    for optimizer in optimizers:
+        inner = optimizer_chain(optimizer)[-1]
+        if has_modes(inner) and not (is_followed and is_in_train_mode(inner) is not None):
+            yield (
+                f"{type(inner).__name__} keeps its own average of the weights, which is not agreed:"
+                " optimizer.eval() replaces the agreed model with a local one. Use an optimizer"
+                " without train and eval modes, such as AdamW with a scheduler"
+            )
+    groups = [group for optimizer in optimizers for group in optimizer.param_groups]
+    if not schedulers and any("initial_lr" in group for group in groups):
+        yield (
+            "the optimizer has a learning-rate scheduler that was not passed to join, so the"
+            " schedule starts over after a restart. Pass it as join(..., scheduler=scheduler)"
+        )
+
+
+def _is_statistic(name: str) -> bool:
+    return name.rpartition(".")[2].startswith("running_")
+
+
+def _local_buffers_warning(names: Sequence[str]) -> str:
+    return (
+        f"non-persistent buffers change during training, but are not agreed between members or"
+        f" restored after a restart: {_listed(names)}. Register them with persistent=True unless"
+        " they are caches"
+    )
+
+
+def _listed(names: Iterable[str]) -> str:
+    first, *rest = names
+    return f"{first!r} and {len(rest)} more" if rest else repr(first)
+
+
+class _TrainingWatch:
+    """Reports local state that only shows once the optimizer steps."""
+
+    def __init__(
+        self, model: nn.Module, optimizers: Sequence[Optimizer], mirrors: Collection[Tensor]
+    ) -> None:
+        self._model, self._optimizers, self._mirrors = model, optimizers, mirrors
+        self._groups = self._count_groups()
+        self._buffers = {
+            name: buffer.detach().clone()
+            for name, buffer in _buffers(model, persistent=False)
+            if not (is_lazy(buffer) or buffer.is_meta or _is_statistic(name))
+            and buffer.layout == torch.strided
+            and buffer.numel() <= MAX_WATCHED_VALUES
+        }
+
+    def after_step(self, *_: Any) -> None:
+        if self._buffers:
+            before, self._buffers = self._buffers, {}
+            changed = [
+                name
+                for name, buffer in _buffers(self._model, persistent=False)
+                if name in before and _has_changed(before[name], buffer)
+            ]
+            if changed:
+                _log.warning("%s", _local_buffers_warning(changed))
+        if (groups := self._count_groups()) != self._groups:
+            self._groups = groups
+            if foreign := _foreign_parameters(self._model, self._optimizers, self._mirrors):
+                _log.warning(
+                    "a new param group has %d parameters that are not in the model, so members do"
+                    " not agree on them. Add them to the model before join, frozen until needed",
+                    foreign,
+                )
+
+    def _count_groups(self) -> int:
+        return sum(len(optimizer.param_groups) for optimizer in self._optimizers)
+
+
+def _has_changed(before: Tensor, now: Tensor) -> bool:
+    """A buffer that was resized is a cache, and one that was cast or moved is unchanged."""
+    return before.shape == now.shape and not torch.equal(before.to(now), now)

@@ -1,0 +1,207 @@
+"""The state that a member offers its node when it joins."""
+
+from __future__ import annotations
+
+import os
+from contextlib import closing, suppress
+from dataclasses import replace
+from pathlib import Path
+from typing import Any
+
+import torch
+import torch.distributed as dist
+from torch import Tensor, nn
+
+from torchbft.primitives.errors import ConfigError, DecodeError, MisuseError, StorageError
+from torchbft.primitives.runspec import LATEST_VERSION, RunSpec
+from torchbft.pytorch.round.local_tensors import check_local_patterns
+from torchbft.pytorch.sharding.job_checks import check_job, is_sharded, unwrap
+from torchbft.pytorch.sharding.ranks import Ranks
+from torchbft.pytorch.sharding.state_shard import StateShard
+from torchbft.pytorch.sharding.whole import WholeTensor, assemble, shards_of
+from torchbft.storage.fsync import storage_error
+from torchbft.storage.peer_keys import WEIGHTS_FILE
+from torchbft.tensors.aggregation import Rule
+from torchbft.tensors.defaults import standard_tensor_defaults
+from torchbft.tensors.dtensors import is_dtensor
+from torchbft.tensors.files.state_file import NO_DIGEST, StateHeader
+from torchbft.tensors.layout import StateLayout, first_difference, local_tensors, named_tensors
+from torchbft.tensors.pipeline import UpdatePipeline
+from torchbft.tensors.state import AgreedState, frozen_names, is_start_state, snapshot
+
+
+@standard_tensor_defaults()
+def initial_state(model: nn.Module, run: RunSpec, directory: Path | None = None) -> AgreedState:
+    """Return the state before round 0, with ``model``'s values. See ``AgreedState.initial``."""
+    rule, local = UpdatePipeline.from_run(run).rule, run.training.local_patterns
+    check_local_patterns(model, run)
+    return AgreedState.initial(
+        model, rule=rule, version=run.version, directory=directory, local=local
+    )
+
+
+@standard_tensor_defaults()
+def offered_state(
+    model: nn.Module, run: RunSpec, ranks: Ranks, directory: Path | None, *, has_weights: bool
+) -> AgreedState:
+    """Return the model's initial state on rank 0, and elsewhere only its layout. Collective.
+
+    Rank 0 also gets only the layout if neither the model nor the member's directory has the weights
+    that the run pins. Its node then fetches them.
+
+    Raises:
+        ConfigError: The run cannot take a sharded model, pins another, or cannot supply weights.
+    """
+    check_local_patterns(model, run)
+    layout = StateLayout.from_module(model, run.training.local_patterns, version=run.version)
+    layout, state = replace(layout, format_version=run.version), None
+    rule = UpdatePipeline.from_run(run).rule
+    if run.task.weights:
+        state = ranks.lead(lambda: _stored_weights(layout, run, rule, directory))
+    if ranks.broadcast(state is not None):
+        has_weights = True
+    elif has_weights and not is_sharded(model):
+        state = ranks.lead(lambda: initial_state(model, run, directory))
+    elif run.version == 1:
+        what = "a run file of version 1 needs each member's whole model, with its weights"
+        hint = "create a new run with torchbft init"
+        raise ConfigError(what, where="join", hint=hint, code="needs-version-2")
+    elif has_weights:
+        state = _gather(model, layout, rule, ranks, directory)
+    if has_weights and run.task.weights:
+        root = ranks.lead(lambda: state.root().hex() if state else "")
+        has_weights = ranks.broadcast(root == run.task.start_root)
+    if not has_weights and run.is_gossip:
+        what = "the model does not have the pinned weights, and gossip cannot fetch them"
+        hint = f"copy {WEIGHTS_FILE} from the founder's directory into this member's"
+        raise ConfigError(what, where="join", hint=hint, code="gossip-unsupported")
+    if has_weights and state is not None:
+        return state
+    if run.version > 1:
+        layout = replace(layout, initial_digests=(NO_DIGEST,) * len(layout.tensors))
+        layout = layout.select(layout.specs.keys() - frozen_names(layout.tensors_of(model)))
+    return StateShard(StateHeader(layout))
+
+
+def describe_architecture(layout: StateLayout) -> str:
+    """Return a run file's ``task.architecture`` for a model."""
+    specs = layout.all_tensors
+    dtypes = "+".join(sorted({spec.dtype for spec in specs if spec.kind == "parameter"}))
+    size, digest = sum(spec.size for spec in specs), layout.architecture.digest().hex()[:16]
+    return f"{size:,} {dtypes} values in {len(specs)} tensors, {digest}"
+
+
+def _stored_weights(
+    layout: StateLayout, run: RunSpec, rule: Rule, directory: Path | None
+) -> AgreedState | None:
+    """Check the model against the pin, and return the pinned state if the directory has it."""
+    state = None
+    if directory is not None and (directory / WEIGHTS_FILE).exists():
+        with suppress(DecodeError, StorageError):  # it is then fetched
+            state = AgreedState.load(directory / WEIGHTS_FILE, trusted=True)
+    if state and not (state.root().hex() == run.task.start_root and is_start_state(state, rule)):
+        state = None
+    if (own := describe_architecture(layout)) != run.task.architecture:
+        detail = f"it has {own}, but the pinned one {run.task.architecture}"
+        raise ConfigError(
+            "the model is not the one whose weights the run pins: "
+            + (first_difference(state.layout, layout) if state else detail),
+            where="join",
+            hint="build it with the founder's configuration and dtype. To pin another, create a new"
+            " run with torchbft init --weights and --weights-dtype. Only a file from"
+            " torchbft.save_weights records which tensors are buffers",
+            code="model-mismatch",
+        )
+    return state
+
+
+@standard_tensor_defaults()
+def save_weights(
+    model: nn.Module, path: str | os.PathLike[str], process_group: dist.ProcessGroup | None = None
+) -> None:
+    """Write a model's tensors to a file that ``torchbft init --weights`` can pin.
+
+    Unlike a plain safetensors file, it records which tensors are buffers, tied or frozen.
+
+    Args:
+        model: The model as it will join. It may be sharded.
+        path: The file to write.
+        process_group: The ranks of a sharded model. All must call this, and rank 0 writes.
+
+    Raises:
+        StorageError: The file cannot be written.
+
+    Example:
+        >>> import torch, torchbft
+        >>> torchbft.save_weights(torch.nn.Linear(4, 2), "start.safetensors")
+    """
+    with closing(Ranks(process_group)) as ranks:
+        check_job(model, ranks, has_values=True)
+        model, directory = unwrap(model), Path(path).resolve().parent
+        layout = StateLayout.from_module(model, version=LATEST_VERSION)
+        ranks.lead(lambda: _create_directory(directory))
+        state = _gather(
+            model, replace(layout, format_version=LATEST_VERSION), None, ranks, directory
+        )
+        ranks.lead(lambda: state.save(path) if state else None)
+
+
+def _create_directory(directory: Path) -> None:
+    try:
+        directory.mkdir(parents=True, exist_ok=True)
+    except OSError as error:
+        raise storage_error(error, directory, "creating a directory") from error
+
+
+def _gather(
+    model: nn.Module, layout: StateLayout, rule: Rule | None, ranks: Ranks, directory: Path | None
+) -> AgreedState | None:
+    live = layout.tensors_of(model)
+
+    def write(tensors: dict[str, WholeTensor]) -> AgreedState:
+        header, frozen = StateHeader(layout), frozen_names(live)
+        return snapshot(header, lambda name: tensors[name].blocks(), frozen, rule, directory)
+
+    return assemble(ranks, shards_of(ranks, {name: live[name] for name in layout.specs}), write)
+
+
+def materialize_(model: nn.Module, run: RunSpec) -> bool:
+    """Give memory to a model on the meta device. Return whether it had weights of its own.
+
+    Parameters stay the same objects, so optimizers and ties remain valid. Shards go to their mesh's
+    device, and other tensors to that or the default device.
+
+    Raises:
+        MisuseError: The run pins no weights, or a tensor that it cannot supply has no values.
+    """
+    shared = named_tensors(model)
+    if not (empty := [name for name, tensor in shared.items() if tensor.is_meta]):
+        return True
+    if not run.task.start_root:
+        hint = "load its weights first, or create a run that pins them: torchbft init --weights"
+        raise _no_values(empty[0], hint)
+    supplied = {*shared.values()} - {*local_tensors(model, run.training.local_patterns).values()}
+    for name, tensor in (*model.named_parameters(), *model.named_buffers()):
+        if tensor.is_meta and tensor not in supplied:
+            hint = (
+                "members do not share it, so create it on a real device, outside the meta context"
+            )
+            raise _no_values(name, hint)
+    sharded: list[Any] = [*filter(is_dtensor, shared.values())]
+    device = sharded[0].device_mesh.device_type if sharded else torch.get_default_device()
+    for tensor in {shared[name] for name in empty}:
+        new: Tensor = torch.zeros_like(tensor, device=device)
+        if isinstance(tensor, nn.Parameter):
+            new = nn.Parameter(new, tensor.requires_grad)
+        vars(new).update(vars(tensor))
+        torch.utils.swap_tensors(tensor, new)  # type: ignore[no-untyped-call]
+    for module in model.modules():
+        for name in module._non_persistent_buffers_set & module._buffers.keys():
+            if (buffer := module._buffers[name]) is not None:
+                module._buffers[name] = buffer.to(device)
+    return False
+
+
+def _no_values(name: str, hint: str) -> MisuseError:
+    what = f"tensor {name!r} has no values yet: it is on the meta device"
+    return MisuseError(what, where="join", hint=hint, code="uninitialized-tensor")

@@ -1,0 +1,1 @@
+"""Pin a task or a file of weights in a run file."""

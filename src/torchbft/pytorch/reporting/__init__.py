@@ -1,0 +1,1 @@
+"""What a trainer shows its user: warnings, progress and metrics."""

@@ -1,0 +1,170 @@
+"""Turn the boxes of a member's update into its payload, without holding the update as a whole.
+
+``mask`` is encoded on the ranks' devices. With the other codecs, rank 0 reads the values block by
+block, and sends back what each block decodes to.
+
+Shape suffix: B values of one block.
+"""
+
+from __future__ import annotations
+
+import tempfile
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import contextmanager
+from functools import partial
+from pathlib import Path
+
+import torch
+from torch import Tensor
+
+from torchbft.primitives.filemap import MIN_MAPPED_BYTES, map_file, shared_buffer
+from torchbft.pytorch.round.encoding.mask_encoder import encode_mask_
+from torchbft.pytorch.round.model_sync import Changes
+from torchbft.pytorch.sharding.box import Split
+from torchbft.pytorch.sharding.ranks import Ranks
+from torchbft.pytorch.sharding.whole import FlatVector, Shard, WholeTensor, assemble, shards_of
+from torchbft.storage.fsync import storage_error
+from torchbft.tensors.compression import BaseCodec, wire
+from torchbft.tensors.compression.base import SectionStream
+from torchbft.tensors.compression.mask import MaskCodec
+from torchbft.tensors.exact import all_finite
+from torchbft.tensors.files.state_root import tensor_view
+from torchbft.tensors.layout import AGREED_DTYPES, Kind, StateLayout
+from torchbft.tensors.update import NON_FINITE_PARAMETERS, Update, buffers_error
+
+_Write = Callable[[int, bytes | memoryview], object]
+
+
+class UpdateEncoder:
+    """Encodes one member's updates. Its methods are collective.
+
+    Args:
+        codec: The run's codec.
+        ranks: The member's processes.
+        splits: How each tensor of the model is split.
+        folder: Where a sharded member keeps a large payload, or None for the temporary directory.
+    """
+
+    def __init__(
+        self, codec: BaseCodec, ranks: Ranks, splits: Mapping[str, Split], folder: Path | None
+    ) -> None:
+        self._codec, self._ranks, self._splits, self._folder = codec, ranks, splits, folder
+        self._is_sharded = not all(split.is_replicated for split in splits.values())
+        self._buffer = memoryview(b"")
+
+    def encode(
+        self,
+        layout: StateLayout,
+        live: Mapping[str, Tensor],
+        totals: Mapping[str, Tensor] | Changes,
+        turn: int,
+    ) -> tuple[memoryview, str]:
+        """Return the payload, which is empty except on rank 0, or why the others would reject it.
+
+        A large payload is valid until the next call.
+
+        Args:
+            layout: The update's layout.
+            live: The model's tensors, for the buffers.
+            totals: The values to send. A lossy codec needs flat tensors, and leaves in them what it
+                does not send.
+            turn: The number of earlier rounds that counted.
+        """
+        ranks, section, nothing = self._ranks, None, memoryview(b"")
+        if isinstance(self._codec, MaskCodec) and not callable(totals):
+            if ranks.any([not all(map(all_finite, totals.values()))])[0]:
+                return nothing, NON_FINITE_PARAMETERS
+            section = encode_mask_(self._codec, totals, self._splits, layout, turn, ranks)
+        shards = self._shards(layout, live, totals)
+        result = assemble(ranks, shards, partial(self._payload, layout, section, turn))
+        payload, fault = result or (nothing, "")
+        return payload, ranks.broadcast(fault)
+
+    def gather(self, layout: StateLayout, live: Mapping[str, Tensor], changes: Changes) -> Update:
+        """Return a whole update, in a member of one process."""
+
+        def gather(tensors: dict[str, WholeTensor]) -> Update:
+            values, floats, integers = (_whole(layout, kind, tensors) for kind in AGREED_DTYPES)
+            return Update(values, floats, integers, layout)
+
+        update = assemble(self._ranks, self._shards(layout, live, changes), gather)
+        assert update is not None, "a member of several ranks never needs its whole update"
+        return update
+
+    def _shards(
+        self,
+        layout: StateLayout,
+        live: Mapping[str, Tensor],
+        totals: Mapping[str, Tensor] | Changes,
+    ) -> dict[str, Shard]:
+        """Writing to a parameter's shard subtracts from its total."""
+        buffers = {s.name: live[s.name] for s in layout.tensors if s.kind != "parameter"}
+        shards = shards_of(self._ranks, buffers)
+        for spec, _ in layout.group("parameter"):
+            split = self._splits[spec.name]
+            if callable(totals):
+                shards[spec.name] = Shard(split, torch.float32, partial(totals, spec.name))
+            else:
+                total = totals[spec.name]
+                subtract = partial(_subtract, total)
+                shards[spec.name] = Shard(split, torch.float32, total.__getitem__, subtract)
+        return shards
+
+    def _payload(
+        self, layout: StateLayout, section: bytes | None, turn: int, tensors: dict[str, WholeTensor]
+    ) -> tuple[memoryview, str]:
+        buffers = {kind: _whole(layout, kind, tensors) for kind in [*AGREED_DTYPES][1:]}
+        values, start = _vector(layout, "parameter", tensors), wire.head_bytes(layout)
+        with self._output(self._codec.payload_bytes(layout)) as (write, contents):
+            if section is None:
+                stream = SectionStream(
+                    values.read, values.write, lambda at, x: write(start + at, x)
+                )
+                length = self._codec.stream_section(stream, layout, turn)
+            else:
+                length = len(section)
+                write(start, section)
+            if length is None:
+                return memoryview(b""), NON_FINITE_PARAMETERS
+            if fault := buffers_error(layout, lambda kind, span: buffers[kind][span]):
+                return memoryview(b""), fault
+            write(0, wire.encode_layout_head(self._codec.header_fields, length, layout))
+            write(start + length, tail := b"".join(map(tensor_view, buffers.values())))
+            return contents()[: start + length + len(tail)], ""
+
+    @contextmanager
+    def _output(self, size: int) -> Iterator[tuple[_Write, Callable[[], memoryview]]]:
+        """Yield functions that write a payload and return it. The node can map a large one."""
+        if self._is_sharded and size >= MIN_MAPPED_BYTES:
+            try:
+                with tempfile.TemporaryFile(dir=self._folder) as file:
+
+                    def write(offset: int, data: bytes | memoryview) -> None:
+                        file.seek(offset)
+                        file.write(data)
+                        file.flush()
+
+                    yield write, lambda: map_file(file.fileno())
+            except OSError as error:
+                place = self._folder or Path(tempfile.gettempdir())
+                raise storage_error(error, place, "writing an update") from error
+            return
+        if size < MIN_MAPPED_BYTES:
+            self._buffer = memoryview(bytearray(size))
+        elif self._buffer.nbytes != size:
+            self._buffer = shared_buffer(size)
+        buffer = self._buffer
+        yield lambda at, data: buffer.__setitem__(slice(at, at + len(data)), data), lambda: buffer
+
+
+def _subtract(total: Tensor, span: slice, sent_B: Tensor) -> None:
+    total[span].sub_(sent_B.to(total.device))
+
+
+def _vector(layout: StateLayout, kind: Kind, tensors: Mapping[str, WholeTensor]) -> FlatVector:
+    return FlatVector([tensors[spec.name] for spec, _ in layout.group(kind)], AGREED_DTYPES[kind])
+
+
+def _whole(layout: StateLayout, kind: Kind, tensors: Mapping[str, WholeTensor]) -> Tensor:
+    vector = _vector(layout, kind, tensors)
+    return vector.read(slice(0, vector.size)).clone()

@@ -1,0 +1,1 @@
+"""Keep the user's optimizers and schedulers in step with the run."""

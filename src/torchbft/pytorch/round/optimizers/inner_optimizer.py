@@ -1,0 +1,332 @@
+"""Keep a trainer's inner optimizers and learning-rate schedulers in step with the run.
+
+A round depends only on the agreed state. With ``inner_state = "reset"``, optimizer state returns to
+what it was at ``join``, and schedulers are always positioned at the agreed step. So they are
+rewound after a void round, and fast-forwarded over rounds that this process missed. Schedulers that
+step on a metric cannot be fast-forwarded, and are restored from a file instead (``plateau``).
+
+A scheduler's *cadence* is the number of times that the training loop steps it per round.
+"""
+
+from __future__ import annotations
+
+import copy
+import logging
+import warnings
+from collections.abc import Sequence
+from contextlib import suppress
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any
+
+import msgspec
+from torch.optim import Optimizer
+from torch.optim.lr_scheduler import LRScheduler
+
+from torchbft.primitives.nesting import decode_json
+from torchbft.pytorch.round.optimizers import plateau
+from torchbft.pytorch.round.optimizers.optimizer_state import (
+    OPTIONS,
+    OptimizerState,
+    hookable,
+)
+from torchbft.pytorch.sharding.ranks import Ranks
+from torchbft.tensors.state import AgreedState
+
+NEVER_STEPPED = (
+    "a scheduler took no step in a round. One loop over batches() runs through all rounds, so step"
+    " schedulers inside that loop, or once per round in swarm.on_round"
+)
+
+_log = logging.getLogger(__name__)
+
+
+class InnerState:
+    """Resets optimizers between rounds, and positions schedulers at the agreed step.
+
+    A scheduler that was already stepped before ``resume`` is left where it is.
+
+    Args:
+        optimizers: The inner optimizers.
+        schedulers: Their learning-rate schedulers.
+        steps: Inner steps per round, which is the assumed cadence until a round has been observed.
+        reset: Reset the optimizers at the start of each round.
+        cadence_path: File that keeps the observed cadences across restarts. Without it, a scheduler
+            that steps once per round is wrong in the first round after a restart. Schedulers that
+            step on a metric are saved in the same directory.
+        ranks: The member's processes, which all reset their state if one must.
+
+    Attributes:
+        cadences: Each scheduler's cadence, as last observed or assumed.
+    """
+
+    def __init__(
+        self,
+        optimizers: Sequence[Optimizer],
+        schedulers: Sequence[LRScheduler],
+        *,
+        steps: int,
+        reset: bool,
+        cadence_path: Path | None = None,
+        ranks: Ranks | None = None,
+    ) -> None:
+        self._ranks = ranks or Ranks()
+        self.optimizers = tuple(optimizers)
+        self.schedulers = tuple(map(unwrap_scheduler, schedulers))
+        self._steps, self._reset, self._cadence_path = steps, reset, cadence_path
+        self._states = [OptimizerState(each, is_kept=not reset) for each in self.optimizers]
+        self._plateaus = [each for each in self.schedulers if plateau.needs_metric(each)]
+        self._plateau_file = (
+            cadence_path.with_name(plateau.PLATEAU_FILE)
+            if cadence_path and self._plateaus
+            else None
+        )
+        self._unseen = 0
+        """Rounds whose metrics the plateau schedulers missed, until that is logged."""
+        self._restarted = self._awaiting_step = False
+        for scheduler in self._plateaus:
+            if (target := hookable(scheduler.optimizer)) is not None:
+                target.register_step_pre_hook(self._before_step)
+        self._agreed_step = 0
+        self._start: list[SchedulerSnapshot] = []
+        self._before: tuple[list[SchedulerSnapshot], int] | None = None
+        """``_start`` and ``_agreed_step`` before the latest ``run_ahead``."""
+        self.cadences = _load_cadences(cadence_path, len(self.schedulers)) or [
+            1 if each in self._plateaus else steps for each in self.schedulers
+        ]
+        self._initial: list[SchedulerSnapshot] = []
+        """The schedulers before any fast-forwarding. Kept until a round has been observed."""
+        self._missed = 0
+        """Rounds that were fast-forwarded since then, with the assumed cadences."""
+        self._expected_counts: list[int] = []
+        """The step counts after fast-forwarding."""
+
+    def resume(self, state: AgreedState, *, is_restored: bool = False) -> None:
+        """Fast-forward schedulers that have not stepped yet to the agreed step of ``state``."""
+        self._restarted = state.inner_step > 0 and not is_restored
+        if any(count > 0 for count in self._counts()):
+            self._agreed_step = state.inner_step
+            return
+        self._initial = self._snapshots()
+        if self._restarted:
+            self._restore_plateaus(state.inner_step)
+        self._catch_up(state.inner_step)
+
+    def begin(self, state: AgreedState, *, is_restored: bool = False) -> None:
+        """Prepare for a round from ``state``. ``is_restored``: a restart has lost no state."""
+        self._restarted &= not is_restored
+        self._begin(state.inner_step)
+
+    def run_ahead(self) -> None:
+        """End a round and begin the next, assuming that the first will count."""
+        is_first, self._before = self._before is None, (self._start, self._agreed_step)
+        self.end(void=False)
+        if is_first:  # a scheduler that steps in on_round has had no step yet
+            self._start = []
+        self._begin(self._agreed_step)
+
+    def fall_back(self) -> None:
+        """Undo ``run_ahead`` and the steps since then."""
+        assert self._before is not None
+        self.end(void=True)
+        self._start, self._agreed_step = self._before
+
+    def complete(self, steps: int) -> None:
+        """After a round of fewer steps, move per-step schedulers to the end of a full round."""
+        for scheduler, start, cadence in zip(
+            self.schedulers, self._start, self.cadences, strict=True
+        ):
+            if cadence > 1 and scheduler not in self._plateaus and 0 < steps < self._steps:
+                taken = step_count(scheduler) - start.count
+                with suppress(ValueError):  # a OneCycleLR has reached its end
+                    _step(scheduler, round(taken * (self._steps - steps) / steps))
+
+    def _begin(self, inner_step: int) -> None:
+        if self._reset:
+            self.reset()
+        else:
+            self._check_kept_state()
+        if self._start:
+            self._observe_cadences()
+        elif self._expected_counts != self._counts():
+            self._initial = []  # the script positioned them itself
+        self._catch_up(inner_step)
+        self._start = self._snapshots()
+        self._report_unseen()
+        self._save_plateaus()
+        self._awaiting_step = True
+
+    def end(self, *, void: bool) -> None:
+        """Finish a round in which this member trained, rewinding the schedulers if it was void.
+
+        If the run has advanced by more than this round, the next ``begin`` catches up.
+        """
+        if void:
+            for scheduler, start in zip(self.schedulers, self._start, strict=True):
+                start.restore(scheduler)
+            self._start = []
+        else:
+            self._agreed_step += self._steps
+
+    def reset(self) -> None:
+        """Restore the state that every optimizer had at ``join``."""
+        for state in self._states:
+            state.reset()
+
+    def _check_kept_state(self) -> None:
+        """Report optimizer state that a restart lost, and drop state that a bad batch poisoned."""
+        restarted, self._restarted = self._restarted, False
+        for state in self._states:
+            if restarted and state.is_missing():
+                _log.warning(
+                    'inner_state = "keep", but this member has no saved optimizer state, so %s'
+                    " starts with empty state",
+                    state.name,
+                )
+            if self._ranks.any([not state.is_finite()])[0]:
+                _log.warning("the state of %s contains NaN or Inf and was reset", state.name)
+                state.reset()
+
+    def _save_plateaus(self) -> None:
+        if self._plateau_file is not None:
+            plateau.save_plateaus(self._plateau_file, self._agreed_step, self._plateaus)
+
+    def _before_step(self, *_: Any) -> None:
+        """Frameworks validate, and step on the metric, after the next round has begun."""
+        is_first, self._awaiting_step = self._awaiting_step, False
+        if is_first and self._start and self._counts() != [each.count for each in self._start]:
+            self._save_plateaus()
+
+    def _restore_plateaus(self, inner_step: int) -> None:
+        file = self._plateau_file
+        if file is None or (saved := plateau.load_plateaus(file, self._plateaus)) is None:
+            return
+        # The saved learning rates include the other schedulers' steps up to that round.
+        self._catch_up(min(saved.inner_step, inner_step))
+        plateau.restore_plateaus(saved, self._plateaus)
+        self._unseen, self._initial = 0, []
+
+    def _report_unseen(self) -> None:
+        rounds, self._unseen = self._unseen, 0
+        if rounds > 0 and self._plateaus:
+            _log.warning(
+                "%s missed the metrics of %d round(s), so this member's learning rate (%.3g) may"
+                " differ from the other members'. A schedule that depends only on the step is"
+                " caught up exactly",
+                type(self._plateaus[0]).__name__, rounds,
+                float(self._plateaus[0].optimizer.param_groups[0]["lr"]),
+            )  # fmt: skip
+
+    def _counts(self) -> list[int]:
+        return [step_count(scheduler) for scheduler in self.schedulers]
+
+    def _snapshots(self) -> list[SchedulerSnapshot]:
+        return [SchedulerSnapshot.of(scheduler) for scheduler in self.schedulers]
+
+    def _observe_cadences(self) -> None:
+        """Measure the cadences in the last round.
+
+        If the first measurement contradicts the assumption, redo the fast-forwarding with it.
+        """
+        guess, initial, self._initial = self.cadences, self._initial, []
+        taken = [now - start.count for now, start in zip(self._counts(), self._start, strict=True)]
+        self.cadences = list(map(_infer_cadence, taken, guess))
+        if self.cadences != guess:
+            if 0 in self.cadences:
+                _log.warning(NEVER_STEPPED)
+            self._save_cadences()
+            if initial and self._missed:
+                for scheduler, position in zip(self.schedulers, initial, strict=True):
+                    if scheduler not in self._plateaus:
+                        position.restore(scheduler, with_state=False)
+                self._fast_forward(self._missed + 1)
+        self.cadences = taken
+
+    def _save_cadences(self) -> None:
+        if self._cadence_path is not None:
+            with suppress(OSError):  # a full disk: the next start guesses again
+                self._cadence_path.write_bytes(msgspec.json.encode(self.cadences))
+
+    def _catch_up(self, inner_step: int) -> None:
+        rounds = (inner_step - self._agreed_step) // self._steps
+        self._agreed_step = inner_step
+        if rounds:
+            self._fast_forward(rounds)
+            self._missed += rounds
+            self._unseen += rounds
+        self._expected_counts = self._counts()
+
+    def _fast_forward(self, rounds: int) -> None:
+        """Take the scheduler steps of rounds that this process did not train."""
+        with warnings.catch_warnings():
+            # PyTorch warns of scheduler steps without optimizer steps; these took place elsewhere.
+            warnings.simplefilter("ignore", UserWarning)
+            for index, scheduler in enumerate(self.schedulers):
+                if scheduler in self._plateaus:
+                    continue
+                before = SchedulerSnapshot.of(scheduler)
+                try:
+                    _step(scheduler, rounds * self.cadences[index])
+                except ValueError:  # a OneCycleLR ran out of steps, so its cadence must be 1
+                    before.restore(scheduler)
+                    self.cadences[index] = 1
+                    _step(scheduler, rounds)
+
+
+@dataclass(frozen=True)
+class SchedulerSnapshot:
+    """A scheduler's state, and the options of its optimizer's param groups."""
+
+    count: int
+    state: dict[str, Any]
+    options: list[dict[str, Any]]
+
+    @staticmethod
+    def of(scheduler: LRScheduler) -> SchedulerSnapshot:
+        """Return a copy of a scheduler's state."""
+        groups = scheduler.optimizer.param_groups
+        options = [{key: value for key, value in g.items() if key != "params"} for g in groups]
+        return SchedulerSnapshot(
+            step_count(scheduler), copy.deepcopy(scheduler.state_dict()), copy.deepcopy(options)
+        )
+
+    def restore(self, scheduler: LRScheduler, *, with_state: bool = True) -> None:
+        """Rewind the scheduler and its options, and ``with_state`` the groups' other entries."""
+        scheduler.load_state_dict(copy.deepcopy(self.state))
+        for group, options in zip(scheduler.optimizer.param_groups, self.options, strict=False):
+            keys = options.keys() if with_state else options.keys() & OPTIONS
+            group.update({key: copy.deepcopy(options[key]) for key in keys})
+
+
+def unwrap_scheduler(scheduler: LRScheduler) -> LRScheduler:
+    """Return the scheduler inside a wrapper such as Accelerate's, or ``scheduler`` itself."""
+    if hasattr(scheduler, "optimizer"):
+        return scheduler
+    return getattr(scheduler, "scheduler", scheduler)
+
+
+def step_count(scheduler: LRScheduler) -> int:
+    """Return the steps taken. A ``ChainedScheduler`` has those of its first scheduler."""
+    parts = getattr(scheduler, "_schedulers", None)
+    return int(getattr(scheduler, "last_epoch", step_count(parts[0]) if parts else 0))
+
+
+def _load_cadences(path: Path | None, count: int) -> list[int]:
+    """Return the ``count`` cadences that an earlier process saved, or [] if there are none."""
+    try:
+        known = decode_json(path.read_bytes(), list[int]) if path else []
+    except (OSError, msgspec.MsgspecError):
+        return []
+    return known if len(known) == count and all(0 <= steps < 1e6 for steps in known) else []
+
+
+def _infer_cadence(taken: int, guess: int) -> int:
+    """Infer a cadence from one round's steps, allowing for a few that a GradScaler skipped."""
+    if taken >= 2 * guess or (not taken and guess > 1):
+        return taken
+    return 1 if 2 * taken <= guess else guess
+
+
+def _step(scheduler: LRScheduler, times: int) -> None:
+    for _ in range(times):
+        scheduler.step()

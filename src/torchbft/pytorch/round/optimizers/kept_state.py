@@ -1,0 +1,123 @@
+"""Carry the inner optimizers' state from one round to the next, also across a restart.
+
+A round begins with the state that this member's last round before the agreed step left. That is
+usually the state in memory. After a restart, a void round or a round that was cut short, it is read
+from the member's directory, and replaces whatever the script has loaded.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Sequence
+from pathlib import Path
+
+from torch import nn
+from torch.optim import Optimizer
+
+from torchbft.primitives.runspec import RunSpec
+from torchbft.pytorch.round.optimizers.optimizer_image import OptimizerImages
+from torchbft.pytorch.round.optimizers.weight_copies import WeightCopies
+from torchbft.pytorch.round.state_files import RoundFiles
+from torchbft.pytorch.sharding.ranks import Ranks
+
+_log = logging.getLogger(__name__)
+
+
+def follows_optimizers(run: RunSpec) -> bool:
+    """Return whether optimizer state is saved, and copies of the weights are moved, in a run.
+
+    Both change the updates, which older runs must keep. Gradients depend on neither.
+    """
+    return run.version > 2 and run.training.contribution == "pseudo_gradient"
+
+
+class KeptState:
+    """The optimizers' state between rounds. It does nothing unless ``follows_optimizers``.
+
+    Args:
+        model: The model that is trained.
+        optimizers: Its inner optimizers.
+        run: The run's settings.
+        folder: The member's directory. Without one, a void round can restore only empty state.
+        ranks: The member's processes. ``begin`` and ``finish`` are collective.
+
+    Attributes:
+        copies: The optimizers' copies of the weights.
+        files: The saved state.
+    """
+
+    def __init__(
+        self,
+        model: nn.Module,
+        optimizers: Sequence[Optimizer],
+        run: RunSpec,
+        folder: Path | None,
+        ranks: Ranks,
+    ) -> None:
+        followed = [*optimizers] if follows_optimizers(run) else []
+        self.copies = WeightCopies(model, followed)
+        self.files = RoundFiles(folder, "optimizer", run.run_id, ranks)
+        self._ranks = ranks
+        self._images = OptimizerImages(model, followed, self.copies)
+        self._steps = run.training.inner_steps
+        self._is_kept = bool(followed) and run.training.inner_state == "keep"
+        self._finished_at: int | None = None
+        """The inner step that the state in memory belongs to. None during a round."""
+        self._empty_at: int | None = None
+        """The inner step at which there was no state, and so there is no file."""
+        self._is_first = True
+
+    def begin(self, inner_step: int) -> bool:
+        """Load the state that belongs to an agreed step. Return whether it was read from a file."""
+        is_current = self._finished_at is not None and self._finished_at <= inner_step
+        is_first, self._is_first, self._finished_at = self._is_first, False, None
+        if not self._is_kept:
+            self.copies.adopt()
+        if is_current or not self._is_kept:
+            return False
+        image = self.files.load(inner_step)
+        if image is not None and not self._images.fits(image):
+            _log.warning("the saved optimizer state is of another optimizer, and is ignored")
+            self.files.clear()
+            image = None
+        if image is not None or self._empty_at == inner_step:
+            self._images.load(image)
+        elif is_first:
+            self._save(inner_step, inner_step)
+        return image is not None
+
+    def run_ahead(self) -> None:
+        """Continue from the state in memory before the outcome of its round is known."""
+        self._finished_at = None
+        self.copies.release()
+
+    def finish(self, inner_step: int) -> None:
+        """Save the state after the round that began at ``inner_step``."""
+        self.copies.hold()
+        self._finished_at = inner_step + self._steps
+        if self._is_kept and self.files.is_enabled:
+            self._save(inner_step, self._finished_at)
+
+    def discard(self) -> None:
+        """Forget the saved state and the offsets, once the optimizers have been reset."""
+        self._empty_at = None
+        self.files.clear()
+        self.copies.adopt()
+
+    def _save(self, start: int, end: int) -> None:
+        image, problem = None, ""
+        try:
+            image = self._images.capture()
+        except (TypeError, RecursionError) as error:
+            problem = str(error)
+        shapes = image and [tuple(values.shape) for values in image[1].values()]
+        if self._ranks.size > 1:
+            found = self._ranks.gather([problem, str(shapes)])
+            is_equal = all(each == found[0] for each in found)
+            problem = problem or ("" if is_equal else "it differs between the ranks")
+        if problem:
+            self.files.discard(problem)
+        elif image is None:
+            self._empty_at = end
+        else:
+            self.files.save(start, end, *image, self.copies.offsets)

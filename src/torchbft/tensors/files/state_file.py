@@ -1,0 +1,185 @@
+"""The file format of the agreed state.
+
+A safetensors file with the flat tensors ``parameters``, ``float_buffers``, ``int_buffers``,
+``outer_momentum`` and ``rule/<name>``, and one metadata entry ``torchbft`` (JSON: version, layout,
+counters, digests). Equal states give equal files.
+
+In version 2 the flat tensors leave out frozen tensors, and the metadata has the digest of every
+tensor's initial values. The start state alone also holds each frozen tensor, in the model's own
+dtype, as ``frozen/<name>``.
+
+In version 3 the metadata also has the patterns of the local tensors, and ``RoundStatistics``.
+"""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Iterator, Mapping
+from dataclasses import dataclass, field, replace
+from typing import Annotated
+
+import msgspec
+import torch
+from torch import Tensor
+
+from torchbft.primitives import wire
+from torchbft.primitives.errors import DecodeError
+from torchbft.primitives.nesting import decode_json
+from torchbft.primitives.runspec import MAX_CONTRIBUTORS, LocalPatterns
+from torchbft.tensors.files import tensor_file
+from torchbft.tensors.files.tensor_file import TensorEntry
+from torchbft.tensors.layout import Kind, StateLayout, TensorSpec
+
+START_FILE = "start.safetensors"
+"""The file in a member's directory that holds the state before round 0."""
+FIXED_TENSORS = ("parameters", "float_buffers", "int_buffers", "outer_momentum")
+"""The tensors in every state file, in the order of the fields of ``AgreedState``."""
+RULE, FROZEN = "rule/", "frozen/"
+MAX_RULE_TENSORS = 64
+"""Limit on the tensors of an untrusted rule state. Built-in rules have at most three."""
+MAX_RULE_KEY_BYTES = 256
+RULE_DTYPES = (torch.float64, torch.float32, torch.int64)
+NO_DIGEST = bytes(32)
+
+
+_Norm = Annotated[float, msgspec.Meta(ge=0.0, le=sys.float_info.max)]
+
+
+class RoundStatistics(msgspec.Struct, frozen=True, forbid_unknown_fields=True, array_like=True):
+    """What a version 3 state records of the last round that counted.
+
+    Attributes:
+        agreement: See ``agreement``. It is 1 unless the outer optimizer is adaptive.
+        norms: For each member of that round, in order of name, the norm of its latest update with a
+            gradient. See ``rare_signals``.
+    """
+
+    agreement: Annotated[float, msgspec.Meta(ge=0.0, le=1.0)] = 1.0
+    norms: Annotated[tuple[tuple[str, _Norm], ...], msgspec.Meta(max_length=MAX_CONTRIBUTORS)] = ()
+
+
+@dataclass(frozen=True)
+class StateHeader:
+    """Everything in a state file except the tensors."""
+
+    layout: StateLayout
+    counters: tuple[int, int, int, int] = (0, 0, 0, 0)
+    membership_digest: bytes = NO_DIGEST
+    credit_digest: bytes = NO_DIGEST
+    statistics: RoundStatistics = field(default_factory=RoundStatistics)
+
+
+@dataclass(frozen=True)
+class StateFileContent:
+    """A parsed state file. The tensors are views of its bytes, and their sizes are unchecked."""
+
+    header: StateHeader
+    fixed: tuple[Tensor, ...]
+    rule_state: dict[str, Tensor] = field(default_factory=dict)
+    frozen: dict[str, Tensor] = field(default_factory=dict)
+
+
+class _Metadata(msgspec.Struct, frozen=True, forbid_unknown_fields=True, array_like=True):
+    version: int
+    tensors: tuple[tuple[str, tuple[int, ...], str, Kind], ...]
+    aliases: tuple[tuple[str, str], ...]
+    counters: tuple[int, int, int, int]
+    membership: str
+    credit: str
+
+
+class _MetadataV2(_Metadata, frozen=True):
+    initial: tuple[tuple[str, bool], ...]
+    """For each tensor: the digest of its initial values, and whether it is frozen."""
+
+
+class _MetadataV3(_MetadataV2, frozen=True):
+    local: LocalPatterns
+    statistics: bytes
+    """In the wire encoding, because JSON does not fix how a float is spelled."""
+
+
+_METADATA = {b"2": _MetadataV2, b"3": _MetadataV3}
+
+
+def encode(header: StateHeader, entries: Mapping[str, TensorEntry]) -> Iterator[memoryview]:
+    """Yield a state file in chunks."""
+    return tensor_file.encode(entries, metadata_of(header))
+
+
+def metadata_of(header: StateHeader) -> dict[str, str]:
+    """Return the safetensors metadata of a state file."""
+    layout = header.layout
+    fields = (
+        layout.version,
+        tuple((t.name, t.shape, t.dtype, t.kind) for t in layout.all_tensors),
+        layout.aliases,
+        header.counters,
+        header.membership_digest.hex(),
+        header.credit_digest.hex(),
+    )
+    metadata = _Metadata(*fields)
+    if layout.version > 1:
+        digests = layout.initial_digest.items()
+        initial = tuple((digest.hex(), name not in layout.slices) for name, digest in digests)
+        metadata = _MetadataV2(*fields, initial)
+    if layout.version > 2:
+        metadata = _MetadataV3(*fields, initial, layout.local, wire.encode(header.statistics))
+    return {"torchbft": msgspec.json.encode(metadata).decode()}
+
+
+def decode(data: memoryview) -> StateFileContent:
+    """Parse an untrusted state file.
+
+    Raises:
+        DecodeError: The file is invalid.
+        ValueError: Its metadata is malformed.
+    """
+    tensors, metadata = tensor_file.decode(data)
+    if metadata.keys() != {"torchbft"}:
+        raise DecodeError("the file has no torchbft metadata")
+    header = _header(metadata["torchbft"])
+    rule_state, frozen = _take(tensors, RULE), _take(tensors, FROZEN)
+    too_long = any(len((RULE + key).encode()) > MAX_RULE_KEY_BYTES for key in rule_state)
+    if len(rule_state) > MAX_RULE_TENSORS or too_long:
+        raise DecodeError("the rule state has too many tensors, or a name that is too long")
+    if any(values.dtype not in RULE_DTYPES for values in rule_state.values()):
+        raise DecodeError("the rule state has an unsupported dtype")
+    found = {name: (values.dtype, tuple(values.shape)) for name, values in frozen.items()}
+    wanted = {spec.name: (spec.torch_dtype, spec.shape) for spec in header.layout.frozen}
+    if tensors.keys() != set(FIXED_TENSORS) or (frozen and found != wanted):
+        raise DecodeError("the file has missing or unexpected tensors")
+    return StateFileContent(
+        header, tuple(tensors[name] for name in FIXED_TENSORS), rule_state, frozen
+    )
+
+
+def _take(tensors: dict[str, Tensor], prefix: str) -> dict[str, Tensor]:
+    names = sorted(name for name in tensors if name.startswith(prefix))
+    return {name.removeprefix(prefix): tensors.pop(name) for name in names}
+
+
+def _header(text: str) -> StateHeader:
+    version = decode_json(text, list[msgspec.Raw])[:1]
+    kind = _METADATA.get(b"".join(version), _Metadata)
+    metadata = decode_json(text, kind)
+    if msgspec.json.encode(metadata).decode() != text:
+        raise DecodeError("the metadata is not canonical")
+    if metadata.version not in (1, 2, 3):
+        raise DecodeError(f"unsupported state version {metadata.version}, expected 1 to 3")
+    layout = StateLayout(tuple(TensorSpec(*t) for t in metadata.tensors), metadata.aliases)
+    layout.validate()
+    if isinstance(metadata, _MetadataV2):
+        digests = tuple(bytes.fromhex(digest) for digest, _ in metadata.initial)
+        if len(digests) != len(layout.tensors) or any(len(digest) != 32 for digest in digests):
+            raise DecodeError("the metadata does not have one digest for each tensor")
+        pairs = zip(layout.tensors, metadata.initial, strict=True)
+        stored = {spec.name for spec, (_, frozen) in pairs if not frozen}
+        layout = replace(layout, initial_digests=digests, format_version=metadata.version)
+        layout = layout.select(stored)
+    statistics = RoundStatistics()
+    if isinstance(metadata, _MetadataV3):
+        layout = replace(layout, local=metadata.local)
+        statistics = wire.decode(metadata.statistics, RoundStatistics, limit=len(text))
+    membership, credit = bytes.fromhex(metadata.membership), bytes.fromhex(metadata.credit)
+    return StateHeader(layout, metadata.counters, membership, credit, statistics)

@@ -1,0 +1,163 @@
+"""Aggregate the parameters in a round's updates.
+
+Payloads of ``mask`` hold one part of the parameters, and the rule and its state see only that part.
+Payloads of ``sparseloco`` are clipped chunk by chunk if f > 0. With both, a learning rate above 1
+makes up for the values that are not sent, so an adaptive optimizer does not apply it to the small
+tensors that are sent whole.
+
+Shape suffixes: N updates in order of peer id, D parameter values, P those of them that were sent
+(a mask's part, or else all), R rows of the model, E edges.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from functools import partial
+from typing import TypeVar
+
+import numpy as np
+import torch
+from torch import Tensor
+
+from torchbft.primitives.errors import MisuseError
+from torchbft.primitives.ids import PeerId
+from torchbft.tensors.aggregation import AggregationInfo, Mean, Rule, TrimmedMean
+from torchbft.tensors.compression.mask import MaskReader, part_rows
+from torchbft.tensors.compression.reader import PayloadReader
+from torchbft.tensors.compression.sparseloco import SparseLoCoReader, clipped_rows
+from torchbft.tensors.exact import Array, RowSource
+from torchbft.tensors.files.state_file import RoundStatistics
+from torchbft.tensors.layout import StateLayout
+from torchbft.tensors.matrix.columns import Columns
+from torchbft.tensors.matrix.idle_rows import rows_without_gradient, value_edges
+from torchbft.tensors.matrix.update_rows import UpdateRows
+from torchbft.tensors.outer import AdaptiveOuterSGD, OuterOptimizer
+from torchbft.tensors.state import AgreedState
+from torchbft.tensors.step import rare_signals
+from torchbft.tensors.step.agreement import agreement
+from torchbft.tensors.step.outer_step import Aggregate, history_of
+from torchbft.tensors.step.short_updates import aggregate_by_steps
+from torchbft.tensors.update import Update
+from torchbft.tensors.workspace import pooled_empty
+
+_Reader = TypeVar("_Reader", bound=PayloadReader)
+
+
+class RoundUpdates:
+    """The validated updates of one round.
+
+    Args:
+        state: The state that they were trained from.
+        updates: (peer, update) pairs in order of peer.
+        rule: The aggregation rule.
+        f: How many of them may be Byzantine.
+        inner_step: The inner step after the round.
+        steps: Each peer's inner steps, or empty if all took the same number.
+
+    Attributes:
+        rows: Each update, with the layout of the tensors that it contains.
+
+    Raises:
+        MisuseError: Only some updates are readers of a low-bit codec.
+    """
+
+    def __init__(
+        self,
+        state: AgreedState,
+        updates: Sequence[tuple[PeerId, Update | PayloadReader]],
+        rule: Rule,
+        f: int,
+        inner_step: int,
+        steps: Mapping[str, int],
+    ) -> None:
+        self._state = state
+        self.rows = [(update, update.layout or state.layout) for _, update in updates]
+        self._peers, self._rule, self._f = [peer for peer, _ in updates], rule, f
+        self._steps = [steps[peer] for peer in self._peers if steps]
+        self._turn = state.inner_step // max(inner_step - state.inner_step, 1)
+        self._masked, self._sparse = self._readers(MaskReader), self._readers(SparseLoCoReader)
+
+    def pool(self, layout: StateLayout) -> tuple[Columns, Tensor]:
+        """Return the trimmed mean of some parameters' changes.
+
+        Trimming would erase sparse updates. With f > 0 their rule ends in a mean, and is used.
+        """
+        rule = self._rule if isinstance(self._rule.last, Mean) else TrimmedMean()
+        columns, rows_NP = self._matrix(layout, self._f)
+        return columns, aggregate_by_steps(rule, rows_NP, self._f, {}, self._steps)[0]
+
+    def aggregate(
+        self, layout: StateLayout, outer: OuterOptimizer
+    ) -> tuple[Aggregate, RoundStatistics, AggregationInfo]:
+        """Apply the rule to the parameters that ``layout`` stores."""
+        state, f = self._state, self._f
+        has_marks = layout.version > 2
+        rare_R = np.zeros(layout.row_count, np.bool_)
+        if has_marks:
+            rare_R = rare_signals.rare_rows([own for _, own in self.rows])
+        columns, rows_NP = self._matrix(layout, f)
+        rare_E = columns.edges(value_edges(layout, rare_R)) if f else np.zeros(0, np.int64)
+        history = dict(state.rule_state)
+        if self._masked or layout is not state.layout:
+            history = {k: columns.gather(partial(history_of, state, v)) for k, v in history.items()}
+        common_NP: RowSource = rows_NP
+        if len(rare_E):
+            common_NP = rare_signals.SomeColumns(rows_NP, rare_E, inside=False)
+        if self._masked:  # the parts differ in size, so the pool would keep a block for each
+            out_P = torch.from_numpy(np.empty(columns.count, np.float32))
+        else:
+            out_P = pooled_empty(columns.count, state.parameters_D)
+        gradient_P, history, info = aggregate_by_steps(
+            self._rule, common_NP, f, history, self._steps, out_P
+        )
+        norms: dict[str, float] = {}
+        if has_marks:
+            info, norms = self._add_rare_signals(layout, rare_E, info, gradient_P)
+        measured = 1.0
+        if isinstance(outer, AdaptiveOuterSGD):
+            measured = agreement(rows_NP)
+            if len(self.rows) < 2 * f + 2:  # attackers can then raise it, but not lower it
+                measured = min(measured, state.statistics.agreement)
+            if outer.lr > 1 and (readers := self._masked or self._sparse):
+                for spec in columns.specs:
+                    if readers[0].codec.is_dense(spec.size):
+                        gradient_P[columns.places[spec.name]] *= 1 / outer.lr
+        aggregate = Aggregate(columns, gradient_P, measured, rare_R, history)
+        return aggregate, RoundStatistics(measured, (*norms.items(),)), info
+
+    def _matrix(self, layout: StateLayout, f: int) -> tuple[Columns, UpdateRows]:
+        """Return the values that were sent, and the updates with the codec's defence against f."""
+        if self._masked:
+            return part_rows(self._masked, layout, self._turn, f)
+        if self._sparse and f:
+            return Columns(layout), clipped_rows(self._sparse, layout, f)
+        return Columns(layout), UpdateRows(self.rows, layout)
+
+    def _add_rare_signals(
+        self, layout: StateLayout, rare_E: Array, info: AggregationInfo, gradient_P: Tensor
+    ) -> tuple[AggregationInfo, dict[str, float]]:
+        """Fill in the rare columns. Return the info with whole norms, and the norms to keep."""
+        norms_N, before = info.norms_N, dict(self._state.statistics.norms)
+        if len(rare_E):
+            rows_NP = self._matrix(layout, 0)[1]  # the codecs' defences erase them too
+            norms_N = rare_signals.whole_norms(rows_NP, rare_E, norms_N)
+        kept: dict[str, float] = {
+            peer: before.get(peer, 0.0) if rows_without_gradient(own).all() else norm
+            for peer, (_, own), norm in zip(self._peers, self.rows, norms_N, strict=True)
+        }
+        if len(rare_E):
+            bound = rare_signals.norm_bound(kept.values(), self._f)
+            rare_signals.write_clipped_mean(rows_NP, rare_E, norms_N, bound, gradient_P)
+        return AggregationInfo(info.weights_N, info.refused_by_norm, norms_N), kept
+
+    def _readers(self, kind: type[_Reader]) -> list[_Reader]:
+        """Return the updates if they are readers of this kind, or else an empty list."""
+        readers = [update for update, _ in self.rows if isinstance(update, kind)]
+        if 0 < len(readers) < len(self.rows):
+            raise MisuseError(
+                f"only {len(readers)} of {len(self.rows)} updates are a {kind.__name__}",
+                code="invalid-update",
+                hint="encode every update with the run's codec, and pass"
+                " codec.read(payload, layout)",
+            )
+        return readers

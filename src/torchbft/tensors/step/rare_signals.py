@@ -1,0 +1,86 @@
+"""Aggregate the rows for which at least half of a round's updates have no gradient.
+
+To a robust rule, a signal from a few members is an outlier among zeros, and is erased. So these
+*rare* rows bypass the rule. They get the plain mean of the updates, each clipped to a norm L:
+
+    g = (1/n) Σ_i min(1, L/‖u_i‖) · u_i
+
+L is the (f + 1)-th largest of the members' norms, where a member without any gradient in this round
+keeps its norm from before. So L is at most the largest honest norm, and f Byzantine members move
+the rare rows together by at most f·L/n. They cannot make a row rare unless an honest member has no
+gradient for it either. L is zero until f + 1 members have had a gradient.
+
+Shape suffixes: N updates, D columns, B columns of one block, R rows of the model, E edges.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Iterable, Sequence
+
+import numpy as np
+import torch
+from torch import Tensor
+
+from torchbft.tensors.exact import Array, RowSource, row_norms, weighted_sum, wide_spans
+from torchbft.tensors.layout import StateLayout
+from torchbft.tensors.matrix.idle_rows import covered_span, rows_without_gradient
+
+
+def rare_rows(layouts: Sequence[StateLayout]) -> Array:
+    """Return the rows for which at least half of the updates have no gradient."""
+    counts_R = np.zeros(layouts[0].row_count, np.int16)
+    for layout in layouts:
+        counts_R += rows_without_gradient(layout)
+    return 2 * counts_R >= len(layouts)
+
+
+def norm_bound(norms: Iterable[float], f: int) -> float:
+    """Return L, the (f + 1)-th largest norm."""
+    return min(sorted((*norms, *[0.0] * (f + 1)), reverse=True)[: f + 1])
+
+
+class SomeColumns:
+    """A ``RowSource`` that is zero either inside or outside some runs of columns.
+
+    Args:
+        rows_ND: The updates. Their blocks are overwritten.
+        edges_E: The runs.
+        inside: Keep the values in the runs, and not the others.
+    """
+
+    dtype, device = torch.float32, torch.device("cpu")
+
+    def __init__(self, rows_ND: RowSource, edges_E: Array, *, inside: bool) -> None:
+        self._rows_ND, self._edges_E, self._inside = rows_ND, edges_E, inside
+        self.shape = rows_ND.shape
+
+    def __getitem__(self, at: tuple[slice, slice]) -> Tensor:
+        """Return a block, which is valid until the next one is read."""
+        start, stop, _ = at[1].indices(self.shape[1])
+        covered_B = covered_span(self._edges_E, slice(start, stop))
+        if covered_B is not None:
+            return self._rows_ND[at].mul_(
+                torch.from_numpy((covered_B == self._inside).astype("f4"))
+            )
+        if not self._inside:
+            return self._rows_ND[at]
+        count = len(range(self.shape[0])[at[0]])
+        return torch.zeros(count, stop - start, dtype=self.dtype, device=self.device)
+
+
+def whole_norms(rows_ND: RowSource, edges_E: Array, others_N: Sequence[float]) -> list[float]:
+    """Return each update's norm, given its norm outside the rare columns."""
+    rare_N = row_norms(SomeColumns(rows_ND, edges_E, inside=True))
+    return [math.sqrt(a * a + b * b) for a, b in zip(rare_N, others_N, strict=True)]
+
+
+def write_clipped_mean(
+    rows_ND: RowSource, edges_E: Array, norms_N: Sequence[float], bound: float, out_D: Tensor
+) -> None:
+    """Overwrite the rare columns of ``out_D`` with the mean of the updates, clipped to a norm."""
+    weights_N = np.array([bound / norm if norm > bound else 1.0 for norm in norms_N]) / len(norms_N)
+    for span in wide_spans(rows_ND, 1):
+        if (rare_B := covered_span(edges_E, span)) is not None:
+            mean_B = weighted_sum(weights_N, rows_ND[:, span])
+            out_D[span] = torch.where(torch.from_numpy(rare_B), mean_B, out_D[span])
