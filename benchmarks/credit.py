@@ -64,10 +64,11 @@ from torchbft.protocols.round.ledger.state import PayloadRef
 from torchbft.protocols.round.roles import interface as rounds
 from torchbft.pytorch.data import Feed, MapStyle, own_positions, private_seed, round_samples
 from torchbft.pytorch.features.extension import task_loss
-from torchbft.pytorch.features.scoring.extension import UpdateScorer, scoring_batches
+from torchbft.pytorch.features.scoring.scorer import UpdateScorer, scoring_batches
 from torchbft.pytorch.joining.start_state import initial_state
 from torchbft.pytorch.links.base import RoundOutcome, RoundStart
 from torchbft.pytorch.loading.partition import dirichlet_shards
+from torchbft.pytorch.round.attacker import intercept_updates
 from torchbft.pytorch.round.local_round import LocalRound
 from torchbft.pytorch.task import Task, TaskStep, build_model, evaluate
 from torchbft.pytorch.tasks.digits import Digits
@@ -166,7 +167,8 @@ class TrainedRun(RoundHarness):
             model = build_model(task, run)
             optimizer = task.build_optimizer(model)
             feed = Feed(shards[name] if shards else task.train_set, run.training.batch_size)
-            work = LocalRound(model, [optimizer], (), run, start=self._agreed, hook=hook)
+            work = LocalRound(model, [optimizer], (), run, start=self._agreed)
+            intercept_updates(work, hook, run)
             self._trainers[name] = work, TaskStep(task, model, optimizer, run, name), feed, hook
             values = self._agreed.initial_values
             feed = Feed(scoring_data[name], feed.batch_size) if scoring_data else feed

@@ -25,7 +25,7 @@ from torchbft.pytorch.features.audit import generators
 from torchbft.pytorch.features.audit.task_audits import MemberAudits
 from torchbft.pytorch.features.rl.batches import Rollouts, copy_policy
 from torchbft.pytorch.features.rl.sampling import complete
-from torchbft.pytorch.features.scoring.extension import UpdateScorer
+from torchbft.pytorch.features.scoring.scorer import UpdateScorer
 from torchbft.pytorch.joining.start_state import initial_state
 from torchbft.pytorch.links.jobs import JobRunner
 from torchbft.pytorch.pinning.task import pin_task

@@ -26,9 +26,9 @@ from torchbft.tensors.files.state_file import START_FILE
 @contextlib.contextmanager
 def keeping_files_in(folder: Path):
     """A member with a ``link`` has no directory of its own."""
-    replays = AuditExtension.replays
+    for_loop = AuditExtension.for_loop
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(AuditExtension, "replays", lambda x, peer, _: replays(x, peer, folder))
+        patch.setattr(AuditExtension, "for_loop", lambda x, peer, _: for_loop(x, peer, folder))
         yield
 
 

@@ -29,7 +29,7 @@ from torchbft.pytorch.features.audit.evidence import EvidenceHeader, find_fault,
 from torchbft.pytorch.features.audit.replica import Subject, run_to_end
 from torchbft.pytorch.features.rl.batches import Rollouts
 from torchbft.pytorch.features.rl.sampling import complete
-from torchbft.pytorch.features.scoring.extension import UpdateScorer
+from torchbft.pytorch.features.scoring.scorer import UpdateScorer
 from torchbft.pytorch.joining.start_state import initial_state
 from torchbft.pytorch.solo import local_run
 from torchbft.pytorch.task import build_model

@@ -30,7 +30,7 @@ from torchbft.pytorch.features.audit.task_audits import MemberAudits
 from torchbft.pytorch.features.audit.trial import trial_subject
 from torchbft.pytorch.joining.start_state import initial_state
 from torchbft.pytorch.links.base import RoundOutcome, RoundStart, TrainerHook
-from torchbft.pytorch.round.attacker import hooked_step
+from torchbft.pytorch.round.attacker import hooked_step, intercept_updates
 from torchbft.pytorch.task import Task, TaskStep, build_model
 from torchbft.storage.audit_files import AuditFiles
 from torchbft.tensors import aggregation
@@ -93,9 +93,8 @@ class SoloMember:
         optimizer = task.build_optimizer(model)
         self.state = initial_state(model, run)
         self.audits = MemberAudits(task, run, name, folder, hook=hook)
-        self.work = self.audits.local_round(
-            model, [optimizer], (), run, start=self.state, hook=hook
-        )
+        self.work = self.audits.local_round(model, [optimizer], (), run, start=self.state)
+        intercept_updates(self.work, hook, run)
         step = hooked_step(TaskStep(task, model, optimizer, run, name), hook, model, optimizer)
         self._step = self.audits.recording(step)
         self._feed = Feed(task.train_set, run.training.batch_size)

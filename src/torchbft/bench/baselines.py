@@ -24,6 +24,7 @@ from torchbft.primitives.runspec import NEW_OUTER, Outer, RunSpec
 from torchbft.pytorch.data import Feed, MapStyle, own_positions, private_seed, round_samples
 from torchbft.pytorch.joining.start_state import initial_state
 from torchbft.pytorch.links.base import RoundOutcome, RoundStart, TrainerHook
+from torchbft.pytorch.round.attacker import intercept_updates
 from torchbft.pytorch.round.local_round import LocalRound
 from torchbft.pytorch.solo import Slices
 from torchbft.pytorch.task import Task, TaskStep, build_model, evaluate
@@ -149,9 +150,11 @@ class _Cohort:
         model = build_model(self._task, self._run)
         optimizer = self._task.build_optimizer(model)
         data = self._task.train_set if shards is None else shards[peer]
+        work = LocalRound(model, [optimizer], (), self._run, start=self.state)
+        intercept_updates(work, hook, self._run)
         return _CohortMember(
             peer,
-            LocalRound(model, [optimizer], (), self._run, start=self.state, hook=hook),
+            work,
             TaskStep(self._task, model, optimizer, self._run, peer),
             Feed(data, self._run.training.batch_size, peer=peer),
             hook,

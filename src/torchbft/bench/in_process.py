@@ -8,7 +8,7 @@ from torchbft.primitives.ids import PeerId
 from torchbft.primitives.runspec import RunSpec
 from torchbft.pytorch.data import Batch
 from torchbft.pytorch.links.base import RoundStart, TrainerHook
-from torchbft.pytorch.round.attacker import TrainBatch
+from torchbft.pytorch.round.attacker import TrainBatch, hooked_batch
 from torchbft.pytorch.round.local_round import LocalRound
 from torchbft.tensors.advance import LedgerFields, advance
 from torchbft.tensors.aggregation import Rule
@@ -28,9 +28,7 @@ def train_round(
     """Begin a member's round, and train its batches. An attacker's ``hook`` may alter them."""
     work.begin(start)
     for index, batch in enumerate(batches):
-        if hook is not None and isinstance(batch, tuple | list) and len(batch) == 2:
-            batch = hook.batch(*batch)
-        step(batch, round=start.round, index=index, base=start.state.inner_step)
+        step(hooked_batch(batch, hook), round=start.round, index=index, base=start.state.inner_step)
         work.batch_done()
 
 

@@ -23,7 +23,7 @@ from torchbft.primitives.runspec import RunSpec, load_run
 from torchbft.pytorch.data import MapStyle
 from torchbft.pytorch.features.extension import LossFunction
 from torchbft.pytorch.features.loop_step import LoopStep
-from torchbft.pytorch.round.cycle import Measured
+from torchbft.pytorch.round.evaluation import Measured
 from torchbft.pytorch.session import Swarm, join
 
 RESUME_HINT = (
@@ -223,7 +223,7 @@ class BaseSwarmCallback:
         self._scoring(swarm)
         self._read_state(swarm)
         if swarm.replays.is_audited:
-            swarm.replays.use(step(swarm, self._loader))
+            swarm.replays.use_step(step(swarm, self._loader))
         if not self._private:
             self._loader = loaders.assigned_loader(swarm, self._loader, self._batch_size)
         self._holds_agreed = not swarm.begin()

@@ -30,34 +30,41 @@ from torch.optim import Optimizer
 from torch.optim.lr_scheduler import LRScheduler
 from torch.utils.data import get_worker_info
 
-from torchbft.primitives.errors import ConfigError, MisuseError
-from torchbft.primitives.features import check_without, parts
+from torchbft.primitives.errors import MisuseError
+from torchbft.primitives.features import parts
 from torchbft.primitives.runspec import RunSpec, load_run
-from torchbft.pytorch.data import Batch, MapStyle, part_of
+from torchbft.pytorch.data import Batch, MapStyle
 from torchbft.pytorch.data import check_dataset as check_dataset
 from torchbft.pytorch.export.model_config import save_model_config
-from torchbft.pytorch.features.extension import LossFunction, LossMeasure, TrainerExtension
-from torchbft.pytorch.features.loop_step import LoopReplays, LoopStep, TrainStep
-from torchbft.pytorch.joining.model_checks import check_model
-from torchbft.pytorch.joining.start_state import materialize_, offered_state
+from torchbft.pytorch.features.extension import (
+    JoinedMember,
+    LoopSource,
+    LossFunction,
+    LossMeasure,
+    TrainerExtension,
+    TrainerExtensions,
+)
+from torchbft.pytorch.features.loop_step import LoopStep, TrainStep
+from torchbft.pytorch.joining.offer import check_run, offer_model
 from torchbft.pytorch.links import connect
 from torchbft.pytorch.links.base import NodeLink, RunOver, TrainerHook
-from torchbft.pytorch.links.ranks import RankLink
+from torchbft.pytorch.links.client import NodeClient
+from torchbft.pytorch.links.ranks import RankClient
 from torchbft.pytorch.loading.member_data import MemberData, RoundReader
 from torchbft.pytorch.loading.prefetch import GuardedBatches, PrefetchGuard, reject_worker_process
 from torchbft.pytorch.loading.sampling import RoundBatchSampler
 from torchbft.pytorch.reporting.notices import Notices
 from torchbft.pytorch.reporting.progress import Metrics, MetricsSink, ProgressBar
 from torchbft.pytorch.round.activity import ActivityHooks, TrainingObserver
-from torchbft.pytorch.round.cycle import Measured, Reporters, RoundCycle
+from torchbft.pytorch.round.attacker import hooked_batch, intercept_updates
+from torchbft.pytorch.round.cycle import Reporters, RoundCycle
+from torchbft.pytorch.round.evaluation import Measured
 from torchbft.pytorch.round.local_round import LocalRound
 from torchbft.pytorch.round.opener import RoundOpener
-from torchbft.pytorch.round.optimizers.kept_state import follows_optimizers
-from torchbft.pytorch.sharding.job_checks import check_job, data_share, unwrap
+from torchbft.pytorch.sharding.job_checks import data_share, unwrap
 from torchbft.pytorch.sharding.ranks import Ranks
-from torchbft.pytorch.sharding.state_shard import StateShard
 from torchbft.runfile.weaknesses import known_weaknesses
-from torchbft.tensors.files.state_file import START_FILE
+from torchbft.tensors.files.state_file import START_FILE as START_FILE
 from torchbft.tensors.layout import StateLayout
 from torchbft.tensors.state import AgreedState
 
@@ -161,95 +168,95 @@ class Swarm:
         extensions: Sequence[TrainerExtension] | None = None,
         ranks: Ranks | None = None,
     ) -> None:
-        self.run, self.peer, self.private, self.model = run, peer, private, unwrap(model)
-        self._hook, self.ranks, self.folder = hook, ranks or Ranks(), residual_folder or folder
-        self._loop_style: Literal["", "batches", "step"] = ""
-        self._looping, self._thread = False, threading.get_ident()
+        ranks = ranks or Ranks()
+        self.run = run
+        self.model = unwrap(model)
+        self.peer = peer
+        self.private = private
+        self.ranks = ranks
+        self.folder = residual_folder or folder
+        self._hook = hook
+        self._step_arguments = (model, optimizers[0] if len(optimizers) == 1 else optimizers)
+        self._thread = threading.get_ident()
+        self._loop_style: Literal["batches", "step"] | None = None
+        self._has_looped = False
         self._sampler: RoundBatchSampler | None = None
-        ranks = self.ranks
         is_first = ranks.is_first if ranks.size > 1 else share[0] == 0
         self._notices = Notices(run, peer, folder, WAIT_SECONDS, quiet=not is_first)
-        for weakness in known_weaknesses(run) if is_first else ():
-            self._notices.once(f"warning: {weakness}")
+        if is_first:
+            for weakness in known_weaknesses(run):
+                self._notices.once(f"warning: {weakness}")
+
         with ExitStack() as on_failure:
             if not callable(link):
                 on_failure.callback(link.leave)
-            _check_run(run, private, share, replayable=replayable)
-            self._extensions = extensions or [create(run) for create in parts("trainer", run)]
-            found = (None if replayable else x.replays(peer, folder) for x in self._extensions)
-            self.replays = next(filter(None, found), LoopReplays())
-            initial = self._offer(model, optimizers, schedulers, folder)
+            # Everything that can be checked locally is, before a node starts.
+            check_run(run, share, private=private, is_task=replayable)
+            self._extensions = _load_extensions(run, extensions, peer, folder, is_task=replayable)
+            warn = self._notices.once
+            initial = offer_model(model, optimizers, schedulers, run, ranks, folder, warn)
+
             # Before LocalRound: the round must open before its optimizer hooks read gradients.
-            self._opener = RoundOpener(self._open, self.model, self._notices.once)
+            self._opener = RoundOpener(self._open, self.model, warn)
             self._hooks = ActivityHooks(model, optimizers, self._opener)
             on_failure.callback(self._hooks.remove)
+
             # Only rank 0 could read the file, and all ranks must take equal scheduler steps.
             is_alone = share == (0, 1) and ranks.size == 1
-            self._work = (self.replays.local_round if self.replays.is_audited else local_round)(
+            create_round = self._extensions.round_factory() or local_round
+            self._work = create_round(
                 self.model,
                 optimizers,
                 schedulers,
                 run,
                 start=initial,
-                hook=hook,
                 cadence_path=folder / SCHEDULER_CADENCE_FILE if folder and is_alone else None,
                 residual_folder=self.folder,
                 **({"ranks": ranks} if ranks.size > 1 else {}),
             )
+            intercept_updates(self._work, hook, run)
+
             with ranks.together():
                 sink = MetricsSink(metrics if is_first else None)
                 on_failure.callback(sink.close)
-                if callable(link) and ranks.is_first:
-                    link = link(initial.layout)
-                    on_failure.callback(link.leave)
-            if ranks.size > 1 or callable(link):
-                link = RankLink(None if callable(link) else link, ranks, self._work.splits)
+                node = self._connect(link, initial.layout, on_failure)
             with self._notices.waiting():
-                state = link.start(initial)
-            del initial
-            self._work.restore()
+                state = node.start(initial)
+            del initial  # it may be a copy of the whole model
+            self._work.restore()  # only now, since the node has locked the directory
+
             bar = ProgressBar(run.training.rounds, progress if is_first else False)
             reporters = Reporters(self._notices, bar, sink)
-            self._cycle = self._opener.cycle = RoundCycle(
-                run, link, self._work, state, reporters, rank=share[0], seeded=not replayable
+            self._cycle = RoundCycle(
+                run, node, self._work, state, reporters, rank=share[0], seeded=not replayable
             )
+            self._opener.cycle = self._cycle
             on_failure.pop_all()
-        self._data = member_data(run, self._cycle, self._notices, peer=peer, share=share)
-        self._arguments = model, optimizers[0] if len(optimizers) == 1 else optimizers
-        self._attach(link, share)
 
-    def _attach(self, link: NodeLink, share: tuple[int, int]) -> None:
-        if isinstance(link, RankLink):
-            link.share = share
-        self.replays.attach(link, share)
+        create_data = self._extensions.data_factory() or member_data
+        self._data = create_data(run, self._cycle, self._notices, peer=peer, share=share)
+        self._data.read_seed = self._extensions.read_seed if self._extensions.is_audited else None
+        self._extensions.attach(JoinedMember(node, peer, share, warn))
+        self.replays = self._extensions
         self.report_evaluation = self._cycle.report_evaluation
-        self._data.read_seed = self.replays.read_seed if self.replays.is_audited else None
-        for extension in self._extensions:
-            extension.attach(link, self.peer, share[1], self._notices.once)
         atexit.register(self.leave)
 
-    def _offer(
+    def _connect(
         self,
-        model: nn.Module,
-        optimizers: Sequence[Optimizer],
-        schedulers: Sequence[LRScheduler],
-        folder: Path | None,
-    ) -> AgreedState:
-        """Check the model on every rank, and return the state that it starts from."""
-        run, ranks = self.run, self.ranks
-        with ranks.together():
-            has_weights = materialize_(self.model, run)
-            has_values, is_followed = has_weights and not run.task.weights, follows_optimizers(run)
-            check_model(
-                self.model, optimizers, schedulers, is_followed=is_followed, has_values=has_values
-            )
-        has_weights = not ranks.any([not has_weights])[0]
-        check_job(model, ranks, has_values=has_weights and not run.task.weights)
-        directory = folder if folder and folder.is_dir() else None
-        state = offered_state(self.model, run, ranks, directory, has_weights=has_weights)
-        if isinstance(state, StateShard) and directory and not (directory / START_FILE).exists():
-            self._notices.once("fetching the pinned weights; a member that has them must be online")
-        return state
+        link: NodeLink | Callable[[StateLayout], NodeLink],
+        layout: StateLayout,
+        on_failure: ExitStack,
+    ) -> NodeClient:
+        """Open the link on rank 0, and return the interface through which every rank uses it."""
+        opened: NodeLink | None = None
+        if not callable(link):
+            opened = link
+        elif self.ranks.is_first:
+            opened = link(layout)
+            on_failure.callback(opened.leave)
+        if self.ranks.size > 1:
+            return RankClient(opened, self.ranks, self._work.splits)
+        return NodeClient(opened)
 
     @property
     def state(self) -> AgreedState:
@@ -259,18 +266,20 @@ class Swarm:
     @property
     def round(self) -> int:
         """The round in progress, from 0. Except in version 1, a void round keeps its number."""
-        at = self.replays.position
-        return at.inner_step // self.run.training.inner_steps if at else self._cycle.round
+        replayed = self._extensions.position
+        if replayed is not None:
+            return replayed.inner_step // self.run.training.inner_steps
+        return self._cycle.round
 
     @property
     def ledger_round(self) -> int:
         """The ledger's number of the round in progress, which counts void rounds too."""
-        return (self.replays.position or self._cycle).ledger_round
+        return (self._extensions.position or self._cycle).ledger_round
 
     @property
     def inner_step(self) -> int:
         """The optimizer steps of the run before the round in progress, counting full rounds."""
-        return (self.replays.position or self._cycle).inner_step
+        return (self._extensions.position or self._cycle).inner_step
 
     @property
     def over(self) -> RunOver | None:
@@ -280,12 +289,13 @@ class Swarm:
     @property
     def batch_index(self) -> int:
         """The number of batches that the loop has finished in this round."""
-        return at.batch_index if (at := self.replays.position) else self._work.batches
+        replayed = self._extensions.position
+        return self._work.batches if replayed is None else replayed.batch_index
 
     @property
     def is_replaying(self) -> bool:
         """Whether the step function runs for an audit. The counters are then the replay's."""
-        return self.replays.position is not None
+        return self._extensions.position is not None
 
     def batches(
         self,
@@ -321,7 +331,7 @@ class Swarm:
         with self._leaving_on_error():
             read = self._data.reader(train_set, batch_size, collate_fn, num_workers)
         guard = PrefetchGuard(self.run.training.accumulate, self._thread, self._notices.once)
-        rounds = self._rounds(read, guard, (train_set, collate_fn))
+        rounds = self._rounds(read, guard, LoopSource(train_set, collate_fn))
         return GuardedBatches(rounds, guard, self._cycle.suspend)
 
     def begin(self) -> bool:
@@ -338,14 +348,15 @@ class Swarm:
             MisuseError: The session uses ``batches``.
         """
         self._set_loop_style("step")
+        # The script opens its rounds from now on, so ``RoundOpener`` is no longer needed.
         self._hooks.observer = TrainingObserver()
         self._hooks.reduce()
         self._cycle.randomness.resume()
         self._work.unsuspend()
-        if not self._cycle.left:
+        if not self._cycle.phase.has_left:
             with self._leaving_on_error():
-                self.replays.start()
-        return self._open(for_step=True)
+                self._extensions.start()
+        return self._open_for_step()
 
     def load_agreed(self) -> None:
         """Between two rounds of a ``step`` loop, keep the agreed weights in the model.
@@ -378,7 +389,7 @@ class Swarm:
             MisuseError: The session uses ``batches``.
         """
         cycle = self._cycle
-        unopened = cycle.start is None
+        was_open = cycle.phase.is_open
         if not self.begin():
             self._work.load(self.state)
             self._notices.once(
@@ -386,12 +397,13 @@ class Swarm:
                 " end the loop when swarm.step() returns False"
             )
             return False
-        if unopened:
+        if not was_open:
             self._notices.once(
                 "the first step ran before its round was open and was undone; call swarm.begin()"
                 " before the first batch"
             )
-        if not self.private and (not self._sampler or self._sampler.served != cycle.ledger_round):
+        is_sampled = self._sampler is not None and self._sampler.served == cycle.ledger_round
+        if not (self.private or is_sampled):
             self._notices.once(
                 "this run assigns samples to members, but the loop does not train on them, so"
                 " members may train on the same batches; pass swarm.batch_sampler(dataset) to the"
@@ -401,7 +413,7 @@ class Swarm:
             self.record(loss)
         with self._leaving_on_error():
             cycle.advance(self.run.training.accumulate)
-        return self._open(for_step=True)
+        return self._open_for_step()
 
     def batch_sampler(self, dataset: MapStyle) -> RoundBatchSampler:
         """Return a ``batch_sampler`` for a DataLoader in a ``step`` loop. One pass is one round.
@@ -441,7 +453,7 @@ class Swarm:
         Returns:
             ``function``, so that this method can be used as a decorator.
         """
-        self._cycle.callbacks.append(function)
+        self._cycle.evaluations.on_round.append(function)
         return function
 
     def on_finish(self, function: Callable[[int], Measured]) -> Callable[[int], Measured]:
@@ -453,7 +465,7 @@ class Swarm:
         Returns:
             ``function``, so that this method can be used as a decorator.
         """
-        self._cycle.final_callbacks.append(function)
+        self._cycle.evaluations.on_finish.append(function)
         return function
 
     def score_with(
@@ -481,8 +493,7 @@ class Swarm:
         """
         with self._leaving_on_error():
             how = LossMeasure(loss_fn, dataset, collate_fn)
-            for extension in self._extensions:
-                extension.use(self.model, how, self.state.initial_values)
+            self._extensions.use_loss(self.model, how, self.state.initial_values)
 
     def audit_with(
         self,
@@ -509,7 +520,8 @@ class Swarm:
             ConfigError: The dataset is not the run's.
         """
         with self._leaving_on_error():
-            self.replays.use(LoopStep.of(train_step, self._arguments, dataset, collate_fn))
+            step = LoopStep.of(train_step, self._step_arguments, dataset, collate_fn)
+            self._extensions.use_step(step)
 
     def record(self, loss: Tensor | float) -> None:
         """Record one batch's training loss. The mean over the round is reported.
@@ -537,15 +549,16 @@ class Swarm:
 
         Progress in an unfinished round is discarded. Further calls do nothing.
         """
-        if get_worker_info() is None:  # a forked worker must not close its parent's link
-            atexit.unregister(self.leave)
-            self.replays.close()
-            if self._looping:  # its guard may have to reject a later optimizer step
-                self._hooks.remove_from_model()
-            else:
-                self._hooks.remove()
-            with closing(self.ranks):
-                self._cycle.leave()
+        if get_worker_info() is not None:  # a forked worker must not close its parent's link
+            return
+        atexit.unregister(self.leave)
+        self._extensions.close()
+        if self._has_looped:  # its guard may have to reject a later optimizer step
+            self._hooks.remove_from_model()
+        else:
+            self._hooks.remove()
+        with closing(self.ranks):
+            self._cycle.leave()
 
     def __enter__(self) -> Swarm:
         return self
@@ -561,7 +574,7 @@ class Swarm:
             failed.pop_all()
 
     def _set_loop_style(self, loop: Literal["batches", "step"]) -> None:
-        if self._loop_style not in ("", loop):
+        if self._loop_style not in (None, loop):
             raise MisuseError(
                 "swarm.batches() cannot be mixed with swarm.step(), begin() or batch_sampler()",
                 where=f"swarm.{loop}",
@@ -571,51 +584,54 @@ class Swarm:
             )
         self._loop_style = loop
 
-    def _open(self, *, for_step: bool = False) -> bool:
+    def _open(self) -> bool:
         """Make sure that a round is open; leaves and returns False once the run is over."""
-        if not (is_open := self._cycle.start is not None):
-            with self._leaving_on_error():
-                is_open = self._cycle.open() is not None
-        if is_open and for_step:
-            self.replays.before_step()
-        elif not is_open and self._loop_style:
+        if self._cycle.phase.is_open:
+            return True
+        with self._leaving_on_error():
+            is_open = self._cycle.open() is not None
+        # Without a loop yet, this was only a forward pass, and ``batches`` may still follow.
+        if not is_open and self._loop_style is not None:
             self.leave()
         return is_open
 
+    def _open_for_step(self) -> bool:
+        is_open = self._open()
+        if is_open:
+            self._extensions.before_step()
+        return is_open
+
     def _rounds(
-        self, read: RoundReader, guard: PrefetchGuard, source: tuple[Any, Any]
+        self, read: RoundReader, guard: PrefetchGuard, source: LoopSource
     ) -> Generator[Batch, None, None]:
+        """Yield all remaining batches. Only the loop's body is observed by ``guard``."""
         self._check_only_loop()
+        cycle = self._cycle
+        hooks = self._hooks
         # At exit, ``leave`` has run, and module globals may be gone before the loop is closed.
-        cycle, hooks, is_exiting = self._cycle, self._hooks, sys.is_finalizing
+        is_exiting = sys.is_finalizing
         try:
             hooks.observer = TrainingObserver()  # callbacks and data loading are not training
+            # A forward pass or a warm-up step before the loop has opened the first round.
             cycle.rewind(optimizers=self._opener.stepped)
-            if not cycle.left:
-                self.replays.start(source)
+            if not cycle.phase.has_left:
+                self._extensions.start(source)
             while self._open():
                 for batch in read():
                     hooks.observer = guard
-                    self.replays.before_batch(self.batch_index, batch)
-                    yield self._hooked_batch(batch)
-                    self._work.unsuspend()
-                    hooks.observer = TrainingObserver()
-                    if cycle.left:  # the loop's body called leave()
-                        break
-                    if self.batch_index + 1 == cycle.round_batches:
-                        guard.check_round()
-                    if not guard.needs_model_hooks:
-                        hooks.reduce()
-                    cycle.advance(1)
-                    if cycle.start is None:
+                    self._extensions.before_batch(self.batch_index, batch)
+                    yield hooked_batch(batch, self._hook)
+                    self._count_batch(guard)
+                    if not cycle.phase.is_open:
                         break
                 else:
-                    cycle.exchange()
+                    cycle.exchange()  # the data ended before the round did
         except GeneratorExit:
             if is_exiting():
                 raise
             hooks.observer = TrainingObserver()
-            if guard.stepped and cycle.is_at_last_batch():  # the loop counted the steps itself
+            # A loop that counts its own steps breaks after the last, which must still be sent.
+            if guard.stepped and cycle.is_at_last_batch():
                 self._work.unsuspend()
                 cycle.advance(1)
                 cycle.open()
@@ -627,14 +643,26 @@ class Swarm:
                     hooks.remove()
                 self.leave()
 
+    def _count_batch(self, guard: PrefetchGuard) -> None:
+        """Count the batch that the loop's body has trained on. The round's last one ends it."""
+        self._work.unsuspend()
+        self._hooks.observer = TrainingObserver()
+        if self._cycle.phase.has_left:  # the body called leave()
+            return
+        if self.batch_index + 1 == self._cycle.round_batches:
+            guard.check_round()  # before the update leaves
+        if not guard.needs_model_hooks:
+            self._hooks.reduce()
+        self._cycle.advance(1)
+
     def _check_only_loop(self) -> None:
         """Reject a second loop, which would wait forever for the first one's batches."""
-        if self.over is not None and self._looping:
+        if self.over is not None and self._has_looped:
             _log.warning(
                 "the run is over: one loop over batches() runs through all rounds. Move per-epoch"
                 " work, such as evaluation and scheduler steps, into swarm.on_round"
             )
-        elif self.over is None and (self._looping or self._cycle.left):
+        elif self.over is None and (self._has_looped or self._cycle.phase.has_left):
             self.leave()
             raise MisuseError(
                 "an earlier loop over batches() ended early, so this member has left the run",
@@ -642,12 +670,7 @@ class Swarm:
                 hint="one loop runs through all rounds; to continue, call torchbft.join again",
                 code="left-run",
             )
-        self._looping = True
-
-    def _hooked_batch(self, batch: Batch) -> Batch:
-        if self._hook is not None and isinstance(batch, tuple | list) and len(batch) == 2:
-            return self._hook.batch(*batch)
-        return batch
+        self._has_looped = True
 
 
 def join(
@@ -723,9 +746,11 @@ def join(
             hint="put several modules into one nn.ModuleDict",
             code="not-a-module",
         )
-    ranks, directory = Ranks(process_group), None
+    ranks = Ranks(process_group)
+    directory: Path | None = None
 
     def open_link(layout: StateLayout) -> NodeLink:
+        """Start the node. ``Swarm`` calls this on rank 0, once the model has passed its checks."""
         if link is not None:
             return link
         assert directory is not None
@@ -766,26 +791,24 @@ def join(
     return swarm
 
 
+def _load_extensions(
+    run: RunSpec,
+    given: Sequence[TrainerExtension] | None,
+    peer: str,
+    folder: Path | None,
+    *,
+    is_task: bool,
+) -> TrainerExtensions:
+    extensions = given or [create(run) for create in parts("trainer", run)]
+    if not is_task:
+        extensions = [extension.for_loop(peer, folder) for extension in extensions]
+    return TrainerExtensions(run, extensions)
+
+
 def _as_tuple(value: Any) -> tuple[Any, ...]:
     if value is None:
         return ()
     return tuple(value) if isinstance(value, list | tuple) else (value,)
-
-
-def _check_run(run: RunSpec, private: bool, share: tuple[int, int], *, replayable: bool) -> None:
-    if private != (run.data.mode == "private"):
-        raise ConfigError(
-            f"the run's data mode is {run.data.mode!r}, but private={private}",
-            where="join",
-            hint="pass private=True only in runs where each member trains on its own data",
-            code="data-mode-mismatch",
-        )
-    if not replayable:
-        check_without(run, "plain_loop")
-    if not 0 <= share[0] < share[1]:
-        what = f"must be (index, count) with 0 <= index < count, got {share}"
-        raise ConfigError(what, where="data_parallel", code="out-of-range")
-    part_of((), run.training.batch_size, *share)  # raises unless ranks share evenly
 
 
 HABITS = SCHEDULER_CADENCE_FILE  # released name

@@ -22,7 +22,6 @@ import torch
 from torch import Tensor, nn
 from torch.optim import Optimizer
 
-from torchbft import exact
 from torchbft.primitives.children import safe_child_imports
 from torchbft.primitives.digests import sha256
 from torchbft.primitives.errors import ConfigError
@@ -153,17 +152,25 @@ def build_model(task: Task, run: RunSpec) -> nn.Module:
         with _arithmetic(run), safe_child_imports():  # the rl task may start python -m
             model = task.build_model()
     if run.is_exact:
+        from torchbft import exact
+
         exact.convert(model)
     return model
 
 
 def exact_version() -> str:
     """Return what must be equal wherever exact arithmetic is to give the same bits."""
+    from torchbft import exact
+
     return f"{exact.VERSION}/torch-{torch.__version__.partition('+')[0]}"
 
 
 def _arithmetic(run: RunSpec) -> AbstractContextManager[object]:
-    return exact.arithmetic() if run.is_exact else nullcontext()
+    if not run.is_exact:
+        return nullcontext()
+    from torchbft import exact  # only where it is used, so that other runs do not load it
+
+    return exact.arithmetic()
 
 
 def start_state(task: Task, run: RunSpec) -> AgreedState:
@@ -192,6 +199,8 @@ class TaskStep:
         self._run, self._peer = run, peer
         self._rng = torch.Generator()
         if run.is_exact:
+            from torchbft import exact
+
             exact.convert(model, optimizer)
 
     def __call__(self, batch: Batch, *, round: int, index: int, base: int) -> Tensor:

@@ -13,6 +13,7 @@ from torchbft.pytorch.data import MapStyle, is_map_style
 from torchbft.pytorch.export.model_config import save_model_config
 from torchbft.pytorch.features.extension import LossMeasure, TaskMember, TrainerExtension, task_loss
 from torchbft.pytorch.links.base import NodeLink, RunOver, TrainerHook
+from torchbft.pytorch.links.client import NodeClient
 from torchbft.pytorch.links.connect import check_member, connect, member_directory
 from torchbft.pytorch.round.attacker import hooked_step
 from torchbft.pytorch.session import Swarm
@@ -132,9 +133,9 @@ def train_with(
         for extension in parts("trainer"):
             extension.check_task(task, run)
         extensions: list[TrainerExtension] = [create(run) for create in parts("trainer", run)]
-        member = TaskMember(task, model, link, peer, folder, train_set, adversary)
+        member = TaskMember(task, model, NodeClient(link), peer, folder, train_set, adversary)
         for extension in extensions:
-            if (over := extension.prepare(member)) is not None:
+            if (over := extension.prepare_task(member)) is not None:
                 return over
         optimizer = task.build_optimizer(model)
         step = hooked_step(TaskStep(task, model, optimizer, run, peer), adversary, model, optimizer)
@@ -151,7 +152,6 @@ def train_with(
         replayable=True,
         residual_folder=folder,
         extensions=extensions,
-        **{key: x for extension in extensions for key, x in extension.swarm_options().items()},
     ) as swarm:
         if folder is not None:
             save_model_config(model, folder)
@@ -172,12 +172,15 @@ def train_with(
         data = task.train_set if train_set is None else train_set
         how = LossMeasure(task_loss(task), data) if is_map_style(data) else None
         for extension in extensions:
-            step, how = extension.wrap_step(step), extension.loss_measure() or how
+            step = extension.wrap_step(step)
+            how = extension.loss_measure() or how
         if how is not None:
             swarm.score_with(how.loss, how.dataset)
         for batch in swarm.batches(data):
-            base, index = swarm.inner_step, swarm.batch_index
-            swarm.record(step(batch, round=swarm.ledger_round, index=index, base=base))
+            loss = step(
+                batch, round=swarm.ledger_round, index=swarm.batch_index, base=swarm.inner_step
+            )
+            swarm.record(loss)
     assert swarm.over is not None  # batches() is exhausted only once the run is over
     return swarm.over
 

@@ -10,6 +10,7 @@ from transformers import AutoModelForCausalLM, BitsAndBytesConfig, TorchAoConfig
 from checks import raises
 from exporting import outputs
 from torchbft.primitives.errors import MisuseError
+from torchbft.pytorch.joining.inventory import ModelInventory
 from torchbft.pytorch.joining.model_checks import check_model
 from torchbft.tensors.layout import StateLayout
 from torchbft.tensors.state import AgreedState
@@ -60,7 +61,7 @@ def test_a_whole_model_is_exported_with_its_scales(trained, torchbft, tmp_path, 
 def test_a_forward_pass_in_another_precision_keeps_the_layout(has_joined):
     layer = bitsandbytes.nn.Linear4bit(64, 64).to("cpu")
     if has_joined:
-        check_model(layer, (), ())
+        check_model(ModelInventory.of(layer), (), ())
     before = StateLayout.from_module(layer)
     layer(torch.ones(2, 64, dtype=torch.bfloat16)).sum().backward()
     assert (StateLayout.from_module(layer) == before) == has_joined
@@ -81,4 +82,4 @@ def test_the_agreed_state_holds_the_values_and_scales_of_torchao():
 
 def test_a_trainable_tensor_that_hides_its_values_is_rejected():
     with raises(MisuseError, "unsupported-tensor"):
-        check_model(int8_layer().requires_grad_(True), (), ())
+        check_model(ModelInventory.of(int8_layer().requires_grad_(True)), (), ())

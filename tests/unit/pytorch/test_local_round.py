@@ -16,6 +16,7 @@ from torchbft.primitives.errors import ConfigError
 from torchbft.primitives.runspec import RunSpec
 from torchbft.pytorch.joining.start_state import initial_state
 from torchbft.pytorch.links.base import RoundOutcome, RoundStart
+from torchbft.pytorch.round.attacker import intercept_updates
 from torchbft.pytorch.round.local_round import Contribution, LocalRound
 from torchbft.pytorch.solo import local_run
 from torchbft.tensors.layout import StateLayout
@@ -27,11 +28,12 @@ from torchbft.tensors.update import Update
 class Harness:
     """Drives one LocalRound and its model."""
 
-    def __init__(self, model: nn.Module, run: RunSpec, **options: object) -> None:
+    def __init__(self, model: nn.Module, run: RunSpec, hook=None, **options: object) -> None:
         self.model, self.run = model, run
         self.state = initial_state(model, run)
         self.optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
         self.work = LocalRound(model, [self.optimizer], (), run, start=self.state, **options)  # type: ignore[arg-type]
+        intercept_updates(self.work, hook, run)
         self.number = 0
 
     def round(self, *batches: tuple[Tensor, Tensor]) -> Contribution:

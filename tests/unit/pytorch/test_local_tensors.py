@@ -11,7 +11,7 @@ from checks import raises
 from thread_swarm import train_members
 from torchbft.primitives.errors import ConfigError
 from torchbft.pytorch.data import Feed
-from torchbft.pytorch.features.scoring.extension import UpdateScorer
+from torchbft.pytorch.features.scoring.scorer import UpdateScorer
 from torchbft.pytorch.joining.start_state import initial_state
 from torchbft.pytorch.links.base import RoundOutcome, RoundStart
 from torchbft.pytorch.round.local_round import LocalRound

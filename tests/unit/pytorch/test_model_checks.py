@@ -16,6 +16,7 @@ from torch.utils.data import TensorDataset
 import torchbft
 from checks import raises
 from torchbft.primitives.errors import ConfigError, MisuseError, TorchbftError
+from torchbft.pytorch.joining.inventory import ModelInventory
 from torchbft.pytorch.joining.model_checks import check_model
 from torchbft.pytorch.solo import LocalSwarm, local_run
 
@@ -61,7 +62,7 @@ def test_state_that_cannot_be_agreed_is_rejected_with_a_fitting_hint(kind: str) 
     build, error, remedy = REJECTED[kind]
     model = build()
     with pytest.raises(error) as caught:
-        check_model(model, [sgd(model)], [])
+        check_model(ModelInventory.of(model), [sgd(model)], [])
     assert remedy in caught.value.hint
 
 
@@ -73,7 +74,9 @@ def test_constant_non_persistent_buffers_of_any_kind_pass_silently(
 ) -> None:
     model = with_buffer(value, persistent=False)
     optimizer = sgd(model)
-    check_model(model, [optimizer], [torch.optim.lr_scheduler.StepLR(optimizer, 1)])
+    check_model(
+        ModelInventory.of(model), [optimizer], [torch.optim.lr_scheduler.StepLR(optimizer, 1)]
+    )
     optimizer.step()
     assert not caplog.records
 
@@ -81,13 +84,13 @@ def test_constant_non_persistent_buffers_of_any_kind_pass_silently(
 def test_arguments_in_the_wrong_place_are_rejected(model: nn.Module) -> None:
     optimizer = sgd(model)
     with raises(ConfigError, "bad-optimizer") as caught:
-        check_model(model, [torch.optim.lr_scheduler.StepLR(optimizer, 1)], [])
+        check_model(ModelInventory.of(model), [torch.optim.lr_scheduler.StepLR(optimizer, 1)], [])
     assert "StepLR" in str(caught.value)
     with raises(ConfigError, "bad-optimizer") as caught:
-        check_model(model, [optimizer], ["m0"])
+        check_model(ModelInventory.of(model), [optimizer], ["m0"])
     assert "str" in str(caught.value)
     with raises(ConfigError, "foreign-parameters") as caught:
-        check_model(model, [optimizer, sgd(nn.Linear(1, 1))], [])
+        check_model(ModelInventory.of(model), [optimizer, sgd(nn.Linear(1, 1))], [])
     assert "2 parameters" in str(caught.value)
 
 
@@ -115,7 +118,7 @@ def test_state_that_stays_local_is_reported_by_name(
     named: str, caplog: pytest.LogCaptureFixture
 ) -> None:
     model = nn.Sequential(REPORTED[named]())
-    check_model(model, [sgd(model)], [])
+    check_model(ModelInventory.of(model), [sgd(model)], [])
     (warning,) = caplog.messages
     assert named in warning
 
@@ -125,7 +128,7 @@ def test_a_non_persistent_buffer_that_training_changes_is_reported_once(
 ) -> None:
     model = with_buffer(torch.zeros(3), "average", persistent=False)
     optimizer = sgd(model)
-    check_model(model, [optimizer], [])
+    check_model(ModelInventory.of(model), [optimizer], [])
     for _ in range(2):
         model.average = model.average + 1
         optimizer.step()
@@ -137,7 +140,7 @@ def test_a_later_param_group_is_reported_only_if_it_is_outside_the_model(
     model: nn.Module, caplog: pytest.LogCaptureFixture
 ) -> None:
     optimizer = sgd(model[0])
-    check_model(model, [optimizer], [])
+    check_model(ModelInventory.of(model), [optimizer], [])
     optimizer.add_param_group({"params": model[2].parameters()})
     optimizer.step()
     assert not caplog.records
@@ -153,7 +156,7 @@ def test_a_scheduler_that_was_not_passed_is_reported(
 ) -> None:
     optimizer = sgd(model)
     torch.optim.lr_scheduler.StepLR(optimizer, 1)
-    check_model(model, [optimizer], [])
+    check_model(ModelInventory.of(model), [optimizer], [])
     assert "scheduler=" in caplog.text
 
 
@@ -164,7 +167,7 @@ def test_an_optimizer_with_an_eval_mode_is_reported(
         def train(self) -> None: ...
         def eval(self) -> None: ...
 
-    check_model(model, [ScheduleFree(model.parameters())], [])
+    check_model(ModelInventory.of(model), [ScheduleFree(model.parameters())], [])
     assert "ScheduleFree" in caplog.text
 
 

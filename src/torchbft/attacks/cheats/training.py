@@ -16,7 +16,6 @@ import torch
 from torch import Tensor, nn
 from torch.optim import Optimizer
 
-from torchbft import exact
 from torchbft.attacks.declaration import Attack, Kind, Knowledge
 from torchbft.tensors.layout import StateLayout
 from torchbft.tensors.update import Update
@@ -180,6 +179,8 @@ class Interpolated(Cheat):
     ) -> Tensor:
         """Train on the round's first batch, and afterwards only step the optimizer."""
         if at["index"]:
+            from torchbft import exact  # the registry imports this module for every attack
+
             with exact.arithmetic() if exact.is_converted(model) else nullcontext():
                 optimizer.step()
         else:

@@ -1,11 +1,11 @@
-"""How an optional feature takes part in a trainer."""
+"""How an optional feature takes part in a trainer: the one interface, ``TrainerExtension``."""
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 
 import torch
 from torch import Tensor, nn
@@ -13,9 +13,12 @@ from torch import Tensor, nn
 from torchbft.primitives.errors import MisuseError
 from torchbft.primitives.runspec import RunSpec
 from torchbft.pytorch.data import Batch, MapStyle
-from torchbft.pytorch.features.loop_step import LoopReplays
-from torchbft.pytorch.links.base import NodeLink, RunOver, TrainerHook
+from torchbft.pytorch.features.loop_step import LoopStep, ReplayPosition
+from torchbft.pytorch.links.base import RunOver, TrainerHook
+from torchbft.pytorch.links.client import NodeClient
+from torchbft.pytorch.loading.member_data import MemberData
 from torchbft.pytorch.round.attacker import TrainBatch
+from torchbft.pytorch.round.local_round import LocalRound
 from torchbft.pytorch.task import Task
 
 LossFunction = Callable[[nn.Module, Batch], Tensor | float]
@@ -33,11 +36,33 @@ class TaskMember:
 
     task: Task
     model: nn.Module
-    link: NodeLink
+    node: NodeClient
     name: str
     folder: Path | None
     train_set: MapStyle | None
     hook: TrainerHook | None
+
+
+@dataclass(frozen=True, slots=True)
+class JoinedMember:
+    """A member whose node has started.
+
+    Attributes:
+        share: (index, count) of this process among those that train on different samples.
+        warn: Logs a message once.
+    """
+
+    node: NodeClient
+    name: str
+    share: tuple[int, int]
+    warn: Callable[[str], None]
+
+
+class LoopSource(NamedTuple):
+    """What a loop passed to ``Swarm.batches``."""
+
+    dataset: Any
+    collate: Callable[[list[Any]], Batch] | None
 
 
 @dataclass(frozen=True, slots=True)
@@ -67,39 +92,149 @@ def task_loss(task: Task) -> LossFunction:
 class TrainerExtension:
     """A feature's part in a trainer. Every method does nothing unless it is overridden.
 
-    A plain training loop calls only ``replays``, ``attach`` and ``use``. A side job is registered
-    with ``link.jobs``; see ``jobs``.
+    The methods are listed in the order of their calls. Work that the node asks for is a side job,
+    which ``prepare_task`` or ``attach`` registers with ``node.jobs``.
+
+    Attributes:
+        is_audited: The loop's steps will be replayed, so ``read_seed`` must seed its batches.
     """
+
+    is_audited = False
 
     def __init__(self, run: RunSpec) -> None:
         self._run = run
+
+    # Before the member joins. It trains either a task or in a loop of its own.
 
     @staticmethod
     def check_task(task: Task, run: RunSpec) -> None:
         """Raise ConfigError if a task does not fit a run, which need not enable the feature."""
 
-    def prepare(self, member: TaskMember) -> RunOver | None:
+    def prepare_task(self, member: TaskMember) -> RunOver | None:
         """Prepare to train a task. A member that never trains does its whole run here."""
         return None
 
-    def swarm_options(self) -> dict[str, Any]:
-        """Return a ``local_round`` that wraps the round, or ``member_data`` that supplies it."""
-        return {}
+    def for_loop(self, peer: str, folder: Path | None) -> TrainerExtension:
+        """Return the extension that takes this one's place in a plain loop or a framework's."""
+        return self
+
+    # While it joins
+
+    def round_factory(self) -> Callable[..., LocalRound] | None:
+        """Return what replaces the class ``LocalRound``."""
+        return None
+
+    def data_factory(self) -> Callable[..., MemberData] | None:
+        """Return what replaces the class ``MemberData``."""
+        return None
+
+    def attach(self, member: JoinedMember) -> None:
+        """Take note that the member has joined."""
+
+    # Before its loop
 
     def wrap_step(self, step: TrainBatch) -> TrainBatch:
         """Return what a task's loop calls for each batch."""
         return step
 
     def loss_measure(self) -> LossMeasure | None:
-        """Return how to measure a model, if that is not by the task's loss on its data."""
+        """Return how to measure a task's model, if that is not by its loss on its data."""
         return None
 
-    def replays(self, peer: str, folder: Path | None) -> LoopReplays | None:
-        """Return what replays the steps of a plain loop, if the feature does that."""
-        return None
-
-    def attach(self, link: NodeLink, peer: str, ranks: int, warn: Callable[[str], None]) -> None:
-        """Take note that a job of ``ranks`` processes has joined. ``warn`` logs a message once."""
-
-    def use(self, model: nn.Module, how: LossMeasure, initial_values: Mapping[str, Tensor]) -> None:
+    def use_loss(
+        self, model: nn.Module, how: LossMeasure, initial_values: Mapping[str, Tensor]
+    ) -> None:
         """Take note of how to measure the model, whose frozen tensors have these values."""
+
+    def use_step(self, step: LoopStep) -> None:
+        """Take note of how the loop takes a step."""
+
+    def start(self, source: LoopSource | None = None) -> None:
+        """Prepare for the loop's first step. It may be called again, and must then do nothing."""
+
+    # In the loop
+
+    def read_seed(self, index: int) -> int:
+        """Return the seed with which a batch of the open round is read, if ``is_audited``."""
+        raise NotImplementedError
+
+    def before_batch(self, index: int, batch: Batch = None) -> None:
+        """Prepare for training on a batch of the open round."""
+
+    def before_step(self) -> None:
+        """Do the same in a loop that calls ``Swarm.step``, perhaps several times for one step."""
+
+    @property
+    def position(self) -> ReplayPosition | None:
+        """The batch that the loop's step function is replaying, if any."""
+        return None
+
+    def close(self) -> None:
+        """Take note that the member leaves."""
+
+
+class TrainerExtensions(TrainerExtension):
+    """All extensions of a session, behind the interface of one."""
+
+    def __init__(self, run: RunSpec, extensions: Sequence[TrainerExtension]) -> None:
+        super().__init__(run)
+        self._all = tuple(extensions)
+        self._auditing = next((each for each in self._all if each.is_audited), None)
+        self.is_audited = self._auditing is not None
+
+    def round_factory(self) -> Callable[..., LocalRound] | None:
+        """Return the first extension's that has one."""
+        return next(filter(None, (each.round_factory() for each in self._all)), None)
+
+    def data_factory(self) -> Callable[..., MemberData] | None:
+        """Return the first extension's that has one."""
+        return next(filter(None, (each.data_factory() for each in self._all)), None)
+
+    def attach(self, member: JoinedMember) -> None:
+        """Call each extension."""
+        for each in self._all:
+            each.attach(member)
+
+    def use_loss(
+        self, model: nn.Module, how: LossMeasure, initial_values: Mapping[str, Tensor]
+    ) -> None:
+        """Call each extension."""
+        for each in self._all:
+            each.use_loss(model, how, initial_values)
+
+    def use_step(self, step: LoopStep) -> None:
+        """Call each extension."""
+        for each in self._all:
+            each.use_step(step)
+
+    use = use_step  # released name
+
+    def start(self, source: LoopSource | None = None) -> None:
+        """Call each extension."""
+        for each in self._all:
+            each.start(source)
+
+    def read_seed(self, index: int) -> int:
+        """Ask the extension that replays the loop."""
+        assert self._auditing is not None, "the loop is audited"
+        return self._auditing.read_seed(index)
+
+    def before_batch(self, index: int, batch: Batch = None) -> None:
+        """Call each extension."""
+        for each in self._all:
+            each.before_batch(index, batch)
+
+    def before_step(self) -> None:
+        """Call each extension."""
+        for each in self._all:
+            each.before_step()
+
+    @property
+    def position(self) -> ReplayPosition | None:
+        """That of the extension that replays the loop."""
+        return None if self._auditing is None else self._auditing.position
+
+    def close(self) -> None:
+        """Call each extension."""
+        for each in self._all:
+            each.close()

@@ -14,8 +14,6 @@ from torch import nn
 
 from torchbft.primitives.errors import MisuseError
 from torchbft.pytorch.data import Batch, MapStyle
-from torchbft.pytorch.links.base import NodeLink
-from torchbft.pytorch.round.local_round import LocalRound
 
 TrainStep = Callable[[Any, Any, Batch], object]
 """Takes the model, the optimizer and a batch, and trains on that batch."""
@@ -81,41 +79,3 @@ def source_of(function: object) -> str:
         return ast.unparse(ast.parse(textwrap.dedent(inspect.getsource(function))))  # type: ignore[arg-type]
     except (OSError, TypeError, SyntaxError):
         return ""
-
-
-class LoopReplays:
-    """A loop's side of replays. In a run without them, nothing here has an effect."""
-
-    is_audited = False
-    local_round: Callable[..., LocalRound] = LocalRound
-
-    @property
-    def position(self) -> ReplayPosition | None:
-        """The batch that the step function is replaying, if any."""
-        return None
-
-    def attach(self, link: NodeLink, share: tuple[int, int]) -> None:
-        """Take note of the node, and of this process's place among the data-parallel ranks."""
-
-    def use(self, step: LoopStep) -> None:
-        """Take note of how the loop takes a step."""
-
-    def start(self, source: tuple[Any, Any] | None = None) -> None:
-        """Prepare for the loop's first step. Further calls do nothing.
-
-        Args:
-            source: The dataset and the collate function, if the loop reads through ``batches``.
-        """
-
-    def read_seed(self, index: int) -> int:
-        """Return the seed with which a batch of the open round is read, if ``is_audited``."""
-        raise NotImplementedError
-
-    def before_batch(self, index: int, batch: Batch = None) -> None:
-        """Seed the generators for training on a batch of the open round."""
-
-    def before_step(self) -> None:
-        """Do the same for a loop that calls ``Swarm.step``. A second call does nothing."""
-
-    def close(self) -> None:
-        """Take note that the loop has ended."""

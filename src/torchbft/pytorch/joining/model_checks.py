@@ -17,6 +17,7 @@ from torch.optim import Optimizer
 from torch.optim.lr_scheduler import LRScheduler
 
 from torchbft.primitives.errors import ConfigError, MisuseError
+from torchbft.pytorch.joining.inventory import ModelInventory
 from torchbft.pytorch.round.optimizers.inner_optimizer import unwrap_scheduler
 from torchbft.pytorch.round.optimizers.optimizer_state import hookable, max_abs, optimizer_chain
 from torchbft.pytorch.round.optimizers.weight_copies import (
@@ -38,7 +39,7 @@ _log = logging.getLogger(__name__)
 
 
 def check_model(
-    model: nn.Module,
+    inventory: ModelInventory,
     optimizers: Sequence[Optimizer],
     schedulers: Sequence[LRScheduler],
     *,
@@ -51,7 +52,7 @@ def check_model(
     group that is added with parameters from outside the model. An optimizer hook reports those.
 
     Args:
-        model: The model that the members agree on.
+        inventory: The model that the members agree on.
         optimizers: Its inner optimizers.
         schedulers: Their learning-rate schedulers.
         is_followed: The optimizers' copies of the weights will follow the agreed model.
@@ -61,13 +62,14 @@ def check_model(
         MisuseError: A tensor is lazy, on the meta device, or of an unsupported type or dtype.
         ConfigError: Anything else cannot work, such as a sparse, flattened or non-finite tensor.
     """
-    tensors = dict(_shared_tensors(model))
+    model = inventory.model
+    tensors = dict(_plain_tensors(inventory))
     for name, tensor in tensors.items():
         _check_kind(name, tensor)
     keep_layout_(model)
     _check_interfaces(optimizers, schedulers)
     mirrors = find_mirrors(model, optimizers) if is_followed else {}
-    if foreign := _foreign_parameters(model, optimizers, mirrors):
+    if foreign := _foreign_parameters(inventory.parameters.values(), optimizers, mirrors):
         raise ConfigError(
             f"the optimizer steps {foreign} parameters that are not in the model",
             where="join",
@@ -78,25 +80,20 @@ def check_model(
     if has_values:
         _check_values(tensors)
     of_optimizers = _optimizer_warnings(optimizers, schedulers, is_followed=is_followed)
-    for warning in (*_model_warnings(model), *of_optimizers):
+    for warning in (*_model_warnings(inventory), *of_optimizers):
         _log.warning("%s", warning)
-    watch = _TrainingWatch(model, optimizers, mirrors)
+    watch = _TrainingWatch(inventory, optimizers, mirrors)
     for optimizer in optimizers:
         if (target := hookable(optimizer)) is not None:
             target.register_step_post_hook(watch.after_step)
 
 
-def _buffers(model: nn.Module, *, persistent: bool) -> Iterator[tuple[str, Tensor]]:
-    for prefix, module in model.named_modules():
-        for name, buffer in module.named_buffers(recurse=False):
-            if (name not in module._non_persistent_buffers_set) == persistent:
-                yield f"{prefix}.{name}".lstrip("."), buffer
-
-
-def _shared_tensors(model: nn.Module) -> Iterator[tuple[str, Tensor]]:
-    for name, tensor in (*model.named_parameters(), *_buffers(model, persistent=True)):
+def _plain_tensors(inventory: ModelInventory) -> Iterator[tuple[str, Tensor]]:
+    """Yield each parameter and persistent buffer, or its parts if it is quantized."""
+    for name, tensor in (*inventory.parameters.items(), *inventory.buffers.items()):
         module, dot, attribute = name.rpartition(".")
-        yield from ((module + dot + key, part) for key, part in plain_parts(attribute, tensor))
+        for key, part in plain_parts(attribute, tensor):
+            yield module + dot + key, part
 
 
 def _check_kind(name: str, tensor: Tensor) -> None:
@@ -192,33 +189,33 @@ def _require(value: object, role: str, attributes: Sequence[str]) -> None:
 
 
 def _foreign_parameters(
-    model: nn.Module, optimizers: Sequence[Optimizer], mirrors: Collection[Tensor]
+    parameters: Iterable[Tensor], optimizers: Sequence[Optimizer], mirrors: Collection[Tensor]
 ) -> int:
-    owned = {id(parameter) for parameter in (*model.parameters(), *mirrors)}
+    owned = {id(parameter) for parameter in (*parameters, *mirrors)}
     groups = [group for optimizer in optimizers for group in optimizer.param_groups]
     return sum(id(parameter) not in owned for group in groups for parameter in group["params"])
 
 
-def _model_warnings(model: nn.Module) -> Iterator[str]:
-    if extra := list(_extra_state(model)):
+def _model_warnings(inventory: ModelInventory) -> Iterator[str]:
+    if extra := list(_extra_state(inventory)):
         yield (
             f"extra state is not agreed between members or restored after a restart:"
             f" {_listed(extra)}. Keep values that change during training in buffers"
             " (register_buffer)"
         )
-    local = [name for name, _ in _buffers(model, persistent=False) if _is_statistic(name)]
+    local = [name for name in inventory.local_buffers if _is_statistic(name)]
     if local:
         yield _local_buffers_warning(local)
-    if wide := [name for name, p in model.named_parameters() if p.dtype == torch.float64]:
+    if wide := [name for name, p in inventory.parameters.items() if p.dtype == torch.float64]:
         yield (
             f"float64 parameters are rounded to float32 when members agree on them:"
             f" {_listed(wide)}. Call model.float() to train in the precision that is kept"
         )
 
 
-def _extra_state(model: nn.Module) -> Iterator[str]:
+def _extra_state(inventory: ModelInventory) -> Iterator[str]:
     """The keys of the model's ``state_dict`` that are neither parameters nor buffers."""
-    for prefix, module in model.named_modules():
+    for prefix, module in inventory.modules.items():
         if is_packed(module._parameters.get("weight")):  # its scales never change
             continue
         kind = type(module)
@@ -272,13 +269,19 @@ class _TrainingWatch:
     """Reports local state that only shows once the optimizer steps."""
 
     def __init__(
-        self, model: nn.Module, optimizers: Sequence[Optimizer], mirrors: Collection[Tensor]
+        self,
+        inventory: ModelInventory,
+        optimizers: Sequence[Optimizer],
+        mirrors: Collection[Tensor],
     ) -> None:
-        self._model, self._optimizers, self._mirrors = model, optimizers, mirrors
+        self._model = inventory.model
+        self._modules = inventory.modules
+        self._optimizers = optimizers
+        self._mirrors = mirrors
         self._groups = self._count_groups()
         self._buffers = {
             name: buffer.detach().clone()
-            for name, buffer in _buffers(model, persistent=False)
+            for name, buffer in inventory.local_buffers.items()
             if not (is_lazy(buffer) or buffer.is_meta or _is_statistic(name))
             and buffer.layout == torch.strided
             and buffer.numel() <= MAX_WATCHED_VALUES
@@ -287,26 +290,28 @@ class _TrainingWatch:
     def after_step(self, *_: Any) -> None:
         if self._buffers:
             before, self._buffers = self._buffers, {}
-            changed = [
-                name
-                for name, buffer in _buffers(self._model, persistent=False)
-                if name in before and _has_changed(before[name], buffer)
-            ]
+            changed = [name for name, old in before.items() if _has_changed(old, self._find(name))]
             if changed:
                 _log.warning("%s", _local_buffers_warning(changed))
         if (groups := self._count_groups()) != self._groups:
             self._groups = groups
-            if foreign := _foreign_parameters(self._model, self._optimizers, self._mirrors):
+            parameters = self._model.parameters()
+            if foreign := _foreign_parameters(parameters, self._optimizers, self._mirrors):
                 _log.warning(
                     "a new param group has %d parameters that are not in the model, so members do"
                     " not agree on them. Add them to the model before join, frozen until needed",
                     foreign,
                 )
 
+    def _find(self, name: str) -> Tensor | None:
+        """Look a buffer up again, since its module may have replaced it."""
+        module, _, attribute = name.rpartition(".")
+        return self._modules[module]._buffers.get(attribute)
+
     def _count_groups(self) -> int:
         return sum(len(optimizer.param_groups) for optimizer in self._optimizers)
 
 
-def _has_changed(before: Tensor, now: Tensor) -> bool:
+def _has_changed(before: Tensor, now: Tensor | None) -> bool:
     """A buffer that was resized is a cache, and one that was cast or moved is unchanged."""
-    return before.shape == now.shape and not torch.equal(before.to(now), now)
+    return now is not None and before.shape == now.shape and not torch.equal(before.to(now), now)

@@ -14,8 +14,9 @@ from torch import Tensor, nn
 
 from torchbft.primitives.errors import ConfigError, DecodeError, MisuseError, StorageError
 from torchbft.primitives.runspec import LATEST_VERSION, RunSpec
+from torchbft.pytorch.joining.inventory import ModelInventory
 from torchbft.pytorch.round.local_tensors import check_local_patterns
-from torchbft.pytorch.sharding.job_checks import check_job, is_sharded, unwrap
+from torchbft.pytorch.sharding.job_checks import check_job, unwrap
 from torchbft.pytorch.sharding.ranks import Ranks
 from torchbft.pytorch.sharding.state_shard import StateShard
 from torchbft.pytorch.sharding.whole import WholeTensor, assemble, shards_of
@@ -33,8 +34,13 @@ from torchbft.tensors.state import AgreedState, frozen_names, is_start_state, sn
 @standard_tensor_defaults()
 def initial_state(model: nn.Module, run: RunSpec, directory: Path | None = None) -> AgreedState:
     """Return the state before round 0, with ``model``'s values. See ``AgreedState.initial``."""
-    rule, local = UpdatePipeline.from_run(run).rule, run.training.local_patterns
+    rule = UpdatePipeline.from_run(run).rule
     check_local_patterns(model, run)
+    return _copy_model(model, run, rule, directory)
+
+
+def _copy_model(model: nn.Module, run: RunSpec, rule: Rule, directory: Path | None) -> AgreedState:
+    local = run.training.local_patterns
     return AgreedState.initial(
         model, rule=rule, version=run.version, directory=directory, local=local
     )
@@ -42,7 +48,12 @@ def initial_state(model: nn.Module, run: RunSpec, directory: Path | None = None)
 
 @standard_tensor_defaults()
 def offered_state(
-    model: nn.Module, run: RunSpec, ranks: Ranks, directory: Path | None, *, has_weights: bool
+    inventory: ModelInventory,
+    run: RunSpec,
+    ranks: Ranks,
+    directory: Path | None,
+    *,
+    has_weights: bool,
 ) -> AgreedState:
     """Return the model's initial state on rank 0, and elsewhere only its layout. Collective.
 
@@ -52,29 +63,41 @@ def offered_state(
     Raises:
         ConfigError: The run cannot take a sharded model, pins another, or cannot supply weights.
     """
+    model = inventory.model
     check_local_patterns(model, run)
     layout = StateLayout.from_module(model, run.training.local_patterns, version=run.version)
-    layout, state = replace(layout, format_version=run.version), None
+    layout = replace(layout, format_version=run.version)
     rule = UpdatePipeline.from_run(run).rule
+
+    # Take the weights from the member's directory, or else from the model.
+    state = None
     if run.task.weights:
         state = ranks.lead(lambda: _stored_weights(layout, run, rule, directory))
     if ranks.broadcast(state is not None):
         has_weights = True
-    elif has_weights and not is_sharded(model):
-        state = ranks.lead(lambda: initial_state(model, run, directory))
+    elif has_weights and not inventory.is_sharded:
+        state = ranks.lead(lambda: _copy_model(model, run, rule, directory))
     elif run.version == 1:
-        what = "a run file of version 1 needs each member's whole model, with its weights"
-        hint = "create a new run with torchbft init"
-        raise ConfigError(what, where="join", hint=hint, code="needs-version-2")
+        raise ConfigError(
+            "a run file of version 1 needs each member's whole model, with its weights",
+            where="join",
+            hint="create a new run with torchbft init",
+            code="needs-version-2",
+        )
     elif has_weights:
         state = _gather(model, layout, rule, ranks, directory)
+
+    # Weights other than the pinned ones are not offered. The node then fetches the right ones.
     if has_weights and run.task.weights:
         root = ranks.lead(lambda: state.root().hex() if state else "")
         has_weights = ranks.broadcast(root == run.task.start_root)
     if not has_weights and run.is_gossip:
-        what = "the model does not have the pinned weights, and gossip cannot fetch them"
-        hint = f"copy {WEIGHTS_FILE} from the founder's directory into this member's"
-        raise ConfigError(what, where="join", hint=hint, code="gossip-unsupported")
+        raise ConfigError(
+            "the model does not have the pinned weights, and gossip cannot fetch them",
+            where="join",
+            hint=f"copy {WEIGHTS_FILE} from the founder's directory into this member's",
+            code="gossip-unsupported",
+        )
     if has_weights and state is not None:
         return state
     if run.version > 1:
@@ -136,8 +159,10 @@ def save_weights(
         >>> torchbft.save_weights(torch.nn.Linear(4, 2), "start.safetensors")
     """
     with closing(Ranks(process_group)) as ranks:
-        check_job(model, ranks, has_values=True)
-        model, directory = unwrap(model), Path(path).resolve().parent
+        is_ddp = unwrap(model) is not model
+        model = unwrap(model)
+        check_job(named_tensors(model), ranks, is_ddp=is_ddp, has_values=True)
+        directory = Path(path).resolve().parent
         layout = StateLayout.from_module(model, version=LATEST_VERSION)
         ranks.lead(lambda: _create_directory(directory))
         state = _gather(
@@ -165,8 +190,8 @@ def _gather(
     return assemble(ranks, shards_of(ranks, {name: live[name] for name in layout.specs}), write)
 
 
-def materialize_(model: nn.Module, run: RunSpec) -> bool:
-    """Give memory to a model on the meta device. Return whether it had weights of its own.
+def materialize_(inventory: ModelInventory, run: RunSpec) -> None:
+    """Give memory to a model that has tensors on the meta device. This outdates its inventory.
 
     Parameters stay the same objects, so optimizers and ties remain valid. Shards go to their mesh's
     device, and other tensors to that or the default device.
@@ -174,9 +199,9 @@ def materialize_(model: nn.Module, run: RunSpec) -> bool:
     Raises:
         MisuseError: The run pins no weights, or a tensor that it cannot supply has no values.
     """
-    shared = named_tensors(model)
-    if not (empty := [name for name, tensor in shared.items() if tensor.is_meta]):
-        return True
+    model = inventory.model
+    shared = inventory.shared
+    empty = [name for name, tensor in shared.items() if tensor.is_meta]
     if not run.task.start_root:
         hint = "load its weights first, or create a run that pins them: torchbft init --weights"
         raise _no_values(empty[0], hint)
@@ -195,11 +220,10 @@ def materialize_(model: nn.Module, run: RunSpec) -> bool:
             new = nn.Parameter(new, tensor.requires_grad)
         vars(new).update(vars(tensor))
         torch.utils.swap_tensors(tensor, new)  # type: ignore[no-untyped-call]
-    for module in model.modules():
+    for module in inventory.modules.values():
         for name in module._non_persistent_buffers_set & module._buffers.keys():
             if (buffer := module._buffers[name]) is not None:
                 module._buffers[name] = buffer.to(device)
-    return False
 
 
 def _no_values(name: str, hint: str) -> MisuseError:

@@ -2,7 +2,8 @@
 
 The node may be another process (``links.ipc``) or live in this one (``solo``). Calls block and come
 from one thread, in this order: ``start``, then ``next_round``, ``submit``, ``outcome`` and
-``report`` for each round, until one of them returns ``RunOver``.
+``report`` for each round, until one of them returns ``RunOver``. The trainer makes them through
+``links.client``.
 """
 
 from __future__ import annotations

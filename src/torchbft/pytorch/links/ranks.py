@@ -23,16 +23,14 @@ from torch import Tensor
 from torchbft.primitives.errors import StorageError
 from torchbft.primitives.filemap import map_file
 from torchbft.pytorch.links.base import (
-    ControlLink,
     NodeLink,
-    PacedLink,
     RoundOutcome,
     RoundPlan,
     RoundStart,
     RunOver,
 )
-from torchbft.pytorch.links.ipc import ProcessLink
-from torchbft.pytorch.links.jobs import JobLink, JobRunner
+from torchbft.pytorch.links.client import NodeClient, Signals
+from torchbft.pytorch.links.jobs import JobRunner
 from torchbft.pytorch.sharding.box import Split
 from torchbft.pytorch.sharding.ranks import Ranks
 from torchbft.pytorch.sharding.state_shard import StateShard, encode_header
@@ -46,8 +44,8 @@ from torchbft.tensors.state import AgreedState
 _REPLY_TYPES = {kind.__name__: kind for kind in (RoundStart, RoundOutcome, RunOver)}
 
 
-class RankLink:
-    """Implements ``NodeLink``, ``ControlLink``, ``PacedLink`` and ``JobLink`` on every rank.
+class RankClient(NodeClient):
+    """The node, as every rank of a job sees it.
 
     Calls that return something are collective. The others take effect on rank 0 only. If some
     tensor is sharded, the other ranks get a ``StateShard``, and otherwise the whole state.
@@ -56,24 +54,21 @@ class RankLink:
         link: The link to the node on rank 0, and None on all other ranks.
         ranks: The job's processes.
         splits: How each tensor of the model is split.
-
-    Attributes:
-        node: ``link``.
-        ranks: As given.
-        jobs: Runs the side jobs that all ranks take part in.
-        share: (index, count) of this process among the ranks that train on different samples.
     """
 
     def __init__(self, link: NodeLink | None, ranks: Ranks, splits: Mapping[str, Split]) -> None:
-        self.node, self.ranks, self._splits = link, ranks, splits
-        self.share = ranks.rank, ranks.size
+        super().__init__(link)
+        self.ranks = ranks
         self._arrived: list[tuple[str, bytes, int]] = []
         """The jobs that rank 0 has received and not yet passed on."""
-        self.jobs = JobRunner(link.jobs.reply if isinstance(link, JobLink) else _discard, ranks)
-        if isinstance(link, JobLink):
-            link.jobs.forward = lambda *job: self._arrived.append(job)
-        self._control = link if isinstance(link, ControlLink) else None
-        self._paced = link if isinstance(link, PacedLink) else None
+        own_jobs = self.jobs
+        own_jobs.forward = lambda *job: self._arrived.append(job)
+        self.jobs = JobRunner(own_jobs.reply, ranks)
+        # Only rank 0 knows what its link offers, and all ranks must take the same branches.
+        self.sends_jobs = True
+        self.has_control = True
+        self.compares_setup = True
+        self._splits = splits
         self._is_sharded = not all(split.is_replicated for split in splits.values())
         self._state: AgreedState | None = None
         self._frozen: dict[str, Tensor] = {}
@@ -89,54 +84,14 @@ class RankLink:
         self.jobs.on_round()
         return reply
 
-    def submit(self, *args: Any, **kwargs: Any) -> None:
-        """See ``NodeLink.submit``."""
-        if self.node:
-            self.node.submit(*args, **kwargs)
-
     def outcome(self, round: int) -> RoundOutcome | RunOver:
         """See ``NodeLink.outcome``."""
         return cast(RoundOutcome | RunOver, self._work_until(lambda node: node.outcome(round)))
 
-    def report(self, *args: Any, **kwargs: Any) -> None:
-        """See ``NodeLink.report``."""
-        if self.node:
-            self.node.report(*args, **kwargs)
-
-    def report_training(self, round: int, loss: float) -> None:
-        """Pass rank 0's training loss to the node, if its link takes it."""
-        if report := getattr(self.node, "report_training", None):
-            report(round, loss)
-
-    def abstain(self, round: int, reason: str) -> None:
-        """See ``ControlLink.abstain``."""
-        if self._control:
-            self._control.abstain(round, reason)
-
-    def give_up(self, round: int, steps: int) -> None:
-        """See ``PacedLink.give_up``."""
-        if self._paced:
-            self._paced.give_up(round, steps)
-
-    def signals(self) -> tuple[bool, int]:
+    def signals(self) -> Signals:
         """See ``PacedLink.signals``. It costs one small broadcast."""
-        has_outcome, cut = self._share(lambda: self._paced.signals() if self._paced else (0, -1))
-        return bool(has_outcome), cut
-
-    def vote_stop(self) -> None:
-        """See ``ControlLink.vote_stop``."""
-        if self._control:
-            self._control.vote_stop()
-
-    def announce_data(self, digest: bytes) -> None:
-        """See ``ControlLink.announce_data``."""
-        if self._control:
-            self._control.announce_data(digest)
-
-    def announce_setup(self, fingerprints: Mapping[str, bytes]) -> None:
-        """Pass the fingerprints of this member's setup to the node, if its link takes them."""
-        if announce := getattr(self.node, "announce_setup", None):
-            announce(fingerprints)
+        own_signals = super().signals
+        return Signals(*self._share(lambda: tuple(own_signals())))
 
     def poll(self, timeout: float = 0.0) -> RunOver | None:
         """See ``ControlLink.poll``. Without a timeout, run overdue jobs and return None.
@@ -147,40 +102,35 @@ class RankLink:
         if not timeout:
             self.jobs.run_share()
             return None
-        over = self._wait(lambda _: self._control.poll(timeout) if self._control else None)
+        own_poll = super().poll
+        over = self._wait(lambda _: own_poll(timeout))
         return cast(RunOver | None, self._share_reply(over))
 
     def share_state(self, state: AgreedState | None) -> AgreedState:
         """Return each rank's form of any state that rank 0 passes. The other ranks pass None."""
         return self._share_state(state, is_current=False)
 
-    def leave(self) -> None:
-        """See ``NodeLink.leave``."""
-        if self.node:
-            self.node.leave()
-
     def _wait(self, call: Callable[[NodeLink], Any]) -> Any:
         """Return the node's reply on rank 0. Losing a rank ends the wait, by leaving the run."""
-        return self.ranks.lead(lambda: call(cast(NodeLink, self.node)), on_loss=self.leave)
+        return self.ranks.lead(lambda: call(self._own_link), on_loss=self.leave)
 
     def _work_until(self, call: Callable[[NodeLink], Any]) -> Any:
         """Run side jobs until the node replies to ``call``, and return the reply on every rank."""
 
         def receive(node: NodeLink) -> Any:
-            return call(node) if self._await_reply(self._has_jobs) else None
+            return call(node) if self._is_reply_ready(self._has_jobs) else None
 
         while (reply := self._share_reply(self._wait(receive))) is None:
-            self.jobs.run_until(lambda: self._share(lambda: self._await_reply(lambda: True)))
+            self.jobs.run_until(lambda: self._share(lambda: self._is_reply_ready(lambda: True)))
         return reply
 
     def _has_jobs(self) -> bool:
         return bool(self._arrived) or self.jobs.has_jobs
 
-    def _await_reply(self, is_interrupted: Callable[[], bool]) -> bool:
-        """See ``ProcessLink.await_reply``. Any other link is asked once no job is left."""
-        if isinstance(self.node, ProcessLink):
-            return self.node.await_reply(is_interrupted)
-        return not self._has_jobs()
+    def _is_reply_ready(self, is_interrupted: Callable[[], bool]) -> bool:
+        """See ``await_reply``. A link that cannot tell is asked once no job is left."""
+        is_ready = self.await_reply(is_interrupted)
+        return not self._has_jobs() if is_ready is None else is_ready
 
     def _share(self, action: Callable[[], Any]) -> Any:
         """Return what ``action`` returns on rank 0, and add the jobs that have arrived there."""
@@ -278,7 +228,7 @@ def _plain_fields(reply: object) -> dict[str, Any]:
 
 
 def _discard(*_: object) -> None:
-    """Drop rank 0's boxes, which it reads from the checkpoint, or another rank's job result."""
+    """Drop rank 0's boxes, which it reads from the checkpoint."""
 
 
 def _write_at(file: int, start: int, span: slice, values: Tensor) -> None:

@@ -114,11 +114,12 @@ class MemberData:
         feed = Feed(dataset, self._batch_size, collate, peer=self._peer)
         if self._private:
             return feed
-        data, control = self._run.data, self._cycle.control
+        data = self._run.data
+        node = self._cycle.node
         check_dataset(dataset, samples=data.samples, digest=data.digest)
         compared = not data.digest and self._run.version > 1 and self._share[0] == 0
-        if compared and control is not None and (digest := content_digest(dataset)):
-            control.announce_data(digest)
+        if compared and node.has_control and (digest := content_digest(dataset)):
+            node.announce_data(digest)
         return feed
 
     def positions(self, samples: int) -> Sequence[int]:

@@ -72,7 +72,11 @@ class RoundBatchSampler(Sampler[list[int]]):
         if not self._trained():
             cycle.seed("train")
         for batch in self._indices()[self._trained() :]:
-            if cycle.over is not None or cycle.left or cycle.interruptions != interruptions:
+            if (
+                cycle.over is not None
+                or cycle.phase.has_left
+                or cycle.interruptions != interruptions
+            ):
                 return
             if cycle.ledger_round != round:
                 raise MisuseError(

@@ -105,6 +105,19 @@ class Notices:
             f" continues from the agreed model{advice * ('replay' not in fault)}",
         )
 
+    def unchanged(self) -> None:
+        """Warn that this member's update contains no parameter."""
+        if self._run.rl:
+            self.once(
+                "no parameter changed in a round, as happens when each group's rewards are all"
+                " equal; if it recurs, use larger groups, easier prompts or a graded reward"
+            )
+        else:
+            self.once(
+                "no parameter changed in a round, so this member trains nothing; check"
+                " optimizer.step(), the learning rate and requires_grad"
+            )
+
     def settled(self, round: int, outcome: RoundOutcome, *, abstained: bool) -> None:
         """Explain a void round, or an update that did not count."""
         if outcome.void:

@@ -1,16 +1,13 @@
 """The trainer's round cycle: open a round, count its batches, exchange, and end or leave.
 
 Both kinds of training loop in ``session.py`` drive this one cycle. It knows nothing about data.
-
-With overlap, the exchange only submits the update, and the next round opens at once. When the
-outcome arrives, at the latest at the end of that round, its steps move onto the new agreed model.
+``phases`` lists its phases and transitions, and ``LocalRound`` does the work on tensors.
 """
 
 from __future__ import annotations
 
 import dataclasses
 import time
-from collections.abc import Callable, Mapping, Sequence
 from contextlib import ExitStack
 
 from torch import Tensor
@@ -18,24 +15,16 @@ from torch import Tensor
 from torchbft.primitives.errors import MisuseError
 from torchbft.primitives.runspec import RunSpec
 from torchbft.primitives.timers import warn_if_slow
-from torchbft.pytorch.links.base import (
-    ControlLink,
-    NodeLink,
-    PacedLink,
-    RoundOutcome,
-    RoundStart,
-    RunOver,
-)
+from torchbft.pytorch.links.base import RoundOutcome, RoundStart, RunOver
+from torchbft.pytorch.links.client import NodeClient
 from torchbft.pytorch.randomness import RoundRandomness
 from torchbft.pytorch.reporting.notices import Notices
 from torchbft.pytorch.reporting.progress import MetricsSink, ProgressBar
+from torchbft.pytorch.round.evaluation import AgreedRound, Evaluations
 from torchbft.pytorch.round.local_round import LocalRound
+from torchbft.pytorch.round.overlap import Overlap, SubmittedRound
+from torchbft.pytorch.round.phases import TrainerEvent, TrainerPhase, next_phase
 from torchbft.tensors.state import AgreedState
-
-Measured = float | tuple[float, float | None] | None
-"""What an ``on_round`` callback may return: nothing, a loss, or (loss, accuracy)."""
-
-Callback = Callable[[int], Measured]
 
 STOP_SECONDS = 60.0
 """How long a member that voted to stop waits for the other votes before it leaves."""
@@ -53,41 +42,37 @@ class Reporters:
     metrics: MetricsSink
 
 
-@dataclasses.dataclass(frozen=True)
-class _Submitted:
-    """A round whose outcome is not known yet. ``round`` is its number as users count it."""
-
-    start: RoundStart
-    round: int
-    seconds: float
-    losses: list[Tensor | float]
-    abstained: bool
-
-
 class RoundCycle:
     """One member's rounds, from the agreed state that its node started with.
 
     Args:
         run: The run.
-        link: The node, already started.
+        node: The node, already started.
         work: Computes the model's update in each round.
-        state: What ``link.start`` returned.
+        state: What ``node.start`` returned.
         reporters: Outputs for the user.
         rank: This process's index among those with different samples, which draw different numbers.
         seeded: Seed the global generators in each round. False for a Task, which seeds itself.
 
     Attributes:
-        start: The open round, or None between rounds.
-        round: The round in progress as users count it: version 2 runs leave out void rounds.
+        node: As given.
+        phase: Where the member is in its round.
+        state: The latest agreed state.
+        start: The open round, or None unless ``phase.is_open``.
+        over: How the run ended for this member, once that is known.
+        round: The round in progress as users count it, which may leave out void rounds.
         ledger_round: The same round as the ledger numbers it.
         round_batches: The number of batches in that round.
+        losses: The training losses that the loop has recorded in it.
         interruptions: How many rounds have ended before their last batch.
+        randomness: The global generators.
+        evaluations: The script's callbacks.
     """
 
     def __init__(
         self,
         run: RunSpec,
-        link: NodeLink,
+        node: NodeClient,
         work: LocalRound,
         state: AgreedState,
         reporters: Reporters,
@@ -95,129 +80,264 @@ class RoundCycle:
         rank: int,
         seeded: bool,
     ) -> None:
-        self._run, self._link, self._work, self.state = run, link, work, state
-        self._reporters, self._notices = reporters, reporters.notices
-        self._rank, self._seeded = rank, seeded
-        self.control = link if isinstance(link, ControlLink) else None
-        is_paced = run.training.is_adaptive or run.training.is_overlapped
-        self._paced = link if is_paced and isinstance(link, PacedLink) else None
-        self._pending: _Submitted | None = None
-        self._next: RoundStart | RunOver | None = None
-        self.interruptions = 0
-        self.randomness = RoundRandomness(work.model)
-        self.round_batches = run.training.inner_steps * run.training.accumulate
+        self._run = run
+        self._work = work
+        self._reporters = reporters
+        self._notices = reporters.notices
+        self._rank = rank
+        self._seeded = seeded
+        self._overlap = Overlap(node, work, run.training.rounds)
+        self._has_voted = False
+        self._steps_began = 0.0
+
+        self.node = node
+        self.phase = TrainerPhase.BETWEEN
+        self.state = state
         self.start: RoundStart | None = None
         self.over: RunOver | None = None
-        self.left = False
-        self.round, self.ledger_round = self._completed_rounds(), state.round
-        self.callbacks: list[Callback] = []
-        self.final_callbacks: list[Callback] = []
+        self.round = self._completed_rounds()
+        self.ledger_round = state.round
+        self.round_batches = run.training.inner_steps * run.training.accumulate
         self.losses: list[Tensor | float] = []
-        self._began = 0.0
-        self._voted = self._submitted = self._trained = False
-        self._reported_step = state.inner_step
-        self._evaluated_step = 0
-        self._train_loss: float | None = None
-        """The mean training loss of the round that ended at ``_reported_step``."""
+        self.interruptions = 0
+        self.randomness = RoundRandomness(work.model)
+        self.evaluations = Evaluations(
+            run, node, work.model, self.randomness, state.inner_step, seeded=seeded
+        )
+
         work.resume(state)
         self._notices.resumed(self.round)
 
     @property
     def inner_step(self) -> int:
         """The step of the run at which the round in progress began."""
-        return self.state.inner_step + (self._run.training.inner_steps if self._pending else 0)
+        if self._overlap.deferred is None:
+            return self.state.inner_step
+        return self.state.inner_step + self._run.training.inner_steps
+
+    def _enter(self, event: TrainerEvent, start: RoundStart | None = None) -> None:
+        """Take a transition. ``start`` is the round that it opens."""
+        self.phase = next_phase(self.phase, event)
+        self.start = start if self.phase.is_open else None
+
+    # Opening a round
 
     def open(self) -> RoundStart | None:
         """Return the open round, waiting for the next if there is none; None once it is over."""
-        if self.start is not None or self.over is not None:
-            return self.start
-        if self.left:
+        if self.phase is TrainerPhase.LEFT:
+            self._enter(TrainerEvent.END)
             self.over = RunOver("stopped", "this peer left", self.state)
             self._work.load(self.state)
-            return None
-        if self._pending is not None:
-            return self._run_ahead(self._pending.start)
+        elif self.phase is TrainerPhase.DEFERRED:
+            self._open_ahead()
+        elif not self.phase.is_open and self.over is None:
+            self._open_next()
+        return self.start
+
+    def _open_next(self) -> None:
         with self._notices.waiting():
-            start, self._next = self._next or self._link.next_round(), None
+            start = self._overlap.next_round()
         if isinstance(start, RunOver):
             self._end(start)
-            return None
-        self.start, self.state, self.ledger_round = start, start.state, start.round
+            return
+        self._enter(TrainerEvent.OPEN, start)
+        self.state = start.state
+        self.ledger_round = start.round
         self.round = self._completed_rounds() if self._run.version > 1 else start.round
-        self._notices.opened(self.ledger_round)
-        self._begin(start)
-        return start
+        self._notices.opened(start.round)
+        self._work.begin(start)
+        self._start_steps(start)
 
-    def rewind(self, *, optimizers: bool) -> None:
-        """Discard what the script did in the open round, optionally in its optimizers too."""
-        if self.start is not None and optimizers:
-            self._work.settle(RoundOutcome(self.start.round, False, True, "", self.state))
-            self._begin(self.start)
-        elif self.start is not None:
-            self._work.restart()
-            self.seed("train")
+    def _open_ahead(self) -> None:
+        start = self._overlap.run_ahead(self.state)
+        self._enter(TrainerEvent.OPEN, start)
+        self.ledger_round = start.round
+        self.round += 1
+        self._work.run_ahead(start)
+        self._start_steps(start)
 
-    def seed(self, purpose: str) -> None:
-        """Seed the global generators from the open round's secret."""
-        if self._seeded and self.start is not None:
-            self.randomness.seed(self.start.seed, purpose, self._rank)
+    def _start_steps(self, start: RoundStart) -> None:
+        training = self._run.training
+        self.round_batches = (start.steps or training.inner_steps) * training.accumulate
+        self.losses.clear()
+        self.seed("train")
+        self._steps_began = time.perf_counter()
+
+    # While a round is open
 
     def advance(self, batches: int) -> None:
         """Count trained batches. Exchange after a round's last one, and detect a finished run."""
         for _ in range(batches):
             self._work.batch_done()
         done = self._work.batches
-        loss = self.losses[-1] if self.losses else None
-        self._reporters.bar.advance(self.round, done / self.round_batches, loss)
+        latest_loss = self.losses[-1] if self.losses else None
+        self._reporters.bar.advance(self.round, done / self.round_batches, latest_loss)
+
         if done >= self.round_batches:
             self.exchange()
-        elif self.control is not None and (over := self.control.poll()) is not None:
+        elif (over := self.node.poll()) is not None:
             self._end(over)
-        elif self._paced is not None and done % self._run.training.accumulate == 0:
-            has_outcome, cut = self._paced.signals()
-            if self._pending is not None and has_outcome:
-                self._merge(self._pending)
-            elif self._pending is None and cut >= self.ledger_round:
-                self._give_up(self._paced)
+        elif done % self._run.training.accumulate == 0:  # no gradient is half accumulated
+            self._follow_signals()
+
+    def _follow_signals(self) -> None:
+        """Between two steps, load an outcome that has arrived, or give up a round that was cut."""
+        training = self._run.training
+        if not (training.is_adaptive or training.is_overlapped):
+            return  # with several ranks, asking costs a broadcast
+        signals = self.node.signals()
+        if self.phase is TrainerPhase.AHEAD and signals.has_outcome:
+            self._merge()
+        elif self.phase is TrainerPhase.TRAINING and signals.last_cut_round >= self.ledger_round:
+            self._give_up()
+
+    def seed(self, purpose: str) -> None:
+        """Seed the global generators from the open round's secret."""
+        if self._seeded and self.start is not None:
+            self.randomness.seed(self.start.seed, purpose, self._rank)
+
+    def rewind(self, *, optimizers: bool) -> None:
+        """Discard what the script did in the open round, optionally in its optimizers too."""
+        start = self.start
+        if start is None:
+            return
+        if optimizers:
+            # A void round is what rolls the optimizers and schedulers back.
+            void = RoundOutcome(start.round, accepted=False, void=True, reason="", state=self.state)
+            self._work.settle(void)
+            self._work.begin(start)
+            self._start_steps(start)
+        else:
+            self._work.restart()
+            self.seed("train")
 
     def suspend(self) -> None:
         """Load the agreed weights while no loop runs. ``LocalRound.unsuspend`` undoes this."""
-        if self.start is not None:
+        if self.phase.is_open:
             self._work.suspend()
 
     def is_at_last_batch(self) -> bool:
         """Return whether the batch in progress is the last one of the whole run."""
-        last_round = self.start is not None and self.round + 1 == self._run.training.rounds
-        return last_round and self._work.batches + 1 == self.round_batches
+        is_last_round = self.phase.is_open and self.round + 1 == self._run.training.rounds
+        return is_last_round and self._work.batches + 1 == self.round_batches
+
+    # Closing a round
 
     def exchange(self) -> None:
-        """Submit the open round's update, wait for the outcome and load the agreed model."""
-        if self._pending is not None:
-            self._merge(self._pending)
-        if self.start is None:
+        """Submit the open round's update, wait for the outcome and load the agreed model.
+
+        With overlap, it may return as soon as the update is submitted.
+        """
+        if self.phase is TrainerPhase.AHEAD:
+            self._merge()  # an update is measured from the agreed model, which has to arrive first
+        if self.phase is not TrainerPhase.TRAINING:
             return
-        seconds = time.perf_counter() - self._began
-        submitted = self._close(seconds, abstained=self._submit(seconds))
-        is_last = self.round + 1 >= self._run.training.rounds
-        if submitted.start.ahead is not None and not (submitted.abstained or is_last):
-            self._pending, self._submitted = submitted, False
-        elif (outcome := self._outcome(submitted)) is not None:
+        submitted = self._submit()
+        if self._overlap.defer(submitted):
+            self._enter(TrainerEvent.DEFER)
+        elif (outcome := self._await_outcome(submitted)) is not None:
             self._settle(submitted, outcome)
 
-    def report_evaluation(self, loss: float, accuracy: float | None) -> None:
-        """Report an evaluation of the agreed model, unless it has one. Works after ``leave``."""
-        if (step := self.state.inner_step) > self._evaluated_step:
-            self._evaluated_step = step
-            train_loss = self._train_loss if step == self._reported_step else None
-            self._link.report(self.state.round - 1, loss, accuracy, train_loss)
+    def _submit(self) -> SubmittedRound:
+        """Hand the open round's update to the node, or abstain if it is invalid."""
+        seconds = time.perf_counter() - self._steps_began
+        made = self._work.finish()
+        submitted = self._close(seconds, abstained=bool(made.fault))
+        if (train_loss := self._mean_loss()) is not None:
+            self.node.report_training(self.ledger_round, train_loss)
+        if made.fault:
+            self._notices.abstained(self.ledger_round, made.fault)
+        if made.is_empty:
+            self._notices.unchanged()
+        self.node.submit(self.ledger_round, made.payload, made.trace_root, seconds, made.fault)
+        self._work.end_steps()
+        return submitted
+
+    def _give_up(self) -> None:
+        """Abstain from the open round, because the other members will not wait for it."""
+        self._notices.once(
+            "this member is slower than the others, so it gives up a round and is assigned fewer"
+            " steps for as long as that lasts"
+        )
+        self.node.give_up(self.ledger_round, self._work.batches // self._run.training.accumulate)
+        self.interruptions += 1
+        submitted = self._close(time.perf_counter() - self._steps_began, abstained=True)
+        self._work.end_steps()
+        if (outcome := self._await_outcome(submitted)) is not None:
+            self._settle(submitted, outcome)
+
+    def _close(self, seconds: float, *, abstained: bool) -> SubmittedRound:
+        assert self.start is not None, "a round is open"
+        submitted = SubmittedRound(self.start, self.round, seconds, list(self.losses), abstained)
+        self._enter(TrainerEvent.SUBMIT)
+        return submitted
+
+    def _await_outcome(self, submitted: SubmittedRound) -> RoundOutcome | None:
+        """Wait for the outcome of a round. Return None if the run has ended instead."""
+        with self._notices.waiting():
+            outcome = self.node.outcome(submitted.start.round)
+        if isinstance(outcome, RunOver):
+            self._end(outcome)
+            return None
+        return outcome
+
+    def _settle(self, submitted: SubmittedRound, outcome: RoundOutcome) -> None:
+        """Load the agreed model after a round, and report that round."""
+        # With overlap the counters have moved on, and the callbacks must see this round's.
+        self.state = outcome.state
+        self.round = submitted.round
+        self.ledger_round = submitted.start.round
+        self.losses = submitted.losses
+        self._work.settle(outcome)
+        self._enter(TrainerEvent.SETTLE)  # before the callbacks, which may leave
+        self._notices.settled(self.ledger_round, outcome, abstained=submitted.abstained)
+        if outcome.void:
+            return
+        metrics = {"accepted": float(outcome.accepted), "train_seconds": submitted.seconds}
+        if outcome.members:
+            metrics["accepted_members"] = len(outcome.members)
+        if self._run.training.is_adaptive:
+            metrics["inner_steps"] = submitted.start.steps or self._run.training.inner_steps
+        self._report_round(metrics)
+
+    def _merge(self) -> None:
+        """Settle the deferred round, and continue the open one from the new agreed model."""
+        paused_at = time.perf_counter()
+        ahead_round = self.ledger_round
+        ahead_losses = self.losses
+        self._enter(TrainerEvent.MERGE)
+        submitted = self._overlap.take_deferred()
+        outcome = self._await_outcome(submitted)
+        if outcome is None:
+            return
+
+        # Settling sets the head start aside, so whether it counts has to be known by then.
+        start = self._overlap.resolve(outcome, ahead_round)
+        if start is None:
+            self.interruptions += 1
+        self._settle(submitted, outcome)
+        if start is None or self.phase.has_left:  # a callback may have left the run
+            return
+
+        # The callbacks have seen the agreed model. Only now is the head start added to it.
+        self._enter(TrainerEvent.OPEN, start)
+        self.state = start.state
+        self.ledger_round = start.round
+        self.round = self._completed_rounds()
+        self.losses = ahead_losses
+        self._work.begin(start)
+        self.seed("merged")  # "train" would repeat the numbers of the round's first steps
+        self._steps_began += time.perf_counter() - paused_at
+
+    # Ending
 
     def vote_stop(self) -> None:
         """Vote to end the run. See ``Swarm.stop``."""
-        if self._run.version == 1 or self.control is None:
+        if self._run.version == 1 or not self.node.has_control:
             reason = (
                 "the run file has version 1"
                 if self._run.version == 1
-                else f"{type(self._link).__name__} does not implement ControlLink"
+                else f"{type(self.node.link).__name__} does not implement ControlLink"
             )
             raise MisuseError(
                 f"this run cannot be stopped by vote: {reason}",
@@ -225,167 +345,41 @@ class RoundCycle:
                 hint="leave the loop with break at every member",
                 code="stop-unsupported",
             )
-        if self.over is None and self.left:
+        if self.phase is TrainerPhase.LEFT:
             raise MisuseError(
                 "this member has left the run and cannot vote",
                 where="swarm.stop",
                 hint="call swarm.stop() before break or leave()",
                 code="left-run",
             )
-        if self.over is None and not self._voted:
-            self._voted = True
-            self.control.vote_stop()
+        if self.over is None and not self._has_voted:
+            self._has_voted = True
+            self.node.vote_stop()
 
     def leave(self) -> None:
         """Load the agreed weights, restore the generators and close the link. Idempotent."""
-        if self.left:
+        before = self.phase
+        if before.has_left:
             return
-        self.left = True
+        self._enter(TrainerEvent.LEAVE)
         with ExitStack() as cleanup:
-            cleanup.callback(self._link.leave)
+            cleanup.callback(self.node.leave)
             cleanup.callback(self._reporters.metrics.close)
             cleanup.callback(self._reporters.bar.close)
             cleanup.callback(self.randomness.restore)
-            self.start = None
-            if self._trained:
+            if before.has_local_progress:
                 self._work.load(self.state)
-            if self._voted and self.over is None and not self._submitted:
+            # A link cannot be polled between ``submit`` and ``outcome``.
+            if self._has_voted and before not in (TrainerPhase.SUBMITTED, TrainerPhase.OVER):
                 self._await_stop()
-            elif self._trained:
+            elif before.has_local_progress:
                 self._notices.left(self._completed_rounds())
-
-    def _completed_rounds(self) -> int:
-        """Return the number of rounds that have changed the agreed model."""
-        if self._run.version == 1:
-            return self.state.round
-        return self.state.inner_step // self._run.training.inner_steps
-
-    def _begin(self, start: RoundStart) -> None:
-        self.losses.clear()
-        self._trained = True
-        self._work.begin(start)
-        self._start_steps(start)
-
-    def _start_steps(self, start: RoundStart) -> None:
-        training = self._run.training
-        self.round_batches = (start.steps or training.inner_steps) * training.accumulate
-        self.seed("train")
-        self._began = time.perf_counter()
-
-    def _close(self, seconds: float, *, abstained: bool) -> _Submitted:
-        """End the open round, whose update or abstention has gone to the node."""
-        assert self.start is not None
-        start, self.start = self.start, None
-        self._work.end_steps()
-        return _Submitted(start, self.round, seconds, list(self.losses), abstained)
-
-    def _outcome(self, submitted: _Submitted) -> RoundOutcome | None:
-        """Wait for the outcome of a round. Return None if the run has ended instead."""
-        with self._notices.waiting():
-            outcome = self._link.outcome(submitted.start.round)
-        self._submitted = False
-        if isinstance(outcome, RunOver):
-            self._end(outcome)
-            return None
-        return outcome
-
-    def _settle(self, submitted: _Submitted, outcome: RoundOutcome) -> None:
-        """Load the agreed model after a round, and report that round."""
-        self.state, self.losses = outcome.state, submitted.losses
-        self.round, self.ledger_round = submitted.round, submitted.start.round
-        self._work.settle(outcome)
-        self._trained = False
-        self._notices.settled(self.ledger_round, outcome, abstained=submitted.abstained)
-        if not outcome.void:
-            values = {"accepted": float(outcome.accepted), "train_seconds": submitted.seconds}
-            if outcome.members:
-                values["accepted_members"] = len(outcome.members)
-            if self._run.training.is_adaptive:
-                values["inner_steps"] = submitted.start.steps or self._run.training.inner_steps
-            self._report_round(values)
-
-    def _run_ahead(self, before: RoundStart) -> RoundStart:
-        """Open the round after one that has been submitted, from this member's own weights."""
-        plan = before.ahead
-        assert plan is not None
-        self.round, self.ledger_round = self.round + 1, before.round + 1
-        self.start = RoundStart(
-            self.ledger_round, plan.positions, self.state, before.peers, plan.seed,
-            steps=plan.steps, offset=plan.offset,
-        )  # fmt: skip
-        self.losses.clear()
-        self._work.run_ahead(self.start)
-        self._start_steps(self.start)
-        return self.start
-
-    def _merge(self, submitted: _Submitted) -> None:
-        """Settle the previous round, and continue the open one from the new agreed model.
-
-        The open round is dropped if the previous one was void or the run has moved past it.
-        """
-        began, losses, number = time.perf_counter(), self.losses, self.ledger_round
-        self.start = self._pending = None
-        if (outcome := self._outcome(submitted)) is None:
-            return
-        start = self._link.next_round()
-        is_dropped = outcome.void or not self._work.keeps_head_start(outcome)
-        if isinstance(start, RunOver) or is_dropped or start.round != number:
-            self._work.fall_back()
-            self._next, self.interruptions = start, self.interruptions + 1
-            self._settle(submitted, outcome)
-            return
-        self._settle(submitted, outcome)
-        if not self.left:  # a callback may have left the run
-            self.start, self.state, self.ledger_round = start, start.state, start.round
-            self.round, self.losses, self._trained = self._completed_rounds(), losses, True
-            self._work.begin(start)
-            self.seed("merged")
-            self._began += time.perf_counter() - began
-
-    def _give_up(self, link: PacedLink) -> None:
-        """Abstain from the open round, because the other members will not wait for it."""
-        steps = self._work.batches // self._run.training.accumulate
-        self._notices.once(
-            "this member is slower than the others, so it gives up a round and is assigned fewer"
-            " steps for as long as that lasts"
-        )
-        link.give_up(self.ledger_round, steps)
-        self._submitted, self.interruptions = True, self.interruptions + 1
-        submitted = self._close(time.perf_counter() - self._began, abstained=True)
-        if (outcome := self._outcome(submitted)) is not None:
-            self._settle(submitted, outcome)
-
-    def _submit(self, seconds: float) -> bool:
-        """Hand the round's contribution to the node; returns whether the member abstained."""
-        contribution = self._work.finish()
-        self._submitted = True
-        if self.losses and (report := getattr(self._link, "report_training", None)):
-            report(self.ledger_round, self._mean_loss())
-        if contribution.fault:
-            self._notices.abstained(self.ledger_round, contribution.fault)
-        if contribution.is_empty and self._run.rl:
-            self._notices.once(
-                "no parameter changed in a round, as happens when each group's rewards are all"
-                " equal; if it recurs, use larger groups, easier prompts or a graded reward"
-            )
-        elif contribution.is_empty:
-            self._notices.once(
-                "no parameter changed in a round, so this member trains nothing; check"
-                " optimizer.step(), the learning rate and requires_grad"
-            )
-        if contribution.fault and self.control is not None:
-            self.control.abstain(self.ledger_round, contribution.fault)
-        else:  # without ``abstain``, a faulty update goes out as an empty payload
-            payload, trace_root = contribution.payload, contribution.trace_root
-            self._link.submit(self.ledger_round, payload, trace_root, bytes(32), seconds)
-        return bool(contribution.fault)
 
     def _await_stop(self) -> None:
         """Stay until the run ends: a node that left at once could lose its vote."""
-        assert self.control is not None
         waiting = f"waiting up to {STOP_SECONDS:.0f} s for a quorum to vote to stop"
         with warn_if_slow(STOP_NOTICE_SECONDS, lambda: self._notices.once(waiting)):
-            over = self.control.poll(STOP_SECONDS)
+            over = self.node.poll(STOP_SECONDS)
         if over is not None:
             self._end(over)
             return
@@ -395,65 +389,47 @@ class RoundCycle:
         )
 
     def _end(self, over: RunOver) -> None:
-        self.start, self.over, self.state, self._pending = None, over, over.state, None
-        self._work.load(over.state)
-        self._work.local.load(over.state.inner_step)
-        self._trained = False
-        if over.status == "finished":
-            self._work.feedback.forget()
-            self._work.kept.files.clear()
+        self._enter(TrainerEvent.END)
+        self.over = over
+        self.state = over.state
+        self._overlap.deferred = None
+        self._work.end(over)
         if over.status == "finished" and over.state.inner_step:
             if self._run.version > 1:
                 self.ledger_round = over.state.round - 1
-            if over.state.inner_step > self._reported_step:  # the run ended ahead of this member
-                self._report_round({"accepted": 0.0})
-            self._evaluate(self.final_callbacks, self._completed_rounds() - 1, None)
+            if over.state.inner_step > self.evaluations.latest_step:
+                self._report_round({"accepted": 0.0})  # the run ended ahead of this member
+            last = self._completed_rounds() - 1
+            self.evaluations.after_run(AgreedRound(last, self.ledger_round, over.state.inner_step))
         self._notices.ended(over, self._completed_rounds())
+
+    # Reporting
+
+    def report_evaluation(self, loss: float, accuracy: float | None) -> None:
+        """Report an evaluation of the agreed model, unless it has one. Works after ``leave``."""
+        state = self.state
+        agreed = AgreedRound(self._completed_rounds() - 1, state.round - 1, state.inner_step)
+        self.evaluations.report(agreed, loss, accuracy)
+
+    def _report_round(self, own: dict[str, float]) -> None:
+        """Run the callbacks on a new agreed model, then update the metrics and the bar."""
+        round = self._completed_rounds() - 1 if self._run.version > 1 else self.ledger_round
+        agreed = AgreedRound(round, self.ledger_round, self.state.inner_step)
+        train_loss = self._mean_loss()
+        metrics = {"round": round, **own, **self.evaluations.after_round(agreed, train_loss)}
+        if train_loss is not None:
+            metrics["train_loss"] = train_loss
+        count = metrics.get("accepted_members")
+        accepted = f"{count}/{max(count, len(self._run.contributors))}" if count else ""
+        shown_loss = metrics.get("train_loss", metrics.get("loss"))
+        self._reporters.bar.finish_round(round, shown_loss, accepted)
+        self._reporters.metrics.write(metrics)
 
     def _mean_loss(self) -> float | None:
         return sum(map(float, self.losses)) / len(self.losses) if self.losses else None
 
-    def _report_round(self, values: dict[str, float]) -> None:
-        """Run the callbacks on a new agreed model, then update the metrics and the bar."""
-        round = self._completed_rounds() - 1 if self._run.version > 1 else self.ledger_round
-        self._reported_step = self.state.inner_step
-        train_loss = self._train_loss = self._mean_loss()
-        values = {"round": round, **values, **self._evaluate(self.callbacks, round, train_loss)}
-        if train_loss is not None:
-            values["train_loss"] = train_loss
-        count = values.get("accepted_members")
-        accepted = f"{count}/{max(count, len(self._run.contributors))}" if count else ""
-        self._reporters.bar.finish_round(
-            round, values.get("train_loss", values.get("loss")), accepted
-        )
-        self._reporters.metrics.write(values)
-
-    def _evaluate(
-        self, callbacks: Sequence[Callback], round: int, train_loss: float | None
-    ) -> dict[str, float]:
-        """Call ``callbacks`` with the same random numbers at every member; report the results."""
-        values: dict[str, float] = {}
-        modes = [(module, module.training) for module in self._work.model.modules()]
-        if callbacks and self._seeded:
-            self.randomness.seed(bytes.fromhex(self._run.seed), "evaluate", round)
-        for function in callbacks:
-            began = time.perf_counter()
-            measured = function(round)
-            seconds = time.perf_counter() - began
-            if isinstance(measured, Mapping):
-                raise MisuseError(
-                    f"the callback returned a {type(measured).__name__}",
-                    where="swarm.on_round",
-                    hint='return a loss such as metrics["eval_loss"], (loss, accuracy), or None',
-                    code="bad-callback-result",
-                )
-            if measured is not None:
-                loss, accuracy = measured if isinstance(measured, tuple) else (measured, None)
-                score = None if accuracy is None else float(accuracy)
-                self._link.report(self.ledger_round, float(loss), score, train_loss, seconds)
-                self._evaluated_step = self.state.inner_step
-                values |= {"loss": float(loss)} | ({} if score is None else {"accuracy": score})
-        for module, training in modes:
-            module.training = training
-        self.randomness.restore()
-        return values
+    def _completed_rounds(self) -> int:
+        """Return the number of rounds that have changed the agreed model."""
+        if self._run.version == 1:
+            return self.state.round
+        return self.state.inner_step // self._run.training.inner_steps

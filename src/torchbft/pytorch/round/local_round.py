@@ -30,22 +30,20 @@ from torch.optim import Optimizer
 from torch.optim.lr_scheduler import LRScheduler
 
 from torchbft.primitives.errors import ConfigError
-from torchbft.primitives.filemap import MIN_MAPPED_BYTES
 from torchbft.primitives.runspec import RunSpec
-from torchbft.pytorch.links.base import RoundOutcome, RoundStart, TrainerHook
+from torchbft.pytorch.links.base import RoundOutcome, RoundStart, RunOver
 from torchbft.pytorch.reporting.discarded import DiscardWarnings
-from torchbft.pytorch.round.attacker import HookRunner
 from torchbft.pytorch.round.encoding.encoder import UpdateEncoder
 from torchbft.pytorch.round.encoding.error_feedback import ErrorFeedback
+from torchbft.pytorch.round.encoding.writer import PayloadWriter, UpdateDraft
 from torchbft.pytorch.round.gradients import GradientWatch
 from torchbft.pytorch.round.head_start import HeadStart
 from torchbft.pytorch.round.local_tensors import LocalTensors
-from torchbft.pytorch.round.model_sync import Changes, ModelSync, Origin
+from torchbft.pytorch.round.model_sync import ModelSync, Origin
 from torchbft.pytorch.round.optimizers.inner_optimizer import InnerState
 from torchbft.pytorch.round.optimizers.kept_state import KeptState
 from torchbft.pytorch.round.parameter_use import ParameterUse
 from torchbft.pytorch.sharding.ranks import Ranks
-from torchbft.tensors.compression import Codec, Residual
 from torchbft.tensors.compression.lowbit import LowBitCodec
 from torchbft.tensors.defaults import standard_tensor_defaults
 from torchbft.tensors.dtensors import local_values
@@ -53,7 +51,9 @@ from torchbft.tensors.layout import StateLayout
 from torchbft.tensors.pipeline import UpdatePipeline
 from torchbft.tensors.state import AgreedState
 from torchbft.tensors.update import Update
-from torchbft.tensors.workspace import lazy_zeros
+
+NO_TRACE = bytes(32)
+"""The trace root of a round without a transcript."""
 
 _log = logging.getLogger(__name__)
 
@@ -71,7 +71,7 @@ class Contribution:
     """
 
     payload: bytes | memoryview
-    trace_root: bytes = bytes(32)
+    trace_root: bytes = NO_TRACE
     fault: str = ""
     is_empty: bool = False
 
@@ -84,21 +84,27 @@ class LocalRound:
     ``run_ahead`` and batches of the next round come before ``settle``, and ``begin`` keeps them.
     In a job of several ranks all must make those calls; loading weights needs no other rank.
 
+    Some optimizers keep copies of the weights. Whatever writes weights therefore calls
+    ``kept.copies.hold`` first, and ``release`` once training may go on.
+
     Args:
         model: The model that is trained.
         optimizers: Its inner optimizers.
         schedulers: Their learning-rate schedulers.
         run: The run's settings.
         start: The state before round 0.
-        hook: Alters each update, to simulate an attacker.
         cadence_path: See ``InnerState``.
         residual_folder: Where to keep the residual, the optimizers' state and the local tensors for
             a restart. None keeps them only in memory.
         ranks: The member's processes. Only rank 0 has a ``residual_folder``, and gets the payload.
 
     Attributes:
+        batches: The batches since the round began.
         splits: How each tensor is split among the ranks.
+        kept: The optimizers' state between rounds, and their copies of the weights.
+        local: The tensors that the members do not share.
         feedback: The error-feedback residual.
+        writer: Encodes each update.
 
     Raises:
         ConfigError: The contribution type needs ``inner_steps = 1``, or an update would exceed the
@@ -114,24 +120,32 @@ class LocalRound:
         run: RunSpec,
         *,
         start: AgreedState,
-        hook: TrainerHook | None = None,
         cadence_path: Path | None = None,
         residual_folder: Path | None = None,
         ranks: Ranks | None = None,
     ) -> None:
-        training = self._training = run.training
-        ranks = self._ranks = ranks or Ranks()
-        pipeline, layout, folder = UpdatePipeline.from_run(run), start.layout, residual_folder
-        self.model, self.codec, self._sync = model, pipeline.codec, ModelSync(model)
+        training = run.training
+        layout = start.layout
+        ranks = ranks or Ranks()
+        self.model = model
+        self.codec = UpdatePipeline.from_run(run).codec
+        self._training = training
+        self._ranks = ranks
+        self._sync = ModelSync(model)
         self._max_payload = run.transport.max_payload_bytes
         self._check_settings(layout)
-        self._hook = None if hook is None else HookRunner(hook, pipeline)
-        steps, reset = training.inner_steps, training.inner_state == "reset"
+
+        # These register optimizer hooks, which run in this order.
         self._inner = InnerState(
-            optimizers, schedulers, steps=steps, reset=reset, cadence_path=cadence_path, ranks=ranks
+            optimizers,
+            schedulers,
+            steps=training.inner_steps,
+            reset=training.inner_state == "reset",
+            cadence_path=cadence_path,
+            ranks=ranks,
         )
-        self.kept = KeptState(model, optimizers, run, folder, ranks)
-        self.local = LocalTensors(model, run, folder, ranks)
+        self.kept = KeptState(model, optimizers, run, residual_folder, ranks)
+        self.local = LocalTensors(model, run, residual_folder, ranks)
         self._use: ParameterUse | None = None
         if run.version > 2 and not run.is_gossip:
             mirrors = self.kept.copies.mirrors
@@ -140,25 +154,37 @@ class LocalRound:
         self._gradients: GradientWatch | None = None
         if training.contribution != "pseudo_gradient":
             self._gradients = GradientWatch(optimizers, layout, self._sync, beta)
+
         live = self._sync.live(layout)
-        self.splits = dict(
-            zip(layout.specs, ranks.splits([live[n] for n in layout.specs]), strict=True)
-        )
-        self._encoder = UpdateEncoder(self.codec, ranks, self.splits, folder)
-        # A rejected update must not enter the residual if it will be sent again anyway: assigned
-        # samples are reassigned, and a momentum already includes earlier gradients.
-        keeps_rejected = run.data.mode != "assigned" and beta is None
+        splits = ranks.splits([live[name] for name in layout.specs])
+        self.splits = dict(zip(layout.specs, splits, strict=True))
+        encoder = UpdateEncoder(self.codec, ranks, self.splits, residual_folder)
         self.feedback = ErrorFeedback(
-            self.codec, self._sync, layout, ranks, self.splits,
-            folder=folder, run_id=run.run_id, keeps_rejected=keeps_rejected,
-        )  # fmt: skip
-        self._ahead: HeadStart | None = None
-        self._origin, self._round, self.batches = Origin(start), 0, 0
+            self.codec,
+            self._sync,
+            layout,
+            ranks,
+            self.splits,
+            folder=residual_folder,
+            run_id=run.run_id,
+            # A rejected update must not enter the residual if it will be sent again anyway:
+            # assigned samples are reassigned, and a momentum already includes earlier gradients.
+            keeps_rejected=run.data.mode != "assigned" and beta is None,
+        )
+        self.writer = PayloadWriter(self.codec, encoder, self.feedback, is_first=ranks.is_first)
+        self._discards = DiscardWarnings(run, self.codec) if ranks.is_first else None
+
+        self.batches = 0
+        self._round = 0
+        self._origin = Origin(start)
+        """The weights that the round's steps start from."""
         self._sent = layout
         """The tensors of the latest update."""
-        self._is_unshifted = False
-        self._discards = DiscardWarnings(run, self.codec) if ranks.is_first else None
+        self._ahead: HeadStart | None = None
+        """With overlap, the steps that are not yet on top of an agreed model."""
         self._suspended: dict[str, Tensor] | None = None
+        """The round's progress, while ``suspend`` has set it aside."""
+        self._is_unshifted = False
 
     def _check_settings(self, layout: StateLayout) -> None:
         training = self._training
@@ -189,10 +215,8 @@ class LocalRound:
         self._load_weights(self._origin)
         self.local.load(state.inner_step)
         self._inner.resume(state)
-        if (
-            self._training.contribution == "momentum"
-            and 0 < state.inner_step < self._training.rounds
-        ):
+        is_under_way = 0 < state.inner_step < self._training.rounds
+        if self._training.contribution == "momentum" and is_under_way:
             _log.warning(
                 "this member's gradient average is not saved, so it restarts at zero and its next"
                 " updates are smaller than the others'"
@@ -214,10 +238,21 @@ class LocalRound:
         self._load(self._origin)
         self.kept.copies.release()
 
+    @standard_tensor_defaults()
+    def end(self, over: RunOver) -> None:
+        """Load the last agreed state. After a finished run, delete what only a restart needs."""
+        self.load(over.state)
+        self.local.load(over.state.inner_step)
+        if over.status == "finished":
+            self.feedback.forget()
+            self.kept.files.clear()
+
     def _load(self, origin: Origin) -> None:
-        if self._hook is not None and origin.state.round != self._state.round:
-            self._hook.record(self._state, origin.state)
-        self._origin, self._suspended, self._is_unshifted = origin, None, False
+        if origin.state.round != self._state.round:
+            self.writer.observe(self._state, origin.state)
+        self._origin = origin
+        self._suspended = None
+        self._is_unshifted = False
         self._load_weights(origin)
 
     def _load_weights(self, origin: Origin) -> None:
@@ -229,7 +264,8 @@ class LocalRound:
     def suspend(self) -> None:
         """Load the agreed weights into the model, and set the round's progress aside."""
         self.kept.copies.hold()
-        agreed, live = Origin(self._state), self._sync.live(self._sent)
+        agreed = Origin(self._state)
+        live = self._sync.live(self._sent)
         changed = self._sync.changed(agreed)
         progress = {name: local_values(live[name]).to("cpu", copy=True) for name in changed}
         self._suspended = (self._suspended or {}) | progress
@@ -238,9 +274,12 @@ class LocalRound:
     @standard_tensor_defaults()
     def unshift(self) -> None:
         """Like ``suspend``, but only before the first batch, where it is usually free."""
-        if self._ahead is not None and not self.batches:
+        if self.batches:
+            return
+        if self._ahead is not None:
             self.suspend()
-        elif (self._origin.shifts or self.kept.copies.modal) and not self.batches:
+        elif self._origin.shifts or self.kept.copies.modal:
+            # No copy is needed, because ``restart`` can compute these weights again.
             self._load_weights(Origin(self._state))
             self._is_unshifted = True
 
@@ -259,22 +298,26 @@ class LocalRound:
     @standard_tensor_defaults()
     def begin(self, start: RoundStart) -> None:
         """Load the agreed state, and prepare the optimizers and schedulers for the round."""
+        # The weights depend on the residual, so first settle a round that a restart has missed.
         self.feedback.catch_up(start.round, start.last_accepted)
         self._round = start.round
-        is_attacker = self._hook is not None and self._hook.has_altered
-        is_shifted = self._gradients is None and not is_attacker
-        self._load(
-            Origin(start.state, self.feedback.shifts(start.state.layout) if is_shifted else {})
-        )
-        ahead, self._ahead = self._ahead, None
-        if ahead is not None:
-            ahead.restore()
+        is_shifted = self._gradients is None and self.writer.is_residual_progress
+        shifts = self.feedback.shifts(start.state.layout) if is_shifted else {}
+        self._load(Origin(start.state, shifts))
+
+        if self._ahead is not None:
+            # The round is under way, so its counters, optimizers and local tensors stay.
+            self._ahead.restore()
+            self._ahead = None
             self.kept.copies.release()
             return
+
         self.local.load(start.state.inner_step)
         self._start_steps()
-        is_restored = self.kept.begin(start.state.inner_step) or self._gradients is not None
-        self._inner.begin(start.state, is_restored=is_restored)
+        # Saved optimizer state is loaded first, since ``InnerState`` must know if there was any.
+        has_saved_state = self.kept.begin(start.state.inner_step)
+        self._inner.begin(start.state, is_restored=has_saved_state or self._gradients is not None)
+        # Last, because loading or resetting an optimizer replaces its copies of the weights.
         self.kept.copies.release()
         if self._gradients is not None:
             self._gradients.clear()
@@ -316,35 +359,36 @@ class LocalRound:
     @standard_tensor_defaults()
     def finish(self) -> Contribution:
         """Return the contribution of the batches since ``begin``."""
+        # This also puts optimizers into eval mode, which changes the weights that are read below.
         self.kept.finish(self._state.inner_step)
         layout = self._select()
         if reason := self._size_error(layout):
             return Contribution(b"", fault=reason)
-        origin, live, changes = self._origin, self._sync.live(layout), self._changes(layout)
-        self._origin = Origin(origin.state)  # the residual is about to change
-        turn = self._state.inner_step // self._training.inner_steps
-        if self._hook is not None:
-            update = self._alter(self._encoder.gather(layout, live, changes))
-            if isinstance(update, bytes):
-                return Contribution(update)
-            payload, values_D = self._encode_whole(update, turn), update.parameters_D
-        else:
-            totals = self.feedback.add(self._round, layout, changes)
-            view, fault = self._encoder.encode(
-                layout, live, changes if totals is None else totals, turn
-            )
-            if fault:
-                self._inner.reset()  # with inner_state = "keep" NaN would reach the next round
-                self.kept.discard()
-                # So would a residual that made training diverge.
-                (self.feedback.forget if origin.shifts else self.feedback.undo)()
-                return Contribution(b"", fault=fault)
-            payload, values_D = bytes(view) if len(view) < MIN_MAPPED_BYTES else view, None
-            if isinstance(self.codec, Codec) and self.codec.lossless and self._ranks.is_first:
-                values_D = self.codec.parameters_view(view, layout)
+
+        draft = self._draft(layout)
+        was_shifted = bool(self._origin.shifts)
+        self._origin = Origin(self._state)  # its shifts are the residual, which is about to change
+        written = self.writer.write(draft)
+        if written.fault:
+            self._discard_invalid_round(was_shifted=was_shifted)
+            return Contribution(b"", fault=written.fault)
+        if written.is_foreign:
+            return Contribution(written.payload)
+
+        # All that a restart needs is on disk before the update leaves this process.
         self.local.save(self._state.inner_step)
-        self.feedback.submit(values_D)
-        return Contribution(payload, self._trace_root(), is_empty=not layout.parameter_count)
+        self.feedback.submit(written.values_D)
+        is_empty = not layout.parameter_count
+        return Contribution(written.payload, self._trace_root(), is_empty=is_empty)
+
+    def _discard_invalid_round(self, *, was_shifted: bool) -> None:
+        """Drop all that could carry NaN or Inf into the next round."""
+        self._inner.reset()
+        self.kept.discard()
+        if was_shifted:  # the residual may be what made training diverge
+            self.feedback.forget()
+        else:
+            self.feedback.undo()
 
     @standard_tensor_defaults()
     def settle(self, outcome: RoundOutcome) -> None:
@@ -355,7 +399,7 @@ class LocalRound:
             self._inner.end(void=outcome.void)
             self.local.load(outcome.state.inner_step)
         else:
-            self._ahead.set_aside()
+            self._ahead.set_aside()  # before ``load`` overwrites it
         if outcome.accepted and self._discards is not None:
             self._discards.check(self._sent, self._state, outcome.state)
         self.load(outcome.state)
@@ -364,28 +408,39 @@ class LocalRound:
     def update(self) -> Update | bytes:
         """Return the update since ``begin`` without encoding it. Replaces ``finish``."""
         self.kept.finish(self._state.inner_step)
-        layout = self._select()
-        return self._alter(
-            self._encoder.gather(layout, self._sync.live(layout), self._changes(layout))
-        )
+        return self.writer.gather(self._draft(self._select()))
+
+    def _draft(self, layout: StateLayout) -> UpdateDraft:
+        live = self._sync.live(layout)
+        if self._gradients is None:
+            changes = self._sync.changes(self._origin)
+        else:
+            changes = self._gradients.take(layout, self._ranks)
+        turn = self._state.inner_step // self._training.inner_steps
+        return UpdateDraft(self._round, turn, layout, live, changes)
 
     def _select(self) -> StateLayout:
         """Choose the tensors to send."""
-        layout, live = self._state.layout, self._sync.live(self._sent)
+        layout = self._state.layout
+        live = self._sync.live(self._sent)
         if layout.version > 1:
-            own = self._sync.changed(self._origin)
-            names = set(compress(layout.specs, self._ranks.any([n in own for n in layout.specs])))
-            if self._gradients is not None:
-                buffers = {name for name in names if layout.specs[name].kind != "parameter"}
-                names = buffers | self._gradients.trainable()
-            elif isinstance(self.codec, LowBitCodec):
-                # Their residual holds many rounds, which must survive one without a gradient.
-                names |= {name for name in self.feedback.values if live[name].requires_grad}
-            layout = layout.select(names)
+            layout = layout.select(self._names_to_send(layout, live))
         if self._use is not None and self._gradients is None:
             layout = self._use.mark(layout, self._origin, live, self._ranks)
         self._sent = layout
         return layout
+
+    def _names_to_send(self, layout: StateLayout, live: dict[str, Tensor]) -> set[str]:
+        changed_here = self._sync.changed(self._origin)
+        is_changed = self._ranks.any([name in changed_here for name in layout.specs])
+        changed = set(compress(layout.specs, is_changed))
+        if self._gradients is not None:
+            buffers = {name for name in changed if layout.specs[name].kind != "parameter"}
+            return buffers | self._gradients.trainable()
+        if isinstance(self.codec, LowBitCodec):
+            # Their residual holds many rounds, which must survive one without a gradient.
+            return changed | {name for name in self.feedback.values if live[name].requires_grad}
+        return changed
 
     def _size_error(self, layout: StateLayout) -> str:
         size = self.codec.payload_bytes(layout)
@@ -396,34 +451,5 @@ class LocalRound:
             f" and the run file allows {self._max_payload:,}"
         )
 
-    def _changes(self, layout: StateLayout) -> Changes:
-        if self._gradients is not None:
-            return self._gradients.take(layout, self._ranks)
-        return self._sync.changes(self._origin)
-
-    def _alter(self, update: Update) -> Update | bytes:
-        return update if self._hook is None else self._hook.alter(self._round, update, self._sent)
-
-    def _encode_whole(self, update: Update, turn: int) -> bytes | memoryview:
-        """Encode an update that a hook has seen, and which therefore may hold anything."""
-        layout, feedback, live = self._sent, self.feedback, self._sync.live(self._sent)
-        before_D = lazy_zeros(layout.parameter_count) if feedback.values else None
-        for name in feedback.values.keys() & layout.slices:
-            before_D[layout.slices[name]] = feedback.values[name].cpu()  # type: ignore[index]
-        residual = None if before_D is None else Residual(before_D)
-        payload, pending = self.codec.encode(update, residual, turn=turn)
-        is_whole = len(update.parameters_D) == layout.parameter_count
-        values_D = update.parameters_D if is_whole else lazy_zeros(layout.parameter_count)
-
-        def changes(name: str, span: slice) -> Tensor:
-            return values_D[layout.slices[name]][span].to(live[name].device)
-
-        totals = feedback.add(self._round, layout, changes)
-        if totals is not None and is_whole and not self.codec.lossless:
-            unsent_D = pending.settled(True).values_D
-            for name, total in totals.items():
-                total.copy_(unsent_D[layout.slices[name]])
-        return payload
-
     def _trace_root(self) -> bytes:
-        return bytes(32)
+        return NO_TRACE

@@ -22,9 +22,12 @@ class RoundOpener(TrainingObserver):
     def __init__(
         self, open_round: Callable[[], bool], model: nn.Module, warn: Callable[[str], None]
     ) -> None:
-        self._open, self._model, self._warn = open_round, model, warn
+        self._open = open_round
+        self._model = model
+        self._warn = warn
         self._steps = 0
-        self._training = self.stepped = False
+        self._training = False
+        self.stepped = False
 
     def before_forward(self, inputs: object) -> None:
         """Open the round, and switch to its generators."""
@@ -43,7 +46,8 @@ class RoundOpener(TrainingObserver):
 
     def before_step(self, has_closure: bool) -> None:
         """Open the round, and warn if the loop never counts its steps."""
-        self._training = self.stepped = True
+        self._training = True
+        self.stepped = True
         known = self.cycle.state.inner_step
         self._open()
         self.cycle.randomness.resume()

@@ -7,7 +7,7 @@ from collections.abc import Mapping
 from typing import Any
 
 import torch.distributed as dist
-from torch import nn
+from torch import Tensor, nn
 from torch.nn.parallel import DistributedDataParallel
 
 from torchbft.primitives.errors import ConfigError
@@ -31,23 +31,26 @@ def is_sharded(model: nn.Module) -> bool:
     return any(map(is_dtensor, named_tensors(model).values()))
 
 
-def check_job(model: nn.Module, ranks: Ranks, *, has_values: bool) -> None:
+def check_job(
+    shared: Mapping[str, Tensor], ranks: Ranks, *, is_ddp: bool, has_values: bool
+) -> None:
     """Raise ConfigError on every rank unless they all hold parts of one model. Collective.
 
     Ranks without DDP whose initial values differ only get a warning, since rank 0's are used.
 
     Args:
-        model: The model, or its DDP wrapper.
+        shared: The model's ``named_tensors``.
         ranks: The member's processes.
+        is_ddp: DDP has already given all ranks rank 0's values.
         has_values: The model's own weights matter.
     """
-    tensors = dict(sorted(named_tensors(model).items()))
+    tensors = dict(sorted(shared.items()))
     described = {name: f"{x.dtype}{list(x.shape)}{is_dtensor(x)}" for name, x in tensors.items()}
     if found := _first_difference(ranks, described):
         raise _job_error(f"{found} is missing or has another shape or dtype", _PIPELINE)
     if sharded := {name: tensor for name, tensor in tensors.items() if is_dtensor(tensor)}:
         _check_shards(sharded, ranks)
-    elif ranks.size > 1 and has_values and not isinstance(model, DistributedDataParallel):
+    elif ranks.size > 1 and has_values and not is_ddp:
         parameters = ((n, x) for n, x in tensors.items() if isinstance(x, nn.Parameter))
         found = _first_difference(ranks, {n: values_digest(x, x.dtype) for n, x in parameters})
         if found and ranks.is_first:

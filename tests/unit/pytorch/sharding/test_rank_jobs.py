@@ -16,7 +16,7 @@ from torchbft.node import ipc
 from torchbft.primitives.errors import ConfigError, HaltError
 from torchbft.pytorch.links import jobs
 from torchbft.pytorch.links.ipc import ProcessLink
-from torchbft.pytorch.links.ranks import RankLink
+from torchbft.pytorch.links.ranks import RankClient
 from torchbft.pytorch.sharding.box import Box
 from torchbft.pytorch.sharding.ranks import Ranks
 from torchbft.pytorch.sharding.state_shard import agreed_box
@@ -46,7 +46,7 @@ class Member:
             node.start, node._state = lambda initial: initial, state
             send = node.jobs.reply
             node.jobs.reply = lambda *reply: (send(*reply), self._collect())
-        self.link = RankLink(node, self.ranks, splits)
+        self.link = RankClient(node, self.ranks, splits)
         self.state = self.link.start(state)
 
     def submit(self, kind, request=b"", age=0):

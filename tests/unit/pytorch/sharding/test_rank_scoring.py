@@ -17,7 +17,6 @@ from torchbft.primitives.wire import encode
 from torchbft.protocols.round.features.credit.scores import MAX_SCORE, decode_scores
 from torchbft.pytorch.joining.start_state import initial_state
 from torchbft.pytorch.links.jobs import JobRunner
-from torchbft.pytorch.sharding.job_checks import data_share
 from torchbft.pytorch.solo import SoloNode, local_run
 from torchbft.tensors.compression import get_codec
 from torchbft.tensors.dtensors import local_values
@@ -92,9 +91,7 @@ def member(kind, request, loss=loss_of, scorers=range(4)):
     node.jobs = JobRunner(lambda _, result, failure: replies.append(failure or result))
     optimizer = torch.optim.SGD([p for p in model.parameters() if p.requires_grad], lr=0.1)
     swarm = torchbft.join(RUN, wrapped, optimizer, process_group=group, link=None if rank else node)
-    link = swarm._cycle.control
-    if kind:
-        link.share = data_share(wrapped, link.ranks)
+    link = swarm._cycle.node
     if rank in scorers:
         swarm.score_with(loss, DATA)
     for batch in swarm.batches(DATA):

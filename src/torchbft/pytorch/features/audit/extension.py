@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from pathlib import Path
-from typing import Any
 
 from torchbft.primitives.errors import ConfigError, MisuseError
 from torchbft.primitives.features import check_version
@@ -13,8 +13,8 @@ from torchbft.pytorch.features.audit.loop import LoopAudits
 from torchbft.pytorch.features.audit.task_audits import MemberAudits
 from torchbft.pytorch.features.audit.trial import check_exact_version, check_replayable
 from torchbft.pytorch.features.extension import TaskMember, TrainerExtension
-from torchbft.pytorch.links.jobs import JobLink
 from torchbft.pytorch.round.attacker import TrainBatch
+from torchbft.pytorch.round.local_round import LocalRound
 from torchbft.storage.audit_files import JOB_KIND
 
 
@@ -23,7 +23,7 @@ class AuditExtension(TrainerExtension):
 
     _audits: MemberAudits | None = None
 
-    def prepare(self, member: TaskMember) -> None:
+    def prepare_task(self, member: TaskMember) -> None:
         """Audit the task's own steps, and register the jobs.
 
         Raises:
@@ -31,21 +31,27 @@ class AuditExtension(TrainerExtension):
                 generator is not the run's.
             MisuseError: The member has no directory.
         """
-        run, task, train_set = self._run, member.task, member.train_set
-        if not isinstance(member.link, JobLink):
+        run = self._run
+        task = member.task
+        train_set = member.train_set
+        if not member.node.sends_jobs:
             return
         if member.folder is None:
-            what, hint = "a run with audits needs the member's directory", "pass folder=..."
-            raise MisuseError(what, where="train_with", hint=hint, code="missing-member-directory")
+            raise MisuseError(
+                "a run with audits needs the member's directory",
+                where="train_with",
+                hint="pass folder=...",
+                code="missing-member-directory",
+            )
         check_exact_version(run)
         check_generator(run, member.model)
         dataset = task.train_set if train_set is None else train_set
         check_dataset(dataset, samples=run.data.samples, digest="")
         self._audits = MemberAudits(task, run, member.name, member.folder, train_set, member.hook)
         check_replayable(self._audits.replica, run)
-        member.link.jobs.register(JOB_KIND, self._audits.run_job)
+        member.node.jobs.register(JOB_KIND, self._audits.run_job)
 
-    def replays(self, peer: str, folder: Path | None) -> LoopAudits:
+    def for_loop(self, peer: str, folder: Path | None) -> LoopAudits:
         """Audit a plain loop. Raises ConfigError if the run's members train a task."""
         if self._run.task.digest:
             raise ConfigError(
@@ -57,9 +63,9 @@ class AuditExtension(TrainerExtension):
         check_version("[audit] without a task", self._run.version, 3)
         return LoopAudits(self._run, peer, folder)
 
-    def swarm_options(self) -> dict[str, Any]:
+    def round_factory(self) -> Callable[..., LocalRound] | None:
         """Train in rounds that keep a transcript."""
-        return {"local_round": self._audits.local_round} if self._audits else {}
+        return self._audits.local_round if self._audits else None
 
     def wrap_step(self, step: TrainBatch) -> TrainBatch:
         """Give the transcript the losses."""

@@ -6,8 +6,9 @@ import dataclasses
 import tempfile
 from collections.abc import Callable, Sequence
 from contextlib import AbstractContextManager
+from functools import partial
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 
 from torch import nn
 from torch.optim import Optimizer
@@ -26,25 +27,34 @@ from torchbft.pytorch.features.audit.member import AuditDuties
 from torchbft.pytorch.features.audit.own_rounds import MemberRound, OwnRounds
 from torchbft.pytorch.features.audit.schedule import Schedule
 from torchbft.pytorch.features.audit.self_check import SelfCheck, loop_error
-from torchbft.pytorch.features.loop_step import LoopReplays, LoopStep, ReplayPosition
-from torchbft.pytorch.links.base import NodeLink, RoundStart
-from torchbft.pytorch.links.jobs import JobLink
-from torchbft.pytorch.links.ranks import RankLink
+from torchbft.pytorch.features.extension import JoinedMember, LoopSource, TrainerExtension
+from torchbft.pytorch.features.loop_step import LoopStep, ReplayPosition
+from torchbft.pytorch.links.base import RoundStart
+from torchbft.pytorch.links.jobs import JobSteps
 from torchbft.pytorch.randomness import seed_all
 from torchbft.pytorch.round.local_round import Contribution
 from torchbft.storage.audit_files import JOB_KIND, AuditFiles
 from torchbft.tensors.files.state_file import START_FILE
 
 
+class _BatchPlace(NamedTuple):
+    """A batch of the member's own training."""
+
+    round: int
+    batch: int
+
+
 class LoopRound(MemberRound):
     """A member's round that reports the end of each step, and may be withheld.
 
     Attributes:
-        on_step: Called after each optimizer step, and once more before the round is finished.
+        on_batch: Called after each batch.
+        on_finish: Called before the round is finished.
         fault: Why the member abstains from the open round.
     """
 
-    on_step: Callable[[bool], None]
+    on_batch: Callable[[], None]
+    on_finish: Callable[[], None]
     fault = ""
 
     def _prepare(self, start: RoundStart, carry: Any) -> Any:
@@ -54,11 +64,11 @@ class LoopRound(MemberRound):
     def batch_done(self) -> None:
         """Count a batch."""
         super().batch_done()
-        self.on_step(False)
+        self.on_batch()
 
     def finish(self) -> Contribution:
         """Return the round's contribution, unless the member could not replay it."""
-        self.on_step(True)
+        self.on_finish()
         return Contribution(b"", fault=self.fault) if self.fault else super().finish()
 
     @property
@@ -67,23 +77,31 @@ class LoopRound(MemberRound):
         return self._ahead is not None
 
 
-class LoopAudits(LoopReplays):
+class LoopAudits(TrainerExtension):
     """Seeds a loop's batches, checks that its steps can be replayed, and does its audit jobs."""
 
     is_audited = True
 
     def __init__(self, run: RunSpec, peer: str, folder: Path | None) -> None:
-        self._run, self._peer = run, peer or run.members[0].name
+        super().__init__(run)
+        self._peer = peer or run.members[0].name
         if folder is None:  # a member without a node, or a rank other than 0
             self._scratch = tempfile.TemporaryDirectory()
-        self._folder = folder or Path(self._scratch.name)
+            folder = Path(self._scratch.name)
+        self._folder = folder
         self._step: LoopStep | None = None
         self._replica: LoopReplica | None = None
-        self._armed_at: tuple[int, int] | None = None
-        """In a loop that calls ``Swarm.step``: the round and the batch that it is ready for."""
+        self._is_step_loop = False
+        """The script calls ``Swarm.step``, and so reports only the first batch of each step."""
+        self._prepared: _BatchPlace | None = None
+        """In such a loop, the batch that ``before_step`` has prepared for."""
         self._is_announced = False
 
-    def local_round(
+    def round_factory(self) -> Callable[..., LoopRound]:
+        """Train in rounds that keep a transcript."""
+        return self._create_round
+
+    def _create_round(
         self,
         model: nn.Module,
         optimizers: Sequence[Optimizer],
@@ -91,37 +109,49 @@ class LoopAudits(LoopReplays):
         run: RunSpec,
         **options: Any,
     ) -> LoopRound:
-        """Create the member's ``LocalRound``."""
         check_generator(run, model)
-        steps, settings = run.training.inner_steps, AuditSettings.from_run(run)
+        steps = run.training.inner_steps
+        settings = AuditSettings.from_run(run)
         assert settings is not None, "the run has audits"
-        self._schedulers, self._schedule = schedulers, Schedule(optimizers, schedulers, steps)
-        work = self._work = LoopRound(model, optimizers, run, schedulers, is_task=False, **options)
+        self._schedulers = schedulers
+        self._schedule = Schedule(optimizers, schedulers, steps)
+        work = LoopRound(model, optimizers, run, schedulers, is_task=False, **options)
         self._schedule.set_strides([cadence // steps for cadence in work.cadences])
-        work.member, work.carries, work.on_step = self._peer, settings.carries, self._on_step
+        work.member = self._peer
+        work.carries = settings.carries
         work.own = OwnRounds(AuditFiles(self._folder), steps)
+        work.on_batch = self._after_batch
+        work.on_finish = self._before_finish
+        self._work = work
         return work
 
-    def attach(self, link: NodeLink, share: tuple[int, int]) -> None:
-        """See ``LoopReplays``."""
-        self._link, self._share = link, share
+    def attach(self, member: JoinedMember) -> None:
+        """Keep the node, and this process's place among the ranks."""
+        self._node = member.node
+        self._share = member.share
 
-    def use(self, step: LoopStep) -> None:
-        """See ``LoopReplays``."""
+    def use_step(self, step: LoopStep) -> None:
+        """Keep the step for replays. Raises if it cannot be replayed, or training has begun."""
         if self._replica is not None:
-            what, hint = "training has already begun", "call it once, before the loop"
-            raise MisuseError(what, where="swarm.audit_with", hint=hint, code="audit-needs-step")
+            raise MisuseError(
+                "training has already begun",
+                where="swarm.audit_with",
+                hint="call it once, before the loop",
+                code="audit-needs-step",
+            )
         if hasattr(step.function, "_torchdynamo_orig_callable"):
-            what = "a compiled optimizer step rounds differently whenever it is compiled again"
-            raise loop_error(what, "compile the model or the loss, and not the whole step function")
+            raise loop_error(
+                "a compiled optimizer step rounds differently whenever it is compiled again",
+                "compile the model or the loss, and not the whole step function",
+            )
         check_dataset(step.dataset, samples=self._run.data.samples, digest="")
         self._step = step
 
-    def start(self, source: tuple[Any, Any] | None = None) -> None:
+    def start(self, source: LoopSource | None = None) -> None:
         """Audit two trial steps, and take audit jobs from now on."""
         if self._replica is not None:
             return
-        if (step := self._step) is None:
+        if self._step is None:
             raise MisuseError(
                 "this run has audits, so members must be able to replay each other's steps",
                 where="the training loop",
@@ -130,32 +160,42 @@ class LoopAudits(LoopReplays):
                 code="audit-needs-step",
             )
         if source is not None:
-            step = self._step = dataclasses.replace(step, dataset=source[0], collate=source[1])
-        run, link, work = self._run, self._link, self._work
-        flags = self._flags = ModelFlags(work.model)
-        parts = (work, self._schedulers, self._schedule, step, self._share, flags)
-        # A check may come between two steps of a job.
-        self._checker, replica = LoopReplica(*parts), LoopReplica(*parts)
-        self._replica = replica
-        self._watch = LoopWatch(work.optimizers, flags, self._schedule, step.function)
+            self._step = dataclasses.replace(
+                self._step, dataset=source.dataset, collate=source.collate
+            )
+        step = self._step
+        work = self._work
+        self._flags = ModelFlags(work.model)
+        create_replica = partial(
+            LoopReplica, work, self._schedulers, self._schedule, step, self._share, self._flags
+        )
+        # The member checks itself with a second replica, since that may happen during a job.
+        self._checker = create_replica()
+        self._replica = create_replica()
+        self._watch = LoopWatch(work.optimizers, self._flags, self._schedule, step.function)
         self._check = SelfCheck(work, self._checker, step)
-        share_state = link.share_state if isinstance(link, RankLink) else None
-        duties = self._duties = AuditDuties(replica, run, self._folder, None, share_state)
-        if isinstance(link, JobLink):
-            link.jobs.register(JOB_KIND, lambda x: replica.busy_with(duties.run_job(x)), self._lend)
+        share_state = self._node.share_state if self._node.ranks.size > 1 else None
+        self._duties = AuditDuties(self._replica, self._run, self._folder, None, share_state)
+        self._node.jobs.register(JOB_KIND, self._run_job, self._lend_model)
 
-    def _lend(self) -> AbstractContextManager[None]:
+    def _run_job(self, request: bytes) -> JobSteps:
         assert self._replica is not None, "start has been called"
-        self._watch.disarm()
+        return self._replica.busy_with(self._duties.run_job(request))
+
+    def _lend_model(self) -> AbstractContextManager[None]:
+        assert self._replica is not None, "start has been called"
+        self._watch.disarm()  # or it would take a replayed step for the member's own
         return self._replica.borrowed()
 
     @property
     def position(self) -> ReplayPosition | None:
-        """See ``LoopReplays``."""
-        return (self._replica.position or self._checker.position) if self._replica else None
+        """The batch that a job or a check of this member's own round is replaying."""
+        if self._replica is None:
+            return None
+        return self._replica.position or self._checker.position
 
     def read_seed(self, index: int) -> int:
-        """See ``LoopReplays``."""
+        """Return the public seed with which a batch is read."""
         return self._seed("read", index)
 
     def _seed(self, purpose: str, index: int) -> int:
@@ -163,53 +203,76 @@ class LoopAudits(LoopReplays):
         return batch_seed(self._run, purpose, self._peer, round, index, self._share[0])
 
     def before_batch(self, index: int, batch: Batch = None) -> None:
-        """See ``LoopReplays``."""
-        work, training = self._work, self._run.training
-        step, part = divmod(index, training.accumulate)
-        if not part:
-            base = work.start.state.inner_step + training.inner_steps * work.is_ahead
-            is_last = step + 1 == work.steps
-            self._base, self._counts = base, self._schedule.counts()
-            self._watch.begin(self._schedule.at(base)[step], is_last=is_last)
+        """Seed the generators as a replay will, and watch the step."""
+        step, part = divmod(index, self._run.training.accumulate)
+        if part == 0:
+            self._watch_step(step)
         seed_all(self._seed("train", index))
-        self._watch.expect(batch, lambda: self._enter(index))
+        self._watch.expect(batch, lambda: self._on_step_function(index))
+
+    def _watch_step(self, step: int) -> None:
+        work = self._work
+        self._base_step = work.start.state.inner_step
+        if work.is_ahead:  # the agreed state is one round behind
+            self._base_step += self._run.training.inner_steps
+        self._counts_before = self._schedule.counts()
+        options = self._schedule.at(self._base_step)[step]
+        self._watch.begin(options, is_last=step + 1 == work.steps)
 
     def before_step(self) -> None:
-        """See ``LoopReplays``."""
-        at = self._work.start.round, self._work.batches
-        if self._step and self._step.function and at != self._armed_at:
-            self._armed_at = at
-            self.before_batch(self._work.batches)
+        """Call ``before_batch`` once for the step's first batch. A framework does that itself."""
+        if self._step is None or self._step.function is None:
+            return
+        place = _BatchPlace(self._work.start.round, self._work.batches)
+        if place != self._prepared:
+            self._is_step_loop = True
+            self._prepared = place
+            self.before_batch(place.batch)
 
-    def _enter(self, index: int) -> None:
+    def _on_step_function(self, index: int) -> None:
         """Seed again when the step function begins, since the loop may draw before it."""
         seed_all(self._seed("train", index))
-        if self._armed_at and (index + 1) % self._run.training.accumulate:
-            self._watch.expect(None, lambda: self._enter(index + 1))
+        is_last_of_step = (index + 1) % self._run.training.accumulate == 0
+        if self._is_step_loop and not is_last_of_step:
+            self._watch.expect(None, lambda: self._on_step_function(index + 1))
 
     def close(self) -> None:
-        """See ``LoopReplays``."""
+        """Stop watching the loop."""
         if self._replica is not None:
             self._watch.disarm()
 
-    def _on_step(self, is_finishing: bool) -> None:
-        work = self._work
-        is_boundary = not work.batches % self._run.training.accumulate
-        if isinstance(self._link, JobLink):
-            self._link.jobs.is_paused = not is_boundary
-        if is_boundary and not is_finishing:
-            self._on_own_step()
-        if is_boundary and work.batches and not (work.is_ahead or work.fault):
-            work.fault = self._check.round_fault()
-        if is_finishing:
-            self._check.finish(work.fault)
+    def _is_between_steps(self) -> bool:
+        return self._work.batches % self._run.training.accumulate == 0
 
-    def _on_own_step(self) -> None:
-        self._armed_at, signature = self._armed_at and (-1, -1), self._watch.end()
+    def _after_batch(self) -> None:
+        # A job borrows the model, which must not happen while gradients accumulate.
+        self._node.jobs.is_paused = not self._is_between_steps()
+        if self._is_between_steps():
+            self._after_step()
+        self._check_round()
+
+    def _before_finish(self) -> None:
+        self._node.jobs.is_paused = not self._is_between_steps()
+        self._check_round()
+        self._check.finish(self._work.fault)
+
+    def _check_round(self) -> None:
+        """Find out whether a replay of the round so far would fail, once it can be replayed."""
+        work = self._work
+        if self._is_between_steps() and work.batches and not (work.is_ahead or work.fault):
+            work.fault = self._check.round_fault()
+
+    def _after_step(self) -> None:
+        self._prepared = None
+        signature = self._watch.end()
         if not self._flags.are_trained_alike():
-            hint = "set it before the loop; to keep a layer fixed for a while, set its grad to None"
-            raise loop_error("requires_grad has changed", f"{hint} within the step")
+            raise loop_error(
+                "requires_grad has changed",
+                "set it before the loop; to keep a layer fixed for a while, set its grad to None"
+                " within the step",
+            )
         if not self._is_announced:
+            # The setup includes the schedule, which only the first step reveals.
             self._is_announced = True
             self._learn_strides()
             self._announce()
@@ -217,20 +280,21 @@ class LoopAudits(LoopReplays):
 
     def _learn_strides(self) -> None:
         """A member that joins late has assumed how often its schedulers step."""
-        schedule, assumed = self._schedule, self._schedule.at(self._base)[0]
-        schedule.set_strides(
-            [now - x for now, x in zip(schedule.counts(), self._counts, strict=True)]
-        )
-        if schedule.at(self._base)[0] != assumed:
+        schedule = self._schedule
+        assumed = schedule.at(self._base_step)[0]
+        counts = zip(schedule.counts(), self._counts_before, strict=True)
+        schedule.set_strides([now - before for now, before in counts])
+        if schedule.at(self._base_step)[0] != assumed:
             self._work.fault = "a replay would have another learning rate, until the next round"
 
     def _announce(self) -> None:
         assert self._step is not None, "start has been called"
-        if (announce := getattr(self._link, "announce_setup", None)) is None:
+        if not self._node.compares_setup:
             return
         if not self._work.wholes.decide((self._folder / START_FILE).exists):
             return
         with trying(self._checker):
             start = self._duties.agreed_state(b"")
             found = describe_setup(self._checker, self._schedule, self._run, start, self._share[0])
-        announce(found | {"source": sha256("audit/source", self._step.source.encode())})
+        source = sha256("audit/source", self._step.source.encode())
+        self._node.announce_setup(found | {"source": source})

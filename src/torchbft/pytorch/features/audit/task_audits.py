@@ -55,8 +55,11 @@ class MemberAudits(AuditDuties):
         **options: Any,
     ) -> MemberRound:
         """Create the member's ``LocalRound``. A task has no schedulers."""
-        work = self._round = MemberRound(model, optimizers, run, **options)
-        work.member, work.own, work.carries = self._name, self.own, self._settings.carries
+        work = MemberRound(model, optimizers, run, **options)
+        work.member = self._name
+        work.own = self.own
+        work.carries = self._settings.carries
+        self._round = work
         return work
 
     def recording(self, train: TrainBatch) -> TrainBatch:
@@ -65,7 +68,8 @@ class MemberAudits(AuditDuties):
         def recorded(batch: Batch, *, round: int, index: int, base: int) -> Tensor:
             assert self._round is not None, "local_round has been called"
             with checking_step(self._run, round, index, self._name, self._hook):
-                self._round.record(loss := train(batch, round=round, index=index, base=base))
+                loss = train(batch, round=round, index=index, base=base)
+                self._round.record(loss)
             return loss
 
         return recorded

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import itertools
 import logging
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
 from typing import Any
 
@@ -38,10 +38,12 @@ from torchbft.pytorch.features.rl.model_settings import (
 )
 from torchbft.pytorch.features.rl.sampling import complete
 from torchbft.pytorch.features.rl.task import Task, sampler_of
+from torchbft.pytorch.joining.inventory import ModelInventory
 from torchbft.pytorch.joining.model_checks import check_model
 from torchbft.pytorch.joining.start_state import initial_state
-from torchbft.pytorch.links.base import NodeLink, RunOver, TrainerHook
-from torchbft.pytorch.links.jobs import JobLink, JobSteps
+from torchbft.pytorch.links.base import RunOver, TrainerHook
+from torchbft.pytorch.links.client import NodeClient
+from torchbft.pytorch.links.jobs import JobSteps
 from torchbft.pytorch.loading.member_data import MemberData, RoundReader
 from torchbft.pytorch.randomness import forked_generators
 from torchbft.pytorch.round.cycle import RoundCycle
@@ -221,12 +223,12 @@ class RolloutMember:
         groups = [self._trained[x % len(self._trained)] for x in draws_B.tolist() if self._trained]
         return self._task.loss(model, groups, torch.default_generator) if groups else 0.0
 
-    def serve(self, link: NodeLink, folder: Path | None) -> RunOver:
+    def serve(self, node: NodeClient, folder: Path | None) -> RunOver:
         """Take part only as a worker: run jobs until the run is over. The caller then leaves."""
         if folder is not None:
             save_model_config(self._model, folder)
-        link.start(initial_state(self._model, self._run, folder))
-        over = link.next_round()
+        node.start(initial_state(self._model, self._run, folder))
+        over = node.next_round()
         assert isinstance(over, RunOver), "a member that does not contribute gets no round"
         return over
 
@@ -235,33 +237,38 @@ class RolloutExtension(TrainerExtension):
     """Registers the rollout jobs, and trains on the groups that passed."""
 
     check_task = staticmethod(check_rl_task)
+    _member: RolloutMember | None = None
 
-    def prepare(self, member: TaskMember) -> RunOver | None:
+    def prepare_task(self, member: TaskMember) -> RunOver | None:
         """Register the jobs. A member that is only a worker runs them until the run is over.
 
         Raises:
             ConfigError: The link cannot carry side jobs.
         """
-        run, task, link, folder = self._run, member.task, member.link, member.folder
+        run = self._run
+        task = member.task
+        node = member.node
+        folder = member.folder
         assert isinstance(task, Task), "check_task has passed"
-        if not isinstance(link, JobLink):
+        if not node.sends_jobs:
             raise ConfigError(
-                f"rollouts need a node process, but the link is a {type(link).__name__}",
+                f"rollouts need a node process, but the link is a {type(node.link).__name__}",
                 code="rl-needs-node",
                 hint="to try the task on one machine: torchbft up --task file.py:Class --peers 1",
             )
         check_dataset(task.train_set, samples=run.data.samples, digest=run.data.digest)
-        check_model(member.model, (), ())
+        check_model(ModelInventory.of(member.model), (), ())
         entry = member_entry(run, folder, member.name) if folder else run.member(member.name)
         self._member = RolloutMember(task, run, member.model, entry.contributor, member.hook)
-        link.jobs.register(GENERATE_JOB, self._member.generate)
-        link.jobs.register(CHECK_JOB, self._member.check)
-        return None if entry.contributor else self._member.serve(link, folder)
+        node.jobs.register(GENERATE_JOB, self._member.generate)
+        node.jobs.register(CHECK_JOB, self._member.check)
+        return None if entry.contributor else self._member.serve(node, folder)
 
-    def swarm_options(self) -> dict[str, Any]:
+    def data_factory(self) -> Callable[..., MemberData] | None:
         """Supply the groups as batches."""
-        return {"member_data": self._member.member_data}
+        return self._member.member_data if self._member else None
 
     def loss_measure(self) -> LossMeasure:
         """Measure a model on the groups that this member last trained on."""
+        assert self._member is not None, "prepare_task has been called"
         return LossMeasure(self._member.scoring_loss, range(self._run.data.samples))

@@ -1,0 +1,98 @@
+"""From a round's changes to its payload: add the residual, encode, and keep what was left out.
+
+Shape suffix: D parameter values.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+
+from torch import Tensor
+
+from torchbft.primitives.filemap import MIN_MAPPED_BYTES
+from torchbft.pytorch.round.encoding.encoder import UpdateEncoder
+from torchbft.pytorch.round.encoding.error_feedback import ErrorFeedback
+from torchbft.pytorch.round.model_sync import Changes
+from torchbft.tensors.compression import BaseCodec, Codec
+from torchbft.tensors.layout import StateLayout
+from torchbft.tensors.state import AgreedState
+from torchbft.tensors.update import Update
+
+
+@dataclass(frozen=True)
+class UpdateDraft:
+    """An update that is still in the model.
+
+    Attributes:
+        round: Its round on the ledger.
+        turn: The rounds completed before it. Some codecs send another part in each.
+        layout: The tensors to send.
+        live: The model's tensors, by name.
+        changes: Reads a block of a parameter's update.
+    """
+
+    round: int
+    turn: int
+    layout: StateLayout
+    live: dict[str, Tensor]
+    changes: Changes
+
+
+@dataclass(frozen=True)
+class WrittenPayload:
+    """The result of encoding a draft.
+
+    Attributes:
+        values_D: The parameters' values, if error feedback needs them to settle the round.
+        fault: Why the update is invalid. There is then no payload.
+        is_foreign: The bytes do not come from the draft, so the round leaves nothing behind.
+    """
+
+    payload: bytes | memoryview = b""
+    values_D: Tensor | None = None
+    fault: str = ""
+    is_foreign: bool = False
+
+
+class PayloadWriter:
+    """Writes an honest member's payloads. ``round.attacker`` has the other kind.
+
+    Args:
+        codec: The run's codec.
+        encoder: Reads the ranks' boxes.
+        feedback: The member's residual.
+        is_first: This is rank 0, which gets the payload.
+
+    Attributes:
+        is_residual_progress: The residual comes from training, so a round may start from it.
+    """
+
+    is_residual_progress = True
+
+    def __init__(
+        self, codec: BaseCodec, encoder: UpdateEncoder, feedback: ErrorFeedback, *, is_first: bool
+    ) -> None:
+        self.codec = codec
+        self.encoder = encoder
+        self.feedback = feedback
+        self.is_first = is_first
+
+    def observe(self, before: AgreedState, after: AgreedState) -> None:
+        """Take note that the agreed state has moved on."""
+
+    def gather(self, draft: UpdateDraft) -> Update | bytes:
+        """Return the whole update, without its residual and not encoded."""
+        return self.encoder.gather(draft.layout, draft.live, draft.changes)
+
+    def write(self, draft: UpdateDraft) -> WrittenPayload:
+        """Encode the update plus the residual, a block at a time."""
+        totals = self.feedback.add(draft.round, draft.layout, draft.changes)
+        values = draft.changes if totals is None else totals
+        view, fault = self.encoder.encode(draft.layout, draft.live, values, draft.turn)
+        if fault:
+            return WrittenPayload(fault=fault)
+        payload = bytes(view) if len(view) < MIN_MAPPED_BYTES else view
+        if isinstance(self.codec, Codec) and self.codec.lossless and self.is_first:
+            # A lossless codec has no residual, unless this update is rejected and becomes it.
+            return WrittenPayload(payload, self.codec.parameters_view(view, draft.layout))
+        return WrittenPayload(payload)
