@@ -42,14 +42,14 @@ from typing import Any
 
 import torch
 import torch.distributed as dist
+from simulations import collective_attacks as agents
+from simulations.collective_cluster import CollectiveCluster
 from support.host import Host
 from support.measuring import run_ranks
 
-from torchbft.attacks.protocol import collective as agents
 from torchbft.distributed.process_group import GroupOptions
 from torchbft.net.metering import get_congestion_control
 from torchbft.protocols.allreduce.messages import CallSpec
-from torchbft.sim.collective.harness import CollectiveCluster
 
 BY_COORDINATE, BY_DISTANCE = "trimmed_mean", "arc+nnm+trimmed_mean"
 MODES = {

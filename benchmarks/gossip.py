@@ -26,6 +26,7 @@ from typing import Any
 import numpy as np
 import torch
 from attacks import parse_seeds
+from simulations.gossip_world import GossipWorld
 from torch import Tensor, nn
 from torch.nn import functional
 
@@ -41,7 +42,6 @@ from torchbft.protocols.gossip.replica import GossipReplica
 from torchbft.protocols.gossip.topology import Topology, build_topology
 from torchbft.pytorch.loading.partition import dirichlet_shards
 from torchbft.pytorch.tasks import get_task
-from torchbft.sim.gossip.harness import GossipWorld
 from torchbft.tensors.compression import get_codec
 from torchbft.tensors.outer import OuterSGD
 from torchbft.tensors.state import AgreedState

@@ -45,12 +45,13 @@ from typing import Any
 import numpy as np
 import torch
 import torch.distributed as dist
+from simulations import collective_attacks as agents
+from simulations.collective_group import SimulatedGroup
 from support.host import Host
 from support.measuring import run_ranks
 from torch import Tensor, nn
 
 from torchbft.attacks.parts import PARTS, one_ulp
-from torchbft.attacks.protocol import collective as agents
 from torchbft.distributed.process_group import ProcessGroupBFT
 from torchbft.inference.models import TextEncoder, embed
 from torchbft.inference.tensor_parallel.module import (
@@ -60,7 +61,6 @@ from torchbft.inference.tensor_parallel.module import (
 )
 from torchbft.inference.tensor_parallel.thread_group import NamedTensors, Tamper, ThreadGroup
 from torchbft.pytorch.tasks.kjv import CONTEXT, GPT, HEADS
-from torchbft.sim.collective.thread_group import SimulatedGroup
 from torchbft.tensors.verification.freivalds import DETECTED, FloatWeight
 
 README = Path(__file__).resolve().parents[1] / "README.md"

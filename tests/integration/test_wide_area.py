@@ -15,7 +15,6 @@ from torchbft.pytorch.train import train_with
 from torchbft.verify.run import verify
 
 sys.path.insert(0, str(Path(__file__).parent / "cometbft"))
-sys.path.insert(0, str(Path(__file__).parents[2] / "benchmarks"))
 
 from comet_swarm import needs_cometbft
 from parts.wan.network import Link, WideAreaNetwork, address, support_error

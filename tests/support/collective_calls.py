@@ -5,10 +5,10 @@ from typing import Any
 
 import pytest
 import torch
+from simulations.collective_cluster import CollectiveCluster
 from torch import Tensor
 
 from torchbft.primitives.ids import PeerId
-from torchbft.sim.collective.harness import CollectiveCluster
 
 D = 500
 

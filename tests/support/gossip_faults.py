@@ -1,11 +1,11 @@
 """Scripted faults for simulated gossip runs."""
 
 import torch
+from simulations.gossip_world import GossipWorld
 
 from torchbft.primitives.effects import Received
 from torchbft.protocols.gossip import interface as io
 from torchbft.protocols.gossip import messages as m
-from torchbft.sim.gossip.harness import GossipWorld
 
 
 def counting_world(settings, members, **options):

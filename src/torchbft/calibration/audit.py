@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import math
 import os
-import subprocess
 import sys
 import tempfile
 from collections.abc import Callable, Mapping
@@ -20,8 +19,7 @@ import torch
 
 from torchbft.attacks.cheats.training import Cheat, HalfBatch, LowPrecision
 from torchbft.bench.audit_trials import SoloMember, load_presented, save_presented
-from torchbft.primitives.children import inherited_imports
-from torchbft.primitives.errors import ConfigError
+from torchbft.calibration.simd import available_widths, run_with_width
 from torchbft.primitives.filemap import map_file
 from torchbft.primitives.runspec import RunSpec, dump_run, load_run
 from torchbft.protocols.round.features.audit.interface import Duty
@@ -32,13 +30,6 @@ from torchbft.pytorch.features.audit.trial import check_replayable
 from torchbft.pytorch.solo import local_run
 from torchbft.pytorch.task import Task, load_task
 from torchbft.tensors.compression.presets import with_codec_preset
-
-WIDTHS: Mapping[str, Mapping[str, str]] = {
-    "default": {"MKL_ENABLE_INSTRUCTIONS": "SSE4_2", "ONEDNN_MAX_CPU_ISA": "SSE41"},
-    "avx2": {"MKL_ENABLE_INSTRUCTIONS": "AVX2", "ONEDNN_MAX_CPU_ISA": "AVX2"},
-    "avx512": {},
-}
-"""Values of ``ATEN_CPU_CAPABILITY``, with the settings that limit the math libraries likewise."""
 
 CHEATS: Mapping[str, Callable[[], Cheat]] = {
     "weights rounded to bfloat16": LowPrecision,
@@ -121,12 +112,6 @@ def measure_rounds(task: Task, folder: Path, probe_above: float = NOISE_FLOOR) -
     return found
 
 
-def available_widths() -> list[str]:
-    """Return the vector widths that this CPU has. Other architectures than x86 have one."""
-    widths, best = list(WIDTHS), torch.backends.cpu.get_cpu_capability().lower()
-    return widths[: widths.index(best) + 1] if best in widths else widths[:1]
-
-
 def measure_elsewhere(
     width: str, jobs: Mapping[Path, str], probe_above: float = NOISE_FLOOR
 ) -> dict[str, dict[str, list[RoundErrors]]]:
@@ -141,18 +126,7 @@ def measure_elsewhere(
     with tempfile.TemporaryDirectory() as scratch:
         out = Path(scratch) / "errors.json"
         pairs = [str(item) for job in jobs.items() for item in job]
-        process = subprocess.run(
-            [sys.executable, "-P", "-m", __name__, str(out), width, str(probe_above), *pairs],
-            env={**inherited_imports(), "ATEN_CPU_CAPABILITY": width, "OMP_WAIT_POLICY": "PASSIVE"}
-            | dict(WIDTHS[width]),
-            capture_output=True,
-            text=True,
-            check=False,
-        )
-        if process.returncode:
-            lines = process.stderr.strip().splitlines() or [f"exit code {process.returncode}"]
-            what = f"the replays failed with ATEN_CPU_CAPABILITY={width}: {lines[-1]}"
-            raise ConfigError(what, code="measurement-failed")
+        run_with_width(width, __name__, [out, width, probe_above, *pairs], what="the replays")
         return msgspec.json.decode(out.read_bytes(), type=dict[str, dict[str, list[RoundErrors]]])
 
 

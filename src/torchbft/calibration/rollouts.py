@@ -8,7 +8,6 @@ of a log-probability, so the errors bound the margins of all the near-ties that 
 from __future__ import annotations
 
 import os
-import subprocess
 import sys
 import tempfile
 from collections.abc import Callable
@@ -20,8 +19,7 @@ import msgspec
 import torch
 from torch import Tensor, nn
 
-from torchbft.calibration.audit import WIDTHS, available_widths
-from torchbft.primitives.children import inherited_imports
+from torchbft.calibration.simd import available_widths, run_with_width
 from torchbft.primitives.errors import ConfigError
 from torchbft.primitives.rl import MAX_TOLERANCE, Rl
 from torchbft.pytorch.features.rl.sampling import Tokens, complete, log_probs, padded
@@ -128,28 +126,7 @@ def calibrate_rollouts(
             AgreedState.initial(model).save(state := Path(scratch) / "policy.safetensors")
         for width in available_widths():
             progress(f"sampling with ATEN_CPU_CAPABILITY={width}")
-            settings = {"ATEN_CPU_CAPABILITY": width, "OMP_WAIT_POLICY": "PASSIVE", **WIDTHS[width]}
-            process = subprocess.run(
-                [
-                    sys.executable,
-                    "-P",
-                    "-m",
-                    __name__,
-                    str(out),
-                    width,
-                    spec,
-                    str(state),
-                    str(prompts),
-                ],
-                env=inherited_imports() | settings,
-                capture_output=True,
-                text=True,
-                check=False,
-            )
-            if process.returncode:
-                lines = process.stderr.strip().splitlines() or [f"exit code {process.returncode}"]
-                what = f"sampling failed with ATEN_CPU_CAPABILITY={width}: {lines[-1]}"
-                raise ConfigError(what, code="measurement-failed")
+            run_with_width(width, __name__, [out, width, spec, state, prompts], what="sampling")
             found = msgspec.json.decode(out.read_bytes(), type=dict[str, list[SampledGroup]])
             honest |= {name: measure_drift(task, model, groups) for name, groups in found.items()}
     bound = max(max(2 * one.error, one.margin) for one in honest.values())

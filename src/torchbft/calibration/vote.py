@@ -13,7 +13,6 @@ import copy
 import math
 import os
 import platform
-import subprocess
 import sys
 import tempfile
 from collections.abc import Iterable, Mapping, Sequence
@@ -27,15 +26,13 @@ import torch
 from safetensors.torch import load_file, save_file
 from torch import Tensor, nn
 
-from torchbft.primitives.children import inherited_imports, safe_child_imports
+from torchbft.calibration.simd import available_widths, run_with_width
+from torchbft.primitives.children import safe_child_imports
 from torchbft.primitives.errors import ConfigError
 from torchbft.pytorch.data import Feed
 from torchbft.pytorch.task import Task, load_task
 from torchbft.tensors.state import AgreedState
 from torchbft.tensors.verification.tolerance import NUMERIC, Tolerance
-
-WIDTHS = ("default", "avx2", "avx512")
-"""Values of ``ATEN_CPU_CAPABILITY``, from no SIMD to the widest."""
 
 BATCH = 16
 DTYPES = {"float32": torch.float32, "float64": torch.float64, "bfloat16": torch.bfloat16}
@@ -105,7 +102,7 @@ def calibrate(
         with ThreadPoolExecutor() as pool:
             futures = [
                 pool.submit(_run_variants, w, task, weights, samples, dtypes)
-                for w in supported_widths()
+                for w in available_widths()
             ]
         baseline, *variants = [answers for future in futures for answers in future.result()]
     cheats: dict[str, Answers] = {
@@ -122,12 +119,6 @@ def calibrate(
     best = max((fit_tolerance(each, baseline, variants, cheats) for each in mixed), key=separation)
     del cheats["another word"]  # the other distances use only the logits
     return [best, *(fit_tolerance(Tolerance(name), baseline, variants, cheats) for name in NUMERIC)]
-
-
-def supported_widths() -> tuple[str, ...]:
-    """Return the SIMD widths that this CPU supports. A wider one would crash torch."""
-    widest = torch.backends.cpu.get_cpu_capability().lower()
-    return WIDTHS[: WIDTHS.index(widest) + 1] if widest in WIDTHS else WIDTHS[:1]
 
 
 def fit_tolerance(
@@ -262,18 +253,14 @@ def _run_variants(
 ) -> list[Answers]:
     """Run all variants for one SIMD width in a subprocess and return their outputs."""
     out = weights.with_name(f"{width}.safetensors")
-    process = subprocess.run(
-        [sys.executable, "-P", "-m", __name__, task, str(weights), str(samples), str(out), *dtypes],
-        env={**inherited_imports(), "ATEN_CPU_CAPABILITY": width},
-        capture_output=True,
-        text=True,
+    run_with_width(
+        width,
+        __name__,
+        [task, weights, samples, out, *dtypes],
+        what="the model",
+        limits_libraries=False,
         timeout=TIMEOUT_SECONDS,
-        check=False,
     )
-    if process.returncode:
-        stderr_lines = process.stderr.strip().splitlines() or [f"exit code {process.returncode}"]
-        message = f"the model failed with ATEN_CPU_CAPABILITY={width}: {stderr_lines[-1]}"
-        raise ConfigError(message, code="measurement-failed")
     saved = load_file(out)
     names = dict.fromkeys(name.rpartition("/")[0] for name in sorted(saved))
     return [with_tokens(saved[f"{name}/{i}"] for i in range(samples)) for name in names]

@@ -4,13 +4,13 @@ from __future__ import annotations
 
 import pytest
 import torch
+from simulations import collective_attacks as agents
+from simulations.collective_group import SimulatedGroup
 
 import torchbft
 from torchbft.attacks.parts import one_ulp
-from torchbft.attacks.protocol import collective as agents
 from torchbft.protocols.allreduce.availability import ABSENT, BAD_REVEAL, WITHHELD
 from torchbft.pytorch.tasks.kjv import GPT, HEADS
-from torchbft.sim.collective.thread_group import SimulatedGroup
 
 BYZANTINE = 2
 

@@ -5,10 +5,11 @@ from itertools import product
 import pytest
 import torch
 from msgspec.structs import replace
+from simulations import collective_attacks as attacks
+from simulations.collective_cluster import TIMEOUTS, CollectiveCluster
 from torch import Tensor
 
 from collective_calls import D, added, agree, slow_except, tensors
-from torchbft.attacks.protocol import collective as attacks
 from torchbft.primitives.evidence import Fault
 from torchbft.primitives.ids import PeerId
 from torchbft.protocols.allreduce import evidence, state
@@ -22,7 +23,6 @@ from torchbft.protocols.allreduce.availability import (
 from torchbft.protocols.allreduce.interface import FetchPart
 from torchbft.protocols.allreduce.local_call import TOO_LATE
 from torchbft.protocols.allreduce.messages import CallSpec
-from torchbft.sim.collective.harness import TIMEOUTS, CollectiveCluster
 from torchbft.sim.runtime.network import NetworkConditions
 
 SUM = CallSpec("all_reduce", "commitment", "sum", "float32", (D,))

@@ -4,15 +4,15 @@ from random import Random
 
 import pytest
 import torch
+from simulations import collective_attacks as attacks
+from simulations.collective_cluster import CollectiveCluster
 from torch import Tensor
 
 from checks import raises
 from collective_calls import D, added, tensors
-from torchbft.attacks.protocol import collective as attacks
 from torchbft.primitives.errors import PreconditionError
 from torchbft.protocols.allreduce import arithmetic
 from torchbft.protocols.allreduce.messages import CallSpec
-from torchbft.sim.collective.harness import CollectiveCluster
 
 
 class Colluder(attacks.CollectiveAgent):

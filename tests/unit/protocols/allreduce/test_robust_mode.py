@@ -7,11 +7,12 @@ from typing import Any
 import numpy as np
 import pytest
 import torch
+from simulations import collective_attacks as attacks
+from simulations.collective_cluster import TIMEOUTS, CollectiveCluster
 from torch import Tensor
 
 from collective_calls import D, agree, slow_except, tensors
 from torchbft import robust
-from torchbft.attacks.protocol import collective as attacks
 from torchbft.primitives.errors import PreconditionError
 from torchbft.primitives.ids import PeerId
 from torchbft.protocols.allreduce import arithmetic, reduction
@@ -20,7 +21,6 @@ from torchbft.protocols.allreduce.interface import BeginCall, FetchPart, ReduceS
 from torchbft.protocols.allreduce.messages import CallSpec, split_leaves
 from torchbft.protocols.allreduce.slices import FALSE_ACCUSATION, WRONG_SLICE
 from torchbft.protocols.allreduce.state import Group, GroupState, WindowKind
-from torchbft.sim.collective.harness import TIMEOUTS, CollectiveCluster
 from torchbft.sim.runtime.network import NetworkConditions
 
 BY_COORDINATE, BY_DISTANCE = "trimmed_mean", "arc+nnm+trimmed_mean"

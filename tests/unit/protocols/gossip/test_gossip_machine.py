@@ -5,6 +5,7 @@ from dataclasses import replace
 import numpy as np
 import pytest
 import torch
+from simulations.gossip_world import GossipWorld
 
 from checks import raises
 from torchbft.attacks.dissensus import Dissensus
@@ -15,7 +16,6 @@ from torchbft.primitives.runspec import Gossip
 from torchbft.protocols.gossip import interface as io
 from torchbft.protocols.gossip import messages as m
 from torchbft.protocols.gossip.machine import GossipMachine
-from torchbft.sim.gossip.harness import GossipWorld
 from torchbft.sim.runtime.faults import HEALTHY
 from torchbft.tensors.state import AgreedState
 

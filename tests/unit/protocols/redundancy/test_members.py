@@ -6,11 +6,12 @@ from typing import Any
 import pytest
 import torch
 from msgspec.structs import replace
+from simulations import collective_attacks as attacks
+from simulations.collective_cluster import CollectiveCluster
 from torch import Tensor
 
 from checks import raises
 from collective_calls import slow_except
-from torchbft.attacks.protocol import collective as attacks
 from torchbft.primitives.digests import sha256
 from torchbft.primitives.effects import Effect, Send
 from torchbft.primitives.errors import PreconditionError, UserCodeError
@@ -33,7 +34,6 @@ from torchbft.protocols.redundancy.members import (
     VoteSteps,
     vote_steps,
 )
-from torchbft.sim.collective.harness import CollectiveCluster
 from torchbft.tensors.verification.tolerance import Tolerance
 
 ROOM = 256

@@ -145,7 +145,7 @@ def test_polls_do_not_communicate_and_errors_of_rank_0_reach_all_ranks():
     def main(rank):
         member = Member()
         if not rank:
-            member.link.node._read = reject
+            member.link.link._read = reject
         member.submit("any")
         for call in (member.link.signals, member.link.next_round):
             with raises(ConfigError, "out-of-range"):

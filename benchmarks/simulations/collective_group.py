@@ -10,6 +10,7 @@ from collections.abc import Mapping
 import torch
 from torch import Tensor
 
+from simulations.collective_cluster import BuildAdversary, CollectiveCluster
 from torchbft.inference.tensor_parallel.thread_group import (
     Gathered,
     NamedTensors,
@@ -19,7 +20,6 @@ from torchbft.inference.tensor_parallel.thread_group import (
 from torchbft.primitives.errors import HaltError
 from torchbft.protocols.allreduce import arithmetic
 from torchbft.protocols.allreduce.messages import CallSpec
-from torchbft.sim.collective.harness import BuildAdversary, CollectiveCluster
 
 CALLS_KEPT = 2
 """The tensors of this many recent calls are kept, for members that are one call behind."""

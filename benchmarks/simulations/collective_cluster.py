@@ -16,7 +16,7 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from torchbft.attacks.protocol.collective import ByzantineCollectivePeer
+from simulations.collective_attacks import ByzantineCollectivePeer
 from torchbft.primitives.digests import sha256
 from torchbft.primitives.effects import Effect
 from torchbft.primitives.evidence import Evidence

@@ -1,1 +1,0 @@
-"""Simulate gossip runs with the real machine and the real tensor code."""
