@@ -139,6 +139,13 @@ def test_toml_is_parsed_in_one_place():
     assert files_matching("tomllib") == ["primitives/toml.py"]
 
 
+def test_only_the_client_asks_what_a_link_offers():
+    probe = r"(isinstance|getattr|hasattr)\([\w.]*(link|node),"
+    # ``connect`` only recognizes the links that it has created.
+    expected = ["pytorch/links/client.py", "pytorch/links/connect.py"]
+    assert files_matching(probe, only=("pytorch/", "integrations/")) == expected
+
+
 def test_the_fault_bound_is_computed_in_one_place():
     third = r"//\s*3\b|\b2\s*\*\s*\w+\s*//\s*3|\*\s*2\s*/\s*3"
     assert files_matching(third) == ["primitives/faults.py"]

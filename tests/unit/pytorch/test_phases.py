@@ -1,0 +1,137 @@
+"""The trainer's phases, and the interface through which it reaches any kind of link."""
+
+import re
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+import torch
+from torch import nn
+from torch.utils.data import TensorDataset
+
+import torchbft
+from checks import raises
+from paced_link import ScriptedNode
+from torchbft.primitives.errors import MisuseError
+from torchbft.pytorch.round import cycle
+from torchbft.pytorch.round.phases import TRANSITIONS, TrainerEvent, TrainerPhase, next_phase
+from torchbft.pytorch.solo import SoloNode, local_run
+
+DATA = TensorDataset(torch.linspace(-1, 1, 256).reshape(64, 4), torch.ones(64, 1))
+
+
+def make_run(**training):
+    return local_run(training={"rounds": 3, "inner_steps": 3, **training}, data={"samples": 64})
+
+
+def train(run, link, body=lambda swarm: None):
+    torch.manual_seed(0)
+    model = nn.Linear(4, 1)
+    optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
+    swarm = torchbft.join(run, model, optimizer, link=link)
+    for x, y in swarm.batches(DATA):
+        optimizer.zero_grad()
+        loss = nn.functional.mse_loss(model(x), y)
+        loss.backward()
+        optimizer.step()
+        swarm.record(loss)
+        body(swarm)
+    return swarm
+
+
+@pytest.fixture
+def visited(monkeypatch):
+    """The names of the phases that trainers enter, in order."""
+    names = []
+
+    def recording(phase, event):
+        names.append(TRANSITIONS[phase, event].name.lower())
+        return next_phase(phase, event)
+
+    monkeypatch.setattr(cycle, "next_phase", recording)
+    return names
+
+
+def test_a_plain_run_repeats_three_phases(visited):
+    run = make_run()
+    train(run, SoloNode(run))
+    assert visited == ["training", "submitted", "between"] * 3 + ["over", "closed"]
+
+
+def test_overlap_defers_every_round_but_the_last(visited):
+    run = make_run(overlap=True)
+    train(run, ScriptedNode(run))
+    deferred = ["training", "submitted", "deferred", "ahead", "merging", "between"]
+    assert visited == [*deferred * 2, "training", "submitted", "between", "over", "closed"]
+
+
+def test_a_member_can_leave_in_the_middle_of_a_round(visited):
+    run = make_run()
+    swarm = train(run, SoloNode(run), lambda swarm: swarm.leave())
+    assert visited == ["training", "left", "closed"]
+    assert swarm.over.status == "stopped"
+
+
+def test_an_event_that_the_table_lacks_is_rejected_unless_the_member_has_left():
+    with raises(MisuseError, "unexpected-message"):
+        next_phase(TrainerPhase.AHEAD, TrainerEvent.SUBMIT)
+    assert next_phase(TrainerPhase.LEFT, TrainerEvent.SETTLE) is TrainerPhase.LEFT
+
+
+def test_the_architecture_page_draws_every_phase_and_event():
+    page = (Path(__file__).parents[3] / "ARCHITECTURE.md").read_text()
+    diagram = page.partition("## The trainer's round")[2].split("```")[1]
+    assert set(re.findall(r"[A-Z]+", diagram)) == {phase.name for phase in TrainerPhase}
+    assert all(event.name.lower() in diagram for event in TrainerEvent)
+
+
+class SixMethods:
+    """A user's own link, with nothing but the methods of ``NodeLink``."""
+
+    def __init__(self, run):
+        self.inner = SoloNode(run)
+        for name in ("start", "next_round", "submit", "outcome", "report", "leave"):
+            setattr(self, name, getattr(self.inner, name))
+
+
+@pytest.mark.parametrize("training", [{}, {"overlap": True}, {"adaptive_steps": True}], ids=str)
+def test_a_link_with_only_six_methods_reaches_the_same_model(training):
+    run = make_run(**training)
+    assert train(run, SixMethods(run)).state.root() == train(run, SoloNode(run)).state.root()
+
+
+def test_a_link_that_cannot_abstain_gets_an_empty_payload():
+    def spoil_the_first_round(swarm):
+        if swarm.ledger_round == 0:
+            swarm.model.bias.data.fill_(torch.nan)
+
+    run = make_run()
+    link = SixMethods(run)
+    assert train(run, link, spoil_the_first_round).over.status == "finished"
+    assert link.inner.swarm.payloads[0, "peer-00"] == b""
+
+
+TRAIN_A_TASK = """
+import sys, tempfile, pathlib
+from torchbft.pytorch import task
+from torchbft.pytorch.links.jobs import JobRunner
+from torchbft.pytorch.solo import SoloNode, local_run
+from torchbft.pytorch.tasks.digits import Digits
+from torchbft.pytorch.train import train_with
+
+data = {"samples": len(Digits().train_set)}
+with tempfile.TemporaryDirectory() as folder:
+    run = local_run(training={"rounds": 1, "inner_steps": 2}, data=data, audit={"rate": 0.1})
+    node = SoloNode(run)
+    node.jobs = JobRunner(print)
+    over = train_with(Digits(), node, run, peer="peer-00", folder=pathlib.Path(folder))
+print(over.status, "torchbft.exact" in sys.modules)
+task.build_model(Digits(), local_run(data=data, audit={"rate": 0.1, "exact": True}))
+print("torchbft.exact" in sys.modules)
+"""
+
+
+def test_only_a_run_with_exact_audits_imports_exact_arithmetic():
+    output = subprocess.check_output([sys.executable, "-c", TRAIN_A_TASK], text=True)
+    assert output.split() == ["finished", "False", "True"]
