@@ -22,7 +22,7 @@ from torchbft.primitives.runspec import RunSpec
 from torchbft.protocols.round.features.audit.commitments import encode_witness, witness_batches
 from torchbft.pytorch.features.audit import carry as carries
 from torchbft.pytorch.features.audit import snapshots
-from torchbft.pytorch.features.audit.gathering import Wholes, like_parameter
+from torchbft.pytorch.features.audit.gathering import SnapshotCollectives, like_parameter
 from torchbft.pytorch.features.audit.opening import Transcript
 from torchbft.pytorch.features.audit.snapshots import GRADIENT, OPTIMIZER, VECTORS, Snapshot
 from torchbft.pytorch.links.base import RoundStart
@@ -44,7 +44,7 @@ _WITNESS_TENSORS = 8
 class AuditedRound(LocalRound):
     """A ``LocalRound`` whose trace root commits to its last step and to its carry.
 
-    Snapshots are local unless they are called whole; see ``wholes``.
+    Snapshots are local unless they are called whole; see ``collectives``.
 
     Args:
         model: The model.
@@ -97,7 +97,7 @@ class AuditedRound(LocalRound):
         self.run, self._is_task, self.member = run, is_task, ""
         self._groups = [group for optimizer in optimizers for group in optimizer.param_groups]
         self._rates = [group["lr"] for group in self._groups]
-        self.wholes = Wholes(self._ranks, self._sync.live(self._state.layout))
+        self.collectives = SnapshotCollectives(self._ranks, self._sync.live(self._state.layout))
         self._parameters: Snapshot = {}
         self._buffers: list[str] = []
         self.digests_steps = self.commits_steps = run.version < 3 or run.is_exact
@@ -263,7 +263,7 @@ class AuditedRound(LocalRound):
             if not self.commits_steps and self._stepped_at != step:  # an attacker skips it
                 self._gradient_digest, self.gradient = self._no_digest, {}
             if is_digested:
-                state = self.wholes.digest(self.snapshot())
+                state = self.collectives.digest(self.snapshot())
                 self.step_digests.append(snapshots.join_digests(self._gradient_digest, state))
             if not self._is_task:
                 self._losses += [0.0] * (step + 1 - len(self._losses))
@@ -341,11 +341,11 @@ class AuditedRound(LocalRound):
             self._losses[step:] = [max(self._ranks.gather(largest))]
         if self.keeps_gradient or (is_one_of_many and self._is_digested()):
             earlier = self.gradient if is_again and is_one_of_many else {}
-            whole = self.gradient = earlier | self.wholes.copy(found)
+            whole = self.gradient = earlier | self.collectives.copy(found)
         else:
-            whole, self.gradient = self.wholes.view(found) if self._is_digested() else {}, {}
+            whole, self.gradient = self.collectives.view(found) if self._is_digested() else {}, {}
         if self._is_digested():
-            self._gradient_digest = self.wholes.decide(lambda: snapshots.digest(whole))
+            self._gradient_digest = self.collectives.decide(lambda: snapshots.digest(whole))
         if self.substitute is not None:
             self._set_gradient(self.substitute, own)
 
@@ -369,10 +369,10 @@ class AuditedRound(LocalRound):
             }
         if self.run.version > 2:
             carry = carries.shrink(carry, self._parameters, self._round)
-            self.carry = {name: x.cpu() for name, x in self.wholes.view(carry).items()}
+            self.carry = {name: x.cpu() for name, x in self.collectives.view(carry).items()}
         else:
             self.carry = carry
-        self.carry_digest, self.sketch = self.wholes.decide(self._seal)
+        self.carry_digest, self.sketch = self.collectives.decide(self._seal)
         losses = self._losses or [math.nan]
         witness = encode_witness([float(losses[i]) for i in witness_batches(len(losses))])
         root = carries.carry_root(self.carry_digest, self.sketch)

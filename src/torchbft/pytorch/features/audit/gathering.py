@@ -26,7 +26,7 @@ from torchbft.tensors.files import tensor_file
 _T = TypeVar("_T")
 
 
-class Wholes:
+class SnapshotCollectives:
     """Converts between whole and local snapshots of one model. Its methods are collective.
 
     Args:

@@ -291,7 +291,7 @@ class LoopAudits(TrainerExtension):
         assert self._step is not None, "start has been called"
         if not self._node.compares_setup:
             return
-        if not self._work.wholes.decide((self._folder / START_FILE).exists):
+        if not self._work.collectives.decide((self._folder / START_FILE).exists):
             return
         with trying(self._checker):
             start = self._duties.agreed_state(b"")

@@ -91,7 +91,7 @@ class LoopReplica(BaseReplica):
         model, optimizers = member.model, member.optimizers
         self._hooks = ReplayHooks(optimizers)
         with self._hooks.collecting():
-            options = {"is_task": False, "start": member.state, "ranks": member.wholes.ranks}
+            options = {"is_task": False, "start": member.state, "ranks": member.collectives.ranks}
             self.work = AuditedRound(model, optimizers, run, **options)  # type: ignore[arg-type]
             hookables(optimizers[0])[0].register_step_pre_hook(self._note_options)
         self.options: Options = []
@@ -151,7 +151,7 @@ class LoopReplica(BaseReplica):
         first, second = ([*tensors_in(self._read(0))] for _ in range(2))
         pairs = zip(first, second, strict=False)
         differs = any(a.shape != b.shape or (a.ne(b) & a.eq(a)).any() for a, b in pairs)
-        if self.work.wholes.ranks.any([bool(differs)])[0]:
+        if self.work.collectives.ranks.any([bool(differs)])[0]:
             raise ConfigError(
                 "reading the same samples twice gives different batches, which no audit can replay",
                 where="[audit]",

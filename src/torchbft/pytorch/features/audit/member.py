@@ -82,7 +82,7 @@ class AuditDuties:
         self._run, self._table, self._settings = run, run.audit, settings
         self._folder, self._files, self._hook = folder, AuditFiles(folder), hook
         self.replica, self.own = replica, OwnRounds(self._files, run.training.inner_steps)
-        self._wholes, self._share_state = replica.work.wholes, share_state
+        self._collectives, self._share_state = replica.work.collectives, share_state
 
     def run_job(self, request: bytes) -> Steps[bytes]:
         """Handle an ``AuditJob``, and return its encoded ``AuditResult``."""
@@ -130,7 +130,7 @@ class AuditDuties:
                 raise StorageError("this file is damaged", where=str(path), code="corrupt-file")
             return state
 
-        state = self._wholes.ranks.lead(load)
+        state = self._collectives.ranks.lead(load)
         return self._share_state(state) if self._share_state else cast(AgreedState, state)
 
     def _known_state(self) -> AgreedState:
@@ -139,7 +139,9 @@ class AuditDuties:
     # --- The member's own rounds ------------------------------------------------------------------
 
     def _record(self, claim: Claim) -> OwnRecord:
-        encoded = self._wholes.decide(lambda: wire.encode(self.own.load(claim.trace_root).record))
+        encoded = self._collectives.decide(
+            lambda: wire.encode(self.own.load(claim.trace_root).record)
+        )
         return wire.decode(encoded, OwnRecord, limit=len(encoded))
 
     def _own_start(self, claim: Claim) -> tuple[Snapshot, NotedHeader]:
@@ -152,12 +154,12 @@ class AuditDuties:
         return earlier.carry, NotedHeader(earlier.record.transcript.steps_root(), None, notes)
 
     def _own_subject(self, claim: Claim) -> Subject:
-        found = self._wholes.ranks.lead(lambda: self._own_start(claim))
+        found = self._collectives.ranks.lead(lambda: self._own_start(claim))
         opening = Opening(found[0], None, {}, found[1].notes) if found else None
         return self._shared(claim, self.agreed_state(claim.start_root), opening)[0]
 
     def _open(self, claim: Claim, *, is_full: bool) -> Steps[AuditResult]:
-        record, ranks, work = self._record(claim), self._wholes.ranks, self.replica.work
+        record, ranks, work = self._record(claim), self._collectives.ranks, self.replica.work
         found = ranks.lead(lambda: self._own_start(claim))
         carry, header = found or ({}, NotedHeader(b"", None, RoundNotes()))
         transcript = record.transcript if is_full else None
@@ -181,12 +183,12 @@ class AuditDuties:
 
     def _open_state(self, task: AuditTask) -> Steps[AuditResult]:
         """Train part of the member's own round again, from the last state that it has opened."""
-        claim, record, wholes = task.claim, self._record(task.claim), self._wholes
+        claim, record, collectives = task.claim, self._record(task.claim), self._collectives
         subject, before = self._own_subject(claim), Snapshot()
         for low in (x for x in task.opened if x.step == task.low > 0 and self._hook is None):
             with suppress(StorageError):  # it then starts from the round's first step
-                whole = wholes.read(lambda: _first_snapshot(self._opened(low.root)))  # noqa: B023
-                before = wholes.scatter(whole)
+                whole = collectives.read(lambda: _first_snapshot(self._opened(low.root)))  # noqa: B023
+                before = collectives.scatter(whole)
         if before:
             self.replica.jump(subject, task.low, before)
         else:
@@ -203,7 +205,7 @@ class AuditDuties:
                 writer.close()
             return self._publish()
 
-        return wholes.ranks.lead(write) or AuditResult()
+        return collectives.ranks.lead(write) or AuditResult()
 
     def _repeat(self, step: int, record: OwnRecord) -> Steps[Snapshot]:
         """Advance to a step, with as many threads as the round had."""
@@ -246,21 +248,23 @@ class AuditDuties:
                 states[step], transcript = read_state(data, claim, step, state.layout)
             return Opening(opening.carry, transcript, states, opening.notes)
 
-        return self._shared(claim, state, self._wholes.ranks.lead(read))
+        return self._shared(claim, state, self._collectives.ranks.lead(read))
 
     def _shared(
         self, claim: Claim, state: AgreedState, opening: Opening | None
     ) -> tuple[Subject, Opening]:
         """Give the other ranks what they need of rank 0's opening."""
         header = opening and wire.encode(NotedHeader(b"", opening.transcript, opening.notes))
-        if (encoded := self._wholes.ranks.broadcast(header)) and opening is None:
+        if (encoded := self._collectives.ranks.broadcast(header)) and opening is None:
             shared = wire.decode(encoded, NotedHeader, limit=len(encoded))
             opening = Opening({}, shared.transcript, {}, shared.notes)
         assert opening is not None, "rank 0 has it"
-        return Subject(claim, state, self._wholes.scatter(opening.carry), opening.notes), opening
+        return Subject(
+            claim, state, self._collectives.scatter(opening.carry), opening.notes
+        ), opening
 
     def _report(self, claim: Claim, error: DecodeError) -> None:
-        if self._wholes.ranks.is_first:
+        if self._collectives.ranks.is_first:
             _log.warning("audit of %s in round %d: %s", claim.member, claim.round, error.what)
 
     def _opened(self, root: bytes) -> memoryview:
@@ -293,7 +297,7 @@ class AuditDuties:
             return drift <= max(allowed, self._table.round_tolerance)
 
         witness = replica.work.transcript.witness if replica.work.transcript else b""
-        return AuditResult(not self._wholes.decide(is_match), witness=witness)
+        return AuditResult(not self._collectives.decide(is_match), witness=witness)
 
     def _judge(self, task: AuditTask, dispute: Dispute) -> Steps[AuditResult]:
         """Find a wrong step, or as a panel member check the one that the auditor named."""

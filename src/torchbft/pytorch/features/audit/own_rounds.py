@@ -118,7 +118,7 @@ class MemberRound(AuditedRound):
             self.start, self.ahead = start, self.steps_done
             LocalRound.begin(self, start)
             return
-        self._previous = self.wholes.decide(lambda: self.own.root_of(start.last_accepted))
+        self._previous = self.collectives.decide(lambda: self.own.root_of(start.last_accepted))
         self.begin_with(start, self.carried())
 
     def run_ahead(self, start: RoundStart | None = None) -> None:
@@ -144,7 +144,7 @@ class MemberRound(AuditedRound):
             return {} if snapshots.has_nan(carry) else carry
 
         is_carried = self.carries and self._previous
-        carry = self.wholes.scatter(self.wholes.read(read)) if is_carried else {}
+        carry = self.collectives.scatter(self.collectives.read(read)) if is_carried else {}
         self._previous, self._latest, self.carry = self._previous * bool(carry), b"", {}
         return carry
 
@@ -164,7 +164,7 @@ class MemberRound(AuditedRound):
                 return f"cannot store the round's transcript: {error}"
             return ""
 
-        if fault := self.wholes.decide(save):
+        if fault := self.collectives.decide(save):
             return replace(contribution, fault=fault)
         self._latest = transcript.root()
         return contribution

@@ -2,7 +2,7 @@
 
 Replays are generators that yield after each batch, so that they can run as side jobs. Steps count
 from 1. Step 0 stands for the opening itself, and ``claim.steps + 1`` for the encoding of the
-payload. All ranks of a member run a replay together; ``wholes`` says which holds what.
+payload. All ranks of a member run a replay together; ``collectives`` says which holds what.
 """
 
 from __future__ import annotations
@@ -135,7 +135,7 @@ class BaseReplica(ABC):
         while self.work.steps_done < step:
             self.work.keeps_gradient = self.work.steps_done == step - 1
             yield from self.step()
-        return self.work.wholes.copy(self.work.snapshot()) | self.work.gradient
+        return self.work.collectives.copy(self.work.snapshot()) | self.work.gradient
 
     def replay(self, subject: Subject) -> Steps[Contribution]:
         """Replay a whole round, and return what an honest member sends for it."""
@@ -207,7 +207,7 @@ class BaseReplica(ABC):
                 return False
             return payload_root(own.payload) == subject.claim.payload_root
 
-        return work.wholes.decide(is_equal)
+        return work.collectives.decide(is_equal)
 
     def first_wrong_step(
         self, subject: Subject, transcript: Transcript, last: int

@@ -50,7 +50,9 @@ class SelfCheck:
             replica.check_reading(trial_subject(work.run, work.state, 0, 1))
             check_replayable(replica, work.run)
         after = step_context.other_state(step)
-        changed = work.wholes.ranks.gather([name for name in before if before[name] != after[name]])
+        changed = work.collectives.ranks.gather(
+            [name for name in before if before[name] != after[name]]
+        )
         if name := next((names[0] for names in changed if names), ""):
             raise ConfigError(
                 f"the step function changes {name}, and so would replays of other members",
@@ -83,10 +85,10 @@ class SelfCheck:
             ConfigError: It differs in the member's first round, or too often.
         """
         work, replica, start = self._work, self._replica, self._work.start
-        if not work.wholes.ranks.any([bool(self._unchecked)])[0]:
+        if not work.collectives.ranks.any([bool(self._unchecked)])[0]:
             return ""
         found, self._unchecked = self._unchecked, set()
-        positions, own = start.positions or (), work.wholes.digest(work.snapshot())
+        positions, own = start.positions or (), work.collectives.digest(work.snapshot())
         claim = Claim(start.round, work.member, bytes(32), bytes(32), b"", (), work.steps, ())
         subject = Subject(claim, start.state, work.carried(), RoundNotes(work.ahead), positions)
         with trying(replica):
@@ -94,7 +96,7 @@ class SelfCheck:
             for _ in range(work.steps_done):
                 run_to_end(replica.step())
             replica.work.merge_if_due()
-            is_equal = work.wholes.digest(replica.work.snapshot()) == own
+            is_equal = work.collectives.digest(replica.work.snapshot()) == own
         if is_equal:
             self._passed |= found
             return ""
@@ -111,7 +113,7 @@ class SelfCheck:
         now = step_context.settings(self._work.model, self._step)
         changed = {name for name, _ in now.items() ^ self._settings.items()}
         new, self._changed = sorted(changed - self._changed), self._changed | changed
-        if self._work.wholes.ranks.any([bool(new) or self._steps >= REFERENCE_STEPS])[0]:
+        if self._work.collectives.ranks.any([bool(new) or self._steps >= REFERENCE_STEPS])[0]:
             self._steps = 0
             if self._result_of(self._reference[0]) != self._reference[1]:
                 suspects = ", ".join((new or sorted(changed))[:5]) or "a value that the step reads"
@@ -123,7 +125,7 @@ class SelfCheck:
         with trying(self._replica):
             self._replica.begin(subject)
             state = run_to_end(self._replica.advance(1))
-            return self._work.wholes.decide(lambda: snapshots.digest(state))
+            return self._work.collectives.decide(lambda: snapshots.digest(state))
 
     def _counters(self) -> str:
         where = _COUNTERS if self._step.function else "compute it in the loss from global_step"

@@ -33,7 +33,7 @@ class Dispute:
 
     def __init__(self, replica: BaseReplica, subject: Subject, opening: Opening) -> None:
         self._replica, self._subject, self._opening = replica, subject, opening
-        self._work, self._wholes = replica.work, replica.work.wholes
+        self._work, self._collectives = replica.work, replica.work.collectives
 
     def worst_step(self, tolerance: float) -> Steps[int | None]:
         """Replay every step, and return the worst that fails, if any."""
@@ -76,7 +76,7 @@ class Dispute:
         except DecodeError:
             return math.inf
         claimed = self._state(high)
-        return self._wholes.decide(lambda: snapshots.distance(claimed, own, start))
+        return self._collectives.decide(lambda: snapshots.distance(claimed, own, start))
 
     def step_error(self, step: int, probe_above: float) -> Steps[float]:
         """Replay one step from the opened state before it, and return the member's relative error.
@@ -88,7 +88,12 @@ class Dispute:
             step: The step to replay. The encoding is either exact or infinitely wrong.
             probe_above: Subtract the step's own sensitivity from a larger error; see ``PROBES``.
         """
-        replica, work, wholes, subject = self._replica, self._work, self._wholes, self._subject
+        replica, work, collectives, subject = (
+            self._replica,
+            self._work,
+            self._collectives,
+            self._subject,
+        )
         if not 0 < step <= subject.claim.steps:
             assert self._opening.transcript is not None, "a disputed round has a transcript"
             before = self._local(step - 1)
@@ -98,11 +103,11 @@ class Dispute:
         gradient = snapshots.part(claimed, GRADIENT)
         try:
             start, work.keeps_gradient = self._jump(step - 1), True
-            yield from replica.step(wholes.scatter(gradient))
+            yield from replica.step(collectives.scatter(gradient))
         except DecodeError:
             return math.inf
         own, rest = work.gradient, {n: t for n, t in claimed.items() if n not in gradient}
-        after = wholes.copy(work.snapshot())
+        after = collectives.copy(work.snapshot())
 
         def compare() -> tuple[float, float]:
             states = (rest, after, start)
@@ -110,7 +115,7 @@ class Dispute:
                 states = (with_directions(rest), with_directions(after), start)
             return snapshots.distance(*states), snapshots.distance(gradient, own, {})
 
-        stepped, error = wholes.decide(compare)
+        stepped, error = collectives.decide(compare)
         if probe_above < error < math.inf:
             with suppress(DecodeError):  # a state that raises when it is moved earns no allowance
                 error -= PROBE_FACTOR * (yield from self._sensitivity(step, own))
@@ -128,7 +133,9 @@ class Dispute:
                 weight.addcmul_(weight.clone(), noise, value=scale)
             work.keeps_gradient = True
             yield from self._replica.step()
-            change = self._wholes.decide(lambda: snapshots.distance(work.gradient, gradient, {}))
+            change = self._collectives.decide(
+                lambda: snapshots.distance(work.gradient, gradient, {})
+            )
             largest = max(largest, change) if change < math.inf else largest
         return largest
 
@@ -136,10 +143,10 @@ class Dispute:
         """Go to the state after a step, and return it whole."""
         self._replica.jump(self._subject, step, self._local(step))
         with self._replica.evaluating():
-            return self._wholes.copy(self._work.snapshot())
+            return self._collectives.copy(self._work.snapshot())
 
     def _state(self, step: int) -> Snapshot:
-        return self._wholes.read(lambda: read_snapshot(self._opening.states[step]))
+        return self._collectives.read(lambda: read_snapshot(self._opening.states[step]))
 
     def _local(self, step: int) -> Snapshot | None:
-        return self._wholes.scatter(self._state(step)) if step > 0 else None
+        return self._collectives.scatter(self._state(step)) if step > 0 else None

@@ -83,7 +83,7 @@ def check_replayable(replica: BaseReplica, run: RunSpec) -> None:
             checked_snapshot(section, f"the state after step {step}", layout)
 
     try:
-        replica.work.wholes.decide(check_states)
+        replica.work.collectives.decide(check_states)
     except DecodeError as error:
         hint = "use an optimizer with at most four values per weight, such as SGD or AdamW"
         raise _not_replayable(error.what, hint) from None
