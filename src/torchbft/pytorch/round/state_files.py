@@ -13,7 +13,7 @@ from collections.abc import Iterator, Mapping
 from contextlib import suppress
 from dataclasses import dataclass, replace
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any, NamedTuple, TypeVar
 
 import msgspec
 import torch
@@ -46,6 +46,18 @@ class RoundHeader(FileHeader):
 
     inner_step: int
     body: Any
+
+
+class TensorForm(NamedTuple):
+    """A tensor's dtype and whole shape."""
+
+    dtype: torch.dtype
+    shape: tuple[int, ...]
+
+    @staticmethod
+    def of(tensor: Tensor) -> TensorForm:
+        """Return the form of a tensor."""
+        return TensorForm(tensor.dtype, tuple(tensor.shape))
 
 
 _H = TypeVar("_H", bound=FileHeader)

@@ -24,21 +24,31 @@ from torchbft.pytorch.features.audit import carry as carries
 from torchbft.pytorch.features.audit import snapshots
 from torchbft.pytorch.features.audit.gathering import SnapshotCollectives, like_parameter
 from torchbft.pytorch.features.audit.opening import Transcript
-from torchbft.pytorch.features.audit.snapshots import GRADIENT, OPTIMIZER, VECTORS, Snapshot
+from torchbft.pytorch.features.audit.snapshots import (
+    BUFFER,
+    GRADIENT,
+    MOMENTUM,
+    OFFSET,
+    OPTIMIZER,
+    RESIDUAL,
+    VECTORS,
+    WEIGHT,
+    Snapshot,
+    tensor_name,
+)
 from torchbft.pytorch.links.base import RoundStart
 from torchbft.pytorch.randomness import seed_torch
 from torchbft.pytorch.round.head_start import HeadStart
 from torchbft.pytorch.round.local_round import Contribution, LocalRound
 from torchbft.pytorch.round.optimizers.optimizer_state import around_gradients, hookable, max_abs
+from torchbft.pytorch.round.state_files import TensorForm
 from torchbft.pytorch.task import derive_seed
 from torchbft.tensors.defaults import standard_tensor_defaults
 from torchbft.tensors.dtensors import is_dtensor, local_values, with_local_values
 from torchbft.tensors.layout import StateLayout
 
-_OFFSET = "offset/"
-"""Replaces ``optimizer/`` in a carry, for a copy of the weights that is stored as its offset."""
-_MODEL = ("weight/", "buffer/")
 _WITNESS_TENSORS = 8
+"""A loop's witness reads at most this many gradients of a step."""
 
 
 class AuditedRound(LocalRound):
@@ -83,32 +93,46 @@ class AuditedRound(LocalRound):
     ) -> None:
         self.optimizers = tuple(optimizers)
         for optimizer in optimizers:
-            if (target := hookable(optimizer)) is None:
-                what = f"{type(optimizer).__name__} has no step hooks to read gradients with"
-                hint = "use a torch.optim.Optimizer"
-                raise ConfigError(what, where="[audit]", hint=hint, code="not-replayable")
+            target = hookable(optimizer)
+            if target is None:
+                raise ConfigError(
+                    f"{type(optimizer).__name__} has no step hooks to read gradients with",
+                    where="[audit]",
+                    hint="use a torch.optim.Optimizer",
+                    code="not-replayable",
+                )
             # First, so that other hooks see a substitute.
             target.register_step_pre_hook(around_gradients(self._on_gradients))
         super().__init__(model, optimizers, schedulers, run, **options | {"residual_folder": None})
         if self.kept.copies.mirrors:
-            what = f"{type(optimizers[0]).__name__} keeps weights outside optimizer.state"
-            hint = "use an optimizer that keeps its master weights in optimizer.state"
-            raise ConfigError(what, where="[audit]", hint=hint, code="not-replayable")
-        self.run, self._is_task, self.member = run, is_task, ""
+            raise ConfigError(
+                f"{type(optimizers[0]).__name__} keeps weights outside optimizer.state",
+                where="[audit]",
+                hint="use an optimizer that keeps its master weights in optimizer.state",
+                code="not-replayable",
+            )
+        self.run = run
+        self._is_task = is_task
+        self.member = ""
         self._groups = [group for optimizer in optimizers for group in optimizer.param_groups]
-        self._rates = [group["lr"] for group in self._groups]
+        self._initial_rates = [group["lr"] for group in self._groups]
         self.collectives = SnapshotCollectives(self._ranks, self._sync.live(self._state.layout))
         self._parameters: Snapshot = {}
         self._buffers: list[str] = []
-        self.digests_steps = self.commits_steps = run.version < 3 or run.is_exact
+        self.commits_steps = run.version < 3 or run.is_exact
+        self.digests_steps = self.commits_steps
         self.start = RoundStart(0, (), self._state)
-        self.steps, self._stepped_at = 0, -1
+        self.steps = 0
+        self._stepped_at: int | None = None
+        """``steps_done`` when an optimizer last stepped in this round."""
         self.step_digests: list[bytes] = []
         self._losses: list[Tensor | float] = []
-        self._gradient_digest = self._no_digest = snapshots.digest({})
+        self._empty_digest = snapshots.digest({})
+        self._gradient_digest = self._empty_digest
         self.transcript: Transcript | None = None
         self.carry: Snapshot = {}
-        self.carry_digest = self.sketch = b""
+        self.carry_digest = b""
+        self.sketch = b""
         self.ahead: int | None = None
         self.gradient: Snapshot = {}
         self.substitute: Snapshot | None = None
@@ -123,12 +147,15 @@ class AuditedRound(LocalRound):
     @standard_tensor_defaults()
     def begin_with(self, start: RoundStart, carry: Snapshot, ahead: int | None = None) -> None:
         """Begin a round from a carry. Raises DecodeError if that does not fit the model."""
-        self._ahead, self.ahead = None, ahead
+        self._ahead = None
+        self.ahead = ahead
         weights = self._prepare(start, carry)
         if ahead is not None and not weights:
-            what = "the round has a head start, but the carried state has no weights"
-            raise DecodeError(what, code="opening-malformed")
-        LocalRound.begin(self, start)
+            raise DecodeError(
+                "the round has a head start, but the carried state has no weights",
+                code="opening-malformed",
+            )
+        LocalRound.begin(self, start)  # a subclass's ``begin`` calls this method
         if ahead is not None:
             self._load_model(weights)
             self._ahead = HeadStart(self._sync, self._sent)
@@ -139,7 +166,8 @@ class AuditedRound(LocalRound):
     def begin_ahead(self, start: RoundStart, carry: Snapshot) -> None:
         """After ``finish``, begin the next round from the weights in the carry that it left."""
         self._load_model(self._prepare(start, carry))
-        self._round, self.ahead = start.round, None
+        self._round = start.round
+        self.ahead = None
         LocalRound.run_ahead(self)
         self.seed_batch()
 
@@ -154,86 +182,115 @@ class AuditedRound(LocalRound):
     def _prepare(self, start: RoundStart, carry: Snapshot) -> Snapshot:
         """Forget the last round, load a carry, and return the model's tensors in it."""
         layout = start.state.layout
-        live = self._sync.live(layout)
-        self._buffers = [s.name for s in layout.all_tensors if s.kind != "parameter"]
-        trained = (s.name for s in layout.all_tensors if s.kind == "parameter")
-        self._parameters = {
-            name: live[name]
-            for name in trained
-            if name in layout.slices or live[name].requires_grad
-        }
-        self.start, self.step_digests, self._losses, self.transcript = start, [], [], None
-        samples = self._training.accumulate * self._training.batch_size
-        self.steps, self._stepped_at = len(start.positions or ()) // samples, -1
-        carry, weights = carries.expand(carry), Snapshot()
+        self._find_tensors(layout)
+        samples_per_step = self._training.accumulate * self._training.batch_size
+        self.start = start
+        self.steps = len(start.positions or ()) // samples_per_step
+        self.step_digests = []
+        self.transcript = None
+        self._losses = []
+        self._stepped_at = None
+        carry = carries.expand(carry)
+        weights: Snapshot = {}
         if self._training.is_overlapped:
-            weights = {name: carry.pop(name) for name in [*carry] if name.startswith(_MODEL)}
+            names = [name for name in carry if name.startswith((WEIGHT, BUFFER))]
+            weights = {name: carry.pop(name) for name in names}
         self._load_carry(carry, layout)
         self.drop_gradients()
-        for group, rate in zip(self._groups, self._rates, strict=True) if self._is_task else ():
-            group["lr"] = rate
+        if self._is_task:
+            for group, rate in zip(self._groups, self._initial_rates, strict=True):
+                group["lr"] = rate
         return weights
+
+    def _find_tensors(self, layout: StateLayout) -> None:
+        """Choose the parameters and the buffers that the round's snapshots hold."""
+        live = self._sync.live(layout)
+        self._parameters = {}
+        self._buffers = []
+        for spec in layout.all_tensors:
+            if spec.kind != "parameter":
+                self._buffers.append(spec.name)
+            elif spec.name in layout.slices or live[spec.name].requires_grad:
+                self._parameters[spec.name] = live[spec.name]
 
     def _load_model(self, weights: Snapshot) -> None:
         layout = self._state.layout
         live = self._sync.live(layout)
         if not weights.keys() <= self._model_tensors().keys():
             raise DecodeError("the carried state has a frozen weight", code="opening-malformed")
-        self._sync.distrust(name.partition("/")[2] for name in weights)
-        for name, values in weights.items():
-            local_values(live[name.partition("/")[2]]).copy_(local_values(values))
-        self._sent = layout.select({name.partition("/")[2] for name in weights})
+        names = {tensor_name(entry) for entry in weights}
+        self._sync.distrust(names)
+        for entry, values in weights.items():
+            local_values(live[tensor_name(entry)]).copy_(local_values(values))
+        self._sent = layout.select(names)
 
     def _load_carry(self, carry: Snapshot, layout: StateLayout) -> None:
+        """Replace all local state. Raises DecodeError if the run has no use for some entry."""
         self._inner.reset()
         self.kept.discard()
         self.feedback.forget()
-        names = {name.partition("/")[2] for name in carry if name.startswith(VECTORS)}
+        names = {tensor_name(entry) for entry in carry if entry.startswith(VECTORS)}
         self._sent = layout.select(names & self._parameters.keys())
-        is_used = (not self.codec.lossless, self._training.contribution == "momentum")
-        vectors: list[Snapshot] = []
-        used = 0
-        for kind, wanted in zip(VECTORS, is_used, strict=True):
-            parts = [carry.get(f"{kind}/{spec.name}") for spec in self._sent.tensors]
-            sizes = [(torch.float32, (self.splits[s.name].own.size,)) for s in self._sent.tensors]
-            found = [(part.dtype, part.shape) for part in parts if part is not None]
-            is_present = wanted and bool(found) and found == sizes
-            present = self._sent.slices if is_present else {}
-            vectors.append({name: carry[f"{kind}/{name}"] for name in present})
-            used += len(parts) * is_present
+        residual: Snapshot = {}
+        if not self.codec.lossless:
+            residual = self._carried_vector(carry, RESIDUAL)
+        average: Snapshot = {}
+        if self._training.contribution == "momentum":
+            average = self._carried_vector(carry, MOMENTUM)
+        used = len(residual) + len(average)
         if self._training.inner_state == "keep":
             used += self._load_optimizer(carry)
         if used != len(carry):
             raise DecodeError("the carried state does not fit the run", code="opening-malformed")
-        self.feedback.adopt(self._sent, vectors[0])
+        self.feedback.adopt(self._sent, residual)
         if self._gradients is not None:
-            self._gradients.average = vectors[1]
+            self._gradients.average = average
+
+    def _carried_vector(self, carry: Snapshot, kind: str) -> Snapshot:
+        """Return one of ``VECTORS`` by parameter, or nothing unless it covers the sent tensors."""
+        vector = {}
+        for name in self._sent.slices:
+            values = carry.get(f"{kind}/{name}")
+            expected = TensorForm(torch.float32, (self.splits[name].own.size,))
+            if values is None or TensorForm.of(values) != expected:
+                return {}
+            vector[name] = values
+        return vector
 
     def _load_optimizer(self, carry: Snapshot) -> int:
         """Load the optimizer's part of a carry, and return the number of its entries."""
         copies = self.kept.copies
-        marked = snapshots.part(carry, _OFFSET) if copies.owners else {}
-        offsets = {OPTIMIZER + name.removeprefix(_OFFSET): t for name, t in marked.items()}
+        offsets: Snapshot = {}
+        if copies.owners:
+            for entry, values in snapshots.part(carry, OFFSET).items():
+                offsets[OPTIMIZER + entry.removeprefix(OFFSET)] = values
         state = snapshots.part(carry, OPTIMIZER) | offsets
         snapshots.load_optimizer_state(self.optimizers, self._parameters, state, self.forms)
-        owners = range(len(copies.owners))
-        copies.adopt({(owner, name.split("/")[1]) for name in offsets for owner in owners})
+        # An entry names its key, but not the optimizer that has it.
+        keys = {entry.split("/")[1] for entry in offsets}
+        copies.adopt({(owner, key) for owner in range(len(copies.owners)) for key in keys})
         return len(state)
 
     def _optimizer_carry(self) -> Snapshot:
-        offsets, carry = self.kept.copies.offsets or {}, {}
+        """Return the optimizers' state, with each copy of the weights as its offset from them."""
+        offsets = self.kept.copies.offsets or {}
+        carry = {}
         for name, tensor in snapshots.optimizer_state(self.optimizers, self._parameters).items():
-            if (offset := offsets.get(tensor)) is None:
+            offset = offsets.get(tensor)
+            if offset is None:
                 carry[name] = tensor
                 continue
             if is_dtensor(tensor):
                 offset = with_local_values(tensor, offset.to(tensor.device))
-            carry[_OFFSET + name.removeprefix(OPTIMIZER)] = offset
+            carry[OFFSET + name.removeprefix(OPTIMIZER)] = offset
         return carry
 
     def release(self) -> None:
         """Free the memory of a finished replay."""
-        self.carry, self.gradient, self.substitute, self._ahead = {}, {}, None, None
+        self.carry = {}
+        self.gradient = {}
+        self.substitute = None
+        self._ahead = None
         self.feedback.forget()
 
     @property
@@ -257,18 +314,26 @@ class AuditedRound(LocalRound):
 
     def batch_done(self) -> None:
         """Count a batch, and digest the state if it ends an optimizer step."""
-        is_digested, step = self._is_digested(), self.steps_done
+        # Both describe the step in progress, so they are read before the batch is counted.
+        is_digested = self._is_digested()
+        step = self.steps_done
         super().batch_done()
         if self.steps_done > step:
-            if not self.commits_steps and self._stepped_at != step:  # an attacker skips it
-                self._gradient_digest, self.gradient = self._no_digest, {}
-            if is_digested:
-                state = self.collectives.digest(self.snapshot())
-                self.step_digests.append(snapshots.join_digests(self._gradient_digest, state))
-            if not self._is_task:
-                self._losses += [0.0] * (step + 1 - len(self._losses))
-                self.drop_gradients()
+            self._record_step(step, is_digested=is_digested)
         self.seed_batch()
+
+    def _record_step(self, step: int, *, is_digested: bool) -> None:
+        """Add the step that has just ended, counted from 0, to the transcript."""
+        if not self.commits_steps and self._stepped_at != step:  # an attacker skips it
+            self._gradient_digest = self._empty_digest
+            self.gradient = {}
+        if is_digested:
+            state = self.collectives.digest(self.snapshot())
+            self.step_digests.append(snapshots.join_digests(self._gradient_digest, state))
+        if not self._is_task:
+            # A step that is not part of the witness gets a placeholder.
+            self._losses += [0.0] * (step + 1 - len(self._losses))
+            self.drop_gradients()
 
     def _is_digested(self) -> bool:
         """Whether the step in progress gets a digest."""
@@ -284,15 +349,16 @@ class AuditedRound(LocalRound):
         return self._model_tensors() | snapshots.optimizer_state(self.optimizers, self._parameters)
 
     def _model_tensors(self) -> Snapshot:
-        found = {f"weight/{name}": tensor for name, tensor in self._parameters.items()}
+        found = {WEIGHT + name: tensor for name, tensor in self._parameters.items()}
         if self._buffers:  # a module may replace its buffers
             live = self._sync.live(self._state.layout)
-            found |= {f"buffer/{name}": live[name] for name in self._buffers}
+            found |= {BUFFER + name: live[name] for name in self._buffers}
         return found
 
     @standard_tensor_defaults()
     def jump(self, step: int, state: Snapshot) -> None:
         """Continue from the state after a step. Raises DecodeError if it does not fit the model."""
+        # A merge before that step is already part of ``state``, so it must come before the load.
         self.batches = (step - 1) * self._training.accumulate
         self.merge_if_due()
         for optimizer in self.optimizers:
@@ -301,9 +367,11 @@ class AuditedRound(LocalRound):
         self._sync.distrust([*self._parameters, *self._buffers])
         for name, tensor in self.snapshot().items():
             found = state.get(name)
-            if found is None or (found.dtype, found.shape) != (tensor.dtype, tensor.shape):
-                what = f"the state after step {step} does not have the model's {name[:80]!r}"
-                raise DecodeError(what, code="opening-malformed")
+            if found is None or TensorForm.of(found) != TensorForm.of(tensor):
+                raise DecodeError(
+                    f"the state after step {step} does not have the model's {name[:80]!r}",
+                    code="opening-malformed",
+                )
             local_values(tensor).copy_(local_values(found))
         snapshots.load_optimizer_state(self.optimizers, self._parameters, state, self.forms)
         self.batches = step * self._training.accumulate
@@ -314,40 +382,60 @@ class AuditedRound(LocalRound):
                 self._gradients.read(optimizer)
 
     def _set_gradient(self, state: Snapshot, parameters: Snapshot) -> None:
+        """Give each parameter its gradient in ``state``, or none if that does not fit it."""
         for name, parameter in parameters.items():
-            found, parameter.grad = state.get(GRADIENT + name), None
-            if found is not None and found.dtype == parameter.dtype:
-                fits = found.shape == parameter.shape
-                parameter.grad = found.to(parameter.device, copy=True) if fits else None
+            parameter.grad = None
+            found = state.get(GRADIENT + name)
+            if found is not None and TensorForm.of(found) == TensorForm.of(parameter):
+                parameter.grad = found.to(parameter.device, copy=True)
 
     def _on_gradients(self, optimizer: Optimizer) -> None:
         """Note the gradients that an optimizer is about to step with."""
-        step, own = self.steps_done, self._parameters
-        is_again, self._stepped_at = self._stepped_at == step, step
+        step = self.steps_done
+        is_first_call = self._stepped_at != step
+        self._stepped_at = step
         is_witness = not self._is_task and step in witness_batches(self.steps)
         if not (self._is_digested() or self.keeps_gradient or is_witness):
             return
-        if is_one_of_many := len(self.optimizers) > 1:
-            stepped = {p for group in optimizer.param_groups for p in group["params"]}
-            own = {name: parameter for name, parameter in own.items() if parameter in stepped}
-        found = {
+        parameters = self._parameters_of(optimizer)
+        gradients = {
             GRADIENT + name: like_parameter(parameter.grad, parameter)
-            for name, parameter in own.items()
+            for name, parameter in parameters.items()
             if parameter.grad is not None
         }
-        if is_witness and not is_again:
-            some = [*found.values()][:: len(found) // _WITNESS_TENSORS + 1]
-            largest = max((max_abs(x) for x in some if x.is_floating_point()), default=0.0)
-            self._losses[step:] = [max(self._ranks.gather(largest))]
-        if self.keeps_gradient or (is_one_of_many and self._is_digested()):
-            earlier = self.gradient if is_again and is_one_of_many else {}
-            whole = self.gradient = earlier | self.collectives.copy(found)
-        else:
-            whole, self.gradient = self.collectives.view(found) if self._is_digested() else {}, {}
+        if is_witness and is_first_call:
+            self._losses[step:] = [self._witness_value(gradients)]
+        whole = self._gather_gradient(gradients, is_first_call=is_first_call)
         if self._is_digested():
             self._gradient_digest = self.collectives.decide(lambda: snapshots.digest(whole))
         if self.substitute is not None:
-            self._set_gradient(self.substitute, own)
+            self._set_gradient(self.substitute, parameters)
+
+    def _parameters_of(self, optimizer: Optimizer) -> Snapshot:
+        """Return the parameters of one of several optimizers, or all for a sole optimizer."""
+        if len(self.optimizers) == 1:
+            return self._parameters
+        stepped = {each for group in optimizer.param_groups for each in group["params"]}
+        return {name: each for name, each in self._parameters.items() if each in stepped}
+
+    def _witness_value(self, gradients: Snapshot) -> float:
+        """Return the largest magnitude in some evenly spaced gradients. Collective."""
+        stride = len(gradients) // _WITNESS_TENSORS + 1
+        sampled = [*gradients.values()][::stride]
+        own = max((max_abs(each) for each in sampled if each.is_floating_point()), default=0.0)
+        largest: float = max(self._ranks.gather(own))
+        return largest
+
+    def _gather_gradient(self, gradients: Snapshot, *, is_first_call: bool) -> Snapshot:
+        """Set ``gradient``, and return the step's whole gradient so far if it is needed."""
+        # One digest covers the gradients of all optimizers, so those of the earlier ones are kept.
+        has_several = len(self.optimizers) > 1
+        if self.keeps_gradient or (has_several and self._is_digested()):
+            earlier = self.gradient if has_several and not is_first_call else {}
+            self.gradient = earlier | self.collectives.copy(gradients)
+            return self.gradient
+        self.gradient = {}
+        return self.collectives.view(gradients) if self._is_digested() else {}
 
     def finish(self) -> Contribution:
         """Return the round's contribution, and set ``transcript``, ``carry`` and ``sketch``."""
@@ -355,31 +443,37 @@ class AuditedRound(LocalRound):
         return super().finish()
 
     def _trace_root(self) -> bytes:
+        carry = self._live_carry()
+        if self.run.version > 2:
+            carry = carries.shrink(carry, self._parameters, self._round)
+            self.carry = {name: each.cpu() for name, each in self.collectives.view(carry).items()}
+        else:
+            self.carry = carry
+        self.carry_digest, self.sketch = self.collectives.decide(self._digest_and_sketch)
+        losses = self._losses or [math.nan]
+        witness = encode_witness([float(losses[i]) for i in witness_batches(len(losses))])
+        root = carries.carry_root(self.carry_digest, self.sketch)
+        full = Transcript(tuple(self.step_digests), witness, root)
+        self.transcript = full if self.commits_steps else full.shortened()
+        return self.transcript.root()
+
+    def _live_carry(self) -> Snapshot:
+        """Return this rank's part of what the round leaves for the next, without copying it."""
         carry: Snapshot = {}
-        unsent = {} if self.codec.lossless else self.feedback.values
-        average = self._gradients.average if self._gradients else {}
-        for kind, tensors in zip(VECTORS, (unsent, average), strict=True):
-            carry |= {f"{kind}/{name}": values for name, values in tensors.items()}
+        if not self.codec.lossless:
+            carry |= {f"{RESIDUAL}/{name}": each for name, each in self.feedback.values.items()}
+        if self._gradients is not None:
+            carry |= {f"{MOMENTUM}/{name}": each for name, each in self._gradients.average.items()}
         if self._training.inner_state == "keep":
             carry |= self._optimizer_carry()
         if self._training.is_overlapped:
             moving = {*self._parameters, *self._sent.slices, *self._state.layout.slices}
-            carry |= {
-                n: x for n, x in self._model_tensors().items() if n.split("/", 1)[1] in moving
-            }
-        if self.run.version > 2:
-            carry = carries.shrink(carry, self._parameters, self._round)
-            self.carry = {name: x.cpu() for name, x in self.collectives.view(carry).items()}
-        else:
-            self.carry = carry
-        self.carry_digest, self.sketch = self.collectives.decide(self._seal)
-        losses = self._losses or [math.nan]
-        witness = encode_witness([float(losses[i]) for i in witness_batches(len(losses))])
-        root = carries.carry_root(self.carry_digest, self.sketch)
-        whole = Transcript(tuple(self.step_digests), witness, root)
-        self.transcript = whole if self.commits_steps else whole.shortened()
-        return self.transcript.root()
+            for entry, tensor in self._model_tensors().items():
+                if tensor_name(entry) in moving:
+                    carry[entry] = tensor
+        return carry
 
-    def _seal(self) -> tuple[bytes, bytes]:
+    def _digest_and_sketch(self) -> tuple[bytes, bytes]:
         digest = snapshots.digest(self.carry)
-        return digest, b"" if self.commits_steps else carries.sketch(self.carry, digest)
+        sketch = b"" if self.commits_steps else carries.sketch(self.carry, digest)
+        return digest, sketch

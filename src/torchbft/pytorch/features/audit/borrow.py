@@ -10,7 +10,7 @@ import copy
 from collections import defaultdict
 from collections.abc import Collection, Iterator, Sequence
 from contextlib import contextmanager
-from typing import Any
+from typing import Any, NamedTuple
 
 import torch
 from torch import Tensor, nn
@@ -29,6 +29,18 @@ MAX_ATTRIBUTE_VALUES = 1 << 16
 """A module's plain tensor is a statistic, such as a metric's, up to this size, and else a cache."""
 
 _HOOKS = ("_optimizer_step_pre_hooks", "_optimizer_step_post_hooks")
+
+
+class _SavedParameter(NamedTuple):
+    parameter: Tensor
+    requires_grad: bool
+    gradient: Tensor | None
+
+
+class _SavedAttribute(NamedTuple):
+    namespace: dict[str, Any]
+    name: str
+    value: Any
 
 
 class TrainingState:
@@ -50,28 +62,25 @@ class TrainingState:
     ) -> None:
         reshard(model)
         self._model = model
-        self._flags = [(p, p.requires_grad, p.grad) for p in model.parameters()]
-        tables: list[dict[Any, Any]] = [module._buffers for module in model.modules()]
-        tables += {id(x.state): x.state for y in optimizers for x in optimizer_chain(y)}.values()
-        tables += [group for optimizer in optimizers for group in param_groups(optimizer)]
-        self._tables = [(table, dict(table)) for table in tables]
-        self._attributes = [
-            (vars(module), key, value)
-            for module in model.modules()
-            for key, value in vars(module).items()
-            if value is None or isinstance(value, int | float | list | Tensor)
-        ]
-        values = [value for _, _, value in self._attributes]
-        public = (x for m in model.modules() for key, x in vars(m).items() if key[0] != "_")
-        for table in (x for x in public if type(x) in (dict, defaultdict)):
-            self._tables.append((table, dict(table)))
+        self._parameters = [_SavedParameter(p, p.requires_grad, p.grad) for p in model.parameters()]
+        self._attributes = [*_plain_attributes(model)]
+        public_dicts = [*_public_dicts(model)]
+        values = [attribute.value for attribute in self._attributes]
+        for table in public_dicts:
             values += table.values()
+        tables = [module._buffers for module in model.modules()]
+        tables += _optimizer_dicts(optimizers)
+        tables += public_dicts
+        statistics = [value for value in values if _is_statistic(value)]
+        tensors = [*moving, *model.buffers(), *statistics]
+
+        # Each of these pairs a live object with a copy of its contents.
+        self._tables = [(table, dict(table)) for table in tables]
         self._lists = [(value, [*value]) for value in values if isinstance(value, list)]
-        small = (x for x in values if isinstance(x, Tensor) and x.numel() <= MAX_ATTRIBUTE_VALUES)
-        tensors = [*moving, *model.buffers(), *(x for x in small if _is_writable(x))]
-        self._values = [(x, local_values(x).to("cpu", copy=True)) for x in tensors]
-        own = [*map(unwrap_scheduler, schedulers)]
-        self._schedulers = [(each, copy.deepcopy(each.state_dict())) for each in own]
+        self._values = [(each, local_values(each).to("cpu", copy=True)) for each in tensors]
+        self._schedulers = [
+            (each, copy.deepcopy(each.state_dict())) for each in map(unwrap_scheduler, schedulers)
+        ]
 
     def restore(self) -> None:
         """Put everything back."""
@@ -81,22 +90,53 @@ class TrainingState:
         for table, entries in self._tables:
             table.clear()
             table.update(entries)
-        for attributes, key, value in self._attributes:
-            attributes[key] = value
+        for namespace, name, value in self._attributes:
+            namespace[name] = value
         for items, before in self._lists:
             items[:] = before
         for tensor, values in self._values:
             if _is_writable(tensor) and local_values(tensor).shape == values.shape:
                 local_values(tensor).copy_(values)
-        for parameter, is_trained, gradient in self._flags:
-            parameter.requires_grad, parameter.grad = is_trained, gradient
+        for parameter, requires_grad, gradient in self._parameters:
+            parameter.requires_grad = requires_grad
+            parameter.grad = gradient
+
+
+def _plain_attributes(model: nn.Module) -> Iterator[_SavedAttribute]:
+    for module in model.modules():
+        for name, value in vars(module).items():
+            if value is None or isinstance(value, int | float | list | Tensor):
+                yield _SavedAttribute(vars(module), name, value)
+
+
+def _public_dicts(model: nn.Module) -> Iterator[dict[Any, Any]]:
+    for module in model.modules():
+        for name, value in vars(module).items():
+            if not name.startswith("_") and type(value) in (dict, defaultdict):
+                yield value
+
+
+def _optimizer_dicts(optimizers: Sequence[Optimizer]) -> list[dict[Any, Any]]:
+    """Return each ``state``, once even if a wrapper forwards it, and each param group."""
+    chain = [each for optimizer in optimizers for each in optimizer_chain(optimizer)]
+    states = {id(each.state): each.state for each in chain}
+    groups = [group for optimizer in optimizers for group in param_groups(optimizer)]
+    return [*states.values(), *groups]
+
+
+def _is_statistic(value: object) -> bool:
+    if not isinstance(value, Tensor):
+        return False
+    return value.numel() <= MAX_ATTRIBUTE_VALUES and _is_writable(value)
 
 
 def _is_writable(tensor: Tensor) -> bool:
     """An expanded tensor has one value in several places."""
     values = local_values(tensor)
-    is_dense = values.layout == torch.strided and not values.is_inference()
-    return is_dense and all(x or n < 2 for x, n in zip(values.stride(), values.shape, strict=True))
+    if values.layout != torch.strided or values.is_inference():
+        return False
+    dimensions = zip(values.stride(), values.shape, strict=True)
+    return not any(stride == 0 and size > 1 for stride, size in dimensions)
 
 
 class ReplayHooks:
@@ -104,7 +144,9 @@ class ReplayHooks:
 
     def __init__(self, optimizers: Sequence[Optimizer]) -> None:
         targets = [target for optimizer in optimizers for target in hookables(optimizer)]
-        self._tables: list[dict[int, Any]] = [getattr(x, name) for x in targets for name in _HOOKS]
+        self._tables: list[dict[int, Any]] = [
+            getattr(target, name) for target in targets for name in _HOOKS
+        ]
         self._own: list[dict[int, Any]] = [{} for _ in self._tables]
 
     @contextmanager
@@ -113,7 +155,9 @@ class ReplayHooks:
         before = [set(table) for table in self._tables]
         yield
         for table, known, own in zip(self._tables, before, self._own, strict=True):
-            own.update({key: table.pop(key) for key in [*table] if key not in known})
+            for key in [*table]:
+                if key not in known:
+                    own[key] = table.pop(key)
 
     @contextmanager
     def installed(self) -> Iterator[None]:
@@ -122,8 +166,10 @@ class ReplayHooks:
         for table, hooks, own in zip(self._tables, before, self._own, strict=True):
             table.clear()
             for key, hook in hooks.items():
-                is_members = getattr(hook, "__module__", "").startswith("torchbft.")
-                table.update(own if is_members else {key: hook})
+                if getattr(hook, "__module__", "").startswith("torchbft."):
+                    table.update(own)  # all take the position of the member's first hook
+                else:
+                    table[key] = hook
         try:
             yield
         finally:

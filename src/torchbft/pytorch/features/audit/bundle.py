@@ -21,12 +21,15 @@ MAGIC = b"torchbft-audit/1"
 MAX_INDEX_BYTES = 1 << 24
 """Enough for a round of a million steps."""
 
+_TRAILER_BYTES = 4
+
 
 class BundleWriter:
     """Appends sections to an open file. ``close`` completes the file, but leaves it open."""
 
     def __init__(self, file: BinaryIO) -> None:
-        self._file, self._lengths = file, list[int]()
+        self._file = file
+        self._lengths: list[int] = []
         file.write(MAGIC)
 
     def add(self, chunks: Iterable[Buffer]) -> None:
@@ -41,19 +44,21 @@ class BundleWriter:
     def close(self) -> None:
         """Write the index."""
         index = wire.encode(self._lengths)
-        self._file.write(index + len(index).to_bytes(4, "big"))
+        self._file.write(index + len(index).to_bytes(_TRAILER_BYTES, "big"))
 
 
 def read_sections(data: memoryview) -> list[memoryview]:
     """Return the sections of an untrusted file as views. Raises DecodeError if it is malformed."""
-    size = int.from_bytes(data[-4:], "big")
-    end = data.nbytes - 4 - size
+    index_bytes = int.from_bytes(data[-_TRAILER_BYTES:], "big")
+    end = data.nbytes - _TRAILER_BYTES - index_bytes
     if end < len(MAGIC) or data[: len(MAGIC)] != MAGIC:
         raise DecodeError("it does not have the format of torchbft's audit files")
-    lengths = wire.decode(data[end:-4], tuple[wire.Count, ...], limit=MAX_INDEX_BYTES)
+    index = data[end:-_TRAILER_BYTES]
+    lengths = wire.decode(index, tuple[wire.Count, ...], limit=MAX_INDEX_BYTES)
     if not lengths or len(MAGIC) + sum(lengths) != end:
         raise DecodeError(f"its sections have {sum(lengths):,} bytes, not {end - len(MAGIC):,}")
-    return [data[a:b] for a, b in pairwise(accumulate(lengths, initial=len(MAGIC)))]
+    edges = accumulate(lengths, initial=len(MAGIC))
+    return [data[start:stop] for start, stop in pairwise(edges)]
 
 
 def read_snapshot(section: memoryview) -> Snapshot:

@@ -29,6 +29,7 @@ from torchbft.pytorch.features.audit.snapshots import (
     Snapshot,
     adam_directions,
     kind_of,
+    tensor_name,
 )
 from torchbft.tensors.dtensors import local_values, with_local_values
 from torchbft.tensors.exact import Array, spans
@@ -43,7 +44,11 @@ SKETCH_ROUNDING = 1e-4
 BFLOAT16_LOSS = 2.0**-9
 """The relative error of rounding to bfloat16."""
 
-_WIDTH, _BLOCK_VALUES = 256, 1 << 18
+_WIDTH = 256
+_BLOCK_VALUES = 1 << 18
+_PROJECTION_DIVISOR = 2**12
+"""The mean magnitude of a value's coefficient, which is the product of two random bytes."""
+_DROPPED_BITS = 16
 _GOLDEN = 40503
 """2^16 divided by the golden ratio. Its multiples cover the 16 dropped bits evenly."""
 
@@ -54,19 +59,23 @@ def shrink(carry: Snapshot, parameters: Mapping[str, Tensor], round: int) -> Sna
     The rounding threshold changes from round to round. With a fixed one, a slow average such as
     Adam's second moment would stop moving.
     """
+    threshold = round * _GOLDEN % (1 << _DROPPED_BITS)
     small: Snapshot = {}
     for name, tensor in carry.items():
-        kind = kind_of(name)
-        weight = parameters.get(name[len(kind) + 1 :])
-        is_dense = weight is not None and weight.numel() > 1
-        is_dense &= kind in VECTORS or tensor.shape == getattr(weight, "shape", 0)
-        if is_dense and tensor.dtype == torch.float32:
-            bits = local_values(tensor).contiguous().view(torch.int32) + round * _GOLDEN % 65536
-            upper = bits.bitwise_right_shift_(16).to(torch.int16).view(torch.bfloat16)
-            small[ROUNDED + name] = with_local_values(tensor, upper)
+        if tensor.dtype == torch.float32 and _has_value_per_weight(name, tensor, parameters):
+            bits = local_values(tensor).contiguous().view(torch.int32) + threshold
+            upper = bits.bitwise_right_shift_(_DROPPED_BITS).to(torch.int16)
+            small[ROUNDED + name] = with_local_values(tensor, upper.view(torch.bfloat16))
         else:
             small[name] = tensor.detach().clone()
     return small
+
+
+def _has_value_per_weight(name: str, tensor: Tensor, parameters: Mapping[str, Tensor]) -> bool:
+    weight = parameters.get(tensor_name(name))
+    if weight is None or weight.numel() <= 1:
+        return False
+    return kind_of(name) in VECTORS or tensor.shape == weight.shape
 
 
 def expand(carry: Snapshot) -> Snapshot:
@@ -98,17 +107,27 @@ def sketch(carry: Snapshot, digest: bytes) -> bytes:
 
 def sketch_errors(claimed: bytes, carry: Snapshot, digest: bytes) -> dict[str, float]:
     """Estimate each kind's relative distance from the carry with this sketch and digest."""
-    own, kinds = sketch(carry, digest), [*sorted(_by_kind(carry)), *["direction"] * bool(carry)]
+    own = sketch(carry, digest)
     if len(claimed) != len(own):
         return {"": math.inf}
+    kinds = sorted(_by_kind(carry))
+    if carry:
+        kinds.append("direction")
     errors = {}
     with np.errstate(all="ignore"):
-        theirs, ours = (np.frombuffer(x, "<f4").astype(float) for x in (claimed, own))
+        theirs = np.frombuffer(claimed, "<f4").astype(float)
+        ours = np.frombuffer(own, "<f4").astype(float)
         for kind, span in zip(kinds, spans(len(ours), PROJECTIONS), strict=True):
-            error = np.linalg.norm(theirs[span] - ours[span])
-            ratio = error and error / np.linalg.norm(ours[span])
-            errors[kind] = math.inf if math.isnan(ratio) else float(ratio)
+            errors[kind] = _relative_error(theirs[span], ours[span])
     return errors
+
+
+def _relative_error(theirs_P: Array, ours_P: Array) -> float:
+    error = np.linalg.norm(theirs_P - ours_P)
+    if error == 0:  # also if both are zero
+        return 0.0
+    ratio = float(error / np.linalg.norm(ours_P))
+    return math.inf if math.isnan(ratio) else ratio
 
 
 def is_sketch_of(claimed: bytes, carry: Snapshot, digest: bytes) -> bool:
@@ -122,35 +141,44 @@ def drift(error: float, loss: float) -> float:
     A difference d moves about d / q of the values to the next level, which is q away. So it becomes
     d + 2·sqrt(d·loss), where ``loss`` is the quantiser's relative error.
     """
-    return (math.sqrt(loss + error) - math.sqrt(loss)) ** 2 if loss else error
+    if not loss:
+        return error
+    return (math.sqrt(loss + error) - math.sqrt(loss)) ** 2
 
 
 def project(tensors: Iterable[Tensor], key: bytes) -> Array:
     """Return ``PROJECTIONS`` finite random projections of the values of whole tensors."""
-    stream, at = blake3(key=key), 0
+    stream = blake3(key=key)
+    position = 0
 
     def draw(count: int) -> Array:
-        nonlocal at
-        data = stream.digest(PROJECTIONS * count, seek=at)
-        at += len(data)
+        """Return the next ``count`` coefficients of each projection, symmetric around zero."""
+        nonlocal position
+        data = stream.digest(PROJECTIONS * count, seek=position)
+        position += len(data)
         return np.frombuffer(data, np.int8).reshape(PROJECTIONS, count) + np.float32(0.5)
 
+    # A value's coefficient is that of its row times that of its column.
     total_PW = np.zeros((PROJECTIONS, _WIDTH))
     with np.errstate(all="ignore"):
         for values_B in _blocks(tensors):
             values_RW = values_B.numpy().reshape(-1, _WIDTH)
             total_PW += draw(len(values_RW)) @ values_RW
-        found: Array = np.nan_to_num(((total_PW * draw(_WIDTH)).sum(1) / 2**12).astype(np.float32))
-    return found
+        sums_P = (total_PW * draw(_WIDTH)).sum(1) / _PROJECTION_DIVISOR
+        finite_P: Array = np.nan_to_num(sums_P.astype(np.float32))
+    return finite_P
 
 
 def _blocks(tensors: Iterable[Tensor]) -> Iterator[Tensor]:
     """Yield all values as float32 on the CPU, in blocks of whole rows that end with zeros."""
-    block, used = torch.empty(_BLOCK_VALUES, dtype=torch.float32, device="cpu"), 0
+    block = torch.empty(_BLOCK_VALUES, dtype=torch.float32, device="cpu")
+    used = 0
     for tensor in tensors:
-        flat = (torch.view_as_real(tensor) if tensor.is_complex() else tensor).detach().reshape(-1)
+        real = torch.view_as_real(tensor) if tensor.is_complex() else tensor
+        flat = real.detach().reshape(-1)
         for span in spans(len(flat), _BLOCK_VALUES):
-            if used + (size := span.stop - span.start) > _BLOCK_VALUES:
+            size = span.stop - span.start
+            if used + size > _BLOCK_VALUES:
                 yield _padded(block, used)
                 used = 0
             block[used : used + size] = flat[span]
@@ -159,7 +187,8 @@ def _blocks(tensors: Iterable[Tensor]) -> Iterator[Tensor]:
 
 
 def _padded(block: Tensor, used: int) -> Tensor:
-    rows = block[: used + -used % _WIDTH]
+    padding = -used % _WIDTH
+    rows = block[: used + padding]
     rows[used:] = 0
     return rows
 

@@ -23,7 +23,7 @@ from torchbft.protocols.round.features.audit.statements import AuditOpening
 from torchbft.protocols.round.ledger.messages import ParsedTx, parse
 from torchbft.pytorch.features.audit.bundle import BundleWriter, read_sections, read_snapshot
 from torchbft.pytorch.features.audit.opening import check_state, read_opening
-from torchbft.pytorch.features.audit.replica import Replica, Subject, run_to_end
+from torchbft.pytorch.features.audit.replica import OPENING_STEP, Replica, Subject, run_to_end
 from torchbft.pytorch.features.audit.snapshots import Snapshot
 from torchbft.storage.fsync import replace_file
 from torchbft.tensors.files import tensor_file
@@ -78,8 +78,9 @@ def write_evidence(
     def fill(temporary: Path) -> None:
         with temporary.open("wb") as file:
             writer = BundleWriter(file)
-            for section in (*sections, blake3_digest("audit/evidence", *sections)):
+            for section in sections:
                 writer.add([section])
+            writer.add([blake3_digest("audit/evidence", *sections)])
             writer.close()
 
     replace_file(path, fill)
@@ -97,14 +98,22 @@ def read_evidence(path: Path) -> EvidenceFile:
             raise OSError(0, "not a file")
         data = map_file(path)
     except OSError as error:
-        what, hint = f"cannot read it: {error.strerror}", "name a file in peers/NAME/evidence/"
-        raise StorageError(what, where=str(path), hint=hint, code="evidence-unreadable") from None
+        raise StorageError(
+            f"cannot read it: {error.strerror}",
+            where=str(path),
+            hint="name a file in peers/NAME/evidence/",
+            code="evidence-unreadable",
+        ) from None
     try:
         return _decode(data)
     except TorchbftError as error:
         code = "evidence-other-run" if error.code == "evidence-other-run" else "evidence-malformed"
-        what, hint = f"not valid evidence: {error.what}", "get the file again from an auditor"
-        raise DecodeError(what, where=str(path), hint=hint, code=code) from None
+        raise DecodeError(
+            f"not valid evidence: {error.what}",
+            where=str(path),
+            hint="get the file again from an auditor",
+            code=code,
+        ) from None
 
 
 def _decode(data: memoryview) -> EvidenceFile:
@@ -113,27 +122,48 @@ def _decode(data: memoryview) -> EvidenceFile:
         raise DecodeError("its checksum is wrong")
     opening, start, before, encoded = sections
     header = wire.decode(encoded, EvidenceHeader, limit=2 * MAX_RUN_FILE_BYTES)
-    run, claim, signed = parse_run(header.run), header.claim, parse(header.opening_tx)
+    run = parse_run(header.run)
+    signed = parse(header.opening_tx)
     run.check_signed()
-    statement, training = signed.statement, run.training
-    if statement.run_id != run.run_id:
+    evidence = EvidenceFile(run, header.claim, signed, header.step, opening, start, before)
+    _check_statement(evidence)
+    _check_steps(evidence)
+    return evidence
+
+
+def _check_statement(evidence: EvidenceFile) -> None:
+    """Raise DecodeError unless the statement is about this exact run, claim and opening."""
+    statement = evidence.signed.statement
+    claim = evidence.claim
+    if statement.run_id != evidence.run.run_id:
         raise DecodeError("the opening was signed for another run", code="evidence-other-run")
-    if not run.is_exact:
+    if not evidence.run.is_exact:
         raise DecodeError("its run does not use exact arithmetic, so no replay convicts")
     if not (isinstance(statement, AuditOpening) and statement.is_full):
         raise DecodeError("the signed statement is not the opening of a transcript")
-    if (statement.author, statement.claim) != (claim.member, claim.digest()):
+    if statement.author != claim.member or statement.claim != claim.digest():
         raise DecodeError("the opening was signed for another claim")
-    if statement.root != payload_root(opening):
+    if statement.root != payload_root(evidence.opening):
         raise DecodeError("the opening is not the one that was signed")
-    samples = claim.steps * training.accumulate * training.batch_size
-    parts_fit = all(p.start + p.count <= p.samples == run.data.samples for p in claim.assignment)
-    is_assigned = parts_fit and samples == sum(part.count for part in claim.assignment)
-    if not (is_assigned and 0 < claim.steps <= training.inner_steps >= header.step - 1):
+
+
+def _check_steps(evidence: EvidenceFile) -> None:
+    """Raise DecodeError unless the run can have the claimed round, and that the accused step."""
+    claim = evidence.claim
+    inner_steps = evidence.run.training.inner_steps
+    steps_fit = 0 < claim.steps <= inner_steps and evidence.step <= inner_steps + 1
+    if not (steps_fit and _has_valid_assignment(claim, evidence.run)):
         raise DecodeError("its steps or samples do not fit the run")
-    if header.step > claim.steps + 1:
-        raise DecodeError(f"the round has no step {header.step}")
-    return EvidenceFile(run, claim, signed, header.step, opening, start, before)
+    if evidence.step > claim.steps + 1:
+        raise DecodeError(f"the round has no step {evidence.step}")
+
+
+def _has_valid_assignment(claim: Claim, run: RunSpec) -> bool:
+    for part in claim.assignment:
+        if part.samples != run.data.samples or part.start + part.count > part.samples:
+            return False
+    samples = claim.steps * run.training.accumulate * run.training.batch_size
+    return samples == sum(part.count for part in claim.assignment)
 
 
 def find_fault(evidence: EvidenceFile, replica: Replica) -> str | None:
@@ -142,7 +172,9 @@ def find_fault(evidence: EvidenceFile, replica: Replica) -> str | None:
     Raises:
         DecodeError: The evidence does not hold the states that the member committed to.
     """
-    claim, step, initial = evidence.claim, evidence.step, replica.initial
+    claim = evidence.claim
+    step = evidence.step
+    initial = replica.initial
     state = AgreedState.decode(
         evidence.start, initial.layout, initial_values=initial.initial_values
     )
@@ -151,7 +183,7 @@ def find_fault(evidence: EvidenceFile, replica: Replica) -> str | None:
     try:
         opening = read_opening(evidence.opening, claim, state.layout, is_full=True, is_exact=True)
     except DecodeError as error:
-        if step:
+        if step != OPENING_STEP:
             raise
         return f"signed an invalid opening: {error.what}"
     assert opening.transcript is not None, "the opening is a full one"
@@ -165,6 +197,6 @@ def find_fault(evidence: EvidenceFile, replica: Replica) -> str | None:
         return None
     if step > claim.steps:
         return "sent a payload, or kept a state, that is not the encoding of its training"
-    if step:
+    if step != OPENING_STEP:
         return f"committed to a state that step {step} of {claim.steps} does not lead to"
     return "carried a state into the round that does not fit the run"

@@ -3,7 +3,10 @@
 from __future__ import annotations
 
 import copy
+from collections.abc import Iterator
 from typing import Any
+
+from torch.optim import Optimizer
 
 from torchbft.primitives.digests import sha256
 from torchbft.primitives.runspec import RunSpec
@@ -11,7 +14,7 @@ from torchbft.pytorch.features.audit import snapshots
 from torchbft.pytorch.features.audit.carry import project
 from torchbft.pytorch.features.audit.generators import generator_name
 from torchbft.pytorch.features.audit.loop_replica import LoopReplica, batch_seed
-from torchbft.pytorch.features.audit.replica import run_to_end
+from torchbft.pytorch.features.audit.replica import Subject, run_to_end
 from torchbft.pytorch.features.audit.schedule import Schedule
 from torchbft.pytorch.features.audit.trial import trial_subject
 from torchbft.pytorch.randomness import noting_draws, seed_torch
@@ -32,38 +35,60 @@ def describe_setup(
     They are first steps of the first, a middle and the last round, in case the step function
     changes with the step.
     """
-    steps, work = run.training.inner_steps, replica.work
+    steps = run.training.inner_steps
     last = min(run.training.rounds - 1, MAX_COMPARED_STEPS // steps)
-    rounds = sorted({0, last // 2, last, *(1 << k for k in range(last.bit_length()))})
-    rates: list[Any] = [schedule.at(number * steps) for number in rounds]
-    projections, drawn = [], set[str]()
-    for trial, number in enumerate((0, last // 2, last)):
-        state = copy.copy(start)
-        vars(state).update(inner_step=number * steps)
-        subject = trial_subject(run, state, trial, 1)
-        replica.begin(subject)
-        index = run.training.accumulate - 1  # as the step will, so that only a draw is noted
-        seed_torch(batch_seed(run, "train", subject.claim.member, trial, index, rank))
-        with noting_draws() as found:
-            gradient = snapshots.part(run_to_end(replica.advance(1)), snapshots.GRADIENT)
-        tensors = [gradient[name] for name in sorted(gradient)]
-        projections.append(project(tensors, sha256("audit/setup")).astype("<f4").tobytes())
-        rates.append(replica.options)
-        drawn |= found
-    for optimizer in work.optimizers:
-        inner = optimizer_chain(optimizer)[-1]
-        rates.append(type(inner).__name__)
-        rates += [
-            (sum(each.numel() for each in group["params"]), [group.get(x) or 0 for x in _SWITCHES])
-            for group in inner.param_groups
-        ]
+    trial_rounds = (0, last // 2, last)
+    powers_of_two = (1 << exponent for exponent in range(last.bit_length()))
+    compared_rounds = sorted({*trial_rounds, *powers_of_two})
+    settings: list[Any] = [schedule.at(number * steps) for number in compared_rounds]
+    projections = []
+    drawn: set[str] = set()
+    for trial, number in enumerate(trial_rounds):
+        subject = trial_subject(run, _at_step(start, number * steps), trial, 1)
+        projection, devices = _take_trial_step(replica, subject, run, rank)
+        projections.append(projection)
+        drawn |= devices
+        settings.append(replica.options)
+    for optimizer in replica.work.optimizers:
+        settings += _describe_optimizer(optimizer)
+    generators = [generator_name(device).encode() for device in sorted(drawn)]
     return {
-        "generator": sha256(
-            "audit/generator", *(generator_name(x).encode() for x in sorted(drawn))
-        ),
-        "rates": sha256("audit/rates", _text(rates).encode()),
+        "generator": sha256("audit/generator", *generators),
+        "rates": sha256("audit/rates", _text(settings).encode()),
         "step": b"".join(projections),
     }
+
+
+def _at_step(state: AgreedState, inner_step: int) -> AgreedState:
+    """Return a shallow copy of a state, which is frozen, with another inner step."""
+    moved = copy.copy(state)
+    vars(moved).update(inner_step=inner_step)
+    return moved
+
+
+def _take_trial_step(
+    replica: LoopReplica, subject: Subject, run: RunSpec, rank: int
+) -> tuple[bytes, set[str]]:
+    """Return the projections of a step's gradient, and the types of accelerator it drew from."""
+    claim = subject.claim
+    replica.begin(subject)
+    # Seed as the step's last batch will, so that only a draw is noted.
+    last_batch = run.training.accumulate - 1
+    seed_torch(batch_seed(run, "train", claim.member, claim.round, last_batch, rank))
+    with noting_draws() as drawn:
+        gradient = snapshots.part(run_to_end(replica.advance(1)), snapshots.GRADIENT)
+    tensors = [gradient[name] for name in sorted(gradient)]
+    return project(tensors, sha256("audit/setup")).astype("<f4").tobytes(), drawn
+
+
+def _describe_optimizer(optimizer: Optimizer) -> Iterator[Any]:
+    """Yield the innermost optimizer's class, then the size and the switches of each group."""
+    inner = optimizer_chain(optimizer)[-1]
+    yield type(inner).__name__
+    for group in inner.param_groups:
+        size = sum(parameter.numel() for parameter in group["params"])
+        switches = [group.get(name) or 0 for name in _SWITCHES]
+        yield size, switches
 
 
 def _text(value: Any) -> str:

@@ -35,7 +35,8 @@ class SnapshotCollectives:
     """
 
     def __init__(self, ranks: Ranks, live: Mapping[str, Tensor]) -> None:
-        self.ranks, self._live = ranks, live
+        self.ranks = ranks
+        self._live = live
         self._is_sharded = any(map(is_dtensor, live.values()))
 
     def decide(self, action: Callable[[], _T]) -> _T:
@@ -50,20 +51,17 @@ class SnapshotCollectives:
         """Return a whole snapshot, which may share memory with the local one."""
         if not self._is_sharded:
             return local if self.ranks.is_first else {}
-        flat = {name: self._vector_split(name) for name in local}
+        vector_splits = {name: self._vector_split(name) for name in local}
         splits = self.ranks.splits([*local.values()])
-        shards = {
-            name: Shard.over(flat[name] or split, tensor)
-            for (name, tensor), split in zip(local.items(), splits, strict=True)
-        }
+        shards = {}
+        for (name, tensor), split in zip(local.items(), splits, strict=True):
+            shards[name] = Shard.over(vector_splits[name] or split, tensor)
 
         def store(tensors: dict[str, WholeTensor]) -> Snapshot:
-            entries = {
-                name: tensor_file.TensorEntry(
-                    x.dtype, (x.size,) if flat[name] else x.shape, x.blocks()
-                )
-                for name, x in tensors.items()
-            }
+            entries = {}
+            for name, whole in tensors.items():
+                shape = (whole.size,) if vector_splits[name] else whole.shape
+                entries[name] = tensor_file.TensorEntry(whole.dtype, shape, whole.blocks())
             with tempfile.TemporaryFile() as file:  # so that no rank needs the memory for it
                 file.writelines(tensor_file.encode(entries, {}))
                 file.flush()
@@ -73,7 +71,9 @@ class SnapshotCollectives:
 
     def copy(self, local: Snapshot) -> Snapshot:
         """Return a whole snapshot on the CPU that later steps do not change."""
-        return self.view(local) if self._is_sharded else snapshots.copied(self.view(local))
+        whole = self.view(local)
+        # The view of a sharded model maps a file of its own.
+        return whole if self._is_sharded else snapshots.copied(whole)
 
     def digest(self, local: Snapshot) -> bytes:
         """Return the digest of the whole snapshot."""
@@ -84,18 +84,12 @@ class SnapshotCollectives:
         """Return a local snapshot. Another member's tensors must have passed ``misfit``."""
         if self.ranks.size == 1:
             return whole
-        forms = self.ranks.broadcast([(n, str(x.dtype), [*x.shape]) for n, x in whole.items()])
-        local, shards = Snapshot(), {}
-        for name, dtype, shape in forms:
-            like, split = self._model_tensor(name), self._vector_split(name)
-            is_split = split is None and is_dtensor(like) and tuple(shape) == like.shape
-            size = (split.own.size,) if split else local_values(like).shape if is_split else shape
-            device = local_values(like).device if is_split else "cpu"
-            values = torch.empty(size, dtype=getattr(torch, dtype.partition(".")[2]), device=device)
-            local[name] = with_local_values(like, values) if is_split else values
-            whole_split = Split((Box.of(values),) * self.ranks.size, self.ranks.rank)
-            own = self.ranks.splits([like])[0] if is_split else split or whole_split
-            shards[name] = Shard.over(own, values)
+        forms = [(name, str(tensor.dtype), [*tensor.shape]) for name, tensor in whole.items()]
+        local: Snapshot = {}
+        shards = {}
+        for name, dtype_name, shape in self.ranks.broadcast(forms):
+            dtype = getattr(torch, dtype_name.removeprefix("torch."))
+            local[name], shards[name] = self._allocate(name, dtype, tuple(shape))
 
         def fill(tensors: dict[str, WholeTensor]) -> None:
             for name, tensor in tensors.items():
@@ -104,14 +98,31 @@ class SnapshotCollectives:
         assemble(self.ranks, shards, fill)
         return local
 
+    def _allocate(
+        self, name: str, dtype: torch.dtype, shape: tuple[int, ...]
+    ) -> tuple[Tensor, Shard]:
+        """Return this rank's uninitialised part of an entry, and the shard that fills it."""
+        like = self._model_tensor(name)
+        split = self._vector_split(name)
+        if split is not None:
+            values = torch.empty(split.own.size, dtype=dtype, device="cpu")
+            return values, Shard.over(split, values)
+        if is_dtensor(like) and shape == like.shape:
+            own = local_values(like)
+            values = torch.empty(own.shape, dtype=dtype, device=own.device)
+            return with_local_values(like, values), Shard.over(self.ranks.splits([like])[0], values)
+        values = torch.empty(shape, dtype=dtype, device="cpu")
+        replicated = Split((Box.of(values),) * self.ranks.size, self.ranks.rank)
+        return values, Shard.over(replicated, values)
+
     def _model_tensor(self, name: str) -> Any:
-        name = name.removeprefix(ROUNDED)
-        return self._live[name[len(snapshots.kind_of(name)) + 1 :]]
+        return self._live[snapshots.tensor_name(name.removeprefix(ROUNDED))]
 
     def _vector_split(self, name: str) -> Split | None:
         """A residual or a gradient average is flat, but split like its parameter."""
-        is_vector = snapshots.kind_of(name.removeprefix(ROUNDED)) in snapshots.VECTORS
-        return self.ranks.splits([self._model_tensor(name)])[0] if is_vector else None
+        if snapshots.kind_of(name.removeprefix(ROUNDED)) not in snapshots.VECTORS:
+            return None
+        return self.ranks.splits([self._model_tensor(name)])[0]
 
 
 def like_parameter(gradient: Any, parameter: Any) -> Tensor:

@@ -42,7 +42,8 @@ def generator_name(device_type: str) -> str:
         seed_torch(0)
         ones = torch.ones(PROBE_VALUES, dtype=torch.float32, device=device_type)
         mask = nn.functional.dropout(ones).bool().cpu()
-    return f"{device_type}/{sha256('audit/generator', mask.numpy().tobytes()).hex()[:16]}"
+    digest = sha256("audit/generator", mask.numpy().tobytes())
+    return f"{device_type}/{digest.hex()[:16]}"
 
 
 def pin_generator(run: RunSpec, drawn: Collection[str]) -> RunSpec:
@@ -54,9 +55,11 @@ def pin_generator(run: RunSpec, drawn: Collection[str]) -> RunSpec:
 
 def check_generator(run: RunSpec, model: nn.Module) -> None:
     """Raise ConfigError if the run pins a generator that the model's device does not have."""
-    if not (pinned := _pinned(run)):
+    pinned = _pinned(run)
+    if not pinned:
         return
-    types, wanted = {weight.device.type for weight in model.parameters()}, pinned.partition("/")[0]
+    types = {weight.device.type for weight in model.parameters()}
+    wanted = _device_type(pinned)
     own = generator_name(wanted) if wanted in types else ", ".join(sorted(types))
     if own != pinned:
         raise ConfigError(
@@ -76,7 +79,10 @@ def checking_draws(run: RunSpec) -> Iterator[None]:
     """
     with noting_draws() as drawn:
         yield
-    if not run.task.digest or not (others := drawn - {_pinned(run).partition("/")[0]}):
+    if not run.task.digest:
+        return
+    others = drawn - {_device_type(_pinned(run))}
+    if not others:
         return
     if run.version < 3 and others == {VERSION_2_TYPE}:
         _warn_unpinned()
@@ -103,7 +109,14 @@ def checking_step(
 
 
 def _pinned(run: RunSpec) -> str:
-    return "" if run.audit is UNSET else run.audit.generator or ""
+    """Return the ``generator_name`` that the run pins, or nothing."""
+    if run.audit is UNSET or run.audit.generator is UNSET:
+        return ""
+    return run.audit.generator
+
+
+def _device_type(name: str) -> str:
+    return name.partition("/")[0]
 
 
 @cache

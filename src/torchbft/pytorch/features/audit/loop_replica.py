@@ -6,7 +6,7 @@ from collections.abc import Iterator, Sequence
 from contextlib import ExitStack, contextmanager
 from typing import Any
 
-from torch import nn
+from torch import Tensor, nn
 from torch.optim.lr_scheduler import LRScheduler
 
 from torchbft.primitives.errors import ConfigError
@@ -84,19 +84,30 @@ class LoopReplica(BaseReplica):
         share: tuple[int, int],
         flags: ModelFlags,
     ) -> None:
-        run, self._flags = member.run, flags
-        self._member, self._schedulers, self._schedule = member, schedulers, schedule
-        self._step, self._share, self._run = step, share, run
-        self._feed = Feed(step.dataset, run.training.batch_size // share[1], step.collate)
-        model, optimizers = member.model, member.optimizers
-        self._hooks = ReplayHooks(optimizers)
+        self._member = member
+        self._run = member.run
+        self._schedulers = schedulers
+        self._schedule = schedule
+        self._step = step
+        self._flags = flags
+        self._share_index, self._share_count = share
+        batch_size = self._run.training.batch_size // self._share_count
+        self._feed = Feed(step.dataset, batch_size, step.collate)
+        self._hooks = ReplayHooks(member.optimizers)
         with self._hooks.collecting():
-            options = {"is_task": False, "start": member.state, "ranks": member.collectives.ranks}
-            self.work = AuditedRound(model, optimizers, run, **options)  # type: ignore[arg-type]
-            hookables(optimizers[0])[0].register_step_pre_hook(self._note_options)
+            self.work = AuditedRound(
+                member.model,
+                member.optimizers,
+                self._run,
+                is_task=False,
+                start=member.state,
+                ranks=member.collectives.ranks,
+            )
+            hookables(member.optimizers[0])[0].register_step_pre_hook(self._note_options)
         self.options: Options = []
         self.position: ReplayPosition | None = None
         self._paused: TrainingState | None = None
+        """The replay of an unfinished job, while the member has the model."""
         self._is_busy = False
 
     @property
@@ -128,14 +139,16 @@ class LoopReplica(BaseReplica):
         try:
             return (yield from job)
         finally:
-            self._is_busy, self._paused = False, None
+            self._is_busy = False
+            self._paused = None
             self.work.release()
 
     def _capture(self) -> TrainingState:
-        member, layout = self._member, self._member.state.layout
+        member = self._member
+        layout = member.state.layout
         live = layout.find(member.model)
-        stored = (live[spec.name] for spec in layout.tensors if spec.kind == "parameter")
-        moving = {*stored, *(each for each, is_trained in self._flags.trained if is_trained)}
+        moving = {live[spec.name] for spec in layout.tensors if spec.kind == "parameter"}
+        moving.update(each for each, is_trained in self._flags.trained if is_trained)
         moving.update(each for each in member.model.parameters() if each.requires_grad)
         return TrainingState(member.model, member.optimizers, self._schedulers, moving)
 
@@ -143,15 +156,16 @@ class LoopReplica(BaseReplica):
         self.options = self._schedule.current()
 
     def _open(self, hook: TrainerHook | None) -> None:
-        self._own = part_of(self._positions, self._run.training.batch_size, *self._share)
+        batch_size = self._run.training.batch_size
+        self._own = part_of(self._positions, batch_size, self._share_index, self._share_count)
 
     def check_reading(self, subject: Subject) -> None:
         """Raise ConfigError unless a round's first batch is the same each time that it is read."""
         self.begin(subject)
-        first, second = ([*tensors_in(self._read(0))] for _ in range(2))
-        pairs = zip(first, second, strict=False)
-        differs = any(a.shape != b.shape or (a.ne(b) & a.eq(a)).any() for a, b in pairs)
-        if self.work.collectives.ranks.any([bool(differs)])[0]:
+        first = [*tensors_in(self._read(0))]
+        second = [*tensors_in(self._read(0))]
+        differs = any(map(_differs, first, second))
+        if self.work.collectives.ranks.any([differs])[0]:
             raise ConfigError(
                 "reading the same samples twice gives different batches, which no audit can replay",
                 where="[audit]",
@@ -162,7 +176,8 @@ class LoopReplica(BaseReplica):
 
     def _seed(self, purpose: str, index: int) -> None:
         claim = self._subject.claim
-        seed_all(batch_seed(self._run, purpose, claim.member, claim.round, index, self._share[0]))
+        seed = batch_seed(self._run, purpose, claim.member, claim.round, index, self._share_index)
+        seed_all(seed)
 
     def _read(self, index: int) -> Batch:
         self._seed("read", index)
@@ -170,7 +185,9 @@ class LoopReplica(BaseReplica):
         return next(self._feed.batches(self._own[index * size : (index + 1) * size]))
 
     def _train(self) -> Steps[None]:
-        work, base, first = self.work, self._subject.state.inner_step, self.work.batches
+        work = self.work
+        base = self._subject.state.inner_step
+        first = self.work.batches
 
         def enter(part: int) -> None:
             self.position = ReplayPosition(self._subject.claim.round, base, first + part)
@@ -185,6 +202,13 @@ class LoopReplica(BaseReplica):
             for _ in batches:
                 work.batch_done()
         yield
+
+
+def _differs(first: Tensor, second: Tensor) -> bool:
+    """Positions at which ``first`` is NaN do not count."""
+    if first.shape != second.shape:
+        return True
+    return bool((first.ne(second) & first.eq(first)).any())
 
 
 @contextmanager

@@ -7,7 +7,7 @@ import os
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
-from typing import cast
+from typing import NamedTuple, cast
 
 import msgspec
 import torch
@@ -30,18 +30,21 @@ from torchbft.pytorch.features.audit.opening import (
     Opening,
     OpeningHeader,
     RoundNotes,
+    Transcript,
     read_opening,
     read_state,
 )
 from torchbft.pytorch.features.audit.own_rounds import OwnRecord, OwnRounds
-from torchbft.pytorch.features.audit.replica import BaseReplica, Steps, Subject
+from torchbft.pytorch.features.audit.replica import OPENING_STEP, BaseReplica, Steps, Subject
 from torchbft.pytorch.features.audit.snapshots import Snapshot
 from torchbft.pytorch.features.audit.tolerance import Dispute
 from torchbft.pytorch.links.base import TrainerHook
+from torchbft.pytorch.round.local_round import Contribution
 from torchbft.storage.audit_files import AuditFiles, AuditJob
 from torchbft.storage.fsync import replace_file
 from torchbft.tensors.defaults import standard_tensor_defaults
 from torchbft.tensors.files.state_file import START_FILE
+from torchbft.tensors.layout import StateLayout
 from torchbft.tensors.state import AgreedState
 
 MAX_JOB_BYTES = 1 << 20
@@ -51,6 +54,20 @@ FAR_DRIFT = 0.02
 
 _log = logging.getLogger(__name__)
 _log.addFilter(printable_record)
+
+
+class _OwnStart(NamedTuple):
+    """The carry that one of the member's rounds began with, and its opening's link and notes."""
+
+    carry: Snapshot
+    link: bytes
+    notes: RoundNotes
+
+    def encode_header(self, transcript: Transcript | None) -> bytes:
+        """Return the opening's last section. Empty notes are left out, as version 2 requires."""
+        if self.notes == RoundNotes():
+            return wire.encode(OpeningHeader(self.link, transcript))
+        return wire.encode(NotedHeader(self.link, transcript, self.notes))
 
 
 class AuditDuties:
@@ -79,43 +96,34 @@ class AuditDuties:
         settings = AuditSettings.from_run(run)
         assert settings is not None
         assert run.audit is not msgspec.UNSET
-        self._run, self._table, self._settings = run, run.audit, settings
-        self._folder, self._files, self._hook = folder, AuditFiles(folder), hook
-        self.replica, self.own = replica, OwnRounds(self._files, run.training.inner_steps)
-        self._collectives, self._share_state = replica.work.collectives, share_state
+        self._run = run
+        self._settings = settings
+        self._tolerance = run.audit.tolerance
+        self._round_tolerance = run.audit.round_tolerance
+        self._folder = folder
+        self._files = AuditFiles(folder)
+        self._hook = hook
+        self.replica = replica
+        self.own = OwnRounds(self._files, run.training.inner_steps)
+        self._collectives = replica.work.collectives
+        self._ranks = self._collectives.ranks
+        self._share_state = share_state
 
     def run_job(self, request: bytes) -> Steps[bytes]:
         """Handle an ``AuditJob``, and return its encoded ``AuditResult``."""
         job = wire.decode(request, AuditJob, limit=MAX_JOB_BYTES)
-        return wire.encode((yield from self.run_task(job.task, Path(job.payload))))
+        result = yield from self.run_task(job.task, Path(job.payload))
+        return wire.encode(result)
 
     def run_task(self, task: AuditTask, payload: Path) -> Steps[AuditResult]:
         """Do one audit duty. Raises if this member lacks a file that it needs."""
-        claim = task.claim
         if task.duty == Duty.ANSWER:
-            transcript = self._record(claim).transcript
-            states_root = commitments.states_root(transcript.states)
-            return AuditResult(False, 0, transcript.witness, states_root, transcript.carry_root)
+            return self._answer(task.claim)
         if task.duty == Duty.OPEN_STATE:
             return (yield from self._open_state(task))
         if task.duty in (Duty.OPEN_CARRY, Duty.OPEN_ALL):
-            return (yield from self._open(claim, is_full=task.duty == Duty.OPEN_ALL))
-        state = self.agreed_state(claim.start_root)
-        try:
-            subject, opening = self.read(task, state)
-        except DecodeError as error:
-            self._report(claim, error)
-            return self._verdict(task, 0, state, None)
-        if task.duty == Duty.REPLAY:
-            is_review = task.step == exhaustive_step(claim.steps)
-            return (yield from self._replay(subject, payload, FAR_DRIFT * is_review))
-        if self._settings.exact:
-            return (yield from self._judge_exactly(task, subject, opening))
-        found = yield from self._judge(task, Dispute(self.replica, subject, opening))
-        if task.high and task.duty == Duty.LOCATE and not found.is_failure:
-            is_far = (yield from self._replay(subject, payload, FAR_DRIFT)).is_failure
-            return AuditResult(is_far, exhaustive_step(claim.steps) * is_far)
-        return found
+            return (yield from self._open(task.claim, is_full=task.duty == Duty.OPEN_ALL))
+        return (yield from self._audit(task, payload))
 
     def agreed_state(self, root: bytes) -> AgreedState:
         """Return a kept state. Without a root, that is the one before round 0."""
@@ -130,65 +138,85 @@ class AuditDuties:
                 raise StorageError("this file is damaged", where=str(path), code="corrupt-file")
             return state
 
-        state = self._collectives.ranks.lead(load)
-        return self._share_state(state) if self._share_state else cast(AgreedState, state)
+        state = self._ranks.lead(load)
+        if self._share_state is not None:
+            return self._share_state(state)
+        return cast(AgreedState, state)
 
     def _known_state(self) -> AgreedState:
         return self.replica.initial
 
     # --- The member's own rounds ------------------------------------------------------------------
 
-    def _record(self, claim: Claim) -> OwnRecord:
-        encoded = self._collectives.decide(
-            lambda: wire.encode(self.own.load(claim.trace_root).record)
+    def _answer(self, claim: Claim) -> AuditResult:
+        transcript = self._record(claim).transcript
+        return AuditResult(
+            witness=transcript.witness,
+            states_root=commitments.states_root(transcript.states),
+            carry_root=transcript.carry_root,
         )
+
+    def _record(self, claim: Claim) -> OwnRecord:
+        """Return the record of one of the member's rounds on every rank."""
+
+        def load() -> bytes:
+            return wire.encode(self.own.load(claim.trace_root).record)
+
+        encoded = self._collectives.decide(load)
         return wire.decode(encoded, OwnRecord, limit=len(encoded))
 
-    def _own_start(self, claim: Claim) -> tuple[Snapshot, NotedHeader]:
-        """On rank 0: return the carry that one of the member's rounds began with."""
+    def _own_start(self, claim: Claim) -> _OwnStart:
+        """On rank 0: read what one of the member's rounds began with."""
         own = self.own.load(claim.trace_root)
         if not own.record.previous:
-            return {}, NotedHeader(b"", None, own.notes)
+            return _OwnStart({}, b"", own.notes)
         earlier = self.own.load(own.record.previous)
         notes = replace(own.notes, carried_sketch=earlier.notes.sketch)
-        return earlier.carry, NotedHeader(earlier.record.transcript.steps_root(), None, notes)
+        return _OwnStart(earlier.carry, earlier.record.transcript.steps_root(), notes)
 
     def _own_subject(self, claim: Claim) -> Subject:
-        found = self._collectives.ranks.lead(lambda: self._own_start(claim))
-        opening = Opening(found[0], None, {}, found[1].notes) if found else None
-        return self._shared(claim, self.agreed_state(claim.start_root), opening)[0]
+        start = self._ranks.lead(lambda: self._own_start(claim))
+        opening = None if start is None else Opening(start.carry, None, {}, start.notes)
+        subject, _ = self._shared(claim, self.agreed_state(claim.start_root), opening)
+        return subject
 
     def _open(self, claim: Claim, *, is_full: bool) -> Steps[AuditResult]:
-        record, ranks, work = self._record(claim), self._collectives.ranks, self.replica.work
-        found = ranks.lead(lambda: self._own_start(claim))
-        carry, header = found or ({}, NotedHeader(b"", None, RoundNotes()))
+        """Open a round's carry and, if ``is_full``, what is needed to check every step."""
+        record = self._record(claim)
+        start = self._ranks.lead(lambda: self._own_start(claim))
+        if start is None:
+            start = _OwnStart({}, b"", RoundNotes())
         transcript = record.transcript if is_full else None
-        with open(self._draft() if ranks.is_first else os.devnull, "wb") as file:
+        # The other ranks take part in repeating the round, and have nothing to write.
+        path = self._draft() if self._ranks.is_first else os.devnull
+        with open(path, "wb") as file:
             writer = BundleWriter(file)
-            writer.add_snapshot(carry)
+            writer.add_snapshot(start.carry)
             if is_full and not self._settings.exact:
-                self.replica.begin(self._own_subject(claim), self._hook)
-                work.digests_steps = True
-                for step in range(1, claim.steps + 1):
-                    writer.add_snapshot((yield from self._repeat(step, record)))
-                transcript = replace(record.transcript, states=tuple(work.step_digests))
-                _check_repeated(claim, record.transcript in (transcript, transcript.shortened()))
-            plain, noted = (
-                OpeningHeader(header.link, transcript),
-                replace(header, transcript=transcript),
-            )
-            writer.add([wire.encode(plain if header.notes == RoundNotes() else noted)])
+                transcript = yield from self._write_states(writer, claim, record)
+            writer.add([start.encode_header(transcript)])
             writer.close()
-        return ranks.lead(self._publish) or AuditResult()
+        return self._ranks.lead(self._publish) or AuditResult()
+
+    def _write_states(
+        self, writer: BundleWriter, claim: Claim, record: OwnRecord
+    ) -> Steps[Transcript]:
+        """Repeat a round, write the state after each step, and return a transcript of them all."""
+        work = self.replica.work
+        self.replica.begin(self._own_subject(claim), self._hook)
+        work.digests_steps = True  # after ``begin``, which resets it
+        for step in range(1, claim.steps + 1):
+            writer.add_snapshot((yield from self._repeat(step, record)))
+        transcript = replace(record.transcript, states=tuple(work.step_digests))
+        _check_repeated(claim, record.transcript in (transcript, transcript.shortened()))
+        return transcript
 
     def _open_state(self, task: AuditTask) -> Steps[AuditResult]:
         """Train part of the member's own round again, from the last state that it has opened."""
-        claim, record, collectives = task.claim, self._record(task.claim), self._collectives
-        subject, before = self._own_subject(claim), Snapshot()
-        for low in (x for x in task.opened if x.step == task.low > 0 and self._hook is None):
-            with suppress(StorageError):  # it then starts from the round's first step
-                whole = collectives.read(lambda: _first_snapshot(self._opened(low.root)))  # noqa: B023
-                before = collectives.scatter(whole)
+        claim = task.claim
+        record = self._record(claim)
+        subject = self._own_subject(claim)
+        before = self._state_at_low(task)
         if before:
             self.replica.jump(subject, task.low, before)
         else:
@@ -205,7 +233,23 @@ class AuditDuties:
                 writer.close()
             return self._publish()
 
-        return collectives.ranks.lead(write) or AuditResult()
+        return self._ranks.lead(write) or AuditResult()
+
+    def _state_at_low(self, task: AuditTask) -> Snapshot:
+        """Return this rank's part of the opened state at which a bisection's interval begins.
+
+        Returns nothing if the round must be repeated from its first step.
+        """
+        if task.low == 0 or self._hook is not None:
+            return {}
+        root = next((each.root for each in task.opened if each.step == task.low), None)
+        if root is None:
+            return {}
+        try:
+            whole = self._collectives.read(lambda: _first_snapshot(self._opened(root)))
+            return self._collectives.scatter(whole)
+        except StorageError:
+            return {}
 
     def _repeat(self, step: int, record: OwnRecord) -> Steps[Snapshot]:
         """Advance to a step, with as many threads as the round had."""
@@ -223,48 +267,81 @@ class AuditDuties:
         return self._files.directory("openings") / "own.part"
 
     def _publish(self) -> AuditResult:
-        data = map_file(draft := self._draft())
+        draft = self._draft()
+        data = map_file(draft)
         root = payload_root(data)
         replace_file(self._files.path("openings", root), draft.replace)
         return AuditResult(opening_root=root, opening_length=data.nbytes)
 
     # --- The other members' rounds ----------------------------------------------------------------
 
+    def _audit(self, task: AuditTask, payload: Path) -> Steps[AuditResult]:
+        """Do a duty of an auditor or of a panel member."""
+        claim = task.claim
+        state = self.agreed_state(claim.start_root)
+        try:
+            subject, opening = self.read(task, state)
+        except DecodeError as error:
+            self._report(claim, error)
+            return self._verdict(task, OPENING_STEP, state, None)
+        if task.duty == Duty.REPLAY:
+            is_review = task.step == exhaustive_step(claim.steps)
+            return (yield from self._replay(subject, payload, FAR_DRIFT if is_review else 0.0))
+        if self._settings.exact:
+            return (yield from self._judge_exactly(task, subject, opening))
+        result = yield from self._judge(task, Dispute(self.replica, subject, opening))
+        if _is_bisection(task) and task.duty == Duty.LOCATE and not result.is_failure:
+            # A cheater can lead the search away from its wrong steps, so the round must be close.
+            replay = yield from self._replay(subject, payload, FAR_DRIFT)
+            if replay.is_failure:
+                return AuditResult(is_failure=True, step=exhaustive_step(claim.steps))
+        return result
+
     def read(self, task: AuditTask, state: AgreedState) -> tuple[Subject, Opening]:
         """Return the round that a task's openings describe. Raises DecodeError for a bad one."""
-        claim, is_exact = task.claim, self._settings.exact
+        opening = self._ranks.lead(lambda: self._read_openings(task, state.layout))
+        return self._shared(task.claim, state, opening)
 
-        @standard_tensor_defaults()
-        def read() -> Opening:
-            roots = {x.step: x.root for x in task.opened} if task.high else {0: task.opening_root}
-            files = {step: self._opened(root) for step, root in roots.items() if root}
-            opening, is_full = Opening({}, None, {}), task.duty != Duty.REPLAY and not task.high
-            if (data := files.pop(0, None)) is not None:
-                opening = read_opening(
-                    data, claim, state.layout, is_full=is_full, is_exact=is_exact
-                )
-            states, transcript = dict(opening.states), opening.transcript
-            for step, data in files.items():
-                states[step], transcript = read_state(data, claim, step, state.layout)
-            return Opening(opening.carry, transcript, states, opening.notes)
-
-        return self._shared(claim, state, self._collectives.ranks.lead(read))
+    @standard_tensor_defaults()
+    def _read_openings(self, task: AuditTask, layout: StateLayout) -> Opening:
+        """On rank 0: check a task's openings, and merge them into one."""
+        if _is_bisection(task):
+            roots = {each.step: each.root for each in task.opened}
+        else:
+            roots = {OPENING_STEP: task.opening_root}
+        files = {step: self._opened(root) for step, root in roots.items() if root}
+        opening = Opening({}, None, {})
+        if OPENING_STEP in files:
+            opening = read_opening(
+                files.pop(OPENING_STEP),
+                task.claim,
+                layout,
+                is_full=task.duty != Duty.REPLAY and not _is_bisection(task),
+                is_exact=self._settings.exact,
+            )
+        states = dict(opening.states)
+        transcript = opening.transcript
+        for step, data in files.items():
+            states[step], transcript = read_state(data, task.claim, step, layout)
+        return Opening(opening.carry, transcript, states, opening.notes)
 
     def _shared(
         self, claim: Claim, state: AgreedState, opening: Opening | None
     ) -> tuple[Subject, Opening]:
         """Give the other ranks what they need of rank 0's opening."""
-        header = opening and wire.encode(NotedHeader(b"", opening.transcript, opening.notes))
-        if (encoded := self._collectives.ranks.broadcast(header)) and opening is None:
-            shared = wire.decode(encoded, NotedHeader, limit=len(encoded))
+        header = None
+        if opening is not None:
+            header = wire.encode(NotedHeader(b"", opening.transcript, opening.notes))
+        header = self._ranks.broadcast(header)
+        if opening is None:
+            assert header is not None, "rank 0 has the opening"
+            shared = wire.decode(header, NotedHeader, limit=len(header))
             opening = Opening({}, shared.transcript, {}, shared.notes)
-        assert opening is not None, "rank 0 has it"
-        return Subject(
-            claim, state, self._collectives.scatter(opening.carry), opening.notes
-        ), opening
+        carry = self._collectives.scatter(opening.carry)
+        return Subject(claim, state, carry, opening.notes), opening
 
     def _report(self, claim: Claim, error: DecodeError) -> None:
-        if self._collectives.ranks.is_first:
+        if self._ranks.is_first:
             _log.warning("audit of %s in round %d: %s", claim.member, claim.round, error.what)
 
     def _opened(self, root: bytes) -> memoryview:
@@ -272,46 +349,50 @@ class AuditDuties:
 
     def _replay(self, subject: Subject, payload: Path, allowed: float) -> Steps[AuditResult]:
         """Fail a round whose drift exceeds both ``allowed`` and the run's tolerance."""
-        claim, replica, settings = subject.claim, self.replica, self._settings
         try:
-            own = yield from replica.replay(subject)
+            own = yield from self.replica.replay(subject)
         except DecodeError as error:
-            self._report(claim, error)
+            self._report(subject.claim, error)
             return AuditResult(is_failure=True)
+        transcript = self.replica.work.transcript
+        witness = transcript.witness if transcript else b""
+        is_match = self._collectives.decide(lambda: self._is_match(subject, own, payload, allowed))
+        return AuditResult(is_failure=not is_match, witness=witness)
 
-        def is_match() -> bool:
-            is_sent = payload_root(own.payload) == claim.payload_root
-            has_carry = bool(subject.carry or replica.work.carry)
-            if is_sent and own.trace_root == claim.trace_root:
-                return True
-            if settings.exact:
-                return is_sent and not settings.carries
-            if is_sent and not has_carry:
-                return True
-            if has_carry and self._run.version < 3:  # it has no sketch to vouch for the next carry
-                return False
-            try:
-                drift = replica.drift(_read_checked(payload, claim.payload_root), own)
-            except (StorageError, DecodeError):  # without the payload, the dispute decides
-                return False
-            return drift <= max(allowed, self._table.round_tolerance)
-
-        witness = replica.work.transcript.witness if replica.work.transcript else b""
-        return AuditResult(not self._collectives.decide(is_match), witness=witness)
+    def _is_match(self, subject: Subject, own: Contribution, payload: Path, allowed: float) -> bool:
+        """On rank 0: compare the member's round with the replay that has just finished."""
+        claim = subject.claim
+        is_same_payload = payload_root(own.payload) == claim.payload_root
+        has_carry = bool(subject.carry or self.replica.work.carry)
+        if is_same_payload and own.trace_root == claim.trace_root:
+            return True
+        if self._settings.exact:
+            return is_same_payload and not self._settings.carries
+        if is_same_payload and not has_carry:
+            return True
+        if has_carry and self._run.version < 3:  # it has no sketch to vouch for the next carry
+            return False
+        try:
+            drift = self.replica.drift(_read_checked(payload, claim.payload_root), own)
+        except (StorageError, DecodeError):  # without the payload, the dispute decides
+            return False
+        return drift <= max(allowed, self._round_tolerance)
 
     def _judge(self, task: AuditTask, dispute: Dispute) -> Steps[AuditResult]:
         """Find a wrong step, or as a panel member check the one that the auditor named."""
-        tolerance = self._table.tolerance
+        tolerance = self._tolerance
         if task.duty == Duty.JUDGE:
             error = yield from dispute.step_error(task.step, tolerance)
             wrong = task.step if error > tolerance else None
-        elif task.high:
+        elif _is_bisection(task):
             ends = sorted({task.low, task.step, task.high})
-            noise = min(tolerance, self._table.round_tolerance)
+            noise = min(tolerance, self._round_tolerance)
             wrong = yield from dispute.suspect(ends, tolerance, noise)
         else:
             wrong = yield from dispute.worst_step(tolerance)
-        return AuditResult(wrong is not None, wrong or 0)
+        if wrong is None:
+            return AuditResult()
+        return AuditResult(is_failure=True, step=wrong)
 
     def _judge_exactly(
         self, task: AuditTask, subject: Subject, opening: Opening
@@ -322,7 +403,9 @@ class AuditDuties:
         wrong = yield from self.replica.first_wrong_step(subject, opening.transcript, last)
         if wrong is None:
             return AuditResult()
-        before = (yield from self.replica.state_before(subject, wrong)) if is_panel else None
+        before = None
+        if is_panel:  # for the evidence
+            before = yield from self.replica.state_before(subject, wrong)
         return self._verdict(task, wrong, subject.state, before)
 
     def _verdict(
@@ -330,9 +413,14 @@ class AuditDuties:
     ) -> AuditResult:
         """Fail an audit. A panel member of the exact tier also writes the evidence."""
         if task.duty == Duty.JUDGE and self._settings.exact:
-            path, data = self._files.path("drafts", task.claim.digest()), task.opening_root
-            write_evidence(path, self._run, task, wrong, self._opened(data), state, before)
-        return AuditResult(True, wrong)
+            path = self._files.path("drafts", task.claim.digest())
+            opening = self._opened(task.opening_root)
+            write_evidence(path, self._run, task, wrong, opening, state, before)
+        return AuditResult(is_failure=True, step=wrong)
+
+
+def _is_bisection(task: AuditTask) -> bool:
+    return task.high > 0
 
 
 def _first_snapshot(data: memoryview) -> Snapshot:
@@ -362,6 +450,7 @@ def _check_repeated(claim: Claim, is_equal: bool) -> None:
 def _read_checked(path: Path, root: bytes) -> memoryview:
     """Map a file with a payload root. Damage on this disk must not be blamed on its author."""
     with suppress(OSError):
-        if payload_root(data := map_file(path)) == root:
+        data = map_file(path)
+        if payload_root(data) == root:
             return data
     raise StorageError("this file is missing or damaged", where=str(path), code="corrupt-file")

@@ -23,6 +23,10 @@ from torchbft.pytorch.features.audit.snapshots import Snapshot
 from torchbft.storage.audit_files import max_opening_bytes
 from torchbft.tensors.layout import StateLayout
 
+_ENCODED_DIGEST_BYTES = 34
+_FIXED_HEADER_BYTES = 1024
+"""Enough for the fields of a header other than the step digests and the two sketches."""
+
 
 class Transcript(Wire, frozen=True):
     """The preimage of a trace root.
@@ -105,7 +109,7 @@ class Opening:
 
 def header_limit(steps: int) -> int:
     """Return the size limit for a header that holds a transcript."""
-    return 34 * steps + 1024 + 2 * MAX_SKETCH_BYTES
+    return _ENCODED_DIGEST_BYTES * steps + _FIXED_HEADER_BYTES + 2 * MAX_SKETCH_BYTES
 
 
 def read_opening(
@@ -125,34 +129,47 @@ def read_opening(
             ``opening-wrong-length``, ``opening-not-finite``, ``opening-not-chained`` or
             ``opening-not-committed``.
     """
-    count = claim.steps if is_full and not is_exact else 0
-    if data.nbytes > (limit := max_opening_bytes(layout, claim.steps, has_states=count > 0)):
-        what = f"the opening has {data.nbytes:,} bytes, but the limit is {limit:,}"
-        raise DecodeError(what, code="opening-oversized")
+    state_count = claim.steps if is_full and not is_exact else 0
+    digest_count = claim.steps if is_full else 0
+    has_sketches = layout.version > 2 and not is_exact
+    limit = max_opening_bytes(layout, claim.steps, has_states=state_count > 0)
+    if data.nbytes > limit:
+        raise DecodeError(
+            f"the opening has {data.nbytes:,} bytes, but the limit is {limit:,}",
+            code="opening-oversized",
+        )
     try:
         *sections, last = read_sections(data)
         header = _read_header(last, claim, layout.version)
     except DecodeError as error:
         raise DecodeError(f"invalid opening: {error.what}", code="opening-malformed") from None
     transcript = header.transcript
+    notes = header.notes
     found = (len(sections) - 1, len(transcript.states) if transcript else 0)
-    if found != (expected := (count, claim.steps * is_full)):
-        what = f"the opening has (states, digests) = {found}, but the round needs {expected}"
-        raise DecodeError(what, code="opening-wrong-length")
+    expected = (state_count, digest_count)
+    if found != expected:
+        raise DecodeError(
+            f"the opening has (states, digests) = {found}, but the round needs {expected}",
+            code="opening-wrong-length",
+        )
     carry = checked_snapshot(sections[0], "the carried state", layout)
-    if carry and not _is_chained(carry, header, claim, layout.version > 2 and not is_exact):
-        what = "the carried state is not the one that the last accepted update committed to"
-        raise DecodeError(what, code="opening-not-chained")
+    if carry and not _is_chained(carry, header, claim, has_sketches):
+        raise DecodeError(
+            "the carried state is not the one that the last accepted update committed to",
+            code="opening-not-chained",
+        )
     if transcript is not None:
-        is_short = layout.version > 2 and not is_exact
-        _check_root((transcript.shortened() if is_short else transcript).root(), claim)
-    if (notes := header.notes).sketch:
+        # The runs that have sketches are also those that commit only to the last step.
+        committed = transcript.shortened() if has_sketches else transcript
+        _check_root(committed.root(), claim)
+    if notes.sketch:
         left = carry_root(notes.digest, notes.sketch)
         _check_root(commitments.trace_root(notes.steps_root, left), claim)
-    for step, section in enumerate(sections[1:], 1):
+    states = dict(enumerate(sections[1:], start=1))
+    for step, section in states.items():
         assert transcript is not None, "an opening with states is a full one"
         check_state(section, transcript, step, layout)
-    return Opening(carry, transcript, dict(enumerate(sections[1:], 1)), notes)
+    return Opening(carry, transcript, states, notes)
 
 
 def read_state(
@@ -167,13 +184,17 @@ def read_state(
         transcript = wire.decode(last, Transcript, limit=header_limit(1))
         (committed,) = transcript.states
     except (DecodeError, ValueError):
-        what = f"the opening of step {step} is not one state and the transcript"
-        raise DecodeError(what, code="opening-malformed") from None
+        raise DecodeError(
+            f"the opening of step {step} is not one state and the transcript",
+            code="opening-malformed",
+        ) from None
     _check_root(transcript.root(), claim)
     state = checked_snapshot(section, f"the state after step {step}", layout)
     if step == claim.steps and snapshots.step_digest(state) != committed:
-        what = "the last state is not the one in the transcript"
-        raise DecodeError(what, code="opening-not-committed")
+        raise DecodeError(
+            "the last state is not the one in the transcript",
+            code="opening-not-committed",
+        )
     return section, transcript
 
 
@@ -190,16 +211,21 @@ def _read_header(section: memoryview, claim: Claim, version: int) -> NotedHeader
 
 def _is_chained(carry: Snapshot, header: NotedHeader, claim: Claim, has_sketch: bool) -> bool:
     """An auditor of the earlier round has seen only the sketch, so it must be this carry's."""
-    digest, sketch = snapshots.digest(carry), header.notes.carried_sketch
+    digest = snapshots.digest(carry)
+    sketch = header.notes.carried_sketch
     if commitments.trace_root(header.link, carry_root(digest, sketch)) not in claim.links:
         return False
-    return is_sketch_of(sketch, carry, digest) if has_sketch else not sketch
+    if not has_sketch:
+        return not sketch
+    return is_sketch_of(sketch, carry, digest)
 
 
 def _check_root(root: bytes, claim: Claim) -> None:
     if root != claim.trace_root:
-        what = "the transcript does not have the trace root that is on the ledger"
-        raise DecodeError(what, code="opening-not-committed")
+        raise DecodeError(
+            "the transcript does not have the trace root that is on the ledger",
+            code="opening-not-committed",
+        )
 
 
 def check_state(
@@ -208,8 +234,10 @@ def check_state(
     """Return the state after a step. Raises DecodeError unless the transcript has its digest."""
     state = checked_snapshot(section, f"the state after step {step}", layout)
     if snapshots.step_digest(state) != transcript.states[step - 1]:
-        what = f"the state after step {step} is not the one in the transcript"
-        raise DecodeError(what, code="opening-not-committed")
+        raise DecodeError(
+            f"the state after step {step} is not the one in the transcript",
+            code="opening-not-committed",
+        )
     return state
 
 
@@ -219,9 +247,12 @@ def checked_snapshot(section: memoryview, name: str, layout: StateLayout | None)
         snapshot = read_snapshot(section)
     except DecodeError as error:
         raise DecodeError(f"{name} is malformed: {error.what}", code="opening-malformed") from None
-    if layout is not None and (odd := snapshots.misfit(snapshot, layout)) is not None:
-        what = f"{name} has a tensor {odd[:80]!r} that does not fit the model"
-        raise DecodeError(what, code="opening-malformed")
+    misfit = None if layout is None else snapshots.misfit(snapshot, layout)
+    if misfit is not None:
+        raise DecodeError(
+            f"{name} has a tensor {misfit[:80]!r} that does not fit the model",
+            code="opening-malformed",
+        )
     if snapshots.has_nan(snapshot):
         raise DecodeError(f"{name} contains NaN", code="opening-not-finite")
     return snapshot

@@ -58,7 +58,8 @@ class OwnRounds:
     """
 
     def __init__(self, files: AuditFiles, steps: int) -> None:
-        self._files, self._steps = files, steps
+        self._files = files
+        self._steps = steps
 
     def save(self, number: int, own: OwnRound) -> None:
         """Store a round durably. An earlier attempt at it was never submitted, and is deleted."""
@@ -81,17 +82,33 @@ class OwnRounds:
 
     def load(self, root: bytes) -> OwnRound:
         """Return the round with a trace root. Raises StorageError without it."""
-        limit = header_limit(self._steps)
-        for number in (number for number, known in self._files.own() if known == root):
+        for number, known in self._files.own():
+            if known != root:
+                continue
             with suppress(OSError, DecodeError, ValueError):
-                tensors, header, *rest = read_sections(map_file(self._files.own_path(number, root)))
-                record, carry = wire.decode(header, OwnRecord, limit=limit), read_snapshot(tensors)
-                notes = wire.decode(rest[0], RoundNotes, limit=limit) if rest else RoundNotes()
-                left = carry_root(snapshots.digest(carry), notes.sketch)
-                if (record.transcript.root(), record.transcript.carry_root) == (root, left):
-                    return OwnRound(record, carry, notes)
-        what = f"this member's transcript {root.hex()[:16]}… is missing or damaged"
-        raise StorageError(what, where=str(self._files.directory("own")), code="transcript-lost")
+                own = self._read(self._files.own_path(number, root))
+                if _is_committed(own, root):
+                    return own
+        raise StorageError(
+            f"this member's transcript {root.hex()[:16]}… is missing or damaged",
+            where=str(self._files.directory("own")),
+            code="transcript-lost",
+        )
+
+    def _read(self, path: Path) -> OwnRound:
+        limit = header_limit(self._steps)
+        tensors, header, *rest = read_sections(map_file(path))
+        record = wire.decode(header, OwnRecord, limit=limit)
+        carry = read_snapshot(tensors)
+        notes = wire.decode(rest[0], RoundNotes, limit=limit) if rest else RoundNotes()
+        return OwnRound(record, carry, notes)
+
+
+def _is_committed(own: OwnRound, root: bytes) -> bool:
+    """Whether a round's transcript and carry are those that a trace root commits to."""
+    transcript = own.record.transcript
+    left = carry_root(snapshots.digest(own.carry), own.notes.sketch)
+    return transcript.root() == root and transcript.carry_root == left
 
 
 class MemberRound(AuditedRound):
@@ -104,8 +121,10 @@ class MemberRound(AuditedRound):
 
     own: OwnRounds
     carries: bool
-    _previous = _latest = b""
-    """The trace roots of the round whose carry this one began with, and of that in ``carry``."""
+    _previous = b""
+    """The trace root of the round whose carry this one began with, if any."""
+    _latest = b""
+    """The trace root of the round whose carry is in ``carry``, if any."""
 
     def resume(self, state: AgreedState) -> None:
         """Continue from an agreed state. Unlike without audits, a restart loses no local state."""
@@ -115,7 +134,8 @@ class MemberRound(AuditedRound):
     def begin(self, start: RoundStart) -> None:
         """Begin a round from the carry of the last accepted update, or go on with a head start."""
         if self._ahead is not None:
-            self.start, self.ahead = start, self.steps_done
+            self.start = start
+            self.ahead = self.steps_done
             LocalRound.begin(self, start)
             return
         self._previous = self.collectives.decide(lambda: self.own.root_of(start.last_accepted))
@@ -133,29 +153,42 @@ class MemberRound(AuditedRound):
 
     def carried(self) -> Snapshot:
         """Return this rank's part of the carry that the open round begins with."""
-
-        def read() -> Snapshot:
-            is_held = self._previous == self._latest and self.run.version > 2
-            try:
-                carry = self.carry if is_held else self.own.load(self._previous).carry
-            except StorageError as error:
-                _log.warning("%s, so its residual and kept optimizer state restart at zero", error)
-                return {}
-            return {} if snapshots.has_nan(carry) else carry
-
-        is_carried = self.carries and self._previous
-        carry = self.collectives.scatter(self.collectives.read(read)) if is_carried else {}
-        self._previous, self._latest, self.carry = self._previous * bool(carry), b"", {}
+        carry: Snapshot = {}
+        if self.carries and self._previous:
+            carry = self.collectives.scatter(self.collectives.read(self._read_carry))
+        if not carry:
+            self._previous = b""
+        self._latest = b""
+        self.carry = {}
         return carry
+
+    def _read_carry(self) -> Snapshot:
+        """On rank 0: return the carry that ``_previous`` left, or nothing if it is unusable."""
+        # In version 2, ``carry`` is not a copy, so its tensors may have changed since.
+        is_held = self._previous == self._latest and self.run.version > 2
+        try:
+            carry = self.carry if is_held else self.own.load(self._previous).carry
+        except StorageError as error:
+            _log.warning("%s, so its residual and kept optimizer state restart at zero", error)
+            return {}
+        return {} if snapshots.has_nan(carry) else carry
 
     def finish(self) -> Contribution:
         """Return the round's contribution, once the member could answer an audit of it."""
         contribution = super().finish()
-        if (transcript := self.transcript) is None:
+        transcript = self.transcript
+        if transcript is None:
             return contribution
         record = OwnRecord(transcript, self._previous, torch.get_num_threads())
-        opened = (transcript.steps_root(), self.carry_digest, self.sketch) if self.sketch else ()
-        own = OwnRound(record, self.carry, RoundNotes(self.ahead, b"", *opened))
+        notes = RoundNotes(self.ahead)
+        if self.sketch:
+            notes = RoundNotes(
+                self.ahead,
+                steps_root=transcript.steps_root(),
+                digest=self.carry_digest,
+                sketch=self.sketch,
+            )
+        own = OwnRound(record, self.carry, notes)
 
         def save() -> str:
             try:
@@ -164,7 +197,8 @@ class MemberRound(AuditedRound):
                 return f"cannot store the round's transcript: {error}"
             return ""
 
-        if fault := self.collectives.decide(save):
+        fault = self.collectives.decide(save)
+        if fault:
             return replace(contribution, fault=fault)
         self._latest = transcript.root()
         return contribution

@@ -2,7 +2,7 @@
 
 Replays are generators that yield after each batch, so that they can run as side jobs. Steps count
 from 1. Step 0 stands for the opening itself, and ``claim.steps + 1`` for the encoding of the
-payload. All ranks of a member run a replay together; ``collectives`` says which holds what.
+payload. All ranks of a member run a replay together; ``gathering`` says which holds what.
 """
 
 from __future__ import annotations
@@ -19,25 +19,30 @@ from torchbft.primitives.errors import DecodeError
 from torchbft.primitives.runspec import RunSpec
 from torchbft.protocols.round.features.audit.records import Claim
 from torchbft.protocols.round.ledger.assignment import sample_indices
-from torchbft.pytorch.data import Feed, MapStyle
+from torchbft.pytorch.data import Batch, Feed, MapStyle
 from torchbft.pytorch.features.attribution import blaming_sender
 from torchbft.pytorch.features.audit import carry as carries
 from torchbft.pytorch.features.audit import snapshots
 from torchbft.pytorch.features.audit.audited_round import AuditedRound
 from torchbft.pytorch.features.audit.generators import checking_draws, checking_step
 from torchbft.pytorch.features.audit.opening import RoundNotes, Transcript
-from torchbft.pytorch.features.audit.snapshots import Snapshot
+from torchbft.pytorch.features.audit.snapshots import BUFFER, RESIDUAL, ROUNDED, Snapshot
 from torchbft.pytorch.joining.start_state import initial_state
 from torchbft.pytorch.links.base import RoundStart, TrainerHook
 from torchbft.pytorch.round.attacker import hooked_step
 from torchbft.pytorch.round.local_round import Contribution
+from torchbft.pytorch.round.state_files import TensorForm
 from torchbft.pytorch.task import Task, TaskStep, build_model
 from torchbft.tensors.defaults import standard_tensor_defaults
+from torchbft.tensors.layout import StateLayout
 from torchbft.tensors.state import AgreedState
 from torchbft.tensors.update import Update
 
 _T = TypeVar("_T")
 Steps = Generator[None, None, _T]
+
+OPENING_STEP = 0
+"""The step that a verdict names if the opening itself is invalid."""
 
 
 @dataclass(frozen=True)
@@ -77,6 +82,8 @@ class BaseReplica(ABC):
     work: AuditedRound
     initial: AgreedState
     _run: RunSpec
+    _has_opened_state: bool
+    """Whether the model or the optimizer holds values that the audited member supplied."""
 
     @abstractmethod
     def _open(self, hook: TrainerHook | None) -> None:
@@ -91,15 +98,19 @@ class BaseReplica(ABC):
 
     def begin(self, subject: Subject, hook: TrainerHook | None = None) -> None:
         """Go to the start of a round. ``hook`` lets a simulated attacker repeat its own round."""
-        claim, work = subject.claim, self.work
+        claim = subject.claim
+        work = self.work
         if subject.carry:
             self.learn_forms(subject)
-        self._subject, work.member = subject, claim.member
+        self._subject = subject
+        work.member = claim.member
         assigned = [index for part in claim.assignment for index in sample_indices(part)]
         self._positions = subject.positions or assigned
         self._open(hook)
         work.digests_steps = work.commits_steps
-        work.keeps_gradient, work.substitute, self._is_opened = False, None, bool(subject.carry)
+        work.keeps_gradient = False
+        work.substitute = None
+        self._has_opened_state = bool(subject.carry)
         with self.evaluating():
             start = RoundStart(claim.round, self._positions, subject.state)
             work.begin_with(start, subject.carry, subject.notes.ahead)
@@ -110,12 +121,15 @@ class BaseReplica(ABC):
             self.begin(Subject(subject.claim, subject.state, {}, positions=subject.positions))
             run_to_end(self.step())
             own = snapshots.part(self.work.snapshot(), snapshots.OPTIMIZER)
-            self.work.forms = {name: (x.dtype, tuple(x.shape)) for name, x in own.items()}
+            self.work.forms = {name: TensorForm.of(tensor) for name, tensor in own.items()}
 
     def evaluating(self) -> AbstractContextManager[None]:
         """Blame the member for what raises, once the model holds state that the member opened."""
-        what = "the opened state cannot be trained from"
-        return blaming_sender(what, code="opening-malformed", is_foreign=self._is_opened)
+        return blaming_sender(
+            "the opened state cannot be trained from",
+            code="opening-malformed",
+            is_foreign=self._has_opened_state,
+        )
 
     def step(self, substitute: Snapshot | None = None) -> Steps[None]:
         """Take the next optimizer step, with the member's gradient if that is given.
@@ -125,7 +139,8 @@ class BaseReplica(ABC):
             ConfigError: It draws from an accelerator that the run does not pin.
         """
         self.work.substitute = substitute
-        self._is_opened |= substitute is not None
+        if substitute is not None:
+            self._has_opened_state = True
         with self.evaluating():
             self.work.merge_if_due()
         yield from self._train()
@@ -152,36 +167,36 @@ class BaseReplica(ABC):
         That is the largest relative difference of the updates, the buffers and each kind of tensor
         in the carries, as it was before they were quantised.
         """
-        state, work, notes = self._subject.state, self.work, self._subject.notes
         if own.fault:
             return math.inf
-        theirs, ours = (work.codec.decode(data, state.layout) for data in (claimed, own.payload))
+        state = self._subject.state
+        theirs = self.work.codec.decode(claimed, state.layout)
+        ours = self.work.codec.decode(own.payload, state.layout)
         if theirs.layout != ours.layout:
             return math.inf
-        before = (ours.layout or state.layout).gather("float_buffer", state.value)
-        buffers = snapshots.distance(_buffers(theirs), _buffers(ours), {"buffer/": before})
-        sent = snapshots.distance({"": theirs.parameters_D}, {"": ours.parameters_D}, {})
+        layout = ours.layout or state.layout
+        start = {BUFFER: layout.gather("float_buffer", state.value)}
+        buffer_error = snapshots.distance(_buffers(theirs), _buffers(ours), start)
+        update_error = snapshots.distance({"": theirs.parameters_D}, {"": ours.parameters_D}, {})
         if self._run.version < 3:
-            return max(buffers, sent)
-        carry, norms = dict(work.carry), []
-        for name, place in (ours.layout or state.layout).slices.items():
-            if (key := f"{snapshots.ROUNDED}residual/{name}") in carry:
-                # What the member's payload lacks must be in its residual.
-                carry[key] = carry[key] + (ours.parameters_D[place] - theirs.parameters_D[place])
-                norms.append(float(carry[key].norm()))
-        loss = min(math.hypot(*norms) / (float(ours.parameters_D.norm()) or 1.0), 1.0)
-        found = [buffers, carries.drift(sent, loss)]
+            return max(buffer_error, update_error)
+        carry, codec_loss = _expected_carry(self.work.carry, layout, theirs, ours)
+        drifts = [buffer_error, carries.drift(update_error, codec_loss)]
+        notes = self._subject.notes
         for kind, error in carries.sketch_errors(notes.sketch, carry, notes.digest).items():
-            share = (loss or 1.0) if kind == "residual" else 1.0
-            found.append(carries.drift(error, carries.BFLOAT16_LOSS) * share)
-        return max(found)
+            drift = carries.drift(error, carries.BFLOAT16_LOSS)
+            if kind == RESIDUAL and codec_loss:
+                drift *= codec_loss  # relative to the update, of which it may be a tiny part
+            drifts.append(drift)
+        return max(drifts)
 
     def jump(self, subject: Subject, step: int, state: Snapshot | None) -> None:
         """Go to this rank's part of the state after a step. None stands for the round's start."""
         if state is not None:
             self.learn_forms(subject)
         self.begin(subject)
-        self._is_opened |= state is not None
+        if state is not None:
+            self._has_opened_state = True
         with self.evaluating():
             if state is not None:
                 self.work.jump(step, state)
@@ -190,30 +205,35 @@ class BaseReplica(ABC):
 
     def is_encoding(self, transcript: Transcript) -> bool:
         """Return whether the model's state encodes to exactly the claimed payload and carry."""
-        work, subject = self.work, self._subject
         try:
             with self.evaluating():
-                own = work.finish()
+                own = self.work.finish()
         except DecodeError:
             return False
 
         def is_equal() -> bool:
-            digest, sketch = snapshots.digest(work.carry), subject.notes.sketch
-            if own.fault or carries.carry_root(digest, sketch) != transcript.carry_root:
+            if own.fault or not self._has_left_carry(transcript):
                 return False
-            if not (
-                carries.is_sketch_of(sketch, work.carry, digest) if work.sketch else not sketch
-            ):
-                return False
-            return payload_root(own.payload) == subject.claim.payload_root
+            return payload_root(own.payload) == self._subject.claim.payload_root
 
-        return work.collectives.decide(is_equal)
+        return self.work.collectives.decide(is_equal)
+
+    def _has_left_carry(self, transcript: Transcript) -> bool:
+        """On rank 0: whether the finished replay left the carry that a transcript commits to."""
+        digest = snapshots.digest(self.work.carry)
+        # The root has the member's sketch, which may differ from this machine's by rounding.
+        sketch = self._subject.notes.sketch
+        if carries.carry_root(digest, sketch) != transcript.carry_root:
+            return False
+        if not self.work.sketch:
+            return not sketch
+        return carries.is_sketch_of(sketch, self.work.carry, digest)
 
     def first_wrong_step(
         self, subject: Subject, transcript: Transcript, last: int
     ) -> Steps[int | None]:
         """In the exact tier, replay up to step ``last``, and return the first step that differs."""
-        step = 0
+        step = OPENING_STEP
         try:
             self.begin(subject)
             for step in range(1, min(last, subject.claim.steps) + 1):
@@ -222,7 +242,9 @@ class BaseReplica(ABC):
                     return step
         except DecodeError:
             return step
-        return last if last > subject.claim.steps and not self.is_encoding(transcript) else None
+        if last > subject.claim.steps and not self.is_encoding(transcript):
+            return last
+        return None
 
     def state_before(self, subject: Subject, step: int) -> Steps[Snapshot | None]:
         """Replay up to a step, and return the whole state that it starts from."""
@@ -239,11 +261,12 @@ class BaseReplica(ABC):
             self.jump(subject, max(step - 1, 0), before)
             if step > subject.claim.steps:
                 return not self.is_encoding(transcript)
-            if step:
-                yield from self.step()
+            if step == OPENING_STEP:
+                return False
+            yield from self.step()
         except DecodeError:
             return True
-        return bool(step) and self.work.last_digest != transcript.states[step - 1]
+        return self.work.last_digest != transcript.states[step - 1]
 
 
 class Replica(BaseReplica):
@@ -256,40 +279,66 @@ class Replica(BaseReplica):
     """
 
     def __init__(self, task: Task, run: RunSpec, train_set: MapStyle | None = None) -> None:
-        self._task, self._run = task, run
+        self._task = task
+        self._run = run
         self._model = build_model(task, run)
         self._optimizer = task.build_optimizer(self._model)
         self.initial = initial_state(self._model, run)
         self.work = AuditedRound(self._model, [self._optimizer], run, start=self.initial)
-        self._feed = Feed(
-            task.train_set if train_set is None else train_set, run.training.batch_size
-        )
+        dataset = task.train_set if train_set is None else train_set
+        self._feed = Feed(dataset, run.training.batch_size)
 
     def _open(self, hook: TrainerHook | None) -> None:
-        model, optimizer, member = self._model, self._optimizer, self._subject.claim.member
-        self._hook, self._honest = hook, TaskStep(self._task, model, optimizer, self._run, member)
-        self._train_batch = hooked_step(self._honest, hook, model, optimizer)
+        member = self._subject.claim.member
+        self._hook = hook
+        self._honest = TaskStep(self._task, self._model, self._optimizer, self._run, member)
+        self._train_batch = hooked_step(self._honest, hook, self._model, self._optimizer)
 
     def _skip(self, steps: int) -> None:
         self._honest.skip(self._subject.state.inner_step, steps)
 
     def _train(self) -> Steps[None]:
-        work, claim, size = self.work, self._subject.claim, self._feed.batch_size
+        work = self.work
+        claim = self._subject.claim
+        base = self._subject.state.inner_step
         for _ in range(self._run.training.accumulate):
             index = work.batches
-            work.seed_batch()
-            with checking_draws(self._run):
-                batch = next(self._feed.batches(self._positions[index * size : (index + 1) * size]))
-            if self._hook is not None and isinstance(batch, tuple | list) and len(batch) == 2:
-                batch = self._hook.batch(*batch)
+            batch = self._read(index)
             checking = checking_step(self._run, claim.round, index, claim.member, self._hook)
             with checking, self.evaluating():  # in this order, a mismatch is not blamed on anyone
-                base = self._subject.state.inner_step
                 work.record(self._train_batch(batch, round=claim.round, index=index, base=base))
             with self.evaluating():
                 work.batch_done()
             yield
 
+    def _read(self, index: int) -> Batch:
+        size = self._feed.batch_size
+        self.work.seed_batch()
+        with checking_draws(self._run):
+            batch = next(self._feed.batches(self._positions[index * size : (index + 1) * size]))
+        if self._hook is not None and isinstance(batch, tuple | list) and len(batch) == 2:
+            return self._hook.batch(*batch)
+        return batch
+
 
 def _buffers(update: Update) -> Snapshot:
-    return {"buffer/": update.float_buffers_B, "integer/": update.int_buffers_I}
+    return {BUFFER: update.float_buffers_B, "integer/": update.int_buffers_I}
+
+
+def _expected_carry(
+    own: Snapshot, layout: StateLayout, theirs: Update, ours: Update
+) -> tuple[Snapshot, float]:
+    """Return the carry that goes with the member's payload, and the codec's relative error.
+
+    That error is the residual's norm relative to the update's, and at most 1.
+    """
+    carry = dict(own)
+    norms = []
+    for name, place in layout.slices.items():
+        key = f"{ROUNDED}{RESIDUAL}/{name}"
+        if key in carry:
+            # What the member's payload lacks must be in its residual.
+            carry[key] = carry[key] + (ours.parameters_D[place] - theirs.parameters_D[place])
+            norms.append(float(carry[key].norm()))
+    update_norm = float(ours.parameters_D.norm()) or 1.0
+    return carry, min(math.hypot(*norms) / update_norm, 1.0)

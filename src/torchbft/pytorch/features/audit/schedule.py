@@ -5,7 +5,7 @@ from __future__ import annotations
 import warnings
 from collections.abc import Sequence
 from contextlib import suppress
-from typing import Any
+from typing import Any, NamedTuple
 
 import torch
 from torch import Tensor
@@ -24,8 +24,17 @@ from torchbft.pytorch.round.optimizers.optimizer_state import OPTIONS
 Options = list[dict[str, Any]]
 """The ``OPTIONS`` of each param group, as plain numbers."""
 
-MARKS_KEPT = 64
+ROUNDS_KEPT = 64
 """The rounds whose scheduler state is kept. An older one is computed from the start of the run."""
+
+
+ONCE_PER_ROUND = 0
+"""The stride of a scheduler that steps only after a round's last step."""
+
+
+class _ScheduleState(NamedTuple):
+    schedulers: list[SchedulerSnapshot]
+    options: Options
 
 
 class Schedule:
@@ -37,7 +46,7 @@ class Schedule:
         steps: The run's inner steps.
 
     Attributes:
-        strides: How often each scheduler steps with the optimizers. 0 stands for once per round.
+        strides: How often each scheduler steps with the optimizers, or ``ONCE_PER_ROUND``.
 
     Raises:
         ConfigError: A scheduler does not follow from the step alone.
@@ -46,7 +55,8 @@ class Schedule:
     def __init__(
         self, optimizers: Sequence[Optimizer], schedulers: Sequence[LRScheduler], steps: int
     ) -> None:
-        self._optimizers, self._steps = optimizers, steps
+        self._optimizers = optimizers
+        self._steps = steps
         self._schedulers = [*map(unwrap_scheduler, schedulers)]
         for each in self._schedulers:
             if plateau.needs_metric(each) or step_count(each) > 0:
@@ -59,7 +69,8 @@ class Schedule:
                 )
         self.strides = [1] * len(self._schedulers)
         self._start = self._capture()
-        self._marks = {0: self._start}
+        # Both by the step of the run at which a round begins.
+        self._states = {0: self._start}
         self._tables: dict[int, list[Options]] = {}
 
     def counts(self) -> list[int]:
@@ -69,7 +80,9 @@ class Schedule:
     def set_strides(self, strides: list[int]) -> None:
         """Use the strides that the member's loop has shown."""
         if strides != self.strides:
-            self.strides, self._marks, self._tables = strides, {0: self._start}, {}
+            self.strides = strides
+            self._states = {0: self._start}
+            self._tables = {}
 
     def current(self) -> Options:
         """Return the options that the optimizers have now."""
@@ -81,53 +94,68 @@ class Schedule:
     def at(self, base: int) -> list[Options]:
         """Return the options of each step of the round that begins at step ``base`` of the run."""
         if base not in self._tables:
-            live, first = self._capture(), max(mark for mark in self._marks if mark <= base)
-            self._restore(self._marks[first])
-            try:
-                for _ in range(first, base, self._steps):
-                    self._walk(is_recorded=False)
-                self._marks[base] = self._capture()
-                self._tables[base] = self._walk(is_recorded=True)
-            finally:
-                self._restore(live)
-            for old in [*self._tables][:-MARKS_KEPT]:
-                del self._tables[old], self._marks[old]
-                self._marks[0] = self._start
+            self._compute(base)
+            self._evict()
         return self._tables[base]
+
+    def _compute(self, base: int) -> None:
+        """Step the schedulers from the nearest kept state through the round at ``base``."""
+        live = self._capture()
+        nearest = max(step for step in self._states if step <= base)
+        self._restore(self._states[nearest])
+        try:
+            for _ in range(nearest, base, self._steps):
+                self._step_round(is_recorded=False)
+            self._states[base] = self._capture()
+            self._tables[base] = self._step_round(is_recorded=True)
+        finally:
+            self._restore(live)
+
+    def _evict(self) -> None:
+        for old in [*self._tables][:-ROUNDS_KEPT]:
+            del self._tables[old]
+            del self._states[old]
+            self._states[0] = self._start  # every round can be reached from this one
 
     def apply(self, options: Options) -> None:
         """Set the options for a replayed step, which may itself step the rewound schedulers."""
         self._restore(self._start)
         self._set(options)
 
-    def _walk(self, *, is_recorded: bool) -> list[Options]:
-        """Take one round's scheduler steps."""
-        found = []
+    def _step_round(self, *, is_recorded: bool) -> list[Options]:
+        """Take one round's scheduler steps. Return each step's options if ``is_recorded``."""
+        table = []
         with warnings.catch_warnings():
             warnings.simplefilter("ignore", UserWarning)  # no optimizer steps in between
             for step in range(1, self._steps + 1):
-                found += [self.current()] if is_recorded else []
-                for scheduler, stride in zip(self._schedulers, self.strides, strict=True):
-                    with suppress(ValueError):  # a OneCycleLR has reached its end
-                        for _ in range(stride or step == self._steps):
-                            scheduler.step()
-        return found
+                if is_recorded:
+                    table.append(self.current())
+                self._step_schedulers(is_last=step == self._steps)
+        return table
+
+    def _step_schedulers(self, *, is_last: bool) -> None:
+        for scheduler, stride in zip(self._schedulers, self.strides, strict=True):
+            times = 1 if stride == ONCE_PER_ROUND and is_last else stride
+            with suppress(ValueError):  # a OneCycleLR has reached its end
+                for _ in range(times):
+                    scheduler.step()
 
     def _groups(self) -> list[dict[str, Any]]:
         return [group for optimizer in self._optimizers for group in optimizer.param_groups]
 
-    def _capture(self) -> tuple[list[SchedulerSnapshot], Options]:
-        return [*map(SchedulerSnapshot.of, self._schedulers)], self.current()
+    def _capture(self) -> _ScheduleState:
+        return _ScheduleState([*map(SchedulerSnapshot.of, self._schedulers)], self.current())
 
-    def _restore(self, mark: tuple[list[SchedulerSnapshot], Options]) -> None:
-        for scheduler, snapshot in zip(self._schedulers, mark[0], strict=True):
+    def _restore(self, state: _ScheduleState) -> None:
+        for scheduler, snapshot in zip(self._schedulers, state.schedulers, strict=True):
             snapshot.restore(scheduler, with_state=False)
-        self._set(mark[1])
+        self._set(state.options)
 
     def _set(self, options: Options) -> None:
         for group, own in zip(self._groups(), options, strict=False):
             for key, value in own.items():
-                if isinstance(old := group.get(key), Tensor):
+                old = group.get(key)
+                if isinstance(old, Tensor):
                     group[key] = torch.full_like(old, value)
                 elif _plain(old) != value:
                     group[key] = value

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from typing import NamedTuple
+
 from torchbft.primitives.errors import ConfigError
 from torchbft.protocols.round.features.audit.records import Claim
 from torchbft.pytorch.features.audit import snapshots, step_context
@@ -22,7 +24,16 @@ MAX_FAULTY_ROUNDS = 3
 REFERENCE_STEPS = 400
 """The reference step is repeated once in this many, and when a setting first changes."""
 
+_MAX_SUSPECTS = 5
 _COUNTERS = "compute it in the step from swarm.round, swarm.inner_step and swarm.batch_index"
+
+
+class _Reference(NamedTuple):
+    """A trial step, its result after the member's first step, and the script's settings then."""
+
+    subject: Subject
+    digest: bytes
+    settings: dict[str, object]
 
 
 class SelfCheck:
@@ -38,24 +49,31 @@ class SelfCheck:
     """
 
     def __init__(self, work: MemberRound, replica: LoopReplica, step: LoopStep) -> None:
-        self._work, self._replica, self._step = work, replica, step
+        self._work = work
+        self._replica = replica
+        self._step = step
         self._passed: set[Signature] = set()
         self._unchecked: set[Signature] = set()
-        self._has_submitted, self._faulty_rounds = False, 0
-        self._reference: tuple[Subject, bytes] | None = None
-        self._changed: set[str] = set()
-        self._steps = 0
-        before = step_context.other_state(step)
-        with trying(replica):
-            replica.check_reading(trial_subject(work.run, work.state, 0, 1))
-            check_replayable(replica, work.run)
-        after = step_context.other_state(step)
-        changed = work.collectives.ranks.gather(
-            [name for name in before if before[name] != after[name]]
-        )
-        if name := next((names[0] for names in changed if names), ""):
+        self._has_submitted = False
+        self._faulty_rounds = 0
+        self._reference: _Reference | None = None
+        self._changed_settings: set[str] = set()
+        self._steps_since_reference = 0
+        self._ranks = work.collectives.ranks
+        self._check_trial_steps()
+
+    def _check_trial_steps(self) -> None:
+        work = self._work
+        before = step_context.other_state(self._step)
+        with trying(self._replica):
+            self._replica.check_reading(trial_subject(work.run, work.state, 0, 1))
+            check_replayable(self._replica, work.run)
+        after = step_context.other_state(self._step)
+        changed_here = [name for name in before if before[name] != after[name]]
+        changed = [name for names in self._ranks.gather(changed_here) for name in names]
+        if changed:
             raise ConfigError(
-                f"the step function changes {name}, and so would replays of other members",
+                f"the step function changes {changed[0]}, and so would replays of other members",
                 where="swarm.audit_with",
                 hint="update it in the loop, or only if not swarm.is_replaying; pass a scheduler"
                 " to join",
@@ -64,7 +82,8 @@ class SelfCheck:
 
     def note(self, signature: Signature) -> None:
         """Take note of the step that the member has just taken."""
-        work, self._steps = self._work, self._steps + 1
+        work = self._work
+        self._steps_since_reference += 1
         if work.steps_done == 1:  # those of a dropped round have not been replayed
             self._unchecked = set()
         if len(self._passed) >= MAX_SIGNATURES:
@@ -75,8 +94,9 @@ class SelfCheck:
             self._unchecked.add(signature)
         if self._reference is None:
             subject = trial_subject(work.run, work.state, 0, 1)
-            self._reference = subject, self._result_of(subject)
-            self._settings = step_context.settings(work.model, self._step)
+            digest = self._result_of(subject)
+            settings = step_context.settings(work.model, self._step)
+            self._reference = _Reference(subject, digest, settings)
 
     def round_fault(self) -> str:
         """Replay the open round so far if it has a new signature, and return why it differs.
@@ -84,42 +104,71 @@ class SelfCheck:
         Raises:
             ConfigError: It differs in the member's first round, or too often.
         """
-        work, replica, start = self._work, self._replica, self._work.start
-        if not work.collectives.ranks.any([bool(self._unchecked)])[0]:
+        if not self._ranks.any([bool(self._unchecked)])[0]:
             return ""
-        found, self._unchecked = self._unchecked, set()
-        positions, own = start.positions or (), work.collectives.digest(work.snapshot())
-        claim = Claim(start.round, work.member, bytes(32), bytes(32), b"", (), work.steps, ())
+        signatures = self._unchecked
+        self._unchecked = set()
+        if self._replay_matches():
+            self._passed |= signatures
+            return ""
+        fault = f"a replay of this round up to step {self._work.steps_done} gives another model"
+        remedy = self._remedy(signatures)
+        if not self._has_submitted or self._faulty_rounds + 1 >= MAX_FAULTY_ROUNDS:
+            raise loop_error(fault, remedy)
+        return f"{fault}; {remedy}"
+
+    def _replay_matches(self) -> bool:
+        """Replay the open round so far, and return whether that gives the member's state."""
+        work = self._work
+        replica = self._replica
+        start = work.start
+        own = work.collectives.digest(work.snapshot())  # before the replay borrows the model
+        claim = Claim(
+            round=start.round,
+            member=work.member,
+            payload_root=bytes(32),
+            trace_root=bytes(32),
+            start_root=b"",
+            assignment=(),
+            steps=work.steps,
+            links=(),
+        )
+        positions = start.positions or ()
         subject = Subject(claim, start.state, work.carried(), RoundNotes(work.ahead), positions)
         with trying(replica):
             replica.begin(subject)
             for _ in range(work.steps_done):
                 run_to_end(replica.step())
             replica.work.merge_if_due()
-            is_equal = work.collectives.digest(replica.work.snapshot()) == own
-        if is_equal:
-            self._passed |= found
-            return ""
-        fault = f"a replay of this round up to step {work.steps_done} gives another model"
-        if not self._has_submitted or self._faulty_rounds + 1 >= MAX_FAULTY_ROUNDS:
-            raise loop_error(fault, self._remedy(found))
-        return f"{fault}; {self._remedy(found)}"
+            return work.collectives.digest(replica.work.snapshot()) == own
 
     def finish(self, fault: str) -> None:
         """End a round. Raises ConfigError if the step no longer does what it did at first."""
-        self._faulty_rounds = (self._faulty_rounds + 1) * bool(fault)
-        if fault or self._reference is None:
+        if fault:
+            self._faulty_rounds += 1
             return
+        self._faulty_rounds = 0
+        if self._reference is not None:
+            self._check_reference(self._reference)
+            self._has_submitted = True
+
+    def _check_reference(self, reference: _Reference) -> None:
+        """Repeat the reference step if it is due, and raise ConfigError if its result differs."""
         now = step_context.settings(self._work.model, self._step)
-        changed = {name for name, _ in now.items() ^ self._settings.items()}
-        new, self._changed = sorted(changed - self._changed), self._changed | changed
-        if self._work.collectives.ranks.any([bool(new) or self._steps >= REFERENCE_STEPS])[0]:
-            self._steps = 0
-            if self._result_of(self._reference[0]) != self._reference[1]:
-                suspects = ", ".join((new or sorted(changed))[:5]) or "a value that the step reads"
-                what = f"a trial step now gives another result than at first; {suspects} changed"
-                raise loop_error(what, self._counters())
-        self._has_submitted = True
+        changed = {name for name, _ in now.items() ^ reference.settings.items()}
+        newly_changed = changed - self._changed_settings
+        self._changed_settings |= changed
+        is_due = bool(newly_changed) or self._steps_since_reference >= REFERENCE_STEPS
+        if not self._ranks.any([is_due])[0]:
+            return
+        self._steps_since_reference = 0
+        if self._result_of(reference.subject) != reference.digest:
+            names = sorted(newly_changed or changed)[:_MAX_SUSPECTS]
+            suspects = ", ".join(names) or "a value that the step reads"
+            raise loop_error(
+                f"a trial step now gives another result than at first; {suspects} changed",
+                self._counters(),
+            )
 
     def _result_of(self, subject: Subject) -> bytes:
         with trying(self._replica):
@@ -132,10 +181,9 @@ class SelfCheck:
         return f"if a value changes during the run, {where}"
 
     def _remedy(self, signatures: set[Signature]) -> str:
-        if any(not step[1] for each in signatures for step in each.steps):
+        if not all(each.has_first_modes() for each in signatures):
             return "keep the modules' train modes as they were in the first step"
-        options = (x for each in signatures for x in each.entries or [y[:1] for y in each.steps])
-        if not all(each[-1] for each in options):
+        if not all(each.has_scheduled_options() for each in signatures):
             return (
                 "set the learning rate only within the step, or with a scheduler that steps once"
                 " after each optimizer step or each round"
@@ -153,5 +201,9 @@ class SelfCheck:
 
 def loop_error(what: str, hint: str) -> ConfigError:
     """Return the error for a loop that other members could not replay."""
-    what = f"other members could not replay this training: {what}"
-    return ConfigError(what, where="[audit]", hint=hint, code="loop-not-replayable")
+    return ConfigError(
+        f"other members could not replay this training: {what}",
+        where="[audit]",
+        hint=hint,
+        code="loop-not-replayable",
+    )

@@ -23,25 +23,37 @@ from torch.optim import Optimizer
 from torchbft.primitives import wire
 from torchbft.primitives.digests import blake3_digest
 from torchbft.primitives.errors import ConfigError, DecodeError
+from torchbft.pytorch.round.state_files import TensorForm
 from torchbft.tensors.files.state_root import tensor_view
 from torchbft.tensors.layout import StateLayout, TensorSpec
 
 Snapshot = dict[str, Tensor]
-Forms = dict[str, tuple[torch.dtype, tuple[int, ...]]]
+Forms = dict[str, TensorForm]
 """The type and shape of each entry of a snapshot."""
 
-GRADIENT, OPTIMIZER, ROUNDED = "gradient/", "optimizer/", "rounded/"
-VECTORS = ("residual", "momentum")
+# The prefixes of names.
+WEIGHT = "weight/"
+BUFFER = "buffer/"
+GRADIENT = "gradient/"
+OPTIMIZER = "optimizer/"
+OFFSET = "offset/"
+ROUNDED = "rounded/"
+
+RESIDUAL = "residual"
+MOMENTUM = "momentum"
+VECTORS = (RESIDUAL, MOMENTUM)
 """The kinds of entries that are flat."""
 
 ROUNDING_ULPS = 4
 """Differences of this many units in the last place of a value are rounding, not computation."""
 
 _KEY = blake3_digest("audit/snapshot")
-_SCALARS = {"#int": (int, torch.int64), "#float": (float, torch.float64)}
+_NUMBER_DTYPES = {"#int": torch.int64, "#float": torch.float64}
 """A Python number in an optimizer's state is stored as a tensor, with its type after the key."""
 _FUSED_KEYS = ("step", "exp_avg", "exp_avg_sq", "max_exp_avg_sq", "momentum_buffer", "sum")
-_MOMENT, _EPSILON = f"{OPTIMIZER}exp_avg/", 1e-8
+_FIRST_MOMENT = f"{OPTIMIZER}exp_avg/"
+_SECOND_MOMENT = f"{OPTIMIZER}exp_avg_sq/"
+_ADAM_EPSILON = 1e-8
 _NAME = re.compile(
     r"(?:(?P<kind>weight|buffer|gradient|residual|momentum)|(?:optimizer|offset)/[^/]{1,128})"
     r"/(?P<tensor>.+)"
@@ -59,12 +71,8 @@ def digest(snapshot: Mapping[str, Tensor]) -> bytes:
 
 
 def _raw(tensor: Tensor) -> memoryview:
-    if (
-        tensor.is_cpu
-        and tensor.dtype is torch.float32
-        and tensor.is_contiguous()
-        and tensor.numel()
-    ):
+    is_cpu_float32 = tensor.is_cpu and tensor.dtype is torch.float32
+    if is_cpu_float32 and tensor.is_contiguous() and tensor.numel():
         # Four times faster than the general case, which matters for every step of a small model.
         return tensor.detach().numpy().data.cast("B")
     return tensor_view(tensor.cpu())
@@ -77,9 +85,7 @@ def _header(name: str, dtype: torch.dtype, shape: torch.Size) -> bytes:
 
 def step_digest(snapshot: Snapshot) -> bytes:
     """Return the digest that a transcript holds for a step."""
-    gradient = part(snapshot, GRADIENT)
-    rest = {name: tensor for name, tensor in snapshot.items() if name not in gradient}
-    return join_digests(digest(gradient), digest(rest))
+    return join_digests(digest(part(snapshot, GRADIENT)), digest(without(snapshot, GRADIENT)))
 
 
 def join_digests(gradient: bytes, state: bytes) -> bytes:
@@ -92,9 +98,20 @@ def part(snapshot: Snapshot, prefix: str) -> Snapshot:
     return {name: tensor for name, tensor in snapshot.items() if name.startswith(prefix)}
 
 
+def without(snapshot: Snapshot, prefix: str) -> Snapshot:
+    """Return the tensors whose names do not start with ``prefix``."""
+    return {name: tensor for name, tensor in snapshot.items() if not name.startswith(prefix)}
+
+
 def kind_of(name: str) -> str:
     """Return an entry's name without that of the model's tensor, such as ``optimizer/exp_avg``."""
-    return "/".join(name.split("/")[: 2 if name.startswith((OPTIMIZER, "offset/")) else 1])
+    depth = 2 if name.startswith((OPTIMIZER, OFFSET)) else 1
+    return "/".join(name.split("/")[:depth])
+
+
+def tensor_name(name: str) -> str:
+    """Return the name of the model's tensor that an entry belongs to."""
+    return name[len(kind_of(name)) + 1 :]
 
 
 def copied(snapshot: Snapshot) -> Snapshot:
@@ -109,23 +126,33 @@ def optimizer_state(optimizers: Sequence[Optimizer], parameters: Mapping[str, Te
         ConfigError: It holds something other than tensors and numbers.
     """
     found: Snapshot = {}
-    pairs = ((each, item) for each in optimizers if each.state for item in parameters.items())
-    for optimizer, (name, parameter) in pairs:
-        for key, value in optimizer.state.get(parameter, {}).items():
-            if isinstance(value, Tensor):
-                found[f"{OPTIMIZER}{key}/{name}"] = value.to_dense() if value.is_sparse else value
-            elif (suffix := f"#{type(value).__name__}") in _SCALARS:
-                number = torch.tensor(value, dtype=_SCALARS[suffix][1], device="cpu")
-                found[f"{OPTIMIZER}{key}{suffix}/{name}"] = number
-            elif value is not None:
-                raise ConfigError(
-                    f"{type(optimizer).__name__} keeps a {type(value).__name__} as its state"
-                    f" {key!r}, but an audit can open only tensors and numbers",
-                    where="[audit]",
-                    hint="use another optimizer, such as SGD or AdamW, or remove [audit]",
-                    code="not-replayable",
-                )
+    for optimizer in optimizers:
+        if not optimizer.state:
+            continue
+        for name, parameter in parameters.items():
+            for key, value in optimizer.state.get(parameter, {}).items():
+                if isinstance(value, Tensor):
+                    dense = value.to_dense() if value.is_sparse else value
+                    found[f"{OPTIMIZER}{key}/{name}"] = dense
+                elif value is not None:
+                    suffix = _number_suffix(optimizer, key, value)
+                    number = torch.tensor(value, dtype=_NUMBER_DTYPES[suffix], device="cpu")
+                    found[f"{OPTIMIZER}{key}{suffix}/{name}"] = number
     return found
+
+
+def _number_suffix(optimizer: Optimizer, key: object, value: object) -> str:
+    """Return a number's key in ``_NUMBER_DTYPES``. Raises ConfigError for any other value."""
+    suffix = f"#{type(value).__name__}"
+    if suffix not in _NUMBER_DTYPES:
+        raise ConfigError(
+            f"{type(optimizer).__name__} keeps a {type(value).__name__} as its state"
+            f" {key!r}, but an audit can open only tensors and numbers",
+            where="[audit]",
+            hint="use another optimizer, such as SGD or AdamW, or remove [audit]",
+            code="not-replayable",
+        )
+    return suffix
 
 
 def load_optimizer_state(
@@ -141,29 +168,44 @@ def load_optimizer_state(
     Raises:
         DecodeError: An entry belongs to no parameter, or does not fit it.
     """
-    owners = {p: each for each in optimizers for g in each.param_groups for p in g["params"]}
-    fused, capturable = (
-        [each for each in optimizers if any(group.get(option) for group in each.param_groups)]
-        for option in ("fused", "capturable")
-    )
+    owners: dict[Tensor, Optimizer] = {}
+    for optimizer in optimizers:
+        for group in optimizer.param_groups:
+            owners |= dict.fromkeys(group["params"], optimizer)
+    fused = _with_option(optimizers, "fused")
+    capturable = _with_option(optimizers, "capturable")
     for entry, tensor in part(snapshot, OPTIMIZER).items():
-        key, _, name = entry.removeprefix(OPTIMIZER).partition("/")
-        key, mark, kind = key.partition("#")
-        if name not in parameters or (mark and (mark + kind not in _SCALARS or tensor.dim())):
+        typed_key, _, name = entry.removeprefix(OPTIMIZER).partition("/")
+        key = typed_key.partition("#")[0]
+        suffix = typed_key.removeprefix(key)
+        is_number = suffix in _NUMBER_DTYPES and tensor.dim() == 0
+        if name not in parameters or (suffix and not is_number):
             raise DecodeError(f"{entry[:80]!r} is no optimizer state", code="opening-malformed")
-        if own is not None and not _is_optimizer_entry(entry, tensor, parameters[name], own):
-            raise DecodeError(f"{entry[:80]!r} has another shape or type", code="opening-malformed")
-        optimizer, weight = owners.get(parameters[name], optimizers[0]), parameters[name]
+        weight = parameters[name]
+        optimizer = owners.get(weight, optimizers[0])
         is_fused = optimizer in fused
-        on_device = is_fused or optimizer in capturable
-        form = (torch.float32, ()) if key == "step" else (weight.dtype, weight.shape)
-        is_alike = (tensor.dtype, tensor.shape) == form
-        if is_fused and key in _FUSED_KEYS and not (mark or is_alike):
-            # A fused kernel checks neither, and would write out of bounds.
+        if own is not None and not _is_optimizer_entry(entry, tensor, weight, own):
             raise DecodeError(f"{entry[:80]!r} has another shape or type", code="opening-malformed")
-        device = "cpu" if key == "step" and not on_device else weight.device
-        value = tensor.item() if mark else tensor.to(device, copy=True)
-        optimizer.state[weight][key] = value
+        if is_fused and not is_number and not _fits_fused_kernel(key, tensor, weight):
+            raise DecodeError(f"{entry[:80]!r} has another shape or type", code="opening-malformed")
+        if is_number:
+            optimizer.state[weight][key] = tensor.item()
+        elif key == "step" and not (is_fused or optimizer in capturable):
+            optimizer.state[weight][key] = tensor.to("cpu", copy=True)
+        else:
+            optimizer.state[weight][key] = tensor.to(weight.device, copy=True)
+
+
+def _with_option(optimizers: Sequence[Optimizer], option: str) -> list[Optimizer]:
+    return [each for each in optimizers if any(group.get(option) for group in each.param_groups)]
+
+
+def _fits_fused_kernel(key: str, tensor: Tensor, weight: Tensor) -> bool:
+    """A fused kernel checks neither type nor shape, and would write out of bounds."""
+    if key not in _FUSED_KEYS:
+        return True
+    expected = TensorForm(torch.float32, ()) if key == "step" else TensorForm.of(weight)
+    return TensorForm.of(tensor) == expected
 
 
 def misfit(snapshot: Snapshot, layout: StateLayout) -> str | None:
@@ -172,24 +214,29 @@ def misfit(snapshot: Snapshot, layout: StateLayout) -> str | None:
     Call it on another member's tensors before anything computes with them. The shapes of the
     optimizer's entries are checked when they are loaded.
     """
-    specs = {spec.name: spec for spec in layout.all_tensors}
     for name, tensor in snapshot.items():
-        is_rounded = name.startswith(ROUNDED) and layout.version > 2
-        is_rounded &= tensor.dtype == torch.bfloat16
-        parts = _NAME.fullmatch(name.removeprefix(ROUNDED) if is_rounded else name)
-        form = torch.float32 if is_rounded else tensor.dtype, tuple(tensor.shape)
-        spec = specs.get(parts["tensor"]) if parts else None
-        if not (parts and spec and _fits(parts["kind"], form, spec)):
+        plain_name = name
+        form = TensorForm.of(tensor)
+        if name.startswith(ROUNDED) and layout.version > 2 and tensor.dtype == torch.bfloat16:
+            plain_name = name.removeprefix(ROUNDED)
+            form = form._replace(dtype=torch.float32)
+        match = _NAME.fullmatch(plain_name)
+        if match is None:
+            return name
+        spec = layout.specs.get(match["tensor"])
+        if spec is None or not _fits(match["kind"], form, spec):
             return name
     return None
 
 
-def _fits(kind: str | None, form: tuple[torch.dtype, tuple[int, ...]], spec: TensorSpec) -> bool:
-    if (kind == "buffer") == (spec.kind == "parameter"):
+def _fits(kind: str | None, form: TensorForm, spec: TensorSpec) -> bool:
+    """``kind`` is None for an entry of the optimizer."""
+    needs_parameter = kind != "buffer"
+    if needs_parameter != (spec.kind == "parameter"):
         return False
     if kind in VECTORS:
-        return form == (torch.float32, (spec.size,))
-    return kind is None or form == (spec.torch_dtype, spec.shape)
+        return form == TensorForm(torch.float32, (spec.size,))
+    return kind is None or form == TensorForm(spec.torch_dtype, spec.shape)
 
 
 def _is_optimizer_entry(entry: str, tensor: Tensor, parameter: Tensor, own: Forms) -> bool:
@@ -199,12 +246,20 @@ def _is_optimizer_entry(entry: str, tensor: Tensor, parameter: Tensor, own: Form
     auditor's own failure. A parameter that this process has not stepped may have any factor of its
     shape.
     """
-    shape, flat = tuple(tensor.shape), ((), (parameter.numel(),))
-    if (form := own.get(entry)) is not None:  # some optimizers keep a scalar for a tensor of zeros
-        return (tensor.dtype, shape) == form or (shape in flat and form[1] in flat)
-    sizes = iter(parameter.shape)
-    is_factor = len(shape) <= parameter.dim() and all(x == 1 or x in sizes for x in shape)
-    return is_factor or shape in flat or shape in [(x, x) for x in parameter.shape]
+    form = TensorForm.of(tensor)
+    flat_shapes = ((), (parameter.numel(),))
+    is_flat = form.shape in flat_shapes
+    if entry in own:
+        # Some optimizers keep a scalar for a tensor of zeros.
+        return form == own[entry] or (is_flat and own[entry].shape in flat_shapes)
+    is_square = form.shape in [(size, size) for size in parameter.shape]
+    return is_flat or is_square or _is_factor(form.shape, parameter.shape)
+
+
+def _is_factor(shape: Sequence[int], whole: Sequence[int]) -> bool:
+    """Whether the sizes other than 1 are a subsequence of ``whole``."""
+    remaining = iter(whole)  # each ``in`` consumes it up to the match
+    return len(shape) <= len(whole) and all(size == 1 or size in remaining for size in shape)
 
 
 def adam_directions(snapshot: Snapshot) -> Iterator[tuple[str, Tensor]]:
@@ -213,11 +268,12 @@ def adam_directions(snapshot: Snapshot) -> Iterator[tuple[str, Tensor]]:
     A change of their smallest values hardly shows in their norms, but can multiply the next step.
     """
     named = {name.removeprefix(ROUNDED): tensor for name, tensor in snapshot.items()}
-    for name in sorted(part(named, _MOMENT)):
-        first, tensor = named[name], name.removeprefix(_MOMENT)
-        second = named.get(f"{OPTIMIZER}exp_avg_sq/{tensor}")
+    for entry in sorted(part(named, _FIRST_MOMENT)):
+        name = entry.removeprefix(_FIRST_MOMENT)
+        first = named[entry]
+        second = named.get(_SECOND_MOMENT + name)
         if second is not None and second.shape == first.shape and second.is_floating_point():
-            yield f"direction/{tensor}", first / second.float().abs().sqrt_().add_(_EPSILON)
+            yield f"direction/{name}", first / second.float().abs().sqrt_().add_(_ADAM_EPSILON)
 
 
 def has_nan(snapshot: Snapshot) -> bool:
@@ -243,17 +299,39 @@ def distance(claimed: Snapshot, own: Snapshot, before: Snapshot) -> float:
     """
     if claimed.keys() != own.keys():
         return math.inf
-    errors, changes = defaultdict[str, float](float), defaultdict[str, float](float)
+    # Sums of squares, by kind.
+    errors = defaultdict[str, float](float)
+    changes = defaultdict[str, float](float)
     for name, ours in own.items():
-        theirs, old = claimed[name], before.get(name)
-        if (theirs.dtype, theirs.shape) != (ours.dtype, ours.shape):
+        theirs = claimed[name]
+        if TensorForm.of(theirs) != TensorForm.of(ours):
             return math.inf
-        group, values = kind_of(name), ours.double()
-        change = values if old is None or old.shape != ours.shape else values - old.double()
-        changes[group] += float(change.nan_to_num(0, 0, 0).square().sum())
+        kind = kind_of(name)
+        values = ours.double()
+        changes[kind] += _squared_change(values, before.get(name))
         if not torch.equal(theirs, ours):
-            ulp = torch.finfo(ours.dtype).eps if ours.is_floating_point() else 0.0
-            excess = (theirs.double() - values).abs() - ROUNDING_ULPS * ulp * values.abs()
-            errors[group] += float(excess.where(theirs != ours, 0).clamp(min=0).square().sum())
-    ratios = [e / changes[g] if changes[g] else math.inf for g, e in errors.items() if e != 0]
-    return math.inf if any(map(math.isnan, ratios)) else math.sqrt(max(ratios, default=0.0))
+            errors[kind] += _squared_error(theirs, ours, values)
+    largest = 0.0
+    for kind, error in errors.items():
+        if error == 0:
+            continue
+        ratio = error / changes[kind] if changes[kind] else math.inf
+        if math.isnan(ratio):
+            return math.inf
+        largest = max(largest, ratio)
+    return math.sqrt(largest)
+
+
+def _squared_change(values: Tensor, old: Tensor | None) -> float:
+    """Return the squared distance of float64 values from ``old``, where both are finite."""
+    if old is not None and old.shape == values.shape:
+        values = values - old.double()
+    return float(values.nan_to_num(0, 0, 0).square().sum())
+
+
+def _squared_error(theirs: Tensor, ours: Tensor, values: Tensor) -> float:
+    """Return the squared distance beyond ``ROUNDING_ULPS``. ``values`` is ``ours`` as float64."""
+    ulp = torch.finfo(ours.dtype).eps if ours.is_floating_point() else 0.0
+    excess = (theirs.double() - values).abs() - ROUNDING_ULPS * ulp * values.abs()
+    # Equal infinities have the excess NaN.
+    return float(excess.where(theirs != ours, 0).clamp(min=0).square().sum())

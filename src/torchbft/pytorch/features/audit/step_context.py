@@ -33,12 +33,12 @@ def referenced(function: Any) -> dict[str, Any]:
 
 def settings(model: nn.Module, step: LoopStep) -> dict[str, object]:
     """Return the numbers that a script may change between rounds, by the name that it uses."""
-    found = dict(_numbers("", referenced(step.function), 1))
-    found |= _numbers("dataset.", getattr(step.dataset, "__dict__", {}), 2)
-    found |= _numbers("collate_fn.", getattr(step.collate, "__dict__", {}), 1)
+    found = dict(_numbers("", referenced(step.function), depth=1))
+    found |= _numbers("dataset.", getattr(step.dataset, "__dict__", {}), depth=2)
+    found |= _numbers("collate_fn.", getattr(step.collate, "__dict__", {}), depth=1)
     for name, module in model.named_modules(prefix="model"):
-        public = {key: value for key, value in vars(module).items() if key[0] != "_"}
-        found |= _numbers(f"{name}.", public, 0)
+        public = {key: value for key, value in vars(module).items() if not key.startswith("_")}
+        found |= _numbers(f"{name}.", public, depth=0)
     return {name: value for name, value in found.items() if not name.endswith(".training")}
 
 
@@ -61,7 +61,11 @@ def other_state(step: LoopStep) -> dict[str, object]:
     found: dict[str, object] = {}
     for name, value in referenced(step.function).items():
         if isinstance(value, nn.Module):
-            found[name] = [checksum(x) for p in value.parameters() for _, x in plain_parts("", p)]
+            found[name] = [
+                checksum(part)
+                for parameter in value.parameters()
+                for _, part in plain_parts("", parameter)
+            ]
         elif isinstance(value, LRScheduler):
             found[name] = step_count(value)
     return found

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import tempfile
 from dataclasses import replace
+from typing import NamedTuple
 
 import msgspec
 
@@ -26,18 +27,35 @@ TRIAL_STEPS = 2
 """The second step shows whether the state after the first is all that a step depends on."""
 
 
+class TrialRound(NamedTuple):
+    """A round that the member has trained, and an opening of all its states."""
+
+    subject: Subject
+    opening: Opening
+
+
 def trial_subject(run: RunSpec, state: AgreedState, number: int, steps: int) -> Subject:
     """Return a round from ``state`` without a carry, on samples that depend on ``number``."""
-    key, name = sha256("audit/trial", wire.encode(number)), run.members[0].name
+    key = sha256("audit/trial", wire.encode(number))
+    name = run.members[0].name
     size = steps * run.training.accumulate * run.training.batch_size
-    ((_, assignment),), _, _ = assign_samples(
+    assignments, _, _ = assign_samples(
         [name], Cursor(key, 0, 0), (), size=size, samples=run.data.samples, beacon=key, run_id=key
     )
-    claim = Claim(number, name, bytes(32), bytes(32), state.root(), assignment, steps, ())
+    claim = Claim(
+        round=number,
+        member=name,
+        payload_root=bytes(32),
+        trace_root=bytes(32),
+        start_root=state.root(),
+        assignment=dict(assignments)[name],
+        steps=steps,
+        links=(),
+    )
     return Subject(claim, state, {})
 
 
-def train_trial(replica: BaseReplica, subject: Subject) -> tuple[Subject, Opening] | None:
+def train_trial(replica: BaseReplica, subject: Subject) -> TrialRound | None:
     """Train a round, and return it with all its states. Return None if the member would abstain."""
     work = replica.work
     replica.begin(subject)
@@ -48,11 +66,17 @@ def train_trial(replica: BaseReplica, subject: Subject) -> tuple[Subject, Openin
         writer.close()
         file.flush()
         states = dict(enumerate(read_sections(map_file(file.fileno())), 1))
-    if (made := work.finish()).fault:
+    contribution = work.finish()
+    if contribution.fault:
         return None
-    roots = {"payload_root": payload_root(made.payload), "trace_root": made.trace_root}
-    claim, notes = msgspec.structs.replace(subject.claim, **roots), RoundNotes(sketch=work.sketch)
-    return replace(subject, claim=claim, notes=notes), Opening({}, work.transcript, states, notes)
+    claim = msgspec.structs.replace(
+        subject.claim,
+        payload_root=payload_root(contribution.payload),
+        trace_root=contribution.trace_root,
+    )
+    notes = RoundNotes(sketch=work.sketch)
+    opening = Opening({}, work.transcript, states, notes)
+    return TrialRound(replace(subject, claim=claim, notes=notes), opening)
 
 
 def check_replayable(replica: BaseReplica, run: RunSpec) -> None:
@@ -63,35 +87,47 @@ def check_replayable(replica: BaseReplica, run: RunSpec) -> None:
     """
     assert run.audit is not msgspec.UNSET
     subject = trial_subject(run, replica.initial, 0, min(TRIAL_STEPS, run.training.inner_steps))
-    is_task, layout = isinstance(replica, Replica), subject.state.layout
     replica.learn_forms(subject)
-    if (trial := train_trial(replica, subject)) is None:
+    trial = train_trial(replica, subject)
+    if trial is None:
         return
-    again = train_trial(replica, subject)
-    if again is None or again[0].claim.trace_root != trial[0].claim.trace_root:
-        source = "torch's generator or the rng argument of loss" if is_task else "global generators"
-        raise _not_replayable(
-            "training on the same batches twice gives different results",
-            f"take randomness only from {source}, and keep no other state, such as a counter or a"
-            " GradScaler; on a GPU, call torch.use_deterministic_algorithms(True)",
-        )
-
-    def check_states() -> None:
-        for step, section in trial[1].states.items():
-            if section.nbytes > max_state_bytes(layout):
-                raise DecodeError(f"the state after step {step} is too large to be opened")
-            checked_snapshot(section, f"the state after step {step}", layout)
-
+    _check_deterministic(replica, subject, trial)
     try:
-        replica.work.collectives.decide(check_states)
+        replica.work.collectives.decide(lambda: _check_states(trial))
     except DecodeError as error:
-        hint = "use an optimizer with at most four values per weight, such as SGD or AdamW"
-        raise _not_replayable(error.what, hint) from None
-    if run_to_end(Dispute(replica, *trial).worst_step(run.audit.tolerance)) is not None:
+        raise _not_replayable(
+            error.what,
+            "use an optimizer with at most four values per weight, such as SGD or AdamW",
+        ) from None
+    dispute = Dispute(replica, trial.subject, trial.opening)
+    if run_to_end(dispute.worst_step(run.audit.tolerance)) is not None:
         raise _not_replayable(
             "a step depends on more than the trainable weights, the buffers and optimizer.state",
             "keep state in persistent buffers, and use an optimizer that keeps none in its groups",
         )
+
+
+def _check_deterministic(replica: BaseReplica, subject: Subject, first: TrialRound) -> None:
+    """Raise ConfigError unless training a round again gives the same trace root."""
+    second = train_trial(replica, subject)
+    if second is not None and second.subject.claim.trace_root == first.subject.claim.trace_root:
+        return
+    is_task = isinstance(replica, Replica)
+    source = "torch's generator or the rng argument of loss" if is_task else "global generators"
+    raise _not_replayable(
+        "training on the same batches twice gives different results",
+        f"take randomness only from {source}, and keep no other state, such as a counter or a"
+        " GradScaler; on a GPU, call torch.use_deterministic_algorithms(True)",
+    )
+
+
+def _check_states(trial: TrialRound) -> None:
+    """On rank 0: raise DecodeError for a state that an auditor would reject."""
+    layout = trial.subject.state.layout
+    for step, section in trial.opening.states.items():
+        if section.nbytes > max_state_bytes(layout):
+            raise DecodeError(f"the state after step {step} is too large to be opened")
+        checked_snapshot(section, f"the state after step {step}", layout)
 
 
 def check_exact_version(run: RunSpec) -> None:
@@ -107,5 +143,9 @@ def check_exact_version(run: RunSpec) -> None:
 
 
 def _not_replayable(what: str, hint: str) -> ConfigError:
-    what = f"this training cannot be audited: {what}"
-    return ConfigError(what, where="[audit]", hint=hint, code="not-replayable")
+    return ConfigError(
+        f"this training cannot be audited: {what}",
+        where="[audit]",
+        hint=hint,
+        code="not-replayable",
+    )
