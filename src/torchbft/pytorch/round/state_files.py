@@ -67,7 +67,8 @@ def write_tensors(
     path: Path, kind: str, fields: FileHeader, entries: Mapping[str, TensorEntry]
 ) -> None:
     """Stream blocks on the CPU to a file that only its owner can read. Raises StorageError."""
-    header, hashers = msgspec.json.encode(fields).decode(), {k: values_hasher() for k in entries}
+    header = msgspec.json.encode(fields).decode()
+    hashers = {key: values_hasher() for key in entries}
 
     def hashed(key: str) -> Iterator[Tensor]:
         for block in entries[key].parts:
@@ -75,17 +76,22 @@ def write_tensors(
             yield block
 
     def chunks() -> Iterator[memoryview]:
+        """Return the file, whose first chunk has the checksum of the blocks read before."""
         digest = _digest(kind, header, {key: each.digest() for key, each in hashers.items()})
         tapped = {key: replace(entry, parts=hashed(key)) for key, entry in entries.items()}
         return tensor_file.encode(tapped, {"header": header, "digest": digest})
 
     def fill(draft: Path) -> None:
-        with open(draft, "wb", opener=lambda name, flags: os.open(name, flags, 0o600)) as file:
+        with open(draft, "wb", opener=_open_private) as file:
             file.writelines(chunks())
             file.seek(0)
             file.write(next(chunks()))  # the header again, now that the checksum is known
 
     replace_file(path, fill)
+
+
+def _open_private(name: str, flags: int) -> int:
+    return os.open(name, flags, 0o600)
 
 
 def decode_tensors(
@@ -125,7 +131,7 @@ class SavedState:
     """
 
     body: Any
-    forms: Mapping[str, tuple[torch.dtype, tuple[int, ...]]]
+    forms: Mapping[str, TensorForm]
     tensors: Mapping[str, Tensor]
     ranks: Ranks
 
@@ -165,8 +171,10 @@ class RoundFiles:
         self._ranks = ranks or Ranks()
         self.is_enabled = self._ranks.broadcast(folder is not None)
         self._paths = [folder / f"{kind}-{slot}.safetensors" for slot in (0, 1)] if folder else []
-        self._kind, self._run_id = kind, run_id
+        self._kind = kind
+        self._run_id = run_id
         self._steps: dict[Path, int] = {}
+        """The inner step from which each file applies."""
         self._has_warned = False
 
     def save(
@@ -183,7 +191,8 @@ class RoundFiles:
         """
 
         def write(whole: dict[str, WholeTensor]) -> None:
-            path = next(each for each in self._paths if each != self._newest(start))
+            kept = self._newest(start)
+            path = next(each for each in self._paths if each != kept)
             entries = {name: tensor.entry() for name, tensor in whole.items()}
             try:
                 write_tensors(path, self._kind, RoundHeader(self._run_id, end, body), entries)
@@ -191,24 +200,33 @@ class RoundFiles:
             except (OSError, StorageError) as error:
                 self.discard(str(error))
 
-        if self.is_enabled:
-            pairs = zip(tensors.items(), self._ranks.splits([*tensors.values()]), strict=True)
-            shards = {
-                n: Shard.over(split, (substitutes or {}).get(x, x)) for (n, x), split in pairs
-            }
-            assemble(self._ranks, shards, write)
+        if not self.is_enabled:
+            return
+        substitutes = substitutes or {}
+        splits = self._ranks.splits([*tensors.values()])
+        shards = {}
+        for (name, tensor), split in zip(tensors.items(), splits, strict=True):
+            shards[name] = Shard.over(split, substitutes.get(tensor, tensor))
+        assemble(self._ranks, shards, write)
 
     def load(self, inner_step: int) -> SavedState | None:
         """Return the latest state up to a step, if there is one."""
-        header, tensors = self._ranks.lead(lambda: self._find(inner_step)) or (None, {})
-        forms = {name: (str(x.dtype), tuple(x.shape)) for name, x in tensors.items()}
-        if (found := self._ranks.broadcast((header.body, forms) if header else None)) is None:
+        found = self._ranks.lead(lambda: self._find(inner_step))
+        tensors: dict[str, Tensor] = {}
+        message = None
+        if found is not None:
+            header, tensors = found
+            plain = {name: (str(each.dtype), tuple(each.shape)) for name, each in tensors.items()}
+            message = header.body, plain
+        message = self._ranks.broadcast(message)
+        if message is None:
             return None
-        typed = {
-            name: (getattr(torch, dtype.removeprefix("torch.")), tuple(shape))
-            for name, (dtype, shape) in found[1].items()
+        body, plain = message
+        forms = {
+            name: TensorForm(getattr(torch, dtype.removeprefix("torch.")), tuple(shape))
+            for name, (dtype, shape) in plain.items()
         }
-        return SavedState(found[0], typed, tensors, self._ranks)
+        return SavedState(body, forms, tensors, self._ranks)
 
     def discard(self, reason: str) -> None:
         """Delete the files because the state cannot be saved, and warn the first time."""
@@ -217,8 +235,9 @@ class RoundFiles:
             self._has_warned = True
             _log.warning(
                 "cannot save the %s state (%s); training continues, but a restart would lose it",
-                self._kind, reason,
-            )  # fmt: skip
+                self._kind,
+                reason,
+            )
 
     def clear(self) -> None:
         """Delete the files, and any draft that a crash left."""
@@ -229,17 +248,24 @@ class RoundFiles:
                     each.unlink()
 
     def _find(self, inner_step: int) -> tuple[RoundHeader, dict[str, Tensor]] | None:
-        files, self._steps = {}, {}
+        """On rank 0: read both files, and return the one that applies at a step."""
+        files = {}
+        self._steps = {}
         for path in filter(Path.exists, self._paths):
             try:
-                if found := decode_tensors(map_file(path), self._kind, RoundHeader, self._run_id):
-                    files[path], self._steps[path] = found, found[0].inner_step
+                found = decode_tensors(map_file(path), self._kind, RoundHeader, self._run_id)
             except (OSError, DecodeError) as error:
                 _log.warning("%s is damaged (%s) and is ignored", path, error)
                 with suppress(OSError):
                     path.unlink()
-        return files[newest] if (newest := self._newest(inner_step)) else None
+                continue
+            if found is not None:
+                header, _ = found
+                files[path] = found
+                self._steps[path] = header.inner_step
+        newest = self._newest(inner_step)
+        return None if newest is None else files[newest]
 
     def _newest(self, inner_step: int) -> Path | None:
         reached = (path for path, step in self._steps.items() if step <= inner_step)
-        return max(reached, key=self._steps.__getitem__, default=None)
+        return max(reached, key=lambda path: self._steps[path], default=None)

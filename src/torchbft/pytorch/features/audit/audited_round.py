@@ -41,6 +41,7 @@ from torchbft.pytorch.randomness import seed_torch
 from torchbft.pytorch.round.head_start import HeadStart
 from torchbft.pytorch.round.local_round import Contribution, LocalRound
 from torchbft.pytorch.round.optimizers.optimizer_state import around_gradients, hookable, max_abs
+from torchbft.pytorch.round.optimizers.weight_copies import StateKey
 from torchbft.pytorch.round.state_files import TensorForm
 from torchbft.pytorch.task import derive_seed
 from torchbft.tensors.defaults import standard_tensor_defaults
@@ -268,7 +269,7 @@ class AuditedRound(LocalRound):
         snapshots.load_optimizer_state(self.optimizers, self._parameters, state, self.forms)
         # An entry names its key, but not the optimizer that has it.
         keys = {entry.split("/")[1] for entry in offsets}
-        copies.adopt({(owner, key) for owner in range(len(copies.owners)) for key in keys})
+        copies.adopt({StateKey(owner, key) for owner in range(len(copies.owners)) for key in keys})
         return len(state)
 
     def _optimizer_carry(self) -> Snapshot:

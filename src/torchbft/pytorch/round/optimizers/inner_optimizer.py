@@ -17,7 +17,7 @@ from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 
 import msgspec
 from torch.optim import Optimizer
@@ -38,7 +38,17 @@ NEVER_STEPPED = (
     " schedulers inside that loop, or once per round in swarm.on_round"
 )
 
+_MAX_CADENCE = 1_000_000
+"""A saved cadence must be below this."""
+
 _log = logging.getLogger(__name__)
+
+
+class _RoundPosition(NamedTuple):
+    """Where the schedulers and the run were when a round began."""
+
+    schedulers: list[SchedulerSnapshot]
+    agreed_step: int
 
 
 class InnerState:
@@ -73,27 +83,30 @@ class InnerState:
         self._ranks = ranks or Ranks()
         self.optimizers = tuple(optimizers)
         self.schedulers = tuple(map(unwrap_scheduler, schedulers))
-        self._steps, self._reset, self._cadence_path = steps, reset, cadence_path
+        self._steps = steps
+        self._reset = reset
+        self._cadence_path = cadence_path
         self._states = [OptimizerState(each, is_kept=not reset) for each in self.optimizers]
         self._plateaus = [each for each in self.schedulers if plateau.needs_metric(each)]
-        self._plateau_file = (
-            cadence_path.with_name(plateau.PLATEAU_FILE)
-            if cadence_path and self._plateaus
-            else None
-        )
+        self._plateau_file: Path | None = None
+        if cadence_path is not None and self._plateaus:
+            self._plateau_file = cadence_path.with_name(plateau.PLATEAU_FILE)
         self._unseen = 0
         """Rounds whose metrics the plateau schedulers missed, until that is logged."""
-        self._restarted = self._awaiting_step = False
+        self._restarted = False
+        """This process joined a run in progress without its state, which is yet to be logged."""
+        self._awaiting_step = False
+        """No optimizer with a plateau scheduler has stepped in this round yet."""
         for scheduler in self._plateaus:
-            if (target := hookable(scheduler.optimizer)) is not None:
+            target = hookable(scheduler.optimizer)
+            if target is not None:
                 target.register_step_pre_hook(self._before_step)
         self._agreed_step = 0
         self._start: list[SchedulerSnapshot] = []
-        self._before: tuple[list[SchedulerSnapshot], int] | None = None
-        """``_start`` and ``_agreed_step`` before the latest ``run_ahead``."""
-        self.cadences = _load_cadences(cadence_path, len(self.schedulers)) or [
-            1 if each in self._plateaus else steps for each in self.schedulers
-        ]
+        """The schedulers when the latest round began. Empty if it cannot show their cadences."""
+        self._before_run_ahead: _RoundPosition | None = None
+        assumed = [1 if each in self._plateaus else steps for each in self.schedulers]
+        self.cadences = _load_cadences(cadence_path, len(self.schedulers)) or assumed
         self._initial: list[SchedulerSnapshot] = []
         """The schedulers before any fast-forwarding. Kept until a round has been observed."""
         self._missed = 0
@@ -114,12 +127,14 @@ class InnerState:
 
     def begin(self, state: AgreedState, *, is_restored: bool = False) -> None:
         """Prepare for a round from ``state``. ``is_restored``: a restart has lost no state."""
-        self._restarted &= not is_restored
+        if is_restored:
+            self._restarted = False
         self._begin(state.inner_step)
 
     def run_ahead(self) -> None:
         """End a round and begin the next, assuming that the first will count."""
-        is_first, self._before = self._before is None, (self._start, self._agreed_step)
+        is_first = self._before_run_ahead is None
+        self._before_run_ahead = _RoundPosition(self._start, self._agreed_step)
         self.end(void=False)
         if is_first:  # a scheduler that steps in on_round has had no step yet
             self._start = []
@@ -127,15 +142,15 @@ class InnerState:
 
     def fall_back(self) -> None:
         """Undo ``run_ahead`` and the steps since then."""
-        assert self._before is not None
+        assert self._before_run_ahead is not None, "run_ahead has been called"
         self.end(void=True)
-        self._start, self._agreed_step = self._before
+        self._start = self._before_run_ahead.schedulers
+        self._agreed_step = self._before_run_ahead.agreed_step
 
     def complete(self, steps: int) -> None:
         """After a round of fewer steps, move per-step schedulers to the end of a full round."""
-        for scheduler, start, cadence in zip(
-            self.schedulers, self._start, self.cadences, strict=True
-        ):
+        positions = zip(self.schedulers, self._start, self.cadences, strict=True)
+        for scheduler, start, cadence in positions:
             if cadence > 1 and scheduler not in self._plateaus and 0 < steps < self._steps:
                 taken = step_count(scheduler) - start.count
                 with suppress(ValueError):  # a OneCycleLR has reached its end
@@ -146,6 +161,7 @@ class InnerState:
             self.reset()
         else:
             self._check_kept_state()
+        # Measure before catching up, which uses the cadences and takes steps of its own.
         if self._start:
             self._observe_cadences()
         elif self._expected_counts != self._counts():
@@ -175,7 +191,8 @@ class InnerState:
 
     def _check_kept_state(self) -> None:
         """Report optimizer state that a restart lost, and drop state that a bad batch poisoned."""
-        restarted, self._restarted = self._restarted, False
+        restarted = self._restarted
+        self._restarted = False
         for state in self._states:
             if restarted and state.is_missing():
                 _log.warning(
@@ -193,29 +210,35 @@ class InnerState:
 
     def _before_step(self, *_: Any) -> None:
         """Frameworks validate, and step on the metric, after the next round has begun."""
-        is_first, self._awaiting_step = self._awaiting_step, False
+        is_first = self._awaiting_step
+        self._awaiting_step = False
         if is_first and self._start and self._counts() != [each.count for each in self._start]:
             self._save_plateaus()
 
     def _restore_plateaus(self, inner_step: int) -> None:
-        file = self._plateau_file
-        if file is None or (saved := plateau.load_plateaus(file, self._plateaus)) is None:
+        if self._plateau_file is None:
+            return
+        saved = plateau.load_plateaus(self._plateau_file, self._plateaus)
+        if saved is None:
             return
         # The saved learning rates include the other schedulers' steps up to that round.
         self._catch_up(min(saved.inner_step, inner_step))
         plateau.restore_plateaus(saved, self._plateaus)
-        self._unseen, self._initial = 0, []
+        self._unseen = 0
+        self._initial = []
 
     def _report_unseen(self) -> None:
-        rounds, self._unseen = self._unseen, 0
+        rounds = self._unseen
+        self._unseen = 0
         if rounds > 0 and self._plateaus:
             _log.warning(
                 "%s missed the metrics of %d round(s), so this member's learning rate (%.3g) may"
                 " differ from the other members'. A schedule that depends only on the step is"
                 " caught up exactly",
-                type(self._plateaus[0]).__name__, rounds,
+                type(self._plateaus[0]).__name__,
+                rounds,
                 float(self._plateaus[0].optimizer.param_groups[0]["lr"]),
-            )  # fmt: skip
+            )
 
     def _counts(self) -> list[int]:
         return [step_count(scheduler) for scheduler in self.schedulers]
@@ -228,19 +251,25 @@ class InnerState:
 
         If the first measurement contradicts the assumption, redo the fast-forwarding with it.
         """
-        guess, initial, self._initial = self.cadences, self._initial, []
+        assumed = self.cadences
+        initial = self._initial
+        self._initial = []
         taken = [now - start.count for now, start in zip(self._counts(), self._start, strict=True)]
-        self.cadences = list(map(_infer_cadence, taken, guess))
-        if self.cadences != guess:
+        self.cadences = list(map(_infer_cadence, taken, assumed))
+        if self.cadences != assumed:
             if 0 in self.cadences:
                 _log.warning(NEVER_STEPPED)
             self._save_cadences()
             if initial and self._missed:
-                for scheduler, position in zip(self.schedulers, initial, strict=True):
-                    if scheduler not in self._plateaus:
-                        position.restore(scheduler, with_state=False)
-                self._fast_forward(self._missed + 1)
-        self.cadences = taken
+                self._redo_fast_forward(initial)
+        self.cadences = taken  # rounds missed from now on are caught up with the exact counts
+
+    def _redo_fast_forward(self, initial: list[SchedulerSnapshot]) -> None:
+        """Rewind to ``initial``, and take the steps of the missed rounds and the observed one."""
+        for scheduler, position in zip(self.schedulers, initial, strict=True):
+            if scheduler not in self._plateaus:
+                position.restore(scheduler, with_state=False)
+        self._fast_forward(self._missed + 1)
 
     def _save_cadences(self) -> None:
         if self._cadence_path is not None:
@@ -284,10 +313,14 @@ class SchedulerSnapshot:
     @staticmethod
     def of(scheduler: LRScheduler) -> SchedulerSnapshot:
         """Return a copy of a scheduler's state."""
-        groups = scheduler.optimizer.param_groups
-        options = [{key: value for key, value in g.items() if key != "params"} for g in groups]
+        options = [
+            {key: value for key, value in group.items() if key != "params"}
+            for group in scheduler.optimizer.param_groups
+        ]
         return SchedulerSnapshot(
-            step_count(scheduler), copy.deepcopy(scheduler.state_dict()), copy.deepcopy(options)
+            count=step_count(scheduler),
+            state=copy.deepcopy(scheduler.state_dict()),
+            options=copy.deepcopy(options),
         )
 
     def restore(self, scheduler: LRScheduler, *, with_state: bool = True) -> None:
@@ -307,24 +340,33 @@ def unwrap_scheduler(scheduler: LRScheduler) -> LRScheduler:
 
 def step_count(scheduler: LRScheduler) -> int:
     """Return the steps taken. A ``ChainedScheduler`` has those of its first scheduler."""
+    if hasattr(scheduler, "last_epoch"):
+        return int(scheduler.last_epoch)
     parts = getattr(scheduler, "_schedulers", None)
-    return int(getattr(scheduler, "last_epoch", step_count(parts[0]) if parts else 0))
+    return step_count(parts[0]) if parts else 0
 
 
 def _load_cadences(path: Path | None, count: int) -> list[int]:
     """Return the ``count`` cadences that an earlier process saved, or [] if there are none."""
+    if path is None:
+        return []
     try:
-        known = decode_json(path.read_bytes(), list[int]) if path else []
+        saved = decode_json(path.read_bytes(), list[int])
     except (OSError, msgspec.MsgspecError):
         return []
-    return known if len(known) == count and all(0 <= steps < 1e6 for steps in known) else []
+    is_valid = len(saved) == count and all(0 <= cadence < _MAX_CADENCE for cadence in saved)
+    return saved if is_valid else []
 
 
-def _infer_cadence(taken: int, guess: int) -> int:
+def _infer_cadence(taken: int, assumed: int) -> int:
     """Infer a cadence from one round's steps, allowing for a few that a GradScaler skipped."""
-    if taken >= 2 * guess or (not taken and guess > 1):
+    if taken >= 2 * assumed:
         return taken
-    return 1 if 2 * taken <= guess else guess
+    if taken == 0 and assumed > 1:
+        return 0
+    if 2 * taken <= assumed:
+        return 1
+    return assumed
 
 
 def _step(scheduler: LRScheduler, times: int) -> None:

@@ -15,9 +15,9 @@ from torch import nn
 from torch.optim import Optimizer
 
 from torchbft.primitives.runspec import RunSpec
-from torchbft.pytorch.round.optimizers.optimizer_image import OptimizerImages
+from torchbft.pytorch.round.optimizers.optimizer_image import OptimizerImage, OptimizerImages
 from torchbft.pytorch.round.optimizers.weight_copies import WeightCopies
-from torchbft.pytorch.round.state_files import RoundFiles
+from torchbft.pytorch.round.state_files import RoundFiles, SavedState
 from torchbft.pytorch.sharding.ranks import Ranks
 
 _log = logging.getLogger(__name__)
@@ -70,21 +70,23 @@ class KeptState:
     def begin(self, inner_step: int) -> bool:
         """Load the state that belongs to an agreed step. Return whether it was read from a file."""
         is_current = self._finished_at is not None and self._finished_at <= inner_step
-        is_first, self._is_first, self._finished_at = self._is_first, False, None
+        is_first = self._is_first
+        self._is_first = False
+        self._finished_at = None
         if not self._is_kept:
             self.copies.adopt()
-        if is_current or not self._is_kept:
             return False
-        image = self.files.load(inner_step)
-        if image is not None and not self._images.fits(image):
-            _log.warning("the saved optimizer state is of another optimizer, and is ignored")
-            self.files.clear()
-            image = None
-        if image is not None or self._empty_at == inner_step:
-            self._images.load(image)
+        if is_current:
+            return False
+        saved = self._read(inner_step)
+        if saved is not None:
+            self._images.load(saved)
+            return True
+        if self._empty_at == inner_step:
+            self._images.clear()
         elif is_first:
-            self._save(inner_step, inner_step)
-        return image is not None
+            self._save(inner_step, inner_step)  # what to return to if this round is void
+        return False
 
     def run_ahead(self) -> None:
         """Continue from the state in memory before the outcome of its round is known."""
@@ -104,20 +106,37 @@ class KeptState:
         self.files.clear()
         self.copies.adopt()
 
+    def _read(self, inner_step: int) -> SavedState | None:
+        saved = self.files.load(inner_step)
+        if saved is not None and not self._images.fits(saved):
+            _log.warning("the saved optimizer state is of another optimizer, and is ignored")
+            self.files.clear()
+            return None
+        return saved
+
     def _save(self, start: int, end: int) -> None:
-        image, problem = None, ""
+        image = None
+        problem = ""
         try:
             image = self._images.capture()
         except (TypeError, RecursionError) as error:
             problem = str(error)
-        shapes = image and [tuple(values.shape) for values in image[1].values()]
-        if self._ranks.size > 1:
-            found = self._ranks.gather([problem, str(shapes)])
-            is_equal = all(each == found[0] for each in found)
-            problem = problem or ("" if is_equal else "it differs between the ranks")
+        # Saving is collective, so a rank that has a problem must also take part in this.
+        is_alike = self._is_alike_on_all_ranks(image, problem)
         if problem:
             self.files.discard(problem)
+        elif not is_alike:
+            self.files.discard("it differs between the ranks")
         elif image is None:
             self._empty_at = end
         else:
-            self.files.save(start, end, *image, self.copies.offsets)
+            self.files.save(start, end, image.body, image.tensors, self.copies.offsets)
+
+    def _is_alike_on_all_ranks(self, image: OptimizerImage | None, problem: str) -> bool:
+        if self._ranks.size == 1:
+            return True
+        shapes = None
+        if image is not None:
+            shapes = [tuple(values.shape) for values in image.tensors.values()]
+        found = self._ranks.gather([problem, str(shapes)])
+        return all(each == found[0] for each in found)

@@ -9,8 +9,8 @@ offsets (``weight_copies``), so an image fits any agreed model.
 
 from __future__ import annotations
 
-from collections.abc import Mapping
-from typing import Any, cast
+from collections.abc import Mapping, Sequence
+from typing import Any, NamedTuple
 
 import torch
 from torch import Tensor, nn
@@ -22,35 +22,42 @@ from torchbft.pytorch.round.optimizers.optimizer_state import (
     optimizer_chain,
     param_groups,
 )
-from torchbft.pytorch.round.optimizers.weight_copies import WeightCopies
-from torchbft.pytorch.round.state_files import SavedState
+from torchbft.pytorch.round.optimizers.weight_copies import StateKey, WeightCopies
+from torchbft.pytorch.round.state_files import SavedState, TensorForm
 from torchbft.tensors.dtensors import is_dtensor, local_values
 from torchbft.tensors.layout import FLOAT_DTYPES, INT_DTYPES
-
-Image = tuple[dict[str, Any], dict[str, Tensor]]
 
 _DTYPES = {*FLOAT_DTYPES.values(), *INT_DTYPES.values(), torch.uint8}
 _NOT_STATE = {*OPTIONS, "params", "param_names", "train_mode"}
 _SEQUENCES: dict[str, Any] = {"list": list, "tuple": tuple}
 
 
+class OptimizerImage(NamedTuple):
+    """The optimizers' state as JSON, and the tensors that it names."""
+
+    body: dict[str, Any]
+    tensors: dict[str, Tensor]
+
+
 class OptimizerImages:
     """Captures ``state``, and the group entries and counters that have changed since ``join``.
 
-    Both methods need ``copies`` to hold its offsets.
+    ``copies`` must hold its offsets whenever the state is captured or replaced.
     """
 
     def __init__(self, model: nn.Module, optimizers: list[Optimizer], copies: WeightCopies) -> None:
-        self._optimizers, self._copies = optimizers, copies
+        self._optimizers = optimizers
+        self._copies = copies
         self._chain = [each for outer in optimizers for each in optimizer_chain(outer)]
-        stepped = (p for group in self._groups() for p in group["params"])
+        stepped = (parameter for group in self._groups() for parameter in group["params"])
         self._known = [*dict.fromkeys([*model.parameters(), *copies.mirrors, *stepped])]
+        """The tensors that an image refers to by their index, such as the keys of ``state``."""
         self._indices = {tensor: index for index, tensor in enumerate(self._known)}
         self._initial_groups = [_entries(group) for group in self._groups()]
         self._initial_counters = [_counters(each) for each in self._chain]
         self._signature = [_signature(each) for each in copies.owners]
 
-    def capture(self) -> Image | None:
+    def capture(self) -> OptimizerImage | None:
         """Return the state without copying it, or None if there is none.
 
         A tensor that has an offset in ``copies`` must be saved as that.
@@ -60,66 +67,94 @@ class OptimizerImages:
         """
         if any(hasattr(each, "consolidate_state_dict") for each in self._chain):
             raise TypeError("the optimizer shards it across ranks, and only rank 0 can save")
-        initial = dict(enumerate(self._initial_groups))
-        parts: dict[str, list[dict[Any, Any]]] = {
-            "states": [
-                {k: v for k, v in o.state.items() if not _is_blank(v)} for o in self._copies.owners
-            ],
-            "groups": [
-                _changed(_entries(g), initial.get(i, {})) for i, g in enumerate(self._groups())
-            ],
-            "counters": [*map(_changed, map(_counters, self._chain), self._initial_counters)],
-        }
-        for parameter, state in (item for each in parts["states"] for item in each.items()):
-            if (
-                is_dtensor(parameter)
-                and isinstance(state, dict)
-                and any(map(_is_local, state.values()))
-            ):
-                raise TypeError("it has plain tensors for a sharded parameter")
-        if not self._copies.mirrors and not any(map(any, parts.values())):
+        states = [_used_state(owner) for owner in self._copies.owners]
+        groups = self._changed_groups()
+        counters = self._changed_counters()
+        for state in states:
+            _check_sharding(state)
+        if not (self._copies.mirrors or any(states) or any(groups) or any(counters)):
             return None
         tensors: dict[str, Tensor] = {}
-        body = {name: self._pack(part, tensors) for name, part in parts.items()}
-        body["mirrors"] = [self._pack_tensor(each, tensors) for each in self._copies.mirrors]
-        return body | {"signature": self._signature, "copies": sorted(self._copies.keys)}, tensors
+        body = {
+            "states": self._pack(states, tensors),
+            "groups": self._pack(groups, tensors),
+            "counters": self._pack(counters, tensors),
+            "mirrors": [self._pack_tensor(each, tensors) for each in self._copies.mirrors],
+            "signature": self._signature,
+            "copies": sorted(self._copies.keys),
+        }
+        return OptimizerImage(body, tensors)
 
     def fits(self, image: SavedState) -> bool:
         """Return whether an image is of the same kinds of optimizer."""
-        body, mirrors = image.body, self._copies.mirrors
-        return body["signature"] == self._signature and len(body["mirrors"]) == len(mirrors)
+        if image.body["signature"] != self._signature:
+            return False
+        return len(image.body["mirrors"]) == len(self._copies.mirrors)
 
     @torch.no_grad()
-    def load(self, image: SavedState | None) -> None:
+    def load(self, image: SavedState) -> None:
         """Replace the state with a saved ``capture``. Collective."""
-        body, tensors = (image.body, image) if image else ({}, cast(SavedState, None))
-
-        def part(name: str) -> dict[int, Any]:
-            return dict(enumerate(self._unpack(body[name], tensors, None) if body else ()))
-
-        for owner in self._copies.owners:
-            owner.state.clear()  # first, so that the device never holds both
-        states, groups, counters = part("states"), part("groups"), part("counters")
-        for index, state in states.items():
+        body = image.body
+        self._clear_states()  # first, so that the device never holds both
+        states = self._unpack(body["states"], image, None)
+        groups = self._unpack(body["groups"], image, None)
+        counters = self._unpack(body["counters"], image, None)
+        for index, state in enumerate(states):
             self._copies.owners[index].state.update(state)
-        for group, initial in zip(self._groups(), self._initial_groups, strict=False):
+        self._set_groups(groups)
+        self._set_counters(counters)
+        for mirror, node in zip(self._copies.mirrors, body["mirrors"], strict=True):
+            _, name, *_ = node
+            image.copy_to(name, mirror)
+        keys = {StateKey(*key) for key in body["copies"]}
+        self._copies.adopt(keys, self._copies.mirrors)
+
+    @torch.no_grad()
+    def clear(self) -> None:
+        """Return to the state for which ``capture`` gives None."""
+        self._clear_states()
+        self._set_groups([])
+        self._set_counters([])
+        self._copies.adopt()
+
+    def _clear_states(self) -> None:
+        for owner in self._copies.owners:
+            owner.state.clear()
+
+    def _changed_groups(self) -> list[dict[str, Any]]:
+        initial = dict(enumerate(self._initial_groups))  # the script may have added groups since
+        return [
+            _changed(_entries(group), initial.get(index, {}))
+            for index, group in enumerate(self._groups())
+        ]
+
+    def _changed_counters(self) -> list[dict[str, Any]]:
+        pairs = zip(self._chain, self._initial_counters, strict=True)
+        return [_changed(_counters(optimizer), initial) for optimizer, initial in pairs]
+
+    def _set_groups(self, changes: Sequence[Mapping[str, Any]]) -> None:
+        """Give the groups their initial entries, and then a saved ``_changed_groups``."""
+        groups = self._groups()
+        for group, initial in zip(groups, self._initial_groups, strict=False):
             for key in _entries(group).keys() - initial.keys():
                 del group[key]
             group.update(initial)
-        for index, group in enumerate(self._groups()):
-            group.update(groups.get(index, {}))
-        for index, owner in enumerate(self._chain):
-            for name, value in (self._initial_counters[index] | counters.get(index, {})).items():
-                setattr(owner, name, value)
-        mirrors = dict(zip(self._copies.mirrors, body.get("mirrors", ()), strict=False))
-        for mirror, node in mirrors.items():
-            tensors.copy_to(node[1], mirror)
-        self._copies.adopt({(index, key) for index, key in body.get("copies", ())}, mirrors)
+        for group, changed in zip(groups, changes, strict=False):
+            group.update(changed)
+
+    def _set_counters(self, changes: Sequence[dict[str, Any]]) -> None:
+        """Give the optimizers their initial counters, and then a saved ``_changed_counters``."""
+        changed = dict(enumerate(changes))
+        for index, optimizer in enumerate(self._chain):
+            counters = self._initial_counters[index] | changed.get(index, {})
+            for name, value in counters.items():
+                setattr(optimizer, name, value)
 
     def _groups(self) -> list[dict[str, Any]]:
         return [group for optimizer in self._optimizers for group in param_groups(optimizer)]
 
     def _pack(self, value: Any, tensors: dict[str, Tensor]) -> Any:
+        """Return a value as JSON, and add the tensors that it names to ``tensors``."""
         if value is None or isinstance(value, bool | int | str):
             return value
         if isinstance(value, float):
@@ -128,10 +163,10 @@ class OptimizerImages:
             index = self._indices.get(value)
             return self._pack_tensor(value, tensors) if index is None else ["known", index]
         if isinstance(value, dict):
-            return [
-                "dict",
-                *([self._pack(each, tensors) for each in item] for item in value.items()),
+            items = [
+                [self._pack(key, tensors), self._pack(each, tensors)] for key, each in value.items()
             ]
+            return ["dict", *items]
         if type(value) in _SEQUENCES.values():
             return [type(value).__name__, *(self._pack(each, tensors) for each in value)]
         raise TypeError(f"it contains a {type(value).__name__}")
@@ -148,7 +183,7 @@ class OptimizerImages:
         tensors[name] = value
         return ["tensor", name, value.is_cpu]
 
-    def _unpack(self, node: Any, tensors: SavedState, parameter: Tensor | None) -> Any:
+    def _unpack(self, node: Any, image: SavedState, parameter: Tensor | None) -> Any:
         """Tensors get the device, memory format and sharding of the parameter they belong to."""
         match node:
             case ["float", text]:
@@ -156,35 +191,44 @@ class OptimizerImages:
             case ["known", index]:
                 return self._known[index]
             case ["tensor", name, is_cpu]:
-                like = self._known[0] if parameter is None else parameter
-                like = local_values(like) if parameter is None else like
-                return tensors.copy_to(name, _empty(like, *tensors.forms[name], is_cpu=is_cpu))
+                like = local_values(self._known[0]) if parameter is None else parameter
+                return image.copy_to(name, _empty(like, image.forms[name], is_cpu=is_cpu))
             case ["dict", *items]:
-                keys = [self._unpack(key, tensors, None) for key, _ in items]
-                return {
-                    key: self._unpack(
-                        item[1], tensors, key if isinstance(key, Tensor) else parameter
-                    )
-                    for key, item in zip(keys, items, strict=True)
-                }
+                keys = [self._unpack(key, image, None) for key, _ in items]
+                unpacked = {}
+                for key, (_, value) in zip(keys, items, strict=True):
+                    owner = key if isinstance(key, Tensor) else parameter
+                    unpacked[key] = self._unpack(value, image, owner)
+                return unpacked
             case [kind, *items]:
-                values = [self._unpack(each, tensors, parameter) for each in items]
+                values = [self._unpack(each, image, parameter) for each in items]
                 if kind == "sparse":
                     return torch.sparse_coo_tensor(*values, check_invariants=True)
                 return _SEQUENCES[kind](values)
         return node
 
 
-def _empty(like: Tensor, dtype: torch.dtype, shape: tuple[int, ...], *, is_cpu: bool) -> Tensor:
-    if is_dtensor(like) and shape:  # of another shape than its parameter, it is replicated
-        is_alike = like.shape == shape
-        return (
-            torch.empty_like(like, dtype=dtype) if is_alike else like.new_empty(shape, dtype=dtype)
-        )
+def _empty(like: Tensor, form: TensorForm, *, is_cpu: bool) -> Tensor:
+    dtype, shape = form
+    if is_dtensor(like) and shape:
+        if like.shape == shape:
+            return torch.empty_like(like, dtype=dtype)
+        return like.new_empty(shape, dtype=dtype)  # of another shape, it is replicated
     device = "cpu" if is_cpu else like.device
     if like.shape == shape and not is_dtensor(like):
         return torch.empty_like(like, dtype=dtype, device=device)
     return torch.empty(shape, dtype=dtype, device=device)
+
+
+def _used_state(optimizer: Optimizer) -> dict[Any, Any]:
+    return {key: state for key, state in optimizer.state.items() if not _is_blank(state)}
+
+
+def _check_sharding(states: Mapping[Any, Any]) -> None:
+    for parameter, state in states.items():
+        is_sharded = is_dtensor(parameter) and isinstance(state, dict)
+        if is_sharded and any(map(_is_local, state.values())):
+            raise TypeError("it has plain tensors for a sharded parameter")
 
 
 def _is_local(value: object) -> bool:

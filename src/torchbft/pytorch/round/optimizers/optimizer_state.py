@@ -7,7 +7,7 @@ import logging
 import math
 from collections import deque
 from collections.abc import Callable, Iterable, Mapping
-from dataclasses import is_dataclass
+from dataclasses import dataclass, is_dataclass
 from types import SimpleNamespace
 from typing import Any
 
@@ -32,7 +32,8 @@ def optimizer_chain(optimizer: Optimizer) -> list[Optimizer]:
     containers, records and objects with a ``step`` method. It enters no other object, since a
     reference to a trainer or a model would lead to unrelated optimizers.
     """
-    chain, seen = [optimizer], {id(optimizer): optimizer}
+    chain = [optimizer]
+    seen = {id(optimizer): optimizer}
     queue = deque[Any](attributes(optimizer).values())
     while queue:
         value = queue.popleft()
@@ -54,6 +55,7 @@ def optimizer_chain(optimizer: Optimizer) -> list[Optimizer]:
 def attributes(value: object) -> dict[str, Any]:
     """Return an object's own attributes, including those in ``__slots__``."""
     state = object.__getstate__(value)
+    # With slots, the state is a pair of dictionaries. Any of them may be None.
     parts: Iterable[Any] = state if isinstance(state, tuple) else (state,)
     return {name: each for part in parts for name, each in (part or {}).items()}
 
@@ -64,7 +66,8 @@ def param_groups(optimizer: Optimizer) -> list[dict[str, Any]]:
 
 
 def _groups_of(chain: Iterable[Optimizer]) -> list[dict[str, Any]]:
-    return [*{id(group): group for each in chain for group in each.param_groups}.values()]
+    groups = {id(group): group for optimizer in chain for group in optimizer.param_groups}
+    return [*groups.values()]
 
 
 def hookables(optimizer: Optimizer) -> list[Optimizer]:
@@ -72,7 +75,8 @@ def hookables(optimizer: Optimizer) -> list[Optimizer]:
 
     Wrappers such as Accelerate's subclass ``Optimizer`` without initialising it.
     """
-    found, covered = [], set[int]()
+    found = []
+    covered: set[int] = set()
     for each in optimizer_chain(optimizer):
         if id(each) not in covered and "_optimizer_step_pre_hooks" in attributes(each):
             found.append(each)
@@ -113,10 +117,29 @@ def around_gradients(function: Callable[[Optimizer], None]) -> Callable[..., Any
 
 def max_abs(tensor: Tensor) -> float:
     """Return the largest magnitude in this rank's part of a dense real tensor, or NaN."""
-    if not (values := local_values(tensor)).numel():
+    values = local_values(tensor)
+    if not values.numel():
         return 0.0
     low, high = torch.aminmax(values)
     return float(torch.maximum(low.abs(), high.abs()))
+
+
+@dataclass(slots=True)
+class _GroupEntry:
+    """An entry of a param group before a step.
+
+    Attributes:
+        value: The object that the group held.
+        version: If that is a tensor, its count of in-place changes.
+        saved: Its value then.
+    """
+
+    value: Any
+    version: int
+    saved: Any
+
+
+_ABSENT_ENTRY = _GroupEntry(_ABSENT, 0, _ABSENT)
 
 
 class OptimizerState:
@@ -136,7 +159,7 @@ class OptimizerState:
         # A wrapper that forwards ``state`` is represented by the optimizer that owns it.
         owners = {id(each.state): each for each in self._chain}
         self._initial = [(owner, _initial_state(owner)) for owner in owners.values()]
-        self._before_step: list[dict[str, tuple[Any, int, Any]]] = []
+        self._before_step: list[dict[str, _GroupEntry]] = []
         self._group_state: dict[tuple[int, str], Any] = {}
         """Initial values of the entries that ``step()`` changes, by group index and key."""
         self._warned = is_kept
@@ -150,35 +173,43 @@ class OptimizerState:
             current = {key: owner.state[key] for key in initial if key in owner.state}
             owner.state.clear()
             owner.state.update(_restored(initial, current))
+        if self._group_state:
+            self._reset_groups()
+            self._warn_of_group_state()
+
+    def _reset_groups(self) -> None:
+        groups = _groups_of(self._chain)
         for (index, key), value in self._group_state.items():
-            for group in _groups_of(self._chain)[index : index + 1]:
-                if value is _ABSENT:
-                    group.pop(key, None)
-                else:
-                    group[key] = copy.deepcopy(value)
-        if self._group_state and not self._warned:
-            self._warned = True
-            _log.warning(
-                "%s keeps state in its param groups (%s), which is reset every round like its other"
-                ' state. If it must adapt over the whole run, set inner_state = "keep" in the run'
-                " file",
-                self.name, ", ".join(sorted({key for _, key in self._group_state})),
-            )  # fmt: skip
+            if index >= len(groups):
+                continue
+            if value is _ABSENT:
+                groups[index].pop(key, None)
+            else:
+                groups[index][key] = copy.deepcopy(value)
+
+    def _warn_of_group_state(self) -> None:
+        if self._warned:
+            return
+        self._warned = True
+        _log.warning(
+            "%s keeps state in its param groups (%s), which is reset every round like its other"
+            ' state. If it must adapt over the whole run, set inner_state = "keep" in the run'
+            " file",
+            self.name,
+            ", ".join(sorted({key for _, key in self._group_state})),
+        )
 
     def is_finite(self) -> bool:
         """Return whether the per-parameter state is free of NaN and Inf."""
-        return all(
-            math.isfinite(max_abs(value._values() if value.is_sparse else value))
-            for owner, _ in self._initial
-            for state in owner.state.values()
-            if isinstance(state, dict)
-            for value in state.values()
-            if isinstance(value, Tensor) and value.dtype.itemsize > 1 and value.is_floating_point()
-        )
+        for owner, _ in self._initial:
+            for state in owner.state.values():
+                if isinstance(state, dict) and not all(map(_is_finite, state.values())):
+                    return False
+        return True
 
     def is_missing(self) -> bool:
         """Return whether the optimizer accumulates state, but has not stepped or loaded any."""
-        owner = self._initial[-1][0]
+        owner, _ = self._initial[-1]
         if type(owner) is SGD and not any(group["momentum"] for group in owner.param_groups):
             return False
         return not any(map(_has_stepped, owner.state.values()))
@@ -203,21 +234,20 @@ class OptimizerState:
 
     def _snapshot_groups(self) -> None:
         self._before_step = [
-            {
-                key: (value, _version(value), value.clone() if isinstance(value, Tensor) else value)
-                for key, value in _options(group)
-            }
+            {key: _entry_of(value) for key, value in _options(group)}
             for group in _groups_of(self._chain)
         ]
 
     def _compare_groups(self, *_: Any) -> None:
+        """Take the entries that have changed since ``_snapshot_groups`` for state."""
         groups = zip(_groups_of(self._chain), self._before_step, strict=False)
-        for index, (group, before) in enumerate(groups):
+        for index, (group, entries) in enumerate(groups):
             for key, value in _options(group):
-                old, version, saved = before.get(key, (_ABSENT, 0, _ABSENT))
-                is_equal = isinstance(value, int | float) and value == old
-                if not is_equal and (value is not old or _version(value) != version):
-                    self._group_state.setdefault((index, key), saved)
+                before = entries.get(key, _ABSENT_ENTRY)
+                if isinstance(value, int | float) and value == before.value:
+                    continue
+                if value is not before.value or _version(value) != before.version:
+                    self._group_state.setdefault((index, key), before.saved)
 
 
 def _options(group: dict[str, Any]) -> list[tuple[str, Any]]:
@@ -225,8 +255,21 @@ def _options(group: dict[str, Any]) -> list[tuple[str, Any]]:
     return [(key, value) for key, value in group.items() if key not in ("params", "lr")]
 
 
+def _entry_of(value: object) -> _GroupEntry:
+    if isinstance(value, Tensor):
+        return _GroupEntry(value, value._version, value.clone())
+    return _GroupEntry(value, 0, value)
+
+
 def _version(value: object) -> int:
     return value._version if isinstance(value, Tensor) else 0
+
+
+def _is_finite(value: object) -> bool:
+    """Only tensors of floats with more than 8 bits are checked."""
+    if isinstance(value, Tensor) and value.dtype.itemsize > 1 and value.is_floating_point():
+        return math.isfinite(max_abs(value._values() if value.is_sparse else value))
+    return True
 
 
 def _has_stepped(state: object) -> bool:

@@ -76,7 +76,8 @@ def save_plateaus(path: Path, inner_step: int, schedulers: Sequence[LRScheduler]
 def load_plateaus(path: Path, schedulers: Sequence[LRScheduler]) -> SavedPlateaus | None:
     """Read the file. Returns None if it is missing, damaged or written for other schedulers."""
     try:
-        check_depth(text := path.read_text())  # decode_json rejects Infinity
+        text = path.read_text()
+        check_depth(text)  # in place of decode_json, which rejects Infinity
         saved = msgspec.convert(json.loads(text), SavedPlateaus)
     except (OSError, ValueError, msgspec.MsgspecError):
         return None
@@ -87,13 +88,17 @@ def load_plateaus(path: Path, schedulers: Sequence[LRScheduler]) -> SavedPlateau
 def restore_plateaus(saved: SavedPlateaus, schedulers: Sequence[LRScheduler]) -> None:
     """Load the saved state into the schedulers, and the learning rates into their optimizers."""
     for scheduler, each in zip(schedulers, saved.schedulers, strict=True):
-        groups, state = scheduler.optimizer.param_groups, scheduler.state_dict()
+        groups = scheduler.optimizer.param_groups
+        state = scheduler.state_dict()
         stored = each.state
         if len(groups) != len(each.learning_rates):  # per-group lists no longer line up
             stored = {key: value for key, value in stored.items() if not isinstance(value, list)}
         scheduler.load_state_dict({**state, **stored})
         for group, rate in zip(groups, each.learning_rates, strict=False):
-            group["lr"] = group["lr"].fill_(rate) if isinstance(group["lr"], Tensor) else rate
+            if isinstance(group["lr"], Tensor):
+                group["lr"].fill_(rate)
+            else:
+                group["lr"] = rate
 
 
 def _json_entries(state: dict[str, Any]) -> dict[str, Any]:

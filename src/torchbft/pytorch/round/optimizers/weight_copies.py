@@ -13,7 +13,7 @@ from __future__ import annotations
 import re
 from collections import defaultdict
 from collections.abc import Collection, Iterator, Mapping, Sequence
-from typing import Any
+from typing import Any, NamedTuple
 
 import torch
 from torch import Tensor, nn
@@ -27,15 +27,20 @@ from torchbft.pytorch.round.optimizers.optimizer_state import (
 )
 from torchbft.tensors.dtensors import local_values
 
-MAX_DISTANCE, MIN_VALUES = 0.5, 8
+MAX_DISTANCE = 0.5
+MIN_VALUES = 8
 """State with an unknown name is a copy if, over all parameters, it is this close to the weights
 relative to their norm. Fewer values could be that close by chance."""
 
 _STATISTICS = re.compile(r"exp_|momentum|grad|sq|sum|step|acc_delta|^prev$|^state\d$")
 _COPIES = re.compile(r"master|slow")
 
-StateKey = tuple[int, str]
-"""The index of an optimizer, counting wrapped ones, and a key of its per-parameter state."""
+
+class StateKey(NamedTuple):
+    """The index of an optimizer, counting wrapped ones, and a key of its per-parameter state."""
+
+    owner: int
+    name: str
 
 
 def find_mirrors(model: nn.Module, optimizers: Sequence[Optimizer]) -> dict[Tensor, Tensor]:
@@ -44,19 +49,28 @@ def find_mirrors(model: nn.Module, optimizers: Sequence[Optimizer]) -> dict[Tens
     They are the parameters of an optimizer, or one attribute of a wrapper, and are recognized by
     having the weights' values. Equal tensors are paired in order.
     """
-    owned, mirrors = set(model.parameters()), dict[Tensor, Tensor]()
+    owned = set(model.parameters())
+    mirrors: dict[Tensor, Tensor] = {}
     for optimizer in optimizers:
-        stepped = [p for p in _stepped(param_groups(optimizer)) if p in owned]
-        trained = stepped or [p for p in model.parameters() if p.requires_grad]
-        for owner in optimizer_chain(optimizer):
-            held = (value for name, value in attributes(owner).items() if name != "state")
-            for value in (_stepped(owner.param_groups), *held):
-                copies = [each for each in _tensors(value) if each not in owned]
-                pairs = _paired(copies, trained)
-                # Otherwise the optimizer was built for a copy of the model, by mistake.
-                if stepped or all(c.itemsize > p.itemsize for c, p in pairs.items()):
-                    mirrors = pairs | mirrors
+        stepped = [each for each in _stepped(param_groups(optimizer)) if each in owned]
+        trained = stepped or [each for each in model.parameters() if each.requires_grad]
+        for candidate in _mirror_candidates(optimizer):
+            copies = [each for each in _tensors(candidate) if each not in owned]
+            pairs = _paired(copies, trained)
+            are_more_precise = all(copy.itemsize > each.itemsize for copy, each in pairs.items())
+            # Otherwise the optimizer was built for a copy of the model, by mistake.
+            if stepped or are_more_precise:
+                mirrors = pairs | mirrors
     return mirrors
+
+
+def _mirror_candidates(optimizer: Optimizer) -> Iterator[Any]:
+    """Yield the parameters and each attribute but ``state``, of every optimizer in the chain."""
+    for owner in optimizer_chain(optimizer):
+        yield _stepped(owner.param_groups)
+        for name, value in attributes(owner).items():
+            if name != "state":
+                yield value
 
 
 def is_in_train_mode(optimizer: Any) -> bool | None:
@@ -87,18 +101,27 @@ class WeightCopies:
 
     def __init__(self, model: nn.Module, optimizers: Sequence[Optimizer]) -> None:
         chain = {id(each): each for outer in optimizers for each in optimizer_chain(outer)}
-        self.owners = [*{id(each.state): each for each in chain.values()}.values()]
-        self.mirrors, self._parameters = find_mirrors(model, optimizers), set(model.parameters())
+        # A wrapper that forwards ``state`` is represented by the optimizer that owns it.
+        owners = {id(each.state): each for each in chain.values()}
+        self.owners = [*owners.values()]
+        self.mirrors = find_mirrors(model, optimizers)
+        self._parameters = set(model.parameters())
         self.keys: set[StateKey] = set()
         self.offsets: dict[Tensor, Tensor] | None = None
-        self.modal: list[Any] = [o for o in chain.values() if is_in_train_mode(o) is not None]
+        self.modal: list[Any] = [
+            each for each in chain.values() if is_in_train_mode(each) is not None
+        ]
         self._paused: dict[int, Any] = {}
+        """The optimizers that ``hold`` has switched to eval mode, by id."""
         self._detect()
         self._initial_keys = frozenset(self.keys)
-        targets = [hookables(optimizer) for optimizer in optimizers]
-        self._sees_steps = all(targets)
-        for target in (each for found in targets for each in found):
-            target.register_step_pre_hook(self.forget)
+        self._sees_steps = True
+        for optimizer in optimizers:
+            targets = hookables(optimizer)
+            if not targets:
+                self._sees_steps = False
+            for target in targets:
+                target.register_step_pre_hook(self.forget)
 
     @torch.no_grad()
     def hold(self) -> None:
@@ -131,7 +154,8 @@ class WeightCopies:
         """Follow the weights, and return to train mode."""
         self.follow()
         while self._paused:
-            self._paused.popitem()[1].train()
+            _, optimizer = self._paused.popitem()
+            optimizer.train()
         if not self._sees_steps:
             self.forget()
 
@@ -142,41 +166,51 @@ class WeightCopies:
     def adopt(self, keys: Collection[StateKey] = (), mirrors: Collection[Tensor] = ()) -> None:
         """Take newly loaded state and mirrors as holding offsets. All other offsets become zero."""
         self.keys = {*self._initial_keys, *keys}
-        loaded = [*(copy for key, copy, _ in self._entries() if key in keys), *mirrors]
+        loaded = [copy for key, copy, _ in self._entries() if key in keys]
+        loaded += mirrors
         self.offsets = {copy: local_values(copy).to("cpu", copy=True) for copy in loaded}
 
     def _pairs(self) -> Iterator[tuple[Tensor, Tensor]]:
+        """Yield each copy with its parameter."""
         yield from self.mirrors.items()
         if self.keys:
-            yield from ((copy, weight) for key, copy, weight in self._entries() if key in self.keys)
+            for key, copy, weight in self._entries():
+                if key in self.keys:
+                    yield copy, weight
 
     def _entries(self) -> Iterator[tuple[StateKey, Tensor, Tensor]]:
         """Yield (key, state, parameter) for the state that could be a copy."""
         for index, owner in enumerate(self.owners):
             for stepped, state in owner.state.items():
                 weight = self.mirrors.get(stepped, stepped)
-                if weight in self._parameters and isinstance(state, dict):
-                    for key, value in state.items():
-                        if _is_dense(value) and _is_alike(value, weight):
-                            yield (index, str(key)), value, weight
+                if weight not in self._parameters or not isinstance(state, dict):
+                    continue
+                for name, value in state.items():
+                    if _is_dense(value) and _is_alike(value, weight):
+                        yield StateKey(index, str(name)), value, weight
 
     @torch.no_grad()
     def _detect(self) -> None:
+        """Add to ``keys`` the state that its name, or else its values, show to be a copy."""
         sums = defaultdict[StateKey, Tensor](lambda: torch.zeros(3).double())
         for key, value, weight in self._entries():
-            index, name = key
-            if key in self.keys or _STATISTICS.search(name):
+            if key in self.keys or _STATISTICS.search(key.name):
                 continue
-            is_schedule_free = "weight_sum" in self.owners[index].param_groups[0]
-            if _COPIES.search(name) or (is_schedule_free and name in ("x", "y", "z")):
+            if self._is_named_as_copy(key):
                 self.keys.add(key)
-            else:
-                pair = _offset(value, weight), local_values(weight)
-                norms = (float(each.float().norm()) for each in pair)
-                sums[key] += torch.tensor([*(norm**2 for norm in norms), value.numel()])
-        for key, (distance, size, count) in sums.items():
-            if count >= MIN_VALUES and distance < MAX_DISTANCE**2 * size:
+                continue
+            distance = float(_offset(value, weight).float().norm())
+            norm = float(local_values(weight).float().norm())
+            sums[key] += torch.tensor([distance**2, norm**2, value.numel()])
+        for key, (squared_distance, squared_norm, count) in sums.items():
+            if count >= MIN_VALUES and squared_distance < MAX_DISTANCE**2 * squared_norm:
                 self.keys.add(key)
+
+    def _is_named_as_copy(self, key: StateKey) -> bool:
+        if _COPIES.search(key.name):
+            return True
+        is_schedule_free = "weight_sum" in self.owners[key.owner].param_groups[0]
+        return is_schedule_free and key.name in ("x", "y", "z")
 
 
 def _offset(copy: Tensor, weight: Tensor) -> Tensor:
@@ -214,12 +248,13 @@ def _tensors(value: Any, depth: int = 3) -> list[Tensor]:
 
 def _paired(copies: Sequence[Tensor], weights: Sequence[Tensor]) -> dict[Tensor, Tensor]:
     """Pair every copy with a weight of its own that it rounds to, or return nothing."""
-    left, pairs = dict.fromkeys(weights), {}
+    unpaired = dict.fromkeys(weights)
+    pairs = {}
     for copy in copies:
-        equal = (w for w in left if _rounds_to(copy, w))
-        if (weight := next(equal, None)) is None:
+        weight = next((each for each in unpaired if _rounds_to(copy, each)), None)
+        if weight is None:
             return {}
         pairs[copy] = weight
-        del left[weight]
+        del unpaired[weight]
     # Zeros may be any accumulator.
     return pairs if any(local_values(copy).any() for copy in pairs) else {}
