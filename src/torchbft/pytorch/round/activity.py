@@ -53,17 +53,12 @@ class ActivityHooks:
     ) -> None:
         self.observer = observer
         self._outermost: nn.Module | None = None
-        self._saw_forward = self._saw_backward = False
+        self._saw_forward = False
+        self._saw_backward = False
         # Only the DDP wrapper is called by all ranks alike.
         modules = [model] if isinstance(model, DistributedDataParallel) else model.modules()
-        # A round must open before FSDP2's own hook gathers the weights.
         self._on_modules = {
-            id(module): [
-                module.register_forward_pre_hook(
-                    _Hook(self._enter), prepend=True, with_kwargs=True
-                ),
-                module.register_forward_hook(_Hook(self._exit), always_call=True),
-            ]
+            id(module): self._register_on(module)
             for module in modules
             if not isinstance(module, torch.jit.ScriptModule)
         }
@@ -91,12 +86,20 @@ class ActivityHooks:
         """Keep only the optimizer hooks."""
         _remove(self._on_parameters)
         while self._on_modules:
-            _remove(self._on_modules.popitem()[1])
+            _, handles = self._on_modules.popitem()
+            _remove(handles)
 
     def remove(self) -> None:
         """Remove every hook."""
         self.remove_from_model()
         _remove(self._on_optimizers)
+
+    def _register_on(self, module: nn.Module) -> list[RemovableHandle]:
+        return [
+            # A round must open before FSDP2's own hook gathers the weights.
+            module.register_forward_pre_hook(_Hook(self._enter), prepend=True, with_kwargs=True),
+            module.register_forward_hook(_Hook(self._exit), always_call=True),
+        ]
 
     def _enter(self, module: nn.Module, *inputs: object) -> None:
         if self._outermost is not None or not torch.is_grad_enabled():

@@ -44,11 +44,15 @@ class GradientWatch:
         sync: ModelSync,
         beta: float | None = None,
     ) -> None:
-        self._optimizers, self._layout, self._sync, self._beta = optimizers, layout, sync, beta
+        self._optimizers = optimizers
+        self._layout = layout
+        self._sync = sync
+        self._beta = beta
         self._gradients: dict[str, Tensor] = {}
         self.average: dict[str, Tensor] = {}
         for optimizer in optimizers:
-            if not (targets := hookables(optimizer)):
+            targets = hookables(optimizer)
+            if not targets:
                 raise ConfigError(
                     f"{type(optimizer).__name__} has no step hooks to read gradients with",
                     where="join",
@@ -62,25 +66,32 @@ class GradientWatch:
     def trainable(self) -> set[str]:
         """Return the names of the parameters that an optimizer steps."""
         groups = [group for optimizer in self._optimizers for group in optimizer.param_groups]
-        own = {id(p) for group in groups for p in group["params"] if p.requires_grad}
+        own = {id(each) for group in groups for each in group["params"] if each.requires_grad}
         live = self._sync.live(self._layout)
         return {name for name in self._layout.specs if id(live[name]) in own}
 
     def take(self, layout: StateLayout, ranks: Ranks) -> Changes:
         """Return the contribution since the last call; zero where nothing stepped. Collective."""
-        live, found = self._sync.live(layout), self._gradients
+        live = self._sync.live(layout)
+        found = self._gradients
         self.clear()
         taken = {
             spec.name: found[spec.name] if spec.name in found else _zeros(live[spec.name])
             for spec, _ in layout.group("parameter")
         }
         self.average = {name: self.average[name] for name in taken if name in self.average}
-        beta = self._beta
-        if beta is not None and not ranks.any([not all(map(all_finite, taken.values()))])[0]:
-            for name, gradient in taken.items():
-                before = self.average.get(name, torch.zeros_like(gradient)).to(gradient.device)
-                taken[name] = self.average[name] = before * beta + gradient * (1 - beta)
+        if self._beta is not None:
+            is_finite = all(map(all_finite, taken.values()))
+            if not ranks.any([not is_finite])[0]:  # NaN or Inf would stay in the average
+                self._average_(taken, self._beta)
         return lambda name, span: taken[name][span]
+
+    def _average_(self, gradients: dict[str, Tensor], beta: float) -> None:
+        """Add each gradient to its average, and replace it with that."""
+        for name, gradient in gradients.items():
+            before = self.average.get(name, torch.zeros_like(gradient)).to(gradient.device)
+            self.average[name] = before * beta + gradient * (1 - beta)
+            gradients[name] = self.average[name]
 
     def clear(self) -> None:
         """Forget the gradients read so far."""
@@ -92,14 +103,17 @@ class GradientWatch:
         found_inf = getattr(optimizer, "found_inf", None)
         if found_inf is not None and float(found_inf) > 0:
             return
-        own = {id(p) for group in optimizer.param_groups for p in group["params"]}
+        own = {id(each) for group in optimizer.param_groups for each in group["params"]}
         live: dict[str, Any] = self._sync.live(self._layout)
         for name in self._layout.specs:
-            if id(live[name]) in own and (gradient := live[name].grad) is not None:
-                if is_dtensor(gradient):
-                    gradient = gradient.redistribute(placements=live[name].placements)
-                dense = local_values(gradient).to_dense().to(torch.float32, copy=True).reshape(-1)
-                self._gradients[name] = dense if scale is None else dense / float(scale)
+            parameter = live[name]
+            if id(parameter) not in own or parameter.grad is None:
+                continue
+            gradient = parameter.grad
+            if is_dtensor(gradient):
+                gradient = gradient.redistribute(placements=parameter.placements)
+            flat = local_values(gradient).to_dense().to(torch.float32, copy=True).reshape(-1)
+            self._gradients[name] = flat if scale is None else flat / float(scale)
 
     def _before_step(self, optimizer: Optimizer, args: Any, kwargs: Any) -> None:
         if not has_closure(args, kwargs):

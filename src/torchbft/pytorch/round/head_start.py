@@ -21,10 +21,15 @@ class HeadStart:
     """
 
     def __init__(self, sync: ModelSync, sent: StateLayout) -> None:
-        self._sync, self._layout, live = sync, sent, sync.live(sent)
-        specs = [s for s in sent.all_tensors if s.name in sent.slices or live[s.name].requires_grad]
-        names = (spec.name for spec in specs if spec.kind == "parameter")
-        self._changes = {name: local_values(live[name]).clone() for name in names}
+        self._sync = sync
+        self._layout = sent
+        self._changes: dict[str, Tensor] = {}
+        """The trained parameters as they are now. ``set_aside`` turns them into start − end."""
+        live = sync.live(sent)
+        for spec in sent.all_tensors:
+            tensor = live[spec.name]
+            if spec.kind == "parameter" and (spec.name in sent.slices or tensor.requires_grad):
+                self._changes[spec.name] = local_values(tensor).clone()
         self._buffers: dict[str, Tensor] = {}
 
     def set_aside(self) -> None:
@@ -32,8 +37,8 @@ class HeadStart:
         live = self._live()
         for name, before in self._changes.items():
             before.sub_(live[name])
-        stored = self._layout.tensors
-        self._buffers = {s.name: live[s.name].clone() for s in stored if s.kind != "parameter"}
+        buffers = [spec.name for spec in self._layout.tensors if spec.kind != "parameter"]
+        self._buffers = {name: live[name].clone() for name in buffers}
 
     def restore(self) -> None:
         """Add the progress to the model, which holds the weights that the round starts from."""

@@ -14,7 +14,7 @@ from torch import Tensor, nn
 from torchbft.primitives.errors import ConfigError
 from torchbft.primitives.runspec import RunSpec
 from torchbft.primitives.spelling import did_you_mean
-from torchbft.pytorch.round.state_files import RoundFiles
+from torchbft.pytorch.round.state_files import RoundFiles, SavedState
 from torchbft.pytorch.sharding.ranks import Ranks
 from torchbft.tensors.layout import local_tensors
 
@@ -60,7 +60,8 @@ class LocalTensors:
     """
 
     def __init__(self, model: nn.Module, run: RunSpec, folder: Path | None, ranks: Ranks) -> None:
-        self._model, self._patterns = model, run.training.local_patterns
+        self._model = model
+        self._patterns = run.training.local_patterns
         self._files = RoundFiles(folder, _KIND, run.run_id, ranks)
         self._steps = run.training.inner_steps
         self._valid_from: int | None = None
@@ -73,25 +74,19 @@ class LocalTensors:
         Raises:
             ConfigError: The saved tensors belong to another model.
         """
-        if not self._patterns or (self._valid_from is not None and self._valid_from <= inner_step):
+        is_current = self._valid_from is not None and self._valid_from <= inner_step
+        if not self._patterns or is_current:
             return
-        live, found = self._live(), self._files.load(inner_step)
+        live = self._live()
+        saved = self._files.load(inner_step)
         self._valid_from = inner_step
-        if found is None:
+        if saved is None:
+            # What to return to if the round is void.
             self._files.save(inner_step, inner_step, None, live)
             return
-        saved = found.forms
-        for name in sorted(live.keys() | saved.keys()):
-            if name not in live or name not in saved or live[name].shape != saved[name][1]:
-                raise ConfigError(
-                    f"the local tensor {name!r} differs from the saved one in its name or shape",
-                    where="join",
-                    hint=f"build the model as before, or delete {_KIND}-*.safetensors in the"
-                    " member's directory to start the local tensors anew",
-                    code="local-mismatch",
-                )
+        _check_shapes(live, saved)
         for name, tensor in live.items():
-            found.copy_to(name, tensor)
+            saved.copy_to(name, tensor)
 
     def start_training(self) -> None:
         """Note that the tensors are about to change."""
@@ -105,3 +100,16 @@ class LocalTensors:
 
     def _live(self) -> dict[str, Tensor]:
         return local_tensors(self._model, self._patterns)
+
+
+def _check_shapes(live: dict[str, Tensor], saved: SavedState) -> None:
+    forms = saved.forms
+    for name in sorted(live.keys() | forms.keys()):
+        if name not in live or name not in forms or live[name].shape != forms[name].shape:
+            raise ConfigError(
+                f"the local tensor {name!r} differs from the saved one in its name or shape",
+                where="join",
+                hint=f"build the model as before, or delete {_KIND}-*.safetensors in the"
+                " member's directory to start the local tensors anew",
+                code="local-mismatch",
+            )

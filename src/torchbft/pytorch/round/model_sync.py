@@ -11,6 +11,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from dataclasses import dataclass, field
 from functools import lru_cache
+from typing import NamedTuple
 
 import torch
 from torch import Tensor, nn
@@ -25,6 +26,9 @@ from torchbft.tensors.state import AgreedState, values_digest
 
 FIRST_COMPARED_VALUES = 1 << 10
 """A tensor that trains almost always differs within this many values."""
+
+_SPAN_GROWTH = 16
+_WORD_BYTES = 8
 
 Changes = Callable[[str, slice], Tensor]
 """Returns a span of the flat float32 values in this rank's box of a named tensor."""
@@ -48,7 +52,8 @@ class Origin:
         Raises:
             MisuseError: The tensor is frozen, and its initial values are missing.
         """
-        agreed, device = agreed_box(self.state, name, Box.of(tensor)), local_values(tensor).device
+        agreed = agreed_box(self.state, name, Box.of(tensor))
+        device = local_values(tensor).device
 
         def read(span: slice) -> Tensor:
             values_B = agreed[span].to(device, copy=True)
@@ -65,6 +70,13 @@ class Origin:
         return values_B
 
 
+class _FrozenMark(NamedTuple):
+    """A frozen tensor's agreed digest, and its checksum when it had that digest."""
+
+    digest: bytes
+    checksum: int
+
+
 class ModelSync:
     """Keeps one model in step with the agreed state.
 
@@ -76,11 +88,13 @@ class ModelSync:
 
     def __init__(self, model: nn.Module) -> None:
         self._model = model
-        self._sharded = {n: x for n, x in named_tensors(model).items() if is_dtensor(x)}
-        self._verified: dict[str, tuple[bytes, int]] = {}
-        """By name of frozen tensor: its agreed digest, and its checksum when it had that digest."""
-        self._uploaded: tuple[AgreedState | None, dict[str, int]] = (None, {})
-        """The state that was loaded last, and the checksums of its tensors on an accelerator."""
+        self._sharded = {
+            name: tensor for name, tensor in named_tensors(model).items() if is_dtensor(tensor)
+        }
+        self._verified: dict[str, _FrozenMark] = {}
+        self._loaded_state: AgreedState | None = None
+        self._uploaded: dict[str, int] = {}
+        """The checksums of that state's tensors on an accelerator."""
 
     def live(self, layout: StateLayout) -> dict[str, Tensor]:
         """Return the model's tensors. Raises MisuseError if it has another layout."""
@@ -91,35 +105,46 @@ class ModelSync:
 
     def load(self, origin: AgreedState | Origin) -> None:
         """Overwrite the model. Raises MisuseError as ``AgreedState.load_into`` does."""
-        origin = origin if isinstance(origin, Origin) else Origin(origin)
-        state, layout = origin.state, origin.state.layout
+        if not isinstance(origin, Origin):
+            origin = Origin(origin)
+        state = origin.state
+        layout = state.layout
         live = self.live(layout)
         intact = self._intact(state, live)
-        unknown = (spec for spec in layout.frozen if spec.name not in intact)
-        stale = [spec.name for spec in unknown if not _is_initial(state, spec, live[spec.name])]
-        for name in () if isinstance(state, StateShard) else stale:
-            state.value(name)  # raises before anything is overwritten
-        before = self._uploaded[1] if self._uploaded[0] is state else {}
+        stale = [
+            spec.name
+            for spec in layout.frozen
+            if spec.name not in intact and not _is_initial(state, spec, live[spec.name])
+        ]
+        if not isinstance(state, StateShard):
+            for name in stale:
+                state.value(name)  # raises before anything is overwritten
         for name in (*stale, *layout.slices):
-            tensor = live[name]
-            is_there = name in before and before[name] == checksum(tensor)
-            if is_there and name in origin.shifts and tensor.dtype == torch.float32:
-                flat = local_values(tensor).reshape(-1)
-                _fill(tensor, lambda span: origin.shift_(name, span, flat[span]))  # noqa: B023
-            elif not is_there or name in origin.shifts:
-                _fill(tensor, origin.reader(name, tensor))
-        uploaded = (n for n in layout.slices.keys() - origin.shifts if not live[n].is_cpu)
-        self._uploaded = state, {name: checksum(live[name]) for name in uploaded}
+            self._load_tensor(origin, name, live[name])
+        unshifted = layout.slices.keys() - origin.shifts
+        self._uploaded = {name: checksum(live[name]) for name in unshifted if not live[name].is_cpu}
+        self._loaded_state = state
         self._verified = {
-            name: self._verified[name] if name in intact else _fingerprint(state, name, live[name])
+            name: self._verified[name] if name in intact else _mark(state, name, live[name])
             for name in (spec.name for spec in layout.frozen)
         }
+
+    def _load_tensor(self, origin: Origin, name: str, tensor: Tensor) -> None:
+        was_uploaded = self._loaded_state is origin.state and name in self._uploaded
+        has_agreed_values = was_uploaded and self._uploaded[name] == checksum(tensor)
+        if has_agreed_values and name not in origin.shifts:
+            return
+        if has_agreed_values and tensor.dtype == torch.float32:  # shift them on the device
+            flat = local_values(tensor).reshape(-1)
+            _fill(tensor, lambda span: origin.shift_(name, span, flat[span]))
+        else:
+            _fill(tensor, origin.reader(name, tensor))
 
     def distrust(self, names: Iterable[str]) -> None:
         """Compare these tensors in full at the next ``load``. Chosen values can keep a checksum."""
         for name in names:
             self._verified.pop(name, None)
-            self._uploaded[1].pop(name, None)
+            self._uploaded.pop(name, None)
 
     def changed(self, origin: Origin) -> set[str]:
         """Return the tensors whose box differs from ``origin``, which was loaded last."""
@@ -143,8 +168,9 @@ class ModelSync:
         return change
 
     def _intact(self, state: AgreedState, live: dict[str, Tensor]) -> set[str]:
+        """Return the frozen tensors that have not changed since they were verified."""
         known = (spec.name for spec in state.layout.frozen if spec.name in self._verified)
-        return {n for n in known if self._verified[n] == _fingerprint(state, n, live[n])}
+        return {name for name in known if self._verified[name] == _mark(state, name, live[name])}
 
 
 def _fill(tensor: Tensor, read: Callable[[slice], Tensor]) -> None:
@@ -159,29 +185,32 @@ def _fill(tensor: Tensor, read: Callable[[slice], Tensor]) -> None:
 
 def _is_initial(state: AgreedState, spec: TensorSpec, tensor: Tensor) -> bool:
     """Only a whole tensor can be compared with its digest."""
-    return not is_dtensor(tensor) and state.layout.is_initial(
-        spec, values_digest(tensor, AGREED_DTYPES[spec.kind])
-    )
+    if is_dtensor(tensor):
+        return False
+    return state.layout.is_initial(spec, values_digest(tensor, AGREED_DTYPES[spec.kind]))
 
 
-def _fingerprint(state: AgreedState, name: str, tensor: Tensor) -> tuple[bytes, int]:
-    return state.layout.initial_digest[name], checksum(tensor)
+def _mark(state: AgreedState, name: str, tensor: Tensor) -> _FrozenMark:
+    return _FrozenMark(state.layout.initial_digest[name], checksum(tensor))
 
 
 def checksum(tensor: Tensor) -> int:
     """The sum of a tensor's bytes as 64-bit words: one pass over memory, and no copy."""
-    if not (values := local_values(tensor)).numel():
+    values = local_values(tensor)
+    if not values.numel():
         return 0
     raw = values.contiguous().reshape(-1).view(torch.uint8)
-    start = min(-raw.storage_offset() % 8, len(raw))
-    stop = len(raw) - (len(raw) - start) % 8
+    # Only aligned bytes can be viewed as words. The few before and after them are hashed.
+    start = min(-raw.storage_offset() % _WORD_BYTES, len(raw))
+    stop = len(raw) - (len(raw) - start) % _WORD_BYTES
     words = int(raw[start:stop].view(torch.int64).sum()) if stop > start else 0
     return hash((words, *raw[:start].tolist(), *raw[stop:].tolist()))
 
 
 def _differs(spec: TensorSpec, tensor: Tensor, origin: Origin) -> bool:
     """Whether a box differs from its start as rounded to the model's precision."""
-    flat, dtype = local_values(tensor).reshape(-1), AGREED_DTYPES[spec.kind]
+    flat = local_values(tensor).reshape(-1)
+    dtype = AGREED_DTYPES[spec.kind]
     start = origin.reader(spec.name, tensor)
     return not all(
         torch.equal(flat[span].to(dtype), start(span).to(dtype)) for span in _growing_spans(flat)
@@ -189,7 +218,10 @@ def _differs(spec: TensorSpec, tensor: Tensor, origin: Origin) -> bool:
 
 
 def _growing_spans(flat: Tensor) -> Iterator[slice]:
-    start, width = 0, FIRST_COMPARED_VALUES
+    start = 0
+    width = FIRST_COMPARED_VALUES
     while start < len(flat):
-        yield slice(start, start := min(start + width, len(flat)))
-        width = min(16 * width, block_values(flat.device))
+        stop = min(start + width, len(flat))
+        yield slice(start, stop)
+        start = stop
+        width = min(_SPAN_GROWTH * width, block_values(flat.device))

@@ -16,7 +16,7 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from itertools import compress
-from typing import Any
+from typing import Any, NamedTuple
 
 import torch
 from torch import Tensor
@@ -30,6 +30,13 @@ from torchbft.tensors.dtensors import local_values
 from torchbft.tensors.exact import spans
 from torchbft.tensors.layout import StateLayout
 from torchbft.tensors.matrix.idle_rows import with_idle_rows
+
+
+class _UsedRows(NamedTuple):
+    """This rank's rows of a parameter, and which of them were used."""
+
+    rows: slice
+    is_used_R: Tensor
 
 
 class ParameterUse:
@@ -50,22 +57,25 @@ class ParameterUse:
         *,
         reads_gradients: bool,
     ) -> None:
-        self._optimizers, self._mirrors = optimizers, mirrors
+        self._optimizers = optimizers
+        self._mirrors = mirrors
         self._rate_key = "lr" if reads_gradients else "initial_lr"
         self._watched: dict[str, Tensor] = {}
         """The parameters that may still have an idle row."""
-        self._seen: dict[str, tuple[slice, Tensor]] = {}
-        """For each parameter with a ``grad``: this rank's rows, and which were ever non-zero."""
+        self._seen: dict[str, _UsedRows] = {}
+        """For each parameter with a ``grad``, the rows in which that was ever non-zero."""
         self._reads = 0
-        for optimizer in optimizers if reads_gradients else ():
-            for target in hookables(optimizer):
-                target.register_step_pre_hook(self._before_step)
-                target.register_step_post_hook(self._after_step)
+        if reads_gradients:
+            for optimizer in optimizers:
+                for target in hookables(optimizer):
+                    target.register_step_pre_hook(self._before_step)
+                    target.register_step_post_hook(self._after_step)
 
     def begin(self, layout: StateLayout, live: Mapping[str, Tensor]) -> None:
         """Forget the gradients of earlier rounds."""
         self._watched = {spec.name: live[spec.name] for spec in layout.all_tensors if spec.rows}
-        self._seen, self._reads = {}, 0
+        self._seen = {}
+        self._reads = 0
 
     def mark(
         self, layout: StateLayout, origin: Origin, live: Mapping[str, Tensor], ranks: Ranks
@@ -79,22 +89,31 @@ class ParameterUse:
             ranks: The member's processes.
         """
         names = [spec.name for spec in layout.all_tensors if spec.rows]
-        seen = set(compress(names, ranks.any([name in self._seen for name in names])))
-        used = torch.zeros(layout.row_count, dtype=torch.uint8)
+        with_gradient = set(compress(names, ranks.any([name in self._seen for name in names])))
+        used_R = torch.zeros(layout.row_count, dtype=torch.uint8)
         for name in layout.slices.keys() & names:
-            own = self._seen.get(name) if name in seen else _changed_rows(name, live[name], origin)
+            if name in with_gradient:
+                own = self._seen.get(name)
+            else:
+                own = _changed_rows(name, live[name], origin)
             if own is not None:
-                used[layout.rows[name]][own[0]] = own[1].cpu()
-        ranks.reduce_(used, "MAX")
-        rates, idle_R, followers = self._rates(), used.numpy() == 0, set()
+                used_R[layout.rows[name]][own.rows] = own.is_used_R.cpu()
+        ranks.reduce_(used_R, "MAX")
+        idle_R = used_R.numpy() == 0
+        rates = self._rates()
+        followers = set()
         for name in names:
-            tensor, rows = live[name], layout.rows[name]
+            tensor = live[name]
+            rows = layout.rows[name]
             is_stepped = tensor.requires_grad and tensor in rates
-            if name not in layout.slices:
+            if name not in layout.slices:  # unchanged, so either idle or frozen
                 idle_R[rows] = is_stepped and bool(rates[tensor] != 0)
-            elif name not in seen and not (is_stepped and (not seen or idle_R[rows].all())):
-                idle_R[rows] = False
-                followers.add(name)
+            elif name not in with_gradient:
+                # If no gradient was read at all, a change may be the optimizer's own.
+                has_moved_without_gradient = bool(with_gradient) and not idle_R[rows].all()
+                if not is_stepped or has_moved_without_gradient:
+                    idle_R[rows] = False
+                    followers.add(name)
         return with_idle_rows(replace(layout, followers=frozenset(followers)), idle_R)
 
     def _rates(self) -> dict[Tensor, Any]:
@@ -117,16 +136,21 @@ class ParameterUse:
     @torch.no_grad()
     def _read(self) -> None:
         for name, parameter in self._watched.items():
-            if (gradient := parameter.grad) is not None:
-                rows, found_R = Box.of(gradient).rows, _nonzero_rows(local_values(gradient))
-                if name in self._seen:
-                    found_R |= self._seen[name][1]
-                self._seen[name] = rows, found_R
+            gradient = parameter.grad
+            if gradient is None:
+                continue
+            is_used_R = _nonzero_rows(local_values(gradient))
+            if name in self._seen:
+                is_used_R |= self._seen[name].is_used_R
+            self._seen[name] = _UsedRows(Box.of(gradient).rows, is_used_R)
         self._reads += 1
-        if self._reads.bit_count() == 1:  # rarely, because it waits for the device
-            for name in [name for name in self._watched if name in self._seen]:
-                if self._seen[name][1].all():
-                    del self._watched[name]
+        if self._reads.bit_count() == 1:  # only at powers of two, because it waits for the device
+            self._stop_watching_used()
+
+    def _stop_watching_used(self) -> None:
+        for name in [*self._watched]:
+            if name in self._seen and self._seen[name].is_used_R.all():
+                del self._watched[name]
 
 
 def _nonzero_rows(gradient: Tensor) -> Tensor:
@@ -140,15 +164,20 @@ def _nonzero_rows(gradient: Tensor) -> Tensor:
     return (values.amax(others) != 0) | (values.amin(others) != 0)
 
 
-def _changed_rows(name: str, tensor: Tensor, origin: Origin) -> tuple[slice, Tensor] | None:
+def _changed_rows(name: str, tensor: Tensor, origin: Origin) -> _UsedRows | None:
     """Return this rank's rows, and which differ from their start in the model's precision."""
-    box, start = Box.of(tensor), origin.reader(name, tensor)
+    box = Box.of(tensor)
+    read_start = origin.reader(name, tensor)
     if not box.size:
         return None
     now_RC = local_values(tensor).reshape(box.rows.stop - box.rows.start, -1)
-    width, found = now_RC.shape[1], []
-    for span in spans(len(now_RC), max(block_values(now_RC.device) // width, 1)):
-        before_RC = start(slice(span.start * width, span.stop * width)).view(-1, width)
+    width = now_RC.shape[1]
+    rows_per_block = max(block_values(now_RC.device) // width, 1)
+    found = []
+    for span in spans(len(now_RC), rows_per_block):
+        before_RC = read_start(slice(span.start * width, span.stop * width)).view(-1, width)
         is_moved_R = now_RC[span, 0] != before_RC[:, 0]
-        found.append(is_moved_R if is_moved_R.all() else (now_RC[span] != before_RC).any(1))
-    return box.rows, torch.cat(found)
+        if not is_moved_R.all():  # otherwise the first column has decided
+            is_moved_R = (now_RC[span] != before_RC).any(1)
+        found.append(is_moved_R)
+    return _UsedRows(box.rows, torch.cat(found))

@@ -10,9 +10,10 @@ from __future__ import annotations
 
 import tempfile
 from collections.abc import Callable, Iterator, Mapping
-from contextlib import contextmanager
+from contextlib import AbstractContextManager, contextmanager, nullcontext
 from functools import partial
 from pathlib import Path
+from typing import NamedTuple
 
 import torch
 from torch import Tensor
@@ -32,7 +33,22 @@ from torchbft.tensors.files.state_root import tensor_view
 from torchbft.tensors.layout import AGREED_DTYPES, Kind, StateLayout
 from torchbft.tensors.update import NON_FINITE_PARAMETERS, Update, buffers_error
 
-_Write = Callable[[int, bytes | memoryview], object]
+_BUFFER_KINDS: tuple[Kind, ...] = ("float_buffer", "int_buffer")
+"""In the order in which a payload ends with them."""
+
+
+class EncodedUpdate(NamedTuple):
+    """A payload, which is empty except on rank 0, or why the others would reject it."""
+
+    payload: memoryview
+    fault: str
+
+
+class _PayloadOutput(NamedTuple):
+    """Functions that write bytes at an offset of a payload, and that return its memory."""
+
+    write: Callable[[int, bytes | memoryview], None]
+    contents: Callable[[], memoryview]
 
 
 class UpdateEncoder:
@@ -48,7 +64,10 @@ class UpdateEncoder:
     def __init__(
         self, codec: BaseCodec, ranks: Ranks, splits: Mapping[str, Split], folder: Path | None
     ) -> None:
-        self._codec, self._ranks, self._splits, self._folder = codec, ranks, splits, folder
+        self._codec = codec
+        self._ranks = ranks
+        self._splits = splits
+        self._folder = folder
         self._is_sharded = not all(split.is_replicated for split in splits.values())
         self._buffer = memoryview(b"")
 
@@ -58,10 +77,8 @@ class UpdateEncoder:
         live: Mapping[str, Tensor],
         totals: Mapping[str, Tensor] | Changes,
         turn: int,
-    ) -> tuple[memoryview, str]:
-        """Return the payload, which is empty except on rank 0, or why the others would reject it.
-
-        A large payload is valid until the next call.
+    ) -> EncodedUpdate:
+        """Encode an update. A large payload is valid until the next call.
 
         Args:
             layout: The update's layout.
@@ -70,22 +87,29 @@ class UpdateEncoder:
                 does not send.
             turn: The number of earlier rounds that counted.
         """
-        ranks, section, nothing = self._ranks, None, memoryview(b"")
+        ranks = self._ranks
+        section = None
         if isinstance(self._codec, MaskCodec) and not callable(totals):
-            if ranks.any([not all(map(all_finite, totals.values()))])[0]:
-                return nothing, NON_FINITE_PARAMETERS
+            is_finite = all(map(all_finite, totals.values()))
+            if ranks.any([not is_finite])[0]:
+                return _without_payload(NON_FINITE_PARAMETERS)
             section = encode_mask_(self._codec, totals, self._splits, layout, turn, ranks)
         shards = self._shards(layout, live, totals)
-        result = assemble(ranks, shards, partial(self._payload, layout, section, turn))
-        payload, fault = result or (nothing, "")
-        return payload, ranks.broadcast(fault)
+        encoded = assemble(ranks, shards, partial(self._payload, layout, section, turn))
+        if encoded is None:
+            encoded = _without_payload("")
+        return EncodedUpdate(encoded.payload, ranks.broadcast(encoded.fault))
 
     def gather(self, layout: StateLayout, live: Mapping[str, Tensor], changes: Changes) -> Update:
         """Return a whole update, in a member of one process."""
 
         def gather(tensors: dict[str, WholeTensor]) -> Update:
-            values, floats, integers = (_whole(layout, kind, tensors) for kind in AGREED_DTYPES)
-            return Update(values, floats, integers, layout)
+            return Update(
+                _whole(layout, "parameter", tensors),
+                _whole(layout, "float_buffer", tensors),
+                _whole(layout, "int_buffer", tensors),
+                layout,
+            )
 
         update = assemble(self._ranks, self._shards(layout, live, changes), gather)
         assert update is not None, "a member of several ranks never needs its whole update"
@@ -98,7 +122,9 @@ class UpdateEncoder:
         totals: Mapping[str, Tensor] | Changes,
     ) -> dict[str, Shard]:
         """Writing to a parameter's shard subtracts from its total."""
-        buffers = {s.name: live[s.name] for s in layout.tensors if s.kind != "parameter"}
+        buffers = {
+            spec.name: live[spec.name] for spec in layout.tensors if spec.kind != "parameter"
+        }
         shards = shards_of(self._ranks, buffers)
         for spec, _ in layout.group("parameter"):
             split = self._splits[spec.name]
@@ -112,49 +138,69 @@ class UpdateEncoder:
 
     def _payload(
         self, layout: StateLayout, section: bytes | None, turn: int, tensors: dict[str, WholeTensor]
-    ) -> tuple[memoryview, str]:
-        buffers = {kind: _whole(layout, kind, tensors) for kind in [*AGREED_DTYPES][1:]}
-        values, start = _vector(layout, "parameter", tensors), wire.head_bytes(layout)
-        with self._output(self._codec.payload_bytes(layout)) as (write, contents):
+    ) -> EncodedUpdate:
+        """On rank 0: write the payload. ``section`` has the parameters, if they are encoded."""
+        buffers = {kind: _whole(layout, kind, tensors) for kind in _BUFFER_KINDS}
+        values = _vector(layout, "parameter", tensors)
+        start = wire.head_bytes(layout)
+        with self._output(self._codec.payload_bytes(layout)) as output:
+
+            def write_section(offset: int, data: bytes | memoryview) -> None:
+                output.write(start + offset, data)
+
             if section is None:
-                stream = SectionStream(
-                    values.read, values.write, lambda at, x: write(start + at, x)
-                )
+                stream = SectionStream(values.read, values.write, write_section)
                 length = self._codec.stream_section(stream, layout, turn)
             else:
                 length = len(section)
-                write(start, section)
+                write_section(0, section)
             if length is None:
-                return memoryview(b""), NON_FINITE_PARAMETERS
-            if fault := buffers_error(layout, lambda kind, span: buffers[kind][span]):
-                return memoryview(b""), fault
-            write(0, wire.encode_layout_head(self._codec.header_fields, length, layout))
-            write(start + length, tail := b"".join(map(tensor_view, buffers.values())))
-            return contents()[: start + length + len(tail)], ""
+                return _without_payload(NON_FINITE_PARAMETERS)
+            fault = buffers_error(layout, lambda kind, span: buffers[kind][span])
+            if fault:
+                return _without_payload(fault)
+            # The head comes last, because it holds the section's length.
+            output.write(0, wire.encode_layout_head(self._codec.header_fields, length, layout))
+            tail = b"".join(map(tensor_view, buffers.values()))
+            output.write(start + length, tail)
+            return EncodedUpdate(output.contents()[: start + length + len(tail)], "")
 
-    @contextmanager
-    def _output(self, size: int) -> Iterator[tuple[_Write, Callable[[], memoryview]]]:
-        """Yield functions that write a payload and return it. The node can map a large one."""
+    def _output(self, size: int) -> AbstractContextManager[_PayloadOutput]:
+        """Return the place for a payload of up to ``size`` bytes. The node can map a large one."""
         if self._is_sharded and size >= MIN_MAPPED_BYTES:
-            try:
-                with tempfile.TemporaryFile(dir=self._folder) as file:
-
-                    def write(offset: int, data: bytes | memoryview) -> None:
-                        file.seek(offset)
-                        file.write(data)
-                        file.flush()
-
-                    yield write, lambda: map_file(file.fileno())
-            except OSError as error:
-                place = self._folder or Path(tempfile.gettempdir())
-                raise storage_error(error, place, "writing an update") from error
-            return
+            return _file_output(self._folder)
         if size < MIN_MAPPED_BYTES:
             self._buffer = memoryview(bytearray(size))
         elif self._buffer.nbytes != size:
             self._buffer = shared_buffer(size)
-        buffer = self._buffer
-        yield lambda at, data: buffer.__setitem__(slice(at, at + len(data)), data), lambda: buffer
+        return nullcontext(_memory_output(self._buffer))
+
+
+@contextmanager
+def _file_output(folder: Path | None) -> Iterator[_PayloadOutput]:
+    try:
+        with tempfile.TemporaryFile(dir=folder) as file:
+
+            def write(offset: int, data: bytes | memoryview) -> None:
+                file.seek(offset)
+                file.write(data)
+                file.flush()
+
+            yield _PayloadOutput(write, lambda: map_file(file.fileno()))
+    except OSError as error:
+        place = folder or Path(tempfile.gettempdir())
+        raise storage_error(error, place, "writing an update") from error
+
+
+def _memory_output(buffer: memoryview) -> _PayloadOutput:
+    def write(offset: int, data: bytes | memoryview) -> None:
+        buffer[offset : offset + len(data)] = data
+
+    return _PayloadOutput(write, lambda: buffer)
+
+
+def _without_payload(fault: str) -> EncodedUpdate:
+    return EncodedUpdate(memoryview(b""), fault)
 
 
 def _subtract(total: Tensor, span: slice, sent_B: Tensor) -> None:

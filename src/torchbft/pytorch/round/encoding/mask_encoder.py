@@ -11,7 +11,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass
-from typing import Literal
+from typing import Literal, NamedTuple
 
 import numpy as np
 import torch
@@ -26,6 +26,43 @@ from torchbft.tensors.layout import StateLayout, TensorSpec
 from torchbft.tensors.matrix.idle_rows import idle_rows
 
 _Combine = Callable[[Tensor, Literal["MAX", "SUM"]], Array]
+"""Takes values for this rank's groups, and returns those of all groups, reduced over the ranks."""
+
+
+class _EncodedSpan(NamedTuple):
+    """A span's number of sent values, its scale codes, and its packed bit columns."""
+
+    sent_count: int
+    codes_G: Array
+    columns: list[Array]
+
+
+class _OwnValues(NamedTuple):
+    """A rank's share of the values that a span sends, except idle ones.
+
+    Attributes:
+        slots: Their indices among the span's sent values.
+        positions_M: Their positions in the box.
+        sent_count: The number of all the span's sent values.
+    """
+
+    slots: slice | Tensor
+    positions_M: Tensor
+    sent_count: int
+
+
+class _Quantised(NamedTuple):
+    """The result of quantising a span.
+
+    Attributes:
+        codes_G: The scale codes of all groups.
+        decoded_GW: What this rank's values decode to.
+        flags: Whether they are negative and, with 2 bits, whether they are outer.
+    """
+
+    codes_G: Array
+    decoded_GW: Tensor
+    flags: list[Tensor]
 
 
 def encode_mask_(
@@ -46,16 +83,18 @@ def encode_mask_(
         turn: The number of earlier rounds that counted.
         ranks: The member's processes.
     """
-    part, idle_R, codes = turn % codec.parts, idle_rows(layout), []
+    part = turn % codec.parts
+    all_idle_R = idle_rows(layout)
+    codes = []
     columns = [_BitColumn() for _ in range(codec.bits)]
     for spec, _ in layout.group("parameter"):
-        own_R = idle_R[layout.rows[spec.name]]
+        idle_R = all_idle_R[layout.rows[spec.name]]
         tensor = _TensorEncoder(codec, spec, splits[spec.name], totals[spec.name], part, ranks)
         for span in tensor.spans():
-            count, codes_G, bits = tensor.encode_(span, own_R if own_R.any() else None)
-            codes.append(codes_G.astype("<u2").tobytes())
-            for column, packed in zip(columns, bits, strict=True):
-                column.append(packed, count)
+            encoded = tensor.encode_(span, idle_R if idle_R.any() else None)
+            codes.append(encoded.codes_G.astype("<u2").tobytes())
+            for column, packed in zip(columns, encoded.columns, strict=True):
+                column.append(packed, encoded.sent_count)
     return b"".join([bytes([part]), *codes, *(column.finish() for column in columns)])
 
 
@@ -95,47 +134,55 @@ class _TensorEncoder:
 
     def spans(self) -> Iterator[slice]:
         """A sharded tensor is one span, so that all ranks work at once."""
-        width = self._stride * block_values(self.total_L.device) // 2
-        return spans(self.spec.size, width if self.split.is_replicated else max(self.spec.size, 1))
+        if self.split.is_replicated:
+            return spans(self.spec.size, self._stride * block_values(self.total_L.device) // 2)
+        return spans(self.spec.size, max(self.spec.size, 1))
 
-    def encode_(self, span: slice, idle_R: Array | None) -> tuple[int, Array, list[Array]]:
-        """Return a span's count of sent values, its scale codes, and its packed bit columns."""
-        stride, extent, width = self._stride, self.split.own.extent, self._stride * GROUP
-        count = len(range(span.start + self.part % stride, span.stop, stride))
-        start = max(span.start, extent.start // width * width)
-        stop = max(min(span.stop, -(-extent.stop // width) * width), start)
-        slots, at_M, sent = self._select(slice(start, stop), idle_R)
-        first, groups = (start - span.start) // width, -(-sent // GROUP)
-        own, all_groups = slice(first, first + groups), -(-count // GROUP)
+    def encode_(self, span: slice, idle_R: Array | None) -> _EncodedSpan:
+        """Encode a span, and subtract what it sends from this rank's totals."""
+        stride = self._stride
+        sent_count = len(range(span.start + self.part % stride, span.stop, stride))
+        all_groups = _ceil_div(sent_count, GROUP)
+        own_span = self._own_span(span)
+        own = self._select(own_span, idle_R)
+        first_group = (own_span.start - span.start) // (stride * GROUP)
+        group_count = _ceil_div(own.sent_count, GROUP)
+        own_groups = slice(first_group, first_group + group_count)
 
         def combine(local_G: Tensor, operation: Literal["MAX", "SUM"]) -> Array:
             if self.split.is_replicated:
                 return local_G.cpu().numpy()
             whole_G = local_G.new_zeros((all_groups, *local_G.shape[1:]), device="cpu")
             if self.ranks.rank in self.split.owners:
-                whole_G[own] = local_G.cpu()
+                whole_G[own_groups] = local_G.cpu()
             self.ranks.reduce_(whole_G, operation)
             return whole_G.numpy()
 
-        values_GW = self.total_L.new_zeros(groups, GROUP)
-        values_GW.view(-1)[slots] = self.total_L.index_select(0, at_M)
-        used_G = np.minimum(GROUP, count - GROUP * np.arange(all_groups))
+        values_GW = self.total_L.new_zeros(group_count, GROUP)
+        values_GW.view(-1)[own.slots] = self.total_L.index_select(0, own.positions_M)
+        used_G = np.minimum(GROUP, sent_count - GROUP * np.arange(all_groups))
         if idle_R is not None:
             used_GW = torch.zeros_like(values_GW, dtype=torch.int32)
-            used_GW.view(-1)[slots] = 1
+            used_GW.view(-1)[own.slots] = 1
             used_G = np.maximum(combine(used_GW.sum(1, dtype=torch.int32), "SUM"), 1)
-        codes_G, sent_GW, *bits = self._quantise(values_GW, used_G, own, combine)
-        self.total_L.index_copy_(0, at_M, values_GW.sub_(sent_GW).view(-1)[slots])
-        return count, codes_G, [combine(_packed(each), "SUM") for each in bits]
+        quantised = self._quantise(values_GW, used_G, own_groups, combine)
+        unsent_GW = values_GW.sub_(quantised.decoded_GW)
+        self.total_L.index_copy_(0, own.positions_M, unsent_GW.view(-1)[own.slots])
+        # Each bit has one owner, so summing the packed bytes joins them.
+        columns = [combine(_packed(flags_GW), "SUM") for flags_GW in quantised.flags]
+        return _EncodedSpan(sent_count, quantised.codes_G, columns)
 
-    def _select(self, span: slice, idle_R: Array | None) -> tuple[slice | Tensor, Tensor, int]:
-        """Return this rank's share of the values that a span sends, except idle ones.
+    def _own_span(self, span: slice) -> slice:
+        """Return the part of a span whose groups overlap the extent of this rank's box."""
+        extent = self.split.own.extent
+        width = self._stride * GROUP
+        start = max(span.start, extent.start // width * width)
+        stop = min(span.stop, _ceil_div(extent.stop, width) * width)
+        return slice(start, max(stop, start))
 
-        Returns:
-            Their indices among the span's sent values, their positions in the box, and the number
-            of sent values.
-        """
-        box, device = self.split.own, self.total_L.device
+    def _select(self, span: slice, idle_R: Array | None) -> _OwnValues:
+        box = self.split.own
+        device = self.total_L.device
         indices = self.codec.indices(self.spec, span, self.part)
         if device.type == "cpu":
             positions_M = torch.from_numpy(indices)
@@ -143,23 +190,24 @@ class _TensorEncoder:
             offsets_M = torch.from_numpy((indices % self._stride).astype(np.uint8)).to(device)
             positions_M = torch.arange(len(indices), device=device) * self._stride + offsets_M
         if box.is_contiguous and idle_R is None:
-            edges = (box.extent.start - span.start, box.extent.stop - span.start)
-            slots = slice(*np.searchsorted(indices, edges).tolist())
-            return slots, positions_M[slots].sub_(edges[0]), len(indices)
+            box_start = box.extent.start - span.start
+            box_stop = box.extent.stop - span.start
+            slots = slice(*np.searchsorted(indices, (box_start, box_stop)).tolist())
+            return _OwnValues(slots, positions_M[slots].sub_(box_start), len(indices))
         inside_M, local_M = box.locate(positions_M.add_(span.start))
         if idle_R is not None:
             rows_M = positions_M // (self.spec.size // self.spec.rows)
             inside_M &= torch.from_numpy(~idle_R).to(device)[rows_M]
         kept_M = inside_M.nonzero()[:, 0]
-        return kept_M, local_M[kept_M], len(indices)
+        return _OwnValues(kept_M, local_M[kept_M], len(indices))
 
     def _quantise(
-        self, values_GW: Tensor, used_G: Array, own: slice, combine: _Combine
-    ) -> tuple[Array, Tensor, Tensor] | tuple[Array, Tensor, Tensor, Tensor]:
-        """Return all scale codes, then this rank's decoded values, signs and outer flags."""
+        self, values_GW: Tensor, used_G: Array, own_groups: slice, combine: _Combine
+    ) -> _Quantised:
+        """Do what ``levels.quantise`` does, with each group's maximum and sums over all ranks."""
 
         def column(whole_G: Array) -> Tensor:
-            return torch.from_numpy(whole_G[own]).to(values_GW.device)[:, None]
+            return torch.from_numpy(whole_G[own_groups]).to(values_GW.device)[:, None]
 
         def summed(values_GW: Tensor) -> Array:
             return combine(values_GW.sum(1, dtype=torch.int32), "SUM").astype(np.int64)
@@ -167,20 +215,30 @@ class _TensorEncoder:
         work_GW = values_GW.abs()
         factors_G = step_factors(combine(work_GW.amax(1).view(torch.int32), "MAX"))
         steps_GW = work_GW.mul_(column(factors_G)).to(torch.int32)
-        products_G, squares_G, outer_GW = summed(steps_GW), used_G, None
+        products_G = summed(steps_GW)
+        squares_G = used_G
+        outer_GW = None
         if self.codec.bits > 1:
             cuts_G = products_G * self.codec.outer_quarters // (4 * used_G)
             outer_GW = steps_GW > column(cuts_G.astype(np.int32))
+            # An outer value has the level 3 instead of 1, and so the square 9 instead of 1.
             products_G = products_G + 2 * summed(steps_GW.mul_(outer_GW))
             squares_G = used_G + 8 * summed(outer_GW)
         del steps_GW
         codes_G = scale_codes(products_G, squares_G, factors_G)
+        # A code is a bfloat16, which is the upper half of a float32.
         scales_G1 = column((codes_G.astype(np.uint32) << 16).view(np.float32))
         # Adding zero turns −0 into +0. A group with scale zero has no negative value.
-        sent_GW = torch.copysign(scales_G1, torch.add(values_GW, 0.0, out=work_GW), out=work_GW)
+        torch.add(values_GW, 0.0, out=work_GW)
+        decoded_GW = torch.copysign(scales_G1, work_GW, out=work_GW)
         if outer_GW is None:
-            return codes_G, sent_GW, _is_negative(sent_GW)
-        return codes_G, sent_GW.mul_(1 + 2 * outer_GW), _is_negative(sent_GW), outer_GW
+            return _Quantised(codes_G, decoded_GW, [_is_negative(decoded_GW)])
+        decoded_GW.mul_(1 + 2 * outer_GW)
+        return _Quantised(codes_G, decoded_GW, [_is_negative(decoded_GW), outer_GW])
+
+
+def _ceil_div(dividend: int, divisor: int) -> int:
+    return -(-dividend // divisor)
 
 
 def _is_negative(values_GW: Tensor) -> Tensor:

@@ -70,25 +70,35 @@ class ResidualStore:
     """
 
     def __init__(self, folder: Path | None, run_id: bytes) -> None:
-        self._folder, self._run_id, self._has_warned = folder, run_id, False
+        self._folder = folder
+        self._run_id = run_id
+        self._has_warned = False
 
     def read(self, name: str, layout: StateLayout) -> RoundResidual | None:
         """Return a file's contents, or None if it is missing, damaged or of another run."""
-        if self._folder is None or not (path := self._folder / name).exists():
+        if self._folder is None:
+            return None
+        path = self._folder / name
+        if not path.exists():
             return None
         try:
-            if (found := decode_tensors(map_file(path), "residual", _Header, self._run_id)) is None:
-                return None
-            header, tensors = found
-            own = replace(layout.select(header.names), followers=frozenset(header.followers))
-            if any(values.shape != (own.parameter_count,) for values in tensors.values()):
-                raise DecodeError("it belongs to another model")
+            return self._decode(path, layout)
         except (DecodeError, OSError, *INPUT_ERRORS) as error:
             _log.warning(
                 "%s is damaged (%s), so this member loses the progress that it had not sent yet",
-                path, error,
-            )  # fmt: skip
+                path,
+                error,
+            )
             return None
+
+    def _decode(self, path: Path, layout: StateLayout) -> RoundResidual | None:
+        found = decode_tensors(map_file(path), "residual", _Header, self._run_id)
+        if found is None:
+            return None
+        header, tensors = found
+        own = replace(layout.select(header.names), followers=frozenset(header.followers))
+        if any(values.shape != (own.parameter_count,) for values in tensors.values()):
+            raise DecodeError("it belongs to another model")
         return RoundResidual(header.round, own, tensors.get("residual"), tensors.get("update"))
 
     def write(
@@ -96,7 +106,7 @@ class ResidualStore:
     ) -> bool:
         """Save the ``residual`` or the ``update`` of a round durably; return whether it is."""
         if self._folder is not None:
-            fields = _Header(self._run_id, round, [*layout.slices], (*sorted(layout.followers),))
+            fields = _Header(self._run_id, round, [*layout.slices], tuple(sorted(layout.followers)))
             with self._clearing_on_failure():
                 write_tensors(self._folder / name, "residual", fields, vectors)
                 return True
@@ -113,10 +123,11 @@ class ResidualStore:
 
     def clear(self, *names: str) -> None:
         """Delete some files, by default all."""
+        if self._folder is None:
+            return
         for name in names or (SUBMITTED_FILE, SETTLED_FILE, UPDATE_FILE):
-            if self._folder is not None:
-                with suppress(OSError):
-                    (self._folder / name).unlink()
+            with suppress(OSError):
+                (self._folder / name).unlink()
 
     @contextmanager
     def _clearing_on_failure(self) -> Iterator[None]:
