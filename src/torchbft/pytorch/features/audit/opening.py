@@ -159,8 +159,8 @@ def read_opening(
             code="opening-not-chained",
         )
     if transcript is not None:
-        # The runs that have sketches are also those that commit only to the last step.
-        committed = transcript.shortened() if has_sketches else transcript
+        commits_only_last = layout.version > 2 and not is_exact
+        committed = transcript.shortened() if commits_only_last else transcript
         _check_root(committed.root(), claim)
     if notes.sketch:
         left = carry_root(notes.digest, notes.sketch)
