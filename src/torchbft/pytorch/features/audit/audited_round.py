@@ -33,7 +33,7 @@ from torchbft.pytorch.features.audit.snapshots import (
     RESIDUAL,
     VECTORS,
     WEIGHT,
-    Snapshot,
+    TensorSnapshot,
     tensor_name,
 )
 from torchbft.pytorch.links.base import RoundStart
@@ -118,7 +118,7 @@ class AuditedRound(LocalRound):
         self._groups = [group for optimizer in optimizers for group in optimizer.param_groups]
         self._initial_rates = [group["lr"] for group in self._groups]
         self.collectives = SnapshotCollectives(self._ranks, self._sync.live(self._state.layout))
-        self._parameters: Snapshot = {}
+        self._parameters: TensorSnapshot = {}
         self._buffers: list[str] = []
         self.commits_steps = run.version < 3 or run.is_exact
         self.digests_steps = self.commits_steps
@@ -131,12 +131,12 @@ class AuditedRound(LocalRound):
         self._empty_digest = snapshots.digest({})
         self._gradient_digest = self._empty_digest
         self.transcript: Transcript | None = None
-        self.carry: Snapshot = {}
+        self.carry: TensorSnapshot = {}
         self.carry_digest = b""
         self.sketch = b""
         self.ahead: int | None = None
-        self.gradient: Snapshot = {}
-        self.substitute: Snapshot | None = None
+        self.gradient: TensorSnapshot = {}
+        self.substitute: TensorSnapshot | None = None
         self.keeps_gradient = False
         self.forms: snapshots.Forms | None = None
 
@@ -146,7 +146,9 @@ class AuditedRound(LocalRound):
         return self.batches // self._training.accumulate
 
     @standard_tensor_defaults()
-    def begin_with(self, start: RoundStart, carry: Snapshot, ahead: int | None = None) -> None:
+    def begin_with(
+        self, start: RoundStart, carry: TensorSnapshot, ahead: int | None = None
+    ) -> None:
         """Begin a round from a carry. Raises DecodeError if that does not fit the model."""
         self._ahead = None
         self.ahead = ahead
@@ -164,7 +166,7 @@ class AuditedRound(LocalRound):
         self.seed_batch()
 
     @standard_tensor_defaults()
-    def begin_ahead(self, start: RoundStart, carry: Snapshot) -> None:
+    def begin_ahead(self, start: RoundStart, carry: TensorSnapshot) -> None:
         """After ``finish``, begin the next round from the weights in the carry that it left."""
         self._load_model(self._prepare(start, carry))
         self._round = start.round
@@ -180,7 +182,7 @@ class AuditedRound(LocalRound):
             self._ahead.set_aside()
             LocalRound.begin(self, self.start)
 
-    def _prepare(self, start: RoundStart, carry: Snapshot) -> Snapshot:
+    def _prepare(self, start: RoundStart, carry: TensorSnapshot) -> TensorSnapshot:
         """Forget the last round, load a carry, and return the model's tensors in it."""
         layout = start.state.layout
         self._find_tensors(layout)
@@ -192,7 +194,7 @@ class AuditedRound(LocalRound):
         self._losses = []
         self._stepped_at = None
         carry = carries.expand(carry)
-        weights: Snapshot = {}
+        weights: TensorSnapshot = {}
         if self._training.is_overlapped:
             names = [name for name in carry if name.startswith((WEIGHT, BUFFER))]
             weights = {name: carry.pop(name) for name in names}
@@ -214,7 +216,7 @@ class AuditedRound(LocalRound):
             elif spec.name in layout.slices or live[spec.name].requires_grad:
                 self._parameters[spec.name] = live[spec.name]
 
-    def _load_model(self, weights: Snapshot) -> None:
+    def _load_model(self, weights: TensorSnapshot) -> None:
         layout = self._state.layout
         live = self._sync.live(layout)
         if not weights.keys() <= self._model_tensors().keys():
@@ -225,17 +227,17 @@ class AuditedRound(LocalRound):
             local_values(live[tensor_name(entry)]).copy_(local_values(values))
         self._sent = layout.select(names)
 
-    def _load_carry(self, carry: Snapshot, layout: StateLayout) -> None:
+    def _load_carry(self, carry: TensorSnapshot, layout: StateLayout) -> None:
         """Replace all local state. Raises DecodeError if the run has no use for some entry."""
         self._inner.reset()
         self.kept.discard()
         self.feedback.forget()
         names = {tensor_name(entry) for entry in carry if entry.startswith(VECTORS)}
         self._sent = layout.select(names & self._parameters.keys())
-        residual: Snapshot = {}
+        residual: TensorSnapshot = {}
         if not self.codec.lossless:
             residual = self._carried_vector(carry, RESIDUAL)
-        average: Snapshot = {}
+        average: TensorSnapshot = {}
         if self._training.contribution == "momentum":
             average = self._carried_vector(carry, MOMENTUM)
         used = len(residual) + len(average)
@@ -247,7 +249,7 @@ class AuditedRound(LocalRound):
         if self._gradients is not None:
             self._gradients.average = average
 
-    def _carried_vector(self, carry: Snapshot, kind: str) -> Snapshot:
+    def _carried_vector(self, carry: TensorSnapshot, kind: str) -> TensorSnapshot:
         """Return one of ``VECTORS`` by parameter, or nothing unless it covers the sent tensors."""
         vector = {}
         for name in self._sent.slices:
@@ -258,10 +260,10 @@ class AuditedRound(LocalRound):
             vector[name] = values
         return vector
 
-    def _load_optimizer(self, carry: Snapshot) -> int:
+    def _load_optimizer(self, carry: TensorSnapshot) -> int:
         """Load the optimizer's part of a carry, and return the number of its entries."""
         copies = self.kept.copies
-        offsets: Snapshot = {}
+        offsets: TensorSnapshot = {}
         if copies.owners:
             for entry, values in snapshots.part(carry, OFFSET).items():
                 offsets[OPTIMIZER + entry.removeprefix(OFFSET)] = values
@@ -272,7 +274,7 @@ class AuditedRound(LocalRound):
         copies.adopt({StateKey(owner, key) for owner in range(len(copies.owners)) for key in keys})
         return len(state)
 
-    def _optimizer_carry(self) -> Snapshot:
+    def _optimizer_carry(self) -> TensorSnapshot:
         """Return the optimizers' state, with each copy of the weights as its offset from them."""
         offsets = self.kept.copies.offsets or {}
         carry = {}
@@ -345,11 +347,11 @@ class AuditedRound(LocalRound):
         """The ``step_digest`` of the last step."""
         return self.step_digests[-1]
 
-    def snapshot(self) -> Snapshot:
+    def snapshot(self) -> TensorSnapshot:
         """Return the live weights, buffers and optimizer state."""
         return self._model_tensors() | snapshots.optimizer_state(self.optimizers, self._parameters)
 
-    def _model_tensors(self) -> Snapshot:
+    def _model_tensors(self) -> TensorSnapshot:
         found = {WEIGHT + name: tensor for name, tensor in self._parameters.items()}
         if self._buffers:  # a module may replace its buffers
             live = self._sync.live(self._state.layout)
@@ -357,7 +359,7 @@ class AuditedRound(LocalRound):
         return found
 
     @standard_tensor_defaults()
-    def jump(self, step: int, state: Snapshot) -> None:
+    def jump(self, step: int, state: TensorSnapshot) -> None:
         """Continue from the state after a step. Raises DecodeError if it does not fit the model."""
         # A merge before that step is already part of ``state``, so it must come before the load.
         self.batches = (step - 1) * self._training.accumulate
@@ -382,7 +384,7 @@ class AuditedRound(LocalRound):
             for optimizer in self.optimizers:
                 self._gradients.read(optimizer)
 
-    def _set_gradient(self, state: Snapshot, parameters: Snapshot) -> None:
+    def _set_gradient(self, state: TensorSnapshot, parameters: TensorSnapshot) -> None:
         """Give each parameter its gradient in ``state``, or none if that does not fit it."""
         for name, parameter in parameters.items():
             parameter.grad = None
@@ -412,14 +414,14 @@ class AuditedRound(LocalRound):
         if self.substitute is not None:
             self._set_gradient(self.substitute, parameters)
 
-    def _parameters_of(self, optimizer: Optimizer) -> Snapshot:
+    def _parameters_of(self, optimizer: Optimizer) -> TensorSnapshot:
         """Return the parameters of one of several optimizers, or all for a sole optimizer."""
         if len(self.optimizers) == 1:
             return self._parameters
         stepped = {each for group in optimizer.param_groups for each in group["params"]}
         return {name: each for name, each in self._parameters.items() if each in stepped}
 
-    def _witness_value(self, gradients: Snapshot) -> float:
+    def _witness_value(self, gradients: TensorSnapshot) -> float:
         """Return the largest magnitude in some evenly spaced gradients. Collective."""
         stride = len(gradients) // _WITNESS_TENSORS + 1
         sampled = [*gradients.values()][::stride]
@@ -427,7 +429,7 @@ class AuditedRound(LocalRound):
         largest: float = max(self._ranks.gather(own))
         return largest
 
-    def _gather_gradient(self, gradients: Snapshot, *, is_first_call: bool) -> Snapshot:
+    def _gather_gradient(self, gradients: TensorSnapshot, *, is_first_call: bool) -> TensorSnapshot:
         """Set ``gradient``, and return the step's whole gradient so far if it is needed."""
         # One digest covers the gradients of all optimizers, so those of the earlier ones are kept.
         has_several = len(self.optimizers) > 1
@@ -458,9 +460,9 @@ class AuditedRound(LocalRound):
         self.transcript = full if self.commits_steps else full.shortened()
         return self.transcript.root()
 
-    def _live_carry(self) -> Snapshot:
+    def _live_carry(self) -> TensorSnapshot:
         """Return this rank's part of what the round leaves for the next, without copying it."""
-        carry: Snapshot = {}
+        carry: TensorSnapshot = {}
         if not self.codec.lossless:
             carry |= {f"{RESIDUAL}/{name}": each for name, each in self.feedback.values.items()}
         if self._gradients is not None:

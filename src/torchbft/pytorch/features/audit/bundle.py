@@ -14,7 +14,7 @@ from typing import BinaryIO
 from torchbft.primitives import wire
 from torchbft.primitives.digests import Buffer
 from torchbft.primitives.errors import INPUT_ERRORS, DecodeError
-from torchbft.pytorch.features.audit.snapshots import Snapshot
+from torchbft.pytorch.features.audit.snapshots import TensorSnapshot
 from torchbft.tensors.files import tensor_file
 
 MAGIC = b"torchbft-audit/1"
@@ -36,7 +36,7 @@ class BundleWriter:
         """Write one section."""
         self._lengths.append(sum(self._file.write(chunk) for chunk in chunks))
 
-    def add_snapshot(self, snapshot: Snapshot) -> None:
+    def add_snapshot(self, snapshot: TensorSnapshot) -> None:
         """Write tensors as one section, in the safetensors format."""
         entries = {name: tensor_file.TensorEntry.of(tensor) for name, tensor in snapshot.items()}
         self.add(tensor_file.encode(entries, {}))
@@ -61,7 +61,7 @@ def read_sections(data: memoryview) -> list[memoryview]:
     return [data[start:stop] for start, stop in pairwise(edges)]
 
 
-def read_snapshot(section: memoryview) -> Snapshot:
+def read_snapshot(section: memoryview) -> TensorSnapshot:
     """Return the tensors of an untrusted section. Raises DecodeError if it is malformed."""
     try:
         writable = memoryview(bytearray(section)) if section.readonly else section

@@ -26,7 +26,7 @@ from torchbft.primitives.digests import blake3_digest, sha256
 from torchbft.pytorch.features.audit.snapshots import (
     ROUNDED,
     VECTORS,
-    Snapshot,
+    TensorSnapshot,
     adam_directions,
     kind_of,
     tensor_name,
@@ -53,14 +53,14 @@ _GOLDEN = 40503
 """2^16 divided by the golden ratio. Its multiples cover the 16 dropped bits evenly."""
 
 
-def shrink(carry: Snapshot, parameters: Mapping[str, Tensor], round: int) -> Snapshot:
+def shrink(carry: TensorSnapshot, parameters: Mapping[str, Tensor], round: int) -> TensorSnapshot:
     """Return a copy in which float32 state with a value for each weight is bfloat16.
 
     The rounding threshold changes from round to round. With a fixed one, a slow average such as
     Adam's second moment would stop moving.
     """
     threshold = round * _GOLDEN % (1 << _DROPPED_BITS)
-    small: Snapshot = {}
+    small: TensorSnapshot = {}
     for name, tensor in carry.items():
         if tensor.dtype == torch.float32 and _has_value_per_weight(name, tensor, parameters):
             bits = local_values(tensor).contiguous().view(torch.int32) + threshold
@@ -78,7 +78,7 @@ def _has_value_per_weight(name: str, tensor: Tensor, parameters: Mapping[str, Te
     return kind_of(name) in VECTORS or tensor.shape == weight.shape
 
 
-def expand(carry: Snapshot) -> Snapshot:
+def expand(carry: TensorSnapshot) -> TensorSnapshot:
     """Return a carry with the names and types that it had before ``shrink``."""
     return {
         name.removeprefix(ROUNDED): tensor.float() if name.startswith(ROUNDED) else tensor
@@ -91,7 +91,7 @@ def carry_root(digest: bytes, sketch: bytes) -> bytes:
     return sha256("audit/carry", digest, sketch) if sketch else digest
 
 
-def sketch(carry: Snapshot, digest: bytes) -> bytes:
+def sketch(carry: TensorSnapshot, digest: bytes) -> bytes:
     """Return the projections of a carry's whole tensors that ``digest`` selects."""
     parts = []
     for _, names in sorted(_by_kind(carry).items()):
@@ -105,7 +105,7 @@ def sketch(carry: Snapshot, digest: bytes) -> bytes:
     return b"".join(parts)
 
 
-def sketch_errors(claimed: bytes, carry: Snapshot, digest: bytes) -> dict[str, float]:
+def sketch_errors(claimed: bytes, carry: TensorSnapshot, digest: bytes) -> dict[str, float]:
     """Estimate each kind's relative distance from the carry with this sketch and digest."""
     own = sketch(carry, digest)
     if len(claimed) != len(own):
@@ -130,7 +130,7 @@ def _relative_error(theirs_P: Array, ours_P: Array) -> float:
     return math.inf if math.isnan(ratio) else ratio
 
 
-def is_sketch_of(claimed: bytes, carry: Snapshot, digest: bytes) -> bool:
+def is_sketch_of(claimed: bytes, carry: TensorSnapshot, digest: bytes) -> bool:
     """Return whether a sketch is that of the carry with this digest."""
     return all(error <= SKETCH_ROUNDING for error in sketch_errors(claimed, carry, digest).values())
 
@@ -193,7 +193,7 @@ def _padded(block: Tensor, used: int) -> Tensor:
     return rows
 
 
-def _by_kind(carry: Snapshot) -> dict[str, list[str]]:
+def _by_kind(carry: TensorSnapshot) -> dict[str, list[str]]:
     kinds = defaultdict[str, list[str]](list)
     for name in sorted(carry):
         kinds[kind_of(name.removeprefix(ROUNDED))].append(name)

@@ -24,7 +24,7 @@ from torchbft.protocols.round.ledger.messages import ParsedTx, parse
 from torchbft.pytorch.features.audit.bundle import BundleWriter, read_sections, read_snapshot
 from torchbft.pytorch.features.audit.opening import check_state, read_opening
 from torchbft.pytorch.features.audit.replica import OPENING_STEP, Replica, Subject, run_to_end
-from torchbft.pytorch.features.audit.snapshots import Snapshot
+from torchbft.pytorch.features.audit.snapshots import TensorSnapshot
 from torchbft.storage.fsync import replace_file
 from torchbft.tensors.files import tensor_file
 from torchbft.tensors.state import AgreedState
@@ -67,7 +67,7 @@ def write_evidence(
     step: int,
     opening: memoryview,
     start: AgreedState,
-    before: Snapshot | None,
+    before: TensorSnapshot | None,
 ) -> None:
     """Write the evidence against a claim. Every honest auditor writes the same bytes."""
     entries = {name: tensor_file.TensorEntry.of(values) for name, values in (before or {}).items()}

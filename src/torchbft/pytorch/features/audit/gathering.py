@@ -16,7 +16,7 @@ from torch import Tensor
 
 from torchbft.primitives.filemap import map_file
 from torchbft.pytorch.features.audit import snapshots
-from torchbft.pytorch.features.audit.snapshots import ROUNDED, Snapshot
+from torchbft.pytorch.features.audit.snapshots import ROUNDED, TensorSnapshot
 from torchbft.pytorch.sharding.box import Box, Split
 from torchbft.pytorch.sharding.ranks import Ranks
 from torchbft.pytorch.sharding.whole import Shard, WholeTensor, assemble
@@ -43,11 +43,11 @@ class SnapshotCollectives:
         """Run ``action`` on rank 0, and return its plain result on every rank."""
         return cast(_T, self.ranks.broadcast(self.ranks.lead(action)))
 
-    def read(self, action: Callable[[], Snapshot]) -> Snapshot:
+    def read(self, action: Callable[[], TensorSnapshot]) -> TensorSnapshot:
         """Return the whole snapshot that ``action`` gives on rank 0."""
         return self.ranks.lead(action) or {}
 
-    def view(self, local: Snapshot) -> Snapshot:
+    def view(self, local: TensorSnapshot) -> TensorSnapshot:
         """Return a whole snapshot, which may share memory with the local one."""
         if not self._is_sharded:
             return local if self.ranks.is_first else {}
@@ -57,7 +57,7 @@ class SnapshotCollectives:
         for (name, tensor), split in zip(local.items(), splits, strict=True):
             shards[name] = Shard.over(vector_splits[name] or split, tensor)
 
-        def store(tensors: dict[str, WholeTensor]) -> Snapshot:
+        def store(tensors: dict[str, WholeTensor]) -> TensorSnapshot:
             entries = {}
             for name, whole in tensors.items():
                 shape = (whole.size,) if vector_splits[name] else whole.shape
@@ -69,23 +69,23 @@ class SnapshotCollectives:
 
         return assemble(self.ranks, shards, store) or {}
 
-    def copy(self, local: Snapshot) -> Snapshot:
+    def copy(self, local: TensorSnapshot) -> TensorSnapshot:
         """Return a whole snapshot on the CPU that later steps do not change."""
         whole = self.view(local)
         # The view of a sharded model maps a file of its own.
         return whole if self._is_sharded else snapshots.copied(whole)
 
-    def digest(self, local: Snapshot) -> bytes:
+    def digest(self, local: TensorSnapshot) -> bytes:
         """Return the digest of the whole snapshot."""
         whole = self.view(local)
         return self.decide(lambda: snapshots.digest(whole))
 
-    def scatter(self, whole: Snapshot) -> Snapshot:
+    def scatter(self, whole: TensorSnapshot) -> TensorSnapshot:
         """Return a local snapshot. Another member's tensors must have passed ``misfit``."""
         if self.ranks.size == 1:
             return whole
         forms = [(name, str(tensor.dtype), [*tensor.shape]) for name, tensor in whole.items()]
-        local: Snapshot = {}
+        local: TensorSnapshot = {}
         shards = {}
         for name, dtype_name, shape in self.ranks.broadcast(forms):
             dtype = getattr(torch, dtype_name.removeprefix("torch."))

@@ -36,7 +36,7 @@ from torchbft.pytorch.features.audit.opening import (
 )
 from torchbft.pytorch.features.audit.own_rounds import OwnRecord, OwnRounds
 from torchbft.pytorch.features.audit.replica import OPENING_STEP, BaseReplica, Steps, Subject
-from torchbft.pytorch.features.audit.snapshots import Snapshot
+from torchbft.pytorch.features.audit.snapshots import TensorSnapshot
 from torchbft.pytorch.features.audit.tolerance import Dispute
 from torchbft.pytorch.links.base import TrainerHook
 from torchbft.pytorch.round.local_round import Contribution
@@ -59,7 +59,7 @@ _log.addFilter(printable_record)
 class _OwnStart(NamedTuple):
     """The carry that one of the member's rounds began with, and its opening's link and notes."""
 
-    carry: Snapshot
+    carry: TensorSnapshot
     link: bytes
     notes: RoundNotes
 
@@ -235,7 +235,7 @@ class AuditDuties:
 
         return self._ranks.lead(write) or AuditResult()
 
-    def _state_at_low(self, task: AuditTask) -> Snapshot:
+    def _state_at_low(self, task: AuditTask) -> TensorSnapshot:
         """Return this rank's part of the opened state at which a bisection's interval begins.
 
         Returns nothing if the round must be repeated from its first step.
@@ -251,7 +251,7 @@ class AuditDuties:
         except StorageError:
             return {}
 
-    def _repeat(self, step: int, record: OwnRecord) -> Steps[Snapshot]:
+    def _repeat(self, step: int, record: OwnRecord) -> Steps[TensorSnapshot]:
         """Advance to a step, with as many threads as the round had."""
         steps = self.replica.advance(step)
         while True:
@@ -259,7 +259,7 @@ class AuditDuties:
                 try:
                     next(steps)
                 except StopIteration as finished:
-                    state: Snapshot = finished.value
+                    state: TensorSnapshot = finished.value
                     return state
             yield
 
@@ -409,7 +409,7 @@ class AuditDuties:
         return self._verdict(task, wrong, subject.state, before)
 
     def _verdict(
-        self, task: AuditTask, wrong: int, state: AgreedState, before: Snapshot | None
+        self, task: AuditTask, wrong: int, state: AgreedState, before: TensorSnapshot | None
     ) -> AuditResult:
         """Fail an audit. A panel member of the exact tier also writes the evidence."""
         if task.duty == Duty.JUDGE and self._settings.exact:
@@ -423,7 +423,7 @@ def _is_bisection(task: AuditTask) -> bool:
     return task.high > 0
 
 
-def _first_snapshot(data: memoryview) -> Snapshot:
+def _first_snapshot(data: memoryview) -> TensorSnapshot:
     return read_snapshot(read_sections(data)[0])
 
 

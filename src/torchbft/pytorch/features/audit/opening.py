@@ -19,7 +19,7 @@ from torchbft.protocols.round.features.audit.records import Claim
 from torchbft.pytorch.features.audit import snapshots
 from torchbft.pytorch.features.audit.bundle import read_sections, read_snapshot
 from torchbft.pytorch.features.audit.carry import MAX_SKETCH_BYTES, carry_root, is_sketch_of
-from torchbft.pytorch.features.audit.snapshots import Snapshot
+from torchbft.pytorch.features.audit.snapshots import TensorSnapshot
 from torchbft.storage.audit_files import max_opening_bytes
 from torchbft.tensors.layout import StateLayout
 
@@ -101,7 +101,7 @@ class Opening:
         states: The state after some steps, by step. Read them with ``read_snapshot``.
     """
 
-    carry: Snapshot
+    carry: TensorSnapshot
     transcript: Transcript | None
     states: Mapping[int, memoryview]
     notes: RoundNotes = RoundNotes()  # noqa: RUF009  (it is frozen)
@@ -209,7 +209,7 @@ def _read_header(section: memoryview, claim: Claim, version: int) -> NotedHeader
     return header
 
 
-def _is_chained(carry: Snapshot, header: NotedHeader, claim: Claim, has_sketch: bool) -> bool:
+def _is_chained(carry: TensorSnapshot, header: NotedHeader, claim: Claim, has_sketch: bool) -> bool:
     """An auditor of the earlier round has seen only the sketch, so it must be this carry's."""
     digest = snapshots.digest(carry)
     sketch = header.notes.carried_sketch
@@ -230,7 +230,7 @@ def _check_root(root: bytes, claim: Claim) -> None:
 
 def check_state(
     section: memoryview, transcript: Transcript, step: int, layout: StateLayout | None = None
-) -> Snapshot:
+) -> TensorSnapshot:
     """Return the state after a step. Raises DecodeError unless the transcript has its digest."""
     state = checked_snapshot(section, f"the state after step {step}", layout)
     if snapshots.step_digest(state) != transcript.states[step - 1]:
@@ -241,7 +241,7 @@ def check_state(
     return state
 
 
-def checked_snapshot(section: memoryview, name: str, layout: StateLayout | None) -> Snapshot:
+def checked_snapshot(section: memoryview, name: str, layout: StateLayout | None) -> TensorSnapshot:
     """Return untrusted tensors. Raises DecodeError unless they fit the model and have no NaN."""
     try:
         snapshot = read_snapshot(section)

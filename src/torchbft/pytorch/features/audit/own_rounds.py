@@ -18,7 +18,7 @@ from torchbft.pytorch.features.audit.audited_round import AuditedRound
 from torchbft.pytorch.features.audit.bundle import BundleWriter, read_sections, read_snapshot
 from torchbft.pytorch.features.audit.carry import carry_root
 from torchbft.pytorch.features.audit.opening import RoundNotes, Transcript, header_limit
-from torchbft.pytorch.features.audit.snapshots import Snapshot
+from torchbft.pytorch.features.audit.snapshots import TensorSnapshot
 from torchbft.pytorch.links.base import RoundOutcome, RoundStart
 from torchbft.pytorch.round.local_round import Contribution, LocalRound
 from torchbft.storage.audit_files import AuditFiles
@@ -46,7 +46,7 @@ class OwnRound:
     """The file of one round: the carry that it left, its record and, from version 3 on, notes."""
 
     record: OwnRecord
-    carry: Snapshot
+    carry: TensorSnapshot
     notes: RoundNotes = RoundNotes()  # noqa: RUF009  (it is frozen)
 
 
@@ -151,9 +151,9 @@ class MemberRound(AuditedRound):
         """Only the carry of an accepted update can be shown to an auditor."""
         return outcome.accepted and bool(self._previous)
 
-    def carried(self) -> Snapshot:
+    def carried(self) -> TensorSnapshot:
         """Return this rank's part of the carry that the open round begins with."""
-        carry: Snapshot = {}
+        carry: TensorSnapshot = {}
         if self.carries and self._previous:
             carry = self.collectives.scatter(self.collectives.read(self._read_carry))
         if not carry:
@@ -162,7 +162,7 @@ class MemberRound(AuditedRound):
         self.carry = {}
         return carry
 
-    def _read_carry(self) -> Snapshot:
+    def _read_carry(self) -> TensorSnapshot:
         """On rank 0: return the carry that ``_previous`` left, or nothing if it is unusable."""
         # In version 2, ``carry`` is not a copy, so its tensors may have changed since.
         is_held = self._previous == self._latest and self.run.version > 2

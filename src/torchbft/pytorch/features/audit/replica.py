@@ -26,7 +26,7 @@ from torchbft.pytorch.features.audit import snapshots
 from torchbft.pytorch.features.audit.audited_round import AuditedRound
 from torchbft.pytorch.features.audit.generators import checking_draws, checking_step
 from torchbft.pytorch.features.audit.opening import RoundNotes, Transcript
-from torchbft.pytorch.features.audit.snapshots import BUFFER, RESIDUAL, ROUNDED, Snapshot
+from torchbft.pytorch.features.audit.snapshots import BUFFER, RESIDUAL, ROUNDED, TensorSnapshot
 from torchbft.pytorch.joining.start_state import initial_state
 from torchbft.pytorch.links.base import RoundStart, TrainerHook
 from torchbft.pytorch.round.attacker import hooked_step
@@ -56,7 +56,7 @@ class Subject:
 
     claim: Claim
     state: AgreedState
-    carry: Snapshot
+    carry: TensorSnapshot
     notes: RoundNotes = RoundNotes()  # noqa: RUF009  (it is frozen)
     positions: Sequence[int] = ()
 
@@ -131,7 +131,7 @@ class BaseReplica(ABC):
             is_foreign=self._has_opened_state,
         )
 
-    def step(self, substitute: Snapshot | None = None) -> Steps[None]:
+    def step(self, substitute: TensorSnapshot | None = None) -> Steps[None]:
         """Take the next optimizer step, with the member's gradient if that is given.
 
         Raises:
@@ -145,7 +145,7 @@ class BaseReplica(ABC):
             self.work.merge_if_due()
         yield from self._train()
 
-    def advance(self, step: int) -> Steps[Snapshot]:
+    def advance(self, step: int) -> Steps[TensorSnapshot]:
         """Train up to a step, and return the whole state after it."""
         while self.work.steps_done < step:
             self.work.keeps_gradient = self.work.steps_done == step - 1
@@ -190,7 +190,7 @@ class BaseReplica(ABC):
             drifts.append(drift)
         return max(drifts)
 
-    def jump(self, subject: Subject, step: int, state: Snapshot | None) -> None:
+    def jump(self, subject: Subject, step: int, state: TensorSnapshot | None) -> None:
         """Go to this rank's part of the state after a step. None stands for the round's start."""
         if state is not None:
             self.learn_forms(subject)
@@ -246,7 +246,7 @@ class BaseReplica(ABC):
             return last
         return None
 
-    def state_before(self, subject: Subject, step: int) -> Steps[Snapshot | None]:
+    def state_before(self, subject: Subject, step: int) -> Steps[TensorSnapshot | None]:
         """Replay up to a step, and return the whole state that it starts from."""
         if step <= 1:
             return None
@@ -254,7 +254,7 @@ class BaseReplica(ABC):
         return (yield from self.advance(step - 1))
 
     def is_wrong_step(
-        self, subject: Subject, transcript: Transcript, step: int, before: Snapshot | None
+        self, subject: Subject, transcript: Transcript, step: int, before: TensorSnapshot | None
     ) -> Steps[bool]:
         """Replay one step from a committed state, and return whether the result differs."""
         try:
@@ -321,13 +321,13 @@ class Replica(BaseReplica):
         return batch
 
 
-def _buffers(update: Update) -> Snapshot:
+def _buffers(update: Update) -> TensorSnapshot:
     return {BUFFER: update.float_buffers_B, "integer/": update.int_buffers_I}
 
 
 def _expected_carry(
-    own: Snapshot, layout: StateLayout, theirs: Update, ours: Update
-) -> tuple[Snapshot, float]:
+    own: TensorSnapshot, layout: StateLayout, theirs: Update, ours: Update
+) -> tuple[TensorSnapshot, float]:
     """Return the carry that goes with the member's payload, and the codec's relative error.
 
     That error is the residual's norm relative to the update's, and at most 1.

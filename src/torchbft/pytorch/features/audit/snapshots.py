@@ -27,7 +27,7 @@ from torchbft.pytorch.round.state_files import TensorForm
 from torchbft.tensors.files.state_root import tensor_view
 from torchbft.tensors.layout import StateLayout, TensorSpec
 
-Snapshot = dict[str, Tensor]
+TensorSnapshot = dict[str, Tensor]
 Forms = dict[str, TensorForm]
 """The type and shape of each entry of a snapshot."""
 
@@ -83,7 +83,7 @@ def _header(name: str, dtype: torch.dtype, shape: torch.Size) -> bytes:
     return wire.encode((name, str(dtype), tuple(shape)))
 
 
-def step_digest(snapshot: Snapshot) -> bytes:
+def step_digest(snapshot: TensorSnapshot) -> bytes:
     """Return the digest that a transcript holds for a step."""
     return join_digests(digest(part(snapshot, GRADIENT)), digest(without(snapshot, GRADIENT)))
 
@@ -93,12 +93,12 @@ def join_digests(gradient: bytes, state: bytes) -> bytes:
     return blake3(gradient + state, key=_KEY).digest()
 
 
-def part(snapshot: Snapshot, prefix: str) -> Snapshot:
+def part(snapshot: TensorSnapshot, prefix: str) -> TensorSnapshot:
     """Return the tensors whose names start with ``prefix``."""
     return {name: tensor for name, tensor in snapshot.items() if name.startswith(prefix)}
 
 
-def without(snapshot: Snapshot, prefix: str) -> Snapshot:
+def without(snapshot: TensorSnapshot, prefix: str) -> TensorSnapshot:
     """Return the tensors whose names do not start with ``prefix``."""
     return {name: tensor for name, tensor in snapshot.items() if not name.startswith(prefix)}
 
@@ -114,18 +114,20 @@ def tensor_name(name: str) -> str:
     return name[len(kind_of(name)) + 1 :]
 
 
-def copied(snapshot: Snapshot) -> Snapshot:
+def copied(snapshot: TensorSnapshot) -> TensorSnapshot:
     """Return a copy on the CPU that later steps do not change."""
     return {name: tensor.detach().to("cpu", copy=True) for name, tensor in snapshot.items()}
 
 
-def optimizer_state(optimizers: Sequence[Optimizer], parameters: Mapping[str, Tensor]) -> Snapshot:
+def optimizer_state(
+    optimizers: Sequence[Optimizer], parameters: Mapping[str, Tensor]
+) -> TensorSnapshot:
     """Return the optimizers' state without copying it.
 
     Raises:
         ConfigError: It holds something other than tensors and numbers.
     """
-    found: Snapshot = {}
+    found: TensorSnapshot = {}
     for optimizer in optimizers:
         if not optimizer.state:
             continue
@@ -158,7 +160,7 @@ def _number_suffix(optimizer: Optimizer, key: object, value: object) -> str:
 def load_optimizer_state(
     optimizers: Sequence[Optimizer],
     parameters: Mapping[str, Tensor],
-    snapshot: Snapshot,
+    snapshot: TensorSnapshot,
     own: Forms | None,
 ) -> None:
     """Copy a snapshot's optimizer entries into the optimizers.
@@ -208,7 +210,7 @@ def _fits_fused_kernel(key: str, tensor: Tensor, weight: Tensor) -> bool:
     return TensorForm.of(tensor) == expected
 
 
-def misfit(snapshot: Snapshot, layout: StateLayout) -> str | None:
+def misfit(snapshot: TensorSnapshot, layout: StateLayout) -> str | None:
     """Return the first name that no state of the model has with that type and shape, or None.
 
     Call it on another member's tensors before anything computes with them. The shapes of the
@@ -262,7 +264,7 @@ def _is_factor(shape: Sequence[int], whole: Sequence[int]) -> bool:
     return len(shape) <= len(whole) and all(size == 1 or size in remaining for size in shape)
 
 
-def adam_directions(snapshot: Snapshot) -> Iterator[tuple[str, Tensor]]:
+def adam_directions(snapshot: TensorSnapshot) -> Iterator[tuple[str, Tensor]]:
     """Yield ``direction/NAME`` with m / (√v + ε) for each parameter that has Adam's two moments.
 
     A change of their smallest values hardly shows in their norms, but can multiply the next step.
@@ -276,17 +278,17 @@ def adam_directions(snapshot: Snapshot) -> Iterator[tuple[str, Tensor]]:
             yield f"direction/{name}", first / second.float().abs().sqrt_().add_(_ADAM_EPSILON)
 
 
-def has_nan(snapshot: Snapshot) -> bool:
+def has_nan(snapshot: TensorSnapshot) -> bool:
     """Return whether any value is NaN."""
     return any(tensor.is_floating_point() and tensor.isnan().any() for tensor in snapshot.values())
 
 
-def with_directions(snapshot: Snapshot) -> Snapshot:
+def with_directions(snapshot: TensorSnapshot) -> TensorSnapshot:
     """Return a whole snapshot together with its ``adam_directions``."""
     return snapshot | dict(adam_directions(snapshot))
 
 
-def distance(claimed: Snapshot, own: Snapshot, before: Snapshot) -> float:
+def distance(claimed: TensorSnapshot, own: TensorSnapshot, before: TensorSnapshot) -> float:
     """Return how far a claimed state is from a replayed one, relative to the replay's own change.
 
     Weights, buffers, gradients and each key of the optimizer are measured separately, by Euclidean

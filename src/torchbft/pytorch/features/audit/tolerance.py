@@ -13,7 +13,12 @@ from torchbft.pytorch.features.audit import snapshots
 from torchbft.pytorch.features.audit.bundle import read_snapshot
 from torchbft.pytorch.features.audit.opening import Opening
 from torchbft.pytorch.features.audit.replica import BaseReplica, Steps, Subject
-from torchbft.pytorch.features.audit.snapshots import GRADIENT, WEIGHT, Snapshot, with_directions
+from torchbft.pytorch.features.audit.snapshots import (
+    GRADIENT,
+    WEIGHT,
+    TensorSnapshot,
+    with_directions,
+)
 from torchbft.tensors.dtensors import local_values
 
 PROBES = 3
@@ -146,7 +151,7 @@ class Dispute:
         is_wrong = yield from self._replica.is_wrong_step(self._subject, transcript, step, before)
         return math.inf if is_wrong else 0.0
 
-    def _sensitivity(self, step: int, gradient: Snapshot) -> Steps[float]:
+    def _sensitivity(self, step: int, gradient: TensorSnapshot) -> Steps[float]:
         """Return how much a step's gradient changes when the weights change by rounding errors."""
         work = self._work
         before = self._local(step - 1)
@@ -171,16 +176,16 @@ class Dispute:
             noise = torch.randn(weight.shape, generator=generator, device="cpu").to(weight)
             weight.addcmul_(weight.clone(), noise, value=scale)
 
-    def _jump(self, step: int) -> Snapshot:
+    def _jump(self, step: int) -> TensorSnapshot:
         """Go to the state after a step, and return it whole."""
         self._replica.jump(self._subject, step, self._local(step))
         with self._replica.evaluating():
             return self._collectives.copy(self._work.snapshot())
 
-    def _state(self, step: int) -> Snapshot:
+    def _state(self, step: int) -> TensorSnapshot:
         """Return the member's whole state after a step."""
         return self._collectives.read(lambda: read_snapshot(self._opening.states[step]))
 
-    def _local(self, step: int) -> Snapshot | None:
+    def _local(self, step: int) -> TensorSnapshot | None:
         """Return this rank's part of that state, or None for the round's start."""
         return self._collectives.scatter(self._state(step)) if step > 0 else None
