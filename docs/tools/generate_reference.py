@@ -1,6 +1,7 @@
 """Generate the API, CLI, run file, compatibility and error references from the code.
 
-``make docs`` runs this script, and a test fails if a committed page is out of date.
+It also generates the tables of version differences. ``make docs`` runs this script, and a test
+fails if a committed page is out of date.
 """
 
 import ast
@@ -8,6 +9,7 @@ import importlib
 import inspect
 import itertools
 import json
+import os
 import re
 import textwrap
 from collections import defaultdict
@@ -22,12 +24,14 @@ from msgspec import inspect as schema
 
 import torchbft
 from torchbft.cli.main import build
-from torchbft.primitives import runspec
+from torchbft.primitives import formats, runspec
 from torchbft.primitives.features import features
 
 PAGES = Path(__file__).resolve().parents[1] / "reference"
 SOURCE = Path(torchbft.__file__).parent
 NOTICE = "<!-- Generated from the code by `make docs`. Do not edit. -->"
+END_NOTICE = "<!-- End of the generated part. -->"
+VERSIONS_PAGE = PAGES.parent / "protocol" / "wire-and-versioning.md"
 
 API = {
     "Training": {
@@ -312,6 +316,37 @@ def errors() -> Iterator[str]:
     yield table(["Code", "Example message"], rows)
 
 
+def relative_links(text: str, page: Path) -> str:
+    """Rewrite the links that start at the repository's root so that they work on ``page``."""
+
+    def rewrite(match: re.Match[str]) -> str:
+        return f"]({os.path.relpath(PAGES.parent / match[1], page.parent)})"
+
+    return re.sub(r"\]\(docs/([^)]+)\)", rewrite, text)
+
+
+def version_differences() -> Iterator[str]:
+    """Generate a table for each format version, of what it changes."""
+    flags = {name: x for name, x in vars(formats.Format).items() if isinstance(x, formats.Flag)}
+    for version in sorted({flag.since for flag in flags.values()}):
+        rows = [
+            [*row, f"`{name}`"]
+            for name, flag in flags.items()
+            if flag.since == version
+            for row in flag.rows
+        ]
+        header = ["", f"Version {version - 1}", f"Version {version}", "Flag"]
+        yield f"Version {version} is version {version - 1} with these changes:"
+        yield relative_links(table(header, rows), VERSIONS_PAGE)
+
+
+def render_versions_page() -> str:
+    """Return the text of the page on versions, with its generated part replaced."""
+    before, rest = VERSIONS_PAGE.read_text(encoding="utf-8").split(NOTICE)
+    _, after = rest.split(END_NOTICE)
+    return before + "\n\n".join([NOTICE, *version_differences(), END_NOTICE]) + after
+
+
 GENERATORS = {
     "python-api": python_api,
     "cli": cli,
@@ -329,3 +364,4 @@ def render(page: str) -> str:
 if __name__ == "__main__":
     for page in GENERATORS:
         (PAGES / f"{page}.md").write_text(render(page), encoding="utf-8")
+    VERSIONS_PAGE.write_text(render_versions_page(), encoding="utf-8")

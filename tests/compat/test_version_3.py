@@ -14,6 +14,7 @@ from stored_runs import MEMBERS, replay_ledger, resume, summarize
 from torchbft.chain.contract import Contract
 from torchbft.chain.encoding import Deployment
 from torchbft.cli.main import main
+from torchbft.primitives import formats
 from torchbft.primitives.runspec import dump_run, load_run, parse_run
 from torchbft.protocols.round.ledger.kinds import all_kinds
 from torchbft.pytorch.task import exact_version
@@ -69,7 +70,8 @@ def test_the_ledgers_replay_and_hold_every_kind_of_statement(stored_run):
     seen = set()
     for run, log in logs.items():
         seen |= replay_ledger(load_run(run), read_log(log, strict=False))
-    tags = {x.__struct_config__.tag for x, kind in all_kinds().items() if kind.min_version <= 3}
+    accepted = (x for x, kind in all_kinds().items() if formats.of(3).has(kind.needs))
+    tags = {x.__struct_config__.tag for x in accepted}
     assert tags - seen == {"root"}  # those votes reach the ledger only as a certificate
 
 

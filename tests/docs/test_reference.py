@@ -16,6 +16,11 @@ def test_generated_page_is_current(page):
     assert committed == GENERATOR["render"](page), "run: make docs"
 
 
+def test_the_tables_of_version_differences_are_current():
+    committed = GENERATOR["VERSIONS_PAGE"].read_text(encoding="utf-8")
+    assert committed == GENERATOR["render_versions_page"](), "run: make docs"
+
+
 def test_the_navigation_lists_every_page():
     listed = re.findall(r"[\w/-]+\.md$", (ROOT / "mkdocs.yml").read_text(), re.MULTILINE)
     pages = [str(path.relative_to(ROOT / "docs")) for path in (ROOT / "docs").rglob("*.md")]

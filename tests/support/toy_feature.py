@@ -10,6 +10,7 @@ from msgspec.structs import replace
 from torchbft.node.feature_service import FeatureService
 from torchbft.primitives.effects import Effect
 from torchbft.primitives.features import Conflict, Feature
+from torchbft.primitives.formats import Format
 from torchbft.primitives.wire import Wire
 from torchbft.protocols.round.ledger import rules
 from torchbft.protocols.round.ledger.messages import Statement
@@ -131,7 +132,7 @@ ROLL_CALL = Feature(
     "roll_call",
     "the roll call",
     lambda run: run.name == NAME,
-    min_version=2,
+    needs=Format.has_extensions,
     conflicts=(Conflict("overlap", "it is only a toy", code="toy"),),
     parts={
         "ledger": RULES,

@@ -25,6 +25,19 @@ SANS_IO = ("primitives/", "tensors/", "protocols/", "attacks/", "sim/")
 PINNED = tuple(f"pytorch/tasks/{name}.py" for name in ("digits", "fashion_mnist", "kjv", "lora"))
 """Signed runs pin the hashes of these files, so they cannot be edited."""
 
+FORMAT_VERSION = re.compile(
+    r"(.*[._])?(run|spec|genesis|layout|format)(\(.*\))?[._]version"
+    r"|(.*\.)?(min_version|Format\.\w+\.since|[A-Z_]+_VERSION)"
+)
+"""Expressions that are a format version, whatever they are compared with."""
+ANY_VERSION = re.compile(r"(.*[._])?version")
+"""Expressions that are taken for a format version if they are compared with a number."""
+OTHER_VERSION = re.compile(
+    r"(.*\.)?((WIRE|BLOCK|COMETBFT)_VERSION|policy\.version|(app|block)_version)"
+    r"|(?!self\._version).*\._version"
+)
+"""The versions of the wire encoding, of CometBFT, of a policy and of a tensor's values."""
+
 
 def is_docstring(node):
     return isinstance(node, ast.Expr) and isinstance(getattr(node.value, "value", None), str)
@@ -79,6 +92,32 @@ def unpickling(tree):
             yield name
 
 
+def is_number(node):
+    if isinstance(node, ast.Tuple | ast.List | ast.Set):
+        return any(map(is_number, node.elts))
+    if isinstance(node, ast.Call) and ast.unparse(node.func) == "range":
+        return True
+    return isinstance(node, ast.Constant) and type(node.value) is int
+
+
+def bare_version_comparisons(tree):
+    for node in ast.walk(tree):
+        if isinstance(node, ast.Compare):
+            operands = [node.left, *node.comparators]
+        elif isinstance(node, ast.Match):
+            operands = [node.subject, *(getattr(x.pattern, "value", x) for x in node.cases)]
+        elif isinstance(node, ast.Call) and ast.unparse(node.func).endswith("version"):
+            operands = node.args if any(map(is_number, node.args)) else []
+        else:
+            continue
+        pattern = ANY_VERSION if any(map(is_number, operands)) else FORMAT_VERSION
+        for text in map(ast.unparse, operands):
+            is_version = pattern.fullmatch(text) or FORMAT_VERSION.fullmatch(text)
+            if is_version and not OTHER_VERSION.fullmatch(text):
+                yield f"line {node.lineno} compares {text}"
+                break
+
+
 def violations(rule, only="", skip=()):
     return [
         f"{name}: {found}"
@@ -121,6 +160,56 @@ def test_sans_io_packages_open_no_socket_and_protocols_read_no_clock():
 )
 def test_each_rule_detects_a_violation(rule, source):
     assert len(list(rule(ast.parse(source)))) == 1
+
+
+def test_format_versions_are_compared_in_one_place():
+    """Everything else reads a flag, as in ``run.format.has_marks``."""
+    assert violations(bare_version_comparisons, skip=("primitives/formats.py",)) == []
+
+
+@pytest.mark.parametrize(
+    "source",
+    [
+        "run.version > 2",
+        "1 == state.genesis.version",
+        "version < 3",
+        "self._version > 1",
+        "moving.version > 1",
+        "metadata.version not in (1, 2, 3)",
+        "metadata.version in range(2, 4)",
+        "self._run.version >= needed",
+        "run.format.version >= needed",
+        "WHOLE <= found <= layout.version",
+        "row.min_version <= known",
+        "version == RUN_FILE_VERSION",
+        "chosen != runspec.LATEST_VERSION",
+        "found >= Format.has_marks.since",
+        "check_version('[audit]', run.version, 3)",
+        "match version:\n    case 1: ...",
+    ],
+)
+def test_a_bare_version_comparison_is_detected(source):
+    assert len(list(bare_version_comparisons(ast.parse(source)))) == 1
+
+
+@pytest.mark.parametrize(
+    "source",
+    [
+        "run.format.has_marks and f > 2",
+        "statement.version != WIRE_VERSION",
+        "tensor._version > 0",
+        "_version(weight) != version",
+        "order.policy.version > 0",
+        "x.version >= oldest",
+        "header.block_version != BLOCK_VERSION",
+        "header.app_version != genesis.app_version",
+        "(module, version) != (MODULE, COMETBFT_VERSION)",
+        "run.audit.exact_version != own",
+        "genesis.with_version(run.version)",
+    ],
+)
+def test_other_versions_may_be_compared(source):
+    assert list(bare_version_comparisons(ast.parse(source))) == []
 
 
 def test_no_module_has_a_catch_all_name():

@@ -131,7 +131,7 @@ class SoloMember:
         task, carry = AuditTask(0, Duty.OPEN_CARRY, claim), b""
         if settings.carries:
             carry = run_to_end(self.audits.run_task(task, self._folder)).opening_root
-        if settings.exact or self._run.version < 3:
+        if settings.exact or not self._run.format.has_bisection:
             return Presented(claim, carry, self.open_all(claim))
         states: list[Opened] = []
         for step in range(1, claim.steps + 1):

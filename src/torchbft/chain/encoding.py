@@ -19,6 +19,7 @@ from eth_keys.exceptions import BadSignature
 from eth_utils.crypto import keccak
 from eth_utils.exceptions import ValidationError
 
+from torchbft.primitives import formats
 from torchbft.primitives.errors import ConfigError
 from torchbft.primitives.runspec import LATEST_VERSION, RunSpec
 from torchbft.protocols.round.features.credit.bridge import Settlement
@@ -85,7 +86,7 @@ def artifact(version: int = LATEST_VERSION) -> dict[str, Any]:
 
     The address commits to the code, so version 2 keeps the code that it was released with.
     """
-    name = "Settlement.json" if version > 2 else "Settlement-v2.json"
+    name = "Settlement.json" if formats.of(version).limits_self_reports else "Settlement-v2.json"
     compiled: dict[str, Any] = json.loads((files(__package__) / name).read_bytes())
     return compiled
 

@@ -83,7 +83,7 @@ def forecast(run: RunSpec, size: ModelSize, *, votes: bool = True) -> Forecast:
     from torchbft.tensors.layout import StateLayout, TensorSpec
 
     count = size.trainable_parameters
-    if run.version == 1:  # frozen parameters are sent and stored like the others
+    if not run.format.has_partial_updates:  # frozen parameters are sent and stored like the others
         count = max(count, size.model_bytes // FLOAT32_BYTES)
     trained = TensorSpec("trained", (count,), "float32", "parameter")
     payload = get_codec(run.aggregation.codec).payload_bytes(StateLayout((trained,)))
@@ -115,7 +115,7 @@ def forecast(run: RunSpec, size: ModelSize, *, votes: bool = True) -> Forecast:
         traffic += int(run.audit.rate * carry)
     if not (is_lossless or run.audit):
         states += int(RESIDUAL_FILES_T[run.data.mode] * trainable)
-    if run.version > 2 and run.training.inner_state == "keep" and not run.audit:
+    if run.format.saves_optimizer_state and run.training.inner_state == "keep" and not run.audit:
         states += int(OPTIMIZER_FILES_T * trainable)
     if run.is_gossip:  # only the closing round is stored, and it is not compressed
         from torchbft.protocols.gossip.topology import gossip_settings, topology_of
@@ -157,7 +157,7 @@ def _carry_bytes(run: RunSpec, trainable: int) -> int:
     training = run.training
     vectors = (run.aggregation.codec != "float32") + (training.contribution == "momentum")
     vectors += 2 * (training.inner_state == "keep") + training.is_overlapped
-    return vectors * trainable // (2 if run.version > 2 else 1) if run.audit else 0
+    return vectors * trainable // (2 if run.format.has_bfloat16_carries else 1) if run.audit else 0
 
 
 def _forced_audits(run: RunSpec) -> int:
@@ -231,7 +231,8 @@ def size_from_task(run: RunSpec, task: str) -> ModelSize:
     from torchbft.pytorch.task import build_model, load_task
 
     model = build_model(load_task(task, run.task.digest), run)
-    trained = sum(p.numel() for p in model.parameters() if p.requires_grad or run.version == 1)
+    sends_frozen = not run.format.has_partial_updates
+    trained = sum(p.numel() for p in model.parameters() if p.requires_grad or sends_frozen)
     total = sum(tensor.nbytes for tensor in (*model.parameters(), *model.buffers()))
     return ModelSize(trained, total, f"the task {task}")
 

@@ -15,6 +15,7 @@ import typer
 
 from torchbft.cli.options import Jobs, Json, Peers
 from torchbft.cli.output import ExitCode, print_result, print_status
+from torchbft.primitives import formats
 from torchbft.primitives.children import safe_child_imports
 from torchbft.primitives.digests import sha256
 from torchbft.primitives.errors import ConfigError
@@ -72,7 +73,7 @@ def sim(
             feature_fuzz.run, peers=peers, byzantine=byzantine, allowed=allowed, version=run_version
         )
         options += f" --features {','.join(allowed)} --run-version {run_version}"
-    elif run_version != LATEST_VERSION:
+    elif not formats.of(run_version).is_latest:
         what, hint = "needs --features", "without it, each seed draws its version"
         raise ConfigError(what, where="--run-version", hint=hint, code="conflicting-options")
     results = run_seeds(parse_seeds(seeds), play, jobs or os.cpu_count() or 1)

@@ -65,7 +65,7 @@ class Fingerprints:
 
     def announce(self, subject: _Digested, digest: bytes) -> None:
         """Record this member's digest and send it to the others."""
-        if self._node.run.version == 1:
+        if not self._node.run.format.compares_digests:
             return  # nodes of the first release would report the message as malformed
         self._prints[self._me][subject] = digest
         self._spread()
@@ -73,7 +73,7 @@ class Fingerprints:
     def announce_setup(self, prints: SetupPrints) -> None:
         """Record and send the trainer's fingerprints. Its next update waits for the others'."""
         node, own = self._node, self._prints[self._me]
-        if node.run.version < 3 or self._me in self._announced:
+        if not node.run.format.has_loop_audits or self._me in self._announced:
             return
         own.update(prints)
         if not node.run.task.start_root and not node.model.current().round:
@@ -97,7 +97,7 @@ class Fingerprints:
             setup = decode(message, Setup)
         except DecodeError:
             return
-        if self._node.run.version < 3:
+        if not self._node.run.format.has_loop_audits:
             return
         is_new, self._prints[sender] = sender not in self._announced, dict(setup.prints)
         self._announced.add(sender)

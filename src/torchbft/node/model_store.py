@@ -139,7 +139,7 @@ class ModelStore:
 
     def _set_current(self, state: AgreedState, path: Path) -> None:
         """Continue from a state that is saved at ``path``."""
-        first = self._start if state.layout.version > 1 else None
+        first = self._start if state.layout.format.omits_frozen_tensors else None
         self._current = StoredState(state, _open(path), first.file if first else None)
 
     def _set_start(self, start: AgreedState, path: Path) -> None:

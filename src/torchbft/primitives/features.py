@@ -15,6 +15,7 @@ from pkgutil import resolve_name
 from typing import Any, Literal, TypeVar
 
 from torchbft.primitives.errors import ConfigError
+from torchbft.primitives.formats import Flag
 
 Layer = Literal["ledger", "role", "node", "trainer", "verifier", "simulator"]
 
@@ -53,7 +54,7 @@ class Feature:
     Attributes:
         setting: What messages call it.
         is_enabled: Returns whether a run has it. A string also names the members concerned.
-        min_version: The first version of the run file that may have it.
+        needs: The flag that the run's format must have. None if every version has the feature.
         check: Raises ``ConfigError`` if its own settings are inconsistent.
         parts: Its part for each layer that it extends, or the ``module:name`` of that part.
     """
@@ -62,7 +63,7 @@ class Feature:
     setting: str
     is_enabled: Callable[[Any], object]
     _: KW_ONLY
-    min_version: int = 1
+    needs: Flag | None = None
     check: Callable[[Any], None] = lambda run: None
     conflicts: tuple[Conflict, ...] = ()
     parts: Mapping[Layer, object] = field(default_factory=dict)
@@ -123,7 +124,7 @@ def check_conflicts(run: Any, *, is_draft: bool = True) -> None:
     """Raise ConfigError if a run has a feature that its version or another feature rules out."""
     enabled = {x.name: (x, found) for x in features() if (found := x.is_enabled(run))}
     for feature, _ in enabled.values():
-        check_version(feature.setting, run.version, feature.min_version)
+        run.format.require(feature.needs, feature.setting)
     for feature, _ in enabled.values():
         for one in feature.conflicts:
             if one.other in enabled and (one.in_drafts or not is_draft):

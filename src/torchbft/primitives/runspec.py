@@ -16,21 +16,22 @@ from typing import Annotated, Any, Literal
 import msgspec
 import tomli_w
 
-from torchbft.primitives import wire
+from torchbft.primitives import formats, wire
 from torchbft.primitives.chain_settings import Chain
 from torchbft.primitives.digests import sha256
 from torchbft.primitives.errors import ConfigError, DecodeError
 from torchbft.primitives.faults import FaultModel, Threshold
-from torchbft.primitives.features import check_conflicts, check_version, features
+from torchbft.primitives.features import check_conflicts, features
+from torchbft.primitives.formats import Format
 from torchbft.primitives.ids import PeerId
 from torchbft.primitives.incentives import Credit, Stake
 from torchbft.primitives.keys import SigningKey, verify
 from torchbft.primitives.rl import Rl
 from torchbft.primitives.toml import decode_toml, read_text, unicode_forms
 
-RUN_FILE_VERSION = 1
+RUN_FILE_VERSION = formats.FIRST_VERSION
 """The version of a run file that names none. It is part of the run id, so it never changes."""
-LATEST_VERSION = 3
+LATEST_VERSION = formats.LATEST_VERSION
 """The version of new run files. See ``docs/protocol/wire-and-versioning.md``."""
 NEW_MAX_PAYLOAD_BYTES = 2**35
 """``max_payload_bytes`` of new run files: 8.5 billion float32 values. The field's default is part
@@ -425,6 +426,11 @@ class RunSpec(_Table, frozen=True):
         return FaultModel(len(self.contributors), self.f)
 
     @property
+    def format(self) -> Format:
+        """What this run's format version has."""
+        return formats.of(self.version)
+
+    @property
     def validator_faults(self) -> FaultModel:
         """The fault model of the validators, counted by voting power."""
         return FaultModel(sum(member.power for member in self.validators))
@@ -443,7 +449,7 @@ class RunSpec(_Table, frozen=True):
     def payload_budget(self) -> int | None:
         """Bytes of payloads above which a member prunes old rounds, or None to keep all."""
         storage = Storage() if self.storage is msgspec.UNSET else self.storage
-        keeps_all = self.version == RUN_FILE_VERSION or storage.archive
+        keeps_all = storage.archive or not self.format.prunes_payloads
         return None if keeps_all else storage.payload_budget_bytes
 
     @property
@@ -510,7 +516,7 @@ class RunSpec(_Table, frozen=True):
             raise _invalid(
                 "a run needs at least one contributor and one validator", code="no-members"
             )
-        if not RUN_FILE_VERSION <= self.version <= LATEST_VERSION:
+        if not self.format.is_known:
             raise ConfigError(
                 f"run file version {self.version} is not supported;"
                 f" this torchbft reads versions {RUN_FILE_VERSION} to {LATEST_VERSION}",
@@ -557,18 +563,22 @@ class RunSpec(_Table, frozen=True):
         """Check that the run's version has its settings, and that they work together."""
         training, outer, unset = self.training, self.outer, msgspec.UNSET
         for key, value, needed in (
-            ("[storage]", self.storage, 2),
-            ("training.overlap", training.overlap, 2),
-            ("training.adaptive_steps", training.adaptive_steps, 2),
-            ("training.local", training.local, 3),
-            ("outer.adaptive", outer.adaptive, 3),
-            ("outer.orthogonalize", outer.orthogonalize, 3),
-            ("stake.silence_limit", self.stake and self.stake.silence_limit, 3),
-            ("stake.grants", self.stake and self.stake.grants, 3),
-            ("audit.generator", self.audit and self.audit.generator, 3),
+            ("[storage]", self.storage, Format.prunes_payloads),
+            ("training.overlap", training.overlap, Format.has_overlap),
+            ("training.adaptive_steps", training.adaptive_steps, Format.has_unequal_steps),
+            ("training.local", training.local, Format.has_local_tensors),
+            ("outer.adaptive", outer.adaptive, Format.has_adaptive_outer),
+            ("outer.orthogonalize", outer.orthogonalize, Format.has_orthogonalized_outer),
+            (
+                "stake.silence_limit",
+                self.stake and self.stake.silence_limit,
+                Format.slashes_silence,
+            ),
+            ("stake.grants", self.stake and self.stake.grants, Format.has_grants),
+            ("audit.generator", self.audit and self.audit.generator, Format.has_generator_pin),
         ):
             if value is not unset:  # an older release does not even read the key
-                check_version(key, self.version, needed)
+                self.format.require(needed, key)
         check_conflicts(self)
 
     def _check_assignment_size(self) -> None:
@@ -648,7 +658,7 @@ def roster_size_error(version: int, members: int, contributors: int, validators:
     limits = (
         ("validators", validators, MAX_MEMBERS),
         ("contributors", contributors, MAX_CONTRIBUTORS),
-        ("members", members, MAX_MEMBERS if version == RUN_FILE_VERSION else MAX_ROSTER),
+        ("members", members, MAX_ROSTER if formats.of(version).has_large_rosters else MAX_MEMBERS),
     )
     for role, count, limit in limits:
         if count > limit:

@@ -412,7 +412,7 @@ class RunView:
         Void rounds use it up only in version 1. A round that no trace records is taken to count.
         """
         last = self.last_round if last is None else last
-        if self.spec is None or self.spec.version == 1:
+        if self.spec is None or not self.spec.format.repeats_void_rounds:
             return last + 1
         if gossiped := [max(peer.gossip) for peer in self.peers.values() if peer.gossip]:
             return (

@@ -9,6 +9,7 @@ from __future__ import annotations
 from msgspec import UNSET
 
 from torchbft.primitives.features import Conflict, Feature, Layer
+from torchbft.primitives.formats import Format
 from torchbft.primitives.runspec import RunSpec
 from torchbft.runfile import tables
 
@@ -32,7 +33,7 @@ _AUDITS = Feature(
     "audits",
     "[audit] (--audit-rate)",
     lambda run: run.audit is not UNSET,
-    min_version=2,
+    needs=Format.has_audits,
     conflicts=(
         Conflict("local", _SAME_MODEL, code="local-unsupported"),
         Conflict(
@@ -56,7 +57,7 @@ _EXACT_AUDITS = Feature(
     "exact_audits",
     "audit.exact (--exact)",
     lambda run: run.is_exact,
-    min_version=2,
+    needs=Format.has_audits,
     conflicts=(
         Conflict(
             "plain_loop",
@@ -71,7 +72,7 @@ _ADAPTIVE_STEPS = Feature(
     "adaptive_steps",
     "training.adaptive_steps",
     lambda run: run.training.is_adaptive,
-    min_version=2,
+    needs=Format.has_unequal_steps,
     conflicts=(_NEEDS_STEPS,),
     parts=_PACING | {"simulator": "torchbft.sim.round.features.pacing:AdaptiveSteps"},
 )
@@ -79,7 +80,7 @@ _OVERLAP = Feature(
     "overlap",
     "training.overlap",
     lambda run: run.training.is_overlapped,
-    min_version=2,
+    needs=Format.has_overlap,
     check=tables.check_overlap,
     conflicts=(_NEEDS_STEPS,),
     parts=_PACING | {"simulator": "torchbft.sim.round.features.pacing:Overlap"},
@@ -88,7 +89,7 @@ _CREDIT = Feature(
     "credit",
     "[credit] (--credit)",
     lambda run: run.scoring is not None,
-    min_version=2,
+    needs=Format.has_incentives,
     parts={
         "ledger": f"{_ROUND}.credit.rules:CREDIT",
         "role": f"{_ROUND}.credit.scorer:Scorer",
@@ -102,7 +103,7 @@ _STAKE = Feature(
     "stake",
     "[stake] (--stake)",
     lambda run: run.stake is not UNSET,
-    min_version=2,
+    needs=Format.has_incentives,
     check=tables.check_stake,
     parts={
         "ledger": f"{_ROUND}.credit.rules:STAKE",
@@ -115,7 +116,7 @@ _ROLLOUTS = Feature(
     "rollouts",
     "reinforcement learning ([rl])",
     lambda run: run.rl is not UNSET,
-    min_version=2,
+    needs=Format.has_rollouts,
     check=tables.check_rollouts,
     conflicts=(
         Conflict("local", _SAME_MODEL, code="local-unsupported"),
@@ -155,7 +156,7 @@ _LIGHT_MEMBERS = Feature(
     "light_members",
     "aggregation.aggregate_bits (--light-members)",
     lambda run: run.aggregation.aggregate_bits is not UNSET,
-    min_version=3,
+    needs=Format.has_light_members,
     conflicts=(Conflict("gossip", "gossip has no common aggregate", code="gossip-unsupported"),),
     parts={
         "ledger": f"{_ROUND}.light.rules:RULES",
@@ -173,7 +174,7 @@ _GOSSIP = Feature(
     "gossip",
     "[gossip] (--topology)",
     lambda run: run.is_gossip,
-    min_version=2,
+    needs=Format.has_gossip,
     check=tables.check_gossip,
     conflicts=(
         *(
@@ -213,13 +214,23 @@ def _idle(run: RunSpec) -> str:
 
 _SETTINGS = (
     _EXACT_AUDITS,
-    Feature("local", "training.local", lambda run: bool(run.training.local), min_version=3),
-    Feature("adaptive_outer", "outer.adaptive", lambda run: run.outer.adaptive, min_version=3),
+    Feature(
+        "local",
+        "training.local",
+        lambda run: bool(run.training.local),
+        needs=Format.has_local_tensors,
+    ),
+    Feature(
+        "adaptive_outer",
+        "outer.adaptive",
+        lambda run: run.outer.adaptive,
+        needs=Format.has_adaptive_outer,
+    ),
     Feature(
         "pinned_weights",
         "task.weights (--weights)",
         lambda run: bool(run.task.weights),
-        min_version=3,
+        needs=Format.has_pinned_weights,
         check=tables.check_weights,
     ),
     Feature("private_data", "private data", lambda run: run.data.mode == "private"),

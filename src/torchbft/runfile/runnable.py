@@ -15,7 +15,8 @@ from torchbft.net.ports import is_loopback
 from torchbft.primitives import wire
 from torchbft.primitives.digests import sha256
 from torchbft.primitives.errors import ConfigError, PreconditionError
-from torchbft.primitives.features import check_conflicts, check_version
+from torchbft.primitives.features import check_conflicts
+from torchbft.primitives.formats import Format
 from torchbft.primitives.incentives import Stake
 from torchbft.primitives.runspec import Aggregation, RunSpec, dump_run, parse_run
 from torchbft.runfile.builtin_tasks import names
@@ -101,7 +102,7 @@ def _check_audit_pins(run: RunSpec) -> None:
     if run.audit is msgspec.UNSET:
         return
     if not run.task.digest:
-        check_version("[audit] without a task", run.version, 3)
+        run.format.require(Format.has_loop_audits, "[audit] without a task")
     elif not run.data.digest or (run.audit.exact and not run.audit.exact_version):
         raise ConfigError(
             "audits need it to be pinned, so that every member replays alike",

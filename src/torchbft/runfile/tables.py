@@ -6,7 +6,7 @@ import msgspec
 
 from torchbft.primitives.chain_settings import Chain
 from torchbft.primitives.errors import ConfigError
-from torchbft.primitives.features import check_version
+from torchbft.primitives.formats import Format
 from torchbft.primitives.incentives import Stake
 from torchbft.primitives.runspec import RunSpec
 
@@ -29,9 +29,10 @@ def check_weights(run: RunSpec) -> None:
 def check_overlap(run: RunSpec) -> None:
     """Raise ConfigError if a run's version cannot audit or score overlapped rounds."""
     if run.audit:
-        check_version("[audit] with training.overlap", run.version, 3)
+        run.format.require(Format.checks_overlapped_rounds, "[audit] with training.overlap")
     if run.scoring:
-        check_version("[credit] or [stake] with training.overlap", run.version, 3)
+        setting = "[credit] or [stake] with training.overlap"
+        run.format.require(Format.checks_overlapped_rounds, setting)
 
 
 def check_stake(run: RunSpec) -> None:
@@ -54,7 +55,8 @@ def check_stake(run: RunSpec) -> None:
     if stake.probation_limit <= (needed := max(credit.probation_rounds, audited) + SCORING_DELAY):
         what = f"stake.probation_limit must be above {needed}, got {stake.probation_limit}"
         raise _invalid(what, "raise it, or nobody can complete a probation", code="probation-limit")
-    if stake.on_chain and stake.reporter_percent > MAX_CHAIN_PERCENT and run.version > 2:
+    is_limited = stake.on_chain and run.format.limits_reporter_share
+    if is_limited and stake.reporter_percent > MAX_CHAIN_PERCENT:
         what = (
             f"stake.reporter_percent must be at most {MAX_CHAIN_PERCENT} on a chain,"
             f" got {stake.reporter_percent}"

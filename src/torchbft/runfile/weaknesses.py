@@ -5,39 +5,48 @@ The ledger's rules are part of a run's signed history, so a fix to them applies 
 
 from __future__ import annotations
 
+from torchbft.primitives.formats import Format
 from torchbft.primitives.runspec import LATEST_VERSION, RunSpec
 
 
 def known_weaknesses(run: RunSpec) -> list[str]:
     """Return a sentence for each weakness that applies to a run's version and settings."""
-    if run.version >= 3:
-        return []
     stake = run.stake or None
+    # The flag that fixes it, whether the run's settings expose it, and what it is.
     weaknesses = (
         (
+            Format.has_juries,
             stake and stake.admission == "stake",
             "a newcomer admitted by stake can lower the f of the aggregation rule during its"
             " probation, so that one attacker can set the model",
         ),
         (
+            Format.has_juries,
             run.audit,
             "f members can make an honest one fail an audit during which an admission raises f",
         ),
-        (run.audit, "a cheater can avoid audits, or stay in the aggregate by stalling one"),
-        (run.audit, "false accusations cost nothing"),
         (
+            Format.has_audit_marks,
+            run.audit,
+            "a cheater can avoid audits, or stay in the aggregate by stalling one",
+        ),
+        (Format.has_audit_marks, run.audit, "false accusations cost nothing"),
+        (
+            Format.slashes_silence,
             stake and run.is_exact,
             "a cheater that does not answer an exact audit keeps its stake, or part of it",
         ),
         (
+            Format.has_juries,
             run.rl,
             "one learner's rejections can suspend honest workers once a removal lowers f",
         ),
         (
+            Format.limits_self_reports,
             stake and stake.on_chain,
             "the contract lets a convicted member report itself, and so recover part of its stake",
         ),
     )
-    found = (what for applies, what in weaknesses if applies)
+    found = (what for fix, applies, what in weaknesses if applies and not run.format.has(fix))
     remedy = f"a new run of version {LATEST_VERSION} fixes that"
     return [f"this run has version {run.version}, in which {what}; {remedy}" for what in found]

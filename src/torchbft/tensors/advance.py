@@ -154,7 +154,7 @@ def aggregate_round(
     updates_of_round = RoundUpdates(state, ordered, rule, f, ledger.inner_step, ledger.steps)
     rows, moving = updates_of_round.rows, state.layout
     followers: set[str] = set()
-    if moving.version > 1:
+    if moving.format.stops_frozen_tensors:
         trained, followers = _moving_tensors([own for _, own in rows], f)
         moving = moving.select(trained)
     parameters, statistics, info = updates_of_round.aggregate(moving, outer)
@@ -219,7 +219,9 @@ class _NextTensors:
 
     def blocks(self, layout: StateLayout) -> Iterator[Block]:
         """Yield what ``layout`` stores. The buffers come last: some depend on the new weights."""
-        normalized = singular_vector_names(self.moving) if layout.version > 2 else {}
+        normalized = (
+            singular_vector_names(self.moving) if layout.format.fits_singular_vectors else {}
+        )
         for spec in sorted(layout.tensors, key=lambda spec: spec.kind != "parameter"):
             if spec.name not in self.moving.slices:
                 yield from self._not_stepped(spec)

@@ -36,6 +36,7 @@ import torch
 from torch import Tensor, nn
 from torch.nn.parameter import is_lazy
 
+from torchbft.primitives import formats
 from torchbft.primitives.digests import blake3_digest
 from torchbft.primitives.errors import DecodeError, MisuseError
 from torchbft.tensors.dtensors import is_dtensor, reshard
@@ -193,6 +194,11 @@ class StateLayout:
     def version(self) -> int:
         """The format version, 1 to 3."""
         return 1 if self.initial_digests is None else self.format_version
+
+    @property
+    def format(self) -> formats.Format:
+        """What the format version has."""
+        return formats.of(self.version)
 
     @cached_property
     def all_tensors(self) -> tuple[TensorSpec, ...]:
@@ -457,7 +463,8 @@ def _named_tensors(model: nn.Module, version: int) -> dict[str, tuple[Tensor, nn
 
 def without_wrappers(name: str, version: int = 3) -> str:
     """Remove what ``torch.compile`` and activation checkpointing add to a tensor's name."""
-    wrappers = (_COMPILED, _CHECKPOINTED) if version > 2 else (_COMPILED,)
+    strips_both = formats.of(version).strips_checkpoint_wrappers
+    wrappers = (_COMPILED, _CHECKPOINTED) if strips_both else (_COMPILED,)
     return ".".join(part for part in name.split(".") if part not in wrappers)
 
 

@@ -63,7 +63,7 @@ class UpdatePipeline:
 
 def _check_low_bit(run: RunSpec, codec: LowBitCodec) -> None:
     where = f"run file {run.name!r}, [aggregation]"
-    if run.version < 2:
+    if not run.format.has_low_bit_codecs:
         raise ConfigError(
             f"the codec {codec.kind} needs version = 2 or later, got {run.version}",
             where=where,

@@ -26,7 +26,7 @@ import torch
 from blake3 import blake3
 from torch import Tensor, nn
 
-from torchbft.primitives import wire
+from torchbft.primitives import formats, wire
 from torchbft.primitives.digests import blake3_digest, merkle_root
 from torchbft.primitives.errors import INPUT_ERRORS, DecodeError, MisuseError, StorageError
 from torchbft.primitives.filemap import MIN_MAPPED_BYTES, map_file
@@ -156,8 +156,10 @@ class AgreedState:
             MisuseError: A tensor is lazy, on the meta device, or has an unsupported dtype.
             StorageError: The snapshot cannot be written.
         """
-        layout = StateLayout.from_module(model, local if version > 2 else (), version=version)
-        if version > 1:
+        flags = formats.of(version)
+        patterns = local if flags.has_local_tensors else ()
+        layout = StateLayout.from_module(model, patterns, version=version)
+        if flags.omits_frozen_tensors:
             layout = replace(layout, format_version=version)
             header = StateHeader(layout, (0, 0, 0, 0), membership_digest, credit_digest)
             live = layout.tensors_of(model)
@@ -272,7 +274,7 @@ class AgreedState:
 
     @cached_property
     def _root(self) -> bytes:
-        leaves = self._leaves_v1() if self.layout.version == 1 else self._leaves_v2()
+        leaves = self._leaves_v2() if self.layout.format.has_tensor_leaves else self._leaves_v1()
         return blake3_digest(
             "state/root",
             self.layout.version.to_bytes(8, "little"),
@@ -281,7 +283,7 @@ class AgreedState:
             b"".join(count.to_bytes(8, "little") for count in _counters(self)),
             self.membership_digest,
             self.credit_digest,
-            *([wire.encode(self.statistics)] if self.layout.version > 2 else []),
+            *([wire.encode(self.statistics)] if self.layout.format.has_round_statistics else []),
         )
 
     def _leaves_v1(self) -> Iterator[bytes]:
@@ -469,7 +471,7 @@ class AgreedState:
             )
         except DecodeError as error:
             raise DecodeError(error.what, where=str(path), code=error.code) from error
-        if initial_values is None and state.layout.version > 1 and state.inner_step:
+        if initial_values is None and state.layout.format.omits_frozen_tensors and state.inner_step:
             object.__setattr__(state, "initial_values", _initial_values_near(Path(path)))
         return state
 
@@ -519,7 +521,7 @@ def _from_content(
     )
     if state.inner_step and content.frozen:
         raise DecodeError("only the start state may contain frozen tensors")
-    if layout.version == 1 or state.inner_step:
+    if not layout.format.omits_frozen_tensors or state.inner_step:
         return state
     if layout.frozen and not (content.frozen or initial_values):
         raise DecodeError("the start state lacks its frozen tensors")
@@ -614,7 +616,7 @@ def _shape_error(state: AgreedState) -> str | None:
         ("float_buffers_B", state.float_buffers_B, torch.float32, layout.float_buffer_count),
         ("int_buffers_I", state.int_buffers_I, torch.int64, layout.int_buffer_count),
     ]
-    if layout.version > 1:  # the rule state is split by tensor, like the momentum
+    if layout.format.has_tensor_leaves:  # the rule state is split by tensor, like the momentum
         histories = state.rule_state.values()
         expected += [("rule_state", h, torch.float32, layout.parameter_count) for h in histories]
     for name, values, dtype, size in expected:

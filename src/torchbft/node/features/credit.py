@@ -86,7 +86,9 @@ class CreditService(FeatureService):
     def _audited_steps(self, effect: ScoreUpdates) -> list[int]:
         """Return each update's steps, or nothing unless they can differ and are audited."""
         run, state = self._node.run, self._node.state
-        if not (run.version > 2 and run.audit) or (known := state.round_of(effect.round)) is None:
+        if not (run.format.scores_per_step and run.audit):
+            return []
+        if (known := state.round_of(effect.round)) is None:
             return []
         steps = steps_of(state.genesis, known)
         return [steps[item.author] for item in effect.updates if steps.get(item.author)]

@@ -200,7 +200,7 @@ class RunMonitor:
         self._shown = shown
         phase, waiting_for, deadline = without_ended_peers(view).current_phase()
         last = history.numbers[-1] if history.numbers else -1
-        counts_void = view.spec is None or view.spec.version == 1
+        counts_void = view.spec is None or not view.spec.format.repeats_void_rounds
         used = last + 1 - (0 if counts_void else history.void_rounds)
         used = min(used, view.total_rounds or used)
         total = sum(follower.sizes.values()) or 1

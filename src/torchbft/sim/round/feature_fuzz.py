@@ -153,7 +153,7 @@ class FeatureFuzzer(RoundFuzzer):
     def schedule_changes(self) -> None:
         """In most runs, begin during a feature's work, which a random time rarely hits."""
         rows = (x for rules in parts("ledger", self.harness.run) for x in rules.statements.items())
-        kinds = [kind for kind, row in rows if row.min_version <= self._version]
+        kinds = [kind for kind, row in rows if self.harness.run.format.has(row.needs)]
         if not kinds or self.random.random() >= TRIGGERED_SHARE:
             return super().schedule_changes()
         clock = self.cluster.clock

@@ -17,6 +17,7 @@ from functools import partial
 from random import Random
 from typing import Any
 
+from torchbft.primitives import formats
 from torchbft.primitives.digests import sha256
 from torchbft.primitives.effects import Effect
 from torchbft.primitives.errors import PreconditionError
@@ -377,7 +378,7 @@ class RoundFuzzer:
         If all honest peers vote to stop a version 2 run, only finishing counts.
         """
         harness, drawn = self.harness, self.parameters
-        must_end = drawn.version > 1 and drawn.stop_share == 1.0
+        must_end = formats.of(drawn.version).has_stop_votes and drawn.stop_share == 1.0
         return harness.halts.ended_untrained or all(
             name in harness.finished
             or name in harness.halted

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Collection, Iterable, Sequence
 
+from torchbft.primitives import formats
 from torchbft.primitives.effects import Effect
 from torchbft.primitives.evidence import ContributionOutcome
 from torchbft.primitives.faults import FaultModel
@@ -71,12 +72,10 @@ class EndsAsAgreed(Checker):
         may_vote: Collection[PeerId],
     ) -> None:
         super().__init__()
-        self._version, self._rounds, self._members, self._may_vote = (
-            version,
-            rounds,
-            members,
-            may_vote,
-        )
+        self._format = formats.of(version)
+        self._rounds = rounds
+        self._members = members
+        self._may_vote = may_vote
         self._signed: set[int] = set()
         self._decided: set[int] = set()
         self.dropped: int | None = None
@@ -101,7 +100,7 @@ class EndsAsAgreed(Checker):
         names = [member.name for member in self._members(number) if member.contributor]
         names = [name for name in names if name not in self.uncounted]
         votes = sum(name in self._may_vote for name in names)
-        if self._version == 1 or votes < FaultModel(len(names)).quorum:
+        if not self._format.has_stop_votes or votes < FaultModel(len(names)).quorum:
             self.violations.append(f"stopped in round {number} by at most {votes} of {len(names)}")
 
     def _finish_error(self, effect: interface.Finished) -> str | None:
@@ -113,6 +112,6 @@ class EndsAsAgreed(Checker):
         if self.dropped in self._decided:
             return f"with a verdict on the dropped round {self.dropped}"
         is_short = counted != self._rounds and self.dropped is None
-        if self._version > 1 and (is_short or effect.rounds != counted):
+        if self._format.repeats_void_rounds and (is_short or effect.rounds != counted):
             return f"{effect.rounds} of {self._rounds} rounds, but {counted} counted"
         return None

@@ -64,7 +64,7 @@ def with_codec_preset(run: RunSpec) -> RunSpec:
             outer, chosen = ADAPTIVE_PRESETS[codec.kind]
         elif outer == Outer():
             outer = PRESETS[codec.kind]
-    if run.version > 2 and isinstance(codec, MaskCodec):
+    if run.format.limits_mask_parts and isinstance(codec, MaskCodec):
         parts = chosen.get("parts", codec.parts)
         chosen = chosen | {"parts": max(min(parts, run.training.rounds // MASK_TURNS), 1)}
     unset = {key: value for key, value in chosen.items() if f"{key}=" not in run.aggregation.codec}

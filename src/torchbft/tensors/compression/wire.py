@@ -69,8 +69,8 @@ LEVELS = {1: 4, 2: 5}
 
 def max_head_bytes(layout: StateLayout) -> int:
     """Return the maximum size of the header, mask and marks in any payload of this model."""
-    size = HEADER.size + (_mask_bytes(layout) if layout.version > 1 else 0)
-    if layout.version > 2:  # no Rice code is longer than a bitmap
+    size = HEADER.size + (_mask_bytes(layout) if layout.format.has_partial_updates else 0)
+    if layout.format.has_marks:  # no Rice code is longer than a bitmap
         size += _mask_bytes(layout) + _IDLE_COUNTS.size + 8 * -(-layout.row_count // 64)
     return size
 
@@ -92,6 +92,13 @@ def _mask_bytes(layout: StateLayout) -> int:
 def _encode_mask(layout: StateLayout, names: Collection[str]) -> bytes:
     bits = sum(1 << i for i, name in enumerate(layout.specs) if name in names)
     return bits.to_bytes(_mask_bytes(layout), "little")
+
+
+def _highest_version(layout: StateLayout) -> int:
+    """Return the highest payload version that the layout's format allows."""
+    if layout.format.has_marks:
+        return MARKED
+    return PARTIAL if layout.format.has_partial_updates else WHOLE
 
 
 def _describe(layout: StateLayout | None) -> tuple[int, bytes]:
@@ -145,7 +152,7 @@ def decode_head(
     magic, version, *fields = HEADER.unpack_from(head)
     if magic != MAGIC:
         raise DecodeError("not a payload: wrong magic")
-    if tuple(fields[:5]) != expected or not WHOLE <= version <= layout.version:
+    if tuple(fields[:5]) != expected or not WHOLE <= version <= _highest_version(layout):
         found = [version, *fields[:5]]
         raise DecodeError(f"header {found} does not match this run's codec, {[WHOLE, *expected]}")
     layout = _decode_layout(version, head[HEADER.size :], layout)

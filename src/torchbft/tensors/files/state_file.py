@@ -22,7 +22,7 @@ import msgspec
 import torch
 from torch import Tensor
 
-from torchbft.primitives import wire
+from torchbft.primitives import formats, wire
 from torchbft.primitives.errors import DecodeError
 from torchbft.primitives.nesting import decode_json
 from torchbft.primitives.runspec import MAX_CONTRIBUTORS, LocalPatterns
@@ -119,11 +119,11 @@ def metadata_of(header: StateHeader) -> dict[str, str]:
         header.credit_digest.hex(),
     )
     metadata = _Metadata(*fields)
-    if layout.version > 1:
+    if layout.format.omits_frozen_tensors:
         digests = layout.initial_digest.items()
         initial = tuple((digest.hex(), name not in layout.slices) for name, digest in digests)
         metadata = _MetadataV2(*fields, initial)
-    if layout.version > 2:
+    if layout.format.has_round_statistics:
         metadata = _MetadataV3(*fields, initial, layout.local, wire.encode(header.statistics))
     return {"torchbft": msgspec.json.encode(metadata).decode()}
 
@@ -165,8 +165,9 @@ def _header(text: str) -> StateHeader:
     metadata = decode_json(text, kind)
     if msgspec.json.encode(metadata).decode() != text:
         raise DecodeError("the metadata is not canonical")
-    if metadata.version not in (1, 2, 3):
-        raise DecodeError(f"unsupported state version {metadata.version}, expected 1 to 3")
+    if not formats.of(metadata.version).is_known:
+        known = f"{formats.FIRST_VERSION} to {formats.LATEST_VERSION}"
+        raise DecodeError(f"unsupported state version {metadata.version}, expected {known}")
     layout = StateLayout(tuple(TensorSpec(*t) for t in metadata.tensors), metadata.aliases)
     layout.validate()
     if isinstance(metadata, _MetadataV2):

@@ -91,7 +91,7 @@ class RoundUpdates:
     ) -> tuple[Aggregate, RoundStatistics, AggregationInfo]:
         """Apply the rule to the parameters that ``layout`` stores."""
         state, f = self._state, self._f
-        has_marks = layout.version > 2
+        has_marks = layout.format.has_marks
         rare_R = np.zeros(layout.row_count, np.bool_)
         if has_marks:
             rare_R = rare_signals.rare_rows([own for _, own in self.rows])

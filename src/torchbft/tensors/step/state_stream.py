@@ -106,7 +106,7 @@ class StateStream:
             file.write(head)
             for vector, spec, span, values_B in self._blocks:
                 data, first = tensor_view(values_B), layout.slices[spec.name].start + span.start
-                if layout.version > 1:
+                if layout.format.has_tensor_leaves:
                     self._digests[vector, spec.name].update(data)
                 file.seek(offsets[vector] + first * values_B.itemsize)
                 file.write(data)
@@ -120,7 +120,7 @@ class StateStream:
             StorageError: The file cannot be read.
         """
         state = AgreedState.load(path, initial_values=self._initial_values, trusted=True)
-        if state.layout.version > 1:
+        if state.layout.format.has_tensor_leaves:
             found, specs = self._digests, state.layout.tensors
             histories = (MOMENTUM, *(RULE + key for key in sorted(self._rule_keys)))
             cache_digests(

@@ -6,6 +6,7 @@ from dataclasses import replace as replace_field
 import pytest
 
 from round_world import World
+from torchbft.primitives.formats import Format
 from torchbft.protocols.round.ledger import messages as m
 from torchbft.protocols.round.ledger.kinds import CONVICTABLE, KINDS, all_kinds
 from torchbft.protocols.round.ledger.rules import Role, StatementKind
@@ -33,7 +34,7 @@ def test_a_kind_that_chooses_its_own_slot_name_cannot_convict() -> None:
     "column",
     [
         {"role": Role.NOBODY},
-        {"min_version": 2},
+        {"needs": Format.has_extensions},
         {"limit": 0},
         {"check": lambda statement, state: "bad content"},
         {"verify": lambda statement, state, checks: "bad proof"},

@@ -78,7 +78,7 @@ def counted(state: LedgerState, names: Iterable[str]) -> set[str]:
 
 def freeze_jury(state: LedgerState, opened: RoundState) -> LedgerState:
     """Record the jury of a round that opens, and forget those that have nothing left to decide."""
-    if state.genesis.version < 3 or not isinstance(state, FeaturedState):
+    if not state.genesis.format.has_juries or not isinstance(state, FeaturedState):
         return state
     new = _present(state, opened)
     open_rounds = (number for rules in enabled_rules(state) for number in rules.open_rounds(state))

@@ -15,6 +15,7 @@ from msgspec.structs import replace
 
 from torchbft.primitives.evidence import Evidence, Fault
 from torchbft.primitives.features import cached
+from torchbft.primitives.formats import Format
 from torchbft.primitives.ids import Round
 from torchbft.primitives.keys import SIGNATURE_BYTES, verify
 from torchbft.primitives.wire import encode
@@ -178,51 +179,51 @@ def _apply_void_vote(vote: m.VoidVote, state: LedgerState) -> Step:
 # fmt: off
 KINDS: Mapping[type[m.Statement], StatementKind] = {
     m.Ready: StatementKind(
-        role=Role.VALIDATOR, min_version=1, allows_convicted=False, convicts=False,
+        role=Role.VALIDATOR, needs=None, allows_convicted=False, convicts=False,
         limit=None, tracked=True, carry_over=CarryOver.IF_VALIDATOR, is_late=_never,
         check=_ready_error, verify=None, apply=None),
     m.Commitment: StatementKind(
-        role=Role.CONTRIBUTOR, min_version=1, allows_convicted=False, convicts=True,
+        role=Role.CONTRIBUTOR, needs=None, allows_convicted=False, convicts=True,
         limit=None, tracked=True, carry_over=CarryOver.IF_CONTRIBUTOR,
         is_late=_after(RoundPhase.COMMIT), check=_commitment_error, verify=None, apply=None),
     m.Abstention: StatementKind(
-        role=Role.CONTRIBUTOR, min_version=2, allows_convicted=False, convicts=False,
-        limit=None, tracked=True, carry_over=CarryOver.IF_CONTRIBUTOR,
+        role=Role.CONTRIBUTOR, needs=Format.has_abstentions, allows_convicted=False,
+        convicts=False, limit=None, tracked=True, carry_over=CarryOver.IF_CONTRIBUTOR,
         is_late=_after(RoundPhase.COMMIT), check=None, verify=None, apply=None),
     m.Reveal: StatementKind(
-        role=Role.CONTRIBUTOR, min_version=1, allows_convicted=False, convicts=True,
+        role=Role.CONTRIBUTOR, needs=None, allows_convicted=False, convicts=True,
         limit=None, tracked=True, carry_over=CarryOver.IF_CONTRIBUTOR,
         is_late=_after(RoundPhase.REVEAL), check=_reveal_error, verify=None, apply=None),
     m.WindowTimeout: StatementKind(
-        role=Role.VALIDATOR, min_version=1, allows_convicted=True, convicts=False,
+        role=Role.VALIDATOR, needs=None, allows_convicted=True, convicts=False,
         limit=None, tracked=True, carry_over=CarryOver.IF_SAME_MEMBERS,
         is_late=_after_window, check=_timeout_error, verify=None, apply=None),
     m.Attestation: StatementKind(
-        role=Role.VALIDATOR, min_version=1, allows_convicted=True, convicts=True,
+        role=Role.VALIDATOR, needs=None, allows_convicted=True, convicts=True,
         limit=None, tracked=True, carry_over=CarryOver.IF_SAME_MEMBERS,
         is_late=_after(RoundPhase.ATTEST), check=_attestation_error, verify=None, apply=None),
     m.RootVote: StatementKind(
-        role=Role.NOBODY, min_version=1, allows_convicted=False, convicts=False,
+        role=Role.NOBODY, needs=None, allows_convicted=False, convicts=False,
         limit=None, tracked=False, carry_over=CarryOver.IF_VALIDATOR, is_late=_never,
         check=None, verify=None, apply=None),
     m.RootCertificate: StatementKind(
-        role=Role.VALIDATOR, min_version=1, allows_convicted=True, convicts=False,
+        role=Role.VALIDATOR, needs=None, allows_convicted=True, convicts=False,
         limit=None, tracked=True, carry_over=CarryOver.IF_VALIDATOR, is_late=_never,
         check=_certificate_error, verify=_root_signature_error, apply=_apply_certificate),
     m.VoidVote: StatementKind(
-        role=Role.VALIDATOR, min_version=1, allows_convicted=False, convicts=False,
+        role=Role.VALIDATOR, needs=None, allows_convicted=False, convicts=False,
         limit=None, tracked=True, carry_over=CarryOver.IF_VALIDATOR, is_late=_never,
         check=_no_root_due_error, verify=None, apply=_apply_void_vote),
     m.EvidenceTx: StatementKind(
-        role=Role.MEMBER, min_version=1, allows_convicted=False, convicts=False, limit=None,
+        role=Role.MEMBER, needs=None, allows_convicted=False, convicts=False, limit=None,
         tracked=False, carry_over=CarryOver.IF_VALIDATOR, is_late=_never, check=None,
         verify=lambda tx, state, checks: evidence_error(tx.evidence, state, checks), apply=None),
     m.MembershipVote: StatementKind(
-        role=Role.VALIDATOR, min_version=1, allows_convicted=False, convicts=False,
+        role=Role.VALIDATOR, needs=None, allows_convicted=False, convicts=False,
         limit=MAX_CHANGES, tracked=False, carry_over=CarryOver.IF_VALIDATOR, is_late=_after_round,
         check=None, verify=lambda vote, state, _: change_error(state, vote.change), apply=None),
     m.StopVote: StatementKind(
-        role=Role.CONTRIBUTOR, min_version=2, allows_convicted=False, convicts=False,
+        role=Role.CONTRIBUTOR, needs=Format.has_stop_votes, allows_convicted=False, convicts=False,
         limit=None, tracked=True, carry_over=CarryOver.IF_VALIDATOR, is_late=_never,
         check=_stop_error, verify=None, apply=None),
 }

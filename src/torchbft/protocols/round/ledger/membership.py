@@ -143,24 +143,24 @@ def _try_change(roster: Roster, change: Change, state: LedgerState) -> Roster | 
         if error := rules.change_error(state, change):
             return error
     new = _apply_change(roster, change, state.current.number)
-    version = state.genesis.version
-    names = min(MAX_NAMES, MAX_NAMES_V1) if version == 1 else MAX_NAMES
+    genesis = state.genesis
+    names = MAX_NAMES if genesis.format.has_large_rosters else min(MAX_NAMES, MAX_NAMES_V1)
     if len(new.members) > names or len(new.retired) > MAX_RETIRED_KEYS:
         return f"a run may use {names} names and retire {MAX_RETIRED_KEYS} keys; start a new one"
     members = next_round_members(new.members)
     contributors = sum(member.contributor for member in members)
     validators = sum(member.validator for member in members)
-    if error := roster_size_error(version, len(members), contributors, validators):
+    if error := roster_size_error(genesis.version, len(members), contributors, validators):
         return error
     if not any(m.validator and not m.convicted for m in new.members):
         return "no validator would be left"
-    if version > 2 and isinstance(change, Remove):
+    if genesis.format.keeps_counted_contributors and isinstance(change, Remove):
         uncounted = lacking(state, Right.COUNTED)
         if change.name not in uncounted:  # they cannot stand in for the member that leaves
             contributors -= sum(m.contributor and m.name in uncounted for m in members)
     if not contributors:
         return "no contributor would be left"
-    return bounds(state.genesis, contributors).error or new
+    return bounds(genesis, contributors).error or new
 
 
 def _precondition_error(roster: Roster, change: Change, run_id: bytes) -> str | None:

@@ -26,7 +26,7 @@ STOPPED_EARLY = "stopped early by vote"
 
 def rounds_used(state: LedgerState) -> int:
     """Return how much of ``training.rounds`` is used up. The current round must be over."""
-    if state.genesis.version == 1:
+    if not state.genesis.format.repeats_void_rounds:
         return state.current.number + 1
     return extension(state, CountedRounds).rounds
 
@@ -38,7 +38,7 @@ def has_rounds_left(state: LedgerState) -> bool:
 
 def count_round(state: LedgerState, change: int) -> LedgerState:
     """Add 1 for a decided round, or -1 for a decided round that votes made void."""
-    if state.genesis.version == 1:
+    if not state.genesis.format.repeats_void_rounds:
         return state
     return with_extension(state, CountedRounds(rounds_used(state) + change))
 

@@ -11,6 +11,7 @@ from dataclasses import KW_ONLY, dataclass, field
 from enum import Enum, Flag, auto
 from typing import Any
 
+from torchbft.primitives import formats
 from torchbft.primitives.evidence import Evidence
 from torchbft.primitives.features import cached, parts
 from torchbft.primitives.runspec import RunSpec
@@ -70,7 +71,7 @@ class StatementKind:
 
     Attributes:
         role: Who may submit it.
-        min_version: The first run file version that accepts it.
+        needs: The flag that the run's format must have. None if every version accepts it.
         allows_convicted: Whether a convicted author may still submit it. This is for statements
             that the open round needs, since its quorum was frozen with that author in it.
         convicts: Whether two different statements in one slot convict their author.
@@ -88,7 +89,7 @@ class StatementKind:
     """
 
     role: Role
-    min_version: int
+    needs: formats.Flag | None
     allows_convicted: bool
     convicts: bool
     limit: int | None
@@ -109,7 +110,7 @@ def feature_statement(
     """Return the row of a feature's statement. It never convicts, and no window waits for it."""
     is_contributors = role is Role.CONTRIBUTOR
     usual: dict[str, Any] = {
-        "min_version": 2,
+        "needs": formats.Format.has_extensions,
         "allows_convicted": False,
         "convicts": False,
         "limit": None,

@@ -19,6 +19,7 @@ from typing import Annotated, Any, Generic, TypeVar
 from msgspec import Meta
 from msgspec.structs import asdict, replace
 
+from torchbft.primitives import formats
 from torchbft.primitives.digests import sha256
 from torchbft.primitives.errors import DecodeError
 from torchbft.primitives.faults import FaultModel
@@ -302,10 +303,15 @@ class GenesisConfig(Wire, frozen=True):
         """The version of the run file, which selects the ledger's rules."""
         return 1
 
+    @property
+    def format(self) -> formats.Format:
+        """What the run's format version has."""
+        return formats.of(self.version)
+
     def with_version(self, version: int) -> GenesisConfig:
         """Return this genesis for a run file of the given version."""
         fields = {name: getattr(self, name) for name in GenesisConfig.__struct_fields__}
-        if version == 1:
+        if not formats.of(version).has_extensions:
             return GenesisConfig(**fields)
         return VersionedGenesis(**fields, run_version=version)
 
@@ -647,7 +653,7 @@ def genesis_state(genesis: GenesisConfig, first: int = 0) -> LedgerState:
     """Return the state before the first block, whose round has the number ``first``."""
     members = tuple(LedgerMember(**asdict(member)) for member in genesis.members)
     beacon = genesis_beacon(genesis.genesis_seed, genesis.run_id)
-    state_class: type[LedgerState] = LedgerState if genesis.version == 1 else ExtendedState
+    state_class: type[LedgerState] = ExtendedState if genesis.format.has_extensions else LedgerState
     if isinstance(genesis, FeaturedGenesis):
         state_class = FeaturedState
     return state_class(

@@ -58,7 +58,7 @@ def tx_error(tx: bytes, state: LedgerState, checks: EvidenceChecks = ROUND_CHECK
 
     Deterministic, and never raises.
     """
-    limit = MAX_ITEM_BYTES if state.genesis.version == 1 else MAX_STATEMENT_BYTES
+    limit = MAX_STATEMENT_BYTES if state.genesis.format.has_large_statements else MAX_ITEM_BYTES
     if len(tx) > limit:
         return f"transaction has {len(tx)} bytes, more than the limit of {limit}"
     try:
@@ -102,14 +102,16 @@ def slot_conflict(tx: bytes, state: LedgerState) -> str | None:
 
 def _header_error(statement: Statement, state: LedgerState, is_near: bool) -> str | None:
     """Check run, round and epoch. ``is_near``: the round is the previous, current or next one."""
-    genesis, needed = state.genesis, kind_of(statement).min_version
+    genesis = state.genesis
+    needed = kind_of(statement).needs
     if statement.run_id != genesis.run_id:
         return "statement is for another run"
     if state.phase == RoundPhase.FINISHED:
         return "the run is over"
-    if genesis.version < needed:
-        return f"{statement.slot} statements need run file version {needed}"
-    if not is_near or (genesis.version == 1 and statement.round >= genesis.rounds):
+    if needed is not None and not genesis.format.has(needed):
+        return f"{statement.slot} statements need run file version {needed.since}"
+    is_past_end = statement.round >= genesis.rounds and not genesis.format.repeats_void_rounds
+    if not is_near or is_past_end:
         return f"round {statement.round} is not the previous, current or next round"
     epoch = state.epoch_of(statement.round)
     return None if statement.epoch == epoch else f"epoch is {statement.epoch}, expected {epoch}"

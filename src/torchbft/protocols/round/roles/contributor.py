@@ -55,7 +55,7 @@ class Contributor:
         others sufficed in the previous one.
         """
         ctx, current, previous = self._ctx, state.current, state.previous
-        if state.genesis.version == 1 or state.phase != RoundPhase.COMMIT:
+        if not state.genesis.format.has_abstentions or state.phase != RoundPhase.COMMIT:
             return []
         if root is not None and ctx.phase_start is not None:
             is_late = now - ctx.phase_start > LATE_START_SECONDS
@@ -83,7 +83,7 @@ class Contributor:
         if not self._owes_update(state, event.round):
             return []
         ctx.arrivals.record(event.round, m.ABSTAIN_SLOT, ctx.me, now)
-        if state.genesis.version == 1:
+        if not state.genesis.format.has_abstentions:
             return []
         reason = event.reason[: m.MAX_REASON_BYTES]
         return ctx.log.sign(m.Abstention(*ctx.header(event.round), reason))
@@ -106,7 +106,8 @@ class Contributor:
         One is not enough, because a vote that a lagging peer signs for an old round is invalid.
         """
         ctx = self._ctx
-        if not self.wants_stop or state.genesis.version == 1 or state.phase == RoundPhase.FINISHED:
+        can_stop = state.genesis.format.has_stop_votes
+        if not self.wants_stop or not can_stop or state.phase == RoundPhase.FINISHED:
             return []
         if ctx.me in stop_voters(state) or not ctx.is_contributor(state.current):
             return []

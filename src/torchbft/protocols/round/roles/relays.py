@@ -38,7 +38,8 @@ def is_relayed(state: LedgerState, current: RoundState, author: str, length: int
     """Return whether only the author's relays get this payload from the author itself."""
     member = current.member(author)
     is_large = length * len(current.validators) > DIRECT_BYTES
-    return state.genesis.version > 1 and is_large and member is not None and not member.validator
+    has_no_vote = member is not None and not member.validator
+    return state.genesis.format.has_relays and is_large and has_no_vote
 
 
 def push_targets(state: LedgerState, author: str, length: int) -> tuple[PeerId, ...]:
@@ -46,7 +47,7 @@ def push_targets(state: LedgerState, author: str, length: int) -> tuple[PeerId, 
     current, size = state.current, len(state.current.members)
     is_small = size <= FULL_MESH_MEMBERS and length * (size - 1) <= DIRECT_BYTES
     is_small &= not has_light_members(state)
-    if is_small or state.genesis.version == 1 or len(current.validators) == size:
+    if is_small or not state.genesis.format.has_relays or len(current.validators) == size:
         return ()
     if is_relayed(state, current, author, length):
         return relays_of(current, author)

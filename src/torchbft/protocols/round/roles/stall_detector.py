@@ -145,7 +145,7 @@ def convictions_error(state: LedgerState) -> str | None:
     can be trusted.
     """
     convicted = {member.name for member in state.members if member.convicted}
-    if state.genesis.version < 3 and isinstance(state, FeaturedState):
+    if not state.genesis.format.has_juries and isinstance(state, FeaturedState):
         # Without juries, nothing else shows that a convicted member was outside the thresholds.
         convicted -= {x.name for x in state.members if x.since and not (x.credit or x.validator)}
     for known in state.rounds if convicted else ():

@@ -100,9 +100,9 @@ class Audits(JobPart):
             timeout=random.choice([3.0, 10.0]),
         )
         training = replace(run.training, inner_state=random.choice(["reset", "keep"]))
-        if run.version > 2:
+        if run.format.has_bisection:
             training = replace(training, inner_steps=random.choice([3, 5, 8, 20]))
-        if run.stake and audit.exact and run.version > 2:
+        if run.stake and audit.exact and run.format.slashes_silence:
             run = replace(run, stake=replace(run.stake, silence_limit=SILENCE_LIMIT))
         return replace(run, audit=audit, training=training)
 
@@ -110,7 +110,7 @@ class Audits(JobPart):
         """Draw the attackers' tricks."""
         super().disturb(random)
         self.tricks = draw_tricks(TRICKS, self.harness.byzantine, random)
-        if self.harness.run.version > 2:
+        if self.harness.run.format.has_bisection:
             more = draw_tricks(BISECTION_TRICKS, self.harness.byzantine, random)
             self.tricks = {name: tricks | more[name] for name, tricks in self.tricks.items()}
 
@@ -253,7 +253,7 @@ class Audits(JobPart):
                     self._silent.setdefault(name, now + 1)
                 if name in self.harness.honest and self.is_after_healing(number):
                     self.violations.append(f"{name} is suspended for its honest round {number}")
-        for case in audits(state).cases if self.harness.run.version > 2 else ():
+        for case in audits(state).cases if self.harness.run.format.has_audit_marks else ():
             tricks = self.tricks.get(case.member, set())
             is_withheld = not tricks.isdisjoint(("hide", "stall"))
             is_withheld &= "postpone" not in tricks or 0 < case.step < case.claim.steps

@@ -155,13 +155,13 @@ class Stakes(FeaturePart):
     def enable(run: RunSpec, random: Random) -> RunSpec:
         """Draw the settings. Most runs admit ``APPLICANT``, by stake or on a grant."""
         stake = Stake(unbonding_rounds=random.choice([5, 32]))
-        if run.version > 2 and run.is_exact:
+        if run.format.slashes_silence and run.is_exact:
             stake = replace(stake, silence_limit=SILENCE_LIMIT)
         if random.random() < 0.3:
             return replace(Scores.enable(run, random), stake=stake)
         balances = {identity_of(APPLICANT).public.hex(): stake.minimum}
         stake = replace(stake, admission="stake", balances=balances)
-        if run.version > 2 and run.audit and random.random() < 0.5:
+        if run.format.has_grants and run.audit and random.random() < 0.5:
             stake = replace(stake, balances={}, grants=1)
         if random.random() < 0.4:
             return replace(Scores.enable(run, random), stake=replace(stake, probation_limit=8))

@@ -257,7 +257,8 @@ def _accuse(state: LedgerState, case: Case) -> _Step:
 
 def _open_dispute(state: LedgerState, case: Case) -> _Step:
     settings, steps = settings_of(state), case.claim.steps
-    if settings.exact or state.genesis.version < 3 or case.step == exhaustive_step(steps):
+    can_bisect = state.genesis.format.has_bisection and not settings.exact
+    if not can_bisect or case.step == exhaustive_step(steps):
         return _ask(state, case, case.step)
     carry = (Opened(0, *case.opening),) if settings.carries else ()
     bisection = Bisection(case.number, 0, steps, carry, case.auditor, settings.window * 3 // 2)
@@ -376,7 +377,8 @@ def _tally(state: LedgerState, case: Case, able: set[str]) -> _Step | None:
 
 def _after_silence(state: LedgerState, case: Case) -> _Step:
     settings = settings_of(state)
-    if state.genesis.version > 2 and case.is_disputed and settings.exact and not settings.carries:
+    needs_no_opening = settings.exact and not settings.carries
+    if state.genesis.format.judges_silent_disputes and case.is_disputed and needs_no_opening:
         bare = replace(case, opening_root=b"", opening_length=0, opening_tx=b"")
         return _call_panel(state, bare, Stage.PANEL, case.claim.steps + 1)
     case = replace(case, is_silent=True)

@@ -38,7 +38,7 @@ def marks(state: LedgerState) -> AuditMarks:
 def with_marks(state: LedgerState, **fields: Iterable[Any]) -> LedgerState:
     """Return the state with these marks replaced. Before version 3 that has no effect."""
     new = replace(marks(state), **{key: tuple(sorted(value)) for key, value in fields.items()})
-    is_kept = state.genesis.version > 2 and new != marks(state)
+    is_kept = state.genesis.format.has_audit_marks and new != marks(state)
     return with_extension(state, new) if is_kept else state
 
 

@@ -46,7 +46,7 @@ class AuditSettings(Wire, frozen=True, tag="audit"):
             run.aggregation.codec != "float32"
             or training.inner_state == "keep"
             or training.contribution == "momentum"
-            or (training.is_overlapped and run.version > 2)
+            or (training.is_overlapped and run.format.checks_overlapped_rounds)
         )
         return AuditSettings(
             max(round(audit.rate * RATE_SCALE), 1),

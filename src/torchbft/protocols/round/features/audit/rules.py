@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
+from torchbft.primitives.formats import Format
 from torchbft.protocols.round.features.audit import cases, queries, selection
 from torchbft.protocols.round.features.audit import statements as s
 from torchbft.protocols.round.features.audit.records import (
@@ -51,11 +52,11 @@ RULES = FeatureRules(
             Role.CONTRIBUTOR, cases.opening_error, cases.apply_opening
         ),
         s.AuditProbe: feature_statement(
-            Role.CONTRIBUTOR, cases.probe_error, cases.apply_probe, min_version=3
+            Role.CONTRIBUTOR, cases.probe_error, cases.apply_probe, needs=Format.has_bisection
         ),
         s.AuditTimeout: feature_statement(Role.VALIDATOR, cases.timeout_error, cases.apply_timeout),
         s.AuditReceipt: feature_statement(
-            Role.VALIDATOR, cases.receipt_error, cases.apply_receipt, min_version=3
+            Role.VALIDATOR, cases.receipt_error, cases.apply_receipt, needs=Format.has_audit_marks
         ),
     },
     order=10,

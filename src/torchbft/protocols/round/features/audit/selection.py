@@ -153,7 +153,7 @@ def _open_cases(state: LedgerState, opened: SecretsOpened, *, is_last: bool) -> 
     state = with_marks(with_extension(state, known), repeats=repeats)
     for case in cases if settings.carries else ():
         state = with_deadline(state, case.number, is_owed=True)
-    if state.genesis.version > 2:  # a probation must not pass while no audit can be drawn
+    if state.genesis.format.pauses_probation:  # it must not pass while no audit can be drawn
         names = [name for name in names if name not in exempt]
     return with_standings(state, names, lambda one: replace(one, updates=one.updates + 1))
 

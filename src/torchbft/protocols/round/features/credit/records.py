@@ -77,7 +77,7 @@ def credit_features(run: RunSpec) -> tuple[Wire, ...]:
             ),
         ),
     )
-    if run.version > 2 and run.is_exact:
+    if run.format.slashes_silence and run.is_exact:
         settings += (SilenceSettings(float(stake.silence_limit or DEFAULT_SILENCE_LIMIT)),)
     return (*settings, GrantSettings(stake.grants)) if stake.grants else settings
 

@@ -74,7 +74,7 @@ def on_events(state: LedgerState, events: Sequence[ev.Event]) -> Step:
 
 
 def _pays_work(state: LedgerState) -> bool:
-    return state.genesis.version > 2 and feature(state, AuditSettings) is not None
+    return state.genesis.format.pays_for_samples and feature(state, AuditSettings) is not None
 
 
 def _pay_credit(state: LedgerState, rated: RoundRated) -> LedgerState:
@@ -147,7 +147,7 @@ def _slash(state: LedgerState, name: str, events: Sequence[ev.Event]) -> Step:
 
 def _release(state: LedgerState, now: int) -> LedgerState:
     silent = {*audits.unanswered(state), *audits.overdue(state)}
-    if state.genesis.version > 2:  # the slashing may come later in this block
+    if state.genesis.format.freezes_convicted_funds:  # the slashing may come later in this block
         silent.update(member.name for member in state.members if member.convicted)
     frozen = {
         member.identity

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
+from torchbft.primitives.formats import Format
 from torchbft.protocols.round.features.credit import grants, rating, rewards, sheets, staking
 from torchbft.protocols.round.features.credit import statements as s
 from torchbft.protocols.round.features.credit.bridge import address_error, stake_state
@@ -81,7 +82,7 @@ STAKE = FeatureRules(
         ),
         s.SetStake: feature_statement(Role.MEMBER, staking.target_error, staking.apply_target),
         s.PublishToken: feature_statement(
-            Role.VALIDATOR, grants.token_error, grants.apply_token, min_version=3
+            Role.VALIDATOR, grants.token_error, grants.apply_token, needs=Format.has_grants
         ),
         s.DepositVote: feature_statement(Role.VALIDATOR, staking.deposit_vote_error),
     },

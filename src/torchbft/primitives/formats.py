@@ -1,0 +1,280 @@
+"""The differences between the format versions of a run, each as a named flag.
+
+Code asks ``run.format.has_marks``, and never compares a version with a number. A source rule
+enforces that. Every flag is false before the version that introduces it, and true from then on.
+
+To add a difference, add one ``Flag`` to ``Format`` and run ``make docs``, which generates the
+tables in ``docs/protocol/wire-and-versioning.md`` from the flags.
+"""
+
+from __future__ import annotations
+
+from functools import lru_cache
+from typing import overload
+
+from torchbft.primitives.errors import ConfigError
+
+FIRST_VERSION = 1
+LATEST_VERSION = 3
+
+Wording = tuple[str, str, str]
+"""A row of the manual, in Markdown: the subject, how it was before, and how it is now. A link's
+target is relative to the repository."""
+
+
+class Flag:
+    """One difference between format versions. On a ``Format`` instance, it reads as a bool.
+
+    Args:
+        since: The first version that has it.
+        rows: What the manual says about it.
+    """
+
+    def __init__(self, since: int, *rows: Wording) -> None:
+        self.since = since
+        self.rows = rows
+
+    @overload
+    def __get__(self, instance: Format, owner: type) -> bool: ...
+
+    @overload
+    def __get__(self, instance: object, owner: type) -> Flag: ...
+
+    def __get__(self, instance: object, owner: type) -> Flag | bool:
+        return instance.version >= self.since if isinstance(instance, Format) else self
+
+    def __bool__(self) -> bool:
+        raise TypeError("a Flag has no truth value; read it from a Format, such as run.format")
+
+
+def _addition(since: int, subject: str) -> Flag:
+    """Return the flag of something that earlier versions do not have at all."""
+    return Flag(since, (subject, "no", "yes"))
+
+
+class Format:
+    """What one format version has. A run, a genesis and a layout each have theirs as ``format``.
+
+    Example:
+        >>> of(2).has_marks, of(3).has_marks, Format.has_marks.since
+        (False, True, 3)
+    """
+
+    def __init__(self, version: int) -> None:
+        self.version = version
+
+    @property
+    def is_known(self) -> bool:
+        """Whether this release can read the version."""
+        return FIRST_VERSION <= self.version <= LATEST_VERSION
+
+    @property
+    def is_latest(self) -> bool:
+        """Whether new runs get the version."""
+        return self.version == LATEST_VERSION
+
+    def has(self, flag: Flag | None) -> bool:
+        """Return the value of a flag that a table names. None stands for what every version has."""
+        return flag is None or self.version >= flag.since
+
+    def require(self, flag: Flag | None, setting: str) -> None:
+        """Raise ConfigError if the version lacks the flag that a setting of the run file needs."""
+        if flag is None or self.has(flag):
+            return
+        what = f"{setting} needs version = {flag.since}, got {self.version}"
+        hint = f"remove it, or set version = {flag.since}, and let the members sign again"
+        # Each code is a literal, because the reference of error codes is generated from those.
+        if flag.since == 2:
+            raise ConfigError(what, where="run file", hint=hint, code="needs-version-2")
+        raise ConfigError(what, where="run file", hint=hint, code="needs-version-3")
+
+    # Version 2: tensors and storage
+
+    has_partial_updates = Flag(
+        2, ("An update contains", "every tensor", "the tensors that changed in the round")
+    )
+    omits_frozen_tensors = Flag(
+        2,
+        ("A checkpoint contains", "every tensor", "the tensors that differ from the initial model"),
+    )
+    stops_frozen_tensors = Flag(
+        2, ("A tensor frozen during the run", "drifts with the outer momentum", "stays")
+    )
+    has_tensor_leaves = Flag(
+        2,
+        (
+            "In the state root, a tensor's values, momentum and rule state",
+            "are in separate leaves",
+            "share one leaf",
+        ),
+    )
+    prunes_payloads = Flag(
+        2, ("Old payloads", "are kept", "are pruned under a [disk budget](docs/guides/storage.md)")
+    )
+    has_start_checksum = _addition(2, "`task.start_checksum` shows whether a pin is out of date")
+    allows_partial_models = _addition(2, "A member's model may be sharded, or have no weights")
+
+    # Version 2: rounds and the ledger
+
+    repeats_void_rounds = Flag(2, ("Void rounds use up `training.rounds`", "yes", "no"))
+    has_abstentions = Flag(
+        2, ("A member without an update", "is reported absent", "signs an abstention")
+    )
+    has_stop_votes = Flag(2, ("Votes to stop early", "have no effect", "n − f votes end the run"))
+    compares_digests = _addition(2, "Members compare dataset and model digests")
+    has_extensions = _addition(2, "The ledger stores the version, and the state of features")
+    has_large_statements = Flag(2, ("A ledger statement has at most", "4 KiB", "4.5 KiB"))
+    has_large_rosters = _addition(2, "Runs [above 64 members](docs/protocol/network.md#sizes)")
+    has_relays = _addition(2, "Validators [relay payloads](docs/protocol/network.md#payloads)")
+
+    # Version 2: features
+
+    has_low_bit_codecs = _addition(
+        2, "The [`mask` and `sparseloco` payload formats](docs/protocol/compression.md)"
+    )
+    has_gossip = _addition(2, "[Gossip](docs/protocol/gossip.md)")
+    has_audits = _addition(2, "[Audits](docs/protocol/audits.md)")
+    has_incentives = _addition(
+        2, "[Credit and stake](docs/protocol/credit.md), and the [contract](docs/protocol/chain.md)"
+    )
+    has_rollouts = _addition(2, "[Rollouts](docs/protocol/rollouts.md)")
+    has_unequal_steps = _addition(2, "Unequal steps")
+    has_overlap = _addition(2, "Overlap")
+
+    # Version 3: training
+
+    has_adaptive_outer = Flag(
+        3, ("The outer optimizer", "is fixed", "may be [adaptive](docs/protocol/outer-step.md)")
+    )
+    has_orthogonalized_outer = _addition(3, "`outer.orthogonalize`")
+    has_round_statistics = _addition(3, "The state records the agreement and the members' norms")
+    has_marks = Flag(
+        3,
+        (
+            "A parameter without a gradient",
+            "counts as frozen, or as zeros",
+            "is [marked](docs/protocol/outer-step.md#marks), and can be moved by few members",
+        ),
+        ("A parameter that changes without a gradient", "takes the outer step", "is pooled"),
+    )
+    fits_singular_vectors = Flag(
+        3, ("The vectors of spectral norm", "are pooled", "are fitted to the weights")
+    )
+    saves_optimizer_state = Flag(
+        3,
+        (
+            "Kept optimizer state",
+            "is lost in a restart",
+            "is saved, and its copies of the weights follow the agreed model",
+        ),
+    )
+    has_local_tensors = _addition(3, "[Local tensors](docs/guides/learning.md#local-tensors)")
+    strips_checkpoint_wrappers = Flag(
+        3, ("Tensor names include `_checkpoint_wrapped_module`", "yes", "no")
+    )
+    has_pinned_weights = _addition(
+        3, "[Pinned weights](docs/guides/sharded-training.md#initial-weights) without a task"
+    )
+    limits_mask_parts = _addition(3, "The `mask` preset gives a short run fewer parts")
+    has_light_members = _addition(3, "[Light members](docs/protocol/network.md#light-members)")
+
+    # Version 3: who counts
+
+    has_juries = Flag(
+        3,
+        (
+            "Audits and batches are judged by",
+            "the present members, with the present f",
+            "their round's [jury](docs/protocol/round.md#members-and-thresholds)",
+        ),
+        ("A newcomer's proven fault", "lowers the rule's f", "does not"),
+    )
+    keeps_counted_contributors = Flag(
+        3, ("A removal must leave enough", "contributors", "contributors that count")
+    )
+
+    # Version 3: audits
+
+    has_short_transcripts = Flag(
+        3, ("An audited round hashes every step", "always", "in the exact tier")
+    )
+    has_bisection = Flag(
+        3,
+        (
+            "A dispute in the tolerance tier opens",
+            "every state",
+            "the states of a [bisection](docs/protocol/audits.md#bisection)",
+        ),
+    )
+    has_bfloat16_carries = Flag(3, ("A carry is", "float32", "bfloat16"))
+    has_carry_sketches = _addition(3, "A carry has a sketch in the tolerance tier")
+    has_round_notes = _addition(3, "An opening has notes on its round")
+    compares_adam_directions = _addition(3, "The tolerance tier also compares Adam's direction")
+    has_generator_pin = _addition(3, "`audit.generator` pins an accelerator's random numbers")
+    has_loop_audits = _addition(3, "Audits of a plain loop")
+    checks_overlapped_rounds = _addition(3, "Audits or credit with overlap")
+    has_audit_marks = Flag(
+        3,
+        (
+            "A member that stalls an audit",
+            "stays in the aggregate while it sends bytes",
+            "is [left out](docs/protocol/audits.md#timeouts)",
+        ),
+        (
+            "An expired audit, or a false accusation",
+            "has no effect",
+            "leads to another audit, or to a rest for the accuser",
+        ),
+    )
+    judges_silent_disputes = _addition(
+        3, "An exact dispute without a carry gets a panel even if the member is silent"
+    )
+    pauses_probation = Flag(
+        3, ("An update that is exempt from audits counts towards a probation", "yes", "no")
+    )
+
+    # Version 3: credit and stake
+
+    slashes_silence = Flag(
+        3,
+        (
+            "A member that stalls an exact audit",
+            "keeps its stake",
+            "[can be slashed](docs/protocol/audits.md#timeouts)",
+        ),
+    )
+    pays_for_samples = Flag(
+        3,
+        (
+            "With audits, pay follows",
+            "credit",
+            "mostly the samples trained, and a failed audit takes back the escrow",
+        ),
+    )
+    scores_per_step = _addition(3, "With audits, an update of few steps is scored per step")
+    has_grants = _addition(3, "[Grants](docs/protocol/credit.md#grants) and public tokens")
+    freezes_convicted_funds = _addition(
+        3, "A convicted member's funds are frozen until they are slashed"
+    )
+    limits_reporter_share = Flag(3, ("On a chain, `stake.reporter_percent` is at most", "50", "25"))
+    limits_self_reports = Flag(
+        3,
+        (
+            "On a chain, stake can be [recovered by a self-report](docs/protocol/chain.md#limits)",
+            "by every depositor",
+            "only by a present or former validator",
+        ),
+    )
+
+    # Version 3: rollouts
+
+    follows_model_settings = _addition(
+        3, "Rollouts follow the [model's settings](docs/reference/rl.md#the-models-settings)"
+    )
+    has_margin_budget = _addition(3, "The sum of a rollout batch's margins is limited")
+
+
+@lru_cache(maxsize=16)  # bounded, because a version may come from an untrusted file
+def of(version: int) -> Format:
+    """Return the format of a version, which need not be one that this release knows."""
+    return Format(version)
