@@ -27,6 +27,7 @@ from torchbft.primitives.ids import PeerId
 from torchbft.primitives.printable import shell_path
 from torchbft.primitives.runspec import Member, RunSpec, load_run
 from torchbft.primitives.telemetry import VOTED_OUT
+from torchbft.primitives.trusted_head import parse_head
 from torchbft.primitives.user_code import user_code_errors
 from torchbft.pytorch.pinning.task import check_pinned_task
 from torchbft.report.formatting import without_countdown
@@ -171,8 +172,6 @@ def join(
     options = TrainingOptions(task, data, listen, head, metrics, threads, train, wait_for_node)
     guest = GuestOptions(name, directory, host, port, ledger_port, vote, behind_nat, yes, role)
     if head:
-        from torchbft.cometbft.sync.state_sync import parse_head
-
         parse_head(head)
     if token := _pasted_token(run_file, rest or []):
         check = partial(_check_invited_run, options)

@@ -24,13 +24,14 @@ from torchbft.cometbft.rpc.client import RpcClient, RpcError, SubmitResult
 from torchbft.cometbft.sync.block_follower import CHAIN_LOG, BlockFollower
 from torchbft.cometbft.sync.light_client import LightClient, NullRpcClient
 from torchbft.cometbft.sync.rpc_relay import RpcRelay
-from torchbft.cometbft.sync.state_sync import ChainPeers, TrustedHead
+from torchbft.cometbft.sync.state_sync import ChainPeers
 from torchbft.net.tasks import TaskSet
 from torchbft.primitives.abci import CODE_OK
 from torchbft.primitives.errors import TorchbftError
 from torchbft.primitives.ids import PeerId
 from torchbft.primitives.keys import SigningKey
 from torchbft.primitives.runspec import RunSpec
+from torchbft.primitives.trusted_head import TrustedHead
 from torchbft.protocols.cometbft.evidence import evidence_in
 from torchbft.protocols.cometbft.messages import ChainRecord, address_of
 from torchbft.protocols.peer import EngineStarted, create_application

@@ -22,7 +22,7 @@ from torchbft.cometbft.probes import quorum_round_trip
 from torchbft.cometbft.process import EngineProcess
 from torchbft.cometbft.rpc.client import RpcClient, RpcError
 from torchbft.cometbft.sync.block_follower import CHAIN_LOG
-from torchbft.cometbft.sync.state_sync import ChainPeers, SnapshotSync, TrustedHead
+from torchbft.cometbft.sync.state_sync import ChainPeers, SnapshotSync
 from torchbft.cometbft.watchdog import EngineWatchdog
 from torchbft.net import clock_skew
 from torchbft.net.ports import listening_sockets
@@ -31,6 +31,7 @@ from torchbft.primitives.errors import ConfigError, HaltError, StorageError
 from torchbft.primitives.ids import PeerId
 from torchbft.primitives.keys import SigningKey
 from torchbft.primitives.runspec import RunSpec, connection_id, connection_key
+from torchbft.primitives.trusted_head import TrustedHead
 from torchbft.storage.keystore import member_entry
 from torchbft.storage.wal import MAGIC
 

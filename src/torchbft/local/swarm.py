@@ -228,8 +228,10 @@ def preload(local: LocalRun) -> None:
     import torch
 
     import torchbft.node.driver
+    from torchbft.node.consensus.choice import consensus_class
     from torchbft.pytorch.task import build_model
 
+    consensus_class(local.run)  # imports the engine
     if local.run.is_gossip:
         import torchbft.node.gossip.host  # noqa: F401
     model = build_model(local.task, local.run)

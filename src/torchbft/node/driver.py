@@ -3,6 +3,7 @@
 The machine from ``torchbft.protocols.peer`` makes every protocol decision. An ``EffectLoop`` drives
 it, and hands each effect to one of these services:
 
+- A ``ConsensusService`` runs what the run's consensus engine needs outside the machine.
 - ``PayloadService`` pushes, fetches and validates payloads.
 - ``ModelService`` aggregates rounds, and fetches the agreed state when this peer is behind.
 - ``TrainerSession`` exchanges rounds and updates with the trainer process.
@@ -20,19 +21,18 @@ from __future__ import annotations
 import asyncio
 import logging
 import signal
-import time
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import AsyncExitStack
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
-from torchbft.cometbft import adapter as cometbft
-from torchbft.cometbft.sync.state_sync import TrustedHead
 from torchbft.net.control import ControlChannel
 from torchbft.net.effect_loop import EffectLoop
 from torchbft.net.endpoint import Endpoint
 from torchbft.net.payloads.plane import DataPlane
 from torchbft.node.admin import ADMIN_SIGNAL, pop_void_request
+from torchbft.node.consensus.choice import consensus_class
+from torchbft.node.consensus.service import ConsensusSetup
 from torchbft.node.context import HostedPeer, NodeContext
 from torchbft.node.feature_service import FeatureService
 from torchbft.node.fingerprints import FINGERPRINT, Fingerprints
@@ -50,26 +50,22 @@ from torchbft.node.state_sync.service import STATE
 from torchbft.node.telemetry.events import StatusChanged
 from torchbft.node.telemetry.subscriber import TelemetrySubscriber
 from torchbft.node.trainer_session import TrainerSession
-from torchbft.primitives import telemetry
 from torchbft.primitives.evidence import Fault
 from torchbft.primitives.features import parts
 from torchbft.primitives.ids import PeerId, Round
 from torchbft.primitives.keys import KeyRing, SigningKey
 from torchbft.primitives.runspec import RunSpec
+from torchbft.primitives.trusted_head import TrustedHead
 from torchbft.protocols import peer as peers
 from torchbft.protocols.gossip.messages import CLOSING, GOSSIP
 from torchbft.protocols.round.roles import interface as rounds
-from torchbft.storage.atomic_file import load_value, save_value
 from torchbft.storage.keystore import load_contacts, load_keyring, member_entry
 from torchbft.storage.lock import DirectoryLock
 from torchbft.storage.payloads import PayloadStore
 from torchbft.tensors.pipeline import UpdatePipeline
 
-LOGS = ("votes", "blocks", "statements")
-COMETBFT_LOGS = ("statements",)
-"""CometBFT stores its own votes and blocks."""
-APPLICATION_FILE = "application.state"
-"""In a CometBFT run, a snapshot of the ledger state. CometBFT replays the blocks after it."""
+if TYPE_CHECKING:
+    from torchbft.cometbft.adapter import ConsensusEngine
 
 BuildPeer = Callable[
     [RunSpec, PeerId, SigningKey | KeyRing, bytes, Mapping[str, Sequence[bytes]]], HostedPeer
@@ -109,15 +105,17 @@ class PeerHost:
         link: IpcEndpoint | None = None,
         build: BuildPeer = peers.create_peer,
         listen: tuple[str, int] | None = None,
-        engine: cometbft.ConsensusEngine | None = None,
+        engine: ConsensusEngine | None = None,
         head: TrustedHead | None = None,
         metrics_port: int = 0,
     ) -> None:
         self._run, self._me, self._folder = run, me, folder
         self._identity, self._voting, self._secret = identity, voting, secret
-        self._link, self._build, self._engine, self._head = link, build, engine, head
+        self._link = link
+        self._build = build
         self._shell = NodeShell(run, me, folder, listen, metrics_port)
-        self._orderer: cometbft.ConsensusAdapter | None = None
+        setup = ConsensusSetup(run, me, folder, identity, voting, engine, head, metrics_port)
+        self._consensus = consensus_class(run)(setup)
         self._features: list[FeatureService] = []
         self._pipeline, self._meter = UpdatePipeline.from_run(run), self._shell.meter
         self._effects = EffectLoop(lambda error: self._lifecycle.fail(error))
@@ -143,12 +141,8 @@ class PeerHost:
         """Open the trace and the logs, and restore the machine from them."""
         run, folder = self._run, self._folder
         self._recorder = self._shell.open_trace()
-        names = LOGS if run.ledger.kind == "embedded" else COMETBFT_LOGS
-        self._logs = {name: self._shell.open_log(name) for name in names}
-        if self._engine is None and cometbft.has_no_chain(run, self._me, folder):
-            (folder / APPLICATION_FILE).unlink(missing_ok=True)
-        saved = load_value(folder / APPLICATION_FILE, "remove it; CometBFT replays its blocks")
-        records = {**self._logs, "application": [saved] if saved is not None else []}
+        self._logs = {name: self._shell.open_log(name) for name in self._consensus.logs}
+        records = {**self._logs, **self._consensus.restore()}
         self._member = member_entry(run, folder, self._me)
         keys = load_keyring(self._voting, folder)
         self._machine = self._build(run, self._me, keys, self._secret, records)
@@ -210,12 +204,11 @@ class PeerHost:
             rounds.ProposalStatus: self._membership.on_proposal_status,
             peers.EraseKey: self._membership.erase_key,
             peers.BlockCommitted: self._on_block,
-            peers.SubmitToEngine: self._submit_to_engine,
-            peers.SaveApplication: lambda e: save_value(self._folder / APPLICATION_FILE, e.record),
             rounds.RootAgreed: emit,
             rounds.ReportFault: emit,
             rounds.Waiting: emit,
             peers.PeerSuspected: emit,
+            **self._consensus.handlers(),
             **{kind: x for service in self._features for kind, x in service.handlers().items()},
         }
 
@@ -232,37 +225,7 @@ class PeerHost:
         self._reload()
         if node.model.ready:
             self._model.publish_state()
-        if self._run.ledger.kind != "embedded":
-            await self._start_cometbft(stack)
-
-    async def _start_cometbft(self, stack: AsyncExitStack) -> None:
-        def certified(height: int, view: int) -> None:
-            self._node.emit(telemetry.Certified(at=time.time(), height=height, view=view))
-
-        def failed(failure: asyncio.Future[None]) -> None:
-            if not failure.cancelled() and (error := failure.exception()) is not None:
-                self._lifecycle.fail(error)
-
-        self._orderer = cometbft.create_adapter(
-            self._run,
-            self._me,
-            self._folder,
-            self._machine.application,
-            identity=self._identity,
-            voting=self._voting,
-            feed=self._effects.feed,
-            notice=self._node.notice,
-            reachable=self._node.control.connected,
-            send=self._node.control.send,
-            certified=certified,
-            head=self._head,
-            metrics_port=self._shell.metrics_port and self._shell.metrics_port + 1,
-            engine=self._engine,
-        )
-        stack.push_async_callback(self._orderer.stop)
-        stack.callback(self._effects.stop)  # the machine stops before CometBFT does
-        await self._orderer.start()
-        self._orderer.failed.add_done_callback(failed)
+        await self._consensus.start(node, stack, self._lifecycle.fail)
 
     def _start_training(self, effect: rounds.StartTraining) -> None:
         for service in self._features:
@@ -273,10 +236,6 @@ class PeerHost:
         self._membership.reload()
         for service in self._features:
             service.reload()
-
-    def _submit_to_engine(self, effect: peers.SubmitToEngine) -> None:
-        if self._orderer is not None:
-            self._orderer.on_tx_admitted()
 
     def _on_block(self, block: peers.BlockCommitted) -> None:
         for service in self._features:
@@ -294,11 +253,7 @@ class PeerHost:
         kind = message[:1]
         if kind == STATE:
             self._model.state_sync.on_message(sender, message[1:])
-        elif kind == cometbft.RPC_RELAY_PREFIX and self._orderer is not None:
-            began = time.thread_time()
-            self._orderer.on_message(sender, message[1:])
-            self._node.control.charge(sender, time.thread_time() - began)
-        elif any(service.on_message(sender, message) for service in self._features):
+        elif self._is_taken_by_service(sender, message):
             return
         elif kind == FINGERPRINT:
             self._fingerprints.on_message(sender, message[1:])
@@ -308,6 +263,12 @@ class PeerHost:
             self._node.control.send(sender, CLOSING)
         elif not (self._run.is_gossip and kind == CLOSING):
             self._effects.receive(sender, message)
+
+    def _is_taken_by_service(self, sender: PeerId, message: bytes) -> bool:
+        """Offer a message to the consensus engine and the features, until one takes it."""
+        if self._consensus.on_message(sender, message):
+            return True
+        return any(service.on_message(sender, message) for service in self._features)
 
     def _on_peer(self, peer: PeerId, connected: bool) -> None:
         if connected:

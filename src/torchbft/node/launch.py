@@ -26,6 +26,7 @@ from torchbft.primitives.errors import (
 )
 from torchbft.primitives.ids import PeerId
 from torchbft.primitives.runspec import RunSpec, load_run
+from torchbft.primitives.trusted_head import parse_head
 from torchbft.storage.lock import LEAVE_SECONDS, StartMarker
 from torchbft.storage.peer_keys import PeerKeys, peer_name
 
@@ -75,7 +76,6 @@ def run_node(
     """
     import torch
 
-    from torchbft.cometbft.sync.state_sync import parse_head
     from torchbft.node.driver import PeerHost
     from torchbft.protocols.peer import create_peer
 

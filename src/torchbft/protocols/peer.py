@@ -8,7 +8,7 @@ the ordering of blocks is the same code. See ``docs/protocol/round.md``, "Consen
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any
 
@@ -20,8 +20,6 @@ from torchbft.primitives.ids import Height, PeerId
 from torchbft.primitives.keys import KeyRing, SigningKey
 from torchbft.primitives.runspec import RunSpec
 from torchbft.primitives.wire import encode
-from torchbft.protocols.cometbft import evidence as cometbft_evidence
-from torchbft.protocols.cometbft.messages import chain_id_of
 from torchbft.protocols.mux import Multiplexer, Routed, TaggedMachine, tagged
 from torchbft.protocols.pbft.certificates import Validator, ValidatorSet, is_double_vote_proof
 from torchbft.protocols.pbft.machine import PbftMachine
@@ -131,14 +129,19 @@ def genesis_validators(run: RunSpec) -> ValidatorSet:
 
 def evidence_checks(run: RunSpec) -> EvidenceChecks:
     """Return the checks for all evidence that convicts, including the engine's double votes."""
-    run_id, is_cometbft = run.run_id, run.ledger.kind == "cometbft"
+    return {**ROUND_CHECKS, Fault.DOUBLE_VOTE: _double_vote_check(run)}
 
-    def is_double_vote(evidence: Evidence, public: bytes) -> bool:
-        if is_cometbft:
-            return cometbft_evidence.is_double_vote_proof(evidence, public, chain_id_of(run_id))
-        return is_double_vote_proof(evidence, public, run_id)
 
-    return {**ROUND_CHECKS, Fault.DOUBLE_VOTE: is_double_vote}
+def _double_vote_check(run: RunSpec) -> Callable[[Evidence, bytes], bool]:
+    run_id = run.run_id
+    if run.ledger.kind == "embedded":
+        return lambda evidence, public: is_double_vote_proof(evidence, public, run_id)
+    # Imported here, so that a run on the embedded ledger loads nothing of CometBFT.
+    from torchbft.protocols.cometbft import evidence as cometbft
+    from torchbft.protocols.cometbft.messages import chain_id_of
+
+    chain_id = chain_id_of(run_id)
+    return lambda evidence, public: cometbft.is_double_vote_proof(evidence, public, chain_id)
 
 
 def create_application(run: RunSpec) -> RoundApplication:

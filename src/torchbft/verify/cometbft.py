@@ -11,8 +11,10 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
+from typing import ClassVar
 
 from torchbft.cometbft.genesis import VOTING_POWER_SCALE, chain_genesis
+from torchbft.cometbft.sync.block_follower import CHAIN_LOG
 from torchbft.primitives.abci import FinalizeResult, Misbehaviour
 from torchbft.primitives.errors import DecodeError
 from torchbft.primitives.ids import PeerId
@@ -59,6 +61,8 @@ def with_cometbft_powers(result: FinalizeResult) -> FinalizeResult:
 @dataclass(slots=True)
 class CometChain:
     """The ``MergedChain`` of a CometBFT run."""
+
+    log_name: ClassVar[str] = CHAIN_LOG
 
     run: RunSpec
     findings: Findings

@@ -11,7 +11,7 @@ from collections import Counter
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass, field, replace
 from pathlib import Path
-from typing import Protocol
+from typing import ClassVar, Protocol
 
 from torchbft.node.model_store import START, ledger_fields
 from torchbft.primitives.abci import FinalizeResult, Misbehaviour
@@ -82,10 +82,12 @@ class MergedChain(Protocol):
     Call ``add`` for each log, then ``begin``, then the other methods in order of height.
 
     Attributes:
+        log_name: The file of a peer directory that holds its blocks.
         convicted: The members that the chain proves to have double-signed.
         places: For each height that some log holds, where its block was found.
     """
 
+    log_name: ClassVar[str]
     convicted: set[str]
     places: dict[int, str]
 
@@ -107,10 +109,15 @@ class MergedChain(Protocol):
     def on_applied(self, height: int, result: FinalizeResult) -> None:
         """Take note of the application's result for a block."""
 
+    def head(self) -> str:
+        """Return the value of ``--head`` for the last block, or an empty string."""
+
 
 @dataclass(slots=True)
 class PbftChain:
     """The ``MergedChain`` of the embedded PBFT ledger."""
+
+    log_name: ClassVar[str] = "blocks.log"
 
     run_id: bytes
     sets: ValidatorSets
@@ -124,6 +131,10 @@ class PbftChain:
     """By height, the digest of the validator set that its certificate was checked with. A log that
     lacks its first blocks is checked with the newest known set, and again during the replay.
     """
+
+    def head(self) -> str:
+        """Return an empty string: this ledger has no state sync from a trusted block."""
+        return ""
 
     def add(self, records: Sequence[LogRecord]) -> None:
         """Check one peer's log up to its first invalid block, and merge it."""

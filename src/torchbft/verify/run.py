@@ -34,7 +34,6 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
 
-from torchbft.cometbft.sync.block_follower import CHAIN_LOG
 from torchbft.node.model_store import START
 from torchbft.primitives.errors import ConfigError, PreconditionError
 from torchbft.primitives.evidence import Fault
@@ -46,7 +45,6 @@ from torchbft.protocols.round.ledger.state import RoundPhase
 from torchbft.runfile.weaknesses import known_weaknesses
 from torchbft.storage.checkpoints import checkpoint_name
 from torchbft.tensors.pipeline import UpdatePipeline
-from torchbft.verify.cometbft import CometChain
 from torchbft.verify.findings import (
     CheckedModel,
     Findings,
@@ -173,7 +171,7 @@ def _verify(run_dir: Path, *, with_models: bool) -> Verdict:
         problems=tuple(findings.problems),
         rounds=tuple(replay.rounds[number] for number in sorted(replay.rounds)),
         convicted=tuple(sorted(replay.convicted | chain.convicted)),
-        head=chain.head() if isinstance(chain, CometChain) else "",
+        head=chain.head(),
         not_replayed=tuple(findings.not_replayed),
         run_id=run.run_id.hex(),
         pruned=tuple(findings.pruned),
@@ -200,11 +198,13 @@ def load_chain(run: RunSpec, folders: Sequence[Path], findings: Findings) -> Mer
     """Read, check and merge the block logs of these peer directories."""
     chain: MergedChain
     if run.ledger.kind == "cometbft":
-        chain, log = CometChain(run, findings), CHAIN_LOG
+        from torchbft.verify.cometbft import CometChain  # other runs load nothing of CometBFT
+
+        chain = CometChain(run, findings)
     else:
-        chain, log = PbftChain(run.run_id, ValidatorSets(run), findings), "blocks.log"
+        chain = PbftChain(run.run_id, ValidatorSets(run), findings)
     for folder in folders:
-        chain.add(list(log_records(folder / log, findings)))
+        chain.add(list(log_records(folder / chain.log_name, findings)))
     return chain
 
 

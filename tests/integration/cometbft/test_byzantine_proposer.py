@@ -118,7 +118,7 @@ def test_forged_and_reordered_proposals_and_a_flood_stop_no_round(
         for name in swarm.names:
             swarm.up(name, payload=sometimes_late)
         await swarm.until(lambda: 0 in swarm.rounds(A))
-        adapter: Any = swarm.hosts[ATTACKER]._orderer
+        adapter: Any = swarm.hosts[ATTACKER]._consensus._adapter
         attacker = adapter._handlers._application = ByzantineApplication(
             adapter._handlers._application
         )

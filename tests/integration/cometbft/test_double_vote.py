@@ -55,7 +55,7 @@ def test_a_double_vote_bans_the_validator_and_the_run_verifies(tmp_path: Path) -
                 and m.application.info().last_height > SIGNED_AT
             )
         )
-        rpc: RpcClient = private(swarm.hosts[A], "_orderer", "_engine", "rpc")
+        rpc: RpcClient = private(swarm.hosts[A], "_consensus", "_adapter", "_engine", "rpc")
         block = (await rpc.block(SIGNED_AT))["block"]
         # CometBFT accepts this unsigned field although it is longer than an Ed25519 signature.
         key, padding = swarm.keys[ATTACKER].voting, bytes(65)

@@ -37,12 +37,12 @@ def state_of(swarm: LocalSwarm, name: PeerId) -> Any:
 
 
 def engine_of(swarm: LocalSwarm, name: PeerId) -> Any:
-    adapter: Any = swarm.hosts[name]._orderer
+    adapter: Any = swarm.hosts[name]._consensus._adapter
     return adapter._engine
 
 
 def follower_of(swarm: LocalSwarm, name: PeerId) -> Any:
-    adapter: Any = swarm.hosts[name]._orderer
+    adapter: Any = swarm.hosts[name]._consensus._adapter
     return adapter._follower
 
 

@@ -33,7 +33,7 @@ SECONDS = 240.0
 
 
 def engine_of(swarm: LocalSwarm, name: PeerId) -> CometBftEngine:
-    adapter: Any = swarm.hosts[name]._orderer
+    adapter: Any = swarm.hosts[name]._consensus._adapter
     engine: CometBftEngine = adapter._engine
     return engine
 

@@ -64,7 +64,7 @@ def roots(swarm: LocalSwarm) -> dict[int, set[str]]:
 
 async def first_block(swarm: LocalSwarm, name: PeerId) -> int:
     """Return the first height that a peer's CometBFT has."""
-    adapter: Any = swarm.hosts[name]._orderer
+    adapter: Any = swarm.hosts[name]._consensus._adapter
     status = await adapter._engine.rpc.status()
     return int(status["sync_info"]["earliest_block_height"])
 

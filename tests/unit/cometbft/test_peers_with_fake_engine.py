@@ -10,8 +10,10 @@ import pytest
 
 from fake_engine import LiveChain, LiveEngine, Node
 from node_swarm import PATIENT, TIMING, LocalSwarm, run_swarm
-from torchbft.node import driver, shutdown
-from torchbft.node.driver import APPLICATION_FILE, PeerHost
+from torchbft.node import shutdown
+from torchbft.node.consensus import cometbft
+from torchbft.node.consensus.cometbft import APPLICATION_FILE
+from torchbft.node.driver import PeerHost
 from torchbft.node.exits import EXIT_FAILED, EXIT_HALTED
 from torchbft.primitives import telemetry
 from torchbft.primitives.errors import HaltError, StorageError
@@ -221,7 +223,7 @@ def test_a_damaged_saved_state_stops_the_peer_with_a_hint(tmp_path: Path) -> Non
 def test_a_full_disk_stops_one_peer_before_its_commit_and_the_others_continue(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    save = driver.save_value
+    save = cometbft.save_value
     victims: list[Path] = []
 
     def full(path: Path, value: bytes) -> None:
@@ -230,7 +232,7 @@ def test_a_full_disk_stops_one_peer_before_its_commit_and_the_others_continue(
         save(path, value)
 
     async def scenario(cluster: AbciSwarm) -> None:
-        monkeypatch.setattr(driver, "save_value", full)
+        monkeypatch.setattr(cometbft, "save_value", full)
         cluster.up()
         await cluster.swarm.until(lambda: min(cluster.heights().values()) >= 4)
         victims.append(cluster.swarm.folder / D)

@@ -26,11 +26,10 @@ from torchbft.cometbft.sync.state_sync import (
     MIN_BLOCKS_BEHIND,
     ChainPeers,
     SnapshotSync,
-    TrustedHead,
-    parse_head,
 )
 from torchbft.primitives.errors import ConfigError
 from torchbft.primitives.ids import PeerId
+from torchbft.primitives.trusted_head import TrustedHead, parse_head
 from torchbft.protocols.cometbft.hashes import header_hash
 from torchbft.sim.round.harness import simulated_run
 

@@ -23,7 +23,8 @@ from torchbft.attacks.protocol.byzantine_peer import peer_builder
 from torchbft.attacks.protocol.ordering import DoubleVoter
 from torchbft.net.payloads import plane
 from torchbft.net.ports import free_ports
-from torchbft.node import driver, payload_service, shutdown
+from torchbft.node import payload_service, shutdown
+from torchbft.node.consensus.embedded import EmbeddedConsensus
 from torchbft.node.driver import PeerHost
 from torchbft.node.exits import EXIT_FAILED, EXIT_FINISHED
 from torchbft.node.state_sync import service
@@ -551,7 +552,7 @@ def test_a_torn_last_record_is_dropped_and_logged(
             swarm.up(name)
         await swarm.until(lambda: 1 in swarm.rounds(C))
         await swarm.down(C)
-        for log in driver.LOGS:
+        for log in EmbeddedConsensus.logs:
             with (tmp_path / C / f"{log}.log").open("ab") as file:
                 file.write(b"\x00\x00\x01")
         swarm.up(C)
@@ -560,7 +561,7 @@ def test_a_torn_last_record_is_dropped_and_logged(
     swarm = LocalSwarm(tmp_path, rounds=5)
     run_swarm(swarm, story)
     assert equal_roots(swarm)
-    for log in driver.LOGS:
+    for log in EmbeddedConsensus.logs:
         assert f"{log}.log: dropped a torn last record" in swarm.notices(C)
 
 
@@ -650,7 +651,9 @@ def test_a_peer_resumes_after_its_disk_was_full(
         with monkeypatch.context() as patch:
             patch.setattr(swarm.hosts[C]._logs["statements"], "append", fails)
             assert await swarm.tasks.pop(C) == EXIT_FAILED
-        records = {log: list(read_log(tmp_path / C / f"{log}.log")) for log in driver.LOGS}
+        records = {
+            log: list(read_log(tmp_path / C / f"{log}.log")) for log in EmbeddedConsensus.logs
+        }
         assert all(records.values())
         swarm.up(C)
         await swarm.finished()

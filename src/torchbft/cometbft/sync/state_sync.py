@@ -17,7 +17,6 @@ import random
 from collections.abc import AsyncGenerator, Callable, Collection, Iterable
 from contextlib import suppress
 from dataclasses import dataclass
-from typing import NamedTuple
 
 from torchbft.cometbft.config import StateSyncConfig
 from torchbft.cometbft.genesis import chain_id, genesis_validator_set
@@ -27,10 +26,11 @@ from torchbft.cometbft.rpc.client import RpcClient, RpcError
 from torchbft.cometbft.rpc.responses import parse_heights, parse_signed_header
 from torchbft.cometbft.sync.rpc_proxy import RpcProxy
 from torchbft.cometbft.sync.rpc_relay import RpcRelay
-from torchbft.primitives.errors import ConfigError, DecodeError
+from torchbft.primitives.errors import DecodeError
 from torchbft.primitives.faults import FaultModel
 from torchbft.primitives.ids import PeerId
 from torchbft.primitives.runspec import RunSpec
+from torchbft.primitives.trusted_head import TrustedHead
 from torchbft.protocols.cometbft.checks import genesis_header_error
 from torchbft.protocols.cometbft.hashes import header_hash
 
@@ -48,33 +48,6 @@ MAX_ATTEMPTS = 3
 ATTEMPT_SECONDS = 45.0
 """Timeout per attempt. Discovery takes 5 s, and each expired snapshot costs another 5 s."""
 CONNECT_POLL_SECONDS, PROGRESS_POLL_SECONDS = 0.1, 1.0
-
-
-class TrustedHead(NamedTuple):
-    """The height and hash of a block from which a light client verifies later ones."""
-
-    height: int
-    hash: bytes
-
-
-def parse_head(text: str) -> TrustedHead:
-    """Parse ``HEIGHT:HASH``, with the hash in hex. Raises ConfigError.
-
-    Example:
-        >>> parse_head("40:" + "ab" * 32).height
-        40
-    """
-    height, _, digits = text.partition(":")
-    with suppress(ValueError):
-        head = TrustedHead(int(height), bytes.fromhex(digits))
-        if head.height > 0 and len(head.hash) == 32:
-            return head
-    raise ConfigError(
-        f"expected HEIGHT:HASH with a positive height and 64 hex digits, got {text!r}",
-        where="--head",
-        code="bad-head",
-        hint="ask a member for the head that `torchbft verify RUN --json` prints",
-    )
 
 
 @dataclass(frozen=True, slots=True)

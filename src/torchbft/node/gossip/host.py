@@ -20,12 +20,12 @@ from typing import Any
 
 import msgspec
 
-from torchbft.cometbft.binary import find_binary
 from torchbft.net.control import ControlChannel
 from torchbft.net.effect_loop import EffectLoop
 from torchbft.net.endpoint import Contact, Endpoint
 from torchbft.net.tensor_plane import TensorPlane
 from torchbft.node import ipc
+from torchbft.node.consensus.choice import consensus_class
 from torchbft.node.exits import EXIT_FAILED, EXIT_FINISHED, EXIT_HALTED, log_error
 from torchbft.node.gossip.closing import contribute
 from torchbft.node.gossip.trace import GossipTrace, sketch
@@ -143,8 +143,7 @@ class GossipHost:
 
     def _open_storage(self, hello: ipc.IpcDelivery) -> tuple[GossipMachine, AppendLog]:
         run, me = self._run, self._me
-        if run.ledger.kind == "cometbft" and run.member(me).validator:
-            find_binary()  # fail now, and not after the last round
+        consensus_class(run).check_installed(run, me)  # fail now, and not after the last round
         recorder = self._shell.open_trace()
         self._trace = GossipTrace(recorder, me, self._meter)
         self._start = start = AgreedState.decode(hello.view(), trusted=True)

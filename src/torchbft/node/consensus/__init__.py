@@ -1,0 +1,1 @@
+"""The node's side of its consensus engine. Start with ``service.py``."""

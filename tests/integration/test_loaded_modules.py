@@ -1,0 +1,128 @@
+"""A run on the embedded ledger imports nothing of CometBFT, in any of its processes."""
+
+from __future__ import annotations
+
+import os
+import subprocess
+import sys
+import tarfile
+from dataclasses import dataclass
+from pathlib import Path
+
+import pytest
+
+from torchbft.net.ports import free_ports
+
+sys.path.insert(0, str(Path(__file__).parent / "cometbft"))
+
+from comet_swarm import needs_cometbft
+
+SECONDS = 600.0
+STORED_RUNS = Path(__file__).parents[1] / "compat" / "data"
+COMETBFT = ("torchbft.cometbft", "torchbft.protocols.cometbft", "google.protobuf")
+SHORT = ("--rounds", "2", "--inner-steps", "2")
+
+# Every child inherits this, whether it is forked or spawned. It writes at once, because forked
+# peers exit without running atexit handlers.
+RECORDER = """
+import os, sys
+
+class Recorder:
+    def find_spec(self, name, path=None, target=None):
+        if name.startswith(("torchbft", "google")):
+            with open(os.environ["IMPORT_LOG"], "a") as log:
+                log.write(name + "\\n")
+
+sys.meta_path.insert(0, Recorder())
+"""
+
+pytestmark = [pytest.mark.integration, pytest.mark.xdist_group("swarms")]
+
+
+@dataclass
+class RecordedCli:
+    """Runs commands in a directory, and records what their processes import."""
+
+    directory: Path
+
+    def run(self, *arguments: str) -> None:
+        site = self.directory / "site"
+        site.mkdir(exist_ok=True)
+        (site / "sitecustomize.py").write_text(RECORDER)
+        search_path = [str(site), *filter(None, [os.environ.get("PYTHONPATH")])]
+        variables = {
+            "PYTHONPATH": os.pathsep.join(search_path),
+            "IMPORT_LOG": str(self.directory / "imports.log"),
+        }
+        done = subprocess.run(
+            [sys.executable, "-m", "torchbft.cli.main", *arguments],
+            capture_output=True,
+            text=True,
+            cwd=self.directory,
+            env=os.environ | variables,
+            timeout=SECONDS,
+        )
+        assert done.returncode == 0, done.stderr
+
+    def join_alone(self, ledger: str) -> None:
+        """Found a run of one member and train it. ``join`` spawns the node as a new interpreter."""
+        port, ledger_port = map(str, free_ports(2))
+        address = ("--host", "127.0.0.1", "--port", port, "--ledger-port", ledger_port)
+        self.run("init", "--name", "a", "--task", "digits", "--ledger", ledger, *address, *SHORT)
+        self.run("join", "run.toml", "--listen", f"127.0.0.1:{port}", "--wait-for-node")
+
+    @property
+    def modules(self) -> set[str]:
+        return set((self.directory / "imports.log").read_text().split())
+
+    @property
+    def cometbft_packages(self) -> set[str]:
+        return self.modules.intersection(COMETBFT)
+
+
+@pytest.fixture
+def cli(tmp_path: Path) -> RecordedCli:
+    return RecordedCli(tmp_path)
+
+
+@pytest.mark.slow
+def test_an_embedded_member_and_the_views_of_its_run_load_no_cometbft(cli: RecordedCli) -> None:
+    cli.join_alone("embedded")
+    for command in ("verify", "report", "status"):
+        cli.run(command, ".")
+    assert {"torchbft.node.__main__", "torchbft.node.driver", "torchbft.verify.run"} <= cli.modules
+    assert cli.cometbft_packages == set()
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("command", "host"),
+    [
+        (("up", "--task", "digits"), "torchbft.node.driver"),
+        (("up", "--task", "digits", "--topology", "ring"), "torchbft.node.gossip.host"),
+        (("demo", "--byzantine", "1", "--no-references"), "torchbft.node.driver"),
+    ],
+    ids=["up", "gossip", "demo"],
+)
+def test_a_local_embedded_run_loads_no_cometbft(
+    cli: RecordedCli, command: tuple[str, ...], host: str
+) -> None:
+    cli.run(*command, "--ledger", "embedded", "--peers", "4", "--out", "run", *SHORT)
+    assert host in cli.modules
+    assert cli.cometbft_packages == set()
+
+
+@pytest.mark.slow
+@needs_cometbft
+def test_the_node_of_a_cometbft_run_loads_it(cli: RecordedCli) -> None:
+    cli.join_alone("cometbft")
+    assert "torchbft.node.consensus.cometbft" in cli.modules
+    assert cli.cometbft_packages == set(COMETBFT)
+
+
+@pytest.mark.slow
+def test_verifying_a_cometbft_run_loads_it(cli: RecordedCli) -> None:
+    with tarfile.open(STORED_RUNS / "cometbft-finished.tar.xz") as archive:
+        archive.extractall(cli.directory, filter="tar")
+    cli.run("verify", "cometbft-finished")
+    assert "torchbft.protocols.cometbft" in cli.cometbft_packages
