@@ -218,7 +218,8 @@ def test_no_module_has_a_catch_all_name():
 
 
 def test_modules_have_no_import_cycle():
-    graph = grimp.build_graph("torchbft", exclude_type_checking_imports=True, cache_dir=None)
+    """Imports inside functions and under ``TYPE_CHECKING`` count too."""
+    graph = grimp.build_graph("torchbft", exclude_type_checking_imports=False, cache_dir=None)
     imports = {name: graph.find_modules_directly_imported_by(name) for name in graph.modules}
     assert len(list(graphlib.TopologicalSorter(imports).static_order())) >= len(TEXTS)
 

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 from datetime import timedelta
-from typing import TYPE_CHECKING, Any, NoReturn, cast
+from typing import Any, NoReturn
 
 import torch
 import torch.distributed as dist
@@ -17,15 +17,15 @@ from torch import Tensor
 from torch._C._distributed_c10d import _create_work_from_future
 
 from torchbft.distributed.callers import Purpose, find_purpose
+from torchbft.distributed.collective_calls import CollectiveCalls
 from torchbft.distributed.host import CallResult
 from torchbft.distributed.objects import clear_padding
+from torchbft.distributed.reductions import Reductions
+from torchbft.distributed.transfers import Transfers
 from torchbft.distributed.work import Step, Work, write_tensor
 from torchbft.primitives.errors import HaltError, PreconditionError
 from torchbft.protocols.allreduce import arithmetic
 from torchbft.protocols.allreduce.messages import CallSpec
-
-if TYPE_CHECKING:
-    from torchbft.distributed.process_group import ProcessGroupBFT
 
 # mypy: disable-error-code="override, assignment"
 
@@ -41,12 +41,11 @@ def _unsupported(operation: str) -> Callable[..., NoReturn]:
     return reject
 
 
-class Operations(dist.ProcessGroup):
+class Operations(CollectiveCalls):
     """The part of ``ProcessGroupBFT`` that ``torch.distributed`` calls."""
 
-    @property
-    def _bft(self) -> ProcessGroupBFT:
-        return cast("ProcessGroupBFT", self)
+    reductions: Reductions
+    transfers: Transfers
 
     # Reductions
 
@@ -54,19 +53,19 @@ class Operations(dist.ProcessGroup):
         """See ``torch.distributed.all_reduce``."""
         tensor = _only("all_reduce", tensors)
         purpose = find_purpose(tensor, opts)
-        work = Work([self._bft.reductions.all_reduce(tensor, _op(opts), purpose)], [tensor])
+        work = Work([self.reductions.all_reduce(tensor, _op(opts), purpose)], [tensor])
         if purpose is Purpose.ACTIVE_RANKS:  # DDP calls result() in C++, which Python cannot define
             return _create_work_from_future(work.get_future())
         return work
 
     def allreduce_coalesced(self, tensors: list[Tensor], opts: Any = None) -> dist.Work:
         """See ``torch.distributed.all_reduce_coalesced``."""
-        return Work([self._bft.reductions.all_reduce(each, _op(opts)) for each in tensors], tensors)
+        return Work([self.reductions.all_reduce(each, _op(opts)) for each in tensors], tensors)
 
     def reduce(self, tensors: list[Tensor], opts: Any) -> dist.Work:
         """See ``torch.distributed.reduce``. The other ranks' tensors are left unchanged."""
         tensor, is_root = _only("reduce", tensors), _root(self, opts) == self.rank()
-        return Work([self._bft.reductions.reduce(tensor, _op(opts), is_root)], [tensor])
+        return Work([self.reductions.reduce(tensor, _op(opts), is_root)], [tensor])
 
     def reduce_scatter(
         self, outputs: list[Tensor], inputs: list[list[Tensor]], opts: Any = None
@@ -76,7 +75,7 @@ class Operations(dist.ProcessGroup):
         _check_count("reduce_scatter", pieces, self.size())
         _check_fit("reduce_scatter", [output], pieces[self.rank()])
         whole, sizes = _concatenate(pieces), [piece.numel() for piece in pieces]
-        return Work([self._bft.reductions.reduce_scatter(output, whole, sizes, _op(opts))], outputs)
+        return Work([self.reductions.reduce_scatter(output, whole, sizes, _op(opts))], outputs)
 
     def reduce_scatter_single(self, output: Tensor, tensor: Tensor, opts: Any = None) -> dist.Work:
         """See ``torch.distributed.reduce_scatter_tensor``."""
@@ -90,7 +89,7 @@ class Operations(dist.ProcessGroup):
         for output, tensor in zip(outputs, inputs, strict=True):
             _check_fit("reduce_scatter", [tensor], output, self.size())
             sizes = [output.numel()] * self.size()
-            steps.append(self._bft.reductions.reduce_scatter(output, tensor, sizes, _op(opts)))
+            steps.append(self.reductions.reduce_scatter(output, tensor, sizes, _op(opts)))
         return Work(steps, outputs)
 
     # Gathering. An excluded rank's row is filled with zeros.
@@ -100,14 +99,14 @@ class Operations(dist.ProcessGroup):
     ) -> dist.Work:
         """See ``torch.distributed.all_gather``."""
         (rows,) = outputs
-        return Work([_gather_rows(self._bft, rows, _only("all_gather", inputs))], rows)
+        return Work([_gather_rows(self, rows, _only("all_gather", inputs))], rows)
 
     def allgather_coalesced(
         self, outputs: list[list[Tensor]], inputs: list[Tensor], opts: Any = None
     ) -> dist.Work:
         """See ``torch.distributed.all_gather_coalesced``. ``outputs`` has one list per rank."""
         pairs = zip(zip(*outputs, strict=True), inputs, strict=True)
-        steps = [_gather_rows(self._bft, rows, tensor) for rows, tensor in pairs]
+        steps = [_gather_rows(self, rows, tensor) for rows, tensor in pairs]
         return Work(steps, [row for rows in outputs for row in rows])
 
     def all_gather_single(self, output: Tensor, tensor: Tensor, opts: Any = None) -> dist.Work:
@@ -119,13 +118,13 @@ class Operations(dist.ProcessGroup):
     ) -> dist.Work:
         """Run ``all_gather_single`` on each pair of tensors."""
         pairs = zip(outputs, inputs, strict=True)
-        return Work([_gather_into(self._bft, *pair) for pair in pairs], outputs)
+        return Work([_gather_into(self, *pair) for pair in pairs], outputs)
 
     def gather(self, outputs: list[list[Tensor]], inputs: list[Tensor], opts: Any) -> dist.Work:
         """See ``torch.distributed.gather``."""
         if _root(self, opts) == self.rank():
             return self.allgather(outputs, inputs)
-        return Work([_gather(self._bft, _only("gather", inputs), lambda rows: None)])
+        return Work([_gather(self, _only("gather", inputs), lambda rows: None)])
 
     def gather_single(self, output: Tensor, tensor: Tensor, opts: Any) -> dist.Work:
         """See ``torch.distributed.gather_single``."""
@@ -139,7 +138,7 @@ class Operations(dist.ProcessGroup):
         """See ``torch.distributed.broadcast``."""
         tensor, root = _only("broadcast", tensors), _root(self, opts)
         sent = _movable(tensor) if root == self.rank() else _placeholder(tensor, tensor.shape)
-        step = _broadcast(self._bft, root, sent, lambda row: write_tensor(tensor, row))
+        step = _broadcast(self, root, sent, lambda row: write_tensor(tensor, row))
         return Work([step], [tensor])
 
     def scatter(self, outputs: list[Tensor], inputs: list[list[Tensor]], opts: Any) -> dist.Work:
@@ -155,13 +154,13 @@ class Operations(dist.ProcessGroup):
         def write(row: Tensor) -> None:
             write_tensor(output, arithmetic.split_parts(row, size)[rank])
 
-        return Work([_broadcast(self._bft, root, sent, write)], [output])
+        return Work([_broadcast(self, root, sent, write)], [output])
 
     # Direct transfers
 
     def alltoall(self, outputs: list[Tensor], inputs: list[Tensor], opts: Any = None) -> dist.Work:
         """See ``torch.distributed.all_to_all``."""
-        return Work([_all_to_all(self._bft, outputs, inputs)], outputs)
+        return Work([_all_to_all(self, outputs, inputs)], outputs)
 
     def all_to_all_single(
         self,
@@ -174,33 +173,33 @@ class Operations(dist.ProcessGroup):
         """See ``torch.distributed.all_to_all_single``."""
         outputs = _split_rows(output, output_sizes, self.size())
         inputs = _split_rows(tensor, input_sizes, self.size())
-        return Work([_all_to_all(self._bft, outputs, inputs)], [output])
+        return Work([_all_to_all(self, outputs, inputs)], [output])
 
     def send(self, tensors: list[Tensor], rank: int, tag: int = 0) -> dist.Work:
         """See ``torch.distributed.isend``."""
-        return self._bft.transfers.send(_movable(_only("send", tensors)), rank, tag)
+        return self.transfers.send(_movable(_only("send", tensors)), rank, tag)
 
     def recv(self, tensors: list[Tensor], rank: int, tag: int = 0) -> dist.Work:
         """See ``torch.distributed.irecv``."""
-        return self._bft.transfers.receive(_dense(_only("recv", tensors)), rank, tag)
+        return self.transfers.receive(_dense(_only("recv", tensors)), rank, tag)
 
     def recv_anysource(self, tensors: list[Tensor], tag: int = 0) -> dist.Work:
         """See ``torch.distributed.irecv`` without ``src``."""
-        return self._bft.transfers.receive(_dense(_only("recv", tensors)), None, tag)
+        return self.transfers.receive(_dense(_only("recv", tensors)), None, tag)
 
     # Barriers
 
     def barrier(self, opts: Any = None) -> dist.Work:
         """See ``torch.distributed.barrier``."""
-        return Work([Step(self._bft.call(BARRIER, None))])
+        return Work([Step(self.call(BARRIER, None))])
 
     def monitored_barrier(
         self, timeout: timedelta | None = None, wait_all_ranks: bool = False
     ) -> None:
         """Like ``barrier``, but raise HaltError if a rank is excluded, or TimeoutError."""
-        outcome = self._bft.call(BARRIER, None).result(timeout.total_seconds() if timeout else None)
+        outcome = self.call(BARRIER, None).result(timeout.total_seconds() if timeout else None)
         if outcome.excluded:
-            what = str(self._bft.result(outcome))
+            what = str(self.result(outcome))
             raise HaltError(what, where="torchbft monitored_barrier", code="collective-failed")
 
     _allgather_base = all_gather_single
@@ -220,7 +219,7 @@ class Operations(dist.ProcessGroup):
 
 
 def _gather(
-    group: ProcessGroupBFT, tensor: Tensor, write: Callable[[list[Tensor | None]], None]
+    group: CollectiveCalls, tensor: Tensor, write: Callable[[list[Tensor | None]], None]
 ) -> Step:
     """Start an all-gather. ``write`` gets each rank's flat row, or None if it was excluded."""
     sent, names = _movable(tensor), group.members.names
@@ -228,7 +227,7 @@ def _gather(
     return Step(pending, lambda outcome: write([outcome.rows.get(name) for name in names]))
 
 
-def _gather_rows(group: ProcessGroupBFT, outputs: Sequence[Tensor], tensor: Tensor) -> Step:
+def _gather_rows(group: CollectiveCalls, outputs: Sequence[Tensor], tensor: Tensor) -> Step:
     _check_count("all_gather", outputs, group.size())
     _check_fit("all_gather", outputs, tensor)
 
@@ -239,7 +238,7 @@ def _gather_rows(group: ProcessGroupBFT, outputs: Sequence[Tensor], tensor: Tens
     return _gather(group, tensor, write)
 
 
-def _gather_into(group: ProcessGroupBFT, output: Tensor, tensor: Tensor) -> Step:
+def _gather_into(group: CollectiveCalls, output: Tensor, tensor: Tensor) -> Step:
     _check_fit("all_gather", [output], tensor, group.size())
 
     def write(rows: list[Tensor | None]) -> None:
@@ -253,7 +252,7 @@ def _gather_into(group: ProcessGroupBFT, output: Tensor, tensor: Tensor) -> Step
 
 
 def _broadcast(
-    group: ProcessGroupBFT, root: int, tensor: Tensor, write: Callable[[Tensor], None]
+    group: CollectiveCalls, root: int, tensor: Tensor, write: Callable[[Tensor], None]
 ) -> Step:
     name = group.members.names[root]
     spec = replace(group.spec("broadcast", "gather", tensor), root=name)
@@ -264,9 +263,7 @@ def _broadcast(
     return Step(group.call(spec, tensor if root == group.rank() else None), write_row)
 
 
-def _all_to_all(
-    group: ProcessGroupBFT, outputs: Sequence[Tensor], inputs: Sequence[Tensor]
-) -> Step:
+def _all_to_all(group: Operations, outputs: Sequence[Tensor], inputs: Sequence[Tensor]) -> Step:
     _check_count("all_to_all", outputs, group.size())
     _check_count("all_to_all", inputs, group.size())
     _check_fit("all_to_all", [outputs[group.rank()]], inputs[group.rank()])

@@ -25,12 +25,11 @@ import socket
 import threading
 import time
 import warnings
-from collections.abc import Callable, Coroutine, Mapping, Sequence
+from collections.abc import Callable, Coroutine, Sequence
 from concurrent.futures import Future as ThreadFuture
-from dataclasses import dataclass
 from datetime import timedelta
 from functools import partial
-from typing import Any, Literal, TypeVar, get_args
+from typing import Any, TypeVar
 
 import torch
 import torch.distributed as dist
@@ -40,6 +39,12 @@ from torch._C._distributed_c10d import Store
 from torch.distributed.constants import default_pg_timeout
 
 from torchbft.distributed import objects
+from torchbft.distributed.collective_calls import CHECKS as CHECKS
+from torchbft.distributed.collective_calls import RULE as RULE
+from torchbft.distributed.collective_calls import GroupOptions as GroupOptions
+from torchbft.distributed.collective_calls import Mode as Mode
+from torchbft.distributed.collective_calls import Result as Result
+from torchbft.distributed.collective_calls import exclusion_note
 from torchbft.distributed.host import CallResult, CollectiveHost
 from torchbft.distributed.operations import BARRIER, Operations
 from torchbft.distributed.reductions import (
@@ -52,7 +57,7 @@ from torchbft.distributed.work import as_output, write_tensor
 from torchbft.net.endpoint import Contact, Endpoint
 from torchbft.net.metering import Meter, Plane
 from torchbft.primitives.digests import sha256
-from torchbft.primitives.errors import HaltError, MisuseError, PreconditionError
+from torchbft.primitives.errors import HaltError, MisuseError
 from torchbft.primitives.faults import FaultModel
 from torchbft.primitives.ids import PeerId
 from torchbft.primitives.keys import SigningKey, verify
@@ -66,11 +71,6 @@ from torchbft.protocols.collective_peer import CollectiveTimeouts
 from torchbft.tensors.workspace import pooled_cat
 
 NAME = "torchbft"
-RULE = "arc+nnm+trimmed_mean"
-"""Default rule. The default of training runs rescales its inputs, which would distort a loss."""
-CHECKS = 0.1
-"""Default probability that an incorrect slice is detected in the robust mode."""
-
 TIMEOUT_SECONDS = 30.0
 """Default timeout of each phase of a call. Large tensors get one more second per 10 MB."""
 
@@ -86,81 +86,7 @@ The ledger accepts items for twice as many calls ahead, and forgets a call after
 """
 
 ANNOUNCEMENT_BYTES = 1024
-Mode = Literal["commitment", "robust", "strict"]
 _T = TypeVar("_T")
-
-
-@dataclass(frozen=True)
-class GroupOptions:
-    """Options of the backend. Pass them as ``pg_options`` to ``init_process_group``.
-
-    All ranks must use the same ``mode``, ``rule``, ``checks``, ``encrypt`` and ``publics``.
-
-    Attributes:
-        mode: How floats are summed and averaged. By default, DDP's gradients use ``"strict"`` and
-            all other sums are exact, as on gloo. A mode that is set applies to both. ``"strict"``
-            computes a robust aggregate, with f+1 ranks reducing each slice. ``"robust"`` has one
-            rank reduce each slice, which sends less, but detects an incorrect slice only with
-            probability ``checks``. ``"commitment"`` computes the exact sum of the finite tensors,
-            including incorrect values.
-        rule: The aggregation rule of the strict and robust modes.
-        checks: In the robust mode, the probability that an incorrect slice is detected.
-        encrypt: Encrypt tensors in transit. If False, only their sender is authenticated.
-        host: The address at which the other ranks reach this one; by default that of the interface
-            that routes to ``MASTER_ADDR``.
-        key: This rank's long-term identity key. Required if ``publics`` is set.
-        publics: Every rank's 32-byte public key, in rank order. Without them, any rank could
-            impersonate others while the group forms. With them, ``init_process_group`` raises
-            ``HaltError`` if one tries.
-        trusted_globals: Classes and functions that the object collectives may call, in addition to
-            those of plain data and tensors. A Byzantine rank chooses their arguments and state.
-
-    Example:
-        A group of one rank. Under ``torchrun``, omit ``store``, ``rank`` and ``world_size``.
-
-        >>> import torch.distributed as dist
-        >>> from torchbft.distributed.process_group import GroupOptions
-        >>> options = GroupOptions(mode="robust", rule="median", checks=0.3)
-        >>> dist.init_process_group(
-        ...     "torchbft", pg_options=options, store=dist.HashStore(), rank=0, world_size=1
-        ... )
-        >>> dist.destroy_process_group()
-    """
-
-    mode: Mode | None = None
-    rule: str = RULE
-    checks: float = CHECKS
-    encrypt: bool = True
-    host: str = ""
-    key: SigningKey | None = None
-    publics: Sequence[bytes] = ()
-    trusted_globals: Sequence[Callable[..., Any]] = ()
-
-    def __post_init__(self) -> None:
-        if self.mode not in (None, *get_args(Mode)):
-            what = f"must be None or one of {', '.join(get_args(Mode))}, got {self.mode!r}"
-            raise PreconditionError(what, where="GroupOptions.mode", code="invalid-argument")
-
-
-@dataclass(frozen=True)
-class Result:
-    """Which ranks contributed to a reduction.
-
-    Attributes:
-        ranks: The ranks whose tensors are in the result.
-        excluded: The reason for each other rank.
-        risk: The probability that an incorrectly reduced slice would have gone undetected.
-    """
-
-    ranks: tuple[int, ...]
-    excluded: Mapping[int, str]
-    risk: float
-
-    def __str__(self) -> str:
-        notes = [_exclusion_note(*excluded) for excluded in sorted(self.excluded.items())]
-        if self.risk:
-            notes.append(f"an incorrect slice would go undetected in {self.risk:.0%} of cases")
-        return "; ".join(notes) or f"all {len(self.ranks)} ranks count"
 
 
 class Announcement(Wire, frozen=True):
@@ -344,7 +270,7 @@ class ProcessGroupBFT(Operations):
         if outcome.failure or own_reason.startswith(OTHER_OPERATION):
             raise _call_error(spec, outcome.failure or f"this rank {own_reason}")
         for rank, reason in self.result(outcome).excluded.items() if warn else ():
-            self.warn_once(UserWarning(_exclusion_note(rank, reason)))
+            self.warn_once(UserWarning(exclusion_note(rank, reason)))
         return outcome
 
     async def _await_outcome(self, pending: asyncio.Future[CallResult]) -> CallResult:
@@ -472,10 +398,6 @@ class ProcessGroupBFT(Operations):
         self._thread.loop.call_soon_threadsafe(self._thread.loop.stop)
 
     abort = shutdown
-
-
-def _exclusion_note(rank: int, reason: str) -> str:
-    return f"rank {rank} does not count: {reason}"
 
 
 def _is_overflow(outcome: CallResult, f: int) -> bool:

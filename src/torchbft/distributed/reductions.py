@@ -8,21 +8,19 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from concurrent.futures import Future as ThreadFuture
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import torch
 import torch.distributed as dist
 from torch import Tensor
 
 from torchbft.distributed.callers import Purpose, caller_stacklevel
+from torchbft.distributed.collective_calls import CollectiveCalls
 from torchbft.distributed.host import CallResult
 from torchbft.distributed.work import Step, as_output, write_tensor
 from torchbft.primitives.errors import PreconditionError
 from torchbft.protocols.allreduce import arithmetic
 from torchbft.protocols.allreduce.messages import SLICED, CallSpec
-
-if TYPE_CHECKING:
-    from torchbft.distributed.process_group import ProcessGroupBFT
 
 _OPS = {
     dist.ReduceOp.SUM: "sum",
@@ -74,7 +72,7 @@ def op_name(op: Any) -> str:
 class Reductions:
     """Starts the reductions of one group, each in the mode that its purpose calls for."""
 
-    def __init__(self, group: ProcessGroupBFT, f: int) -> None:
+    def __init__(self, group: CollectiveCalls, f: int) -> None:
         self._group, self._f = group, f
         self._active_ranks: ThreadFuture[CallResult] | None = None
 

@@ -6,11 +6,12 @@ import asyncio
 from collections.abc import Sequence
 from concurrent.futures import Future as ThreadFuture
 from datetime import timedelta
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import torch
 from torch import Tensor
 
+from torchbft.distributed.collective_calls import CollectiveCalls
 from torchbft.distributed.host import CallResult
 from torchbft.distributed.mailbox import Mailbox, MailOffer, make_offer
 from torchbft.distributed.work import Step, Work, write_tensor
@@ -19,9 +20,6 @@ from torchbft.protocols.allreduce import arithmetic
 from torchbft.protocols.allreduce.machine import SLOWEST_BYTES_PER_SECOND
 from torchbft.protocols.allreduce.messages import CallSpec
 from torchbft.tensors.workspace import pooled_cat
-
-if TYPE_CHECKING:
-    from torchbft.distributed.process_group import ProcessGroupBFT
 
 _TOO_SLOW = "make the matching call on the other rank, or increase init_process_group's timeout"
 
@@ -62,7 +60,7 @@ class Transfers:
 
     def __init__(
         self,
-        group: ProcessGroupBFT,
+        group: CollectiveCalls,
         mailbox: Mailbox,
         loop: asyncio.AbstractEventLoop,
         timeout: float,

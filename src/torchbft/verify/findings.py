@@ -14,7 +14,7 @@ from torchbft.primitives.telemetry import AuditSummary, MemberStanding
 if TYPE_CHECKING:  # the types of the fields that ``Verdict`` has for the built-in features
     from torchbft.protocols.round.features.credit.records import Settlement
     from torchbft.protocols.round.features.credit.rows import AccountsSummary
-    from torchbft.verify.features.rollouts import VerifiedRollouts
+    from torchbft.verify.features.rollout_summary import VerifiedRollouts
 
 MAX_PROBLEMS_PER_FILE = 5
 """One bad record can invalidate all later ones, so only the first few problems are reported."""
