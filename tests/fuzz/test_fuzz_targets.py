@@ -39,8 +39,8 @@ def always_wrong(*args):
 
 DEFECTS = {
     "transition": ("protocols.round.features.credit.accounts.MAX_UNITS", 2**64),
-    "roles": ("protocols.round.features.credit.sheets.decode_scores", None),
     "scoring": ("pytorch.features.scoring.scorer.blaming_sender", no_blame),
+    "roles": ("protocols.round.features.credit.queries.decode_scores", None),
     "rollouts": ("pytorch.features.rl.batches.blaming_sender", no_blame),
     "evidence": ("pytorch.features.audit.replica.Replica.is_wrong_step", always_wrong),
     "token": ("node.invitations.token.DecodeError", KeyError),

@@ -30,7 +30,7 @@ from torchbft.protocols.round.features.credit.statements import (
     SetStake,
 )
 from torchbft.protocols.round.ledger import messages as m
-from torchbft.sim.round.features.credit import application_of, books_violations
+from torchbft.sim.round.features.credit import application_of, funds_violations
 from torchbft.sim.round.harness import identity_of
 
 KEYS = st.sampled_from([bytes([index]) * 32 for index in range(4)])
@@ -53,25 +53,25 @@ def test_units_are_conserved_and_no_amount_is_negative(operations: list[tuple]) 
         accounts.Account(bytes([index]) * 32, balance=2**39, stake=999, deposited=2**39 + 999)
         for index in range(3)
     )
-    books = accounts.fund_pool(accounts.Accounts().put(*opened), 2**39)
+    funds = accounts.fund_pool(accounts.Accounts().put(*opened), 2**39)
     for operation, *arguments in operations:
-        before, books = books, operation(books, *arguments)
+        before, funds = funds, operation(funds, *arguments)
         funded = arguments[0] if operation is accounts.fund_pool else 0
-        assert books.total == books.issued == before.issued + funded
-        assert decode(encode(books), accounts.Accounts, limit=2**16) == books, (
+        assert funds.total == funds.issued == before.issued + funded
+        assert decode(encode(funds), accounts.Accounts, limit=2**16) == funds, (
             "counts are at least 0"
         )
         if operation is accounts.release:
-            assert all(books.get(key) == before.get(key) for key in arguments[1])
+            assert all(funds.get(key) == before.get(key) for key in arguments[1])
 
 
-def test_the_books_checker_sees_minted_and_negative_units() -> None:
+def test_the_funds_checker_sees_minted_and_negative_units() -> None:
     state = create_application(staked_run(2)).state
-    books = stake_state(state).books
-    assert books_violations(state, NAMES) == []
-    assert len(books_violations(update_stake(state, books=replace(books, burned=1)), NAMES)) == 1
-    negative = replace(books, burned=-1, pool=books.pool + 1)
-    assert len(books_violations(update_stake(state, books=negative), NAMES)) == 1
+    funds = stake_state(state).funds
+    assert funds_violations(state, NAMES) == []
+    assert len(funds_violations(update_stake(state, funds=replace(funds, burned=1)), NAMES)) == 1
+    negative = replace(funds, burned=-1, pool=funds.pool + 1)
+    assert len(funds_violations(update_stake(state, funds=negative), NAMES)) == 1
 
 
 @settings(max_examples=60)

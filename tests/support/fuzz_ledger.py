@@ -47,7 +47,7 @@ from torchbft.protocols.round.ledger.state import decode_state, feature
 from torchbft.protocols.round.ledger.transition import apply_block
 from torchbft.sim.round.adversaries import ByzantineWrapper
 from torchbft.sim.round.features.audit import Audits
-from torchbft.sim.round.features.credit import application_of, books_violations
+from torchbft.sim.round.features.credit import application_of, funds_violations
 from torchbft.sim.round.features.rollouts import rollout_run
 from torchbft.sim.round.harness import RoundHarness, certificate_of, identity_of, key_of
 
@@ -154,7 +154,7 @@ def attested_event(run, state, c):
 def check_state(state):
     assert decode_state(encode(state)) == state
     encode(summarize(state)), encode(summarize_accounts(state))
-    assert not feature(state, StakeSettings) or books_violations(state, ()) == []
+    assert not feature(state, StakeSettings) or funds_violations(state, ()) == []
 
 
 def transition(c):

@@ -11,8 +11,8 @@ from torchbft.protocols.round.features.credit.bridge import (
     next_settlement,
     stake_state,
 )
+from torchbft.protocols.round.features.credit.queries import score_digest
 from torchbft.protocols.round.features.credit.scorer import batch_seed
-from torchbft.protocols.round.features.credit.sheets import score_digest
 from torchbft.protocols.round.features.credit.statements import (
     DepositVote,
     ScoreCommitment,
@@ -42,9 +42,9 @@ def generated() -> dict[str, object]:
     header, claim = (WIRE_VERSION, bytes(32), 0, 1, "a"), application_of(run, "e", b"e" * 20)
     reveal = ScoreReveal(*header, b"s" * 32, scores.encode_scores([1000, -4000, 0]))
     updates = (PayloadRef("a", b"p" * 32, 9, bytes(32)), PayloadRef("b", b"q" * 32, 9, bytes(32)))
-    books = stake_state(create_application(run).state).books
-    first, second = (account.identity for account in books.accounts[:2])
-    books = accounts.pay(accounts.unbond(books, first, 5, 9), {first: 7, second: 2}, 11, 1000, 4)
+    funds = stake_state(create_application(run).state).funds
+    first, second = (account.identity for account in funds.accounts[:2])
+    funds = accounts.pay(accounts.unbond(funds, first, 5, 9), {first: 7, second: 2}, 11, 1000, 4)
     standing = records.CreditStanding("a", 500)
     for column in ([900, 1300, 150, -70], [190, 90, -30, 0], [190, 199, -400, -900]):
         (rating,) = scores.rate_updates([[score] for score in column], f=1)
@@ -65,7 +65,7 @@ def generated() -> dict[str, object]:
             (standing,), (records.RoundScores(0, b"", ("a",), NAMES, 1),)
         ),
         "stake": records.StakeState(
-            accounts.slash(books, second, [first], 10),
+            accounts.slash(funds, second, [first], 10),
             (claim.admit,),
             (records.Newcomer(claim.admit, 3),),
             settlement=next_settlement(on_chain, final=False),

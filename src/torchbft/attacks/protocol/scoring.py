@@ -6,8 +6,8 @@ from typing import Any
 
 from torchbft.attacks.protocol.agent import Agent
 from torchbft.protocols.round.features.credit.interface import Scored
+from torchbft.protocols.round.features.credit.queries import scoring_of
 from torchbft.protocols.round.features.credit.scores import MAX_SCORE
-from torchbft.protocols.round.features.credit.sheets import sheet_of
 
 
 class ColludingScorers(Agent):
@@ -22,7 +22,9 @@ class ColludingScorers(Agent):
 
     def on_input(self, event: Any, now: float) -> list[Any]:
         """Replace the measured scores."""
-        if isinstance(event, Scored) and (sheet := sheet_of(self.application.state, event.round)):
-            scores = (-MAX_SCORE if name in self.victims else MAX_SCORE for name in sheet.authors)
+        if isinstance(event, Scored) and (
+            scoring := scoring_of(self.application.state, event.round)
+        ):
+            scores = (-MAX_SCORE if name in self.victims else MAX_SCORE for name in scoring.authors)
             return [Scored(event.round, tuple(scores))]
         return [event]

@@ -16,8 +16,8 @@ from torchbft.protocols.round.features.credit.interface import (
     Scored,
     ScoreUpdates,
 )
+from torchbft.protocols.round.features.credit.queries import scoring_of
 from torchbft.protocols.round.features.credit.scores import decode_scores, lift_short_updates
-from torchbft.protocols.round.features.credit.sheets import sheet_of
 from torchbft.protocols.round.ledger.assignment import Slice
 from torchbft.protocols.round.ledger.rules import steps_of
 from torchbft.protocols.round.ledger.state import PayloadRef
@@ -109,6 +109,6 @@ class CreditService(FeatureService):
     def on_block(self, block: BlockCommitted) -> None:
         """Drop the jobs that are too late."""
         for number in tuple(self._scoring):
-            if (sheet := sheet_of(self._node.state, number)) is None or sheet.sealed:
+            if (scoring := scoring_of(self._node.state, number)) is None or scoring.sealed:
                 self._scoring.discard(number)
                 self._node.jobs.cancel(SCORE_JOB, number)

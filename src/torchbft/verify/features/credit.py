@@ -1,4 +1,4 @@
-"""Collect what the replayed ledger says about credit and stake, and check its books."""
+"""Collect what the replayed ledger says about credit and stake, and check the accounts."""
 
 from __future__ import annotations
 
@@ -29,9 +29,9 @@ class CreditLog(FeatureLog):
                 self.settlements.append(event.settlement)
             case events.RoundRated():
                 self.findings.count("rated rounds")
-                books = stake_state(state).books
-                if books.total != books.issued:
-                    what = f"the accounts hold {books.total} units, but {books.issued} were issued"
+                funds = stake_state(state).funds
+                if funds.total != funds.issued:
+                    what = f"the accounts hold {funds.total} units, but {funds.issued} were issued"
                     self.findings.problem(place, what)
             case events.Slashed():
                 self.findings.count("slashings")

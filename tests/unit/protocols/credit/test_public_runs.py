@@ -74,7 +74,7 @@ def test_a_failed_audit_returns_the_escrow_and_leaves_the_stake():
 def test_a_granted_member_is_paid_and_takes_only_its_pay_with_it():
     harness = RoundHarness(granting(14, unbonding_rounds=3), joiners=["e"])
     play(harness, in_round(harness, 1))
-    issued = stake_state(harness.state).books.issued
+    issued = stake_state(harness.state).funds.issued
     assert summarize_accounts(harness.state).f_plus_one.stake == 10_000
     _, second = apply(harness, "a", "e", "f")
     play(harness, lambda: "e" in accounts_of(harness) and accounts_of(harness)["e"].earned > 0)
@@ -83,7 +83,7 @@ def test_a_granted_member_is_paid_and_takes_only_its_pay_with_it():
     harness.part(Stakes).order("e", 0)
     row = accounts_of(play(harness))["e"]
     assert (row.status, row.stake, row.balance) == ("left", 0, row.earned)
-    assert (grants.free_grants(harness.state), stake_state(harness.state).books.issued) == (
+    assert (grants.free_grants(harness.state), stake_state(harness.state).funds.issued) == (
         1,
         issued,
     )

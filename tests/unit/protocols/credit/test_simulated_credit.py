@@ -33,7 +33,7 @@ from torchbft.protocols.round.ledger.events import RoundDecided
 from torchbft.protocols.round.ledger.membership import change_error
 from torchbft.protocols.round.ledger.state import decode_state
 from torchbft.protocols.round.roles.interface import Abstained
-from torchbft.sim.round.features.credit import Scores, Stakes, application_of, books_violations
+from torchbft.sim.round.features.credit import Scores, Stakes, application_of, funds_violations
 from torchbft.sim.round.harness import (
     admission_of,
     certificate_of,
@@ -142,7 +142,7 @@ def test_signing_twice_costs_the_stake_and_pays_a_reporter(attack: str, reported
     assert slashed.reporters or not reported
     bounty = slashed.amount // 10 // len(slashed.reporters) if slashed.reporters else 0
     assert summary.burned == slashed.amount - bounty * len(slashed.reporters)
-    assert books_violations(harness.state, NAMES) == ["d is honest but was slashed"]
+    assert funds_violations(harness.state, NAMES) == ["d is honest but was slashed"]
 
 
 def test_stake_buys_a_seat_and_a_new_key_starts_at_the_bottom() -> None:

@@ -281,11 +281,11 @@ def test_a_silent_auditor_does_not_keep_an_honest_member_out():
 def test_a_conviction_takes_the_escrow_that_a_root_in_its_block_would_release():
     state = finish(simulate(Audits, exact_and_staked())).state
     identity = state.member("d").identity
-    books = accounts.pay(accounts.fund_pool(stake_state(state).books, 9), {identity: 1}, 1, 9, 0)
-    state = replace(staking.update_stake(state, books=books), phase="root")
+    funds = accounts.pay(accounts.fund_pool(stake_state(state).funds, 9), {identity: 1}, 1, 9, 0)
+    state = replace(staking.update_stake(state, funds=funds), phase="root")
     state, convicted = convict(state, [Evidence("failed-audit", "d", 0, ())])
     state, _ = rewards.on_events(state, [RootSigned(3, bytes(32)), *convicted])
-    assert stake_state(state).books.get(identity).slashed == 10_000 + 9
+    assert stake_state(state).funds.get(identity).slashed == 10_000 + 9
 
 
 @pytest.mark.parametrize(

@@ -9,8 +9,8 @@ from torchbft.primitives.incentives import Credit
 from torchbft.primitives.wire import WIRE_VERSION
 from torchbft.protocols.peer import create_application
 from torchbft.protocols.round.features.credit import rating
+from torchbft.protocols.round.features.credit.queries import standings
 from torchbft.protocols.round.features.credit.scores import FOUNDER_REPUTATION, UNIT
-from torchbft.protocols.round.features.credit.sheets import standings
 from torchbft.protocols.round.features.rollouts import queries
 from torchbft.protocols.round.features.rollouts.events import TicketClosed, TicketOutcome
 from torchbft.protocols.round.features.rollouts.records import Order, Policy, RolloutState, Ticket

@@ -15,7 +15,7 @@ from torchbft.protocols.round.ledger import rules
 from torchbft.protocols.round.ledger.state import with_extension
 from torchbft.sim.round.feature_fuzz import FeatureFuzzer, parse_features, run
 from torchbft.sim.round.features.audit import Audits, audited_run
-from torchbft.sim.round.features.credit import books_violations
+from torchbft.sim.round.features.credit import funds_violations
 from torchbft.sim.round.harness import RoundHarness
 
 ALL = parse_features("all")
@@ -83,12 +83,12 @@ def test_a_lost_unit_and_an_honest_members_slash_are_violations():
     fuzzer = FeatureFuzzer(0, 2, 0, ["stake"], 3)
     state, honest = fuzzer.harness.state, fuzzer.harness.honest
     staked = stake_state(state)
-    assert books_violations(state, honest) == []
+    assert funds_violations(state, honest) == []
 
     def violations(**fields):
-        books = structs.replace(staked.books, **fields)
-        return books_violations(with_extension(state, structs.replace(staked, books=books)), honest)
+        funds = structs.replace(staked.funds, **fields)
+        return funds_violations(with_extension(state, structs.replace(staked, funds=funds)), honest)
 
-    assert "were issued" in violations(pool=staked.books.pool + 1)[0]
-    accounts = tuple(structs.replace(account, slashed=1) for account in staked.books.accounts)
+    assert "were issued" in violations(pool=staked.funds.pool + 1)[0]
+    accounts = tuple(structs.replace(account, slashed=1) for account in staked.funds.accounts)
     assert "is honest but was slashed" in violations(accounts=accounts)[-1]

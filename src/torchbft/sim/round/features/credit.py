@@ -53,17 +53,17 @@ def application_of(run: RunSpec, name: str, address: bytes = b"") -> SeatClaim:
     return sign_claim(run.run_id, identity, address, admit)
 
 
-def books_violations(state: LedgerState, honest: Iterable[str]) -> list[str]:
+def funds_violations(state: LedgerState, honest: Iterable[str]) -> list[str]:
     """Check that units are conserved, no amount is negative and no honest member was slashed."""
-    books, found = stake_state(state).books, []
-    if books.total != books.issued:
-        found.append(f"the accounts hold {books.total} units, but {books.issued} were issued")
-    lots = (lot.amount for x in books.accounts for lot in (*x.escrow, *x.unbonding))
-    if min(books.pool, books.burned, *lots, *(min(x.balance, x.stake) for x in books.accounts)) < 0:
+    funds, found = stake_state(state).funds, []
+    if funds.total != funds.issued:
+        found.append(f"the accounts hold {funds.total} units, but {funds.issued} were issued")
+    lots = (lot.amount for x in funds.accounts for lot in (*x.escrow, *x.unbonding))
+    if min(funds.pool, funds.burned, *lots, *(min(x.balance, x.stake) for x in funds.accounts)) < 0:
         found.append("an amount is negative")
     if free_grants(state) < 0:
         found.append("more seats are granted than the run has grants")
-    slashed = {account.identity for account in books.accounts if account.slashed}
+    slashed = {account.identity for account in funds.accounts if account.slashed}
     names = {member.name for member in state.members if member.identity in slashed}
     return found + [f"{name} is honest but was slashed" for name in names.intersection(honest)]
 
@@ -200,5 +200,5 @@ class Stakes(FeaturePart):
 
     def on_block(self, events: Sequence[object], state: LedgerState) -> None:
         """Check the accounts."""
-        found = books_violations(state, self.harness.honest)
+        found = funds_violations(state, self.harness.honest)
         self.violations += [text for text in found if text not in self.violations]

@@ -10,7 +10,7 @@ from msgspec.structs import replace
 from torchbft.primitives.effects import Effect
 from torchbft.primitives.ids import PeerId
 from torchbft.primitives.runspec import RunSpec, new_member
-from torchbft.protocols.round.features.credit.sheets import sheet_of
+from torchbft.protocols.round.features.credit.queries import scoring_of
 from torchbft.protocols.round.ledger.rules import is_light
 from torchbft.protocols.round.roles.interface import Advance, FetchAggregate, FetchPayload
 from torchbft.sim.round.harness import FeaturePart, identity_of, key_of
@@ -74,7 +74,9 @@ class LightMembers(FeaturePart):
 
     def _check_fetch(self, peer: PeerId, effect: FetchPayload) -> None:
         state = self.harness.application(peer).state
-        known, sheet = state.round_of(effect.round), sheet_of(state, effect.round)
-        is_scored = sheet is not None and peer in sheet.scorers and effect.author in sheet.authors
+        known, scoring = state.round_of(effect.round), scoring_of(state, effect.round)
+        is_scored = (
+            scoring is not None and peer in scoring.scorers and effect.author in scoring.authors
+        )
         if known is not None and is_light(state, known, peer) and not is_scored:
             self.violations.append(f"the light member {peer} fetches {effect.author}'s payload")

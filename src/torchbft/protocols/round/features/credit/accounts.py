@@ -86,7 +86,7 @@ class Accounts(Wire, frozen=True):
         return self.find(identity) or Account(identity)
 
     def put(self, *accounts: Account) -> Accounts:
-        """Return the books with these accounts added or replaced."""
+        """Return a copy with these accounts added or replaced."""
         merged = {account.identity: account for account in (*self.accounts, *accounts)}
         return replace(self, accounts=tuple(merged[identity] for identity in sorted(merged)))
 
@@ -102,45 +102,45 @@ def _with_lot(lots: tuple[Lot, ...], due: int, amount: int) -> tuple[Lot, ...]:
     return (*lots, Lot(due, amount)) if amount else lots
 
 
-def deposit(books: Accounts, identity: bytes, amount: int) -> Accounts:
+def deposit(funds: Accounts, identity: bytes, amount: int) -> Accounts:
     """Issue units into an account's balance."""
-    old = books.get(identity)
-    return books.put(replace(old, balance=old.balance + amount, deposited=old.deposited + amount))
+    old = funds.get(identity)
+    return funds.put(replace(old, balance=old.balance + amount, deposited=old.deposited + amount))
 
 
-def fund_pool(books: Accounts, amount: int) -> Accounts:
+def fund_pool(funds: Accounts, amount: int) -> Accounts:
     """Issue units into the reward pool."""
-    return replace(books, pool=books.pool + amount, pool_deposited=books.pool_deposited + amount)
+    return replace(funds, pool=funds.pool + amount, pool_deposited=funds.pool_deposited + amount)
 
 
-def bond(books: Accounts, payer: bytes, owner: bytes, amount: int) -> Accounts:
+def bond(funds: Accounts, payer: bytes, owner: bytes, amount: int) -> Accounts:
     """Turn up to ``amount`` of the payer's balance into stake of ``owner``."""
-    source = books.get(payer)
+    source = funds.get(payer)
     amount = min(amount, source.balance)
     if not amount:
-        return books
-    books = books.put(replace(source, balance=source.balance - amount))
-    target = books.get(owner)
-    return books.put(replace(target, stake=target.stake + amount))
+        return funds
+    funds = funds.put(replace(source, balance=source.balance - amount))
+    target = funds.get(owner)
+    return funds.put(replace(target, stake=target.stake + amount))
 
 
-def unbond(books: Accounts, identity: bytes, amount: int, due: int) -> Accounts:
+def unbond(funds: Accounts, identity: bytes, amount: int, due: int) -> Accounts:
     """Start to unbond up to ``amount`` of an account's stake."""
-    old = books.get(identity)
+    old = funds.get(identity)
     amount = min(amount, old.stake)
     if not amount:
-        return books
+        return funds
     unbonding = _with_lot(old.unbonding, due, amount)
-    return books.put(replace(old, stake=old.stake - amount, unbonding=unbonding))
+    return funds.put(replace(old, stake=old.stake - amount, unbonding=unbonding))
 
 
 def pay(
-    books: Accounts, weights: Mapping[bytes, int], total: int, reward: int, due: int
+    funds: Accounts, weights: Mapping[bytes, int], total: int, reward: int, due: int
 ) -> Accounts:
     """Move ``weight / total`` of a reward from the pool into each account's escrow, rounding down.
 
     Args:
-        books: The books.
+        funds: The accounts and the pool.
         weights: The weight of each identity.
         total: The weight that would earn the whole reward. Raised to the sum of the weights.
         reward: The reward. A smaller pool pays what it has.
@@ -148,55 +148,55 @@ def pay(
 
     Example:
         >>> alice, bob = bytes(32), bytes([1] * 32)
-        >>> books = pay(fund_pool(Accounts(), 500), {alice: 3, bob: 1}, 5, reward=100, due=8)
-        >>> books.get(alice).earned, books.get(bob).earned, books.pool
+        >>> funds = pay(fund_pool(Accounts(), 500), {alice: 3, bob: 1}, 5, reward=100, due=8)
+        >>> funds.get(alice).earned, funds.get(bob).earned, funds.pool
         (60, 20, 420)
     """
-    reward, total = min(reward, books.pool), max(total, sum(weights.values()), 1)
-    paid, pool = [], books.pool
+    reward, total = min(reward, funds.pool), max(total, sum(weights.values()), 1)
+    paid, pool = [], funds.pool
     for identity, weight in weights.items():
         if share := reward * weight // total:
-            old, pool = books.get(identity), pool - share
+            old, pool = funds.get(identity), pool - share
             escrow = _with_lot(old.escrow, due, share)
             paid.append(replace(old, escrow=escrow, earned=old.earned + share))
-    return replace(books.put(*paid), pool=pool)
+    return replace(funds.put(*paid), pool=pool)
 
 
-def release(books: Accounts, now: int, frozen: Set[bytes]) -> Accounts:
+def release(funds: Accounts, now: int, frozen: Set[bytes]) -> Accounts:
     """Move the escrow and unbonding that are due in round ``now`` into the balances.
 
     Nothing of the ``frozen`` identities is released.
     """
     released = []
-    for old in books.accounts:
+    for old in funds.accounts:
         amount = total_of(lot for lot in (*old.unbonding, *old.escrow) if lot.due <= now)
         if amount and old.identity not in frozen:
             unbonding = tuple(lot for lot in old.unbonding if lot.due > now)
             escrow = tuple(lot for lot in old.escrow if lot.due > now)
             balance = old.balance + amount
             released.append(replace(old, balance=balance, unbonding=unbonding, escrow=escrow))
-    return books.put(*released) if released else books
+    return funds.put(*released) if released else funds
 
 
-def slash(books: Accounts, identity: bytes, reporters: Sequence[bytes], percent: int) -> Accounts:
+def slash(funds: Accounts, identity: bytes, reporters: Sequence[bytes], percent: int) -> Accounts:
     """Take all that an account holds. The reporters share ``percent`` of it; the rest is burned."""
-    old = books.get(identity)
+    old = funds.get(identity)
     if not (amount := old.held):
-        return books
-    books = books.put(replace(old, stake=0, unbonding=(), escrow=(), slashed=old.slashed + amount))
+        return funds
+    funds = funds.put(replace(old, stake=0, unbonding=(), escrow=(), slashed=old.slashed + amount))
     others = sorted(set(reporters) - {identity})
     share = amount * percent // 100 // max(len(others), 1)
     paid = (
         replace(a, balance=a.balance + share, earned=a.earned + share)
-        for a in map(books.get, others)
+        for a in map(funds.get, others)
     )
-    return replace(books.put(*paid), burned=books.burned + amount - share * len(others))
+    return replace(funds.put(*paid), burned=funds.burned + amount - share * len(others))
 
 
-def return_escrow(books: Accounts, identity: bytes) -> Accounts:
+def return_escrow(funds: Accounts, identity: bytes) -> Accounts:
     """Return an account's escrow to the pool, as if it had never been earned."""
-    old = books.get(identity)
+    old = funds.get(identity)
     if not (amount := total_of(old.escrow)):
-        return books
-    books = books.put(replace(old, escrow=(), earned=old.earned - amount))
-    return replace(books, pool=books.pool + amount)
+        return funds
+    funds = funds.put(replace(old, escrow=(), earned=old.earned - amount))
+    return replace(funds, pool=funds.pool + amount)

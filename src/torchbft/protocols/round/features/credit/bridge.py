@@ -52,12 +52,12 @@ __all__ = [
 def stake_state(state: LedgerState) -> StakeState:
     """Return the accounts and admissions. They are empty in a run without stake."""
     stored, settings = extension(state, StakeState), feature(state, StakeSettings)
-    if stored.books.accounts or settings is None:
+    if stored.funds.accounts or settings is None:
         return stored
-    return StakeState(_opening_books(state.genesis, settings))
+    return StakeState(_opening_funds(state.genesis, settings))
 
 
-def _opening_books(genesis: GenesisConfig, settings: StakeSettings) -> Accounts:
+def _opening_funds(genesis: GenesisConfig, settings: StakeSettings) -> Accounts:
     if settings.on_chain:
         identities = {member.name: member.identity for member in genesis.members}
         known = [(name, address) for name, address in settings.addresses if name in identities]
@@ -72,7 +72,7 @@ def _opening_books(genesis: GenesisConfig, settings: StakeSettings) -> Accounts:
 def address_of(state: LedgerState, name: str) -> bytes:
     """Return a member's chain address, or empty bytes if it has none."""
     member = state.member(name)
-    return b"" if member is None else stake_state(state).books.get(member.identity).address
+    return b"" if member is None else stake_state(state).funds.get(member.identity).address
 
 
 def address_error(state: LedgerState, change: Change) -> str | None:
@@ -80,7 +80,7 @@ def address_error(state: LedgerState, change: Change) -> str | None:
     settings = feature(state, StakeSettings)
     if not (settings and settings.on_chain and isinstance(change, Admit) and change.validator):
         return None
-    if stake_state(state).books.get(change.identity).address:
+    if stake_state(state).funds.get(change.identity).address:
         return None
     return f"{change.name} has no chain address; it must deposit its stake first"
 
@@ -104,13 +104,13 @@ def contributions_root(accepted: Sequence[PayloadRef]) -> bytes:
 def next_settlement(state: LedgerState, *, final: bool) -> Settlement:
     """Settle the accounts as they are now, at the newest signed round."""
     stake, signed = stake_state(state), state.signed
-    books, last = stake.books, stake.settlement
+    funds, last = stake.funds, stake.settlement
     known = state.round_of(signed.round) if signed is not None else None
     updates = last.contributions_root if last is not None else bytes(32)
     validators = (member for member in next_round_members(state.members) if member.validator)
     signers = (Signer(x.name, address_of(state, x.name), x.power) for x in validators)
     positions = (
-        Position(a.address, a.deposited, a.balance, a.held, a.slashed) for a in books.accounts
+        Position(a.address, a.deposited, a.balance, a.held, a.slashed) for a in funds.accounts
     )
     return Settlement(
         last.number + 1 if last is not None else 1,
@@ -119,9 +119,9 @@ def next_settlement(state: LedgerState, *, final: bool) -> Settlement:
         contributions_root(known.accepted) if known is not None else updates,
         final,
         stake.events,
-        books.pool,
-        books.pool_deposited,
-        books.burned,
+        funds.pool,
+        funds.pool_deposited,
+        funds.burned,
         tuple(signers),
         tuple(sorted(positions, key=lambda position: position.address)),
     )

@@ -28,14 +28,14 @@ def take_chain_events(state: LedgerState) -> Step:
     emitted: list[Event] = []
     while (event := _attested(state, next_chain_event(state))) is not None:
         state = staking.update_stake(state, events=event.index + 1)
-        books = stake_state(state).books
+        funds = stake_state(state).funds
         if event.kind == "slash":
             state, more = _slash(state, event.address)
             emitted += more
-        elif books.issued + event.amount > accounts.MAX_UNITS:
+        elif funds.issued + event.amount > accounts.MAX_UNITS:
             continue
         elif event.kind == "pool":
-            state = staking.update_stake(state, books=accounts.fund_pool(books, event.amount))
+            state = staking.update_stake(state, funds=accounts.fund_pool(funds, event.amount))
         else:
             state = _deposit(state, event)
     return state, emitted
@@ -62,13 +62,13 @@ def _account_for(
     state: LedgerState, event: ChainEvent, claim: SeatClaim | None
 ) -> accounts.Account | None:
     """Return the account that has the depositor's address or can be given it, if there is one."""
-    books = stake_state(state).books
-    if known := next((x for x in books.accounts if x.address == event.address), None):
+    funds = stake_state(state).funds
+    if known := next((x for x in funds.accounts if x.address == event.address), None):
         return known
-    if claim is None or books.find(claim.identity) is not None:
+    if claim is None or funds.find(claim.identity) is not None:
         return None
     is_member = any(member.identity == claim.identity for member in state.members)
-    has_room = len(books.accounts) < MAX_POSITIONS - (0 if is_member else RESERVED_POSITIONS)
+    has_room = len(funds.accounts) < MAX_POSITIONS - (0 if is_member else RESERVED_POSITIONS)
     is_enough = event.amount >= staking.stake_settings(state).minimum
     return accounts.Account(claim.identity, event.address) if has_room and is_enough else None
 
@@ -83,7 +83,7 @@ def _deposit(state: LedgerState, event: ChainEvent) -> LedgerState:
         return state
     amount = event.amount
     account = replace(account, stake=account.stake + amount, deposited=account.deposited + amount)
-    state = staking.update_stake(state, books=stake_state(state).books.put(account))
+    state = staking.update_stake(state, funds=stake_state(state).funds.put(account))
     admit = claim.admit if claim is not None and claim.identity == account.identity else None
     if admit is None or staking.queue_error(state, admit):
         return state
@@ -92,11 +92,11 @@ def _deposit(state: LedgerState, event: ChainEvent) -> LedgerState:
 
 def _slash(state: LedgerState, address: bytes) -> Step:
     """Follow the contract, which has slashed a validator for signing two checkpoints."""
-    books = stake_state(state).books
-    account = next((x for x in books.accounts if x.address == address), None)
+    funds = stake_state(state).funds
+    account = next((x for x in funds.accounts if x.address == address), None)
     if account is None:
         return state, []
-    state = staking.update_stake(state, books=accounts.slash(books, account.identity, (), 0))
+    state = staking.update_stake(state, funds=accounts.slash(funds, account.identity, (), 0))
     name = next((x.name for x in state.members if x.identity == account.identity), None)
     if name is None:
         return state, []

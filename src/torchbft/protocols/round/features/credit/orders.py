@@ -97,4 +97,4 @@ class StakingRole(FeatureRole):
             return own == order if order else own is None and grants.has_revoked(state, me)
         if order == 0:
             return me in staking.leaver_names(state)
-        return stake.books.get(staking.identity_of(state, me)).stake == order
+        return stake.funds.get(staking.identity_of(state, me)).stake == order

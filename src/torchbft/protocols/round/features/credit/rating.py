@@ -1,12 +1,12 @@
-"""The ledger's rules for credit: from decided rounds, through score sheets, to reputations.
+"""The ledger's rules for credit: from decided rounds, through their scoring, to reputations.
 
-- Upon a decided round r, open its sheet. Scorers commit to their scores in round r + 1. With light
-  members, the scorers are a committee.
-- Upon an answer from every scorer that delivered an update in r, seal the sheet. From round r + 2
+- Upon a decided round r, open its scoring. Scorers commit to their scores in round r + 1. With
+  light members, the scorers are a committee.
+- Upon an answer from every scorer that delivered an update in r, seal the scoring. From round r + 2
   on, 2f + 1 commitments suffice.
 - Upon all reveals, and once r is signed, rate its updates. After the commit window of r + 2,
   2f + 1 reveals suffice.
-- Upon round r + 3, drop a sheet that is still open.
+- Upon round r + 3, drop a scoring that is still open.
 
 At the end of a run no round follows, so a quorum of timeout votes takes its place.
 See ``docs/protocol/credit.md``.
@@ -21,7 +21,7 @@ from msgspec.structs import replace
 from torchbft.primitives.digests import sha256
 from torchbft.protocols.round.features.audit.events import AuditClosed
 from torchbft.protocols.round.features.audit.records import AuditSettings
-from torchbft.protocols.round.features.credit import scores, sheets
+from torchbft.protocols.round.features.credit import queries, scores
 from torchbft.protocols.round.features.credit.events import (
     ProbationChanged,
     RoundRated,
@@ -64,41 +64,43 @@ def on_events(state: LedgerState, events: Sequence[ev.Event]) -> Step:
     for event in events:
         match event:
             case ev.RoundDecided():
-                state = _open_sheet(state, event.round)
+                state = _open_scoring(state, event.round)
             case ev.RoundVoid():
-                state = _put_sheet(state, event.round, None)
+                state = _put_scoring(state, event.round, None)
             case ev.MembershipChanged():
                 admitted = (change.name for change in event.made if isinstance(change, Admit))
                 state = _start_at_bottom(state, admitted)
             case AuditClosed() if event.outcome in _AUDIT_OBSERVATIONS:
-                old = sheets.standings(state)[event.case.member]
+                old = queries.standings(state)[event.case.member]
                 new = scores.observe(old, _AUDIT_OBSERVATIONS[event.outcome])
                 state, more = _put_standings(state, [new])
                 emitted += more
             case TicketClosed() if event.outcome != TicketOutcome.UNUSED:
                 state, more = _rate_ticket(state, event)
                 emitted += more
-    for sheet in sheets.open_sheets(state):
-        state, more = _try_rate(state, sheet) if sheet.sealed else _try_seal(state, sheet)
+    for scoring in queries.open_scorings(state):
+        state, more = _try_rate(state, scoring) if scoring.sealed else _try_seal(state, scoring)
         emitted += more
     return state, emitted
 
 
 def is_busy(state: LedgerState) -> bool:
     """Return whether a round is still being scored."""
-    return bool(sheets.open_sheets(state))
+    return bool(queries.open_scorings(state))
 
 
-def _put_sheet(state: LedgerState, number: int, sheet: RoundScores | None) -> LedgerState:
-    """Add, replace or remove the sheet of a round."""
+def _put_scoring(state: LedgerState, number: int, scoring: RoundScores | None) -> LedgerState:
+    """Add, replace or remove the scoring of a round."""
     credit = extension(state, CreditState)
-    kept = [other for other in credit.sheets if other.round != number] + ([sheet] if sheet else [])
+    kept = [other for other in credit.scorings if other.round != number]
+    if scoring is not None:
+        kept.append(scoring)
     ordered = tuple(sorted(kept, key=lambda one: one.round))
-    return with_extension(state, replace(credit, sheets=ordered))
+    return with_extension(state, replace(credit, scorings=ordered))
 
 
 def _put_standings(state: LedgerState, changed: Sequence[CreditStanding]) -> Step:
-    before = sheets.standings(state)
+    before = queries.standings(state)
     merged = before | {standing.name: standing for standing in changed}
     credit = replace(extension(state, CreditState), standings=tuple(merged.values()))
     return with_extension(state, credit), [
@@ -110,7 +112,7 @@ def _put_standings(state: LedgerState, changed: Sequence[CreditStanding]) -> Ste
 
 def _rate_ticket(state: LedgerState, closed: TicketClosed) -> Step:
     """Rate a passed batch of rollouts as a useful update, and any other as a useless one."""
-    settings, old = feature(state, CreditSettings), sheets.standings(state)[closed.ticket.worker]
+    settings, old = feature(state, CreditSettings), queries.standings(state)[closed.ticket.worker]
     assert settings is not None
     worth = scores.UNIT if closed.outcome == TicketOutcome.PASSED else 0
     new = scores.after_rating(old, scores.Rating(0, worth, 0), True, settings.probation_rounds)
@@ -119,24 +121,24 @@ def _rate_ticket(state: LedgerState, closed: TicketClosed) -> Step:
 
 def _start_at_bottom(state: LedgerState, names: Iterable[str]) -> LedgerState:
     """Put admitted members on probation with no reputation, also those that return."""
-    known = sheets.standings(state)
+    known = queries.standings(state)
     fresh = [CreditStanding(name, 0, known[name].credit, on_probation=True) for name in names]
     return _put_standings(state, fresh)[0] if fresh else state
 
 
-def _open_sheet(state: LedgerState, number: int) -> LedgerState:
+def _open_scoring(state: LedgerState, number: int) -> LedgerState:
     decided = state.round_of(number)
     assert decided is not None, "a round that was just decided is current or previous"
     jury = jury_of(state, decided)
     jury = committee_of(state, decided, jury) or jury
-    sheet = RoundScores(
+    scoring = RoundScores(
         number,
         state.signed.root if state.signed is not None else b"",
         tuple(sorted(_scored(state, [item.author for item in delivered(decided)]))),
         jury.members,
         jury.f,
     )
-    return _put_sheet(state, number, sheet)
+    return _put_scoring(state, number, scoring)
 
 
 def _scored(state: LedgerState, authors: list[str]) -> list[str]:
@@ -146,7 +148,7 @@ def _scored(state: LedgerState, authors: list[str]) -> list[str]:
     """
     if not has_light_members(state) or feature(state, AuditSettings) is None:
         return authors
-    known = sheets.standings(state)
+    known = queries.standings(state)
     drawn = sorted(authors, key=lambda x: sha256("credit/sample", *state.beacons, x.encode()))
     waiting = [name for name in drawn if known[name].on_probation]
     waiting.sort(key=lambda name: known[name].probation_rounds)
@@ -155,16 +157,16 @@ def _scored(state: LedgerState, authors: list[str]) -> list[str]:
     return ordered[:SCORED_UPDATES]
 
 
-def _is_out_of_time(state: LedgerState, sheet: RoundScores) -> bool:
-    if state.current.number > sheet.round + 2:
+def _is_out_of_time(state: LedgerState, scoring: RoundScores) -> bool:
+    if state.current.number > scoring.round + 2:
         return True
-    slot = ScoreTimeout.slot_for(sheet.round, sealed=sheet.sealed)
+    slot = ScoreTimeout.slot_for(scoring.round, sealed=scoring.sealed)
     return state.phase == RoundPhase.ROOT and state.current.is_quorum(state.current.authors(slot))
 
 
-def _drop(state: LedgerState, sheet: RoundScores, scorers: int) -> Step:
-    unrated = RoundUnrated(sheet.round, scorers, 2 * sheet.f + 1)
-    return _put_sheet(state, sheet.round, None), [unrated]
+def _drop(state: LedgerState, scoring: RoundScores, scorers: int) -> Step:
+    unrated = RoundUnrated(scoring.round, scorers, 2 * scoring.f + 1)
+    return _put_scoring(state, scoring.round, None), [unrated]
 
 
 def _able(state: LedgerState, names: Iterable[str]) -> set[str]:
@@ -172,46 +174,48 @@ def _able(state: LedgerState, names: Iterable[str]) -> set[str]:
     return {x.name for x in state.members if x.contributor and not x.convicted}.intersection(names)
 
 
-def _try_seal(state: LedgerState, sheet: RoundScores) -> Step:
-    answers = sheets.score_commitments(state, sheet)
+def _try_seal(state: LedgerState, scoring: RoundScores) -> Step:
+    answers = queries.score_commitments(state, scoring)
     count = sum(map(bool, answers.values()))
-    is_enough = count > 2 * sheet.f
-    awaited = _able(state, sheet.scorers).difference(answers)
-    if is_enough and state.current.number <= sheet.round + 1:
-        awaited.intersection_update(sheet.authors)
+    is_enough = count > 2 * scoring.f
+    awaited = _able(state, scoring.scorers).difference(answers)
+    if is_enough and state.current.number <= scoring.round + 1:
+        awaited.intersection_update(scoring.authors)
     elif is_enough:
         awaited.clear()
-    if awaited and not _is_out_of_time(state, sheet):
+    if awaited and not _is_out_of_time(state, scoring):
         return state, []
     if not is_enough:
-        return _drop(state, sheet, count)
-    return _put_sheet(state, sheet.round, replace(sheet, sealed=True)), []
+        return _drop(state, scoring, count)
+    return _put_scoring(state, scoring.round, replace(scoring, sealed=True)), []
 
 
-def _try_rate(state: LedgerState, sheet: RoundScores) -> Step:
-    rows = sheets.revealed_scores(state, sheet)
-    committed = (name for name, digest in sheets.score_commitments(state, sheet).items() if digest)
-    is_enough = len(rows) > 2 * sheet.f
-    is_late = state.current.number == sheet.round + 2 and state.current.reached_reveal
+def _try_rate(state: LedgerState, scoring: RoundScores) -> Step:
+    rows = queries.revealed_scores(state, scoring)
+    committed = (
+        name for name, digest in queries.score_commitments(state, scoring).items() if digest
+    )
+    is_enough = len(rows) > 2 * scoring.f
+    is_late = state.current.number == scoring.round + 2 and state.current.reached_reveal
     is_complete = _able(state, committed) <= rows.keys() or (is_enough and is_late)
-    if not (is_complete or _is_out_of_time(state, sheet)):
+    if not (is_complete or _is_out_of_time(state, scoring)):
         return state, []
     if not is_enough:
-        return _drop(state, sheet, len(rows))
-    if state.signed is None or state.signed.round < sheet.round:
+        return _drop(state, scoring, len(rows))
+    if state.signed is None or state.signed.round < scoring.round:
         return state, []
-    settings, before = feature(state, CreditSettings), sheets.standings(state)
+    settings, before = feature(state, CreditSettings), queries.standings(state)
     assert settings is not None
-    ratings = scores.rate_updates([scores.decode_scores(row) for row in rows.values()], sheet.f)
+    ratings = scores.rate_updates([scores.decode_scores(row) for row in rows.values()], scoring.f)
     informative = scores.is_informative(ratings)
-    rated = dict(zip(sheet.authors, ratings, strict=True))
+    rated = dict(zip(scoring.authors, ratings, strict=True))
     after = [
         scores.after_rating(before[name], rating, informative, settings.probation_rounds)
         for name, rating in rated.items()
     ]
-    state, changes = _put_standings(_put_sheet(state, sheet.round, None), after)
-    earned = worker_credits(state, sheet.round, scores.UNIT)
+    state, changes = _put_standings(_put_scoring(state, scoring.round, None), after)
+    earned = worker_credits(state, scoring.round, scores.UNIT)
     earned.update({name: rating.credit for name, rating in rated.items()})
     credits = tuple(sorted(earned.items()))
     payable = tuple(name for name, _ in credits if not before[name].on_probation)
-    return state, [RoundRated(sheet.round, credits, payable, tuple(rows)), *changes]
+    return state, [RoundRated(scoring.round, credits, payable, tuple(rows)), *changes]

@@ -121,10 +121,10 @@ class RoundScores(Wire, frozen=True):
 
 
 class CreditState(Wire, frozen=True, tag="credit"):
-    """The standings, sorted by name, and the open score sheets, oldest first."""
+    """The standings, sorted by name, and the rounds that are being scored, oldest first."""
 
     standings: tuple[CreditStanding, ...] = ()
-    sheets: tuple[RoundScores, ...] = ()
+    scorings: tuple[RoundScores, ...] = ()
 
 
 # --- Stake ----------------------------------------------------------------------------------------
@@ -230,7 +230,7 @@ class StakeState(Wire, frozen=True, tag="stake"):
         leavers: They stay members until the audits of their earlier updates are over.
     """
 
-    books: Accounts = Accounts()
+    funds: Accounts = Accounts()
     queue: tuple[Admit, ...] = ()
     newcomers: tuple[Newcomer, ...] = ()
     admissions: Count = 0

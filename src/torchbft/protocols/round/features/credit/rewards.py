@@ -22,9 +22,9 @@ from torchbft.protocols.round.features.credit import accounts, grants, staking
 from torchbft.protocols.round.features.credit.bridge import next_settlement, stake_state
 from torchbft.protocols.round.features.credit.deposits import take_chain_events
 from torchbft.protocols.round.features.credit.events import RoundRated, Settled, Slashed
+from torchbft.protocols.round.features.credit.queries import standings
 from torchbft.protocols.round.features.credit.records import Newcomer, StakeState
 from torchbft.protocols.round.features.credit.scores import UNIT
-from torchbft.protocols.round.features.credit.sheets import standings
 from torchbft.protocols.round.ledger import events as ev
 from torchbft.protocols.round.ledger.changes import Remove
 from torchbft.protocols.round.ledger.rules import Right, Step, restrictions
@@ -108,8 +108,8 @@ def _pay(
         if member.name in earned and member.name not in unpaid and not member.convicted
     }
     due = state.current.number + staking.stake_settings(state).unbonding_rounds
-    books = accounts.pay(stake_state(state).books, weights, full_weight * len(weights), reward, due)
-    return staking.update_stake(state, books=books)
+    funds = accounts.pay(stake_state(state).funds, weights, full_weight * len(weights), reward, due)
+    return staking.update_stake(state, funds=funds)
 
 
 def _forfeit(state: LedgerState, name: str) -> LedgerState:
@@ -117,8 +117,8 @@ def _forfeit(state: LedgerState, name: str) -> LedgerState:
     identity = staking.identity_of(state, name)
     if identity in grants.holders(state):
         state = staking.start_leaving(state, name)
-    books = accounts.return_escrow(stake_state(state).books, identity)
-    return staking.update_stake(state, books=books)
+    funds = accounts.return_escrow(stake_state(state).funds, identity)
+    return staking.update_stake(state, funds=funds)
 
 
 def _slash(state: LedgerState, name: str, events: Sequence[ev.Event]) -> Step:
@@ -131,18 +131,18 @@ def _slash(state: LedgerState, name: str, events: Sequence[ev.Event]) -> Step:
             "convicted",
         ):
             reporters.add(event.case.auditor)
-    settings, books = staking.stake_settings(state), stake_state(state).books
+    settings, funds = staking.stake_settings(state), stake_state(state).funds
     paid = {
         member.name: member.identity
         for member in state.members
         if member.name in reporters
         and not member.convicted
-        and (books.get(member.identity).address or not settings.on_chain)
+        and (funds.get(member.identity).address or not settings.on_chain)
     }
     identity = staking.identity_of(state, name)
-    after = accounts.slash(books, identity, list(paid.values()), settings.reporter_percent)
-    slashed = Slashed(name, books.get(identity).held, tuple(paid))
-    return staking.update_stake(state, books=after), [slashed]
+    after = accounts.slash(funds, identity, list(paid.values()), settings.reporter_percent)
+    slashed = Slashed(name, funds.get(identity).held, tuple(paid))
+    return staking.update_stake(state, funds=after), [slashed]
 
 
 def _release(state: LedgerState, now: int) -> LedgerState:
@@ -155,17 +155,17 @@ def _release(state: LedgerState, now: int) -> LedgerState:
         if member.name in silent or (member.left and audits.has_open_audit(state, member.name))
     }
     return staking.update_stake(
-        state, books=accounts.release(stake_state(state).books, now, frozen)
+        state, funds=accounts.release(stake_state(state).funds, now, frozen)
     )
 
 
 def _close(state: LedgerState) -> LedgerState:
     """End the run. Rewards for work whose audit was never answered go back to the pool."""
-    books = stake_state(state).books
+    funds = stake_state(state).funds
     silent = {staking.identity_of(state, name) for name in audits.unanswered(state)}
     for identity in sorted(silent):
-        books = accounts.return_escrow(books, identity)
-    return staking.update_stake(state, books=accounts.release(books, accounts.MAX_UNITS, silent))
+        funds = accounts.return_escrow(funds, identity)
+    return staking.update_stake(state, funds=accounts.release(funds, accounts.MAX_UNITS, silent))
 
 
 def _awaits_audits(state: LedgerState, name: str) -> bool:
@@ -212,7 +212,7 @@ def _review_grants(state: LedgerState) -> LedgerState:
     idle = grants.idle_rounds(state)
     kept = {x.identity for x in (*stake.queue, *(one.admit for one in stake.newcomers))}
     for member in (member for member in state.members if member.identity in holders):
-        is_staked = stake.books.get(member.identity).stake >= settings.minimum
+        is_staked = stake.funds.get(member.identity).stake >= settings.minimum
         if is_staked or member.validator or member.left or member.convicted:
             continue
         kept.add(member.identity)

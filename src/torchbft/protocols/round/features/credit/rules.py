@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 
 from torchbft.primitives.formats import Format
-from torchbft.protocols.round.features.credit import grants, rating, rewards, sheets, staking
+from torchbft.protocols.round.features.credit import grants, queries, rating, rewards, staking
 from torchbft.protocols.round.features.credit import statements as s
 from torchbft.protocols.round.features.credit.bridge import address_error, stake_state
 from torchbft.protocols.round.features.credit.events import credit_notice
@@ -33,7 +33,7 @@ from torchbft.protocols.round.ledger.state import LedgerState
 def _on_probation(state: LedgerState) -> Iterator[Restriction]:
     reason = "it is new, or its updates have not been lowering the loss"
     since = state.current.number + 1  # a rating's ``payable`` covers the rounds that have opened
-    for name in sheets.left_out(state):
+    for name in queries.left_out(state):
         yield Restriction(name, Right.AGGREGATED | Right.PAID, "probation", reason, since=since)
 
 
@@ -44,7 +44,7 @@ def _stake_restrictions(state: LedgerState) -> Iterator[Restriction]:
     for one in stake.leavers:
         denies = Right.AGGREGATED | Right.PAID
         yield Restriction(one.name, denies, "leaving", "it is giving up its seat", since=one.since)
-    bonded = {account.identity for account in stake.books.accounts if account.stake >= minimum}
+    bonded = {account.identity for account in stake.funds.accounts if account.stake >= minimum}
     bonded.update(grants.holders(state))
     for member in (member for member in state.members if member.identity not in bonded):
         yield Restriction(member.name, Right.PAID, "active", f"its stake is below {minimum:,}")
@@ -55,10 +55,10 @@ CREDIT = FeatureRules(
     from_run=lambda run: credit_features(run)[:1],
     extensions=(CreditState,),
     statements={
-        s.ScoreCommitment: feature_statement(Role.CONTRIBUTOR, sheets.commitment_error),
-        s.ScoreReveal: feature_statement(Role.CONTRIBUTOR, sheets.reveal_error),
+        s.ScoreCommitment: feature_statement(Role.CONTRIBUTOR, queries.commitment_error),
+        s.ScoreReveal: feature_statement(Role.CONTRIBUTOR, queries.reveal_error),
         s.ScoreTimeout: feature_statement(
-            Role.VALIDATOR, sheets.timeout_error, allows_convicted=True
+            Role.VALIDATOR, queries.timeout_error, allows_convicted=True
         ),
     },
     order=30,

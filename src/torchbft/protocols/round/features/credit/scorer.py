@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from torchbft.primitives.digests import sha256
 from torchbft.primitives.effects import Effect
-from torchbft.protocols.round.features.credit import sheets
+from torchbft.protocols.round.features.credit import queries
 from torchbft.protocols.round.features.credit.bridge import contributions_root
 from torchbft.protocols.round.features.credit.interface import Scored, ScoreUpdates
 from torchbft.protocols.round.features.credit.records import RoundScores
@@ -33,7 +33,7 @@ def batch_seed(salt: bytes, updates: tuple[PayloadRef, ...]) -> bytes:
 
 
 def _reference(
-    state: LedgerState, sheet: RoundScores, decided: RoundState
+    state: LedgerState, scoring: RoundScores, decided: RoundState
 ) -> tuple[PayloadRef, ...]:
     """Return 2f + 1 or more updates of the committee, whose median is within the honest ones.
 
@@ -41,8 +41,8 @@ def _reference(
     """
     if committee_of(state, decided, jury_of(state, decided)) is None:
         return ()
-    own = tuple(item for item in delivered(decided) if item.author in sheet.scorers)
-    return own[: max(2 * sheet.f + 1, MIN_REFERENCE)] if len(own) > 2 * sheet.f else ()
+    own = tuple(item for item in delivered(decided) if item.author in scoring.scorers)
+    return own[: max(2 * scoring.f + 1, MIN_REFERENCE)] if len(own) > 2 * scoring.f else ()
 
 
 class Scorer(FeatureRole):
@@ -56,47 +56,51 @@ class Scorer(FeatureRole):
         self._waiting_since: dict[tuple[int, bool], float] = {}
 
     def step(self, state: LedgerState, applied: StateAdvanced | None, now: float) -> list[Effect]:
-        """Take the next step for each open sheet. ``applied`` is this peer's model state."""
+        """Take the next step for each open scoring. ``applied`` is this peer's model state."""
         ctx = self._ctx
         effects: list[Effect] = []
-        for sheet in sheets.open_sheets(state):
-            is_open = ctx.me in sheet.scorers and not sheet.sealed
-            if is_open and ctx.log.get(sheet.round + 1, sheets.COMMIT_SLOT) is None:
-                effects += self._commit(sheet.round) or self._request(state, sheet, applied)
+        for scoring in queries.open_scorings(state):
+            is_open = ctx.me in scoring.scorers and not scoring.sealed
+            if is_open and ctx.log.get(scoring.round + 1, queries.COMMIT_SLOT) is None:
+                effects += self._commit(scoring.round) or self._request(state, scoring, applied)
             if state.phase == RoundPhase.ROOT and ctx.is_validator(state.current):
-                effects += self._vote_timeout(state, sheet, now)
+                effects += self._vote_timeout(state, scoring, now)
         return effects
 
     def on_input(self, event: Scored, state: LedgerState, now: float) -> list[Effect]:
         """Sign the reveal, which the log holds back until it is valid, and then its commitment."""
-        ctx, sheet = self._ctx, sheets.sheet_of(state, event.round)
-        if sheet is None or sheet.sealed:
+        ctx, scoring = self._ctx, queries.scoring_of(state, event.round)
+        if scoring is None or scoring.sealed:
             return []
         header = ctx.header(event.round + 1)
         if event.scores is None:
             return ctx.log.sign(ScoreCommitment(*header, b""))
-        reveal = ScoreReveal(*header, ctx.derive("score", sheet.round), encode_scores(event.scores))
+        reveal = ScoreReveal(
+            *header, ctx.derive("score", scoring.round), encode_scores(event.scores)
+        )
         return [*ctx.log.sign(reveal), *self._commit(event.round)]
 
     def _commit(self, number: int) -> list[Effect]:
         """Commit to the logged reveal, if there is one. This also completes it after a crash."""
-        ctx, tx = self._ctx, self._ctx.log.get(number + 1, sheets.REVEAL_SLOT)
+        ctx, tx = self._ctx, self._ctx.log.get(number + 1, queries.REVEAL_SLOT)
         if tx is None or not isinstance(reveal := m.parse(tx).statement, ScoreReveal):
             return []
-        return ctx.log.sign(ScoreCommitment(*ctx.header(number + 1), sheets.score_digest(reveal)))
+        return ctx.log.sign(ScoreCommitment(*ctx.header(number + 1), queries.score_digest(reveal)))
 
     def _request(
-        self, state: LedgerState, sheet: RoundScores, applied: StateAdvanced | None
+        self, state: LedgerState, scoring: RoundScores, applied: StateAdvanced | None
     ) -> list[Effect]:
-        ctx, number, decided = self._ctx, sheet.round, state.round_of(sheet.round)
+        ctx, number, decided = self._ctx, scoring.round, state.round_of(scoring.round)
         if decided is None or applied is None:
             return []
-        is_at_base = applied.root == sheet.base if sheet.base else applied.round == GENESIS_ROUND
+        is_at_base = (
+            applied.root == scoring.base if scoring.base else applied.round == GENESIS_ROUND
+        )
         if not is_at_base and applied.round != number:
             return []
-        authors = set(sheet.authors)
+        authors = set(scoring.authors)
         updates = tuple(item for item in decided.revealed if item.author in authors)
-        reference = _reference(state, sheet, decided)
+        reference = _reference(state, scoring, decided)
         missing = [
             x
             for x in (*updates, *reference)
@@ -114,13 +118,15 @@ class Scorer(FeatureRole):
             return []
         previous, self._previous = self._previous, updates
         trained = tuple(part for _, assignment in decided.assignments for part in assignment)
-        seed = batch_seed(ctx.derive("score", sheet.round), updates)
-        return [ScoreUpdates(number, sheet.base, updates, previous, trained, seed, reference)]
+        seed = batch_seed(ctx.derive("score", scoring.round), updates)
+        return [ScoreUpdates(number, scoring.base, updates, previous, trained, seed, reference)]
 
-    def _vote_timeout(self, state: LedgerState, sheet: RoundScores, now: float) -> list[Effect]:
+    def _vote_timeout(self, state: LedgerState, scoring: RoundScores, now: float) -> list[Effect]:
         ctx = self._ctx
-        since = self._waiting_since.setdefault((sheet.round, sheet.sealed), now)
-        if ctx.wait_until(since + ctx.timeouts.timeout("open" if sheet.sealed else "commit"), now):
+        since = self._waiting_since.setdefault((scoring.round, scoring.sealed), now)
+        if ctx.wait_until(
+            since + ctx.timeouts.timeout("open" if scoring.sealed else "commit"), now
+        ):
             return []
         header = ctx.header(state.current.number)
-        return ctx.log.sign(ScoreTimeout(*header, sheet.round, sheet.sealed))
+        return ctx.log.sign(ScoreTimeout(*header, scoring.round, scoring.sealed))

@@ -58,7 +58,7 @@ def identity_of(state: LedgerState, name: str) -> bytes:
 
 def is_bonded(state: LedgerState, identity: bytes) -> bool:
     """Return whether an identity has the minimum stake, or a grant in its place."""
-    stake = stake_state(state).books.get(identity).stake
+    stake = stake_state(state).funds.get(identity).stake
     return stake >= stake_settings(state).minimum or identity in grants.holders(state)
 
 
@@ -85,7 +85,7 @@ def start_unbonding(state: LedgerState, identity: bytes, amount: int) -> LedgerS
     """Unbond up to ``amount`` of an identity's stake."""
     due = state.current.number + stake_settings(state).unbonding_rounds
     return update_stake(
-        state, books=accounts.unbond(stake_state(state).books, identity, amount, due)
+        state, funds=accounts.unbond(stake_state(state).funds, identity, amount, due)
     )
 
 
@@ -105,7 +105,7 @@ def queue_error(state: LedgerState, admit: Admit) -> str | None:
         return "this run admits members only by vote"
     if admit.validator or not admit.contributor or admit.power != 1:
         return "stake buys a contributor's seat; validators are admitted by vote"
-    if len(stake.queue) >= MAX_QUEUE or len(stake.books.accounts) >= MAX_ACCOUNTS:
+    if len(stake.queue) >= MAX_QUEUE or len(stake.funds.accounts) >= MAX_ACCOUNTS:
         return "the queue of applicants is full"
     if stake.admissions >= MAX_ADMISSIONS:
         return f"this run has given out its {MAX_ADMISSIONS} seats by stake"
@@ -153,7 +153,7 @@ def refund(state: LedgerState, admit: Admit) -> LedgerState:
 
 def _payer_and_cost(request: SeatRequest, state: LedgerState) -> tuple[bytes, int]:
     applicant = request.claim.identity
-    cost = max(stake_settings(state).minimum - stake_state(state).books.get(applicant).stake, 0)
+    cost = max(stake_settings(state).minimum - stake_state(state).funds.get(applicant).stake, 0)
     return identity_of(state, request.author) if request.sponsored else applicant, cost
 
 
@@ -167,7 +167,7 @@ def seat_error(request: SeatRequest, state: LedgerState) -> str | None:
     if error := queue_error(state, claim.admit):
         return error
     payer, cost = _payer_and_cost(request, state)
-    if (balance := stake_state(state).books.get(payer).balance) < cost:
+    if (balance := stake_state(state).funds.get(payer).balance) < cost:
         if not request.sponsored and feature(state, GrantSettings):
             return grants.grant_error(state, request.author)
         name = request.author if request.sponsored else claim.admit.name
@@ -188,11 +188,11 @@ def apply_seat(request: SeatRequest, state: LedgerState) -> tuple[LedgerState, l
     """Bond an applicant's stake, or give it a grant, and queue it."""
     assert request.claim.admit is not None, "seat_error has passed"
     payer, cost = _payer_and_cost(request, state)
-    books, applicant = stake_state(state).books, request.claim.identity
-    if books.get(payer).balance < cost:
+    funds, applicant = stake_state(state).funds, request.claim.identity
+    if funds.get(payer).balance < cost:
         state = grants.with_holders(state, tuple(sorted({*grants.holders(state), applicant})))
     else:
-        state = update_stake(state, books=accounts.bond(books, payer, applicant, cost))
+        state = update_stake(state, funds=accounts.bond(funds, payer, applicant, cost))
     return enqueue(state, request.claim.admit), []
 
 
@@ -206,7 +206,7 @@ def target_error(order: SetStake, state: LedgerState) -> str | None:
         return f"{order.author} is not a member"
     if member.name in leaver_names(state):
         return f"{member.name} is leaving"
-    account = stake_state(state).books.get(member.identity)
+    account = stake_state(state).funds.get(member.identity)
     if order.amount == 0:
         if member.validator:
             return "a validator's stake is unbonded when it is removed by vote"
@@ -224,11 +224,11 @@ def apply_target(order: SetStake, state: LedgerState) -> tuple[LedgerState, list
     """Bond or unbond the difference. At 0 the member leaves first, and then its stake unbonds."""
     if order.amount == 0:
         return start_leaving(state, order.author), []
-    identity, books = identity_of(state, order.author), stake_state(state).books
-    change = order.amount - books.get(identity).stake
+    identity, funds = identity_of(state, order.author), stake_state(state).funds
+    change = order.amount - funds.get(identity).stake
     if change < 0:
         return start_unbonding(state, identity, -change), []
-    return update_stake(state, books=accounts.bond(books, identity, identity, change)), []
+    return update_stake(state, funds=accounts.bond(funds, identity, identity, change)), []
 
 
 def deposit_vote_error(vote: DepositVote, state: LedgerState) -> str | None:

@@ -7,6 +7,7 @@ from torchbft.protocols.round.features.audit.records import AuditSettings
 from torchbft.protocols.round.features.credit.accounts import Account, total_of
 from torchbft.protocols.round.features.credit.bridge import stake_state
 from torchbft.protocols.round.features.credit.grants import free_grants, holders
+from torchbft.protocols.round.features.credit.queries import standings
 from torchbft.protocols.round.features.credit.records import (
     CreditSettings,
     CreditStanding,
@@ -19,7 +20,6 @@ from torchbft.protocols.round.features.credit.rows import (
     SybilCost,
 )
 from torchbft.protocols.round.features.credit.scores import REGAINS_PLACE, UNIT
-from torchbft.protocols.round.features.credit.sheets import standings
 from torchbft.protocols.round.features.credit.staking import newcomer_names, stake_settings
 from torchbft.protocols.round.ledger import standing
 from torchbft.protocols.round.ledger.membership import feasible_bounds
@@ -31,7 +31,7 @@ def summarize_accounts(state: LedgerState) -> AccountsSummary | None:
     if feature(state, CreditSettings) is None:
         return None
     stake, known, status = stake_state(state), standings(state), standing.standings(state)
-    held = {account.identity: account for account in stake.books.accounts}
+    held = {account.identity: account for account in stake.funds.accounts}
     rows = {
         x.name: _row(
             state, known[x.name], held.get(x.identity) or Account(x.identity), status[x.name].status
@@ -46,8 +46,8 @@ def summarize_accounts(state: LedgerState) -> AccountsSummary | None:
     present = _sybil_cost(state, settings, n, seats)
     while seats <= feasible_bounds(state.genesis, n + seats).f:
         seats += 1
-    books, beyond = stake.books, _sybil_cost(state, settings, n, seats)
-    totals = books.pool, books.burned, len(stake.queue)
+    funds, beyond = stake.funds, _sybil_cost(state, settings, n, seats)
+    totals = funds.pool, funds.burned, len(stake.queue)
     granted = len(holders(state)), free_grants(state)
     return AccountsSummary(rows, True, settings.is_open, *totals, present, beyond, *granted)
 

@@ -1,4 +1,4 @@
-"""Read standings and score sheets from the ledger state, and validate score statements."""
+"""Read standings and scores from the ledger state, and validate score statements."""
 
 from __future__ import annotations
 
@@ -40,14 +40,14 @@ def left_out(state: LedgerState) -> list[str]:
     return [standing.name for standing in stored if standing.on_probation]
 
 
-def open_sheets(state: LedgerState) -> tuple[RoundScores, ...]:
+def open_scorings(state: LedgerState) -> tuple[RoundScores, ...]:
     """Return the rounds that are being scored, oldest first."""
-    return extension(state, CreditState).sheets
+    return extension(state, CreditState).scorings
 
 
-def sheet_of(state: LedgerState, number: int) -> RoundScores | None:
-    """Return the sheet of a round, if it is being scored."""
-    return next((sheet for sheet in open_sheets(state) if sheet.round == number), None)
+def scoring_of(state: LedgerState, number: int) -> RoundScores | None:
+    """Return the scoring of a round, if it is being scored."""
+    return next((scoring for scoring in open_scorings(state) if scoring.round == number), None)
 
 
 def score_digest(reveal: ScoreReveal) -> bytes:
@@ -55,52 +55,52 @@ def score_digest(reveal: ScoreReveal) -> bytes:
     return sha256("credit/scores", encode(reveal))
 
 
-def _statements(state: LedgerState, sheet: RoundScores, kind: str) -> list[m.Statement]:
-    if state.current.number > sheet.round + 2:
+def _statements(state: LedgerState, scoring: RoundScores, kind: str) -> list[m.Statement]:
+    if state.current.number > scoring.round + 2:
         return []
-    return [slot.statement for slot in state.slots_of(sheet.round + 1) if slot.kind == kind]
+    return [slot.statement for slot in state.slots_of(scoring.round + 1) if slot.kind == kind]
 
 
-def score_commitments(state: LedgerState, sheet: RoundScores) -> dict[str, bytes]:
+def score_commitments(state: LedgerState, scoring: RoundScores) -> dict[str, bytes]:
     """Return each scorer's digest. It is empty if the scorer declined."""
-    found = _statements(state, sheet, COMMIT_SLOT)
+    found = _statements(state, scoring, COMMIT_SLOT)
     return {one.author: one.digest for one in found if isinstance(one, ScoreCommitment)}
 
 
-def revealed_scores(state: LedgerState, sheet: RoundScores) -> dict[str, bytes]:
+def revealed_scores(state: LedgerState, scoring: RoundScores) -> dict[str, bytes]:
     """Return each scorer's encoded scores."""
-    found = _statements(state, sheet, REVEAL_SLOT)
+    found = _statements(state, scoring, REVEAL_SLOT)
     return {one.author: one.scores for one in found if isinstance(one, ScoreReveal)}
 
 
 def commitment_error(commitment: ScoreCommitment, state: LedgerState) -> str | None:
     """Return why a commitment to scores is invalid, or None."""
-    sheet = sheet_of(state, commitment.round - 1)
-    if sheet is None or sheet.sealed:
+    scoring = scoring_of(state, commitment.round - 1)
+    if scoring is None or scoring.sealed:
         return f"round {commitment.round - 1} takes no commitments to scores"
-    if commitment.author not in sheet.scorers:
+    if commitment.author not in scoring.scorers:
         return f"{commitment.author} is not a scorer"
     return None if len(commitment.digest) in (0, 32) else "a digest must be empty or 32 bytes long"
 
 
 def reveal_error(reveal: ScoreReveal, state: LedgerState) -> str | None:
-    """Return why revealed scores are invalid, or None. They are until the sheet is sealed."""
-    sheet = sheet_of(state, reveal.round - 1)
-    if sheet is None or not sheet.sealed:
+    """Return why revealed scores are invalid, or None. They are until the scoring is sealed."""
+    scoring = scoring_of(state, reveal.round - 1)
+    if scoring is None or not scoring.sealed:
         return f"round {reveal.round - 1} takes no scores"
     slot = find_slot(state.slots_of(reveal.round), COMMIT_SLOT, reveal.author)
     commitment = slot.statement if slot is not None else None
     if not isinstance(commitment, ScoreCommitment) or commitment.digest != score_digest(reveal):
         return "the scores do not match a commitment"
-    if len(reveal.scores) != 2 * len(sheet.authors):
-        return f"there must be {len(sheet.authors)} scores"
+    if len(reveal.scores) != 2 * len(scoring.authors):
+        return f"there must be {len(scoring.authors)} scores"
     in_range = all(abs(score) <= MAX_SCORE for score in decode_scores(reveal.scores))
     return None if in_range else f"scores must be between {-MAX_SCORE} and {MAX_SCORE}"
 
 
 def timeout_error(vote: ScoreTimeout, state: LedgerState) -> str | None:
     """Return why a vote to stop waiting for scores is invalid, or None."""
-    sheet = sheet_of(state, vote.scored)
+    scoring = scoring_of(state, vote.scored)
     is_ending = state.phase == RoundPhase.ROOT and vote.round == state.current.number
-    is_due = is_ending and sheet is not None and sheet.sealed == vote.sealed
+    is_due = is_ending and scoring is not None and scoring.sealed == vote.sealed
     return None if is_due else f"the end of the run does not wait for scores of round {vote.scored}"
