@@ -41,7 +41,7 @@ from torchbft.protocols.allreduce.messages import (
     parse,
     sign,
 )
-from torchbft.protocols.allreduce.state import Group, WindowKind
+from torchbft.protocols.allreduce.state import RankGroup, WindowKind
 from torchbft.protocols.collective_peer import CALLS, TRANSACTION, CollectivePeer
 
 
@@ -62,7 +62,7 @@ class CollectiveAgent:
     withholds_data: ClassVar[bool] = False
 
     def __init__(
-        self, machine: ByzantineCollectivePeer, name: PeerId, key: SigningKey, group: Group
+        self, machine: ByzantineCollectivePeer, name: PeerId, key: SigningKey, group: RankGroup
     ) -> None:
         self.machine, self.me, self.group = machine, name, group
         self.others = tuple(peer for peer in group.names if peer != name)

@@ -23,10 +23,10 @@ from torchbft.protocols.pbft.certificates import (
 from torchbft.protocols.pbft.machine import PbftMachine
 from torchbft.protocols.pbft.messages import (
     NO_DIGEST,
-    Block,
     Certificate,
     FinalizedBlock,
     Message,
+    PbftBlock,
     Proposal,
     Timeout,
     TimeoutCertificate,
@@ -122,7 +122,7 @@ class ScriptedValidators:
         """Return the leader of a view at the current height, assuming that no leader has failed."""
         return self.names[(self.machine.height + view) % len(self.names)]
 
-    def block(self, *txs: bytes, view: int = 0) -> Block:
+    def block(self, *txs: bytes, view: int = 0) -> PbftBlock:
         """Build a block on the real validator's tip, proposed by the leader of ``view``."""
         return self.machine.tip.make_block(self.run_id, self.leader(view), txs or (b"tx",))
 
@@ -142,7 +142,7 @@ class ScriptedValidators:
         return sign_vote(self.keys[author], self.run_id, author, *slot, digest, View(high))
 
     def proposal(
-        self, block: Block, *, view: int = 0, justification: TimeoutCertificate | None = None
+        self, block: PbftBlock, *, view: int = 0, justification: TimeoutCertificate | None = None
     ) -> Proposal:
         """Sign a proposal as the leader of ``view``."""
         vote = self.vote(self.leader(view), VoteKind.PROPOSE, block_digest(block), view=view)
@@ -174,7 +174,7 @@ class ScriptedValidators:
         votes = {name: self.timeout(name, view, prepared).vote for name in chosen}
         return make_timeout_certificate(votes, self.validators, prepared)
 
-    def finalized(self, block: Block, *, view: int = 0) -> FinalizedBlock:
+    def finalized(self, block: PbftBlock, *, view: int = 0) -> FinalizedBlock:
         """Attach a finalize certificate from the other validators to a block."""
         certificate = self.certificate(VoteKind.FINALIZE, block_digest(block), view=view)
         return FinalizedBlock(block, certificate)

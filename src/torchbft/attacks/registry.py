@@ -44,7 +44,7 @@ _ADAPTIVE: dict[str, str] = {
     "min_sum": "gradient.bounded:MinSum",
     "fang": "gradient.directed:Fang",
     "rop": "gradient.relocation:RelocatedOrthogonalPerturbation",
-    "drift": "gradient.bounded:Drift",
+    "drift": "gradient.bounded:DriftAttack",
     "backdoor": "gradient.poisoning:Backdoor",
     "focus": "gradient.focus:Focus",
     "free_rider": "gradient.free_riding:FreeRider",

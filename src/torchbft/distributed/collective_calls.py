@@ -15,7 +15,7 @@ from torchbft.distributed.host import CallResult
 from torchbft.primitives.errors import PreconditionError
 from torchbft.primitives.keys import SigningKey
 from torchbft.protocols.allreduce.messages import CallSpec
-from torchbft.protocols.allreduce.state import Group
+from torchbft.protocols.allreduce.state import RankGroup
 
 RULE = "arc+nnm+trimmed_mean"
 """Default rule. The default of training runs rescales its inputs, which would distort a loss."""
@@ -110,7 +110,7 @@ class CollectiveCalls(dist.ProcessGroup):
 
     @property
     @abstractmethod
-    def members(self) -> Group:
+    def members(self) -> RankGroup:
         """The ranks' names and session keys in rank order."""
 
     @abstractmethod

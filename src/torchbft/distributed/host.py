@@ -36,7 +36,7 @@ from torchbft.protocols.allreduce.interface import (
     SliceReduced,
 )
 from torchbft.protocols.allreduce.messages import CallSpec
-from torchbft.protocols.allreduce.state import Group
+from torchbft.protocols.allreduce.state import RankGroup
 from torchbft.protocols.collective_peer import CollectivePeer, CollectiveTimeouts
 from torchbft.tensors.workspace import pooled_cat
 
@@ -106,7 +106,7 @@ class CollectiveHost:
 
     def __init__(
         self,
-        group: Group,
+        group: RankGroup,
         me: PeerId,
         key: SigningKey,
         secret: bytes,

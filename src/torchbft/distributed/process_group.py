@@ -66,7 +66,7 @@ from torchbft.protocols.allreduce import arithmetic
 from torchbft.protocols.allreduce.availability import ABSENT, NOT_FINITE, OTHER_OPERATION, WITHHELD
 from torchbft.protocols.allreduce.machine import SLOWEST_BYTES_PER_SECOND
 from torchbft.protocols.allreduce.messages import SLICED, CallSpec
-from torchbft.protocols.allreduce.state import Group
+from torchbft.protocols.allreduce.state import RankGroup
 from torchbft.protocols.collective_peer import CollectiveTimeouts
 from torchbft.tensors.workspace import pooled_cat
 
@@ -166,7 +166,7 @@ class ProcessGroupBFT(Operations):
         entry = _sign_announcement(Announcement(host, port, key.public), self._rank, self.options)
         contacts = await asyncio.to_thread(self._rendezvous, store, entry)
         publics = {name: contact.public for name, contact in contacts.items()}
-        group = Group(sha256("backend/group/2", *publics.values()), publics)
+        group = RankGroup(sha256("backend/group/2", *publics.values()), publics)
         endpoint.run_id = group.id
         endpoint.update_roster(contacts)
         secret, encrypt = secrets.token_bytes(32), self.options.encrypt
@@ -182,7 +182,7 @@ class ProcessGroupBFT(Operations):
         }
 
     @property
-    def members(self) -> Group:
+    def members(self) -> RankGroup:
         """The ranks' names and session keys in rank order, for verifying evidence."""
         return self._node.group
 

@@ -41,7 +41,7 @@ from torchbft.primitives.keys import SigningKey
 from torchbft.primitives.runspec import LATEST_VERSION, RunSpec, new_member
 from torchbft.primitives.wire import decode, encode
 from torchbft.protocols.allreduce.messages import CallSpec
-from torchbft.protocols.allreduce.state import Group
+from torchbft.protocols.allreduce.state import RankGroup
 from torchbft.protocols.collective_peer import CollectiveTimeouts
 
 HELLO_SECONDS = 0.5
@@ -184,7 +184,7 @@ class SessionGroup(ProcessGroupBFT):
             for name, ticket in zip(self._names, self.session.tickets, strict=True)
         }
         me = self._names[self._rank]
-        group = Group(self.session.id, {name: each.public for name, each in contacts.items()})
+        group = RankGroup(self.session.id, {name: each.public for name, each in contacts.items()})
         self._endpoint = Endpoint(me, self._key, contacts, run_id=group.id, meter=Meter())
         await self._endpoint.listen(bind_host(contacts[me].host), contacts[me].port)
         secret = secrets.token_bytes(32)

@@ -60,7 +60,7 @@ class FinalizeResult:
 
 
 @dataclass(frozen=True, slots=True)
-class Snapshot:
+class AppSnapshot:
     """Metadata of an application state that a joining node can fetch in chunks."""
 
     height: Height
@@ -101,13 +101,13 @@ class Application(Protocol):
     def query(self, path: str, data: bytes) -> bytes:
         """Answer a read-only query against the committed state."""
 
-    def list_snapshots(self) -> list[Snapshot]:
+    def list_snapshots(self) -> list[AppSnapshot]:
         """Return the snapshots that this node can serve."""
 
     def load_snapshot_chunk(self, height: Height, chunk: int) -> bytes:
         """Return one chunk of a local snapshot."""
 
-    def offer_snapshot(self, snapshot: Snapshot, app_hash: bytes) -> bool:
+    def offer_snapshot(self, snapshot: AppSnapshot, app_hash: bytes) -> bool:
         """Return whether to restore a peer's snapshot, given the verified state hash."""
 
     def apply_snapshot_chunk(self, chunk: int, data: bytes) -> bool:

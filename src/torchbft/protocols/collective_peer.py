@@ -15,7 +15,7 @@ from torchbft.primitives.keys import SigningKey
 from torchbft.protocols.allreduce import interface
 from torchbft.protocols.allreduce.application import CollectiveApplication
 from torchbft.protocols.allreduce.machine import AllReduceMachine, CollectiveConfig
-from torchbft.protocols.allreduce.state import Group, GroupState
+from torchbft.protocols.allreduce.state import GroupState, RankGroup
 from torchbft.protocols.mux import Multiplexer, Routed, TaggedMachine
 from torchbft.protocols.pbft.certificates import Validator, ValidatorSet
 from torchbft.protocols.pbft.machine import PbftMachine
@@ -60,7 +60,7 @@ class CollectivePeer(Multiplexer):
 
     def __init__(
         self,
-        group: Group,
+        group: RankGroup,
         me: PeerId,
         key: SigningKey,
         secret: bytes,

@@ -16,12 +16,12 @@ from torchbft.primitives.evidence import Evidence, Fault
 from torchbft.primitives.ids import PeerId
 from torchbft.protocols.allreduce.arithmetic import part_digest
 from torchbft.protocols.allreduce.messages import CallReveal, is_signed, parse
-from torchbft.protocols.allreduce.state import Group
+from torchbft.protocols.allreduce.state import RankGroup
 from torchbft.protocols.redundancy.interface import VoteResult
 from torchbft.protocols.redundancy.members import EXACT, SUBJECT_BYTES
 
 
-def find_outlier_evidence(decided: VoteResult, group: Group) -> dict[PeerId, Evidence]:
+def find_outlier_evidence(decided: VoteResult, group: RankGroup) -> dict[PeerId, Evidence]:
     """Return evidence against each outlier of a vote. It is empty unless the vote was exact."""
     agreeing = decided.agreeing[: group.faults.one_honest]
     found = {}
@@ -35,7 +35,7 @@ def find_outlier_evidence(decided: VoteResult, group: Group) -> dict[PeerId, Evi
     return found
 
 
-def is_outlier_proof(evidence: Evidence, group: Group) -> bool:
+def is_outlier_proof(evidence: Evidence, group: RankGroup) -> bool:
     """Return whether the evidence proves that the accused answered incorrectly. Never raises."""
     if evidence.fault != Fault.OUTVOTED or len(evidence.statements) < 3 + group.faults.one_honest:
         return False
@@ -46,7 +46,7 @@ def is_outlier_proof(evidence: Evidence, group: Group) -> bool:
     return len(signers) >= group.faults.one_honest and _signer(reveal, row, group) == accused
 
 
-def _signer(data: bytes, row: bytes, group: Group) -> PeerId | None:
+def _signer(data: bytes, row: bytes, group: RankGroup) -> PeerId | None:
     """Return the member that validly signed this reveal of exactly this row, or None."""
     try:
         reveal = parse(data)[0]

@@ -149,7 +149,7 @@ _ROLLOUTS = Feature(
         "node": "torchbft.node.features.rollouts:RolloutService",
         "trainer": "torchbft.pytorch.features.rl.member:RolloutExtension",
         "verifier": "torchbft.verify.features.rollouts:RolloutLog",
-        "simulator": "torchbft.sim.round.features.rollouts:Rollouts",
+        "simulator": "torchbft.sim.round.features.rollouts:SimulatedRollouts",
     },
 )
 _LIGHT_MEMBERS = Feature(

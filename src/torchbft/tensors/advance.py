@@ -59,7 +59,7 @@ from torchbft.tensors.step.parameter_step import RoundUpdates
 from torchbft.tensors.step.round_aggregate import Advanced as Advanced
 from torchbft.tensors.step.round_aggregate import AggregateCodec, RoundAggregate, moving_buffers
 from torchbft.tensors.step.spectral_norm import fit_singular_vectors_, singular_vector_names
-from torchbft.tensors.step.state_stream import MOMENTUM, VALUES, Block, StateStream
+from torchbft.tensors.step.state_stream import MOMENTUM, VALUES, StateStream, TensorBlock
 from torchbft.tensors.update import WRONG_SHAPE, Update, update_error
 
 
@@ -217,7 +217,7 @@ class _NextTensors:
     buffers: AgreedState
     histories: tuple[str, ...]
 
-    def blocks(self, layout: StateLayout) -> Iterator[Block]:
+    def blocks(self, layout: StateLayout) -> Iterator[TensorBlock]:
         """Yield what ``layout`` stores. The buffers come last: some depend on the new weights."""
         normalized = (
             singular_vector_names(self.moving) if layout.format.fits_singular_vectors else {}
@@ -227,13 +227,13 @@ class _NextTensors:
                 yield from self._not_stepped(spec)
             elif spec.kind != "parameter":
                 values = self.buffers.value(spec.name)
-                yield Block(VALUES[spec.kind], spec, slice(0, spec.size), values)
+                yield TensorBlock(VALUES[spec.kind], spec, slice(0, spec.size), values)
             elif spec.name in normalized:
                 yield from self._normalized(spec, normalized[spec.name])
             else:
                 yield from self.step.blocks(spec)
 
-    def _normalized(self, spec: TensorSpec, vectors: list[str]) -> Iterator[Block]:
+    def _normalized(self, spec: TensorSpec, vectors: list[str]) -> Iterator[TensorBlock]:
         weight = torch.empty(spec.shape, dtype=torch.float32, device="cpu")
         for block in self.step.blocks(spec):
             if block.vector == VALUES["parameter"]:
@@ -241,7 +241,7 @@ class _NextTensors:
             yield block
         fit_singular_vectors_(weight, *map(self.buffers.value, vectors))
 
-    def _not_stepped(self, spec: TensorSpec) -> Iterator[Block]:
+    def _not_stepped(self, spec: TensorSpec) -> Iterator[TensorBlock]:
         """Yield a follower or a tensor that does not move. Neither has momentum or rule state."""
         values = self.state.value(spec.name)
         for span in spans(spec.size, STEP_VALUES):
@@ -249,10 +249,10 @@ class _NextTensors:
             if self.followers and spec.name in self.followers[0].places:
                 columns, change_P = self.followers
                 block = block - columns.scatter(change_P, spec, span)
-            yield Block(VALUES[spec.kind], spec, span, block)
+            yield TensorBlock(VALUES[spec.kind], spec, span, block)
             evict_tensor(values[span])
             for vector in self.histories if spec.kind == "parameter" else ():
-                yield Block(vector, spec, span, torch.zeros_like(block))
+                yield TensorBlock(vector, spec, span, torch.zeros_like(block))
 
 
 def _pooled_buffers(

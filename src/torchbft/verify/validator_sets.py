@@ -5,7 +5,7 @@ from __future__ import annotations
 from torchbft.primitives.ids import Height
 from torchbft.primitives.runspec import RunSpec
 from torchbft.protocols.pbft.certificates import ValidatorSet
-from torchbft.protocols.pbft.messages import Block
+from torchbft.protocols.pbft.messages import PbftBlock
 from torchbft.protocols.peer import create_application, genesis_validators
 
 
@@ -20,7 +20,7 @@ class ValidatorSets:
         """Return the set at a height, or the newest known one if earlier blocks are missing."""
         return self._sets[min(height, len(self._sets)) - 1]
 
-    def follow(self, block: Block) -> None:
+    def follow(self, block: PbftBlock) -> None:
         """Apply a block whose certificate has been checked. Ignores any block but the next one."""
         if block.height != self._application.info().last_height + 1:
             return

@@ -20,7 +20,7 @@ from torchbft.primitives.keys import SigningKey
 from torchbft.primitives.wire import MAX_ITEM_BYTES, WIRE_VERSION, encode
 from torchbft.protocols.pbft.certificates import double_vote_evidence, is_double_vote_proof
 from torchbft.protocols.pbft.messages import (
-    Block,
+    PbftBlock,
     Proposal,
     Vote,
     VoteKind,
@@ -383,7 +383,7 @@ def test_censoring_leader_drops_its_victims_transactions_and_proposals_with_them
     attacker = agent("censoring_leader", script)
 
     def proposal(*txs: bytes) -> bytes:
-        block = Block(1, RUN, Height(3), bytes(32), bytes(32), "bert", txs)
+        block = PbftBlock(1, RUN, Height(3), bytes(32), bytes(32), "bert", txs)
         leader = sign_vote(
             KEY, RUN, PEERS[1], VoteKind.PROPOSE, Height(3), View(1), block_digest(block)
         )

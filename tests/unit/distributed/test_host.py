@@ -22,7 +22,7 @@ from torchbft.primitives.keys import SigningKey
 from torchbft.protocols.allreduce import reduction, slices, state
 from torchbft.protocols.allreduce.machine import AllReduceMachine
 from torchbft.protocols.allreduce.messages import CallSpec
-from torchbft.protocols.allreduce.state import Group
+from torchbft.protocols.allreduce.state import RankGroup
 from torchbft.protocols.collective_peer import CollectiveTimeouts
 from trickling import trickle
 
@@ -54,7 +54,7 @@ def spec(mode: str, rule: str = "", op: str = "sum", collective: str = "all_redu
 async def start_hosts(
     stack: AsyncExitStack, reducers: dict[PeerId, Any] | None = None, **options: Any
 ) -> dict[PeerId, CollectiveHost]:
-    group = Group(sha256("test/group"), {name: key.public for name, key in KEYS.items()})
+    group = RankGroup(sha256("test/group"), {name: key.public for name, key in KEYS.items()})
     hosts = {}
     for name, endpoint in (await endpoints(stack)).items():
         secret, reduce = (

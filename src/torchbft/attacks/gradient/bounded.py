@@ -97,7 +97,7 @@ class MinSum(MinMax):
         return float(centred_ND.norm(dim=1).max() / push_D.norm())
 
 
-class Drift(VectorAttack):
+class DriftAttack(VectorAttack):
     """Send μ + s·r·e: as close to the mean as any honest update, and always in direction e.
 
     r = min_i ‖x_i − μ‖. e is a fixed random direction with its component along μ removed, so the

@@ -17,8 +17,8 @@ from torchbft.net.metering import Meter
 from torchbft.node.invitations.handler import (
     MAX_LISTED,
     InvitationHandler,
+    InvitationStage,
     Query,
-    Stage,
     wrong_run_error,
 )
 from torchbft.node.invitations.records import Invitation, InvitationStore, format_time
@@ -105,7 +105,9 @@ class FoundingHandler(InvitationHandler):
         check_runnable(run)
         return replace(run, signatures=()).signed(self._own.name, self._identity)
 
-    def progress(self, invitation: Invitation, query: Query) -> tuple[Stage, RunSpec, str]:
+    def progress(
+        self, invitation: Invitation, query: Query
+    ) -> tuple[InvitationStage, RunSpec, str]:
         """See ``InvitationHandler``."""
         name, signature = invitation.holder, query.signature
         if self.final is not None:

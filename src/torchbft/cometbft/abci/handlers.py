@@ -21,7 +21,7 @@ from msgspec import MsgspecError
 
 from torchbft.cometbft.genesis import VOTING_POWER_SCALE
 from torchbft.cometbft.proto import abci_pb2 as pb
-from torchbft.primitives.abci import CODE_OK, Misbehaviour, Snapshot, ValidatorUpdate
+from torchbft.primitives.abci import CODE_OK, AppSnapshot, Misbehaviour, ValidatorUpdate
 from torchbft.primitives.errors import HaltError, MisuseError
 from torchbft.primitives.ids import Height
 from torchbft.primitives.nesting import decode_json
@@ -305,7 +305,7 @@ class AbciHandlers:
             ]
         )
 
-    def _retain(self, offered: Sequence[Snapshot]) -> None:
+    def _retain(self, offered: Sequence[AppSnapshot]) -> None:
         """Keep the chunks of listed snapshots for peers that request them later."""
         now, load = asyncio.get_running_loop().time(), self._application.load_snapshot_chunk
         for each in offered:
@@ -327,7 +327,7 @@ class AbciHandlers:
         offered = request.snapshot
         if offered.format != SNAPSHOT_FORMAT:
             return pb.ResponseVerdict(result=REJECT_FORMAT)
-        snapshot = Snapshot(Height(offered.height), offered.chunks, offered.hash)
+        snapshot = AppSnapshot(Height(offered.height), offered.chunks, offered.hash)
         accepted = self._application.offer_snapshot(snapshot, request.app_hash)
         return pb.ResponseVerdict(result=ACCEPT if accepted else REJECT)
 

@@ -29,7 +29,7 @@ NEW_TOKEN_HINT = "ask the inviter for a new token"
 MAX_LISTED = 8
 """Names in a line about whom a guest waits for."""
 
-Stage = Literal["gathering", "signing", "running"]
+InvitationStage = Literal["gathering", "signing", "running"]
 """The founder waits for requests, or collects signatures; or the run file is final."""
 _Text = Annotated[str, msgspec.Meta(max_length=2000)]
 
@@ -64,7 +64,7 @@ class RunOffer(wire.Wire, frozen=True, tag="offer"):
         waiting_for: Whose requests, signatures or votes are missing, or empty if none is.
     """
 
-    stage: Stage
+    stage: InvitationStage
     run: str
     inviter: _Text
     waiting_for: _Text
@@ -119,7 +119,9 @@ class InvitationHandler(ABC):
         """Act on a new or changed request and save it, or raise ConfigError."""
 
     @abstractmethod
-    def progress(self, invitation: Invitation, query: Query) -> tuple[Stage, RunSpec, str]:
+    def progress(
+        self, invitation: Invitation, query: Query
+    ) -> tuple[InvitationStage, RunSpec, str]:
         """Take note of a query. Return the stage, the run file, and whom the run waits for."""
 
     def is_guest(self, public: bytes) -> bool:
@@ -151,7 +153,9 @@ class InvitationHandler(ABC):
                 invitation = msgspec.structs.replace(invitation, request=request)
         return self.offer(query, *self.progress(invitation, query))
 
-    def offer(self, query: Query, stage: Stage, run: RunSpec, waiting_for: str) -> RunOffer:
+    def offer(
+        self, query: Query, stage: InvitationStage, run: RunSpec, waiting_for: str
+    ) -> RunOffer:
         """Return the offer, with the run file unless the guest has it."""
         text, digest = self.dumped(run)
         own = tomli_w.dumps(msgspec.to_builtins(self._own))

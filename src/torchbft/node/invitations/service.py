@@ -15,8 +15,8 @@ from torchbft.node.invitations.handler import (
     MAX_LISTED,
     NEW_TOKEN_HINT,
     InvitationHandler,
+    InvitationStage,
     Query,
-    Stage,
     reply_to,
     wrong_run_error,
 )
@@ -106,7 +106,9 @@ class InvitationService(InvitationHandler):
                 return f"{member.name} has the same host and port"
         return change_error(state, change)
 
-    def progress(self, invitation: Invitation, query: Query) -> tuple[Stage, RunSpec, str]:
+    def progress(
+        self, invitation: Invitation, query: Query
+    ) -> tuple[InvitationStage, RunSpec, str]:
         """See ``InvitationHandler``. The guest waits for the votes that are still missing."""
         state, request = self._node.state, invitation.request
         if request is None or request.member in self.run.members:

@@ -15,7 +15,7 @@ from torchbft.primitives.ids import Height, PeerId
 from torchbft.protocols.allreduce.decisions import expected_members
 from torchbft.protocols.allreduce.interface import CallsAdvanced
 from torchbft.protocols.allreduce.messages import MAX_STATEMENT_BYTES, CallItem, Statement, parse
-from torchbft.protocols.allreduce.state import Group, GroupState
+from torchbft.protocols.allreduce.state import GroupState, RankGroup
 from torchbft.protocols.allreduce.transition import apply_block, tx_error
 
 CACHE_BYTES = 16 * 1024 * 1024
@@ -25,7 +25,7 @@ CACHE_BYTES = 16 * 1024 * 1024
 class CollectiveApplication:
     """One group's application for PBFT. ``state`` reflects the last finalized block."""
 
-    def __init__(self, group: Group) -> None:
+    def __init__(self, group: RankGroup) -> None:
         self.state = GroupState(group)
         self._height = Height(0)
         self._errors: dict[bytes, str | None] = {}

@@ -5,7 +5,7 @@ from __future__ import annotations
 from torchbft.primitives.evidence import Evidence, Fault
 from torchbft.primitives.ids import PeerId
 from torchbft.protocols.allreduce import messages as m
-from torchbft.protocols.allreduce.state import Group
+from torchbft.protocols.allreduce.state import RankGroup
 
 
 def bad_reveal_evidence(commit_tx: bytes, reveal: bytes) -> Evidence:
@@ -14,7 +14,7 @@ def bad_reveal_evidence(commit_tx: bytes, reveal: bytes) -> Evidence:
     return Evidence(Fault.BAD_OPENING, statement.author, statement.call, (commit_tx, reveal))
 
 
-def is_call_fault_proof(evidence: Evidence, group: Group) -> bool:
+def is_call_fault_proof(evidence: Evidence, group: RankGroup) -> bool:
     """Return whether the evidence proves equivocation or a bad reveal. Never raises.
 
     Only items can equivocate. Two different timeout votes prove nothing.

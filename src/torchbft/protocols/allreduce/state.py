@@ -39,7 +39,7 @@ PartId = tuple[PeerId, int]
 
 
 @dataclass(frozen=True, slots=True)
-class Group:
+class RankGroup:
     """The fixed membership of a group.
 
     Attributes:
@@ -190,7 +190,7 @@ class Call:
 class GroupState:
     """Everything agreed on the group's ledger. Only ``transition.apply_block`` modifies it."""
 
-    group: Group
+    group: RankGroup
     calls: dict[int, Call] = field(default_factory=dict)
     reached: dict[PeerId, int] = field(default_factory=dict)
     """The newest call for which each member has submitted a statement."""
@@ -271,3 +271,6 @@ class GroupState:
         """Return the members that windows wait for: all but the expelled and up to f absent."""
         absent = [peer for peer in self.absent if peer not in self.expelled()]
         return {*self.group.names} - self.expelled() - {*absent[: self.group.faults.f]}
+
+
+Group = RankGroup  # the name under which the simulator imports it

@@ -19,9 +19,9 @@ from torchbft.primitives.wire import WIRE_VERSION, decode, encode
 from torchbft.protocols.pbft.messages import (
     MAX_VALIDATORS,
     NO_DIGEST,
-    Block,
     Certificate,
     FinalizedBlock,
+    PbftBlock,
     SignedVote,
     Timeout,
     TimeoutCertificate,
@@ -191,7 +191,7 @@ def timeout_certificate_error(
     return error or _signature_error(timeouts_of(c, validators), validators, run_id)
 
 
-def block_error(block: Block, run_id: bytes, height: Height) -> str | None:
+def block_error(block: PbftBlock, run_id: bytes, height: Height) -> str | None:
     """Return why a block does not belong to this run and height, or None."""
     if block.version != WIRE_VERSION or block.run_id != run_id:
         return "wrong run id or wire version"

@@ -9,7 +9,7 @@ from torchbft.primitives.abci import CODE_OK
 from torchbft.primitives.errors import MisuseError
 from torchbft.primitives.ids import PeerId, View
 from torchbft.protocols.pbft.chain import BlockApplication
-from torchbft.protocols.pbft.messages import MAX_BLOCK_TXS, MAX_TX_BYTES, Block
+from torchbft.protocols.pbft.messages import MAX_BLOCK_TXS, MAX_TX_BYTES, PbftBlock
 from torchbft.protocols.pbft.state import PbftConfig, Tip
 
 MAX_PENDING_TXS = 4096
@@ -110,7 +110,7 @@ class BlockBuilder:
         if self.propose_at is not None and now >= self.propose_at:
             self.propose_at = None
 
-    def build(self, tip: Tip, view: View, now: float) -> Block | None:
+    def build(self, tip: Tip, view: View, now: float) -> PbftBlock | None:
         """Return a block on ``tip``, or None if it is too early or there is nothing to propose."""
         if self._wait_ends is None or not len(self._mempool):
             return None

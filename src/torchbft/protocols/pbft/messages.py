@@ -93,7 +93,7 @@ class Vote(Wire, frozen=True, tag="ledger.vote"):
         return self.kind, self.view
 
 
-class Block(Wire, frozen=True):
+class PbftBlock(Wire, frozen=True):
     """The value agreed at one height. It omits the view, so a later leader can re-propose it."""
 
     version: int
@@ -122,7 +122,7 @@ class Certificate(Wire, frozen=True):
 class FinalizedBlock(Wire, frozen=True):
     """A block with its finalize certificate: a record of the ``blocks`` log, verifiable offline."""
 
-    block: Block
+    block: PbftBlock
     certificate: Certificate
 
 
@@ -141,7 +141,7 @@ class Proposal(Wire, frozen=True, tag="ledger.proposal"):
     """A leader's block. After view 0 it carries the timeout certificate of the previous view."""
 
     vote: Vote
-    block: Block
+    block: PbftBlock
     justification: TimeoutCertificate | None
 
 
@@ -168,7 +168,7 @@ class BlockRequest(Wire, frozen=True, tag="ledger.want"):
 class BlockResponse(Wire, frozen=True, tag="ledger.body"):
     """The reply to ``BlockRequest``."""
 
-    block: Block
+    block: PbftBlock
 
 
 class BlockBatch(Wire, frozen=True, tag="ledger.blocks"):
@@ -233,7 +233,7 @@ def decode_finalized(data: bytes) -> FinalizedBlock:
     return decode(data, FinalizedBlock, limit=MAX_CONTROL_BYTES)
 
 
-def block_digest(block: Block) -> bytes:
+def block_digest(block: PbftBlock) -> bytes:
     """Return the 32-byte digest by which votes refer to a block."""
     return sha256("ledger/block", encode(block))
 

@@ -15,8 +15,8 @@ from torchbft.protocols.pbft.certificates import ValidatorSet, block_error
 from torchbft.protocols.pbft.messages import (
     MAX_BLOCK_BYTES,
     NO_DIGEST,
-    Block,
     Certificate,
+    PbftBlock,
     TimeoutCertificate,
     Vote,
     VoteKind,
@@ -91,7 +91,7 @@ class Finalized:
 
     height: Height
     view: View
-    block: Block
+    block: PbftBlock
     result: FinalizeResult
     seconds_pending: float
 
@@ -129,12 +129,14 @@ class Tip:
         if len(self.app_hash) != DIGEST_BYTES:
             raise MisuseError(f"app_hash must be {DIGEST_BYTES} bytes, got {len(self.app_hash)}")
 
-    def make_block(self, run_id: bytes, proposer: PeerId, txs: Sequence[bytes]) -> Block:
+    def make_block(self, run_id: bytes, proposer: PeerId, txs: Sequence[bytes]) -> PbftBlock:
         """Return a block that extends this tip."""
         height = self.next_height
-        return Block(WIRE_VERSION, run_id, height, self.digest, self.app_hash, proposer, tuple(txs))
+        return PbftBlock(
+            WIRE_VERSION, run_id, height, self.digest, self.app_hash, proposer, tuple(txs)
+        )
 
-    def successor_error(self, block: Block, run_id: bytes) -> str | None:
+    def successor_error(self, block: PbftBlock, run_id: bytes) -> str | None:
         """Return why a block does not extend this tip, or None."""
         if error := block_error(block, run_id, self.next_height):
             return error
@@ -163,7 +165,7 @@ class HeightState:
     certified: dict[tuple[VoteKind, View], Certificate] = field(default_factory=dict)
     timeouts: dict[PeerId, View] = field(default_factory=dict)
     """The highest view in which each author has timed out."""
-    bodies: dict[bytes, Block] = field(default_factory=dict)
+    bodies: dict[bytes, PbftBlock] = field(default_factory=dict)
     own_messages: dict[tuple[VoteKind, View], bytes] = field(default_factory=dict)
     """This validator's encoded messages, kept so that they are resent byte for byte."""
     voters: set[PeerId] = field(default_factory=set)
@@ -216,7 +218,7 @@ class HeightState:
                 return view
         return None
 
-    def keep_body(self, digest: bytes, block: Block) -> None:
+    def keep_body(self, digest: bytes, block: PbftBlock) -> None:
         """Store a block. Beyond ``MAX_BODIES``, evict the oldest one that is not locked."""
         self.bodies[digest] = block
         if len(self.bodies) > MAX_BODIES:

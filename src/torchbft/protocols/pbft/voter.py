@@ -56,7 +56,7 @@ class Voter:
             else:
                 self._change_view(message)
 
-    def on_block(self, block: m.Block) -> None:
+    def on_block(self, block: m.PbftBlock) -> None:
         """Accept a block if it is the certified one that this validator requested."""
         state = self.state
         if state.wanted is None or m.block_digest(block) != state.wanted:
@@ -74,7 +74,7 @@ class Voter:
         justified = state.view == 0 or state.justification is not None
         return justified and safety.may_propose(state.signed, state.view)
 
-    def propose(self, block: m.Block) -> None:
+    def propose(self, block: m.PbftBlock) -> None:
         """Propose a block in the current view and cast a prepare vote for it."""
         state = self.state
         vote = self._signer.sign(state, VoteKind.PROPOSE, state.view, m.block_digest(block))

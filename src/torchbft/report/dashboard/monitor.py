@@ -49,7 +49,7 @@ _log = logging.getLogger(__name__)
 
 
 @dataclass(frozen=True, slots=True)
-class Snapshot:
+class PanelSnapshot:
     """The panels at one moment.
 
     Attributes:
@@ -130,7 +130,7 @@ class RunMonitor:
     """
 
     def __init__(self, run_dir: Path) -> None:
-        self._run_dir, self.snapshot, self.lock = run_dir, Snapshot(), threading.Lock()
+        self._run_dir, self.snapshot, self.lock = run_dir, PanelSnapshot(), threading.Lock()
         self._restart()
 
     def _restart(self) -> None:
@@ -154,7 +154,7 @@ class RunMonitor:
                 if failure != repr(error):
                     _log.warning("warning: cannot show the traces: %s", failure := repr(error))
                 panels = _FAILURE.format(escape(failure[:300]))
-                self.snapshot = Snapshot(self.snapshot.version + 1, panels)
+                self.snapshot = PanelSnapshot(self.snapshot.version + 1, panels)
             pause = max(REFRESH_SECONDS, IDLE_FACTOR * (time.thread_time() - began))
             stop.wait(0 if is_loading else pause)
 
@@ -225,7 +225,7 @@ class RunMonitor:
             loaded=sum(follower.offsets.values()) / total if is_loading else None,
         )
         written_at = None if view.end or is_loading else max(self._write_times(), default=None)
-        self.snapshot = Snapshot(self.snapshot.version + 1, panels, deadline, written_at)
+        self.snapshot = PanelSnapshot(self.snapshot.version + 1, panels, deadline, written_at)
 
     def _write_times(self) -> Iterator[float]:
         for peer in self._follower.view.peers.values():

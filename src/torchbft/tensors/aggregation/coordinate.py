@@ -29,7 +29,7 @@ from torchbft.tensors.aggregation.rule import (
     is_stale,
 )
 from torchbft.tensors.aggregation.sorting_network import (
-    Block,
+    RowBlock,
     as_block,
     kernel_comparators,
     mean_of,
@@ -91,7 +91,9 @@ class CoordinateRule(Rule):
             cls.ranks = CoordinateRule.ranks  # type: ignore[method-assign]
 
     @abstractmethod
-    def combine(self, block_NB: Block, f: int, *, exact: bool, out_B: Block | None = None) -> Block:
+    def combine(
+        self, block_NB: RowBlock, f: int, *, exact: bool, out_B: RowBlock | None = None
+    ) -> RowBlock:
         """Aggregate one block of columns.
 
         Args:
@@ -106,7 +108,7 @@ class CoordinateRule(Rule):
             One value per column. It only has to stay valid until the next call.
         """
 
-    def behind(self, block_NB: Block, f: int) -> list[Block]:
+    def behind(self, block_NB: RowBlock, f: int) -> list[RowBlock]:
         """Return the rows (B,) of values that the result is computed from.
 
         This only affects the reported weights: an update counts at a coordinate if it lies within
@@ -257,7 +259,7 @@ def _selected_rows(mixing_MN: Float64s) -> list[int]:
     return rows_M.tolist() if is_selection else []
 
 
-def _kept_within(block_MS: Block, kept: list[Block]) -> list[int]:
+def _kept_within(block_MS: RowBlock, kept: list[RowBlock]) -> list[int]:
     """Count, for each row, the coordinates at which it lies within the range of ``kept``."""
     namespace = namespace_of(block_MS)
     low_S, high_S = reduce(namespace.minimum, kept), reduce(namespace.maximum, kept)
@@ -266,7 +268,7 @@ def _kept_within(block_MS: Block, kept: list[Block]) -> list[int]:
 
 def _mixed_blocks(
     mixing_MN: Float64s | None, rows_ND: RowSource, width: int, *, exact: bool
-) -> Iterator[Block]:
+) -> Iterator[RowBlock]:
     """Yield the mixed rows in blocks of ``width`` columns, each valid until the next."""
     dtype, device = working_dtype(rows_ND.dtype), "cpu" if exact else rows_ND.device
     read = (rows_ND[:, span].to(device, dtype) for span in wide_spans(rows_ND, width))
@@ -296,7 +298,9 @@ class RankRule(CoordinateRule):
         """Return the range from ``kept``."""
         return (*self.kept(m, f), 0)
 
-    def combine(self, block_NB: Block, f: int, *, exact: bool, out_B: Block | None = None) -> Block:
+    def combine(
+        self, block_NB: RowBlock, f: int, *, exact: bool, out_B: RowBlock | None = None
+    ) -> RowBlock:
         """Average the kept ranks of each column."""
         first, last = self.kept(block_NB.shape[0], f)
         kernel_B = mean_of_ranks(block_NB, first, last, exact=exact, out_B=out_B)
@@ -305,7 +309,7 @@ class RankRule(CoordinateRule):
         ordered = exact and last - first > 2  # a sum of two values is commutative
         return mean_of(order_statistics(block_NB, first, last, ordered=ordered), exact=exact)
 
-    def behind(self, block_NB: Block, f: int) -> list[Block]:
+    def behind(self, block_NB: RowBlock, f: int) -> list[RowBlock]:
         """Return the values at the kept ranks."""
         return order_statistics(block_NB, *self.kept(block_NB.shape[0], f), ordered=False)
 
@@ -380,13 +384,15 @@ class ClosestToMedian(CoordinateRule):
         """Return all m ranks, of which the nearest ``count`` are averaged."""
         return 0, m, self.count(m, f)
 
-    def combine(self, block_NB: Block, f: int, *, exact: bool, out_B: Block | None = None) -> Block:
+    def combine(
+        self, block_NB: RowBlock, f: int, *, exact: bool, out_B: RowBlock | None = None
+    ) -> RowBlock:
         """Average the values nearest to the median of each column."""
         m = block_NB.shape[0]
         kernel_B = mean_of_ranks(block_NB, 0, m, nearest=self.count(m, f), exact=exact, out_B=out_B)
         return mean_of(self.behind(block_NB, f), exact=exact) if kernel_B is None else kernel_B
 
-    def behind(self, block_NB: Block, f: int) -> list[Block]:
+    def behind(self, block_NB: RowBlock, f: int) -> list[RowBlock]:
         """Return the values nearest to the median of each column."""
         m = block_NB.shape[0]
         count = self.count(m, f)
@@ -436,13 +442,15 @@ class SignMajority(CoordinateRule):
 
     name = "sign_majority"
 
-    def combine(self, block_NB: Block, f: int, *, exact: bool, out_B: Block | None = None) -> Block:
+    def combine(
+        self, block_NB: RowBlock, f: int, *, exact: bool, out_B: RowBlock | None = None
+    ) -> RowBlock:
         """Return the majority sign of each column."""
         namespace = namespace_of(block_NB)
         votes_B = reduce(lambda total, row: total + namespace.sign(row), block_NB, block_NB[0] * 0)
         return namespace.sign(votes_B) + 0
 
-    def behind(self, block_NB: Block, f: int) -> list[Block]:
+    def behind(self, block_NB: RowBlock, f: int) -> list[RowBlock]:
         """Return the bounds of the values that have the majority sign."""
         result_B, limits = (
             self.combine(block_NB, f, exact=True),

@@ -24,19 +24,19 @@ from torch import Tensor
 from torchbft.tensors.exact import workspace
 from torchbft.tensors.kernels import SORTED_ROWS, Int32s, RowPointers, active
 
-Block = Any
+RowBlock = Any
 """One or several rows of a float dtype: an array on a CPU, or a tensor on another device."""
 _PADDINGS, _MAX_SEARCHED = (0, 1, 2, 4, 8, 16), 128
 """Offsets tried for the rows within a power-of-two network, which saves a few percent of the steps,
 and the largest network for which that search is worthwhile."""
 
 
-def as_block(rows_NB: Tensor) -> Block:
-    """Return float32 or float64 rows as a ``Block``, sharing memory."""
+def as_block(rows_NB: Tensor) -> RowBlock:
+    """Return float32 or float64 rows as a ``RowBlock``, sharing memory."""
     return rows_NB.numpy() if rows_NB.device.type == "cpu" else rows_NB
 
 
-def namespace_of(block_NB: Block) -> Any:
+def namespace_of(block_NB: RowBlock) -> Any:
     """Return the module, ``numpy`` or ``torch``, whose functions accept the block."""
     return np if isinstance(block_NB, np.ndarray) else torch
 
@@ -212,8 +212,8 @@ def compile_network(
 
 
 def order_statistics(
-    block_NB: Block, first: int, last: int, *, ordered: bool = True, extremes: bool = False
-) -> list[Block]:
+    block_NB: RowBlock, first: int, last: int, *, ordered: bool = True, extremes: bool = False
+) -> list[RowBlock]:
     """Return the rows that hold the ranks first <= r < last of each column.
 
     The results alias either the block or a workspace that the next call overwrites. A zero may have
@@ -241,14 +241,14 @@ def order_statistics(
 
 
 def mean_of_ranks(
-    block_NB: Block,
+    block_NB: RowBlock,
     first: int,
     last: int,
     *,
     nearest: int = 0,
     exact: bool,
-    out_B: Block | None = None,
-) -> Block | None:
+    out_B: RowBlock | None = None,
+) -> RowBlock | None:
     """Return the mean of the ranks first <= r < last using the C kernels, or None if unavailable.
 
     If ``nearest`` is positive, that many values nearest to the median are averaged instead. Unless
@@ -267,7 +267,7 @@ def mean_of_ranks(
     return out_B
 
 
-def median_of(block_NB: Block) -> Block:
+def median_of(block_NB: RowBlock) -> RowBlock:
     """Return the median of each column.
 
     For an even number of rows, the two middle values are averaged in float64 and rounded once.
@@ -276,7 +276,7 @@ def median_of(block_NB: Block) -> Block:
     return mean_of(order_statistics(block_NB, (n - 1) // 2, n // 2 + 1, ordered=False))
 
 
-def mean_of(rows: list[Block], *, exact: bool = True, out_B: Block | None = None) -> Block:
+def mean_of(rows: list[RowBlock], *, exact: bool = True, out_B: RowBlock | None = None) -> RowBlock:
     """Return the mean of rows of equal length.
 
     Args:

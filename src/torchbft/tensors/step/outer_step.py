@@ -26,7 +26,7 @@ from torchbft.tensors.matrix.columns import Columns, pick, replaced
 from torchbft.tensors.outer import STEP_VALUES, AdaptiveOuterSGD, OuterOptimizer, OuterSGD
 from torchbft.tensors.state import AgreedState
 from torchbft.tensors.step.orthogonalize import is_matrix, orthogonalized
-from torchbft.tensors.step.state_stream import MOMENTUM, VALUES, Block
+from torchbft.tensors.step.state_stream import MOMENTUM, VALUES, TensorBlock
 from torchbft.tensors.workspace import lazy_zeros
 
 _Stepped = Iterator[tuple[slice, Tensor, Tensor]]
@@ -85,7 +85,7 @@ class OuterStep:
             )
         return stepped
 
-    def blocks(self, spec: TensorSpec) -> Iterator[Block]:
+    def blocks(self, spec: TensorSpec) -> Iterator[TensorBlock]:
         """Yield a parameter's new values, momentum and rule state."""
         state, outer = self._state, self._outer
         old = state.value(spec.name), history_of(state, state.outer_momentum_D, spec.name)
@@ -94,15 +94,17 @@ class OuterStep:
         else:
             stepped = self._fixed(spec, *old)
         for span, values_B, momentum_B in stepped:
-            yield Block(VALUES["parameter"], spec, span, values_B)
-            yield Block(MOMENTUM, spec, span, momentum_B)
+            yield TensorBlock(VALUES["parameter"], spec, span, values_B)
+            yield TensorBlock(MOMENTUM, spec, span, momentum_B)
             for values_T in old:
                 evict_tensor(values_T[span])
         for key, new_P in self._aggregate.rule_state.items():
             before_T = history_of(state, state.rule_state.get(key), spec.name)
             for span in spans(spec.size, STEP_VALUES):
                 sent, indices = self._aggregate.columns.locate(spec, span)
-                yield Block(RULE + key, spec, span, replaced(before_T[span], indices, new_P[sent]))
+                yield TensorBlock(
+                    RULE + key, spec, span, replaced(before_T[span], indices, new_P[sent])
+                )
                 evict_tensor(before_T[span])
 
     def vectors(self) -> tuple[Tensor, Tensor]:

@@ -31,7 +31,7 @@ VALUES = dict(zip(AGREED_DTYPES, FIXED_TENSORS, strict=False))
 MOMENTUM = FIXED_TENSORS[-1]
 
 
-class Block(NamedTuple):
+class TensorBlock(NamedTuple):
     """Consecutive values of one tensor of the model, valid until the next block is requested.
 
     Attributes:
@@ -62,7 +62,7 @@ class StateStream:
         header: StateHeader,
         rule_dtypes: Mapping[str, torch.dtype],
         initial_values: Mapping[str, Tensor],
-        blocks: Iterator[Block],
+        blocks: Iterator[TensorBlock],
     ) -> None:
         self._header, self._initial_values, self._blocks = header, initial_values, blocks
         self._rule_keys, layout = list(rule_dtypes), header.layout

@@ -12,7 +12,7 @@ from dataclasses import dataclass, field
 from torchbft.primitives.evidence import Fault
 from torchbft.protocols.round.features.audit.events import AuditClosed, AuditorFlagged, AuditOutcome
 from torchbft.protocols.round.features.audit.queries import audits
-from torchbft.protocols.round.features.audit.records import Case, Stage
+from torchbft.protocols.round.features.audit.records import AuditStage, Case
 from torchbft.protocols.round.features.audit.summary import describe_step, summarize
 from torchbft.protocols.round.ledger.state import LedgerState
 from torchbft.verify.feature_log import FeatureLog
@@ -91,7 +91,7 @@ class AuditLog(FeatureLog):
 
 
 def _verified(case: Case, outcome: str) -> VerifiedAudit:
-    disputed = describe_step(case.step, case.claim.steps) if case.stage == Stage.PANEL else ""
+    disputed = describe_step(case.step, case.claim.steps) if case.stage == AuditStage.PANEL else ""
     return VerifiedAudit(
         case.round,
         case.member,

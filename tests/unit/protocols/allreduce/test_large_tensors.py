@@ -11,11 +11,11 @@ from torchbft.protocols.allreduce.application import CollectiveApplication
 from torchbft.protocols.allreduce.interface import BeginCall, SubmitCallTx
 from torchbft.protocols.allreduce.machine import AllReduceMachine, CollectiveConfig
 from torchbft.protocols.allreduce.member import RESEND_SECONDS
-from torchbft.protocols.allreduce.state import Group
+from torchbft.protocols.allreduce.state import RankGroup
 
 NAMES = tuple(PeerId(name) for name in "abcd")
 KEYS = {name: SigningKey.derive(bytes(32), name) for name in NAMES}
-GROUP = Group(bytes(32), {name: KEYS[name].public for name in NAMES})
+GROUP = RankGroup(bytes(32), {name: KEYS[name].public for name in NAMES})
 TIMEOUT = 5.0
 LARGE = 2**29 + 1000
 """A number of float32 elements whose size in bytes overflows a signed 32-bit integer."""

@@ -20,7 +20,7 @@ from torchbft.protocols.allreduce.availability import NOT_FINITE
 from torchbft.protocols.allreduce.interface import BeginCall, FetchPart, ReduceSlice
 from torchbft.protocols.allreduce.messages import CallSpec, split_leaves
 from torchbft.protocols.allreduce.slices import FALSE_ACCUSATION, WRONG_SLICE
-from torchbft.protocols.allreduce.state import Group, GroupState, WindowKind
+from torchbft.protocols.allreduce.state import GroupState, RankGroup, WindowKind
 from torchbft.sim.runtime.network import NetworkConditions
 
 BY_COORDINATE, BY_DISTANCE = "trimmed_mean", "arc+nnm+trimmed_mean"
@@ -366,7 +366,7 @@ def test_impossible_gram_matrices_are_rejected() -> None:
 
 def test_a_member_with_more_than_f_disputes_is_suspended() -> None:
     names = [PeerId(name) for name in "abcdefg"]
-    state = GroupState(Group(bytes(32), dict.fromkeys(names, b"")))
+    state = GroupState(RankGroup(bytes(32), dict.fromkeys(names, b"")))
     for other in "bc":
         state.dispute(names[0], PeerId(other))
     assert state.suspended == []

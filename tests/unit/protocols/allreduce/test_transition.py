@@ -18,12 +18,12 @@ from torchbft.protocols.allreduce import application, arithmetic, evidence
 from torchbft.protocols.allreduce import messages as m
 from torchbft.protocols.allreduce.availability import ABSENT, EQUIVOCATED
 from torchbft.protocols.allreduce.messages import MAX_STATEMENT_BYTES
-from torchbft.protocols.allreduce.state import CALLS_AHEAD, CALLS_KEPT, Group, GroupState
+from torchbft.protocols.allreduce.state import CALLS_AHEAD, CALLS_KEPT, GroupState, RankGroup
 from torchbft.protocols.allreduce.transition import apply_block, tx_error
 
 NAMES = tuple(PeerId(name) for name in "abcd")
 KEYS = {name: SigningKey.derive(bytes(32), name) for name in NAMES}
-GROUP = Group(bytes(32), {name: KEYS[name].public for name in NAMES})
+GROUP = RankGroup(bytes(32), {name: KEYS[name].public for name in NAMES})
 SPEC = m.CallSpec("all_reduce", "commitment", "sum", "float32", (2,))
 SALT = bytes(32)
 LEAVES = bytes(32)
@@ -200,9 +200,9 @@ def test_any_flipped_bit_invalidates_a_transaction(data: st.DataObject) -> None:
 
 def test_a_group_must_be_sorted_and_nonempty() -> None:
     with raises(PreconditionError, "invalid-group"):
-        Group(bytes(32), {NAMES[1]: b"", NAMES[0]: b""})
+        RankGroup(bytes(32), {NAMES[1]: b"", NAMES[0]: b""})
     with raises(PreconditionError, "invalid-group"):
-        Group(bytes(32), {})
+        RankGroup(bytes(32), {})
 
 
 @pytest.mark.parametrize("dtype", [torch.float32, torch.float64, torch.bfloat16, torch.float16])

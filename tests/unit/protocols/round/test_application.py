@@ -6,7 +6,7 @@ import pytest
 
 from checks import raises
 from round_world import World
-from torchbft.primitives.abci import Snapshot
+from torchbft.primitives.abci import AppSnapshot
 from torchbft.primitives.errors import DecodeError, MisuseError, PreconditionError
 from torchbft.primitives.evidence import Evidence, Fault
 from torchbft.primitives.wire import MAX_ITEM_BYTES, encode
@@ -346,8 +346,8 @@ def test_a_snapshot_that_does_not_match_the_hash_is_rejected(
     ):
         assert joiner.offer_snapshot(newest, app_hash)
         assert not joiner.apply_snapshot_chunk(0, data)
-    assert not joiner.offer_snapshot(Snapshot(9, 0, b""), b"h" * 32)
-    assert not joiner.offer_snapshot(Snapshot(9, 10**9, b""), b"h" * 32)
+    assert not joiner.offer_snapshot(AppSnapshot(9, 0, b""), b"h" * 32)
+    assert not joiner.offer_snapshot(AppSnapshot(9, 10**9, b""), b"h" * 32)
     assert joiner.offer_snapshot(newest, world.hashes[-1])
     assert not joiner.apply_snapshot_chunk(1, whole)
     monkeypatch.setattr(states, "MAX_STATE_BYTES", 10)

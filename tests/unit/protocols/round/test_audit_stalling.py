@@ -23,7 +23,7 @@ from torchbft.protocols.round.ledger.events import RootSigned
 from torchbft.protocols.round.roles.interface import Waiting
 from torchbft.sim.round.features.audit import Audits, audited_run
 from torchbft.sim.round.features.credit import Stakes
-from torchbft.sim.round.features.rollouts import Rollouts, rollout_run
+from torchbft.sim.round.features.rollouts import SimulatedRollouts, rollout_run
 from torchbft.sim.round.harness import RoundHarness
 
 both_versions = pytest.mark.parametrize("version", [2, 3])
@@ -183,7 +183,7 @@ def test_a_task_that_fails_locally_is_tried_again(version, duty):
 def test_a_generation_that_fails_locally_is_tried_again():
     failed = set()
 
-    class Flaky(Rollouts):
+    class Flaky(SimulatedRollouts):
         def generated(self, peer, order):
             if peer in failed:
                 return super().generated(peer, order)

@@ -26,7 +26,7 @@ from torchbft.protocols.round.ledger.state import Juries, decode_state, extensio
 from torchbft.protocols.round.roles.interface import Advance, StartTraining
 from torchbft.sim.round.features.audit import Audits, audited_run
 from torchbft.sim.round.features.credit import Stakes, application_of
-from torchbft.sim.round.features.rollouts import Rollouts, rollout_run
+from torchbft.sim.round.features.rollouts import SimulatedRollouts, rollout_run
 from torchbft.sim.round.harness import RoundHarness, admission_of, identity_of
 
 both_versions = pytest.mark.parametrize("version", [2, 3])
@@ -177,7 +177,9 @@ def test_a_panel_does_not_widen_to_a_member_admitted_since(version):
 def test_a_lower_f_does_not_turn_old_rejections_into_a_verdict(version):
     harness = RoundHarness(
         rollout_run(4, 2, rounds=4, version=version),
-        parts=[Rollouts(lambda learner, order: "wrong-tokens" if learner == "l3" else "pass")],
+        parts=[
+            SimulatedRollouts(lambda learner, order: "wrong-tokens" if learner == "l3" else "pass")
+        ],
         byzantine=colluding(Obedient, ["l3"]),
     )
     harness.start()

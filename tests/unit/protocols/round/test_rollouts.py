@@ -18,12 +18,12 @@ from torchbft.protocols.round.features.rollouts.statements import RolloutsMade, 
 from torchbft.protocols.round.ledger import messages as m
 from torchbft.protocols.round.ledger.state import extension
 from torchbft.protocols.round.ledger.validation import tx_error
-from torchbft.sim.round.features.rollouts import Rollouts, rollout_run
+from torchbft.sim.round.features.rollouts import SimulatedRollouts, rollout_run
 from torchbft.sim.round.harness import RoundHarness, admission_of, key_of, simulated_run
 
 
 def rollout_harness(run, findings=None, **options):
-    return RoundHarness(run, parts=[Rollouts(findings)], **options)
+    return RoundHarness(run, parts=[SimulatedRollouts(findings)], **options)
 
 
 def finish(harness, *down):
@@ -38,7 +38,7 @@ def finish(harness, *down):
 def staleness(harness):
     return {
         now - order.policy.version
-        for _, now, orders in harness.part(Rollouts).trained
+        for _, now, orders in harness.part(SimulatedRollouts).trained
         for order in orders
     }
 
@@ -54,12 +54,14 @@ def test_learners_train_on_distinct_batches_within_the_staleness_bound(bound):
     state = finish(harness)
     assert staleness(harness) == set(range(bound + 1))
     seeds = [
-        order.ticket.seed for _, _, orders in harness.part(Rollouts).trained for order in orders
+        order.ticket.seed
+        for _, _, orders in harness.part(SimulatedRollouts).trained
+        for order in orders
     ]
     assert len(set(seeds)) == len(seeds) == len(harness.closed(TicketOutcome.PASSED)) == 24
     assert queries.suspended(state) == ()
     stale = Order(Ticket(0, "w0", bytes(32), 0), Policy(1, bytes(32)))
-    harness.part(Rollouts).check_training("l0", [stale])
+    harness.part(SimulatedRollouts).check_training("l0", [stale])
     assert len(harness.violations()) == 1
 
 
@@ -97,7 +99,7 @@ def test_fast_cheating_workers_are_suspended_by_two_learners_and_void_no_round()
         rollout_run(4, 3, rounds=3),
         lambda learner, order: "pass" if order.ticket.worker == "w0" else "wrong-tokens",
     )
-    harness.part(Rollouts).slowdowns = {"w1": 0.01, "w2": 0.01}
+    harness.part(SimulatedRollouts).slowdowns = {"w1": 0.01, "w2": 0.01}
     state = finish(harness)
     assert queries.suspended(state) == ("w1", "w2")
     assert all(len(e.batch.rejected_by) >= 2 for e in harness.closed(TicketOutcome.FAILED))
@@ -122,7 +124,7 @@ def test_a_suspension_ends_and_the_next_one_is_twice_as_long():
         rollout_run(1, 2, rounds=9, suspension_rounds=2, max_staleness=0),
         lambda learner, order: "wrong-reward" if order.ticket.worker == "w1" else "pass",
     )
-    harness.part(Rollouts).slowdowns = {"w1": 0.1}
+    harness.part(SimulatedRollouts).slowdowns = {"w1": 0.1}
     finish(harness)
     assert [event.round for event in harness.closed(TicketOutcome.FAILED)] == [0, 2, 6]
 
@@ -132,7 +134,7 @@ def test_a_suspension_ends_and_the_next_one_is_twice_as_long():
 )
 def test_a_batch_that_cannot_be_fetched_suspends_its_worker_with_the_reason(length, reason):
     harness = rollout_harness(rollout_run(4, 3, rounds=3))
-    harness.part(Rollouts).lengths = {"w2": length}
+    harness.part(SimulatedRollouts).lengths = {"w2": length}
     state = finish(harness)
     assert queries.suspended(state) == ("w2",)
     assert queries.standing(state, "w2").reason == reason
@@ -156,7 +158,7 @@ def test_a_learner_that_cannot_check_any_batch_abstains_instead_of_blocking_the_
 def test_the_run_continues_after_every_member_restarts():
     harness = rollout_harness(rollout_run(4, 2, rounds=3))
     harness.start()
-    assert harness.cluster.run(60.0, lambda: len(harness.part(Rollouts).trained) == 5)
+    assert harness.cluster.run(60.0, lambda: len(harness.part(SimulatedRollouts).trained) == 5)
     for name in harness.names:
         harness.cluster.crash(name)
     assert queries.suspended(finish(harness)) == ()

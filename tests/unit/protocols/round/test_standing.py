@@ -8,7 +8,7 @@ from torchbft.protocols.round.features.credit.summary import summarize_accounts
 from torchbft.protocols.round.ledger.standing import standing, standings
 from torchbft.report.standings import describe_standings
 from torchbft.sim.round.features.audit import Audits, audited_run
-from torchbft.sim.round.features.rollouts import Rollouts, rollout_run
+from torchbft.sim.round.features.rollouts import SimulatedRollouts, rollout_run
 from torchbft.sim.round.harness import RoundHarness
 
 
@@ -26,7 +26,9 @@ def test_a_member_without_a_restriction_has_every_right():
 
 def test_a_suspended_worker_is_not_active_in_the_accounts():
     run = replace(rollout_run(4, 3, rounds=6), credit=Credit())
-    part = Rollouts(lambda _, order: "wrong-tokens" if order.ticket.worker == "w0" else "pass")
+    part = SimulatedRollouts(
+        lambda _, order: "wrong-tokens" if order.ticket.worker == "w0" else "pass"
+    )
     state = play(RoundHarness(run, parts=[part])).state
     assert (standing(state, "w0").status, standing(state, "w0").paid) == ("suspended", False)
     assert (standing(state, "w1").status, standing(state, "w1").paid) == ("active", True)

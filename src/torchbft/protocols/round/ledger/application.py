@@ -18,9 +18,9 @@ from dataclasses import dataclass, field, replace
 
 from torchbft.primitives.abci import (
     AppInfo,
+    AppSnapshot,
     FinalizeResult,
     Misbehaviour,
-    Snapshot,
     TxResult,
     ValidatorUpdate,
 )
@@ -103,7 +103,7 @@ class _Uncommitted:
 class _Restoring:
     """A snapshot that is being downloaded."""
 
-    snapshot: Snapshot
+    snapshot: AppSnapshot
     app_hash: bytes
     chunks: dict[int, bytes] = field(default_factory=dict)
 
@@ -339,10 +339,12 @@ class RoundApplication:
             raise DecodeError("the saved state belongs to another run", code="wrong-run")
         self._install(Height(found.height), found.app_hash, state, found.state)
 
-    def list_snapshots(self) -> list[Snapshot]:
+    def list_snapshots(self) -> list[AppSnapshot]:
         """Return the available snapshots, oldest first."""
         return [
-            Snapshot(height, -(-len(data) // SNAPSHOT_CHUNK_BYTES), sha256("round/snapshot", data))
+            AppSnapshot(
+                height, -(-len(data) // SNAPSHOT_CHUNK_BYTES), sha256("round/snapshot", data)
+            )
             for height, data in sorted(self._snapshots.items())
         ]
 
@@ -351,7 +353,7 @@ class RoundApplication:
         start = chunk * SNAPSHOT_CHUNK_BYTES
         return self._snapshots.get(height, b"")[start : start + SNAPSHOT_CHUNK_BYTES]
 
-    def offer_snapshot(self, snapshot: Snapshot, app_hash: bytes) -> bool:
+    def offer_snapshot(self, snapshot: AppSnapshot, app_hash: bytes) -> bool:
         """Start restoring a snapshot, and return whether it is acceptable.
 
         Args:

@@ -23,7 +23,7 @@ from torchbft.protocols.round.features.audit.events import (
     AuditUnanswered,
 )
 from torchbft.protocols.round.features.audit.queries import audits, bisection_of, marks
-from torchbft.protocols.round.features.audit.records import Case, Claim, Stage
+from torchbft.protocols.round.features.audit.records import AuditStage, Case, Claim
 from torchbft.protocols.round.ledger.events import RoundDecided
 from torchbft.protocols.round.ledger.state import LedgerState
 from torchbft.sim.round.features.credit import SILENCE_LIMIT
@@ -257,7 +257,11 @@ class Audits(JobPart):
             tricks = self.tricks.get(case.member, set())
             is_withheld = not tricks.isdisjoint(("hide", "stall"))
             is_withheld &= "postpone" not in tricks or 0 < case.step < case.claim.steps
-            if case.stage == Stage.DISPUTE and is_withheld and case.auditor in self.harness.honest:
+            if (
+                case.stage == AuditStage.DISPUTE
+                and is_withheld
+                and case.auditor in self.harness.honest
+            ):
                 self._disputed.setdefault(case.member, now + 2 * window)
             self._check_bisection(state, case, window)
             is_full = case.is_disputed and case.step == exhaustive_step(case.claim.steps)
@@ -269,7 +273,7 @@ class Audits(JobPart):
         if (bisection := bisection_of(state, case.number)) is None:
             return
         probes, now = self.probes.setdefault(case.number, []), state.current.number
-        if case.stage == Stage.DISPUTE and case.step not in probes:
+        if case.stage == AuditStage.DISPUTE and case.step not in probes:
             probes.append(case.step)
         if bisection.holder not in self.harness.honest and (len(probes) > 1 or case.has_panel):
             self._steered.add(case.number)

@@ -45,7 +45,7 @@ def rollout_run(
     return replace(run, members=members, task=Task(start_root=START_ROOT.hex()), rl=Rl(**rl))
 
 
-class Rollouts(JobPart):
+class SimulatedRollouts(JobPart):
     """Carries out the peers' rollout plans, and checks what they train on and whom they suspend.
 
     Args:

@@ -49,7 +49,13 @@ from torchbft.protocols.round.features.audit.queries import (
     with_marks,
     with_standings,
 )
-from torchbft.protocols.round.features.audit.records import Bisection, Case, Opened, Stage, Standing
+from torchbft.protocols.round.features.audit.records import (
+    AuditStage,
+    Bisection,
+    Case,
+    Opened,
+    Standing,
+)
 from torchbft.protocols.round.features.audit.statements import (
     AuditAnswer,
     AuditOpening,
@@ -77,7 +83,7 @@ _STALE = "the audit is closed or has moved on"
 def verdict_error(verdict: AuditVerdict, state: LedgerState) -> str | None:
     """Return why an auditor's or panel member's verdict is invalid, or None."""
     case = case_of(state, verdict.case)
-    if case is None or case.turn != verdict.turn or case.stage == Stage.CONFIRM:
+    if case is None or case.turn != verdict.turn or case.stage == AuditStage.CONFIRM:
         return _STALE
     if verdict.author not in awaited_judges(case):
         return f"{verdict.author} is not asked to judge audit {case.number}"
@@ -99,13 +105,13 @@ def awaited_judges(case: Case) -> list[str]:
     """Return the members whose verdict the case waits for."""
     if case.has_panel:
         return [name for name in case.panel if name not in case.failed_by + case.passed_by]
-    return [] if case.stage == Stage.CONFIRM else [case.auditor]
+    return [] if case.stage == AuditStage.CONFIRM else [case.auditor]
 
 
 def answer_error(answer: AuditAnswer, state: LedgerState) -> str | None:
     """Return why a member's answer does not open its witness, or None."""
     case = case_of(state, answer.case)
-    if case is None or case.stage != Stage.CONFIRM or case.member != answer.author:
+    if case is None or case.stage != AuditStage.CONFIRM or case.member != answer.author:
         return _STALE
     steps_root = commitments.steps_root(answer.states_root, answer.witness)
     opens = commitments.trace_root(steps_root, answer.carry_root) == case.claim.trace_root
@@ -144,9 +150,9 @@ def timeout_error(vote: AuditTimeout, state: LedgerState) -> str | None:
     needs_opening = case.needs_opening(settings_of(state))
     if vote.is_silent:
         is_open = not case.is_silent or can_forfeit(state, case)
-        owes = (needs_opening or case.stage == Stage.CONFIRM) and is_open
+        owes = (needs_opening or case.stage == AuditStage.CONFIRM) and is_open
         return None if owes else f"{case.member} owes no answer, or is suspended for it already"
-    owes = case.stage == Stage.CONFIRM or (needs_opening and not case.opening_root)
+    owes = case.stage == AuditStage.CONFIRM or (needs_opening and not case.opening_root)
     return f"{case.member} has not answered" if owes else None
 
 
@@ -181,14 +187,14 @@ def apply_verdict(verdict: AuditVerdict, state: LedgerState) -> _Step:
     state = _count(state, 0, case.opening_length)
     if case.has_panel:
         steps = min(case.step, case.claim.steps) if settings.exact else 1
-        steps = case.claim.steps if case.stage == Stage.REVIEW else steps
+        steps = case.claim.steps if case.stage == AuditStage.REVIEW else steps
         return _vote(_count(state, steps), case, verdict)
-    if case.stage == Stage.DISPUTE:
+    if case.stage == AuditStage.DISPUTE:
         stopped_early = settings.exact and has_failed and verdict.step <= case.claim.steps
         state = _count(state, verdict.step if stopped_early else case.claim.steps)
         if not has_failed:
             return _close(state, case, AuditOutcome.PASSED)
-        return _call_panel(state, case, Stage.PANEL, verdict.step)
+        return _call_panel(state, case, AuditStage.PANEL, verdict.step)
     return _after_replay(_count(state, case.claim.steps), case, verdict)
 
 
@@ -212,19 +218,19 @@ def _bisect(state: LedgerState, case: Case, known: Bisection, verdict: AuditVerd
         carry = next((x for x in known.opened if not x.step), Opened(0, b"", 0))
         case = replace(case, opening_root=carry.root, opening_length=carry.length)
         state = with_bisection(state, case.number, None)
-        return _call_panel(state, case, Stage.REVIEW, verdict.step)
+        return _call_panel(state, case, AuditStage.REVIEW, verdict.step)
     if verdict.step not in steps:
         state = with_bisection(state, case.number, known)
-        return _call_panel(state, case, Stage.PANEL, verdict.step)
+        return _call_panel(state, case, AuditStage.PANEL, verdict.step)
     low, high = narrow(known.low, known.high, case.step, verdict.step)
     kept = tuple(one for one in known.opened if one.step in (0, low, high))
     state = with_bisection(state, case.number, replace(known, low=low, high=high, opened=kept))
     if high - low == 1:
-        return _call_panel(state, case, Stage.PANEL, high)
+        return _call_panel(state, case, AuditStage.PANEL, high)
     return _ask(state, case, midpoint(low, high))
 
 
-def _call_panel(state: LedgerState, case: Case, stage: Stage, step: int = 0) -> _Step:
+def _call_panel(state: LedgerState, case: Case, stage: AuditStage, step: int = 0) -> _Step:
     f = judges_of(state, case.round).f
     if committee := _committee(state, case):
         panel, needed = committee, len(committee) // 2 + 1
@@ -251,7 +257,7 @@ def _accuse(state: LedgerState, case: Case) -> _Step:
     if settings_of(state).exact:
         return _open_dispute(state, case)
     if case.auditor in resting(state):
-        return _call_panel(state, case, Stage.REVIEW)
+        return _call_panel(state, case, AuditStage.REVIEW)
     return _open_dispute(_rest(state, case.auditor), case)
 
 
@@ -268,7 +274,9 @@ def _open_dispute(state: LedgerState, case: Case) -> _Step:
 def _ask(state: LedgerState, case: Case, step: int) -> _Step:
     """Ask the member for the next opening of a dispute."""
     state = with_deadline(state, case.number, is_owed=True)
-    return _move(state, case, stage=Stage.DISPUTE, step=step, opening_root=b"", opening_length=0)
+    return _move(
+        state, case, stage=AuditStage.DISPUTE, step=step, opening_root=b"", opening_length=0
+    )
 
 
 def _rest(state: LedgerState, name: str) -> LedgerState:
@@ -291,7 +299,7 @@ def _after_replay(state: LedgerState, case: Case, verdict: AuditVerdict) -> _Ste
     elif case.doubted:  # the witness is public by now, so it would confirm nothing
         step = _close(state, case, AuditOutcome.PASSED)
     else:
-        step = _move(state, case, stage=Stage.CONFIRM, witness=verdict.witness)
+        step = _move(state, case, stage=AuditStage.CONFIRM, witness=verdict.witness)
     return step[0], [*flags, *step[1]]
 
 
@@ -300,7 +308,7 @@ def apply_answer(answer: AuditAnswer, state: LedgerState) -> _Step:
     case = _case(state, answer.case)
     if commitments.witnesses_agree(answer.witness, case.witness):
         return _close(state, case, AuditOutcome.PASSED)
-    return _replace_auditor(state, replace(case, stage=Stage.REPLAY, doubted=case.auditor))
+    return _replace_auditor(state, replace(case, stage=AuditStage.REPLAY, doubted=case.auditor))
 
 
 def apply_opening(opening: AuditOpening, state: LedgerState) -> _Step:
@@ -352,14 +360,14 @@ def _tally(state: LedgerState, case: Case, able: set[str]) -> _Step | None:
         return _close(state, case, AuditOutcome.DROPPED)
     if case.is_refuted:
         return _fail(state, case)
-    if case.stage == Stage.PANEL and len(case.passed_by) >= case.needed:
+    if case.stage == AuditStage.PANEL and len(case.passed_by) >= case.needed:
         state = _rest(state, case.auditor)
         state, flags = _flag(state, case.auditor, case, "false-accusation")
         state, closed = _close(state, case, AuditOutcome.CLEARED)
         return state, [*flags, *closed]
-    if case.stage == Stage.REVIEW and len(case.failed_by) >= case.needed:
+    if case.stage == AuditStage.REVIEW and len(case.failed_by) >= case.needed:
         return _open_dispute(_end_rest(state, case.auditor), case)
-    if case.stage == Stage.REVIEW and len(case.passed_by) >= case.needed:
+    if case.stage == AuditStage.REVIEW and len(case.passed_by) >= case.needed:
         return _close(state, case, AuditOutcome.PASSED)
     is_attested = bool(case.silent_by) and current.is_quorum(set(case.silent_by))
     if current.member(case.member) is None:  # it can no longer answer, and leaving ends no silence
@@ -371,7 +379,7 @@ def _tally(state: LedgerState, case: Case, able: set[str]) -> _Step | None:
         return (_widen_panel if case.has_panel else _replace_auditor)(state, case)
     if is_attested and not case.is_silent:
         return _after_silence(state, case)
-    is_idle = case.is_silent or case.has_panel or case.stage == Stage.CONFIRM
+    is_idle = case.is_silent or case.has_panel or case.stage == AuditStage.CONFIRM
     return None if is_idle or case.auditor in able else _replace_auditor(state, case)
 
 
@@ -380,7 +388,7 @@ def _after_silence(state: LedgerState, case: Case) -> _Step:
     needs_no_opening = settings.exact and not settings.carries
     if state.genesis.format.judges_silent_disputes and case.is_disputed and needs_no_opening:
         bare = replace(case, opening_root=b"", opening_length=0, opening_tx=b"")
-        return _call_panel(state, bare, Stage.PANEL, case.claim.steps + 1)
+        return _call_panel(state, bare, AuditStage.PANEL, case.claim.steps + 1)
     case = replace(case, is_silent=True)
     if can_forfeit(state, case):  # the votes of the next turn convict
         return _move(state, case, is_silent=True)[0], [AuditUnanswered(case)]

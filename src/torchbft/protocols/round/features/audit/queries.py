@@ -12,11 +12,11 @@ from torchbft.protocols.round.features.audit.bisection import PROBE_ROUNDS
 from torchbft.protocols.round.features.audit.records import (
     AuditMarks,
     AuditSettings,
+    AuditStage,
     AuditState,
     Bisection,
     Case,
     PayloadLengths,
-    Stage,
     Standing,
 )
 from torchbft.protocols.round.features.credit.records import SilenceSettings
@@ -144,7 +144,7 @@ def overdue(state: LedgerState) -> list[str]:
 
 def can_forfeit(state: LedgerState, case: Case) -> bool:
     """Return whether a long silence in this audit convicts. A match needs no defence."""
-    return feature(state, SilenceSettings) is not None and case.stage != Stage.CONFIRM
+    return feature(state, SilenceSettings) is not None and case.stage != AuditStage.CONFIRM
 
 
 def is_pending(state: LedgerState, case: Case) -> bool:

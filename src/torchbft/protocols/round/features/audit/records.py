@@ -84,7 +84,7 @@ class Claim(Wire, frozen=True):
         return sha256("audit/claim", encode(self))
 
 
-class Stage(StrEnum):
+class AuditStage(StrEnum):
     """What an audit waits for."""
 
     REPLAY = "replay"
@@ -121,7 +121,7 @@ class Case(Wire, frozen=True):
     number: Count
     claim: Claim
     auditor: Name
-    stage: str = Stage.REPLAY
+    stage: str = AuditStage.REPLAY
     turn: Count = 0
     replaced: tuple[Name, ...] = ()
     witness: bytes = b""
@@ -155,29 +155,31 @@ class Case(Wire, frozen=True):
 
     def needs_opening(self, settings: AuditSettings) -> bool:
         """Return whether this stage works on data that the member must serve."""
-        if self.stage == Stage.PANEL:
+        if self.stage == AuditStage.PANEL:
             return not self.is_in_absentia
-        return self.stage == Stage.DISPUTE or (settings.carries and self.stage != Stage.CONFIRM)
+        return self.stage == AuditStage.DISPUTE or (
+            settings.carries and self.stage != AuditStage.CONFIRM
+        )
 
     @property
     def has_panel(self) -> bool:
         """Whether a panel judges this stage, and not the auditor."""
-        return self.stage in (Stage.REVIEW, Stage.PANEL)
+        return self.stage in (AuditStage.REVIEW, AuditStage.PANEL)
 
     @property
     def is_disputed(self) -> bool:
         """Whether the opening is the full one, and not only the carry."""
-        return self.stage in (Stage.DISPUTE, Stage.PANEL)
+        return self.stage in (AuditStage.DISPUTE, AuditStage.PANEL)
 
     @property
     def is_in_absentia(self) -> bool:
         """Whether the panel replays the whole round, because the member has not answered."""
-        return self.stage == Stage.PANEL and not self.opening_root
+        return self.stage == AuditStage.PANEL and not self.opening_root
 
     @property
     def is_refuted(self) -> bool:
         """Whether f + 1 replays contradict the claim."""
-        return self.stage == Stage.PANEL and len(self.failed_by) >= self.needed
+        return self.stage == AuditStage.PANEL and len(self.failed_by) >= self.needed
 
 
 class Standing(Wire, frozen=True):

@@ -39,7 +39,7 @@ from torchbft.protocols.round.features.audit.queries import (
     payload_of,
     settings_of,
 )
-from torchbft.protocols.round.features.audit.records import AuditSettings, Case, Stage
+from torchbft.protocols.round.features.audit.records import AuditSettings, AuditStage, Case
 from torchbft.protocols.round.features.audit.statements import (
     AuditAnswer,
     AuditOpening,
@@ -69,7 +69,7 @@ FINAL_PATIENCE_ROUNDS = 6
 NOTICE_SECONDS = 10.0
 """The interval between reports of whose verdicts the end of the run waits for."""
 
-_JUDGE_DUTIES = {Stage.DISPUTE: Duty.LOCATE, Stage.PANEL: Duty.JUDGE}
+_JUDGE_DUTIES = {AuditStage.DISPUTE: Duty.LOCATE, AuditStage.PANEL: Duty.JUDGE}
 
 
 class AuditRole(FeatureRole):
@@ -181,14 +181,14 @@ class AuditRole(FeatureRole):
     def _task(self, state: LedgerState, case: Case) -> AuditTask | None:
         """Return what the case waits for this peer to do."""
         me, bisection = self._ctx.me, bisection_of(state, case.number)
-        if me == case.member and case.stage == Stage.CONFIRM:
+        if me == case.member and case.stage == AuditStage.CONFIRM:
             return AuditTask(case.number, Duty.ANSWER, case.claim)
         if case.needs_opening(settings_of(state)) and not case.opening_root:
             is_mine, duty = me == case.member, Duty.OPEN_STATE if bisection else Duty.OPEN_ALL
             duty = duty if case.is_disputed else Duty.OPEN_CARRY
         else:
             is_mine = me in awaited_judges(case)
-            duty = _JUDGE_DUTIES.get(Stage(case.stage), Duty.REPLAY)
+            duty = _JUDGE_DUTIES.get(AuditStage(case.stage), Duty.REPLAY)
             duty = Duty.REPLAY if case.is_in_absentia else duty
         if not is_mine:
             return None
@@ -220,7 +220,7 @@ class AuditRole(FeatureRole):
     def _holders(self, state: LedgerState, case: Case, is_late: bool) -> tuple[PeerId, ...]:
         """The member may serve only some peers. Once they are late, the validators pass it on."""
         holders = [case.member, *([case.auditor] if case.has_panel else [])]
-        if case.stage == Stage.DISPUTE and bisection_of(state, case.number):
+        if case.stage == AuditStage.DISPUTE and bisection_of(state, case.number):
             # After receipts, withholding a state from the auditor would cost its member no time.
             is_late |= case.number not in dict(marks(state).deadlines)
         if is_late or not self._ctx.is_validator(state.current):
@@ -271,7 +271,7 @@ class AuditRole(FeatureRole):
     def _lacks_answer(self, state: LedgerState, case: Case) -> bool:
         if case.needs_opening(settings_of(state)):
             return not self._holds_all(state, case)
-        return case.stage == Stage.CONFIRM
+        return case.stage == AuditStage.CONFIRM
 
     def _due(self, state: LedgerState, case: Case, patience: float) -> float:
         """Return when the turn times out. Only bytes that have arrived extend it.
