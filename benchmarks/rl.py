@@ -185,7 +185,7 @@ def measure_cost(seeds: Sequence[int]) -> dict[str, Any]:
 def throughputs(seed: int, slowdown: float) -> tuple[float, float]:
     """Return the batches per second that passed: from all workers but ``w0``, and from all."""
     run = simulated.rollout_run(LEARNERS, 4, rounds=6, batches_per_round=2)
-    harness = RoundHarness(run, seed=seed, parts=[part := simulated.Rollouts()])
+    harness = RoundHarness(run, seed=seed, parts=[part := simulated.SimulatedRollouts()])
     part.generation_seconds, part.slowdowns = 4.0, {"w0": slowdown}
     harness.start()
     assert harness.cluster.run(900.0, lambda: len(harness.finished) == len(harness.names))

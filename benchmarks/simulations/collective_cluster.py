@@ -35,7 +35,7 @@ from torchbft.protocols.allreduce.interface import (
     SliceReduced,
 )
 from torchbft.protocols.allreduce.messages import CallSpec, split_leaves
-from torchbft.protocols.allreduce.state import Group
+from torchbft.protocols.allreduce.state import RankGroup
 from torchbft.protocols.collective_peer import CollectivePeer, CollectiveTimeouts
 from torchbft.sim.runtime.cluster import Cluster, peer_names, reject_effect
 from torchbft.sim.runtime.faults import HEALTHY
@@ -46,7 +46,7 @@ POLL_SECONDS = 0.1
 
 TIMEOUTS = CollectiveTimeouts(timeout=5.0, proposal_wait=0.1, view_timeout=2.0)
 
-BuildAdversary = Callable[[ByzantineCollectivePeer, PeerId, SigningKey, Group], Any]
+BuildAdversary = Callable[[ByzantineCollectivePeer, PeerId, SigningKey, RankGroup], Any]
 """Turns a peer into an adversary, which may define ``contributes``, ``serves`` and ``reduces``."""
 
 
@@ -98,7 +98,7 @@ class CollectiveCluster:
         self.honest = tuple(name for name in self.names if name not in self._adversaries)
         self.keys = {name: SigningKey.derive(bytes(32), name) for name in self.names}
         publics = {name: key.public for name, key in self.keys.items()}
-        self.group = Group(sha256("sim/group", seed.to_bytes(8, "big")), publics)
+        self.group = RankGroup(sha256("sim/group", seed.to_bytes(8, "big")), publics)
         self.hosts = {name: MemberHost() for name in self.names}
         self.payload_bytes: Counter[PeerId] = Counter()
 

@@ -62,13 +62,13 @@ class History(defaultdict[str, MemberHistory]):
 
     def add_block(self, events: Iterable[object], state: LedgerState) -> None:
         """Record a block's events, and the state after it."""
-        number, books = state.current.number, stake_state(state).books
+        number, funds = state.current.number, stake_state(state).funds
         for event in events:
             self._add_event(event, state)
         for member in state.members:
             own = self[member.name]
             own.seated = number if own.seated is None else own.seated
-            if change := books.get(member.identity).earned - own.earned:
+            if change := funds.get(member.identity).earned - own.earned:
                 own.pay[number] = own.pay.get(number, 0) + change
             if change < 0:
                 own.punishments.setdefault("forfeited pay", number)

@@ -110,16 +110,6 @@ def parts(layer: Layer, run: object = None) -> list[Any]:
     return list(dict.fromkeys(feature.part(layer) for feature in chosen))
 
 
-def check_version(setting: str, version: int, needed: int) -> None:
-    """Raise ConfigError if a run file's version is too old for one of its settings."""
-    what = f"{setting} needs version = {needed}, got {version}"
-    hint = f"remove it, or set version = {needed}, and let the members sign again"
-    if version < needed == 2:
-        raise ConfigError(what, where="run file", hint=hint, code="needs-version-2")
-    if version < needed:
-        raise ConfigError(what, where="run file", hint=hint, code="needs-version-3")
-
-
 def check_conflicts(run: Any, *, is_draft: bool = True) -> None:
     """Raise ConfigError if a run has a feature that its version or another feature rules out."""
     enabled = {x.name: (x, found) for x in features() if (found := x.is_enabled(run))}

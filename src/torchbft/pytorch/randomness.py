@@ -18,7 +18,7 @@ from torchbft.primitives.digests import sha256
 _MT_WORDS, _MT_OFFSET = 624, 24
 """Size and byte offset of the Mersenne Twister's words in ``torch.get_rng_state()``."""
 
-Snapshot = dict[str, Callable[[], Any]]
+GeneratorStates = dict[str, Callable[[], Any]]
 """For each generator, a function that restores its saved state."""
 
 
@@ -30,8 +30,8 @@ class RoundRandomness:
 
     def __init__(self, model: nn.Module) -> None:
         self._model = model
-        self._script: Snapshot = {}
-        self._paused: Snapshot = {}
+        self._script: GeneratorStates = {}
+        self._paused: GeneratorStates = {}
 
     def seed(self, key: bytes, purpose: str, number: int) -> None:
         """Seed every generator from the arguments. An empty ``key`` changes nothing."""
@@ -69,8 +69,8 @@ class RoundRandomness:
         _apply(self._script)
         self._script, self._paused = {}, {}
 
-    def _snapshot(self) -> Snapshot:
-        saved: Snapshot = {
+    def _snapshot(self) -> GeneratorStates:
+        saved: GeneratorStates = {
             "python": partial(random.setstate, random.getstate()),
             "numpy": partial(np.random.set_state, np.random.get_state()),
             "cpu": partial(torch.set_rng_state, torch.get_rng_state()),
@@ -150,7 +150,7 @@ def _accelerator_states() -> dict[torch.device, Tensor]:
     }
 
 
-def _apply(snapshot: Snapshot) -> None:
+def _apply(snapshot: GeneratorStates) -> None:
     for restore in snapshot.values():
         restore()
 

@@ -76,7 +76,7 @@ def local_run(peers: int = 1, *, seed: int = 0, **tables: Any) -> RunSpec:
         "transport": {"max_payload_bytes": NEW_MAX_PAYLOAD_BYTES},
     }
     run = msgspec.convert({**fields, **tables, "members": msgspec.to_builtins(members)}, RunSpec)
-    if run.version > 2 and run.training.contribution == "pseudo_gradient":
+    if run.format.saves_optimizer_state and run.training.contribution == "pseudo_gradient":
         if "inner_state" not in tables.get("training", ()):
             kept = msgspec.structs.replace(run.training, inner_state="keep")
             run = msgspec.structs.replace(run, training=kept)
@@ -244,10 +244,14 @@ class LocalSwarm:
         state, training = self._agreed(), self.run.training
         if peer not in self.active:
             return RunOver("stopped", "this peer left", state)
-        used = self._round if self.run.version == 1 else state.inner_step // training.inner_steps
+        used = (
+            self._round
+            if not self.run.format.repeats_void_rounds
+            else state.inner_step // training.inner_steps
+        )
         if used >= training.rounds or self._is_stopped():
             return self._finished()
-        if self.run.version > 1 and self._void_streak >= MAX_VOID_STREAK:
+        if self.run.format.repeats_void_rounds and self._void_streak >= MAX_VOID_STREAK:
             return RunOver("halted", f"{self._void_streak} rounds in a row are void", state)
         if len(self.active) < self.run.m_min:
             reason = f"a round needs {self.run.m_min} members, but {len(self.active)} remain"
@@ -322,7 +326,9 @@ class LocalSwarm:
             outer=self._pipeline.outer,
             rounding=self._pipeline.rounding,
             ledger=LedgerFields(
-                round=before.round + 1 if self.run.version == 1 else self._round + 1,
+                round=before.round + 1
+                if not self.run.format.repeats_void_rounds
+                else self._round + 1,
                 inner_step=before.inner_step + self.run.training.inner_steps,
                 pass_index=self._slices.passes,
                 cursor=self._slices.cursor,

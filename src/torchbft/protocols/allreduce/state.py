@@ -271,6 +271,3 @@ class GroupState:
         """Return the members that windows wait for: all but the expelled and up to f absent."""
         absent = [peer for peer in self.absent if peer not in self.expelled()]
         return {*self.group.names} - self.expelled() - {*absent[: self.group.faults.f]}
-
-
-Group = RankGroup  # the name under which the simulator imports it

@@ -77,7 +77,7 @@ def offered_state(
         has_weights = True
     elif has_weights and not inventory.is_sharded:
         state = ranks.lead(lambda: _copy_model(model, run, rule, directory))
-    elif run.version == 1:
+    elif not run.format.allows_partial_models:
         raise ConfigError(
             "a run file of version 1 needs each member's whole model, with its weights",
             where="join",
@@ -100,7 +100,7 @@ def offered_state(
         )
     if has_weights and state is not None:
         return state
-    if run.version > 1:
+    if run.format.omits_frozen_tensors:
         layout = replace(layout, initial_digests=(NO_DIGEST,) * len(layout.tensors))
         layout = layout.select(layout.specs.keys() - frozen_names(layout.tensors_of(model)))
     return StateShard(StateHeader(layout))

@@ -117,7 +117,7 @@ class MemberData:
         data = self._run.data
         node = self._cycle.node
         check_dataset(dataset, samples=data.samples, digest=data.digest)
-        compared = not data.digest and self._run.version > 1 and self._share[0] == 0
+        compared = not data.digest and self._run.format.compares_digests and self._share[0] == 0
         if compared and node.has_control and (digest := content_digest(dataset)):
             node.announce_data(digest)
         return feed

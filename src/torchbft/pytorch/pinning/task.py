@@ -11,7 +11,7 @@ from msgspec.structs import replace
 from torchbft.primitives.console import print_status, report_if_slow
 from torchbft.primitives.errors import ConfigError
 from torchbft.primitives.rl import Rl
-from torchbft.primitives.runspec import RUN_FILE_VERSION, Data, RunSpec, Task
+from torchbft.primitives.runspec import Data, RunSpec, Task
 from torchbft.primitives.user_code import user_code_errors
 from torchbft.runfile.runnable import (
     NEEDS_MORE_MEMBERS,
@@ -87,7 +87,7 @@ def pin_task(
     run = replace(run, task=Task(name=name, digest=source_digest(task), start_root=root), data=data)
     if run.audit is not UNSET and run.audit.exact:
         run = replace(run, audit=replace(run.audit, exact_version=exact_version()))
-    if run.version > RUN_FILE_VERSION:  # the first release must be able to read version 1
+    if run.format.has_start_checksum:  # the first release must be able to read version 1
         run = replace(run, task=replace(run.task, start_checksum=start_checksum(run)))
     if (error := draft_error(run)) and not is_draft:
         raise error

@@ -48,7 +48,7 @@ class DiscardWarnings:
         f, norms = self._run.contributor_faults.f, [norm for _, norm in agreed.statistics.norms]
         if f and norms and not norm_bound(norms, f) and len(lost) < len(sent.tensors):
             self._warn_of_bound(sent, f)
-        is_new = self._run.version > 2
+        is_new = self._run.format.has_local_tensors
         if names := self._first_time(spec.name for spec in lost if spec.kind == "parameter"):
             _log.warning(
                 "this member trains %s, but too few others do, so the change is discarded. %s",

@@ -122,7 +122,7 @@ class Notices:
         """Explain a void round, or an update that did not count."""
         if outcome.void:
             why = f" ({outcome.reason})" if outcome.reason not in ("", "void") else ""
-            then = "are repeated" if self._run.version > 1 else "are lost"
+            then = "are repeated" if self._run.format.repeats_void_rounds else "are lost"
             self._repeated(
                 "void",
                 f"round {round} was void{why}: the model is unchanged and its steps {then}."

@@ -143,7 +143,9 @@ class RoundCycle:
         self._enter(TrainerEvent.OPEN, start)
         self.state = start.state
         self.ledger_round = start.round
-        self.round = self._completed_rounds() if self._run.version > 1 else start.round
+        self.round = (
+            self._completed_rounds() if self._run.format.repeats_void_rounds else start.round
+        )
         self._notices.opened(start.round)
         self._work.begin(start)
         self._start_steps(start)
@@ -333,10 +335,10 @@ class RoundCycle:
 
     def vote_stop(self) -> None:
         """Vote to end the run. See ``Swarm.stop``."""
-        if self._run.version == 1 or not self.node.has_control:
+        if not (self._run.format.has_stop_votes and self.node.has_control):
             reason = (
                 "the run file has version 1"
-                if self._run.version == 1
+                if not self._run.format.has_stop_votes
                 else f"{type(self.node.link).__name__} does not implement ControlLink"
             )
             raise MisuseError(
@@ -395,7 +397,7 @@ class RoundCycle:
         self._overlap.deferred = None
         self._work.end(over)
         if over.status == "finished" and over.state.inner_step:
-            if self._run.version > 1:
+            if self._run.format.repeats_void_rounds:
                 self.ledger_round = over.state.round - 1
             if over.state.inner_step > self.evaluations.latest_step:
                 self._report_round({"accepted": 0.0})  # the run ended ahead of this member
@@ -413,7 +415,11 @@ class RoundCycle:
 
     def _report_round(self, own: dict[str, float]) -> None:
         """Run the callbacks on a new agreed model, then update the metrics and the bar."""
-        round = self._completed_rounds() - 1 if self._run.version > 1 else self.ledger_round
+        round = (
+            self._completed_rounds() - 1
+            if self._run.format.repeats_void_rounds
+            else self.ledger_round
+        )
         agreed = AgreedRound(round, self.ledger_round, self.state.inner_step)
         train_loss = self._mean_loss()
         metrics = {"round": round, **own, **self.evaluations.after_round(agreed, train_loss)}
@@ -430,6 +436,6 @@ class RoundCycle:
 
     def _completed_rounds(self) -> int:
         """Return the number of rounds that have changed the agreed model."""
-        if self._run.version == 1:
+        if not self._run.format.repeats_void_rounds:
             return self.state.round
         return self.state.inner_step // self._run.training.inner_steps

@@ -147,7 +147,7 @@ class LocalRound:
         self.kept = KeptState(model, optimizers, run, residual_folder, ranks)
         self.local = LocalTensors(model, run, residual_folder, ranks)
         self._use: ParameterUse | None = None
-        if run.version > 2 and not run.is_gossip:
+        if run.format.has_marks and not run.is_gossip:
             mirrors = self.kept.copies.mirrors
             self._use = ParameterUse(optimizers, mirrors, reads_gradients=not run.audit)
         beta = training.momentum if training.contribution == "momentum" else None
@@ -423,7 +423,7 @@ class LocalRound:
         """Choose the tensors to send."""
         layout = self._state.layout
         live = self._sync.live(self._sent)
-        if layout.version > 1:
+        if layout.format.has_partial_updates:
             layout = layout.select(self._names_to_send(layout, live))
         if self._use is not None and self._gradients is None:
             layout = self._use.mark(layout, self._origin, live, self._ranks)

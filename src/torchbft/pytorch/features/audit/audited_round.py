@@ -120,7 +120,7 @@ class AuditedRound(LocalRound):
         self.collectives = SnapshotCollectives(self._ranks, self._sync.live(self._state.layout))
         self._parameters: TensorSnapshot = {}
         self._buffers: list[str] = []
-        self.commits_steps = run.version < 3 or run.is_exact
+        self.commits_steps = not run.format.has_short_transcripts or run.is_exact
         self.digests_steps = self.commits_steps
         self.start = RoundStart(0, (), self._state)
         self.steps = 0
@@ -447,7 +447,7 @@ class AuditedRound(LocalRound):
 
     def _trace_root(self) -> bytes:
         carry = self._live_carry()
-        if self.run.version > 2:
+        if self.run.format.has_bfloat16_carries:
             carry = carries.shrink(carry, self._parameters, self._round)
             self.carry = {name: each.cpu() for name, each in self.collectives.view(carry).items()}
         else:

@@ -6,7 +6,7 @@ from collections.abc import Callable
 from pathlib import Path
 
 from torchbft.primitives.errors import ConfigError, MisuseError
-from torchbft.primitives.features import check_version
+from torchbft.primitives.formats import Format
 from torchbft.pytorch.data import check_dataset
 from torchbft.pytorch.features.audit.generators import check_generator
 from torchbft.pytorch.features.audit.loop import LoopAudits
@@ -60,7 +60,7 @@ class AuditExtension(TrainerExtension):
                 hint="use torchbft join or torchbft.train, or create a run without --task",
                 code="audit-needs-task",
             )
-        check_version("[audit] without a task", self._run.version, 3)
+        self._run.format.require(Format.has_loop_audits, "[audit] without a task")
         return LoopAudits(self._run, peer, folder)
 
     def round_factory(self) -> Callable[..., LocalRound] | None:

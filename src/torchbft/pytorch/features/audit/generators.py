@@ -48,7 +48,12 @@ def generator_name(device_type: str) -> str:
 
 def pin_generator(run: RunSpec, drawn: Collection[str]) -> RunSpec:
     """Return ``run`` with the generator that its task drew from. An existing pin is kept."""
-    if not drawn or run.version < 3 or run.audit is UNSET or run.audit.generator is not UNSET:
+    if (
+        not drawn
+        or not run.format.has_generator_pin
+        or run.audit is UNSET
+        or run.audit.generator is not UNSET
+    ):
         return run
     return replace(run, audit=replace(run.audit, generator=generator_name(min(drawn))))
 
@@ -84,11 +89,15 @@ def checking_draws(run: RunSpec) -> Iterator[None]:
     others = drawn - {_device_type(_pinned(run))}
     if not others:
         return
-    if run.version < 3 and others == {VERSION_2_TYPE}:
+    if not run.format.has_generator_pin and others == {VERSION_2_TYPE}:
         _warn_unpinned()
         return
     own = generator_name(min(others))
-    how = f'set generator = "{own}" under [audit]' if run.version > 2 else "create a new run"
+    how = (
+        f'set generator = "{own}" under [audit]'
+        if run.format.has_generator_pin
+        else "create a new run"
+    )
     raise ConfigError(
         f"the task draws random numbers on {own}, which other members may not reproduce",
         where="audit.generator",

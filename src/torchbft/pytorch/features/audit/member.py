@@ -370,8 +370,8 @@ class AuditDuties:
             return is_same_payload and not self._settings.carries
         if is_same_payload and not has_carry:
             return True
-        if has_carry and self._run.version < 3:  # it has no sketch to vouch for the next carry
-            return False
+        if has_carry and not self._run.format.has_carry_sketches:
+            return False  # nothing could vouch for the next carry
         try:
             drift = self.replica.drift(_read_checked(payload, claim.payload_root), own)
         except (StorageError, DecodeError):  # without the payload, the dispute decides

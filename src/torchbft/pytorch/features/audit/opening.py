@@ -13,6 +13,7 @@ from dataclasses import dataclass
 
 from torchbft.primitives import wire
 from torchbft.primitives.errors import DecodeError
+from torchbft.primitives.formats import Format
 from torchbft.primitives.wire import Bytes32, Count, Wire
 from torchbft.protocols.round.features.audit import commitments
 from torchbft.protocols.round.features.audit.records import Claim
@@ -131,7 +132,7 @@ def read_opening(
     """
     state_count = claim.steps if is_full and not is_exact else 0
     digest_count = claim.steps if is_full else 0
-    has_sketches = layout.version > 2 and not is_exact
+    has_sketches = layout.format.has_carry_sketches and not is_exact
     limit = max_opening_bytes(layout, claim.steps, has_states=state_count > 0)
     if data.nbytes > limit:
         raise DecodeError(
@@ -140,7 +141,7 @@ def read_opening(
         )
     try:
         *sections, last = read_sections(data)
-        header = _read_header(last, claim, layout.version)
+        header = _read_header(last, claim, layout.format)
     except DecodeError as error:
         raise DecodeError(f"invalid opening: {error.what}", code="opening-malformed") from None
     transcript = header.transcript
@@ -159,7 +160,7 @@ def read_opening(
             code="opening-not-chained",
         )
     if transcript is not None:
-        commits_only_last = layout.version > 2 and not is_exact
+        commits_only_last = layout.format.has_short_transcripts and not is_exact
         committed = transcript.shortened() if commits_only_last else transcript
         _check_root(committed.root(), claim)
     if notes.sketch:
@@ -198,13 +199,13 @@ def read_state(
     return section, transcript
 
 
-def _read_header(section: memoryview, claim: Claim, version: int) -> NotedHeader:
+def _read_header(section: memoryview, claim: Claim, flags: Format) -> NotedHeader:
     limit = header_limit(claim.steps)
     with suppress(DecodeError):
         plain = wire.decode(section, OpeningHeader, limit=limit)
         return NotedHeader(plain.link, plain.transcript, RoundNotes())
     header = wire.decode(section, NotedHeader, limit=limit)
-    if version < 3 or (header.notes.ahead or 0) > claim.steps:
+    if not flags.has_round_notes or (header.notes.ahead or 0) > claim.steps:
         raise DecodeError("its notes do not fit the round")
     return header
 

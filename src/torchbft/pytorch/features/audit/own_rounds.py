@@ -165,7 +165,7 @@ class MemberRound(AuditedRound):
     def _read_carry(self) -> TensorSnapshot:
         """On rank 0: return the carry that ``_previous`` left, or nothing if it is unusable."""
         # In version 2, ``carry`` is not a copy, so its tensors may have changed since.
-        is_held = self._previous == self._latest and self.run.version > 2
+        is_held = self._previous == self._latest and self.run.format.has_bfloat16_carries
         try:
             carry = self.carry if is_held else self.own.load(self._previous).carry
         except StorageError as error:

@@ -29,7 +29,7 @@ from torchbft.pytorch.features.audit.opening import RoundNotes, Transcript
 from torchbft.pytorch.features.audit.snapshots import BUFFER, RESIDUAL, ROUNDED, TensorSnapshot
 from torchbft.pytorch.joining.start_state import initial_state
 from torchbft.pytorch.links.base import RoundStart, TrainerHook
-from torchbft.pytorch.round.attacker import hooked_step
+from torchbft.pytorch.round.attacker import hooked_batch, hooked_step
 from torchbft.pytorch.round.local_round import Contribution
 from torchbft.pytorch.round.state_files import TensorForm
 from torchbft.pytorch.task import Task, TaskStep, build_model
@@ -178,7 +178,7 @@ class BaseReplica(ABC):
         start = {BUFFER: layout.gather("float_buffer", state.value)}
         buffer_error = snapshots.distance(_buffers(theirs), _buffers(ours), start)
         update_error = snapshots.distance({"": theirs.parameters_D}, {"": ours.parameters_D}, {})
-        if self._run.version < 3:
+        if not self._run.format.has_carry_sketches:
             return max(buffer_error, update_error)
         carry, codec_loss = _expected_carry(self.work.carry, layout, theirs, ours)
         drifts = [buffer_error, carries.drift(update_error, codec_loss)]
@@ -316,9 +316,7 @@ class Replica(BaseReplica):
         self.work.seed_batch()
         with checking_draws(self._run):
             batch = next(self._feed.batches(self._positions[index * size : (index + 1) * size]))
-        if self._hook is not None and isinstance(batch, tuple | list) and len(batch) == 2:
-            return self._hook.batch(*batch)
-        return batch
+        return hooked_batch(batch, self._hook)
 
 
 def _buffers(update: Update) -> TensorSnapshot:

@@ -219,7 +219,11 @@ def misfit(snapshot: TensorSnapshot, layout: StateLayout) -> str | None:
     for name, tensor in snapshot.items():
         plain_name = name
         form = TensorForm.of(tensor)
-        if name.startswith(ROUNDED) and layout.version > 2 and tensor.dtype == torch.bfloat16:
+        if (
+            name.startswith(ROUNDED)
+            and layout.format.has_bfloat16_carries
+            and tensor.dtype == torch.bfloat16
+        ):
             plain_name = name.removeprefix(ROUNDED)
             form = form._replace(dtype=torch.float32)
         match = _NAME.fullmatch(plain_name)

@@ -130,7 +130,7 @@ class Dispute:
         def compare() -> tuple[float, float]:
             theirs = snapshots.without(claimed, GRADIENT)
             ours = own_state
-            if self._work.run.version > 2:
+            if self._work.run.format.compares_adam_directions:
                 theirs = with_directions(theirs)
                 ours = with_directions(ours)
             state_error = snapshots.distance(theirs, ours, start)

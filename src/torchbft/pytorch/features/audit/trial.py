@@ -132,8 +132,10 @@ def _check_states(trial: TrialRound) -> None:
 
 def check_exact_version(run: RunSpec) -> None:
     """Raise ConfigError if exact arithmetic may give other bits here than the run expects."""
+    if run.audit is msgspec.UNSET or not run.is_exact:
+        return
     own = exact_version()
-    if run.audit is not msgspec.UNSET and run.is_exact and run.audit.exact_version != own:
+    if run.audit.exact_version != own:
         raise ConfigError(
             f"the run pins {run.audit.exact_version!r}, but this installation has {own!r}",
             where="audit.exact_version",

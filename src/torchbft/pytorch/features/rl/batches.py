@@ -34,8 +34,6 @@ REWARD_TOLERANCE = 1e-6
 MARGIN_BUDGET, MARGIN_BUDGET_PER_TOKEN = 2.0, 0.02
 """Limit the sum of a batch's margins, in tolerances. Half precision needs a wide tolerance, within
 which a worker could otherwise choose many of its tokens. Rounding changes only a few."""
-MODEL_SETTINGS_VERSION = 3
-"""Earlier runs keep their sampler, or an upgraded learner would reject honest batches."""
 
 
 @dataclass(frozen=True)
@@ -80,7 +78,9 @@ class Rollouts:
         self.order, self.model, self._limit = order, model, max_batch_bytes(task, run)
         indices = prompt_indices(order.ticket.seed, prompts_per_batch(run), len(task.train_set))
         items = [task.prompts[index] for index in indices]
-        follows_model = self._has_budget = run.version >= MODEL_SETTINGS_VERSION
+        self._has_budget = run.format.has_margin_budget
+        # Earlier runs keep their sampler, or an upgraded learner would reject honest batches.
+        follows_model = run.format.follows_model_settings
         self.prompts = PromptBatch(task, model, items, follows_model=follows_model)
         self.sampler, self._tokens = self.prompts.sampler, self.prompts.tokens
 

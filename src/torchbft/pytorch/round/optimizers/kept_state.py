@@ -28,7 +28,7 @@ def follows_optimizers(run: RunSpec) -> bool:
 
     Both change the updates, which older runs must keep. Gradients depend on neither.
     """
-    return run.version > 2 and run.training.contribution == "pseudo_gradient"
+    return run.format.saves_optimizer_state and run.training.contribution == "pseudo_gradient"
 
 
 class KeptState:
