@@ -18,6 +18,8 @@ from checks import raises
 from torchbft import robust
 from torchbft.cli.main import build
 from torchbft.primitives.errors import PreconditionError
+from torchbft.pytorch.session import Swarm
+from torchbft.pytorch.solo import SoloNode, local_run
 
 RELEASES = sorted((Path(__file__).parent / "data").glob("surface-*.json"))
 POSITIONAL = ("POSITIONAL_ONLY", "POSITIONAL_OR_KEYWORD")
@@ -26,6 +28,7 @@ MOVED_MODULES = {
     "torchbft.pytorch.backend": "torchbft.distributed.process_group",
     "torchbft.pytorch.link": "torchbft.pytorch.links.base",
     "torchbft.pytorch.parallel": "torchbft.inference.tensor_parallel.module",
+    "torchbft.pytorch.replays": "torchbft.pytorch.features.loop_step",
     "torchbft.pytorch.rl.task": "torchbft.pytorch.features.rl.task",
     "torchbft.pytorch.voting": "torchbft.inference.redundant",
     "torchbft.report.verify": "torchbft.verify.run",
@@ -103,6 +106,25 @@ def test_a_star_import_includes_released_names():
     names = {}
     exec("from torchbft.attacks import *", names)
     assert names["Leaves"] is names["EvidenceKind"]
+
+
+def test_an_extension_with_the_released_methods_is_still_called():
+    from torchbft.pytorch.extension import TrainerExtension
+
+    calls = []
+
+    class Mine(TrainerExtension):
+        def attach(self, link, peer, ranks, warn):
+            calls.append((link, peer, ranks))
+
+        def use(self, model, how, initial_values):
+            calls.append(how.dataset)
+
+    run, model = local_run(data={"samples": 64}), torch.nn.Linear(2, 1)
+    node, optimizer = SoloNode(run), torch.optim.SGD(model.parameters(), 0.1)
+    with Swarm(run, node, model, [optimizer], peer="a", extensions=[Mine(run)]) as swarm:
+        swarm.score_with(lambda model, batch: 0.0, range(64))
+    assert calls == [(node, "a", 1), range(64)]
 
 
 def test_released_helpers_of_rules_keep_their_names():

@@ -236,7 +236,7 @@ class Swarm:
         create_data = self._extensions.data_factory() or member_data
         self._data = create_data(run, self._cycle, self._notices, peer=peer, share=share)
         self._data.read_seed = self._extensions.read_seed if self._extensions.is_audited else None
-        self._extensions.attach(JoinedMember(node, peer, share, warn))
+        self._extensions.on_join(JoinedMember(node, peer, share, warn))
         self.replays = self._extensions
         self.report_evaluation = self._cycle.report_evaluation
         atexit.register(self.leave)
@@ -460,7 +460,8 @@ class Swarm:
         """Register a callback that runs once, with the final model of a finished run.
 
         Args:
-            function: As for ``on_round``. It is not called if the run halts or this member leaves.
+            function: As for ``on_round``. It is not called if the run halts, or if this member
+                leaves before the run has ended.
 
         Returns:
             ``function``, so that this method can be used as a decorator.

@@ -73,6 +73,28 @@ def test_a_member_can_leave_in_the_middle_of_a_round(visited):
     assert swarm.over.status == "stopped"
 
 
+def test_a_callback_may_open_the_round_that_ran_ahead():
+    def root(calls_begin):
+        torch.manual_seed(0)
+        run, model = make_run(overlap=True), nn.Linear(4, 1)
+        optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
+        swarm = torchbft.join(run, model, optimizer, link=ScriptedNode(run))
+
+        @swarm.on_round
+        def callback(round):
+            if calls_begin and round < 2:
+                swarm.begin()
+
+        while swarm.begin():
+            optimizer.zero_grad()
+            nn.functional.mse_loss(model(DATA.tensors[0]), DATA.tensors[1]).backward()
+            optimizer.step()
+            swarm.step()
+        return swarm.state.parameters_D
+
+    assert torch.equal(root(calls_begin=True), root(calls_begin=False))
+
+
 def test_an_event_that_the_table_lacks_is_rejected_unless_the_member_has_left():
     with raises(MisuseError, "unexpected-message"):
         next_phase(TrainerPhase.AHEAD, TrainerEvent.SUBMIT)

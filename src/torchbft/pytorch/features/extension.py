@@ -90,10 +90,10 @@ def task_loss(task: Task) -> LossFunction:
 
 
 class TrainerExtension:
-    """A feature's part in a trainer. Every method does nothing unless it is overridden.
+    """A feature's part in a trainer. A method that is not overridden has no effect.
 
     The methods are listed in the order of their calls. Work that the node asks for is a side job,
-    which ``prepare_task`` or ``attach`` registers with ``node.jobs``.
+    which ``prepare_task`` or ``on_join`` registers with ``node.jobs``.
 
     Attributes:
         is_audited: The loop's steps will be replayed, so ``read_seed`` must seed its batches.
@@ -128,7 +128,7 @@ class TrainerExtension:
         """Return what replaces the class ``MemberData``."""
         return None
 
-    def attach(self, member: JoinedMember) -> None:
+    def on_join(self, member: JoinedMember) -> None:
         """Take note that the member has joined."""
 
     # Before its loop
@@ -190,10 +190,10 @@ class TrainerExtensions(TrainerExtension):
         """Return the first extension's that has one."""
         return next(filter(None, (each.data_factory() for each in self._all)), None)
 
-    def attach(self, member: JoinedMember) -> None:
+    def on_join(self, member: JoinedMember) -> None:
         """Call each extension."""
         for each in self._all:
-            each.attach(member)
+            each.on_join(member)
 
     def use_loss(
         self, model: nn.Module, how: LossMeasure, initial_values: Mapping[str, Tensor]

@@ -1,4 +1,4 @@
-"""List a model's modules and tensors once, for all the checks that ``join`` makes."""
+"""List a model's modules and tensors once, for ``check_model`` and ``check_job``."""
 
 from __future__ import annotations
 

@@ -275,7 +275,6 @@ class _TrainingWatch:
         mirrors: Collection[Tensor],
     ) -> None:
         self._model = inventory.model
-        self._modules = inventory.modules
         self._optimizers = optimizers
         self._mirrors = mirrors
         self._groups = self._count_groups()
@@ -304,9 +303,11 @@ class _TrainingWatch:
                 )
 
     def _find(self, name: str) -> Tensor | None:
-        """Look a buffer up again, since its module may have replaced it."""
-        module, _, attribute = name.rpartition(".")
-        return self._modules[module]._buffers.get(attribute)
+        """Look a buffer up again, since it or its module may have been replaced."""
+        try:
+            return self._model.get_buffer(name)
+        except AttributeError:
+            return None
 
     def _count_groups(self) -> int:
         return sum(len(optimizer.param_groups) for optimizer in self._optimizers)

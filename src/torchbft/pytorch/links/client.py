@@ -83,7 +83,7 @@ class NodeClient:
     ) -> None:
         """Submit an update or, if it has a ``fault``, abstain.
 
-        A link that cannot abstain gets the faulty payload, which is usually empty.
+        A link that cannot abstain gets the payload anyway, which is empty if the update is invalid.
         """
         if fault and self._control is not None:
             self._control.abstain(round, fault)

@@ -314,14 +314,16 @@ class RoundCycle:
             return
 
         # Settling sets the head start aside, so whether it counts has to be known by then.
-        start = self._overlap.resolve(outcome, ahead_round)
-        if start is None:
+        is_kept = self._overlap.resolve(outcome, ahead_round)
+        if not is_kept:
             self.interruptions += 1
         self._settle(submitted, outcome)
-        if start is None or self.phase.has_left:  # a callback may have left the run
-            return
+        if not is_kept or self.phase is not TrainerPhase.BETWEEN:
+            return  # a callback may also have left the run, or have opened the round itself
 
         # The callbacks have seen the agreed model. Only now is the head start added to it.
+        start = self._overlap.next_round()
+        assert isinstance(start, RoundStart), "the head start is kept"
         self._enter(TrainerEvent.OPEN, start)
         self.state = start.state
         self.ledger_round = start.round
@@ -371,7 +373,7 @@ class RoundCycle:
             cleanup.callback(self.randomness.restore)
             if before.has_local_progress:
                 self._work.load(self.state)
-            # A link cannot be polled between ``submit`` and ``outcome``.
+            # A link cannot be polled while it owes an outcome that was not deferred.
             if self._has_voted and before not in (TrainerPhase.SUBMITTED, TrainerPhase.OVER):
                 self._await_stop()
             elif before.has_local_progress:

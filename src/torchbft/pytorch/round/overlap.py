@@ -37,7 +37,7 @@ class Overlap:
     """Keeps the round whose outcome is deferred, and decides whether the head start counts.
 
     Call ``defer``, ``run_ahead``, ``take_deferred`` and ``resolve``, in this order. Without overlap
-    the node never offers a round ahead, and only ``next_round`` is used.
+    the node never offers a round ahead, so ``defer`` returns False.
 
     Attributes:
         deferred: The submitted round that the open one builds on.
@@ -81,19 +81,19 @@ class Overlap:
         self.deferred = None
         return submitted
 
-    def resolve(self, outcome: RoundOutcome, ahead_round: int) -> RoundStart | None:
-        """Return the node's start of the round that ran ahead, or discard that round's steps.
+    def resolve(self, outcome: RoundOutcome, ahead_round: int) -> bool:
+        """Return whether the steps of the round that ran ahead count, and otherwise discard them.
 
         They are discarded if the deferred round was void, since they build on its steps, or if the
         run has moved past their round. Call this before the outcome is loaded into the model.
         """
         reply = self._node.next_round()
+        self._unused_reply = reply
         is_kept = not outcome.void and self._work.keeps_head_start(outcome)
         if is_kept and isinstance(reply, RoundStart) and reply.round == ahead_round:
-            return reply
+            return True
         self._work.fall_back()
-        self._unused_reply = reply
-        return None
+        return False
 
     def next_round(self) -> RoundStart | RunOver:
         """Return the node's next round, which ``resolve`` may already have received."""

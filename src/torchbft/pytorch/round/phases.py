@@ -18,7 +18,7 @@ class TrainerPhase(Enum):
     TRAINING = auto()
     """A round is open, and its steps build on the agreed weights."""
     SUBMITTED = auto()
-    """The node has the round's update or abstention. Only its outcome may be asked for."""
+    """The round's steps are over. Its update or abstention goes out, and its outcome is next."""
     DEFERRED = auto()
     """Overlap: the next round will open before that outcome arrives."""
     AHEAD = auto()

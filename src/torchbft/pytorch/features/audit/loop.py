@@ -125,7 +125,7 @@ class LoopAudits(TrainerExtension):
         self._work = work
         return work
 
-    def attach(self, member: JoinedMember) -> None:
+    def on_join(self, member: JoinedMember) -> None:
         """Keep the node, and this process's place among the ranks."""
         self._node = member.node
         self._share = member.share

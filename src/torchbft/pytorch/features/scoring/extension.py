@@ -23,7 +23,7 @@ class ScoringExtension(TrainerExtension):
     _alone: UpdateScorer | None = None
     """That of rank 0 alone, unless the model is sharded."""
 
-    def attach(self, member: JoinedMember) -> None:
+    def on_join(self, member: JoinedMember) -> None:
         """Register the job, on every rank."""
         self._member = member
         # With overlap the trainer may never wait, and scores are due within two rounds.
