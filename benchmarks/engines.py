@@ -70,13 +70,13 @@ def hosts(peers: int, net: DelayedNetwork | None) -> list[str]:
 
 def move_to_host(engine: CometBftEngine, net: DelayedNetwork, number: int) -> None:
     """Make an engine start its process in the namespace of one of the network's hosts."""
-    prepare = engine._process._prepare
+    prepare = engine.process._prepare
     namespace = f"--net=/proc/{os.getpid()}/fd/{net.namespaces[number]}"
 
     async def prepare_in_namespace() -> list[str]:
         return ["/usr/bin/nsenter", namespace, *await prepare()]
 
-    engine._process._prepare = prepare_in_namespace
+    engine.process._prepare = prepare_in_namespace
 
 
 @contextmanager
