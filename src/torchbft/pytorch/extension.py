@@ -30,6 +30,6 @@ class TrainerExtension(extension.TrainerExtension):
         """Call ``attach``."""
         self.attach(member.node.link, member.name, member.share[1], member.warn)
 
-    def use_loss(self, *arguments: Any) -> None:  # type: ignore[override]
+    def use_loss(self, *arguments: Any) -> None:
         """Call ``use``."""
         self.use(*arguments)
