@@ -3,13 +3,11 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
-from pathlib import Path
 from typing import Any
 
 from torchbft.node.context import NodeContext
 from torchbft.node.feature_service import FeatureService
-from torchbft.node.model_store import START
-from torchbft.primitives.ids import Round
+from torchbft.node.features.job_files import payload_files, state_file
 from torchbft.primitives.wire import Wire, encode
 from torchbft.protocols.peer import BlockCommitted
 from torchbft.protocols.round.features.credit.interface import (
@@ -20,8 +18,6 @@ from torchbft.protocols.round.features.credit.queries import scoring_of
 from torchbft.protocols.round.features.credit.scores import decode_scores, lift_short_updates
 from torchbft.protocols.round.ledger.assignment import Slice
 from torchbft.protocols.round.ledger.rules import steps_of
-from torchbft.protocols.round.ledger.state import PayloadRef
-from torchbft.storage.checkpoints import checkpoint_name
 
 SCORE_JOB = "score"
 
@@ -71,12 +67,12 @@ class CreditService(FeatureService):
 
         steps = self._audited_steps(effect)
         items = tuple(dict.fromkeys((*effect.updates, *effect.reference)))
-        base, updates = self._state_file(effect.base), self._files(items)
+        base, updates = state_file(node, effect.base), payload_files(node, items)
         if base is None or len(updates) < len(items):
             done(None)
             return
         previous, reference = (
-            self._files(effect.previous),
+            payload_files(node, effect.previous),
             tuple(x.author for x in effect.reference),
         )
         request = ScoreRequest(str(base), updates, previous, effect.trained, effect.seed, reference)
@@ -92,19 +88,6 @@ class CreditService(FeatureService):
             return []
         steps = steps_of(state.genesis, known)
         return [steps[item.author] for item in effect.updates if steps.get(item.author)]
-
-    def _state_file(self, root: bytes) -> Path | None:
-        folder = self._node.folder.absolute()
-        if not root:
-            return folder / START
-        if (state := self._node.model.by_root(root)) is None:
-            return None
-        return folder / "checkpoints" / checkpoint_name(Round(state.round))
-
-    def _files(self, items: tuple[PayloadRef, ...]) -> tuple[tuple[str, str], ...]:
-        store = self._node.payloads
-        held = (item for item in items if store.has(item.payload_root))
-        return tuple((x.author, str(store.path(x.payload_root).absolute())) for x in held)
 
     def on_block(self, block: BlockCommitted) -> None:
         """Drop the jobs that are too late."""

@@ -1,34 +1,50 @@
-"""The trainer's part in a run with credit or stake."""
+"""The trainer's part in a run with credit or stake, which screening shares."""
 
 from __future__ import annotations
 
 from collections.abc import Mapping
 from functools import partial
+from typing import ClassVar
 
 from torch import Tensor, nn
 
 from torchbft.node.features.credit import SCORE_JOB
 from torchbft.pytorch.data import Feed
 from torchbft.pytorch.features.extension import JoinedMember, LossMeasure, TrainerExtension
+from torchbft.pytorch.features.scoring.probe import LossProbe
 from torchbft.pytorch.features.scoring.scorer import UpdateScorer
 from torchbft.pytorch.links.jobs import JobSteps
 from torchbft.pytorch.sharding.job_checks import is_sharded
 
 
-class ScoringExtension(TrainerExtension):
-    """Answers the node's scoring jobs: by declining them, until ``use_loss`` has been called."""
+class MeasuringExtension(TrainerExtension):
+    """Answers jobs that measure losses: by declining them, until ``use_loss`` has been called.
 
-    _together: UpdateScorer | None = None
-    """The scorer of all ranks."""
-    _alone: UpdateScorer | None = None
+    Attributes:
+        job_kind: The kind of those jobs.
+        probe: Runs them.
+        without_loss: Begins the warning of a member that declines.
+        consequence: Ends it.
+    """
+
+    job_kind: ClassVar[str]
+    probe: ClassVar[type[LossProbe]]
+    without_loss: ClassVar[str]
+    consequence: ClassVar[str]
+
+    _together: LossProbe | None = None
+    """The probe of all ranks."""
+    _alone: LossProbe | None = None
     """That of rank 0 alone, unless the model is sharded."""
 
     def on_join(self, member: JoinedMember) -> None:
         """Register the job, on every rank."""
         self._member = member
+        member.node.jobs.register(self.job_kind, self._run_job, is_urgent=self._is_urgent())
+
+    def _is_urgent(self) -> bool:
         # With overlap the trainer may never wait, and scores are due within two rounds.
-        is_urgent = self._run.training.is_overlapped
-        member.node.jobs.register(SCORE_JOB, self._run_job, is_urgent=is_urgent)
+        return self._run.training.is_overlapped
 
     def use_loss(
         self, model: nn.Module, how: LossMeasure, initial_values: Mapping[str, Tensor]
@@ -38,7 +54,7 @@ class ScoringExtension(TrainerExtension):
         ranks = member.node.ranks
         batch_size = self._run.training.batch_size // member.share[1]
         feed = Feed(how.dataset, batch_size, how.collate, peer=member.name)
-        create = partial(UpdateScorer, self._run, model, how.loss, feed, initial_values)
+        create = partial(self.probe, self._run, model, how.loss, feed, initial_values)
         self._together = create(ranks, member.share) if ranks.size > 1 else create()
         self._alone = None if is_sharded(model) else create()
 
@@ -55,8 +71,16 @@ class ScoringExtension(TrainerExtension):
             cause = "its model is sharded, and some rank has no loss function; "
         where = " on every rank" if ranks.size > 1 else ""
         self._member.warn(
-            f"this run gives credit, but this member scores no updates; {cause}call"
-            f" swarm.score_with(loss_fn, dataset){where} before the loop. A round with fewer than"
-            " 2f+1 scorers earns nothing"
+            f"{self.without_loss}; {cause}call swarm.score_with(loss_fn, dataset){where} before the"
+            f" loop. {self.consequence}"
         )
         return b""
+
+
+class ScoringExtension(MeasuringExtension):
+    """Answers the node's scoring jobs."""
+
+    job_kind = SCORE_JOB
+    probe = UpdateScorer
+    without_loss = "this run gives credit, but this member scores no updates"
+    consequence = "A round with fewer than 2f+1 scorers earns nothing"
