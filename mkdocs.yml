@@ -77,6 +77,7 @@ nav:
       - protocol/round.md
       - protocol/outer-step.md
       - protocol/network.md
+      - protocol/screening.md
       - protocol/credit.md
       - protocol/compression.md
       - protocol/audits.md
@@ -93,6 +94,7 @@ nav:
   - Benchmarks:
       - benchmarks.md
       - benchmarks/learning.md
+      - benchmarks/arena.md
       - benchmarks/robustness.md
       - benchmarks/cost.md
       - benchmarks/networks.md

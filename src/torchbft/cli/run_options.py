@@ -81,6 +81,10 @@ class RunOptions:
             metavar="STEP,ROUND", help="With --audit-rate: the result of torchbft calibrate audit."
         ),
     ] = ""
+    screening: Annotated[
+        bool,
+        typer.Option("--screening", help="Drop the updates that raise the members' loss."),
+    ] = False
     credit: Annotated[
         bool, typer.Option("--credit", help="Score how much each member's updates lower the loss.")
     ] = False

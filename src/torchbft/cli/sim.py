@@ -43,7 +43,7 @@ def sim(
         str | None,
         typer.Option(
             help="Let each seed draw some of these features: all, or a list of audits,"
-            " adaptive_steps, overlap, credit, stake, rollouts and light_members."
+            " adaptive_steps, overlap, credit, stake, rollouts, light_members and screening."
         ),
     ] = None,
     run_version: Annotated[

@@ -18,6 +18,7 @@ from torchbft.report.audits import audit_view
 from torchbft.report.consensus_stats import consensus_stats
 from torchbft.report.gossip import gossip_view
 from torchbft.report.run_view import LEDGER, UNSIGNED, PeerView, RunView, load_run_view
+from torchbft.report.screening import screening_view
 from torchbft.report.standings import describe_standings, standings_view
 from torchbft.verify.findings import Verdict
 
@@ -68,6 +69,8 @@ def status(
         )
         if audits := audit_view(view, verdict).summary:
             print_result(None, as_json=False, text=f"audits: {audits.describe()}")
+        if screening := screening_view(view, verdict):
+            print_result(None, as_json=False, text=f"screening: {screening.describe()}")
         for line in describe_standings(standings_view(view, verdict)):
             print_result(None, as_json=False, text=line)
         for line in () if view.end else describe_open_invitations(run_dir, now):
@@ -108,6 +111,7 @@ def status_data(view: RunView, now: float, verdict: Verdict | None = None) -> di
         "ordering": consensus_stats(view, verdict),
         "unverified_reports": unverified_reports(view, verdict),
         "audits": audit_view(view).summary,
+        "screening": screening_view(view),
         "standings": standings_view(view),
         "end": view.end,
         "gossip": gossip_view(view),

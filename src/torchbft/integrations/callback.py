@@ -128,7 +128,7 @@ class BaseSwarmCallback:
         *,
         collate_fn: Callable[[list[Any]], Any] | None = None,
     ) -> None:
-        """Score the members' updates in a run with credit. May be called before training starts.
+        """Judge the updates, for screening or credit. May be called before training starts.
 
         Args:
             loss_fn: As for ``Swarm.score_with``.

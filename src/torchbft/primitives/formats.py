@@ -15,7 +15,7 @@ from typing import overload
 from torchbft.primitives.errors import ConfigError
 
 FIRST_VERSION = 1
-LATEST_VERSION = 3
+LATEST_VERSION = 4
 
 Wording = tuple[str, str, str]
 """A row of the manual, in Markdown: the subject, how it was before, and how it is now. A link's
@@ -86,7 +86,9 @@ class Format:
         # Each code is a literal, because the reference of error codes is generated from those.
         if flag.since == 2:
             raise ConfigError(what, where="run file", hint=hint, code="needs-version-2")
-        raise ConfigError(what, where="run file", hint=hint, code="needs-version-3")
+        if flag.since == 3:
+            raise ConfigError(what, where="run file", hint=hint, code="needs-version-3")
+        raise ConfigError(what, where="run file", hint=hint, code="needs-version-4")
 
     # Version 2: tensors and storage
 
@@ -272,6 +274,18 @@ class Format:
         3, "Rollouts follow the [model's settings](docs/reference/rl.md#the-models-settings)"
     )
     has_margin_budget = _addition(3, "The sum of a rollout batch's margins is limited")
+
+    # Version 4
+
+    has_screening = _addition(4, "[Screening](docs/protocol/screening.md)")
+    bounds_rare_rows = Flag(
+        4,
+        (
+            "In [rare rows](docs/protocol/outer-step.md#rare-rows), an update is clipped",
+            "as a whole",
+            "also row by row",
+        ),
+    )
 
 
 @lru_cache(maxsize=16)  # bounded, because a version may come from an untrusted file

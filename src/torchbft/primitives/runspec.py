@@ -27,6 +27,7 @@ from torchbft.primitives.ids import PeerId
 from torchbft.primitives.incentives import Credit, Stake
 from torchbft.primitives.keys import SigningKey, verify
 from torchbft.primitives.rl import Rl
+from torchbft.primitives.screening import Screening
 from torchbft.primitives.toml import decode_toml, read_text, unicode_forms
 
 RUN_FILE_VERSION = formats.FIRST_VERSION
@@ -393,6 +394,7 @@ class RunSpec(_Table, frozen=True):
     gossip: Gossip | msgspec.UnsetType = msgspec.UNSET
     chain: Chain | msgspec.UnsetType = msgspec.UNSET
     rl: Rl | msgspec.UnsetType = msgspec.UNSET
+    screening: Screening | msgspec.UnsetType = msgspec.UNSET
 
     @property
     def run_id(self) -> bytes:

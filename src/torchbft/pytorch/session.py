@@ -476,7 +476,7 @@ class Swarm:
         *,
         collate_fn: Callable[[list[Any]], Batch] | None = None,
     ) -> None:
-        """Score the members' updates in a run with credit or stake. Call it before the loop.
+        """Judge the members' updates, for screening, credit or stake. Call it before the loop.
 
         Between rounds, the model is evaluated on a few random batches of ``dataset`` after a step
         along each update, and then restored. In other runs this does nothing. In a job of several

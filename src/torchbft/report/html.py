@@ -26,6 +26,7 @@ from torchbft.report.consensus_stats import consensus_stats
 from torchbft.report.gossip import GossipView, gossip_view
 from torchbft.report.rollouts import rollout_charts
 from torchbft.report.run_view import OVERHEAD_PHASES, RoundCost, RunView, median
+from torchbft.report.screening import screening_view
 from torchbft.report.standings import standings_view
 from torchbft.verify.findings import Verdict
 
@@ -80,6 +81,7 @@ def render(
         stats=consensus_stats(view, verdict),
         compression=compression_stats(view),
         audits=audit_view(view, verdict),
+        screening=screening_view(view, verdict),
         rollout_charts=rollout_charts(view, verdict),
         accounts=accounts.accounts_view(view, verdict),
         standings={x: one for x, one in standings_view(view, verdict).items() if one.reasons},

@@ -41,6 +41,7 @@ from torchbft.primitives.telemetry import (
     VoteCount,
 )
 from torchbft.protocols.round.features.credit.rows import AccountsSummary
+from torchbft.protocols.round.features.screening.counts import ScreeningSummary
 from torchbft.verify.findings import Verdict, VerifiedRound
 from torchbft.verify.run_directory import check_files, check_holds_run, run_folder
 
@@ -87,6 +88,7 @@ class PeerStatus(msgspec.Struct, frozen=True):
     quorum: int = 0
     audits: AuditSummary | None = None
     accounts: AccountsSummary | None = None
+    screening: ScreeningSummary | None = None
     standings: dict[str, MemberStanding] = {}
     threshold: Threshold | None = None
     validators: tuple[str, ...] = ()

@@ -163,6 +163,23 @@ _LIGHT_MEMBERS = Feature(
         "simulator": "torchbft.sim.round.features.light:LightMembers",
     },
 )
+_SCREENING = Feature(
+    "screening",
+    "[screening] (--screening)",
+    lambda run: run.screening is not UNSET,
+    needs=Format.has_screening,
+    conflicts=(
+        Conflict("gossip", "members share no set of updates to judge", code="gossip-unsupported"),
+    ),
+    parts={
+        "ledger": f"{_ROUND}.screening.rules:RULES",
+        "role": f"{_ROUND}.screening.role:ScreeningRole",
+        "node": "torchbft.node.features.screening:ScreeningService",
+        "trainer": "torchbft.pytorch.features.screening.extension:ScreeningExtension",
+        "verifier": "torchbft.verify.features.screening:ScreeningLog",
+        "simulator": "torchbft.sim.round.features.screening:SimulatedJudges",
+    },
+)
 _CHAIN = Feature(
     "chain",
     "[chain]",
@@ -251,6 +268,6 @@ _SETTINGS = (
 
 BUILT_IN = (
     *(_AUDITS, _ADAPTIVE_STEPS, _OVERLAP, _CREDIT, _STAKE, _ROLLOUTS, _LIGHT_MEMBERS),
-    *(_CHAIN, _GOSSIP),
+    *(_SCREENING, _CHAIN, _GOSSIP),
     *_SETTINGS,
 )

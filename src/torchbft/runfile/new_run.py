@@ -13,6 +13,7 @@ from torchbft.primitives.errors import ConfigError, PreconditionError
 from torchbft.primitives.incentives import default_tables
 from torchbft.primitives.rl import Rl
 from torchbft.primitives.runspec import Audit, Data, EngineName, Gossip, Member, Outer, RunSpec
+from torchbft.primitives.screening import Screening
 
 DEFAULT_RULE, DEFAULT_CODEC = "norm_scaling+min_covariance", "float32"
 
@@ -23,6 +24,7 @@ class RunSettings:
 
     Attributes:
         kind: The consensus engine.
+        screening: Add a ``[screening]`` table with its defaults.
         credit: Add a ``[credit]`` table with its defaults.
         stake: Add ``[credit]`` and ``[stake]``.
         public: Also admit anyone, on a grant if it has no stake.
@@ -39,6 +41,7 @@ class RunSettings:
     encrypt: bool = True
     kind: EngineName = "embedded"
     audit: Audit | UnsetType = UNSET
+    screening: bool = False
     credit: bool = False
     stake: bool = False
     public: bool = False
@@ -79,6 +82,7 @@ class RunSettings:
             storage=runspec.Storage(),
             audit=self.audit,
             rl=self.rl,
+            screening=Screening() if self.screening else UNSET,
             **default_tables(credit=self.credit, stake=self.stake, public=self.public),
         )
         if self.gossip:  # a member's local steps apply to its model as they are

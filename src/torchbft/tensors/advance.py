@@ -32,7 +32,6 @@ float buffer values, I integer buffer values, V BatchNorm variances, P values th
 
 from __future__ import annotations
 
-from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 
@@ -49,7 +48,6 @@ from torchbft.tensors.files.tensor_file import STREAMED_VALUES as STREAMED_VALUE
 from torchbft.tensors.files.tensor_file import evict_tensor
 from torchbft.tensors.layout import StateLayout, TensorSpec
 from torchbft.tensors.matrix.columns import Columns
-from torchbft.tensors.matrix.idle_rows import unused_tensors
 from torchbft.tensors.matrix.update_rows import buffer_rows
 from torchbft.tensors.outer import STEP_VALUES as STEP_VALUES
 from torchbft.tensors.outer import OuterOptimizer
@@ -152,11 +150,8 @@ def aggregate_round(
     ordered = _validate_and_sort(updates, state.layout, f)
     peers = [peer for peer, _ in ordered]
     updates_of_round = RoundUpdates(state, ordered, rule, f, ledger.inner_step, ledger.steps)
-    rows, moving = updates_of_round.rows, state.layout
-    followers: set[str] = set()
-    if moving.format.stops_frozen_tensors:
-        trained, followers = _moving_tensors([own for _, own in rows], f)
-        moving = moving.select(trained)
+    rows = updates_of_round.rows
+    moving, followers = updates_of_round.moving_tensors()
     parameters, statistics, info = updates_of_round.aggregate(moving, outer)
     return RoundAggregate(
         moving,
@@ -269,15 +264,6 @@ def _pooled_buffers(
         float_buffers_B=pool_float_buffers(list(floats_NB), before.layout, f),
         int_buffers_I=integer_median(buffer_rows("int_buffer", rows, before)),
     )
-
-
-def _moving_tensors(layouts: Sequence[StateLayout], f: int) -> tuple[set[str], set[str]]:
-    """Return the trained parameters and the buffers that move, and the followers that do."""
-    sent = Counter(name for own in layouts for name in own.slices.keys() - own.followers)
-    followers = Counter(name for own in layouts for name in own.followers)
-    unused = Counter(name for own in layouts for name in unused_tensors(own))
-    following = {name for name, count in followers.items() if count > f >= sent[name]}
-    return {name for name, count in sent.items() if count + unused[name] > f} - following, following
 
 
 def _validate_and_sort(

@@ -192,7 +192,7 @@ class StateLayout:
 
     @property
     def version(self) -> int:
-        """The format version, 1 to 3."""
+        """The format version."""
         return 1 if self.initial_digests is None else self.format_version
 
     @property

@@ -51,7 +51,7 @@ from torchbft.protocols.round.ledger.outcomes import (
     payload_holders,
 )
 from torchbft.protocols.round.ledger.queries import equivocators
-from torchbft.protocols.round.ledger.rules import steps_of
+from torchbft.protocols.round.ledger.rules import aggregated_updates, steps_of
 from torchbft.protocols.round.ledger.state import GenesisConfig, PayloadRef, RoundState
 from torchbft.protocols.round.ledger.validation import check_equivocation
 from torchbft.protocols.round.roles.accusations import fault_reports
@@ -503,7 +503,7 @@ class LedgerReplay:
         rounds: The rounds so far, by number.
         convicted: The members convicted on the ledger.
         faults: The omissions so far, and the faults whose evidence passed.
-        unsigned: The decided rounds whose root has not been signed yet, with their accepted sets.
+        unsigned: The decided rounds whose root has not been signed yet.
     """
 
     run: RunSpec
@@ -512,7 +512,7 @@ class LedgerReplay:
     rounds: dict[int, VerifiedRound] = field(default_factory=dict)
     convicted: set[str] = field(default_factory=set)
     faults: list[LedgerFault] = field(default_factory=list)
-    unsigned: dict[int, tuple[RoundState, tuple[PayloadRef, ...]]] = field(default_factory=dict)
+    unsigned: dict[int, RoundState] = field(default_factory=dict)
     application: RoundApplication = field(init=False)
     features: list[FeatureLog] = field(init=False)
     _largest: int = field(init=False, default=0)
@@ -531,7 +531,8 @@ class LedgerReplay:
         self._replay_blocks(chain)
         state = self.application.state
         self.models.report_missing(state.current.number, len(state.members), self._largest)
-        self.models.finish(self.unsigned.values())
+        unsigned = [(ended, aggregated_updates(state, ended)) for ended in self.unsigned.values()]
+        self.models.finish((ended, updates) for ended, updates in unsigned if updates is not None)
 
     def _replay_blocks(self, chain: MergedChain) -> None:
         application = self.application
@@ -586,7 +587,7 @@ class LedgerReplay:
                 self._check_conviction(event.evidence, place)
 
     def _on_decided(self, event: RoundDecided, ended: RoundState, place: str) -> None:
-        self.unsigned[event.round] = (ended, event.accepted)
+        self.unsigned[event.round] = ended
         self.findings.count("rounds")
         self.models.note_missing(ended, event.accepted)
         self._record_round(event, ended, place)
@@ -652,8 +653,11 @@ class LedgerReplay:
             return
         self.findings.count("signed roots")
         verified = replace(self.rounds[event.round], root=event.root.hex())
-        if advanced := self.models.replay_round(*decided, event.root):
-            weights = {str(peer): share for peer, share in advanced.weights.items()}
+        updates = aggregated_updates(self.application.state, decided)
+        assert updates is not None, "a round with a signed root waits for nothing"
+        if advanced := self.models.replay_round(decided, updates, event.root):
+            weights = dict.fromkeys(verified.accepted, 0.0)  # the rule may not get them all
+            weights |= {str(peer): share for peer, share in advanced.weights.items()}
             verified = replace(verified, weights=weights, norm_outliers=advanced.refused_by_norm)
         self.rounds[event.round] = verified
 

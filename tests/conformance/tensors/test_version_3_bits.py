@@ -1,7 +1,7 @@
 """Version 3 rounds give the same roots on every CPU path. A difference is a format change.
 
 They cover the agreement, orthogonalization, rare rows, followers and spectral norm. Run as a
-script, this file prints the roots.
+script, this file prints the roots, and those of version 4, which are not frozen yet.
 """
 
 import json
@@ -33,12 +33,12 @@ ROOTS = {
 }
 
 
-def root_after_two_rounds(codec):
+def root_after_two_rounds(codec, version=3):
     normalized = nn.utils.parametrizations.spectral_norm(nn.Linear(20, 30))
     model = nn.Sequential(nn.Embedding(4500, 9), nn.Linear(300, 70), normalized, nn.Linear(40, 8))
     for seed, tensor in enumerate(model.state_dict().values()):
         tensor.copy_(numbers(tensor.numel(), seed).view(tensor.shape))
-    run = local_run(7, aggregation={"codec": codec})
+    run = local_run(7, version=version, aggregation={"codec": codec})
     pipeline, state = UpdatePipeline.from_run(run), initial_state(model, run)
     for number in range(2):
         updates = []
@@ -72,9 +72,10 @@ def test_the_root_is_the_frozen_one(codec):
 )
 def test_other_cpu_paths_give_the_same_roots(variables):
     printed = subprocess.check_output([sys.executable, __file__], env=os.environ | variables)
-    assert json.loads(printed) == ROOTS
+    unfrozen = {codec: root_after_two_rounds(codec, version=4) for codec in ROOTS}
+    assert json.loads(printed) == [ROOTS, unfrozen]
 
 
 if __name__ == "__main__":
     torch.set_num_threads(int(os.environ.get("OMP_NUM_THREADS", "1")))
-    print(json.dumps({codec: root_after_two_rounds(codec) for codec in ROOTS}))
+    print(json.dumps([{x: root_after_two_rounds(x, version) for x in ROOTS} for version in (3, 4)]))

@@ -31,7 +31,7 @@ def test_a_pair_is_rejected_exactly_if_the_table_lists_it(monkeypatch):
     table = [replace(x, is_enabled=lambda run, x=x: x.name in run.on) for x in FEATURES.values()]
     monkeypatch.setattr(registry, "features", lambda: table)
     for pair in combinations(FEATURES, 2):
-        run = SimpleNamespace(format=formats.of(3), on=pair)
+        run = SimpleNamespace(format=formats.of(formats.LATEST_VERSION), on=pair)
         feature, one = listed.get(frozenset(pair), (None, None))
         if one is None or not one.in_drafts:
             registry.check_conflicts(run, is_draft=one is not None)

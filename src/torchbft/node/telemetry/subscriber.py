@@ -175,6 +175,8 @@ class TelemetrySubscriber:
         away = sorted({*event.for_whom} - connected - {self._control.endpoint.me})
         if event.phase == "rollouts":  # no quorum applies to workers
             whom = f"any of {whom}" + (f" (not connected: {', '.join(away)})" if away else "")
+        elif event.phase == "screen":  # every judge is waited for
+            whom += f" (not connected: {', '.join(away)})" if away else ""
         elif away:
             quorum = current.voting.quorum
             arrived = current.voting.n - current.power({*event.for_whom})

@@ -11,6 +11,7 @@ Shape suffixes: N updates in order of peer id, D parameter values, P those of th
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Mapping, Sequence
 from functools import partial
 from typing import TypeVar
@@ -29,13 +30,14 @@ from torchbft.tensors.exact import Array, RowSource
 from torchbft.tensors.files.state_file import RoundStatistics
 from torchbft.tensors.layout import StateLayout
 from torchbft.tensors.matrix.columns import Columns
-from torchbft.tensors.matrix.idle_rows import rows_without_gradient, value_edges
+from torchbft.tensors.matrix.idle_rows import rows_without_gradient, unused_tensors, value_edges
 from torchbft.tensors.matrix.update_rows import UpdateRows
 from torchbft.tensors.outer import AdaptiveOuterSGD, OuterOptimizer
 from torchbft.tensors.state import AgreedState
 from torchbft.tensors.step import rare_signals
 from torchbft.tensors.step.agreement import agreement
 from torchbft.tensors.step.outer_step import Aggregate, history_of
+from torchbft.tensors.step.row_bounds import write_bounded_mean
 from torchbft.tensors.step.short_updates import aggregate_by_steps
 from torchbft.tensors.update import Update
 from torchbft.tensors.workspace import pooled_empty
@@ -77,13 +79,26 @@ class RoundUpdates:
         self._turn = state.inner_step // max(inner_step - state.inner_step, 1)
         self._masked, self._sparse = self._readers(MaskReader), self._readers(SparseLoCoReader)
 
+    def moving_tensors(self) -> tuple[StateLayout, set[str]]:
+        """Return the trained parameters and the buffers that move, and the followers that do."""
+        layout, f = self._state.layout, self._f
+        if not layout.format.stops_frozen_tensors:
+            return layout, set()
+        layouts = [own for _, own in self.rows]
+        sent = Counter(name for own in layouts for name in own.slices.keys() - own.followers)
+        followers = Counter(name for own in layouts for name in own.followers)
+        unused = Counter(name for own in layouts for name in unused_tensors(own))
+        following = {name for name, count in followers.items() if count > f >= sent[name]}
+        trained = {name for name, count in sent.items() if count + unused[name] > f}
+        return layout.select(trained - following), following
+
     def pool(self, layout: StateLayout) -> tuple[Columns, Tensor]:
         """Return the trimmed mean of some parameters' changes.
 
         Trimming would erase sparse updates. With f > 0 their rule ends in a mean, and is used.
         """
         rule = self._rule if isinstance(self._rule.last, Mean) else TrimmedMean()
-        columns, rows_NP = self._matrix(layout, self._f)
+        columns, rows_NP = self.matrix(layout, self._f)
         return columns, aggregate_by_steps(rule, rows_NP, self._f, {}, self._steps)[0]
 
     def aggregate(
@@ -92,11 +107,8 @@ class RoundUpdates:
         """Apply the rule to the parameters that ``layout`` stores."""
         state, f = self._state, self._f
         has_marks = layout.format.has_marks
-        rare_R = np.zeros(layout.row_count, np.bool_)
-        if has_marks:
-            rare_R = rare_signals.rare_rows([own for _, own in self.rows])
-        columns, rows_NP = self._matrix(layout, f)
-        rare_E = columns.edges(value_edges(layout, rare_R)) if f else np.zeros(0, np.int64)
+        columns, rows_NP = self.matrix(layout, f)
+        rare_R, rare_E = self.rare(columns)
         history = dict(state.rule_state)
         if self._masked or layout is not state.layout:
             history = {k: columns.gather(partial(history_of, state, v)) for k, v in history.items()}
@@ -112,20 +124,34 @@ class RoundUpdates:
         )
         norms: dict[str, float] = {}
         if has_marks:
-            info, norms = self._add_rare_signals(layout, rare_E, info, gradient_P)
+            info, norms = self._add_rare_signals(columns, rare_R, rare_E, info, gradient_P)
         measured = 1.0
         if isinstance(outer, AdaptiveOuterSGD):
             measured = agreement(rows_NP)
             if len(self.rows) < 2 * f + 2:  # attackers can then raise it, but not lower it
                 measured = min(measured, state.statistics.agreement)
-            if outer.lr > 1 and (readers := self._masked or self._sparse):
-                for spec in columns.specs:
-                    if readers[0].codec.is_dense(spec.size):
-                        gradient_P[columns.places[spec.name]] *= 1 / outer.lr
+        self.rescale_dense_(gradient_P, columns, outer)
         aggregate = Aggregate(columns, gradient_P, measured, rare_R, history)
         return aggregate, RoundStatistics(measured, (*norms.items(),)), info
 
-    def _matrix(self, layout: StateLayout, f: int) -> tuple[Columns, UpdateRows]:
+    def rare(self, columns: Columns) -> tuple[Array, Array]:
+        """Return the rare rows, and the edges of the columns that therefore bypass the rule."""
+        layout = columns.layout
+        rare_R = np.zeros(layout.row_count, np.bool_)
+        if layout.format.has_marks:
+            rare_R = rare_signals.rare_rows([own for _, own in self.rows])
+        rare_E = columns.edges(value_edges(layout, rare_R)) if self._f else np.zeros(0, np.int64)
+        return rare_R, rare_E
+
+    def rescale_dense_(self, gradient_P: Tensor, columns: Columns, outer: OuterOptimizer) -> None:
+        """Undo a low-bit codec's large learning rate for the tensors that it sends whole."""
+        readers = self._masked or self._sparse
+        if readers and isinstance(outer, AdaptiveOuterSGD) and outer.lr > 1:
+            for spec in columns.specs:
+                if readers[0].codec.is_dense(spec.size):
+                    gradient_P[columns.places[spec.name]] *= 1 / outer.lr
+
+    def matrix(self, layout: StateLayout, f: int) -> tuple[Columns, UpdateRows]:
         """Return the values that were sent, and the updates with the codec's defence against f."""
         if self._masked:
             return part_rows(self._masked, layout, self._turn, f)
@@ -134,12 +160,18 @@ class RoundUpdates:
         return Columns(layout), UpdateRows(self.rows, layout)
 
     def _add_rare_signals(
-        self, layout: StateLayout, rare_E: Array, info: AggregationInfo, gradient_P: Tensor
+        self,
+        columns: Columns,
+        rare_R: Array,
+        rare_E: Array,
+        info: AggregationInfo,
+        gradient_P: Tensor,
     ) -> tuple[AggregationInfo, dict[str, float]]:
         """Fill in the rare columns. Return the info with whole norms, and the norms to keep."""
+        layout = columns.layout
         norms_N, before = info.norms_N, dict(self._state.statistics.norms)
         if len(rare_E):
-            rows_NP = self._matrix(layout, 0)[1]  # the codecs' defences erase them too
+            rows_NP = self.matrix(layout, 0)[1]  # the codecs' defences erase them too
             norms_N = rare_signals.whole_norms(rows_NP, rare_E, norms_N)
         kept: dict[str, float] = {
             peer: before.get(peer, 0.0) if rows_without_gradient(own).all() else norm
@@ -147,7 +179,12 @@ class RoundUpdates:
         }
         if len(rare_E):
             bound = rare_signals.norm_bound(kept.values(), self._f)
-            rare_signals.write_clipped_mean(rows_NP, rare_E, norms_N, bound, gradient_P)
+            limits_N = rare_signals.clipping_factors(norms_N, bound)
+            if layout.format.bounds_rare_rows:
+                layouts = [own for _, own in self.rows]
+                write_bounded_mean(rows_NP, columns, layouts, rare_R, limits_N, self._f, gradient_P)
+            else:
+                rare_signals.write_clipped_mean(rows_NP, rare_E, limits_N, gradient_P)
         return AggregationInfo(info.weights_N, info.refused_by_norm, norms_N), kept
 
     def _readers(self, kind: type[_Reader]) -> list[_Reader]:

@@ -8,7 +8,8 @@ To a robust rule, a signal from a few members is an outlier among zeros, and is 
 L is the (f + 1)-th largest of the members' norms, where a member without any gradient in this round
 keeps its norm from before. So L is at most the largest honest norm, and f Byzantine members move
 the rare rows together by at most f·L/n. They cannot make a row rare unless an honest member has no
-gradient for it either. L is zero until f + 1 members have had a gradient.
+gradient for it either. L is zero until f + 1 members have had a gradient. From version 4 on,
+``row_bounds`` also clips each update in each row.
 
 Shape suffixes: N updates, D columns, B columns of one block, R rows of the model, E edges.
 """
@@ -75,11 +76,14 @@ def whole_norms(rows_ND: RowSource, edges_E: Array, others_N: Sequence[float]) -
     return [math.sqrt(a * a + b * b) for a, b in zip(rare_N, others_N, strict=True)]
 
 
-def write_clipped_mean(
-    rows_ND: RowSource, edges_E: Array, norms_N: Sequence[float], bound: float, out_D: Tensor
-) -> None:
-    """Overwrite the rare columns of ``out_D`` with the mean of the updates, clipped to a norm."""
-    weights_N = np.array([bound / norm if norm > bound else 1.0 for norm in norms_N]) / len(norms_N)
+def clipping_factors(norms_N: Sequence[float], bound: float) -> Array:
+    """Return the factor that clips each update to a norm."""
+    return np.array([bound / norm if norm > bound else 1.0 for norm in norms_N])
+
+
+def write_clipped_mean(rows_ND: RowSource, edges_E: Array, factors_N: Array, out_D: Tensor) -> None:
+    """Overwrite the rare columns of ``out_D`` with the mean of the updates times their factors."""
+    weights_N = factors_N / len(factors_N)
     for span in wide_spans(rows_ND, 1):
         if (rare_B := covered_span(edges_E, span)) is not None:
             mean_B = weighted_sum(weights_N, rows_ND[:, span])

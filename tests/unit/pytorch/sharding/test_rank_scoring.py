@@ -13,7 +13,8 @@ from torch.utils.data import TensorDataset
 import torchbft
 from rank_processes import run_ranks
 from torchbft.node.features.credit import SCORE_JOB, ScoreRequest
-from torchbft.primitives.wire import encode
+from torchbft.node.features.screening import SCREEN_JOB, ScreenRequest
+from torchbft.primitives.wire import decode, encode
 from torchbft.protocols.round.features.credit.scores import MAX_SCORE, decode_scores
 from torchbft.pytorch.joining.start_state import initial_state
 from torchbft.pytorch.links.jobs import JobRunner
@@ -26,6 +27,7 @@ from torchbft.tensors.update import Update
 RANKS = {"ddp": 2, "fsdp": 2, "tp": 2, "hsdp": 4, "2d": 4}
 RUN = local_run(
     credit={"batches": 3},
+    screening={},
     training={"rounds": 2, "inner_steps": 1, "batch_size": 8},
     data={"samples": 17},  # so only one rank has a sample of the last batch
     aggregation={"codec": "float32"},
@@ -83,7 +85,7 @@ def write_request(directory, *, is_harmful):
     return encode(ScoreRequest(str(directory / "base"), tuple(updates), (), (), b"s" * 32))
 
 
-def member(kind, request, loss=loss_of, scorers=range(4)):
+def member(kind, request, loss=loss_of, scorers=range(4), job=SCORE_JOB):
     """Score between two rounds. Return the scores or the failure, and the final root."""
     model, group, replies = build(), dist.group.WORLD if kind else None, []
     wrapped, rank = distribute(model, kind) if kind else model, group.rank() if kind else 0
@@ -97,7 +99,7 @@ def member(kind, request, loss=loss_of, scorers=range(4)):
     for batch in swarm.batches(DATA):
         if request and not swarm.round:
             before = weights(model)
-            link.jobs.add(SCORE_JOB, request, 0)
+            link.jobs.add(job, request, 0)
             link.jobs.run_until(lambda: False)
             torch.testing.assert_close(weights(model), before, rtol=0, atol=0)
         optimizer.zero_grad()
@@ -105,6 +107,21 @@ def member(kind, request, loss=loss_of, scorers=range(4)):
         optimizer.step()
     (reply,) = replies or [None]
     return decode_scores(reply) if reply and isinstance(reply, bytes) else reply, swarm.state.root()
+
+
+@pytest.mark.parametrize("kind", ["ddp", "fsdp", "tp"])
+def test_ranks_screen_as_one_process_does(kind, tmp_path):
+    files = decode(write_request(tmp_path, is_harmful=False), ScoreRequest)
+    request = encode(ScreenRequest(files.base, files.updates, 2, (), files.seed))
+    expected, _ = member("", request, job=SCREEN_JOB)
+    assert sum(score != 0 for score in expected) == 2
+
+    def main(rank):
+        return *member(kind, request, job=SCREEN_JOB), member(kind, b"")[1]
+
+    results = run_ranks(RANKS[kind], main, timeout=60)
+    assert results[0][0] == pytest.approx(expected, abs=2)
+    assert all(root == undisturbed for _, root, undisturbed in results)
 
 
 def weights(model):

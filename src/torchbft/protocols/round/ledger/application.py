@@ -32,7 +32,7 @@ from torchbft.primitives.wire import MAX_ITEM_BYTES, Bytes32, Count, Wire, decod
 from torchbft.protocols.round.ledger.kinds import INVALID_EVIDENCE, evidence_error
 from torchbft.protocols.round.ledger.membership import validator_updates
 from torchbft.protocols.round.ledger.messages import ABSTAIN_SLOT, EvidenceTx, parse, try_parse
-from torchbft.protocols.round.ledger.rules import EvidenceChecks
+from torchbft.protocols.round.ledger.rules import EvidenceChecks, awaited_statements
 from torchbft.protocols.round.ledger.state import (
     MAX_STATE_BYTES,
     MAX_TXS_PER_SLOT,
@@ -400,6 +400,9 @@ def is_proposal_complete(state: LedgerState, pending: Sequence[bytes]) -> bool:
     votes. Only expected members are waited for, and only validators that attested in the previous
     round. Signatures are not checked, because pending transactions have been validated.
     """
+    if (awaited := awaited_statements(state)) is not None:
+        arrived = (x for x in map(try_parse, pending) if x and x.slot == awaited.slot)
+        return {x.statement.author for x in arrived}.issuperset(awaited.authors)
     current, previous = state.current, state.previous
     authors = _authors_by_slot(state, pending)
     validators = {member.name for member in current.validators}

@@ -24,6 +24,7 @@ from torchbft.protocols.round.ledger.state import (
     FeaturedGenesis,
     GenesisConfig,
     LedgerState,
+    PayloadRef,
     RoundMember,
     RoundState,
     cache_by_identity,
@@ -156,6 +157,15 @@ class Restriction:
     since: int = 0
 
 
+@dataclass(frozen=True, slots=True)
+class AwaitedStatements:
+    """The statements without which a decided round may not be aggregated."""
+
+    round: int
+    slot: str
+    authors: tuple[str, ...]
+
+
 @dataclass(frozen=True, slots=True, kw_only=True, eq=False)
 class FeatureRules:
     """A feature's part in the ledger. All hooks are pure.
@@ -169,6 +179,8 @@ class FeatureRules:
         on_events: Runs after a block's statements and after each phase rule, with the events since
             its last call, including those of the features before it.
         restrictions: Returns the members that lack a right, worst first. See ``standing``.
+        awaited: Returns what the round that waits for its root needs first, or None.
+        dropped: Returns the authors of a round's accepted updates that the rule does not get.
         is_busy: Returns whether the run must not finish yet.
         open_rounds: Returns the rounds whose juries still have something to decide.
         change_error: Returns why it forbids a membership change, or None.
@@ -188,6 +200,8 @@ class FeatureRules:
     follows_secrets: bool = True
     on_events: Callable[[LedgerState, Sequence[Event]], Step] = lambda state, events: (state, [])
     restrictions: Callable[[LedgerState], Iterable[Restriction]] = lambda state: ()
+    awaited: Callable[[LedgerState], AwaitedStatements | None] = lambda state: None
+    dropped: Callable[[LedgerState, int], Iterable[str]] = lambda state, number: ()
     is_busy: Callable[[LedgerState], bool] = lambda state: False
     open_rounds: Callable[[LedgerState], Iterable[int]] = lambda state: ()
     change_error: Callable[[LedgerState, Change], str | None] = lambda state, change: None
@@ -223,6 +237,21 @@ def restrictions(state: LedgerState) -> tuple[Restriction, ...]:
 def lacking(state: LedgerState, right: Right) -> list[str]:
     """Return the members to which a feature denies a right, worst first."""
     return list(dict.fromkeys(one.name for one in restrictions(state) if right in one.denies))
+
+
+def awaited_statements(state: LedgerState) -> AwaitedStatements | None:
+    """Return what a feature waits for before the decided round may be aggregated, if anything."""
+    return next(filter(None, (rules.awaited(state) for rules in enabled_rules(state))), None)
+
+
+def aggregated_updates(state: LedgerState, decided: RoundState) -> tuple[PayloadRef, ...] | None:
+    """Return the updates that a recent round's rule gets, or None while that is still open."""
+    awaited = awaited_statements(state)
+    if awaited is not None and awaited.round == decided.number:
+        return None
+    enabled = enabled_rules(state)
+    dropped = {name for rules in enabled for name in rules.dropped(state, decided.number)}
+    return tuple(item for item in decided.accepted if item.author not in dropped)
 
 
 @cache_by_identity

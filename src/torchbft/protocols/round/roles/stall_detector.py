@@ -11,6 +11,7 @@ from torchbft.primitives.effects import Effect
 from torchbft.primitives.ids import PeerId, Round
 from torchbft.protocols.round.ledger.jury import jury_of
 from torchbft.protocols.round.ledger.queries import committed_authors, valid_timeout_voters
+from torchbft.protocols.round.ledger.rules import awaited_statements
 from torchbft.protocols.round.ledger.state import (
     FeaturedState,
     LedgerState,
@@ -106,6 +107,8 @@ class StallDetector:
         """Return what is awaited, from whom, and until when."""
         current, window, start = state.current, WINDOWS.get(state.phase), self._ctx.phase_start
         validators = [member.name for member in current.validators]
+        if (awaited := awaited_statements(state)) is not None:
+            return awaited.slot, tuple(map(PeerId, awaited.authors)), None
         if self._roots.is_waiting(state):
             return "root", self._roots.votes.missing() if self._roots.votes else (), None
         if window is None:

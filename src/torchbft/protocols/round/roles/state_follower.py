@@ -11,7 +11,12 @@ from torchbft.primitives.effects import Effect
 from torchbft.primitives.ids import Round
 from torchbft.protocols.round.ledger.messages import PayloadStatus
 from torchbft.protocols.round.ledger.outcomes import payload_holders
-from torchbft.protocols.round.ledger.rules import has_light_members, is_light, steps_of
+from torchbft.protocols.round.ledger.rules import (
+    aggregated_updates,
+    has_light_members,
+    is_light,
+    steps_of,
+)
 from torchbft.protocols.round.ledger.state import LedgerState, RoundState, RoundVerdict, SignedRoot
 from torchbft.protocols.round.roles import interface as io
 from torchbft.protocols.round.roles.aggregates import SERVED_ROUNDS, AggregateExchange
@@ -139,7 +144,9 @@ class StateFollower:
         self, state: LedgerState, decided: RoundState, applied: io.StateAdvanced, now: float
     ) -> list[Effect]:
         """Aggregate once all accepted payloads are here. Copy the state if they take too long."""
-        ctx, number, accepted = self._ctx, Round(decided.number), decided.accepted
+        ctx, number = self._ctx, Round(decided.number)
+        if (accepted := aggregated_updates(state, decided)) is None:
+            return []
         if is_light(state, decided, ctx.me):
             return self._apply_aggregate(state, decided, applied, now)
         missing = [x for x in accepted if ctx.arrivals.status(number, x) != PayloadStatus.HELD]
@@ -188,10 +195,11 @@ class StateFollower:
         aggregate: bytes = b"",
     ) -> list[Effect]:
         number, ledger = Round(decided.number), decided.agreed
-        if ledger is None or not self._ctx.once("advance", number):
+        updates = aggregated_updates(state, decided)
+        if ledger is None or updates is None or not self._ctx.once("advance", number):
             return []
         f, steps = decided.f_accepted, tuple(steps_of(state.genesis, decided).items())
-        return [io.Advance(number, decided.accepted, ledger, applied.root, f, steps, aggregate)]
+        return [io.Advance(number, updates, ledger, applied.root, f, steps, aggregate)]
 
     def _copy_state(
         self, state: LedgerState, newest: SignedRoot, applied: io.StateAdvanced

@@ -11,6 +11,7 @@ from torchbft.primitives.effects import Effect
 from torchbft.primitives.ids import PeerId
 from torchbft.primitives.runspec import RunSpec, new_member
 from torchbft.protocols.round.features.credit.queries import scoring_of
+from torchbft.protocols.round.features.screening.ledger import open_screening
 from torchbft.protocols.round.ledger.rules import is_light
 from torchbft.protocols.round.roles.interface import Advance, FetchAggregate, FetchPayload
 from torchbft.sim.round.harness import FeaturePart, identity_of, key_of
@@ -74,6 +75,8 @@ class LightMembers(FeaturePart):
 
     def _check_fetch(self, peer: PeerId, effect: FetchPayload) -> None:
         state = self.harness.application(peer).state
+        if (found := open_screening(state)) is not None and peer in found[0].judges:
+            return  # without a committee, light members judge
         known, scoring = state.round_of(effect.round), scoring_of(state, effect.round)
         is_scored = (
             scoring is not None and peer in scoring.scorers and effect.author in scoring.authors

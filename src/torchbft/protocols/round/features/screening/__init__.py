@@ -1,0 +1,1 @@
+"""Screening: members judge the effect of each update before the rule runs."""

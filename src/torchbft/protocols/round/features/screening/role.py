@@ -1,0 +1,126 @@
+"""The judge role: have each decided round's updates scored, and bound the wait for the others."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+
+from torchbft.primitives.effects import Effect
+from torchbft.protocols.round.features.credit.scores import encode_scores
+from torchbft.protocols.round.features.screening.interface import Screened, ScreenUpdates
+from torchbft.protocols.round.features.screening.ledger import open_screening, score_rows
+from torchbft.protocols.round.features.screening.records import (
+    SCORES_SLOT,
+    TIMEOUT_SLOT,
+    OpenScreening,
+    ScreenScores,
+    ScreenTimeout,
+)
+from torchbft.protocols.round.ledger.messages import PayloadStatus, encode_bitmap
+from torchbft.protocols.round.ledger.outcomes import payload_holders
+from torchbft.protocols.round.ledger.state import LedgerState, RoundState
+from torchbft.protocols.round.roles.feature_role import FeatureRole
+from torchbft.protocols.round.roles.interface import GENESIS_ROUND, FetchPayload, StateAdvanced
+
+
+@dataclass(slots=True)
+class _ScreeningClock:
+    """When this peer saw a round's screening open, and when it saw its (2f + 1)-th score."""
+
+    round: int
+    opened: float
+    enough: float | None = None
+
+
+class ScreeningRole(FeatureRole):
+    """Signs this peer's scores, and as a validator votes to stop waiting for the last judges."""
+
+    inputs = (Screened,)
+    _clock: _ScreeningClock | None = None
+
+    def step(self, state: LedgerState, applied: StateAdvanced | None, now: float) -> list[Effect]:
+        """Do this peer's part of the open screening, if there is one."""
+        if (found := open_screening(state)) is None:
+            return []
+        screening, decided = found
+        ctx = self._ctx
+        effects: list[Effect] = []
+        if ctx.me in screening.judges and ctx.log.get(decided.number, SCORES_SLOT) is None:
+            effects += self._request(screening, decided, applied)
+        is_voter = ctx.is_validator(decided)
+        has_voted = ctx.log.get(decided.number, TIMEOUT_SLOT) is not None
+        if is_voter and not has_voted:
+            closes_at = self._closes_at(screening, decided, now)
+            effects += [] if ctx.wait_until(closes_at, now) else self._vote_timeout(decided)
+        return effects
+
+    def on_input(self, event: Screened, state: LedgerState, now: float) -> list[Effect]:
+        """Sign the scores or the abstention, unless the screening has closed."""
+        found = open_screening(state)
+        if found is None or found[0].round != event.round:
+            return []
+        scores = encode_scores(event.scores or ())
+        return self._ctx.log.sign(ScreenScores(*self._ctx.header(event.round), scores))
+
+    def _request(
+        self, screening: OpenScreening, decided: RoundState, applied: StateAdvanced | None
+    ) -> list[Effect]:
+        """Ask for the scores, once this peer has the round's start state and its payloads."""
+        ctx = self._ctx
+        number = decided.number
+        if applied is None:
+            return []
+        is_initial = applied.round == GENESIS_ROUND
+        if screening.base != (b"" if is_initial else applied.root):
+            return []
+        effects: list[Effect] = []
+        is_complete = True
+        for item in decided.accepted:
+            if ctx.arrivals.status(number, item) == PayloadStatus.HELD:
+                continue
+            is_complete = False
+            if ctx.once("fetch-accepted", number, item.author):
+                holders = tuple(x for x in payload_holders(decided, item.author) if x != ctx.me)
+                effects.append(FetchPayload.of(number, item, holders))
+        if is_complete and ctx.once("screen", number):
+            trained = tuple(part for _, assignment in decided.assignments for part in assignment)
+            seed = ctx.derive("screen", number)
+            updates = decided.accepted
+            effects.append(
+                ScreenUpdates(number, screening.base, updates, screening.most, trained, seed)
+            )
+        return effects
+
+    def _closes_at(self, screening: OpenScreening, decided: RoundState, now: float) -> float:
+        """Return when to vote to close the screening.
+
+        Closing it without 2f + 1 scores would switch it off, so early Byzantine scores must not
+        shorten that wait. It may take as long as fetching the payloads and training a round.
+        """
+        if self._clock is None or self._clock.round != screening.round:
+            self._clock = _ScreeningClock(screening.round, now)
+        clock = self._clock
+        timeouts = self._ctx.timeouts
+        if clock.enough is None and len(score_rows(decided)) > 2 * screening.f:
+            clock.enough = now
+        if clock.enough is None:
+            size = sum(item.payload_length for item in decided.accepted)
+            return clock.opened + timeouts.timeout("attest", size=size) + timeouts.timeout("commit")
+        stragglers = timeouts.factor * (clock.enough - clock.opened)
+        return clock.opened + max(stragglers, timeouts.timeout("open"))
+
+    def _vote_timeout(self, decided: RoundState) -> list[Effect]:
+        """List the scores that this peer holds and the ledger lacks, and relay them."""
+        ctx = self._ctx
+        number = decided.number
+        effects: list[Effect] = []
+        listed: set[int] = set()
+        for index, member in enumerate(decided.members):
+            if member.name == ctx.me and ctx.log.get(number, SCORES_SLOT) is not None:
+                listed.add(index)
+                continue
+            for tx in ctx.arrivals.txs(number, SCORES_SLOT, member.name):
+                if ctx.application.validation_error(tx) is None:
+                    listed.add(index)
+                    effects += ctx.log.relay(tx)
+        authors = encode_bitmap(listed, len(decided.members))
+        return [*effects, *ctx.log.sign(ScreenTimeout(*ctx.header(number), authors))]

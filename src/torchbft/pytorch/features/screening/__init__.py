@@ -1,0 +1,1 @@
+"""The trainer's part in screening: find the updates that raise the loss."""

@@ -1,0 +1,19 @@
+"""The trainer's part in a run with screening."""
+
+from __future__ import annotations
+
+from torchbft.node.features.screening import SCREEN_JOB
+from torchbft.pytorch.features.scoring.extension import MeasuringExtension
+from torchbft.pytorch.features.screening.judge import UpdateJudge
+
+
+class ScreeningExtension(MeasuringExtension):
+    """Answers the node's screening jobs. Every round waits for them."""
+
+    job_kind = SCREEN_JOB
+    probe = UpdateJudge
+    without_loss = "this run screens updates, but this member judges none"
+    consequence = "With fewer than 2f+1 judges, the aggregation rule runs alone"
+
+    def _is_urgent(self) -> bool:
+        return True

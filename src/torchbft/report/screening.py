@@ -1,0 +1,22 @@
+"""What ``status`` and the report show of screening."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+from torchbft.protocols.round.features.screening.counts import ScreeningSummary
+from torchbft.report.run_view import RunView
+
+if TYPE_CHECKING:
+    from torchbft.verify.findings import Verdict
+
+
+def screening_view(view: RunView, verdict: Verdict | None = None) -> ScreeningSummary | None:
+    """Return the ledger's summary or else the median node's, and None without screening."""
+    verified = verdict.summaries.get("screening") if verdict else None
+    if isinstance(verified, ScreeningSummary):
+        return verified
+    statuses = (peer.status for peer in view.peers.values() if peer.status)
+    found = [status.screening for status in statuses if status.screening]
+    found.sort(key=lambda summary: (summary.screened + summary.unscreened, summary.screened))
+    return found[len(found) // 2] if found else None

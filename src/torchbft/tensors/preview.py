@@ -1,0 +1,105 @@
+"""Approximate the weights that a round would reach with any mixture of its updates.
+
+The preview takes the run's outer step on a weighted mean. It leaves out the rule's selection,
+because a judge varies that, and orthogonalization, which costs more than the measurement itself.
+Nothing here needs to be bitwise reproducible.
+
+Shape suffixes: N updates in order of peer id, P values that were sent, T values of one tensor.
+"""
+
+from __future__ import annotations
+
+import math
+import statistics
+from collections.abc import Callable, Sequence
+
+import numpy as np
+import torch
+from torch import Tensor
+
+from torchbft.primitives.ids import PeerId
+from torchbft.tensors.aggregation import Mean
+from torchbft.tensors.compression.reader import PayloadReader
+from torchbft.tensors.exact import RowSource, row_norms, weighted_sum
+from torchbft.tensors.outer import AdaptiveOuterSGD, OuterOptimizer
+from torchbft.tensors.state import AgreedState
+from torchbft.tensors.step.outer_step import history_of
+from torchbft.tensors.step.parameter_step import RoundUpdates
+from torchbft.tensors.step.rare_signals import SomeColumns
+
+MAX_UPSCALING = 32.0
+"""As in the default rule, a short update is lengthened by at most this factor."""
+MAX_DECODED_VALUES = 1 << 25
+"""Updates of at most this size in all are decoded once, and larger ones for each mixture."""
+
+
+class StepPreview:
+    """The possible next weights of one round.
+
+    Every update is first scaled to the median norm. So a huge one cannot hide the others, and a
+    tiny one is seen at the size that the default rule gives it.
+
+    Args:
+        state: The state that the updates were trained from.
+        updates: (peer, update) pairs in order of peer.
+        f: How many of them may be Byzantine.
+        outer: The run's outer optimizer.
+        inner_steps: The inner steps of a full round.
+
+    Attributes:
+        moving: The tensors that the round changes.
+    """
+
+    def __init__(
+        self,
+        state: AgreedState,
+        updates: Sequence[tuple[PeerId, PayloadReader]],
+        f: int,
+        outer: OuterOptimizer,
+        inner_steps: int,
+    ) -> None:
+        self._state = state
+        self._outer = outer
+        self._updates = RoundUpdates(state, updates, Mean(), f, state.inner_step + inner_steps, {})
+        self.moving, _ = self._updates.moving_tensors()
+        self._columns, rows_NP = self._updates.matrix(self.moving, f)
+        # The rule sees zeros in rare rows. Counting them would let padding shrink an update here.
+        _, rare_E = self._updates.rare(self._columns)
+        self._rows_NP: RowSource = SomeColumns(rows_NP, rare_E, inside=False)
+        if math.prod(rows_NP.shape) <= MAX_DECODED_VALUES:
+            self._rows_NP = self._rows_NP[:, :]
+        norms_N = np.array(row_norms(self._rows_NP))
+        typical = statistics.median_low(norms_N)
+        self._scales_N = np.minimum(typical / np.where(norms_N > 0, norms_N, 1.0), MAX_UPSCALING)
+        self._per_gradient, self._per_momentum = _step_factors(outer, state)
+
+    def weights(self, mixture_N: Sequence[float]) -> Callable[[str], Tensor]:
+        """Return a function from a tensor's name to its flat values after a step on a mixture."""
+        state = self._state
+        gradient_P = weighted_sum(self._scales_N * mixture_N, self._rows_NP, exact=False)
+        self._updates.rescale_dense_(gradient_P, self._columns, self._outer)
+
+        def values(name: str) -> Tensor:
+            if name not in self._columns.places:
+                return state.value(name)
+            spec = self.moving.specs[name]
+            gradient_T = self._columns.scatter(gradient_P, spec, slice(0, spec.size))
+            momentum_T = history_of(state, state.outer_momentum_D, name)
+            stepped_T = state.value(name).float().add(gradient_T, alpha=self._per_gradient)
+            return stepped_T.add_(momentum_T, alpha=self._per_momentum)
+
+        return values
+
+
+def _step_factors(outer: OuterOptimizer, state: AgreedState) -> tuple[float, float]:
+    """Return how a weight changes per unit of the aggregate, and per unit of the old momentum.
+
+    The step is linear in both. An adaptive optimizer goes by the agreement of the round before.
+    """
+    weights, momenta, gradients = torch.tensor([[0.0, 0.0], [0.0, 1.0], [1.0, 0.0]])
+    if isinstance(outer, AdaptiveOuterSGD):
+        factors = outer.factors(state.statistics.agreement, state.inner_step)
+        changes, _ = outer.adaptive_step(weights, momenta, gradients, None, factors)
+    else:
+        changes, _ = outer.step(weights, momenta, gradients)
+    return float(changes[0]), float(changes[1])

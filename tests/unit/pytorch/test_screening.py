@@ -1,0 +1,168 @@
+"""A judge finds the updates that raise its loss, and leaves its model as it was."""
+
+import copy
+import math
+from dataclasses import replace
+
+import pytest
+import torch
+from torch import nn
+from torch.utils.data import TensorDataset
+
+from torchbft.bench.in_process import next_state
+from torchbft.protocols.round.features.credit.scores import MAX_SCORE
+from torchbft.protocols.round.features.screening.ledger import harmful_updates
+from torchbft.pytorch.data import Feed
+from torchbft.pytorch.features.screening.judge import UpdateJudge
+from torchbft.pytorch.features.screening.trial import harm_scores
+from torchbft.pytorch.joining.start_state import initial_state
+from torchbft.pytorch.solo import local_run
+from torchbft.tensors.aggregation import Mean
+from torchbft.tensors.matrix.idle_rows import with_idle_rows
+from torchbft.tensors.pipeline import UpdatePipeline, outer_optimizer_for
+from torchbft.tensors.preview import StepPreview
+from torchbft.tensors.update import Update
+
+MARGIN = 500
+
+
+def quadratic(updates):
+    """Return a ``Measure`` for updates whose first coordinate is sharp, and the counts it drew."""
+    random, counts = torch.Generator().manual_seed(0), []
+    curvature = torch.tensor([100.0] + [1.0] * (updates.shape[1] - 1))
+
+    def measure(mixtures, count):
+        counts.append(count)
+        targets = 0.02 * torch.randn(count, updates.shape[1], generator=random)
+        points = torch.tensor(mixtures) @ updates
+        return (curvature * (points[:, None] - targets) ** 2).sum(2).tolist()
+
+    return measure, counts
+
+
+def noisy_updates(n):
+    updates = torch.randn(n, 200, generator=torch.Generator().manual_seed(1)) / 14
+    updates[:, 0] = 0
+    return updates
+
+
+def dropped(scores):
+    return [index for index, score in enumerate(scores) if score > MARGIN]
+
+
+@pytest.mark.parametrize(("n", "f"), [(4, 1), (10, 3)])
+def test_updates_with_uncorrelated_noise_are_not_dropped(n, f):
+    measure = quadratic(torch.eye(200)[1 : n + 1])[0]
+    rows = [harm_scores(measure, n, f, 4) for _ in range(n)]
+    assert harmful_updates(rows, f, f, MARGIN) == []
+
+
+@pytest.mark.parametrize("pushes", [(0.7, 0.7, 0.7), (0.35, 0.35, -0.7)], ids=["alike", "cancel"])
+def test_colluders_are_found_even_if_they_cancel_in_the_mean(pushes):
+    updates = noisy_updates(10)
+    updates[[1, 4, 8], 0] = torch.tensor(pushes)
+    measure, counts = quadratic(updates)
+    assert dropped(harm_scores(measure, 10, 3, 4)) == [1, 4, 8]
+    assert sum(counts) < 4 + 32, "a clear case ends early"
+
+
+def test_a_close_decision_draws_more_batches():
+    counts = []
+
+    def measure(mixtures, count):
+        counts.append(count)
+        return [[mixture[0] * (-1) ** batch for batch in range(count)] for mixture in mixtures]
+
+    harm_scores(lambda mixtures, count: measure([m[::-1] for m in mixtures], count), 4, 1, 4)
+    assert counts == [4, 4, 4, 8, 16]
+
+
+def test_a_judge_abstains_if_no_loss_is_finite():
+    assert (
+        harm_scores(lambda mixtures, count: [[math.nan] * count] * len(mixtures), 4, 1, 2) is None
+    )
+
+
+INPUTS = torch.randn(512, 64, generator=torch.Generator().manual_seed(0))
+DATA = TensorDataset(INPUTS, INPUTS @ torch.ones(64, 64))
+
+
+def loss(model, batch):
+    return nn.functional.mse_loss(model(batch[0]), batch[1])
+
+
+def round_of(directions, **tables):
+    """Return a run, a model at zero, its state, and updates that move it in these directions."""
+    run = local_run(4, screening={}, **tables)
+    model = nn.Linear(64, 64, bias=False)
+    nn.init.zeros_(model.weight)
+    state, codec = initial_state(model, run), UpdatePipeline.from_run(run).codec
+    updates = {}
+    for index, direction in enumerate(directions):
+        noise = torch.randn(4096, generator=torch.Generator().manual_seed(index))
+        values = -direction * (0.2 + 0.05 * noise)
+        update = Update(values, state.float_buffers_B, state.int_buffers_I, state.layout)
+        updates[f"p{index}"] = codec.read(codec.encode(update)[0], state.layout)
+    return run, model, state, updates
+
+
+@pytest.mark.parametrize("codec", ["float32", "int8", "mask", "sparseloco"])
+@pytest.mark.parametrize("size", [0.1, 1.0, 1e6])
+def test_a_harmful_update_is_found_at_any_size_with_any_codec(codec, size):
+    run, model, state, updates = round_of([1, 1, -size, 1], aggregation={"codec": codec})
+    nn.init.ones_(model.weight)
+    judge = UpdateJudge(run, model, loss, Feed(DATA, 16), state.initial_values)
+    assert dropped(judge.judge(state, updates, 1, b"seed")) == [2]
+    assert model.weight.eq(1).all()
+
+
+def test_padding_in_an_unused_row_does_not_hide_an_update():
+    run, _, state, updates = round_of([1, 1, -1, 1])
+    codec, is_last = UpdatePipeline.from_run(run).codec, torch.arange(64) == 63
+
+    def previewed(padding):
+        marked = []
+        for name, reader in updates.items():
+            update = reader.update()
+            update.parameters_D.view(64, 64)[63] = padding * (name == "p2")
+            update = replace(update, layout=with_idle_rows(update.layout, is_last.numpy()))
+            marked.append((name, codec.read(codec.encode(update)[0], state.layout)))
+        preview = StepPreview(state, marked, 1, outer_optimizer_for(run), 1)
+        return preview.weights([0, 0, 1, 0])("weight")
+
+    assert previewed(0.0).any()
+    assert torch.equal(previewed(1e3), previewed(0.0))
+
+
+def test_an_update_on_which_the_loss_raises_gets_the_highest_score():
+    def fragile(model, batch):
+        if model.weight[0, 0] < 0:
+            raise ValueError("out of range")
+        return 0.0
+
+    run, model, state, updates = round_of([1] * 4)
+    spike = torch.zeros(4096)
+    spike[0] = 12.0
+    update = Update(spike, state.float_buffers_B, state.int_buffers_I, state.layout)
+    codec = UpdatePipeline.from_run(run).codec
+    updates["p1"] = codec.read(codec.encode(update)[0], state.layout)
+    judge = UpdateJudge(run, model, fragile, Feed(DATA, 16), state.initial_values)
+    assert judge.judge(state, updates, 1, b"seed") == (0, MAX_SCORE, 0, 0)
+
+
+@pytest.mark.parametrize("codec", ["float32", "mask"])
+def test_the_preview_is_the_outer_step_of_the_mean(codec):
+    outer = {
+        "learning_rate": 0.7,
+        "momentum": 0.5 * (codec == "float32"),
+        "nesterov": codec == "float32",
+    }
+    run, _, state, updates = round_of([1] * 4, aggregation={"codec": codec}, outer=outer)
+    pipeline = UpdatePipeline.from_run(run)
+    same = [(name, copy.copy(updates["p0"])) for name in updates]
+    if codec == "float32":  # so that there is momentum
+        state = next_state(run, state, same, Mean(), 0)
+    preview = StepPreview(state, same, 1, pipeline.outer, run.training.inner_steps)
+    expected = next_state(run, state, same, Mean(), 0).value("weight")
+    assert expected.any()
+    torch.testing.assert_close(preview.weights([0.25] * 4)("weight"), expected)
