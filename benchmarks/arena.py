@@ -1,0 +1,159 @@
+"""Attackers who know the defence, against the rule with and without screening.
+
+    python benchmarks/arena.py --json
+    python benchmarks/arena.py --settings cnn/4/dense/iid,lora/10/mask/0.5 --seeds 0
+
+A setting is MODEL/MEMBERS/CODEC/DATA: mlp, cnn, llama or lora; dense, mask or public; and iid or
+the parameter of a Dirichlet distribution. f members attack, and lie as judges. The references are
+one machine and the honest members alone. Quality is the mean of the last four rounds, and then of
+the seeds. Needs Debian's dataset-fashion-mnist, transformers and peft.
+
+Results are appended to ``--results``, so an interrupted run resumes.
+"""
+
+from __future__ import annotations
+
+import argparse
+import json
+import statistics
+import sys
+from collections import defaultdict
+from collections.abc import Iterator, Sequence
+from multiprocessing import get_context
+from pathlib import Path
+from typing import Any
+
+from parts.arena import workloads
+from parts.arena.attackers import ATTACKS
+from parts.arena.runs import AGGREGATION, HONEST_ALONE, NO_ATTACK, ONE_MACHINE, Match, Setting, play
+
+SETTINGS = (
+    "cnn/4/dense/iid,cnn/10/dense/iid,cnn/4/dense/0.5,cnn/4/public/0.5,"
+    "lora/4/mask/iid,llama/4/dense/iid"
+)
+UNSCREENED_ATTACKS = ("turned", "by_sign")
+"""The other attacks hold back in order to pass the screen, so the rule alone gets only these."""
+MODELS = ("mlp", "cnn", "llama", "lora")
+
+Result = dict[str, Any]
+
+
+def parse_setting(text: str) -> Setting:
+    """Parse MODEL/MEMBERS/CODEC/DATA."""
+    try:
+        model, members, codec, data = text.split("/")
+        setting = Setting(model, int(members), codec, None if data == "iid" else float(data))
+    except ValueError:
+        raise SystemExit(f"a setting looks like cnn/4/dense/iid, got {text!r}") from None
+    if model not in MODELS or codec not in AGGREGATION or setting.members < 4:
+        raise SystemExit(
+            f"{text!r} must name one of {', '.join(MODELS)}, at least 4 members, and one of"
+            f" {', '.join(AGGREGATION)}"
+        )
+    return setting
+
+
+def matches(setting: Setting, seed: int, attacks: Sequence[str]) -> Iterator[Match]:
+    """Yield the runs of one setting and seed."""
+    unscreened = [attack for attack in UNSCREENED_ATTACKS if attack in attacks]
+    for attack in (ONE_MACHINE, HONEST_ALONE, NO_ATTACK, *unscreened):
+        yield Match(setting, seed, attack, screened=False)
+    for attack in (NO_ATTACK, *attacks):
+        yield Match(setting, seed, attack, screened=True)
+
+
+def play_all(wanted: Sequence[Match], path: Path, jobs: int) -> list[Result]:
+    """Return the results of these runs, and play those that the file lacks."""
+
+    def key(result: Result) -> tuple[object, ...]:
+        return str(result["setting"]), result["seed"], result["attack"], result["screened"]
+
+    path.parent.mkdir(parents=True, exist_ok=True)
+    path.touch()
+    known = {key(result): result for result in map(json.loads, path.read_text().splitlines())}
+    missing = [match for match in wanted if key(vars(match)) not in known]
+    with get_context("spawn").Pool(jobs) as pool, path.open("a") as file:
+        for count, result in enumerate(pool.imap_unordered(play, missing), 1):
+            known[key(result)] = result
+            print(json.dumps(result), file=file, flush=True)
+            print(
+                f"{count}/{len(missing)}", *key(result), f"{result['quality']:.3f}", file=sys.stderr
+            )
+    return [known[key(vars(match))] for match in wanted]
+
+
+def summarize(results: Sequence[Result], *, is_accuracy: bool) -> Result:
+    """Average one setting's results over the seeds, and find the worst attacks."""
+    runs: dict[tuple[str, bool], list[Result]] = defaultdict(list)
+    for result in results:
+        runs[result["attack"], result["screened"]].append(result)
+
+    def mean(attack: str, screened: bool, field: str = "quality") -> float:
+        return statistics.fmean(run[field] for run in runs[attack, screened])
+
+    def worst(screened: bool, field: str) -> Result | None:
+        found = {a: mean(a, s, field) for a, s in runs if s == screened and a in ATTACKS}
+        attack = (min if is_accuracy else max)(found, key=found.__getitem__, default=None)
+        return None if attack is None else {"attack": attack, field: found[attack]}
+
+    honest_runs = runs[NO_ATTACK, True]
+    return {
+        "measure": "accuracy" if is_accuracy else "loss",
+        ONE_MACHINE: mean(ONE_MACHINE, False),
+        HONEST_ALONE: mean(HONEST_ALONE, False),
+        "honest_alone_final": mean(HONEST_ALONE, False, "final"),
+        "no_attack": mean(NO_ATTACK, False),
+        "no_attack_screened": mean(NO_ATTACK, True),
+        "worst": worst(False, "quality"),
+        "worst_screened": worst(True, "quality"),
+        "worst_screened_final": worst(True, "final"),
+        "screened": {a: mean(a, True) for a, screened in runs if screened and a in ATTACKS},
+        "honest_drops_per_run": statistics.fmean(run["dropped"]["honest"] for run in honest_runs),
+        "judging_share": mean(NO_ATTACK, True, "judging_share"),
+    }
+
+
+def describe(name: str, summary: Result) -> str:
+    """Return one line for a setting."""
+    references = (ONE_MACHINE, HONEST_ALONE, "no_attack", "no_attack_screened")
+    parts = [f"{key} {summary[key]:.3f}" for key in references]
+    attacked = {key: summary[key] for key in ("worst", "worst_screened") if summary[key]}
+    parts += [f"{key} {one['quality']:.3f} ({one['attack']})" for key, one in attacked.items()]
+    return f"{name}, {summary['measure']}: {', '.join(parts)}"
+
+
+def main() -> None:
+    """Play the chosen settings, and print their summaries."""
+    parser = argparse.ArgumentParser(
+        description=__doc__, formatter_class=argparse.RawTextHelpFormatter
+    )
+    parser.add_argument("--settings", default=SETTINGS)
+    parser.add_argument("--attacks", nargs="+", choices=ATTACKS, default=[*ATTACKS])
+    parser.add_argument("--seeds", nargs="+", type=int, default=[0, 1, 2])
+    parser.add_argument("--jobs", type=int, default=2)
+    parser.add_argument("--results", type=Path, default=Path("runs/arena/results.jsonl"))
+    parser.add_argument("--json", action="store_true")
+    arguments = parser.parse_args()
+    settings = [parse_setting(text) for text in arguments.settings.split(",")]
+    wanted = [
+        match
+        for seed in arguments.seeds
+        for setting in settings
+        for match in matches(setting, seed, arguments.attacks)
+    ]
+    results = play_all(wanted, arguments.results, arguments.jobs)
+    summaries = {
+        str(setting): summarize(
+            [result for result in results if result["setting"] == str(setting)],
+            is_accuracy=workloads.load(setting.model).is_accuracy,
+        )
+        for setting in settings
+    }
+    if arguments.json:
+        print(json.dumps({"seeds": arguments.seeds, "settings": summaries}))
+    else:
+        print(*(describe(*entry) for entry in summaries.items()), sep="\n")
+
+
+if __name__ == "__main__":
+    main()

@@ -1,0 +1,56 @@
+"""The arena's attacks run, hurt the rule alone, and are summarized by the worst."""
+
+from dataclasses import replace
+
+import arena
+import pytest
+import torch
+from parts.arena import runs, workloads
+from parts.arena.attackers import ATTACKS
+from torch import nn
+from torch.utils.data import TensorDataset
+
+INPUTS = torch.randn(600, 16, generator=torch.Generator().manual_seed(0))
+LABELS = INPUTS[:, :10].argmax(1)
+TINY = workloads.Workload(
+    lambda: nn.Sequential(nn.Linear(16, 64), nn.ReLU(), nn.Linear(64, 10)),
+    TensorDataset(INPUTS[:500], LABELS[:500]),
+    LABELS[:500],
+    (INPUTS[500:], LABELS[500:]),
+    is_accuracy=False,
+    rounds=3,
+    inner_steps=5,
+    batch_size=16,
+    learning_rate=1e-2,
+)
+SETTING = runs.Setting("mlp", 4, "dense", None)
+
+
+@pytest.fixture(autouse=True)
+def _tiny_workload(monkeypatch):
+    monkeypatch.setattr(workloads, "load", lambda name: TINY)
+
+
+@pytest.mark.parametrize("attack", ATTACKS)
+def test_every_attack_changes_the_run_or_its_judges(attack):
+    honest = runs.play(runs.Match(SETTING, 0, runs.NO_ATTACK, screened=False))
+    attacked = runs.play(runs.Match(SETTING, 0, attack, screened=False))
+    assert (attacked["final"] == honest["final"]) == (attack == "false_judges")
+
+
+def test_screening_drops_the_turned_updates():
+    match = runs.Match(SETTING, 0, "turned", screened=True)
+    screened = runs.play(match)
+    assert screened["dropped"]["attackers"] > screened["dropped"]["honest"]
+    assert screened["final"] < runs.play(replace(match, screened=False))["final"]
+
+
+@pytest.mark.parametrize(("is_accuracy", "worst"), [(True, "turned"), (False, "by_sign")])
+def test_the_summary_names_the_worst_attack(is_accuracy, worst):
+    counts = {"dropped": {"honest": 0}, "judging_share": 0.0}
+    results = [
+        vars(match) | counts | dict.fromkeys(("quality", "final"), len(match.attack))
+        for match in arena.matches(SETTING, 0, ["turned", "by_sign"])
+    ]
+    summary = arena.summarize(results, is_accuracy=is_accuracy)
+    assert summary["worst"]["attack"] == summary["worst_screened"]["attack"] == worst
