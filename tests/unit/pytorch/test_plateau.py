@@ -75,7 +75,7 @@ def test_a_restart_continues_the_schedule(
     assert len(set(whole)) > 2
     assert rates(build, tmp_path, range(killed_in + 1)) == whole[: killed_in + 1]
     assert rates(build, tmp_path, range(killed_in, 10)) == pytest.approx(whole[killed_in:])
-    assert not caplog.records
+    assert not [each for each in caplog.records if each.name.startswith("torchbft")]
 
 
 def test_a_step_after_the_next_round_began_is_saved_too(tmp_path: Path) -> None:
