@@ -19,6 +19,7 @@ from torch import Tensor
 
 from torchbft.primitives.ids import PeerId
 from torchbft.tensors.aggregation import Mean
+from torchbft.tensors.aggregation.preaggregation import MAX_UPSCALING
 from torchbft.tensors.compression.reader import PayloadReader
 from torchbft.tensors.exact import RowSource, row_norms, weighted_sum
 from torchbft.tensors.outer import AdaptiveOuterSGD, OuterOptimizer
@@ -27,8 +28,6 @@ from torchbft.tensors.step.outer_step import history_of
 from torchbft.tensors.step.parameter_step import RoundUpdates
 from torchbft.tensors.step.rare_signals import SomeColumns
 
-MAX_UPSCALING = 32.0
-"""As in the default rule, a short update is lengthened by at most this factor."""
 MAX_DECODED_VALUES = 1 << 25
 """Updates of at most this size in all are decoded once, and larger ones for each mixture."""
 

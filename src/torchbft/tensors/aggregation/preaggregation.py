@@ -16,6 +16,9 @@ from torchbft.tensors.aggregation.gram import distances_from, kth_smallest, squa
 from torchbft.tensors.aggregation.rule import ZERO, PreAggregation, Reads
 from torchbft.tensors.exact import Float64s
 
+MAX_UPSCALING = 32.0
+"""The default for the largest factor by which ``norm_scaling`` lengthens an update."""
+
 
 class NNM(PreAggregation):
     """Nearest-neighbour mixing: replace each update by the mean of its n − f nearest updates.
@@ -182,7 +185,7 @@ class NormScaling(PreAggregation):
     pairwise = False
     reads = "lengths"
 
-    def __init__(self, most: float = 32.0) -> None:
+    def __init__(self, most: float = MAX_UPSCALING) -> None:
         if not 1.0 <= most < math.inf:
             raise PreconditionError(
                 f"norm_scaling requires 1 <= most < inf, got {most}", code="invalid-rule-parameter"

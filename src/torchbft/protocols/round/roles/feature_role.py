@@ -2,17 +2,20 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from typing import Any, ClassVar
 
 from torchbft.primitives.effects import Effect
-from torchbft.protocols.round.ledger.state import LedgerState
+from torchbft.protocols.round.ledger.messages import PayloadStatus
+from torchbft.protocols.round.ledger.outcomes import payload_holders
+from torchbft.protocols.round.ledger.state import LedgerState, PayloadRef, RoundState
 from torchbft.protocols.round.roles.context import RoundContext
 from torchbft.protocols.round.roles.contributor import Contributor
-from torchbft.protocols.round.roles.interface import StartTraining, StateAdvanced
+from torchbft.protocols.round.roles.interface import FetchPayload, StartTraining, StateAdvanced
 
 
 class FeatureRole:
-    """A feature's part in ``RoundMachine``. Every method does nothing unless it is overridden.
+    """A feature's part in ``RoundMachine``. Every hook does nothing unless it is overridden.
 
     Attributes:
         inputs: The types of input that it takes, in place of the core's roles if they know them.
@@ -41,3 +44,18 @@ class FeatureRole:
     def on_training(self, state: LedgerState, start: StartTraining) -> StartTraining:
         """Return the assignment with which this peer begins to train. ``step`` runs next."""
         return start
+
+    def _missing(self, decided: RoundState, updates: Iterable[PayloadRef]) -> list[PayloadRef]:
+        """Return the updates whose payload this peer does not hold."""
+        status = self._ctx.arrivals.status
+        return [item for item in updates if status(decided.number, item) != PayloadStatus.HELD]
+
+    def _fetch(self, decided: RoundState, updates: Iterable[PayloadRef]) -> list[Effect]:
+        """Request each update's payload from its holders, unless it was requested before."""
+        ctx = self._ctx
+        effects: list[Effect] = []
+        for item in updates:
+            if ctx.once("fetch-accepted", decided.number, item.author):
+                holders = tuple(x for x in payload_holders(decided, item.author) if x != ctx.me)
+                effects.append(FetchPayload.of(decided.number, item, holders))
+        return effects

@@ -22,7 +22,7 @@ Mixture = Sequence[float]
 """The weight of each update in a mean."""
 
 Measure = Callable[[Sequence[Mixture], int], list[list[float]]]
-"""Takes mixtures and a count. Returns each mixture's losses on the same that many new batches."""
+"""Takes mixtures and a count. Draws that many new batches, and returns each mixture's losses."""
 
 PROBE_WEIGHT = 1 / 3
 """How far the ranking moves towards an update. Much further, the loss is no longer convex, and an
@@ -49,7 +49,8 @@ def harm_scores(measure: Measure, updates: int, most: int, batches: int) -> tupl
     core = ranked[: updates - most]
     suspects = ranked[updates - most :]
 
-    # As if all that may be dropped sent this update, unless an honest one would then add noise.
+    # A suspect gets the weight that ``most`` colluders would have together. The cap keeps that
+    # low enough for an honest update to reduce the noise of the core's mean.
     weight = min(most / updates, 1.5 / (len(core) + 1))
     harms: dict[int, list[float]] = {index: [] for index in suspects}
     for multiple in TEST_PASSES:

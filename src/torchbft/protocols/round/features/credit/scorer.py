@@ -16,12 +16,12 @@ from torchbft.protocols.round.features.credit.statements import (
 )
 from torchbft.protocols.round.ledger import messages as m
 from torchbft.protocols.round.ledger.jury import committee_of, jury_of
-from torchbft.protocols.round.ledger.outcomes import delivered, payload_holders
+from torchbft.protocols.round.ledger.outcomes import delivered
 from torchbft.protocols.round.ledger.state import LedgerState, PayloadRef, RoundPhase, RoundState
 from torchbft.protocols.round.roles.context import RoundContext
 from torchbft.protocols.round.roles.contributor import Contributor
 from torchbft.protocols.round.roles.feature_role import FeatureRole
-from torchbft.protocols.round.roles.interface import GENESIS_ROUND, FetchPayload, StateAdvanced
+from torchbft.protocols.round.roles.interface import GENESIS_ROUND, StateAdvanced
 
 MIN_REFERENCE = 5
 """Fewer updates would give a noisy unit."""
@@ -101,19 +101,8 @@ class Scorer(FeatureRole):
         authors = set(scoring.authors)
         updates = tuple(item for item in decided.revealed if item.author in authors)
         reference = _reference(state, scoring, decided)
-        missing = [
-            x
-            for x in (*updates, *reference)
-            if ctx.arrivals.status(number, x) != m.PayloadStatus.HELD
-        ]
-        if missing:
-            return [
-                FetchPayload.of(
-                    number, x, tuple(y for y in payload_holders(decided, x.author) if y != ctx.me)
-                )
-                for x in missing
-                if ctx.once("fetch-accepted", number, x.author)
-            ]
+        if missing := self._missing(decided, (*updates, *reference)):
+            return self._fetch(decided, missing)
         if not ctx.once("score", number):
             return []
         previous, self._previous = self._previous, updates

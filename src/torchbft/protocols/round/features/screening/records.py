@@ -49,7 +49,7 @@ class Screenings(Wire, frozen=True, tag="screenings"):
         dropped: The recent rounds in which updates were dropped, with their authors.
         screened: How many rounds were screened.
         unscreened: How many were left to the rule alone.
-        why_unscreened: Why the latest round was, or empty if it was screened.
+        why_unscreened: Why the rule ran alone in the latest round, or empty if it did not.
     """
 
     open: OpenScreening | None = None

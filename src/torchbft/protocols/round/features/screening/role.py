@@ -15,11 +15,10 @@ from torchbft.protocols.round.features.screening.records import (
     ScreenScores,
     ScreenTimeout,
 )
-from torchbft.protocols.round.ledger.messages import PayloadStatus, encode_bitmap
-from torchbft.protocols.round.ledger.outcomes import payload_holders
+from torchbft.protocols.round.ledger.messages import encode_bitmap
 from torchbft.protocols.round.ledger.state import LedgerState, RoundState
 from torchbft.protocols.round.roles.feature_role import FeatureRole
-from torchbft.protocols.round.roles.interface import GENESIS_ROUND, FetchPayload, StateAdvanced
+from torchbft.protocols.round.roles.interface import GENESIS_ROUND, StateAdvanced
 
 
 @dataclass(slots=True)
@@ -72,23 +71,14 @@ class ScreeningRole(FeatureRole):
         is_initial = applied.round == GENESIS_ROUND
         if screening.base != (b"" if is_initial else applied.root):
             return []
-        effects: list[Effect] = []
-        is_complete = True
-        for item in decided.accepted:
-            if ctx.arrivals.status(number, item) == PayloadStatus.HELD:
-                continue
-            is_complete = False
-            if ctx.once("fetch-accepted", number, item.author):
-                holders = tuple(x for x in payload_holders(decided, item.author) if x != ctx.me)
-                effects.append(FetchPayload.of(number, item, holders))
-        if is_complete and ctx.once("screen", number):
-            trained = tuple(part for _, assignment in decided.assignments for part in assignment)
-            seed = ctx.derive("screen", number)
-            updates = decided.accepted
-            effects.append(
-                ScreenUpdates(number, screening.base, updates, screening.most, trained, seed)
-            )
-        return effects
+        updates = decided.accepted
+        if missing := self._missing(decided, updates):
+            return self._fetch(decided, missing)
+        if not ctx.once("screen", number):
+            return []
+        trained = tuple(part for _, assignment in decided.assignments for part in assignment)
+        seed = ctx.derive("screen", number)
+        return [ScreenUpdates(number, screening.base, updates, screening.most, trained, seed)]
 
     def _closes_at(self, screening: OpenScreening, decided: RoundState, now: float) -> float:
         """Return when to vote to close the screening.
