@@ -126,7 +126,7 @@ def test_a_member_with_different_frozen_weights_is_reported_and_halts(
 
 @pytest.mark.slow
 def test_frozen_weights_that_differ_by_rounding_are_replaced(tmp_path, monkeypatch):
-    root = initial_state(build(), local_run()).root().hex()
+    root = initial_state(build(), local_run(version=3)).root().hex()
     members = FrozenRun(tmp_path, monkeypatch, task=Task(start_root=root))
     members.models[D] = build(error=1e-6)
     members.run()
