@@ -4,7 +4,8 @@ The preview takes the run's outer step on a weighted mean. It leaves out the rul
 because a judge varies that, and orthogonalization, which costs more than the measurement itself.
 Nothing here needs to be bitwise reproducible.
 
-Shape suffixes: N updates in order of peer id, P values that were sent, T values of one tensor.
+Shape suffixes: N updates in order of peer id, S sampled updates, P values that were sent, T values
+of one tensor, B columns of a block.
 """
 
 from __future__ import annotations
@@ -22,6 +23,8 @@ from torchbft.tensors.aggregation import Mean
 from torchbft.tensors.aggregation.preaggregation import MAX_UPSCALING
 from torchbft.tensors.compression.reader import PayloadReader
 from torchbft.tensors.exact import RowSource, row_norms, weighted_sum
+from torchbft.tensors.exact.scaling import BLOCK_COLUMNS
+from torchbft.tensors.exact.sums import spans
 from torchbft.tensors.outer import AdaptiveOuterSGD, OuterOptimizer
 from torchbft.tensors.state import AgreedState
 from torchbft.tensors.step.outer_step import history_of
@@ -88,6 +91,21 @@ class StepPreview:
             return stepped_T.add_(momentum_T, alpha=self._per_momentum)
 
         return values
+
+    def cosines(self, sample_S: Sequence[int]) -> list[list[float]]:
+        """Return the cosine of each update with each sampled one, after subtracting their mean."""
+        count, size = self._rows_NP.shape
+        scales_N1 = torch.from_numpy(self._scales_N)[:, None]
+        products_NS = torch.zeros(count, len(sample_S), dtype=torch.float64)
+        squares_N = torch.zeros(count, dtype=torch.float64)
+        for span in spans(size, BLOCK_COLUMNS):
+            block_NB = self._rows_NP[:, span] * scales_N1
+            block_NB -= block_NB.mean(0)
+            products_NS += block_NB @ block_NB[[*sample_S]].T
+            squares_N += block_NB.square().sum(1)
+        norms_N = squares_N.sqrt()
+        cosines_NS = products_NS / torch.outer(norms_N, norms_N[[*sample_S]])
+        return cosines_NS.nan_to_num().tolist()
 
 
 def _step_factors(outer: OuterOptimizer, state: AgreedState) -> tuple[float, float]:

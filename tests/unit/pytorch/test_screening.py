@@ -10,12 +10,14 @@ from torch import nn
 from torch.utils.data import TensorDataset
 
 from torchbft.bench.in_process import next_state
-from torchbft.protocols.round.features.credit.scores import MAX_SCORE
+from torchbft.protocols.round.features.credit.scores import MAX_SCORE, encode_scores
 from torchbft.protocols.round.features.screening.ledger import harmful_updates
 from torchbft.pytorch.data import Feed
+from torchbft.pytorch.features.screening import trial
 from torchbft.pytorch.features.screening.judge import UpdateJudge
-from torchbft.pytorch.features.screening.trial import harm_scores
+from torchbft.pytorch.features.screening.trial import MAX_RANKED
 from torchbft.pytorch.joining.start_state import initial_state
+from torchbft.pytorch.links.jobs import JobRunner, run_to_end
 from torchbft.pytorch.solo import local_run
 from torchbft.tensors.aggregation import Mean
 from torchbft.tensors.matrix.idle_rows import with_idle_rows
@@ -24,6 +26,14 @@ from torchbft.tensors.preview import StepPreview
 from torchbft.tensors.update import Update
 
 MARGIN = 500
+
+
+def harm_scores(measure, *arguments):
+    def steps(mixtures, count):
+        yield
+        return measure(mixtures, count)
+
+    return run_to_end(trial.harm_scores(steps, *arguments))
 
 
 def quadratic(updates):
@@ -114,6 +124,72 @@ def test_a_harmful_update_is_found_at_any_size_with_any_codec(codec, size):
     judge = UpdateJudge(run, model, loss, Feed(DATA, 16), state.initial_values)
     assert dropped(judge.judge(state, updates, 1, b"seed")) == [2]
     assert model.weight.eq(1).all()
+
+
+def judged_among(n, pushes):
+    """Return the dropped updates of n, and the losses that it took. The first ones push."""
+    run, model, state, _ = round_of([])
+    codec, random = UpdatePipeline.from_run(run).codec, torch.Generator().manual_seed(n)
+    updates, calls = {}, []
+    for index in range(n):
+        values = 0.05 * torch.randn(4096, generator=random)
+        values += 0.03 * (pushes[index] if index < len(pushes) else 0)
+        update = Update(values, state.float_buffers_B, state.int_buffers_I, state.layout)
+        updates[f"p{index:03}"] = codec.read(codec.encode(update)[0], state.layout)
+
+    def sharp_along_the_push(model, batch):
+        calls.append(1)
+        return (model.weight.sum() + 0.01 * batch[0].mean()) ** 2
+
+    judge = UpdateJudge(run, model, sharp_along_the_push, Feed(DATA, 16), state.initial_values)
+    return dropped(judge.judge(state, updates, (n - 1) // 3, b"seed")), len(calls)
+
+
+@pytest.mark.parametrize("n", [31, 100])
+@pytest.mark.parametrize("signs", [(1,), (1, 1, -1)], ids=["alike", "opposed"])
+def test_among_many_updates_a_judge_finds_the_colluders_with_a_bounded_number_of_losses(n, signs):
+    f = (n - 1) // 3
+    found, calls = judged_among(n, (signs * f)[:f])
+    assert set(found) <= set(range(f))
+    assert len(found) >= 2 * f // 3
+    assert calls <= 4 * (MAX_RANKED + (trial.MAX_GROUPS + 1) * sum(trial.TEST_PASSES))
+
+
+def test_a_judge_that_cannot_evaluate_its_loss_warns_once(caplog):
+    run, model, state, updates = round_of([1] * 4)
+    needs_gradients = lambda model, batch: loss(model, batch).backward()  # noqa: E731
+    judge = UpdateJudge(run, model, needs_gradients, Feed(DATA, 16), state.initial_values)
+    assert [judge.judge(state, updates, 1, b"seed") for _ in range(2)] == [None, None]
+    assert caplog.text.count("could not judge") == 1
+
+
+def test_a_job_pauses_with_the_model_restored_and_ends_with_its_round():
+    run, model, state, updates = round_of([1, 1, -1, 1])
+    nn.init.ones_(model.weight)
+    judge = UpdateJudge(run, model, loss, Feed(DATA, 16), state.initial_values)
+    replies = []
+    runner = JobRunner(lambda *reply: replies.append(reply))
+
+    def job(request):
+        return encode_scores((yield from judge._judge(state, updates, 1, 1, b"seed")))
+
+    def take_one_step():
+        answers = iter([False, True])
+        runner.run_until(lambda: next(answers))
+        assert model.weight.eq(1).all()
+
+    runner.register("screen", job, judge.lending, expires=True)
+    runner.add("screen", b"", 0)
+    while runner.has_jobs:
+        take_one_step()
+    assert replies == [("screen", encode_scores(judge.judge(state, updates, 1, b"seed")), "")]
+
+    runner.add("screen", b"", 0)
+    for _ in range(3):
+        take_one_step()
+    runner.on_round()
+    assert not runner.has_jobs
+    assert replies[1:] == [("screen", b"", "")]
 
 
 def test_padding_in_an_unused_row_does_not_hide_an_update():

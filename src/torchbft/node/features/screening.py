@@ -28,7 +28,8 @@ class ScreenRequest(Wire, frozen=True):
 
     base: str
     updates: tuple[tuple[str, str], ...]
-    most: Count
+    f: Count
+    max_dropped: Count
     trained: tuple[Slice, ...]
     seed: bytes
 
@@ -58,7 +59,9 @@ class ScreeningService(FeatureService):
         if base is None or len(updates) < len(effect.updates):
             done(None)
             return
-        request = ScreenRequest(str(base), updates, effect.most, effect.trained, effect.seed)
+        request = ScreenRequest(
+            str(base), updates, effect.f, effect.max_dropped, effect.trained, effect.seed
+        )
         self._cancel()
         self._round = effect.round
         node.jobs.submit(SCREEN_JOB, effect.round, encode(request), done)

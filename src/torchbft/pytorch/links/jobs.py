@@ -18,7 +18,7 @@ from collections import deque
 from collections.abc import Callable, Generator, Iterator
 from contextlib import AbstractContextManager, ExitStack, contextmanager, suppress
 from dataclasses import dataclass
-from typing import Protocol, runtime_checkable
+from typing import NamedTuple, Protocol, TypeVar, runtime_checkable
 
 import numpy as np
 import torch
@@ -46,6 +46,16 @@ TRAINING_SHARE = 0.4
 as the others never misses a commit window."""
 
 _log = logging.getLogger(__name__)
+_T = TypeVar("_T")
+
+
+class _JobKind(NamedTuple):
+    """The arguments of ``JobRunner.register``."""
+
+    handler: JobHandler
+    around: JobContext | None
+    is_urgent: bool
+    expires: bool
 
 
 @dataclass(slots=True)
@@ -77,7 +87,7 @@ class JobRunner:
         self.reply, self._ranks = reply, ranks or Ranks()
         self.is_paused = False
         self.forward: Callable[[str, bytes, int], None] | None = None
-        self._handlers: dict[str, tuple[JobHandler, JobContext | None, bool]] = {}
+        self._handlers: dict[str, _JobKind] = {}
         self._jobs: deque[_RunningJob] = deque()
         self._credit, self._paused_at = 0.0, time.monotonic()
 
@@ -93,6 +103,7 @@ class JobRunner:
         around: JobContext | None = None,
         *,
         is_urgent: bool = False,
+        expires: bool = False,
     ) -> None:
         """Set the handler for a kind of job. Call it on every rank, before the first round.
 
@@ -103,13 +114,14 @@ class JobRunner:
                 or a job of another kind does. An error on entering fails the job. An error on
                 leaving is raised, because the model may not have been restored.
             is_urgent: Such a job is overdue from the start.
+            expires: Such a job ends with an empty result when the next round opens.
         """
-        self._handlers[kind] = handler, around, is_urgent
+        self._handlers[kind] = _JobKind(handler, around, is_urgent, expires)
 
     def add(self, kind: str, request: bytes, age: int) -> None:
         """Accept a job that the node queued ``age`` rounds ago."""
         if not self._ranks.any([kind not in self._handlers])[0]:
-            handler, around, is_urgent = self._handlers[kind]
+            handler, around, is_urgent, _ = self._handlers[kind]
             age = max(age, OVERDUE_ROUNDS * is_urgent)
             self._jobs.append(_RunningJob(kind, _deferred(handler, request), around, age))
         elif self.forward is not None:
@@ -120,8 +132,11 @@ class JobRunner:
     def on_round(self) -> None:
         """Note that a round of training begins."""
         self._credit, self._paused_at = min(self._credit, 0.0), time.monotonic()
-        for job in self._jobs:
+        for job in tuple(self._jobs):
             job.age += 1
+            if self._handlers[job.kind].expires:
+                self._jobs.remove(job)
+                self._fail(job, "")
 
     def run_until(self, is_interrupted: Callable[[], bool]) -> None:
         """Take steps until no job is left or ``is_interrupted()`` is true, on all ranks alike."""
@@ -189,6 +204,16 @@ class JobRunner:
         with suppress(Exception):  # the first failure is the one to report
             job.steps.close()
         self.reply(job.kind, b"", failure)
+
+
+def run_to_end(steps: Generator[None, None, _T]) -> _T:
+    """Take all of a job's steps at once, and return its result."""
+    try:
+        while True:
+            next(steps)
+    except StopIteration as finished:
+        result: _T = finished.value
+        return result
 
 
 def _deferred(handler: JobHandler, request: bytes) -> JobSteps:

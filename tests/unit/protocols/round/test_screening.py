@@ -151,8 +151,8 @@ def test_only_valid_scores_of_a_judge_for_the_open_round_are_recorded():
 
 def test_the_tally_drops_the_worst_above_the_margin():
     rows = [[600, 900, 500, 700]] * 3 + [[-4000, -4000, 4000, -4000]]
-    assert ledger.harmful_updates(rows, f=1, most=2, margin=500) == [1, 3]
-    assert ledger.harmful_updates(rows, f=1, most=4, margin=500) == [0, 1, 3]
+    assert ledger.harmful_updates(rows, f=1, max_dropped=2, margin=500) == [1, 3]
+    assert ledger.harmful_updates(rows, f=1, max_dropped=4, margin=500) == [0, 1, 3]
 
 
 def test_a_member_that_catches_up_still_knows_what_was_dropped():

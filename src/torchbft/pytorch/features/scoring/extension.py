@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
+from contextlib import AbstractContextManager, nullcontext
 from functools import partial
 from typing import ClassVar
 
@@ -13,7 +14,7 @@ from torchbft.pytorch.data import Feed
 from torchbft.pytorch.features.extension import JoinedMember, LossMeasure, TrainerExtension
 from torchbft.pytorch.features.scoring.probe import LossProbe
 from torchbft.pytorch.features.scoring.scorer import UpdateScorer
-from torchbft.pytorch.links.jobs import JobSteps
+from torchbft.pytorch.links.jobs import JobSteps, run_to_end
 from torchbft.pytorch.sharding.job_checks import is_sharded
 
 
@@ -25,12 +26,14 @@ class MeasuringExtension(TrainerExtension):
         probe: Runs them.
         without_loss: Begins the warning of a member that declines.
         consequence: Ends it.
+        holds_up_round: The round waits for the job, whose result is of no use afterwards.
     """
 
     job_kind: ClassVar[str]
     probe: ClassVar[type[LossProbe]]
     without_loss: ClassVar[str]
     consequence: ClassVar[str]
+    holds_up_round: ClassVar[bool] = False
 
     _together: LossProbe | None = None
     """The probe of all ranks."""
@@ -40,11 +43,18 @@ class MeasuringExtension(TrainerExtension):
     def on_join(self, member: JoinedMember) -> None:
         """Register the job, on every rank."""
         self._member = member
-        member.node.jobs.register(self.job_kind, self._run_job, is_urgent=self._is_urgent())
-
-    def _is_urgent(self) -> bool:
         # With overlap the trainer may never wait, and scores are due within two rounds.
-        return self._run.training.is_overlapped
+        is_urgent = self.holds_up_round or self._run.training.is_overlapped
+        member.node.jobs.register(
+            self.job_kind,
+            self._run_job,
+            self._lending,
+            is_urgent=is_urgent,
+            expires=self.holds_up_round,
+        )
+
+    def _lending(self) -> AbstractContextManager[object]:
+        return self._together.lending() if self._together else nullcontext()
 
     def use_loss(
         self, model: nn.Module, how: LossMeasure, initial_values: Mapping[str, Tensor]
@@ -64,8 +74,9 @@ class MeasuringExtension(TrainerExtension):
             return (yield from self._together.run_job(request))
         if not ranks.is_first:
             return b""
-        if self._alone:
-            return (yield from self._alone.run_job(request))
+        if self._alone:  # in one step, which is all that the other ranks take
+            with self._alone.lending():
+                return run_to_end(self._alone.run_job(request))
         cause = ""
         if self._together:
             cause = "its model is sharded, and some rank has no loss function; "

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from abc import ABC, abstractmethod
 from collections.abc import Iterable, Iterator, Mapping, Sequence
-from contextlib import contextmanager
+from contextlib import AbstractContextManager, contextmanager, nullcontext
 
 import numpy as np
 import torch
@@ -91,6 +91,10 @@ class LossProbe(ABC):
     @abstractmethod
     def run_job(self, data: bytes) -> JobSteps:
         """Handle the node's request."""
+
+    def lending(self) -> AbstractContextManager[object]:
+        """Return the context of consecutive steps of a job. See ``JobRunner.register``."""
+        return nullcontext()
 
     def _draw(self, batches: int, seed: bytes, trained: Sequence[Slice]) -> _WeightedBatches:
         """Read this rank's share of each batch. The ranks' datasets may differ in size."""

@@ -14,6 +14,4 @@ class ScreeningExtension(MeasuringExtension):
     probe = UpdateJudge
     without_loss = "this run screens updates, but this member judges none"
     consequence = "With fewer than 2f+1 judges, the aggregation rule runs alone"
-
-    def _is_urgent(self) -> bool:
-        return True
+    holds_up_round = True

@@ -8,25 +8,43 @@
 
 A suspect's score is its mean harm in standard errors, which judges with different losses can
 compare. The others score 0.
+
+The number of losses is bounded whatever the number of updates. Of many, only a secret sample is
+ranked by its loss, and the suspects are tested in groups. One update of many has little weight, so
+attackers must push the same way to do harm, and then they resemble those of them in the sample.
+
+Shape suffixes: N updates, S sampled updates.
 """
 
 from __future__ import annotations
 
 import math
 import statistics
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Generator, Sequence
+from typing import NamedTuple
+
+import numpy as np
 
 from torchbft.protocols.round.features.credit.scores import MAX_SCORE, UNIT
 
 Mixture = Sequence[float]
 """The weight of each update in a mean."""
 
-Measure = Callable[[Sequence[Mixture], int], list[list[float]]]
-"""Takes mixtures and a count. Draws that many new batches, and returns each mixture's losses."""
+Measure = Callable[[Sequence[Mixture], int], Generator[None, None, list[list[float]]]]
+"""Takes mixtures and a count. Draws that many new batches, and returns each mixture's losses. It
+yields wherever the work may pause."""
+
+_Group = tuple[int, ...]
 
 PROBE_WEIGHT = 1 / 3
 """How far the ranking moves towards an update. Much further, the loss is no longer convex, and an
 attacker could be harmless there and harmful in the mean."""
+
+MAX_RANKED = 16
+"""If a third of the updates attack, a sample of this size misses them all once in 650 times."""
+
+MAX_GROUPS = 5
+"""The f of ``MAX_RANKED`` members, so that up to there each suspect is tested alone."""
 
 TEST_PASSES = (1, 1, 2, 4)
 """The batches of each pass of the test, in multiples of ``screening.batches``."""
@@ -36,62 +54,104 @@ CLEARLY_HARMLESS = -1.0
 """Results, in standard errors, that end a suspect's test."""
 
 
-def harm_scores(measure: Measure, updates: int, most: int, batches: int) -> tuple[int, ...] | None:
+class UpdateSample(NamedTuple):
+    """The updates that are ranked by their loss, if there are more than ``MAX_RANKED``.
+
+    Attributes:
+        cosines_NS: Between the updates' deviations from the mean of all.
+    """
+
+    indices: Sequence[int]
+    cosines_NS: Sequence[Sequence[float]]
+
+
+def harm_scores(
+    measure: Measure,
+    updates: int,
+    max_dropped: int,
+    batches: int,
+    sample: UpdateSample | None = None,
+) -> Generator[None, None, tuple[int, ...] | None]:
     """Return each update's score, or None if the loss is not finite even without the suspects.
 
     Args:
         measure: Evaluates mixtures of the updates. A loss that cannot be computed is infinite.
         updates: Their number.
-        most: How many of them may be dropped.
+        max_dropped: How many of them may be dropped.
         batches: The batches of the first measurement, at least 2.
+        sample: The updates to rank by their loss. None means all.
     """
-    ranked = _rank(measure, updates, most, batches)
-    core = ranked[: updates - most]
-    suspects = ranked[updates - most :]
+    probed = sample.indices if sample else range(updates)
+    losses = yield from _probe(measure, updates, probed, max_dropped, batches)
+    expected = _harm_by_likeness(losses, sample) if sample else losses
+    ranked = sorted(range(updates), key=expected.__getitem__)
+    core = ranked[: updates - max_dropped]
+    parts = np.array_split(ranked[len(core) :], MAX_GROUPS)
+    suspects = [tuple(part.tolist()) for part in parts if len(part)]
 
-    # A suspect gets the weight that ``most`` colluders would have together. The cap keeps that
-    # low enough for an honest update to reduce the noise of the core's mean.
-    weight = min(most / updates, 1.5 / (len(core) + 1))
-    harms: dict[int, list[float]] = {index: [] for index in suspects}
+    def with_group(group: _Group) -> Mixture:
+        # A suspect gets the weight that all colluders would have together. The cap keeps that low
+        # enough for an honest update to reduce the noise of the core's mean.
+        weight = min(max_dropped / updates, 1.5 * len(group) / (len(core) + len(group)))
+        return _mixture(updates, core, group, weight)
+
+    harms: dict[_Group, list[float]] = {group: [] for group in suspects}
     for multiple in TEST_PASSES:
         if not suspects:
             break
-        mixtures = [_mixture(updates, core, index, weight) for index in suspects]
-        without, *with_each = measure([_mixture(updates, core), *mixtures], multiple * batches)
+        mixtures = [_mixture(updates, core), *map(with_group, suspects)]
+        without, *with_each = yield from measure(mixtures, multiple * batches)
         if not all(map(math.isfinite, without)):
             return None
-        for index, losses in zip(suspects, with_each, strict=True):
-            harms[index] += [loss - base for loss, base in zip(losses, without, strict=True)]
+        for group, found in zip(suspects, with_each, strict=True):
+            harms[group] += [loss - base for loss, base in zip(found, without, strict=True)]
         suspects = [
-            index
-            for index in suspects
-            if CLEARLY_HARMLESS < _in_standard_errors(harms[index]) < CLEARLY_HARMFUL
+            group
+            for group in suspects
+            if CLEARLY_HARMLESS < _in_standard_errors(harms[group]) < CLEARLY_HARMFUL
         ]
-    found = {index: _in_standard_errors(harm) for index, harm in harms.items()}
-    return tuple(_score(found.get(index, 0.0)) for index in range(updates))
+    results = {index: _in_standard_errors(harms[group]) for group in harms for index in group}
+    return tuple(_score(results.get(index, 0.0)) for index in range(updates))
 
 
-def _rank(measure: Measure, updates: int, most: int, batches: int) -> list[int]:
-    """Return the updates, the one that leads to the highest loss last."""
-    everyone = range(updates)
+def _probe(
+    measure: Measure, updates: int, probed: Sequence[int], max_dropped: int, batches: int
+) -> Generator[None, None, list[float]]:
+    """Return the loss that each of the probed updates leads to."""
     # An update can break the loss at every point that it is a part of. Each is then tried alone.
     for weight in (PROBE_WEIGHT, 1.0):
-        probes = [_mixture(updates, everyone, index, weight) for index in everyone]
-        totals = [_finite(sum(losses)) for losses in measure(probes, batches)]
-        if totals.count(math.inf) <= most:
+        mixtures = [_mixture(updates, range(updates), [index], weight) for index in probed]
+        found = yield from measure(mixtures, batches)
+        totals = [_finite(sum(losses)) for losses in found]
+        if totals.count(math.inf) <= min(max_dropped, len(probed) - 1):
             break
-    return sorted(everyone, key=totals.__getitem__)
+    return totals
+
+
+def _harm_by_likeness(losses_S: Sequence[float], sample: UpdateSample) -> list[float]:
+    """Return how much each update resembles the sampled ones with a high loss, and not the others.
+
+    Ranks replace the losses, so that one extreme update cannot outweigh the other evidence.
+    """
+    ranks_S = np.argsort(np.argsort(losses_S))
+    weights_NS = np.maximum(sample.cosines_NS, 0.0) ** 2
+    # An update counts for itself as its nearest neighbour does, or the sample would fill the top.
+    own = (sample.indices, range(len(ranks_S)))
+    weights_NS[own] = 0.0
+    weights_NS[own] = weights_NS.max(0)
+    harms_N: list[float] = (weights_NS @ (ranks_S - ranks_S.mean())).tolist()
+    return harms_N
 
 
 def _mixture(
-    updates: int, group: Sequence[int], extra: int | None = None, weight: float = 0.0
+    updates: int, group: Sequence[int], extra: Sequence[int] = (), weight: float = 0.0
 ) -> Mixture:
-    """Return the mean of a group, moved by ``weight`` towards one more update."""
+    """Return the mean of a group, moved by ``weight`` towards the mean of ``extra``."""
     mixture = [0.0] * updates
     for index in group:
         mixture[index] = (1 - weight) / len(group)
-    if extra is not None:
-        mixture[extra] += weight
+    for index in extra:
+        mixture[index] += weight / len(extra)
     return mixture
 
 

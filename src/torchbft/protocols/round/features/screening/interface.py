@@ -14,7 +14,8 @@ class ScreenUpdates:
 
     Attributes:
         base: The root of the state that they started from. Empty for the initial state.
-        most: How many of them the ledger may drop.
+        f: How many of them may be Byzantine.
+        max_dropped: How many of them the ledger may drop.
         trained: The samples that the round assigned, which the batches should avoid.
         seed: Draws the batches. It is never revealed.
     """
@@ -22,7 +23,8 @@ class ScreenUpdates:
     round: int
     base: bytes
     updates: tuple[PayloadRef, ...]
-    most: int
+    f: int
+    max_dropped: int
     trained: tuple[Slice, ...]
     seed: bytes = field(repr=False)
 

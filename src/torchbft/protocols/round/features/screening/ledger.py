@@ -47,7 +47,9 @@ TOO_FEW_JUDGES = "fewer than 2f+1 members judged the updates"
 TOO_SLOW = "fewer than 2f+1 scores arrived in time"
 
 
-def harmful_updates(rows: Sequence[Sequence[int]], f: int, most: int, margin: int) -> list[int]:
+def harmful_updates(
+    rows: Sequence[Sequence[int]], f: int, max_dropped: int, margin: int
+) -> list[int]:
     """Return the indices of the updates to drop, given one row of scores for each judge.
 
     An update's tally is the (f + 1)-th lowest of its scores. With more than 2f judges, that lies
@@ -55,13 +57,13 @@ def harmful_updates(rows: Sequence[Sequence[int]], f: int, most: int, margin: in
 
     Example:
         >>> honest, byzantine = [[0, 0, 900, 0], [0, 0, 2000, 0], [0, 0, 700, 0]], [[9, 9, -9, 9]]
-        >>> harmful_updates(honest + byzantine, f=1, most=1, margin=500)
+        >>> harmful_updates(honest + byzantine, f=1, max_dropped=1, margin=500)
         [2]
     """
     assert len(rows) > 2 * f, "too few judges"
     tallies = [sorted(scores)[f] for scores in zip(*rows, strict=True)]
     worst_first = sorted(range(len(tallies)), key=lambda index: -tallies[index])
-    return sorted(index for index in worst_first[:most] if tallies[index] > margin)
+    return sorted(index for index in worst_first[:max_dropped] if tallies[index] > margin)
 
 
 # --- Queries --------------------------------------------------------------------------------------
@@ -152,14 +154,14 @@ def _open(state: LedgerState) -> LedgerState:
     authors = {item.author for item in decided.accepted}
     judges = tuple(name for name in panel.members if name in authors)
     # The rule keeps its full f, and so needs ``m_min`` updates whichever are dropped.
-    most = min(decided.f_accepted, len(decided.accepted) - decided.m_min)
+    max_dropped = min(decided.f_accepted, len(decided.accepted) - decided.m_min)
     base = state.signed.root if state.signed else b""
-    screening = OpenScreening(decided.number, base, judges, panel.f, most)
+    screening = OpenScreening(decided.number, base, judges, panel.f, max_dropped)
     return with_extension(state, replace(extension(state, Screenings), open=screening))
 
 
 def _try_close(state: LedgerState, screening: OpenScreening, decided: RoundState) -> Step:
-    if screening.most <= 0:
+    if screening.max_dropped <= 0:
         return _close(state, decided, (), NO_SPARE_UPDATE)
     rows = score_rows(decided)
     silent = len(screening.judges) - len(decided.authors(SCORES_SLOT))
@@ -171,7 +173,7 @@ def _try_close(state: LedgerState, screening: OpenScreening, decided: RoundState
         return _close(state, decided, (), TOO_SLOW) if is_over else (state, [])
     settings = feature(state, ScreeningSettings)
     assert settings is not None, "the run has screening"
-    harmful = harmful_updates(rows, screening.f, screening.most, settings.margin)
+    harmful = harmful_updates(rows, screening.f, screening.max_dropped, settings.margin)
     if harmful and not is_over:
         return state, []
     return _close(state, decided, tuple(decided.accepted[index].author for index in harmful), "")
@@ -200,5 +202,6 @@ def _close(state: LedgerState, decided: RoundState, dropped: tuple[str, ...], wh
         unscreened=held.unscreened + (1 if why else 0),
         why_unscreened=why,
     )
-    event = RoundScreened(decided.number, dropped, why, is_news=why != held.why_unscreened)
+    is_news = why != held.why_unscreened and decided.f > 0  # small runs tolerate no attacker
+    event = RoundScreened(decided.number, dropped, why, is_news)
     return with_extension(state, closed), [event]

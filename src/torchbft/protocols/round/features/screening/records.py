@@ -32,14 +32,14 @@ class OpenScreening(Wire, frozen=True):
         base: The root of the state that its updates started from. Empty for the initial state.
         judges: The members whose scores count.
         f: How many of the judges may be Byzantine.
-        most: How many updates may be dropped.
+        max_dropped: How many updates may be dropped.
     """
 
     round: Count
     base: bytes
     judges: tuple[Name, ...]
     f: Count
-    most: Count
+    max_dropped: Count
 
 
 class Screenings(Wire, frozen=True, tag="screenings"):
@@ -83,7 +83,8 @@ class RoundScreened(FeatureEvent):
     Attributes:
         dropped: The authors of the updates that the rule does not get.
         why_unscreened: Why the rule runs alone, or empty if the scores were tallied.
-        is_news: The round before was screened, or was unscreened for another reason.
+        is_news: The round before was screened, or was unscreened for another reason. Never in a run
+            whose f is 0.
     """
 
     round: int

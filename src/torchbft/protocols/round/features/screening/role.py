@@ -78,7 +78,17 @@ class ScreeningRole(FeatureRole):
             return []
         trained = tuple(part for _, assignment in decided.assignments for part in assignment)
         seed = ctx.derive("screen", number)
-        return [ScreenUpdates(number, screening.base, updates, screening.most, trained, seed)]
+        return [
+            ScreenUpdates(
+                number,
+                screening.base,
+                updates,
+                decided.f_accepted,
+                screening.max_dropped,
+                trained,
+                seed,
+            )
+        ]
 
     def _closes_at(self, screening: OpenScreening, decided: RoundState, now: float) -> float:
         """Return when to vote to close the screening.
