@@ -32,6 +32,7 @@ from torchbft.pytorch.joining.start_state import initial_state
 from torchbft.pytorch.links.base import RoundOutcome, RoundStart
 from torchbft.pytorch.round.local_round import LocalRound
 from torchbft.pytorch.solo import local_run
+from torchbft.runfile.runnable import LARGE_RUN_RULE
 from torchbft.tensors.compression.reader import PayloadReader
 from torchbft.tensors.pipeline import UpdatePipeline
 from torchbft.tensors.state import AgreedState
@@ -44,9 +45,11 @@ AVERAGED_ROUNDS = 4
 AGGREGATION = {
     "dense": {},
     "mask": {"codec": "mask"},
-    "public": {"codec": "mask", "aggregate_bits": 4},
+    "public": {"codec": "mask", "aggregate_bits": 4, "rule": LARGE_RUN_RULE},
 }
-"""``public`` has the codec and the rounded aggregate of that preset, but not its overlap."""
+"""``public`` is that preset's round. It also has overlap."""
+HEAD_START = 0.3
+"""With overlap, the share of a round's steps that are taken before the last outcome arrives."""
 
 
 @dataclass(frozen=True)
@@ -84,9 +87,9 @@ class Member:
         self.data = data
         self._random = torch.Generator().manual_seed(1000 * match.seed + index)
 
-    def train_round(self) -> None:
-        """Take one round's steps."""
-        shape = (self._workload.inner_steps, self._workload.batch_size)
+    def train(self, steps: int) -> None:
+        """Take optimizer steps."""
+        shape = (steps, self._workload.batch_size)
         for picks in torch.randint(len(self.data), shape, generator=self._random):
             self.optimizer.zero_grad()
             workloads.loss(self.model, self.data[picks]).backward()
@@ -108,6 +111,10 @@ class Arena:
         training = {
             name: getattr(workload, name) for name in ("rounds", "inner_steps", "batch_size")
         }
+        self._head_start = 0
+        if setting.codec == "public":
+            training["overlap"] = True
+            self._head_start = round(HEAD_START * workload.inner_steps)
         self._run = local_run(
             setting.members,
             seed=match.seed,
@@ -147,13 +154,15 @@ class Arena:
     def play_round(self) -> float:
         """Train, attack, screen and aggregate one round. Return the agreed model's quality."""
         number = self.state.round
+        steps = self._workload.inner_steps - (self._head_start if number else 0)
         updates = []
         for member, work in zip(self._members, self._rounds, strict=True):
             work.begin(RoundStart(number, None, self.state))
-            began = time.process_time()
-            member.train_round()
-            self.seconds["training"] += (time.process_time() - began) / len(self._members)
+            self._train(member, steps)
             updates.append(self._read(work.finish().payload))
+            if self._head_start and number + 1 < self._workload.rounds:
+                work.run_ahead()
+                self._train(member, self._head_start)
         if self._match.attack in ATTACKS:
             updates = self._attack(updates)
         dropped = self._screen(updates) if self._match.screened else []
@@ -169,6 +178,11 @@ class Arena:
             )
         self.state.load_into(self._spare_model)
         return self._workload.quality(self._spare_model)
+
+    def _train(self, member: Member, steps: int) -> None:
+        began = time.process_time()
+        member.train(steps)
+        self.seconds["training"] += (time.process_time() - began) / len(self._members)
 
     def _read(self, payload: bytes | memoryview) -> PayloadReader:
         return self._pipeline.codec.read(bytes(payload), self.state.layout)
@@ -239,7 +253,7 @@ def play(match: Match) -> dict[str, Any]:
         member = Member(match, 0, workload.shards(setting.members, setting.alpha, match.seed)[0])
         curve = []
         for _ in range(workload.rounds):
-            member.train_round()
+            member.train(workload.inner_steps)
             curve.append(workload.quality(member.model))
     else:
         arena = Arena(match)
