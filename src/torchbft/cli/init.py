@@ -313,7 +313,7 @@ def _complete_run(run: RunSpec, task: str) -> tuple[RunSpec, bool]:
         calls = ["swarm.audit_with"] if run.audit else []
         if run.screening or (run.audit and run.scoring):
             calls.append("swarm.score_with")
-        advice = f"; each member's loop must call {' and '.join(calls)}" if calls else ""
+        advice = f"; each member's plain loop must call {' and '.join(calls)}" if calls else ""
         print_status(f"note: without --task, code and data are not pinned{advice}")
         if run.data.mode == "assigned" and not run.data.samples:
             draft_error(replace(run, data=Data(mode="private")))

@@ -82,9 +82,14 @@ class RunOptions:
         ),
     ] = ""
     screening: Annotated[
-        bool,
-        typer.Option("--screening", help="Drop the updates that raise the members' loss."),
-    ] = False
+        bool | None,
+        typer.Option(
+            "--screening/--no-screening",
+            help="Drop the updates that raise the members' loss. Default: on, except with"
+            " --topology.",
+            show_default=False,
+        ),
+    ] = None
     credit: Annotated[
         bool, typer.Option("--credit", help="Score how much each member's updates lower the loss.")
     ] = False

@@ -24,7 +24,8 @@ class RunSettings:
 
     Attributes:
         kind: The consensus engine.
-        screening: Add a ``[screening]`` table with its defaults.
+        screening: Add a ``[screening]`` table with its defaults. None adds it unless this is a
+            gossip run.
         credit: Add a ``[credit]`` table with its defaults.
         stake: Add ``[credit]`` and ``[stake]``.
         public: Also admit anyone, on a grant if it has no stake.
@@ -41,7 +42,7 @@ class RunSettings:
     encrypt: bool = True
     kind: EngineName = "embedded"
     audit: Audit | UnsetType = UNSET
-    screening: bool = False
+    screening: bool | None = None
     credit: bool = False
     stake: bool = False
     public: bool = False
@@ -57,6 +58,7 @@ class RunSettings:
         bits: Literal[4, 8] | UnsetType = UNSET
         if self.light_members:  # a mask's values are all of one size, and have only a bit or two
             bits = 4 if self.codec.partition(":")[0] == "mask" else 8
+        is_screened = self.gossip is None if self.screening is None else self.screening
         run = RunSpec(
             name=name,
             seed=seed.hex(),
@@ -82,7 +84,7 @@ class RunSettings:
             storage=runspec.Storage(),
             audit=self.audit,
             rl=self.rl,
-            screening=Screening() if self.screening else UNSET,
+            screening=Screening() if is_screened else UNSET,
             **default_tables(credit=self.credit, stake=self.stake, public=self.public),
         )
         if self.gossip:  # a member's local steps apply to its model as they are

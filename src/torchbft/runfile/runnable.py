@@ -262,11 +262,6 @@ def run_warnings(run: RunSpec) -> list[str]:
             "no member generates rollouts, so the run would wait forever; before it starts, add a"
             " member with --role worker, or remove rollouts = false from one"
         )
-    if run.screening and count > 1 and not run.contributor_faults.f:
-        warnings.append(
-            f"screening drops at most f updates, and with {count} contributors f is 0; it takes"
-            " effect with four or more"
-        )
     if count > DEFAULT_RULE_MEMBERS and run.aggregation.rule == Aggregation().rule:
         warnings.append(
             f"the rule {run.aggregation.rule} has no proven bound above {DEFAULT_RULE_MEMBERS}"
