@@ -76,6 +76,17 @@ def _validation_metric(metrics: Mapping[str, Any], kind: str) -> float | None:
     return None
 
 
+def _judge_with_training_loss(swarm: Swarm, step: LoopStep) -> None:
+    if (loss := step.loss) is None:
+        return
+
+    def quiet_loss(model: nn.Module, batch: Any) -> Any:
+        with step.quiet():
+            return loss(batch)
+
+    swarm.score_with(quiet_loss, step.dataset, collate_fn=step.collate)
+
+
 class BaseSwarmCallback:
     """The framework-independent half of a ``SwarmCallback``.
 
@@ -101,7 +112,7 @@ class BaseSwarmCallback:
         self._private = self.run.data.mode == "private"
         self._options = {"private": self._private, **options}
         self._round_callbacks: list[Callable[[int], Measured]] = []
-        self._scoring: Callable[[Swarm], None] = lambda swarm: None
+        self._scoring: Callable[[Swarm], None] | None = None
         self._loader: Any = None
         self._holds_agreed = False
         self._repeated: Generator[Any, None, None] | None = None
@@ -129,6 +140,8 @@ class BaseSwarmCallback:
         collate_fn: Callable[[list[Any]], Any] | None = None,
     ) -> None:
         """Judge the updates, for screening or credit. May be called before training starts.
+
+        In a run with screening, the default is the framework's training loss on the train set.
 
         Args:
             loss_fn: As for ``Swarm.score_with``.
@@ -220,7 +233,10 @@ class BaseSwarmCallback:
         swarm = self.swarm = join(self._source, model, optimizers, schedulers, **options)
         for function in self._round_callbacks:
             swarm.on_round(function)
-        self._scoring(swarm)
+        if self._scoring is not None:
+            self._scoring(swarm)
+        elif self.run.screening and loaders.batches_samples(self._loader):
+            _judge_with_training_loss(swarm, step(swarm, self._loader))
         self._read_state(swarm)
         if swarm.replays.is_audited:
             swarm.replays.use_step(step(swarm, self._loader))

@@ -1,10 +1,10 @@
-"""One optimizer step of a Lightning ``Trainer``, as audits replay it."""
+"""One optimizer step of a Lightning ``Trainer``, as audits replay it, and its loss."""
 
 from __future__ import annotations
 
 import copy
 from collections import OrderedDict
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager
 from typing import Any
 
@@ -31,6 +31,12 @@ def lightning_step(trainer: Any, swarm: Swarm, loader: Any) -> LoopStep:
     loop = fit.epoch_loop
     automatic, manual = loop.automatic_optimization, loop.manual_optimization
 
+    def step_arguments(given: Batch, index: int) -> Any:
+        batch = trainer.precision_plugin.convert_input(given)
+        batch = module._on_before_batch_transfer(batch, dataloader_idx=0)
+        batch = trainer.strategy.batch_to_device(batch, dataloader_idx=0)
+        return loop._build_kwargs(OrderedDict(), batch, index)
+
     def take(batches: Sequence[Batch], enter: Callable[[int], None]) -> None:
         for number, given in enumerate(batches):
             enter(number)
@@ -38,14 +44,18 @@ def lightning_step(trainer: Any, swarm: Swarm, loader: Any) -> LoopStep:
             loop.batch_progress.current.ready = index + 1
             loop.batch_progress.is_last_batch = index + 1 == trainer.num_training_batches
             follow_run(trainer, swarm, index)
-            batch = trainer.precision_plugin.convert_input(given)
-            batch = module._on_before_batch_transfer(batch, dataloader_idx=0)
-            batch = trainer.strategy.batch_to_device(batch, dataloader_idx=0)
-            arguments = loop._build_kwargs(OrderedDict(), batch, index)
+            arguments = step_arguments(given, index)
             if module.automatic_optimization:
                 automatic.run(trainer.optimizers[0], index, arguments)
             else:
                 manual.run(arguments)
+
+    def loss(batch: Batch) -> Any:
+        # A step may change its batch in place. Index 0 often triggers extra logging.
+        arguments = step_arguments(copy.deepcopy(batch), 1)
+        with trainer.precision_plugin.train_step_context():
+            output = module.training_step(*arguments.values())
+        return output["loss"] if isinstance(output, Mapping) else output
 
     @contextmanager
     def quiet() -> Iterator[None]:
@@ -64,4 +74,5 @@ def lightning_step(trainer: Any, swarm: Swarm, loader: Any) -> LoopStep:
 
     settings = (trainer.gradient_clip_val, trainer.gradient_clip_algorithm, trainer.precision)
     source = repr([source_of(type(module).training_step), *map(str, settings)])
-    return LoopStep(take, loader.dataset, loader.collate_fn, source, quiet=quiet)
+    own_loss = loss if module.automatic_optimization else None  # a manual step also trains
+    return LoopStep(take, loader.dataset, loader.collate_fn, source, quiet=quiet, loss=own_loss)

@@ -16,6 +16,7 @@ from torch.utils.data import (
 )
 
 from torchbft.primitives.errors import ConfigError
+from torchbft.pytorch.data import is_map_style
 from torchbft.pytorch.loading.seeded import SeededDataset, seeded_indices
 from torchbft.pytorch.loading.streams import fail_when_exhausted, repeat_passes
 from torchbft.pytorch.session import Swarm
@@ -36,6 +37,12 @@ def loader_batch_size(loader: object) -> int | None:
     """Return the batch size of a DataLoader, or None if it does not have a fixed one."""
     size = getattr(_batch_sampler(loader), "batch_size", None)
     return size if isinstance(size, int) else None
+
+
+def batches_samples(loader: object) -> bool:
+    """Return whether a loader collates samples of a map-style dataset, so that any can be drawn."""
+    is_batched = hasattr(loader, "collate_fn") and _batch_sampler(loader) is not None
+    return is_batched and is_map_style(getattr(loader, "dataset", None))
 
 
 def check_assignable(loader: object) -> None:

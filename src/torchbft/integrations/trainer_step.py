@@ -1,4 +1,4 @@
-"""One optimizer step of the Hugging Face ``Trainer``, as audits replay it."""
+"""One optimizer step of the Hugging Face ``Trainer``, as audits replay it, and its loss."""
 
 from __future__ import annotations
 
@@ -46,6 +46,10 @@ def trainer_step(trainer: Any, swarm: Swarm, loader: Any) -> LoopStep:
             accelerator.clip_grad_norm_(model.parameters(), args.max_grad_norm)
         trainer.optimizer.step()
 
+    def loss(batch: Batch) -> Any:
+        with trainer.compute_loss_context_manager():
+            return trainer.compute_loss(trainer.model, trainer._prepare_inputs(copy.copy(batch)))
+
     @contextmanager
     def quiet() -> Iterator[None]:
         with ExitStack() as stack:
@@ -62,4 +66,4 @@ def trainer_step(trainer: Any, swarm: Swarm, loader: Any) -> LoopStep:
         source_of(x) for x in own if not getattr(x, "__module__", "").startswith("transformers")
     ]
     source = repr([*code, *(getattr(args, name) for name in _SETTINGS)])
-    return LoopStep(take, loader.dataset, loader.collate_fn, source, quiet=quiet)
+    return LoopStep(take, loader.dataset, loader.collate_fn, source, quiet=quiet, loss=loss)

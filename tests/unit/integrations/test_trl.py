@@ -9,6 +9,7 @@ import torch
 import trl
 
 import tiny_models
+from judging_node import JudgingNode
 from torchbft.integrations.huggingface import SwarmCallback
 from torchbft.pytorch.solo import SoloNode, local_run
 
@@ -61,6 +62,13 @@ def test_a_member_trains_as_the_plain_trainer_does(kind, lora, caplog):
     assert_same(found, plain(kind, lora=lora))
     assert [report[2] for report in node.swarm.reports] == found[0]["eval_loss"]
     assert not [record for record in caplog.records if record.name.startswith("torchbft")]
+
+
+@pytest.mark.parametrize(("kind", "lora"), [("SFT", False), ("DPO", True)])
+def test_a_member_judges_with_its_trainers_loss_and_logs_as_before(kind, lora, tmp_path):
+    found = train(kind, node := JudgingNode(run_of(screening={}), tmp_path), lora=lora)
+    assert node.accuses_the_reversed_update()
+    assert_same(found, plain(kind, lora=lora))
 
 
 def test_the_comparison_notices_another_outer_step():

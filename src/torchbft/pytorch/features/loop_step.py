@@ -1,4 +1,4 @@
-"""What a training loop tells a feature that replays its steps, such as audits."""
+"""What a training loop tells a feature that replays its steps, or measures its loss."""
 
 from __future__ import annotations
 
@@ -36,6 +36,7 @@ class LoopStep:
         source: What members compare of their code.
         function: The script's step function, if it has one.
         quiet: Returns a context in which a framework records and logs nothing.
+        loss: Returns a batch's training loss without a step, if the framework can.
     """
 
     take: Callable[[Sequence[Batch], Callable[[int], None]], None]
@@ -44,6 +45,7 @@ class LoopStep:
     source: str
     function: TrainStep | None = None
     quiet: Callable[[], AbstractContextManager[object]] = nullcontext
+    loss: Callable[[Batch], Any] | None = None
 
     @staticmethod
     def of(

@@ -112,7 +112,7 @@ def member(kind, request, loss=loss_of, scorers=range(4), job=SCORE_JOB):
 @pytest.mark.parametrize("kind", ["ddp", "fsdp", "tp"])
 def test_ranks_screen_as_one_process_does(kind, tmp_path):
     files = decode(write_request(tmp_path, is_harmful=False), ScoreRequest)
-    request = encode(ScreenRequest(files.base, files.updates, 2, (), files.seed))
+    request = encode(ScreenRequest(files.base, files.updates, 2, 2, (), files.seed))
     expected, _ = member("", request, job=SCREEN_JOB)
     assert sum(score != 0 for score in expected) == 2
 

@@ -13,11 +13,12 @@ from torchbft.primitives.errors import ConfigError
 from torchbft.primitives.runspec import RunSpec
 from torchbft.pytorch.data import Batch, Feed, part_of
 from torchbft.pytorch.features.audit.audited_round import AuditedRound
-from torchbft.pytorch.features.audit.borrow import ReplayHooks, TrainingState
 from torchbft.pytorch.features.audit.own_rounds import MemberRound
+from torchbft.pytorch.features.audit.replay_hooks import ReplayHooks
 from torchbft.pytorch.features.audit.replica import BaseReplica, Steps, Subject
 from torchbft.pytorch.features.audit.schedule import Options, Schedule
 from torchbft.pytorch.features.loop_step import LoopStep, ReplayPosition
+from torchbft.pytorch.features.training_state import TrainingState
 from torchbft.pytorch.links.base import TrainerHook
 from torchbft.pytorch.links.jobs import isolated
 from torchbft.pytorch.loading.prefetch import tensors_in

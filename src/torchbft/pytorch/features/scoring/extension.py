@@ -83,7 +83,7 @@ class MeasuringExtension(TrainerExtension):
         where = " on every rank" if ranks.size > 1 else ""
         self._member.warn(
             f"{self.without_loss}; {cause}call swarm.score_with(loss_fn, dataset){where} before the"
-            f" loop. {self.consequence}"
+            f" loop, or the callback's score_with. {self.consequence}"
         )
         return b""
 

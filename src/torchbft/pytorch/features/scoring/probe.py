@@ -20,6 +20,7 @@ from torchbft.protocols.round.ledger.assignment import Slice, sample_indices
 from torchbft.pytorch.data import Batch, Feed
 from torchbft.pytorch.features.attribution import blaming_sender
 from torchbft.pytorch.features.extension import LossFunction
+from torchbft.pytorch.features.training_state import TrainingState
 from torchbft.pytorch.links.jobs import JobSteps
 from torchbft.pytorch.randomness import seed_torch
 from torchbft.pytorch.sharding.lockstep import aborting_together
@@ -27,7 +28,7 @@ from torchbft.pytorch.sharding.ranks import Ranks
 from torchbft.pytorch.sharding.state_shard import encode_header
 from torchbft.tensors.compression import get_codec
 from torchbft.tensors.defaults import standard_tensor_defaults
-from torchbft.tensors.dtensors import local_values, reshard
+from torchbft.tensors.dtensors import reshard
 from torchbft.tensors.files import state_file
 from torchbft.tensors.layout import StateLayout, local_tensors
 from torchbft.tensors.state import AgreedState
@@ -136,7 +137,7 @@ class LossProbe(ABC):
                 *(live[spec.name] for spec in layout.frozen if spec.kind != "parameter"),
                 *(tensor for tensor in local.values() if not isinstance(tensor, nn.Parameter)),
             ]
-            saved = [(x, local_values(x).to("cpu", copy=True)) for x in changing]
+            saved = TrainingState(self._model, (), (), changing)
         # Rank 0 may score alone, or another rank may fail, so no rank must wait for the others.
         synced = [
             m for m in self._model.modules() if isinstance(m, nn.SyncBatchNorm) and m.training
@@ -149,8 +150,7 @@ class LossProbe(ABC):
             finally:
                 for module in synced:
                     module.train()
-                for tensor, values in saved:
-                    local_values(tensor).copy_(values)
+                saved.restore()
 
     def _evaluate(
         self, batches: _WeightedBatches, seed: int, *, is_foreign: bool

@@ -1,7 +1,7 @@
-"""Lend a loop's own model and optimizers to a replay, and put them back as they were.
+"""Lend a loop's own model and optimizers to a side job, and put them back as they were.
 
 A step function may refer to them in many ways, and a sharded or compiled model cannot be copied. So
-a replay runs on the same objects. Weights wait on the host meanwhile, and optimizer state in place.
+the job runs on the same objects. Weights wait on the host meanwhile, and optimizer state in place.
 """
 
 from __future__ import annotations
@@ -9,7 +9,6 @@ from __future__ import annotations
 import copy
 from collections import defaultdict
 from collections.abc import Collection, Iterator, Sequence
-from contextlib import contextmanager
 from typing import Any, NamedTuple
 
 import torch
@@ -19,7 +18,6 @@ from torch.optim.lr_scheduler import LRScheduler
 
 from torchbft.pytorch.round.optimizers.inner_optimizer import unwrap_scheduler
 from torchbft.pytorch.round.optimizers.optimizer_state import (
-    hookables,
     optimizer_chain,
     param_groups,
 )
@@ -27,8 +25,6 @@ from torchbft.tensors.dtensors import local_values, reshard
 
 MAX_ATTRIBUTE_VALUES = 1 << 16
 """A module's plain tensor is a statistic, such as a metric's, up to this size, and else a cache."""
-
-_HOOKS = ("_optimizer_step_pre_hooks", "_optimizer_step_post_hooks")
 
 
 class _SavedParameter(NamedTuple):
@@ -50,7 +46,7 @@ class TrainingState:
         model: The model.
         optimizers: Its optimizers.
         schedulers: Their schedulers.
-        moving: The parameters whose values are kept.
+        moving: The tensors whose values are kept, besides buffers and statistics.
     """
 
     def __init__(
@@ -72,7 +68,7 @@ class TrainingState:
         tables += _optimizer_dicts(optimizers)
         tables += public_dicts
         statistics = [value for value in values if _is_statistic(value)]
-        tensors = [*moving, *model.buffers(), *statistics]
+        tensors = {id(each): each for each in (*moving, *model.buffers(), *statistics)}.values()
 
         # Each of these pairs a live object with a copy of its contents.
         self._tables = [(table, dict(table)) for table in tables]
@@ -137,42 +133,3 @@ def _is_writable(tensor: Tensor) -> bool:
         return False
     dimensions = zip(values.stride(), values.shape, strict=True)
     return not any(stride == 0 and size > 1 for stride, size in dimensions)
-
-
-class ReplayHooks:
-    """Lets a replay's step hooks take the place of the member's. The script's own hooks stay."""
-
-    def __init__(self, optimizers: Sequence[Optimizer]) -> None:
-        targets = [target for optimizer in optimizers for target in hookables(optimizer)]
-        self._tables: list[dict[int, Any]] = [
-            getattr(target, name) for target in targets for name in _HOOKS
-        ]
-        self._own: list[dict[int, Any]] = [{} for _ in self._tables]
-
-    @contextmanager
-    def collecting(self) -> Iterator[None]:
-        """Take the hooks that the block registers as the replay's, and remove them."""
-        before = [set(table) for table in self._tables]
-        yield
-        for table, known, own in zip(self._tables, before, self._own, strict=True):
-            for key in [*table]:
-                if key not in known:
-                    own[key] = table.pop(key)
-
-    @contextmanager
-    def installed(self) -> Iterator[None]:
-        """Replace the member's hooks for the duration of the block."""
-        before = [dict(table) for table in self._tables]
-        for table, hooks, own in zip(self._tables, before, self._own, strict=True):
-            table.clear()
-            for key, hook in hooks.items():
-                if getattr(hook, "__module__", "").startswith("torchbft."):
-                    table.update(own)  # all take the position of the member's first hook
-                else:
-                    table[key] = hook
-        try:
-            yield
-        finally:
-            for table, hooks in zip(self._tables, before, strict=True):
-                table.clear()
-                table.update(hooks)
