@@ -169,7 +169,10 @@ def test_an_attack_matches_the_cpu(device: torch.device, name: str, rule: str) -
     def call(x_ND: Tensor) -> Any:
         attack, known = attacks.get(name)(), StatefulRule(robust.get(rule), 3)
         views = [
-            attacks.VectorView(x_ND[0], x_ND, [*x_ND[:t]], 15, 3, t, rule=known) for t in (0, 2)
+            attacks.VectorView(
+                x_ND[0], x_ND, [*x_ND[:t]], 15, 3, t, rule=known, loss_gradient=torch.cos
+            )
+            for t in (0, 2)
         ]
         batch = attack.batch(x_ND, x_ND.argmax(1))
         return batch, [attack.forge(view).nan_to_num() for view in views]

@@ -9,13 +9,16 @@ Shapes: N honest peers, D parameters.
 from __future__ import annotations
 
 import dataclasses
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
+from functools import partial
+from typing import Any
 
 import torch
-from torch import Tensor
+from torch import Tensor, nn
 
 from torchbft.attacks.declaration import Knowledge
 from torchbft.attacks.gradient.view import KnownRule, VectorAttack, VectorView
+from torchbft.attacks.loss_probe import LossProbe
 from torchbft.attacks.oracle import Oracle
 from torchbft.primitives.ids import PeerId
 from torchbft.tensors.layout import StateLayout
@@ -90,6 +93,22 @@ class Adversary:
     ) -> None:
         self.attack = attack
         self._n, self._f, self._seed, self._oracle, self._rule = n, f, seed, oracle, rule
+        self._probe: LossProbe | None = None
+
+    def watch_step(
+        self, train: Callable[..., Tensor], model: nn.Module, loss: Callable[[nn.Module, Any], Any]
+    ) -> Callable[..., Tensor]:
+        """Return a step that trains as ``train`` does, and lets the attack differentiate the loss.
+
+        Args:
+            train: The peer's training step.
+            model: The model that it trains.
+            loss: The task's loss of a model on a batch.
+        """
+        if not self.attack.needs_loss:
+            return train
+        self._probe = LossProbe(train, model, loss)
+        return self._probe
 
     def batch(self, x: Tensor, y: Tensor) -> tuple[Tensor, Tensor]:
         """Return the batch that the attacker trains on.
@@ -115,7 +134,7 @@ class Adversary:
             round: The round number.
             update: The update that the peer would send if it were honest.
             codec: Unused.
-            layout: Unused.
+            layout: The tensors in ``update``.
             history: Aggregates of earlier rounds (each float32, D), oldest first.
         """
         honest_ND = None
@@ -130,5 +149,6 @@ class Adversary:
             round=round,
             seed=self._seed,
             rule=self._rule,
+            loss_gradient=partial(self._probe.gradient, layout) if self._probe else None,
         )
         return dataclasses.replace(update, parameters_D=self.attack.forge(view).contiguous())

@@ -47,6 +47,8 @@ _ADAPTIVE: dict[str, str] = {
     "drift": "gradient.bounded:DriftAttack",
     "backdoor": "gradient.poisoning:Backdoor",
     "focus": "gradient.focus:Focus",
+    "turned": "gradient.uphill:Turned",
+    "slow_drift": "gradient.uphill:SlowDrift",
     "free_rider": "gradient.free_riding:FreeRider",
     "stale_copy": "gradient.free_riding:StaleCopy",
     "colluding_scorers": "protocol.scoring:ColludingScorers",

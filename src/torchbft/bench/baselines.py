@@ -22,9 +22,10 @@ from torchbft.primitives.errors import DecodeError
 from torchbft.primitives.ids import PeerId
 from torchbft.primitives.runspec import NEW_OUTER, Outer, RunSpec
 from torchbft.pytorch.data import Feed, MapStyle, own_positions, private_seed, round_samples
+from torchbft.pytorch.features.extension import task_loss
 from torchbft.pytorch.joining.start_state import initial_state
 from torchbft.pytorch.links.base import RoundOutcome, RoundStart, TrainerHook
-from torchbft.pytorch.round.attacker import intercept_updates
+from torchbft.pytorch.round.attacker import TrainBatch, intercept_updates, watched_step
 from torchbft.pytorch.round.local_round import LocalRound
 from torchbft.pytorch.solo import Slices
 from torchbft.pytorch.task import Task, TaskStep, build_model, evaluate
@@ -73,7 +74,7 @@ class CohortResult:
 class _CohortMember:
     peer: PeerId
     work: LocalRound
-    step: TaskStep
+    step: TrainBatch
     feed: Feed
     hook: TrainerHook | None
 
@@ -150,15 +151,12 @@ class _Cohort:
         model = build_model(self._task, self._run)
         optimizer = self._task.build_optimizer(model)
         data = self._task.train_set if shards is None else shards[peer]
+        honest = TaskStep(self._task, model, optimizer, self._run, peer)
+        step = watched_step(honest, hook, model, task_loss(self._task))
         work = LocalRound(model, [optimizer], (), self._run, start=self.state)
         intercept_updates(work, hook, self._run)
-        return _CohortMember(
-            peer,
-            work,
-            TaskStep(self._task, model, optimizer, self._run, peer),
-            Feed(data, self._run.training.batch_size, peer=peer),
-            hook,
-        )
+        feed = Feed(data, self._run.training.batch_size, peer=peer)
+        return _CohortMember(peer, work, step, feed, hook)
 
     def round(self, round: int, *, publish: Publish | None, checks: bool) -> None:
         """Train every member and aggregate their updates."""

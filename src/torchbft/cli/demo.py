@@ -89,9 +89,9 @@ def demo(
     Each peer runs in its own processes. The seed selects the Byzantine peers; the protocol does
     not know which or how many they are. The result is compared with one member that trains
     alone, and with three baselines that use a plain mean: under the same gradient attack, without
-    an attack, and with the honest peers only. The ledger is then verified offline and an HTML
-    report is written. Exits with 3 if the run halted or no round counted, and with 1 if a check
-    failed.
+    an attack, and with the honest peers only. With screening, it is also compared with the rule
+    alone under that attack. The ledger is then verified offline and an HTML report is written.
+    Exits with 3 if the run halted or no round counted, and with 1 if a check failed.
 
     Example: torchbft demo --attack alie --byzantine 2 --json
 

@@ -82,6 +82,8 @@ def install_attack(
 ) -> Oracle | None:
     """Install an attack in the attackers' nodes (protocol attack) or trainers (gradient attack).
 
+    In a run with screening, attackers that aim at the loss also send false scores.
+
     Returns:
         For an omniscient attack, the oracle that exposes the honest updates. The caller must
         close it.
@@ -89,11 +91,9 @@ def install_attack(
     from torchbft.attacks.adversary import HonestWitness
     from torchbft.attacks.cheats.training import Cheat
     from torchbft.attacks.dissensus import Dissensus
-    from torchbft.attacks.gradient.known import StatefulRule
     from torchbft.attacks.gradient.view import VectorAttack
     from torchbft.attacks.protocol.agent import Agent
     from torchbft.attacks.protocol.byzantine_peer import peer_builder
-    from torchbft.tensors import aggregation
 
     kind = attacks.get(attack)
     if issubclass(kind, Dissensus):
@@ -110,10 +110,9 @@ def install_attack(
     if not issubclass(kind, VectorAttack):
         what = f"{attack} is neither a gradient attack nor an attack on the round protocol"
         raise ConfigError(what, code="unsupported-attack", where="--attack")
-    rule, f = local.run.aggregation.rule, local.run.contributor_faults.f
-    adversaries, oracle = _adversaries(
-        local, kind, attackers, strength, lambda: StatefulRule(aggregation.get(rule), f)
-    )
+    if kind.needs_loss and local.run.screening:
+        install_attack(local, "colluding_scorers", attackers, None)
+    adversaries, oracle = _adversaries(local, kind, attackers, strength, knows_rule=True)
     local.hooks.update(adversaries)
     if oracle is not None:
         local.hooks.update({name: HonestWitness(name, oracle) for name in local.without(attackers)})
@@ -131,13 +130,17 @@ def _adversaries(
     kind: type[VectorAttack],
     attackers: Sequence[PeerId],
     strength: float | None,
-    make_rule: Callable[[], Any] = lambda: None,
+    *,
+    knows_rule: bool,
 ) -> tuple[dict[PeerId, Adversary], Oracle | None]:
     """Return each attacker's trainer hook, and their shared oracle if the attack is omniscient."""
     from torchbft.attacks.adversary import Adversary
     from torchbft.attacks.declaration import Knowledge
+    from torchbft.attacks.gradient.known import StatefulRule
     from torchbft.attacks.oracle import Oracle, create_directory
+    from torchbft.tensors import aggregation
 
+    rule, f = local.run.aggregation.rule, local.run.contributor_faults.f
     oracle = None
     # With credit, the question is what a real copycat earns, and commit-reveal gives it no oracle.
     knowledge = Knowledge.HISTORY if local.run.scoring and kind.name == "copycat" else None
@@ -150,7 +153,7 @@ def _adversaries(
         name: adversary(
             attack(),
             seed=seed + name.encode(),
-            rule=make_rule(),
+            rule=StatefulRule(aggregation.get(rule), f) if knows_rule else None,
             oracle=_oracle_for(local.run, name, oracle),
         )
         for name in attackers
@@ -172,8 +175,12 @@ def train_undefended(
     attackers: Sequence[PeerId],
     strength: float | None,
     train: Callable[..., _T],
+    *,
+    with_rule: bool = False,
 ) -> _T | None:
     """Call ``train`` with the ``simulate`` options for an unchecked plain mean under attack.
+
+    With ``with_rule``, the options are for the run's rule and its f, without screening.
 
     Returns:
         The result of ``train``. None without attackers, or unless the attack is a gradient attack.
@@ -182,11 +189,12 @@ def train_undefended(
 
     if not attackers or not issubclass(kind := attacks.get(attack), VectorAttack):
         return None
-    adversaries, oracle = _adversaries(local, kind, attackers, strength)
+    adversaries, oracle = _adversaries(local, kind, attackers, strength, knows_rule=with_rule)
+    options: dict[str, Any] = {"checks": False}
+    if with_rule:
+        options = {"rule": local.run.aggregation.rule, "f": local.run.contributor_faults.f}
     try:
-        return train(
-            attackers=adversaries, publish=oracle.publish if oracle else None, checks=False
-        )
+        return train(attackers=adversaries, publish=oracle.publish if oracle else None, **options)
     finally:
         if oracle is not None:
             oracle.close()

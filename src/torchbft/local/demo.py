@@ -163,6 +163,7 @@ def format_summary(result: Mapping[str, Any]) -> str:
     if "audit_result" in result:
         rows += [("audits:", result["audit_result"])]
         rows += [("evidence:", path) for path in result.get("evidence_files", ())]
+    rows += _screening_rows(result)
     rows += _gossip_rows(result)
     if result["finalized_wrong"]:
         rows += [("SAFETY FAILURE:", "honest peers finalized different blocks or models")]
@@ -179,6 +180,19 @@ def format_summary(result: Mapping[str, Any]) -> str:
     if "accounts" in result:
         lines += ["", format_accounts(msgspec.convert(result["accounts"], dict[str, AccountRow]))]
     return "\n".join(lines)
+
+
+def _screening_rows(result: Mapping[str, Any]) -> list[tuple[str, str]]:
+    """Return the labelled line that counts dropped updates, or none without screening."""
+    if (counts := result.get("screening")) is None:
+        return []
+    text = f"{counts['honest_dropped']} of {counts['honest_updates']} honest updates"
+    if result["liars"]:
+        byzantine = f"{counts['byzantine_dropped']} of {counts['byzantine_updates']}"
+        text = f"{byzantine} Byzantine and {text}"
+    if counts["rounds"] < result["rounds_counted"] + result["rounds_void"]:
+        text += f" in the last {counts['rounds']} rounds"
+    return [("screening:", f"dropped {text}")]
 
 
 def _gossip_rows(result: Mapping[str, Any]) -> list[tuple[str, str]]:

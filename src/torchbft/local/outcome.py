@@ -14,11 +14,13 @@ from msgspec import structs, to_builtins
 from torchbft.local.swarm import LocalRun, read_peer_phase
 from torchbft.primitives.faults import FaultModel
 from torchbft.primitives.ids import PeerId
+from torchbft.protocols.round.features.screening.ledger import KEPT_ROUNDS
 from torchbft.report.accusations import unverified_reports
 from torchbft.report.compression import compression_stats
 from torchbft.report.formatting import format_bytes
 from torchbft.report.gossip import gossip_view
 from torchbft.report.run_view import DOWN_WEIGHT_THRESHOLD, RunView, load_run_view
+from torchbft.report.screening import screening_view
 from torchbft.verify.findings import Verdict
 
 PERCENT = 100.0
@@ -36,6 +38,8 @@ class References:
     Three use a plain mean: ``reference_*`` has all peers honest, ``honest_only_*`` leaves out the
     Byzantine peers, and ``undefended_*`` includes their attack. The last is None for attacks on the
     protocol. ``alone_*`` is one honest member that takes its steps without the others.
+    ``unscreened_*`` is the run's rule under the attack, without screening. It is None unless the
+    run has screening and a gradient attack.
     """
 
     reference_accuracy: float
@@ -46,6 +50,8 @@ class References:
     undefended_loss: float | None = None
     alone_accuracy: float | None = None
     alone_loss: float | None = None
+    unscreened_accuracy: float | None = None
+    unscreened_loss: float | None = None
 
 
 def assess_run(
@@ -93,6 +99,7 @@ def assess_run(
         **flagged_peers(view, verdict, honest),
         **_audit_results(verdict, [local.peer_directory(name) for name in honest]),
         **_rl_results(view, verdict, honest),
+        **_screening_results(view, verdict, attackers),
         "convicted": list(verdict.convicted),
         "report": str(local.plan.out / "report.html"),
         "halted_because": halt_reason(view, honest),
@@ -133,6 +140,26 @@ def _rl_results(view: RunView, verdict: Verdict, honest: Sequence[PeerId]) -> di
         "rollouts": {member.name: structs.asdict(member) for member in record.members},
         "rollout_result": record.describe(),
     }
+
+
+def _screening_results(
+    view: RunView, verdict: Verdict, attackers: Sequence[PeerId]
+) -> dict[str, Any]:
+    """Return the ``--json`` key that counts dropped updates, or none without screening."""
+    if (summary := screening_view(view, verdict)) is None:
+        return {}
+    rounds = verdict.rounds[-KEPT_ROUNDS:]  # the ledger forgets earlier drops
+    accepted = [name for each in rounds for name in each.accepted]
+    byzantine_updates = sum(name in attackers for name in accepted)
+    byzantine_dropped = sum(summary.dropped.get(name, 0) for name in attackers)
+    counts = {
+        "rounds": len(rounds),
+        "byzantine_updates": byzantine_updates,
+        "byzantine_dropped": byzantine_dropped,
+        "honest_updates": len(accepted) - byzantine_updates,
+        "honest_dropped": sum(summary.dropped.values()) - byzantine_dropped,
+    }
+    return {"screening": counts}
 
 
 def _gossip_results(

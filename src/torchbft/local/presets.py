@@ -21,6 +21,7 @@ if TYPE_CHECKING:
     from torchbft.pytorch.tasks.lora import LoraFineTuning
 
 BASELINES = {
+    "unscreened": "the rule alone, attacked",
     "undefended": "plain mean, same attack",
     "reference": "plain mean, no attack",
     "honest_only": "plain mean, honest peers only",
@@ -232,6 +233,13 @@ def train_references(
     honest = train("honest_only", peers=local.without(attackers)) if attackers else clean
     attacked = train_undefended(local, attack, attackers, strength, partial(train, "undefended"))
     accuracy, loss = attacked or (None, None)
+    unscreened = None
+    if local.run.screening:
+        train_rule = partial(train, "unscreened")
+        unscreened = train_undefended(
+            local, attack, attackers, strength, train_rule, with_rule=True
+        )
+    unscreened_accuracy, unscreened_loss = unscreened or (None, None)
     print_status(f"training baseline: {BASELINES['alone']}…")
     peer = (local.without(attackers) or local.names)[0]
     shard = None if local.shards is None else local.shards[peer]
@@ -245,6 +253,8 @@ def train_references(
         undefended_loss=loss,
         alone_accuracy=None if alone_accuracy is None else PERCENT * alone_accuracy,
         alone_loss=finite_loss(alone_loss),
+        unscreened_accuracy=unscreened_accuracy,
+        unscreened_loss=unscreened_loss,
     )
 
 

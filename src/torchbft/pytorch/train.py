@@ -15,7 +15,7 @@ from torchbft.pytorch.features.extension import LossMeasure, TaskMember, Trainer
 from torchbft.pytorch.links.base import NodeLink, RunOver, TrainerHook
 from torchbft.pytorch.links.client import NodeClient
 from torchbft.pytorch.links.connect import check_member, connect, member_directory
-from torchbft.pytorch.round.attacker import hooked_step
+from torchbft.pytorch.round.attacker import hooked_step, watched_step
 from torchbft.pytorch.session import Swarm
 from torchbft.pytorch.task import (
     Task,
@@ -139,6 +139,7 @@ def train_with(
                 return over
         optimizer = task.build_optimizer(model)
         step = hooked_step(TaskStep(task, model, optimizer, run, peer), adversary, model, optimizer)
+        step = watched_step(step, adversary, model, task_loss(task))
         failed.pop_all()
     private = run.data.mode == "private"
     with Swarm(

@@ -28,6 +28,7 @@ def views(draw: st.DrawFn) -> attacks.VectorView:
         round=draw(st.integers(0, 2**40)),
         seed=draw(st.binary(max_size=32)),
         rule=draw(st.sampled_from([None, lambda rows_ND: rows_ND.median(dim=0).values])),
+        loss_gradient=torch.cos,
     )
 
 

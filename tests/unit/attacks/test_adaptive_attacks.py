@@ -493,7 +493,8 @@ def test_attacks_fall_back_to_the_history_and_then_to_honesty(
 def test_knowledge_own_is_rejected_if_it_makes_an_attack_honest(name: str) -> None:
     kind, own_D = attacks.get(name), torch.arange(1.0, 9.0)
     poisons = kind.batch is not attacks.VectorAttack.batch
-    if poisons or not torch.equal(kind().forge(attacks.VectorView(own_D, n=7, f=2)), own_D):
+    seen = attacks.VectorView(own_D, n=7, f=2, loss_gradient=torch.cos)
+    if poisons or not torch.equal(kind().forge(seen), own_D):
         assert kind(knowledge="own").knowledge == "own"
     else:
         with raises(PreconditionError, "insufficient-knowledge"):

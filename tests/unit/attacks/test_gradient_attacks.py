@@ -219,7 +219,7 @@ def test_no_strength_means_the_default_for_every_vector(name: str) -> None:
     assert issubclass(kind, attacks.VectorAttack)
     assert kind(None).strength == kind().strength == kind.default_strength
     assert kind(0.5).strength == 0.5
-    seen = view(rows(), rule=median_rule)
+    seen = view(rows(), rule=median_rule, loss_gradient=torch.cos)
     bits = [kind(*given).forge(seen).view(torch.int32) for given in ((), (None,))]
     assert torch.equal(*bits)
 

@@ -26,7 +26,7 @@ STANDARD = {
 """Attacks that must cost at most one point of accuracy on average."""
 ADAPTIVE = {
     *("optimal_ipm", "mimic", "min_max", "min_sum", "fang", "rop", "drift", "backdoor", "focus"),
-    *("free_rider", "stale_copy", "colluding_scorers"),
+    *("free_rider", "stale_copy", "colluding_scorers", "turned", "slow_drift"),
     "dissensus",
 }
 """Adaptive attacks, whose effect is only measured."""

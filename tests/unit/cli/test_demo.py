@@ -11,6 +11,7 @@ from typing import Any
 
 import pytest
 import torch
+from msgspec import structs
 
 from checks import raises
 from pbft_scripted import ScriptedValidators
@@ -39,6 +40,7 @@ from torchbft.primitives.errors import ConfigError
 from torchbft.primitives.ids import PeerId
 from torchbft.primitives.keys import SigningKey
 from torchbft.primitives.runspec import Aggregation, Data, RunSpec, dump_run, new_member
+from torchbft.primitives.screening import Screening
 from torchbft.primitives.wire import encode
 from torchbft.report.run_view import PeerView, RunView
 from torchbft.tensors import aggregation
@@ -152,6 +154,22 @@ def test_attacker_seeds_differ_by_peer_and_by_run(install: Install) -> None:
     swarm.plan = replace(swarm.plan, seed=4)
     install("gaussian")
     assert len(first | seeds(swarm)) == 4
+
+
+@pytest.mark.parametrize(("attack", "scorers"), [("turned", ATTACKERS), ("gaussian", ())])
+def test_with_screening_attackers_of_the_loss_also_send_false_scores(
+    swarm: LocalRun, attack: str, scorers: tuple[PeerId, ...]
+) -> None:
+    swarm.run = structs.replace(RUN, screening=Screening())
+    install_attack(swarm, attack, ATTACKERS, None)
+    assert (tuple(swarm.hooks), tuple(swarm.builds)) == (ATTACKERS, scorers)
+
+
+def test_the_rule_alone_has_the_runs_rule_and_f(swarm: LocalRun) -> None:
+    options: Any = train_undefended(swarm, "turned", ATTACKERS, None, dict, with_rule=True)
+    assert (options["rule"], options["f"]) == ("nnm+trimmed_mean", 2)
+    assert "checks" not in options
+    assert train_undefended(swarm, "withholder", ATTACKERS, None, dict, with_rule=True) is None
 
 
 def test_the_strength_is_passed_to_the_attack(install: Install) -> None:
@@ -569,6 +587,15 @@ def test_the_summary_compares_losses_where_they_are_the_headline(changed: dict[s
     assert "held-out loss" not in summary_rows(result)
     rows = summary_rows(result | changed)
     assert rows["held-out loss"] == ["1.500 torchbft", "1.750 one member alone"]
+
+
+def test_the_summary_shows_what_screening_dropped_and_gained() -> None:
+    counts = {"rounds": 40, "byzantine_updates": 80, "byzantine_dropped": 70}
+    counts |= {"honest_updates": 200, "honest_dropped": 1}
+    rows = summary_rows(RESULT | {"screening": counts, "unscreened_accuracy": 80.0})
+    assert rows["screening"] == ["dropped 70 of 80 Byzantine and 1 of 200 honest updates"]
+    assert rows["accuracy"][1] == "80.0 % the rule alone, attacked"
+    assert "screening" not in summary_rows(RESULT)
 
 
 def test_the_summary_shows_failures() -> None:

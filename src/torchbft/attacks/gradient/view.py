@@ -39,6 +39,9 @@ class VectorView:
         seed: The attacker's random seed.
         rule: A function of all updates, or a rule from ``torchbft.robust`` or its name, which is
             then called with ``f``. None if the attacker does not know the rule.
+        loss_gradient: Takes an update (D), and returns the gradient, by that update, of the
+            attacker's loss at the round's start weights minus the update. None if the attacker has
+            no loss.
 
     Raises:
         PreconditionError: If a rule is given and there are more than ``n`` honest updates.
@@ -52,6 +55,7 @@ class VectorView:
     round: int = 0
     seed: bytes = field(default=b"", repr=False)
     rule: KnownRule | None = None
+    loss_gradient: Callable[[Tensor], Tensor] | None = None
 
     def __post_init__(self) -> None:
         if self.rule is not None and self.honest_ND is not None and len(self.honest_ND) > self.n:
@@ -88,6 +92,7 @@ class VectorAttack(Attack):
     Attributes:
         most_knowledge: The highest level that the attack can use.
         least_knowledge: The lowest level at which the attack differs from an honest peer.
+        needs_loss: Whether ``forge`` raises ``PreconditionError`` without ``view.loss_gradient``.
 
     Raises:
         PreconditionError: If ``knowledge`` is unknown or outside that range.
@@ -96,6 +101,7 @@ class VectorAttack(Attack):
     kind: ClassVar[Kind] = "vector"
     most_knowledge: ClassVar[Knowledge]
     least_knowledge: ClassVar[Knowledge] = Knowledge.OWN
+    needs_loss: ClassVar[bool] = False
 
     def __init__(
         self, strength: float | None = None, *, knowledge: Knowledge | str | None = None

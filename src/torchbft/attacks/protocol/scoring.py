@@ -1,4 +1,4 @@
-"""Attacks on the scores that decide credit."""
+"""Attacks on the scores that decide credit and screening."""
 
 from __future__ import annotations
 
@@ -8,14 +8,16 @@ from torchbft.attacks.protocol.agent import Agent
 from torchbft.protocols.round.features.credit.interface import Scored
 from torchbft.protocols.round.features.credit.queries import scoring_of
 from torchbft.protocols.round.features.credit.scores import MAX_SCORE
+from torchbft.protocols.round.features.screening.interface import Screened
+from torchbft.protocols.round.features.screening.ledger import open_screening
 
 
 class ColludingScorers(Agent):
-    """Give the highest score to every accomplice and the lowest to everyone else.
+    """Give the best score to every accomplice and the worst to everyone else.
 
-    The median over 2f + 1 scorers stays within the range of the honest scores. A score is an
-    opinion about private data, so a false one is not evidence. In a run without credit this peer
-    is honest.
+    The best score is the highest for credit, and the lowest harm for screening. Of 2f + 1 scores,
+    the one that counts stays within the range of the honest ones. A score is an opinion about
+    private data, so a false one is not evidence. In a run with neither feature this peer is honest.
     """
 
     name = "colluding_scorers"
@@ -27,4 +29,8 @@ class ColludingScorers(Agent):
         ):
             scores = (-MAX_SCORE if name in self.victims else MAX_SCORE for name in scoring.authors)
             return [Scored(event.round, tuple(scores))]
+        if isinstance(event, Screened) and (found := open_screening(self.application.state)):
+            authors = (update.author for update in found[1].accepted)
+            harms = (MAX_SCORE if name in self.victims else -MAX_SCORE for name in authors)
+            return [Screened(event.round, tuple(harms))]
         return [event]

@@ -6,6 +6,7 @@ Shape suffix: D parameter values.
 from __future__ import annotations
 
 from collections import deque
+from collections.abc import Callable
 from dataclasses import replace
 from typing import Any, Protocol
 
@@ -42,6 +43,20 @@ def hooked_step(
     """Return a task's training step, or its replacement if the hook has a ``wrap_step`` method."""
     wrap = getattr(hook, "wrap_step", None)
     return train if wrap is None else wrap(train, model, optimizer)
+
+
+def watched_step(
+    train: TrainBatch,
+    hook: TrainerHook | None,
+    model: nn.Module,
+    loss: Callable[[nn.Module, Any], Tensor | float],
+) -> TrainBatch:
+    """Give the step and the task's loss to a hook with a ``watch_step`` method. Return its step.
+
+    Unlike ``hooked_step``, this is not applied to an audit's replay, which is on another model.
+    """
+    watch = getattr(hook, "watch_step", None)
+    return train if watch is None else watch(train, model, loss)
 
 
 def hooked_batch(batch: Any, hook: TrainerHook | None) -> Any:
