@@ -27,7 +27,7 @@ unexport PYTHONDONTWRITEBYTECODE  # or each of the tests' many processes compile
 .PHONY: demo environments test test-slow test-compute test-gpu test-contract test-oldest oldest-pins lint lint-workflows docs bench libraries minilm attacks cometbft chain contract proto clean
 
 demo: $(READY) ## four members with private data, one of them Byzantine, one model
-	$(BIN)/torchbft demo --out runs/demo --force --screening --attack turned --peers 4 --byzantine 1 \
+	$(BIN)/torchbft demo --out runs/demo --force --attack turned --peers 4 --byzantine 1 \
 		--alpha 0.5 --rounds 3 --inner-steps 400 --batch-size 16
 
 environments: $(OLDEST)/.ready $(CONTRACT)/.ready ## install the Python packages of all test tiers

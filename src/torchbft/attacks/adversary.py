@@ -18,7 +18,7 @@ from torch import Tensor, nn
 
 from torchbft.attacks.declaration import Knowledge
 from torchbft.attacks.gradient.view import KnownRule, VectorAttack, VectorView
-from torchbft.attacks.loss_probe import LossProbe
+from torchbft.attacks.gradient_tap import GradientTap
 from torchbft.attacks.oracle import Oracle
 from torchbft.primitives.ids import PeerId
 from torchbft.tensors.layout import StateLayout
@@ -93,7 +93,7 @@ class Adversary:
     ) -> None:
         self.attack = attack
         self._n, self._f, self._seed, self._oracle, self._rule = n, f, seed, oracle, rule
-        self._probe: LossProbe | None = None
+        self._tap: GradientTap | None = None
 
     def watch_step(
         self, train: Callable[..., Tensor], model: nn.Module, loss: Callable[[nn.Module, Any], Any]
@@ -107,8 +107,8 @@ class Adversary:
         """
         if not self.attack.needs_loss:
             return train
-        self._probe = LossProbe(train, model, loss)
-        return self._probe
+        self._tap = GradientTap(train, model, loss)
+        return self._tap
 
     def batch(self, x: Tensor, y: Tensor) -> tuple[Tensor, Tensor]:
         """Return the batch that the attacker trains on.
@@ -149,6 +149,6 @@ class Adversary:
             round=round,
             seed=self._seed,
             rule=self._rule,
-            loss_gradient=partial(self._probe.gradient, layout) if self._probe else None,
+            loss_gradient=partial(self._tap.gradient, layout) if self._tap else None,
         )
         return dataclasses.replace(update, parameters_D=self.attack.forge(view).contiguous())

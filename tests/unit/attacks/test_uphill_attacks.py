@@ -5,7 +5,7 @@ import torch
 
 from checks import raises
 from torchbft import attacks
-from torchbft.attacks.loss_probe import LossProbe
+from torchbft.attacks.gradient_tap import GradientTap
 from torchbft.primitives.errors import PreconditionError
 from torchbft.tensors.layout import StateLayout
 
@@ -36,19 +36,19 @@ def test_a_view_without_a_loss_is_rejected(name):
         attacks.get(name)().forge(attacks.VectorView(OWN_D))
 
 
-def test_the_probe_differentiates_at_the_start_weights_minus_the_update():
+def test_the_tap_differentiates_at_the_start_weights_minus_the_update():
     model = torch.nn.Linear(3, 1, bias=False)
 
     def train(batch, **at):
         return model.weight.data.add_(1.0)
 
-    probe = LossProbe(train, model, lambda model, batch: batch * model.weight.square().sum() / 2)
+    tap = GradientTap(train, model, lambda model, batch: batch * model.weight.square().sum() / 2)
     layout = StateLayout.from_module(model)
     for round in range(2):
         start_D = model.weight.detach().flatten().clone()
         for index in range(4):
-            probe(0.25, round=round, index=index, base=0)
+            tap(0.25, round=round, index=index, base=0)
         for _ in range(2):
-            torch.testing.assert_close(probe.gradient(layout, OWN_D), OWN_D - start_D)
+            torch.testing.assert_close(tap.gradient(layout, OWN_D), OWN_D - start_D)
         torch.testing.assert_close(model.weight.detach().flatten(), start_D + 4)
         assert model.weight.grad is None

@@ -11,6 +11,7 @@ from torchbft.primitives.wire import WIRE_VERSION, encode
 from torchbft.protocols.peer import create_peer
 from torchbft.protocols.round.features.credit.scores import encode_scores
 from torchbft.protocols.round.features.screening import ledger
+from torchbft.protocols.round.features.screening.counts import KEPT_ROUNDS
 from torchbft.protocols.round.features.screening.records import ScreenScores, ScreenTimeout
 from torchbft.protocols.round.features.screening.summary import notice, summarize
 from torchbft.protocols.round.ledger.messages import encode_bitmap, sign
@@ -156,7 +157,7 @@ def test_the_tally_drops_the_worst_above_the_margin():
 
 
 def test_a_member_that_catches_up_still_knows_what_was_dropped():
-    assert ledger.KEPT_ROUNDS > state_follower.MAX_BACKLOG + 2
+    assert KEPT_ROUNDS > state_follower.MAX_BACKLOG + 2
 
 
 def test_the_simulator_notices_a_tally_that_attackers_control(monkeypatch):

@@ -4,6 +4,9 @@ from __future__ import annotations
 
 import msgspec
 
+KEPT_ROUNDS = 80
+"""The dropped updates stay known for longer than a peer that catches up goes back."""
+
 
 class ScreeningSummary(msgspec.Struct, frozen=True):
     """Screening so far.

@@ -17,6 +17,7 @@ from collections.abc import Sequence
 from msgspec.structs import replace
 
 from torchbft.protocols.round.features.credit.scores import MAX_SCORE, decode_scores
+from torchbft.protocols.round.features.screening.counts import KEPT_ROUNDS
 from torchbft.protocols.round.features.screening.records import (
     SCORES_SLOT,
     TIMEOUT_SLOT,
@@ -38,9 +39,6 @@ from torchbft.protocols.round.ledger.state import (
     feature,
     with_extension,
 )
-
-KEPT_ROUNDS = 80
-"""The dropped updates stay known for longer than a peer that catches up goes back."""
 
 NO_SPARE_UPDATE = "the rule needs every accepted update"
 TOO_FEW_JUDGES = "fewer than 2f+1 members judged the updates"

@@ -19,7 +19,7 @@ KEPT_BATCHES = 4
 """The latest training batches, over which each gradient is summed."""
 
 
-class LossProbe:
+class GradientTap:
     """Wraps a training step, to keep the round's start weights and its latest batches.
 
     Args:
