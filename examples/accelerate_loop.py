@@ -46,14 +46,23 @@ model, optimizer = accelerator.prepare(model, optimizer)  # FSDP2 needs both in 
 group = torch.distributed.group.WORLD if accelerator.num_processes > 1 else None
 swarm = torchbft.join(run, model, optimizer, scheduler, link=link, name=name, process_group=group)
 
+
+def loss_of(model: torch.nn.Module, batch: list[torch.Tensor]) -> torch.Tensor:
+    """Return the loss on a batch, for training and for screening the members' updates."""
+    x, y = (tensor.to(accelerator.device) for tensor in batch)
+    return cross_entropy(model(x), y)
+
+
+swarm.score_with(loss_of, train_set)
+
 # The sampler already gives each process its share, so the loader is not passed to prepare().
 loader = DataLoader(train_set, batch_sampler=swarm.batch_sampler(train_set))
 
 with swarm:
     while not swarm.over:
-        for x, y in loader:  # one pass is one round
+        for batch in loader:  # one pass is one round
             with accelerator.accumulate(model):
-                loss = cross_entropy(model(x.to(accelerator.device)), y.to(accelerator.device))
+                loss = loss_of(model, batch)
                 accelerator.backward(loss)
                 optimizer.step()
                 optimizer.zero_grad()

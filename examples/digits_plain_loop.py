@@ -1,4 +1,4 @@
-"""Turn an ordinary PyTorch training loop into a member of a run by changing three lines.
+"""Turn an ordinary PyTorch training loop into a member of a run by changing a few lines.
 
 python examples/digits_plain_loop.py                  # alone, in this process
 python examples/digits_plain_loop.py run.toml [NAME]  # as a member of the run in run.toml
@@ -29,6 +29,7 @@ if run is None:
     link = SoloNode(run, samples=len(train_set))
 
 swarm = torchbft.join(run, model, optimizer, scheduler, link=link, name=name)
+swarm.score_with(lambda model, batch: cross_entropy(model(batch[0]), batch[1]), train_set)
 
 
 @swarm.on_round

@@ -72,6 +72,7 @@ if run is None:
     link = SoloNode(run)
 
 swarm = torchbft.join(run, model, optimizer, private=True, link=link, name=args.name)
+swarm.score_with(lambda _, batch: loss_of(batch[0]), train_set)
 
 
 @swarm.on_round

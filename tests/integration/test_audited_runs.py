@@ -46,6 +46,7 @@ def test_a_compressed_run_suspends_a_cheater_and_survives_a_crash(tmp_path, monk
     assert result["suspended"] == result["byzantine_peers"]
     assert result["convicted"] == result["flagged_auditors"] == []
     assert result["audit_overhead"] > 0
+    assert verify(plan.out).summaries["screening"].screened > 0
     assert result["audits"].opened_bytes > 0
     honest = [m for m in result["audits"].members if m.name not in result["byzantine_peers"]]
     assert all(member.passed >= 3 for member in honest)

@@ -16,6 +16,7 @@ from torchbft.local.demo import format_summary, run_demo
 from torchbft.local.swarm import SwarmPlan
 from torchbft.primitives.runspec import Timing, load_run
 from torchbft.pytorch.links.ipc import ProcessLink
+from torchbft.verify.run import verify
 
 pytestmark = [pytest.mark.integration, pytest.mark.slow, pytest.mark.xdist_group("features")]
 
@@ -50,6 +51,7 @@ def test_a_staked_run_learns_suspends_a_cheater_and_survives_a_crash(tmp_path, m
     assert (tmp_path / "crashed").exists()
     assert (result["honest_roots_equal"], result["ledger_verified"]) == (True, True)
     assert result["reward"] > result["reward_before"] + 0.1
+    assert verify(plan.out).summaries["screening"].screened > 0
     assert result["suspended"] == result["byzantine_peers"]
     assert 1 <= result["max_staleness_seen"] <= result["max_staleness"]
     workers = {m.name for m in load_run(plan.out / "run.toml").members if m.is_behind_nat}

@@ -13,11 +13,17 @@ from torchbft.verify.run import verify
 pytestmark = [pytest.mark.integration, pytest.mark.slow, pytest.mark.xdist_group("swarms")]
 
 
-@pytest.mark.parametrize(
-    "options", [{}, {"codec": "mask", "overlap": True, "credit": True}], ids=["plain", "combined"]
-)
-def test_a_harmful_update_is_dropped_and_the_verifier_repeats_that(tmp_path, options):
-    plan = SwarmPlan(tmp_path / "run", peers=4, rounds=4, inner_steps=5, screening=True, **options)
+FEATURES = {
+    "plain": {},
+    "overlap": {"codec": "mask", "overlap": True, "credit": True},
+    "light": {"peers": 5, "voters": 4, "light_members": True, "adaptive_steps": True},
+}
+
+
+@pytest.mark.parametrize("features", FEATURES)
+def test_a_harmful_update_is_dropped_and_the_verifier_repeats_that(tmp_path, features):
+    options = {"peers": 4} | FEATURES[features]
+    plan = SwarmPlan(tmp_path / "run", rounds=4, inner_steps=5, **options)
     result = run_demo(plan, "sign_flip", 1, references=False, quiet=True)
     assert result["honest_roots_equal"]
     verdict = verify(plan.out)
