@@ -61,9 +61,11 @@ def test_a_node_votes_to_void_only_a_round_that_waits_for_its_root(
         due = SimpleNamespace(unsigned_round=unsigned)
         monkeypatch.setattr(NodeContext, "state", due)
         monkeypatch.setattr(host._effects, "feed", fed.append)
+        # No await until the undo: the node's other tasks must not see this state.
         for reason in ("without a vote", "two versions"):
             admin.request_void(tmp_path / A, os.getpid(), reason)
-            await swarm.until(lambda: not admin.has_void_request(tmp_path / A))
+            host._on_admin_signal()
+            assert not admin.has_void_request(tmp_path / A)
         host._on_admin_signal()  # the request has been consumed
         monkeypatch.undo()
 

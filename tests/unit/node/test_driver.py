@@ -504,6 +504,7 @@ def test_a_trainer_with_a_different_model_is_rejected(
         monkeypatch.setattr(node_swarm, "initial_state", lambda: other)
         swarm.up(A)
         assert await swarm.tasks.pop(A) == EXIT_FAILED
+        await swarm.until(lambda: swarm.trainees[A].over is not None)  # read by another thread
 
     swarm = LocalSwarm(tmp_path, count=1)
     run_swarm(swarm, story)
