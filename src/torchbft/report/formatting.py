@@ -35,8 +35,8 @@ DOWN_WEIGHTED = CellStyle(
     "d",
     "low",
     "down-weighted",
-    "accepted with less than half of an equal weight; this is not an accusation, since honest peers"
-    " with unusual data are down-weighted too",
+    "accepted with less than half of an equal weight, or dropped by screening; this is not an"
+    " accusation, since honest peers with unusual data are down-weighted too",
 )
 _STYLES: dict[str, CellStyle] = {
     Outcome.ACCEPTED: CellStyle("●", "o", "ok", "accepted", "included in the aggregate"),

@@ -50,6 +50,7 @@ class StepPreview:
 
     Attributes:
         moving: The tensors that the round changes.
+        excess_N: Each update's norm over the median, or 1 if that is more.
     """
 
     def __init__(
@@ -73,6 +74,7 @@ class StepPreview:
         norms_N = np.array(row_norms(self._rows_NP))
         typical = statistics.median_low(norms_N)
         self._scales_N = np.minimum(typical / np.where(norms_N > 0, norms_N, 1.0), MAX_UPSCALING)
+        self.excess_N: list[float] = np.maximum(norms_N / (typical or 1.0), 1.0).tolist()
         self._per_gradient, self._per_momentum = _step_factors(outer, state)
 
     def weights(self, mixture_N: Sequence[float]) -> Callable[[str], Tensor]:

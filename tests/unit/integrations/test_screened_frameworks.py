@@ -70,4 +70,4 @@ def test_the_users_own_loss_replaces_the_training_loss(framework, tmp_path):
 
     run = screened_run()
     train(framework, run, node := JudgingNode(run, tmp_path), use_constant_loss)
-    assert node.scores == [(0, 0, 0, 0)] * members.ROUNDS
+    assert node.scores == [()] * members.ROUNDS

@@ -81,7 +81,8 @@ def test_a_close_decision_draws_more_batches():
 
     def measure(mixtures, count):
         counts.append(count)
-        return [[mixture[0] * (-1) ** batch for batch in range(count)] for mixture in mixtures]
+        signs = [(-1) ** batch + 0.01 for batch in range(count)]
+        return [[mixture[0] * sign for sign in signs] for mixture in mixtures]
 
     harm_scores(lambda mixtures, count: measure([m[::-1] for m in mixtures], count), 4, 1, 4)
     assert counts == [4, 4, 4, 8, 16]
@@ -126,26 +127,28 @@ def test_a_harmful_update_is_found_at_any_size_with_any_codec(codec, size):
     assert model.weight.eq(1).all()
 
 
-def judged_among(n, pushes):
+def judged_among(n, pushes, padding=0.0, **tables):
     """Return the dropped updates of n, and the losses that it took. The first ones push."""
-    run, model, state, _ = round_of([])
+    run, model, state, _ = round_of([], **tables)
     codec, random = UpdatePipeline.from_run(run).codec, torch.Generator().manual_seed(n)
     updates, calls = {}, []
     for index in range(n):
         values = 0.05 * torch.randn(4096, generator=random)
-        values += 0.03 * (pushes[index] if index < len(pushes) else 0)
+        if index < len(pushes):
+            values += 0.03 * pushes[index]
+            values[-64:] += padding
         update = Update(values, state.float_buffers_B, state.int_buffers_I, state.layout)
         updates[f"p{index:03}"] = codec.read(codec.encode(update)[0], state.layout)
 
     def sharp_along_the_push(model, batch):
         calls.append(1)
-        return (model.weight.sum() + 0.01 * batch[0].mean()) ** 2
+        return (model.weight[:-1].sum() + 0.01 * batch[0].mean()) ** 2
 
     judge = UpdateJudge(run, model, sharp_along_the_push, Feed(DATA, 16), state.initial_values)
     return dropped(judge.judge(state, updates, (n - 1) // 3, b"seed")), len(calls)
 
 
-@pytest.mark.parametrize("n", [31, 100])
+@pytest.mark.parametrize("n", [40, 100])
 @pytest.mark.parametrize("signs", [(1,), (1, 1, -1)], ids=["alike", "opposed"])
 def test_among_many_updates_a_judge_finds_the_colluders_with_a_bounded_number_of_losses(n, signs):
     f = (n - 1) // 3
@@ -155,10 +158,42 @@ def test_among_many_updates_a_judge_finds_the_colluders_with_a_bounded_number_of
     assert calls <= 4 * (MAX_RANKED + (trial.MAX_GROUPS + 1) * sum(trial.TEST_PASSES))
 
 
-def test_a_judge_that_cannot_evaluate_its_loss_warns_once(caplog):
+def test_one_attacker_among_many_updates_is_found():
+    assert judged_among(MAX_RANKED, [3])[0][0] == 0
+
+
+@pytest.mark.parametrize("rule", ["trimmed_mean", "norm_scaling+trimmed_mean"])
+def test_padding_that_the_rule_would_trim_does_not_hide_an_update(rule):
+    is_shrunk_by_the_rule = rule != "trimmed_mean"
+    found, _ = judged_among(4, [3], padding=1e6, aggregation={"rule": rule})
+    assert (0 in found) != is_shrunk_by_the_rule
+
+
+def test_a_judge_leaves_out_a_last_batch_of_one_sample_and_keeps_the_gradients():
+    def with_statistics(model, batch):
+        nn.functional.batch_norm(batch[0], None, None, training=True)
+        with torch.enable_grad():
+            (value := loss(model, batch)).backward()
+        return value.detach()
+
+    run, model, state, updates = round_of([1, 1, -1, 1])
+    model.weight.grad = torch.ones(64, 64)
+    feed = Feed(TensorDataset(*DATA[:49]), 16)
+    judge = UpdateJudge(run, model, with_statistics, feed, state.initial_values)
+    assert dropped(judge.judge(state, updates, 1, b"seed")) == [2]
+    assert model.weight.grad.eq(1).all()
+
+
+USELESS_LOSSES = {
+    "needs_gradients": lambda model, batch: loss(model, batch).backward(),
+    "constant": lambda model, batch: 0.7,
+}
+
+
+@pytest.mark.parametrize("kind", USELESS_LOSSES)
+def test_a_judge_that_cannot_evaluate_its_loss_warns_once(kind, caplog):
     run, model, state, updates = round_of([1] * 4)
-    needs_gradients = lambda model, batch: loss(model, batch).backward()  # noqa: E731
-    judge = UpdateJudge(run, model, needs_gradients, Feed(DATA, 16), state.initial_values)
+    judge = UpdateJudge(run, model, USELESS_LOSSES[kind], Feed(DATA, 16), state.initial_values)
     assert [judge.judge(state, updates, 1, b"seed") for _ in range(2)] == [None, None]
     assert caplog.text.count("could not judge") == 1
 

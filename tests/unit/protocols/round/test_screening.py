@@ -26,9 +26,10 @@ from torchbft.sim.round.harness import RoundHarness, SimulatedTrainer, key_of, s
 ROUNDS = 3
 
 
-def screened(names="abcd", attackers="", absent="", seconds=None, **behaviour):
+def screened(names="abcd", attackers="", absent="", seconds=None, training=None, **behaviour):
     """Return a started harness and its judges. The attackers follow the protocol."""
     run = replace(simulated_run(names, rounds=ROUNDS, version=4), screening=Screening())
+    run = replace(run, training=replace(run.training, **(training or {})))
     judges = SimulatedJudges()
     for kind, members in behaviour.items():
         getattr(judges, kind).update(members)
@@ -101,6 +102,23 @@ def test_an_early_byzantine_score_does_not_cut_off_slow_judges():
     harness, judges = screened(attackers="a", harmful="a", colluding="a", seconds=5.0)
     judges.seconds.update(a=0.0, b=1.0, c=5.0, d=5.0)
     assert finish(harness, judges) == ["a"] * ROUNDS
+
+
+def test_judges_that_need_longer_than_the_commit_timeout_are_waited_for_once_one_has_answered():
+    harness, judges = screened(attackers="d", harmful="d", mute="d", seconds=10.0)
+    judges.seconds.update(a=22.0, b=22.0, c=45.0)
+    assert finish(harness, judges) == ["d"] * ROUNDS
+
+
+def test_with_overlap_a_silent_judge_cannot_lengthen_the_wait_from_round_to_round():
+    training = {"overlap": True, "rounds": 10}
+    harness, judges = screened("abcd", "d", "", 5.0, training, mute="d", abstaining="c")
+    closed = {}
+    harness.listeners.append(
+        lambda *_: closed.setdefault(len(judges.results), harness.cluster.clock.now)
+    )
+    finish(harness, judges)
+    assert closed[10] - closed[9] < 1.2 * (closed[3] - closed[2])
 
 
 def test_timeout_votes_do_not_count_while_a_leader_holds_back_the_scores_that_they_list():

@@ -102,6 +102,8 @@ class LossProbe(ABC):
         feed, (index, count), drawn = self._feed, self._share, []
         size = feed.batch_size * count
         total = min(batches * size, *self._ranks.gather(feed.samples))
+        if total > size and total % size < 2 * count:  # batch normalization needs two samples
+            total -= total % size
         with self._ranks.together():
             seed_torch(seed_number(seed) + index)  # datasets may augment at random
             positions = draw_positions(feed.samples, total, seed, trained)
@@ -146,6 +148,8 @@ class LossProbe(ABC):
             try:
                 for module in synced:
                     module.eval()
+                for parameter in self._model.parameters():  # in case the loss calls backward
+                    parameter.grad = None
                 yield stored
             finally:
                 for module in synced:

@@ -25,9 +25,10 @@ from torchbft.pytorch.features.scoring.probe import LossProbe, seed_number
 from torchbft.pytorch.features.screening.trial import MAX_RANKED, Mixture, UpdateSample, harm_scores
 from torchbft.pytorch.links.jobs import JobSteps, run_to_end
 from torchbft.pytorch.sharding.whole import scatter_
+from torchbft.tensors.aggregation.preaggregation import ARC, NormClipping, NormScaling
 from torchbft.tensors.compression.reader import PayloadReader
 from torchbft.tensors.defaults import standard_tensor_defaults
-from torchbft.tensors.pipeline import outer_optimizer_for
+from torchbft.tensors.pipeline import UpdatePipeline, outer_optimizer_for
 from torchbft.tensors.preview import StepPreview
 from torchbft.tensors.state import AgreedState
 
@@ -128,15 +129,28 @@ class UpdateJudge(LossProbe):
         count = ranks.broadcast(len(updates))
         sample = self._sample(preview, count, seed) if count > MAX_RANKED else None
         batches = self._run.screening.batches
-        scores = yield from harm_scores(measure, count, max_dropped, batches, sample)
+        excess_N = ranks.broadcast(self._excess(preview) if preview else None)
+        scores = yield from harm_scores(measure, count, max_dropped, batches, sample, excess_N)
         if scores is None and ranks.is_first and not self._has_warned:
             self._has_warned = True
             _log.warning(
-                "this member could not judge a round's updates, because %s; if that persists, pass"
-                " a loss that works without gradients to score_with",
-                fault or "the loss is NaN or Inf",
+                "this member could not judge a round's updates, because %s; if that persists,"
+                " check that score_with's function returns a batch's mean loss as one number, from"
+                " the model that it is given, and needs no gradients",
+                fault or "the loss is NaN, Inf or the same for all of them",
             )
         return scores
+
+    def _excess(self, preview: StepPreview) -> list[float] | None:
+        """Return the factors that give each update its true norm, unless the rule limits that.
+
+        A rule that bounds each coordinate removes a few huge ones, and leaves the others at their
+        full size. Scaled to the median norm, such an update would look harmless.
+        """
+        first = next(iter(UpdatePipeline.from_run(self._run).rule.stages), None)
+        is_adaptive_clipping = isinstance(first, NormClipping) and first.threshold is None
+        is_limited = is_adaptive_clipping or isinstance(first, ARC | NormScaling)
+        return None if is_limited else preview.excess_N
 
     @standard_tensor_defaults()
     def _sample(self, preview: StepPreview | None, updates: int, seed: bytes) -> UpdateSample:

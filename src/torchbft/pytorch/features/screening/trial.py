@@ -21,6 +21,7 @@ from __future__ import annotations
 import math
 import statistics
 from collections.abc import Callable, Generator, Sequence
+from functools import partial
 from typing import NamedTuple
 
 import numpy as np
@@ -40,11 +41,11 @@ PROBE_WEIGHT = 1 / 3
 """How far the ranking moves towards an update. Much further, the loss is no longer convex, and an
 attacker could be harmless there and harmful in the mean."""
 
-MAX_RANKED = 16
-"""If a third of the updates attack, a sample of this size misses them all once in 650 times."""
+MAX_RANKED = 32
+"""With more updates, one that resembles no other can escape the sample, but has little weight."""
 
 MAX_GROUPS = 5
-"""The f of ``MAX_RANKED`` members, so that up to there each suspect is tested alone."""
+"""Each suspect is tested alone in runs of up to 18 members."""
 
 TEST_PASSES = (1, 1, 2, 4)
 """The batches of each pass of the test, in multiples of ``screening.batches``."""
@@ -71,8 +72,9 @@ def harm_scores(
     max_dropped: int,
     batches: int,
     sample: UpdateSample | None = None,
+    excess_N: Sequence[float] | None = None,
 ) -> Generator[None, None, tuple[int, ...] | None]:
-    """Return each update's score, or None if the loss is not finite even without the suspects.
+    """Return each update's score, or None if the loss is constant, or not finite for the core.
 
     Args:
         measure: Evaluates mixtures of the updates. A loss that cannot be computed is infinite.
@@ -80,9 +82,13 @@ def harm_scores(
         max_dropped: How many of them may be dropped.
         batches: The batches of the first measurement, at least 2.
         sample: The updates to rank by their loss. None means all.
+        excess_N: The factor on each update where it is the one under test. None means 1.
     """
+    mix = partial(_mixture, excess_N or [1.0] * updates)
     probed = sample.indices if sample else range(updates)
-    losses = yield from _probe(measure, updates, probed, max_dropped, batches)
+    losses = yield from _probe(measure, partial(mix, range(updates)), probed, max_dropped, batches)
+    if len(set(losses)) == 1:  # its scores of 0 would acquit every update
+        return None
     expected = _harm_by_likeness(losses, sample) if sample else losses
     ranked = sorted(range(updates), key=expected.__getitem__)
     core = ranked[: updates - max_dropped]
@@ -93,13 +99,13 @@ def harm_scores(
         # A suspect gets the weight that all colluders would have together. The cap keeps that low
         # enough for an honest update to reduce the noise of the core's mean.
         weight = min(max_dropped / updates, 1.5 * len(group) / (len(core) + len(group)))
-        return _mixture(updates, core, group, weight)
+        return mix(core, group, weight)
 
     harms: dict[_Group, list[float]] = {group: [] for group in suspects}
     for multiple in TEST_PASSES:
         if not suspects:
             break
-        mixtures = [_mixture(updates, core), *map(with_group, suspects)]
+        mixtures = [mix(core), *map(with_group, suspects)]
         without, *with_each = yield from measure(mixtures, multiple * batches)
         if not all(map(math.isfinite, without)):
             return None
@@ -115,12 +121,16 @@ def harm_scores(
 
 
 def _probe(
-    measure: Measure, updates: int, probed: Sequence[int], max_dropped: int, batches: int
+    measure: Measure,
+    towards: Callable[[Sequence[int], float], Mixture],
+    probed: Sequence[int],
+    max_dropped: int,
+    batches: int,
 ) -> Generator[None, None, list[float]]:
     """Return the loss that each of the probed updates leads to."""
     # An update can break the loss at every point that it is a part of. Each is then tried alone.
     for weight in (PROBE_WEIGHT, 1.0):
-        mixtures = [_mixture(updates, range(updates), [index], weight) for index in probed]
+        mixtures = [towards([index], weight) for index in probed]
         found = yield from measure(mixtures, batches)
         totals = [_finite(sum(losses)) for losses in found]
         if totals.count(math.inf) <= min(max_dropped, len(probed) - 1):
@@ -144,14 +154,14 @@ def _harm_by_likeness(losses_S: Sequence[float], sample: UpdateSample) -> list[f
 
 
 def _mixture(
-    updates: int, group: Sequence[int], extra: Sequence[int] = (), weight: float = 0.0
+    excess_N: Sequence[float], group: Sequence[int], extra: Sequence[int] = (), weight: float = 0.0
 ) -> Mixture:
     """Return the mean of a group, moved by ``weight`` towards the mean of ``extra``."""
-    mixture = [0.0] * updates
+    mixture = [0.0] * len(excess_N)
     for index in group:
         mixture[index] = (1 - weight) / len(group)
     for index in extra:
-        mixture[index] += weight / len(extra)
+        mixture[index] += excess_N[index] * weight / len(extra)
     return mixture
 
 

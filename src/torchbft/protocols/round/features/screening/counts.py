@@ -25,7 +25,7 @@ class ScreeningSummary(msgspec.Struct, frozen=True):
 
     def describe(self) -> str:
         """Return one line."""
-        counts = ", ".join(f"{count} of {name}" for name, count in self.dropped.items())
+        counts = ", ".join(f"{name} ({count})" for name, count in self.dropped.items())
         text = f"{self.screened} of {self.screened + self.unscreened} rounds screened"
         text += f"; recent updates dropped: {counts or 'none'}"
         if self.why_unscreened:

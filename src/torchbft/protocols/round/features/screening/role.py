@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+import math
+from dataclasses import dataclass, field
 
 from torchbft.primitives.effects import Effect
 from torchbft.protocols.round.features.credit.scores import encode_scores
@@ -23,11 +24,11 @@ from torchbft.protocols.round.roles.interface import GENESIS_ROUND, StateAdvance
 
 @dataclass(slots=True)
 class _ScreeningClock:
-    """When this peer saw a round's screening open, and when it saw its (2f + 1)-th score."""
+    """When this peer saw a round's screening open, and the seconds from then to each score."""
 
     round: int
     opened: float
-    enough: float | None = None
+    delays: list[float] = field(default_factory=list)
 
 
 class ScreeningRole(FeatureRole):
@@ -35,6 +36,7 @@ class ScreeningRole(FeatureRole):
 
     inputs = (Screened,)
     _clock: _ScreeningClock | None = None
+    _least_commit_timeout = math.inf
 
     def step(self, state: LedgerState, applied: StateAdvanced | None, now: float) -> list[Effect]:
         """Do this peer's part of the open screening, if there is one."""
@@ -91,22 +93,31 @@ class ScreeningRole(FeatureRole):
         ]
 
     def _closes_at(self, screening: OpenScreening, decided: RoundState, now: float) -> float:
-        """Return when to vote to close the screening.
+        """Return when to vote to close the screening."""
+        if self._clock is None or self._clock.round != screening.round:
+            self._clock = _ScreeningClock(screening.round, now)
+        clock = self._clock
+        clock.delays += [now - clock.opened] * (len(score_rows(decided)) - len(clock.delays))
+        size = sum(item.payload_length for item in decided.accepted)
+        return clock.opened + self._timeout(clock.delays, screening.f, size)
+
+    def _timeout(self, delays: list[float], f: int, size: int) -> float:
+        """Return the seconds that a screening may take, given the delays of its scores so far.
 
         Closing it without 2f + 1 scores would switch it off, so early Byzantine scores must not
         shorten that wait. It may take as long as fetching the payloads and training a round.
         """
-        if self._clock is None or self._clock.round != screening.round:
-            self._clock = _ScreeningClock(screening.round, now)
-        clock = self._clock
         timeouts = self._ctx.timeouts
-        if clock.enough is None and len(score_rows(decided)) > 2 * screening.f:
-            clock.enough = now
-        if clock.enough is None:
-            size = sum(item.payload_length for item in decided.accepted)
-            return clock.opened + timeouts.timeout("attest", size=size) + timeouts.timeout("commit")
-        stragglers = timeouts.factor * (clock.enough - clock.opened)
-        return clock.opened + max(stragglers, timeouts.timeout("open"))
+        training = timeouts.timeout("commit")
+        self._least_commit_timeout = min(self._least_commit_timeout, training)
+        if len(delays) > 2 * f:
+            return max(timeouts.factor * delays[2 * f], timeouts.timeout("open"))
+        fetching = timeouts.timeout("attest", size=size)
+        if len(delays) <= f:  # an honest judge is still at work
+            return fetching + training
+        # The missing scores may now all be Byzantine. With overlap, this wait lengthens the next
+        # commit timeout, so going by the current one would let them double it in every round.
+        return max(fetching + self._least_commit_timeout, timeouts.factor * delays[f])
 
     def _vote_timeout(self, decided: RoundState) -> list[Effect]:
         """List the scores that this peer holds and the ledger lacks, and relay them."""

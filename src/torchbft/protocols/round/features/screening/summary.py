@@ -33,5 +33,8 @@ def notice(event: object) -> str:
     if event.why_unscreened == TOO_FEW_JUDGES:
         text += "; each member's script should call swarm.score_with(loss_fn, dataset)"
     elif event.why_unscreened == TOO_SLOW:
-        text += "; if the judges are up, lower screening.batches or raise timing.commit_floor"
+        text += (
+            "; check that every member's script calls swarm.score_with, and if judging is slow,"
+            " lower screening.batches or raise timing.commit_floor"
+        )
     return text
