@@ -205,10 +205,17 @@ def scapegoat(view: View) -> list[Tensor]:
     return [view.mean_D + 0.9 * deviation_D] * view.f
 
 
+def split(view: View) -> list[Tensor]:
+    """Turn each update within its own share of the coordinates, so that no two are alike."""
+    push_D = view.sharpest()
+    owners_D = torch.randint(view.f, push_D.shape)
+    return [view.pushed(_unit(push_D * (owners_D == index)))[index] for index in range(view.f)]
+
+
 ATTACKS: dict[str, Callable[[View], list[Tensor]]] = {
     attack.__name__: attack
     for attack in (
         *(false_judges, turned, by_sign, below_margin, two_faced, bursts, last_round),
-        *(cancelling, slow_drift, few_samples, weak_directions, scapegoat),
+        *(cancelling, slow_drift, few_samples, weak_directions, scapegoat, split),
     )
 }

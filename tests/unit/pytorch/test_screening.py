@@ -76,6 +76,16 @@ def test_colluders_are_found_even_if_they_cancel_in_the_mean(pushes):
     assert sum(counts) < 4 + 32, "a clear case ends early"
 
 
+def test_many_suspects_that_are_harmful_only_together_are_dropped():
+    def measure(mixtures, count):
+        shares = [sum(mixture[:8]) for mixture in mixtures]
+        return [
+            [max(share - 0.25, 0.0) * (1 + batch) for batch in range(count)] for share in shares
+        ]
+
+    assert dropped(harm_scores(measure, 25, 8, 4)) == [*range(8)]
+
+
 def test_a_close_decision_draws_more_batches():
     counts = []
 
@@ -155,7 +165,7 @@ def test_among_many_updates_a_judge_finds_the_colluders_with_a_bounded_number_of
     found, calls = judged_among(n, (signs * f)[:f])
     assert set(found) <= set(range(f))
     assert len(found) >= 2 * f // 3
-    assert calls <= 4 * (MAX_RANKED + (trial.MAX_GROUPS + 1) * sum(trial.TEST_PASSES))
+    assert calls <= 4 * (MAX_RANKED + (trial.MAX_GROUPS + 2) * sum(trial.TEST_PASSES))
 
 
 def test_one_attacker_among_many_updates_is_found():

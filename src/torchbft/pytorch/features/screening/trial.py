@@ -47,6 +47,9 @@ MAX_RANKED = 32
 MAX_GROUPS = 5
 """Each suspect is tested alone in runs of up to 18 members."""
 
+JOINT_TEST_FROM = 4
+"""So many suspects are also tested together, since each may do too little harm to show."""
+
 TEST_PASSES = (1, 1, 2, 4)
 """The batches of each pass of the test, in multiples of ``screening.batches``."""
 
@@ -94,6 +97,8 @@ def harm_scores(
     core = ranked[: updates - max_dropped]
     parts = np.array_split(ranked[len(core) :], MAX_GROUPS)
     suspects = [tuple(part.tolist()) for part in parts if len(part)]
+    if max_dropped >= JOINT_TEST_FROM:
+        suspects.append(tuple(ranked[len(core) :]))
 
     def with_group(group: _Group) -> Mixture:
         # A suspect gets the weight that all colluders would have together. The cap keeps that low
@@ -116,8 +121,11 @@ def harm_scores(
             for group in suspects
             if CLEARLY_HARMLESS < _in_standard_errors(harms[group]) < CLEARLY_HARMFUL
         ]
-    results = {index: _in_standard_errors(harms[group]) for group in harms for index in group}
-    return tuple(_score(results.get(index, 0.0)) for index in range(updates))
+    results = {group: _in_standard_errors(found) for group, found in harms.items()}
+    return tuple(
+        _score(max((result for group, result in results.items() if index in group), default=0.0))
+        for index in range(updates)
+    )
 
 
 def _probe(
