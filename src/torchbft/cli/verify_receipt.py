@@ -9,8 +9,8 @@ import msgspec
 import typer
 
 from torchbft.cli.options import Json
-from torchbft.cli.output import ExitCode, print_error, print_result
-from torchbft.inference.receipts.client import VerifiedAnswer, verify_answer
+from torchbft.cli.output import ExitCode, print_error, print_result, print_status
+from torchbft.inference.receipts.client import VerifiedAnswer, single_signer_warning, verify_answer
 from torchbft.inference.receipts.contradictions import find_contradiction, is_same_question
 from torchbft.primitives.errors import ConfigError, DecodeError, ReceiptError
 from torchbft.primitives.nesting import decode_json
@@ -52,6 +52,10 @@ def verify_receipt(
     answer = _verify_file(file, spec, model, as_json)
     receipt, signers = answer.receipt, sorted(answer.receipt.signatures)
     data = {"valid": True, "signers": signers, "model": receipt.model.digest, "receipt": receipt}
+    caveat = single_signer_warning(spec)
+    data["warnings"] = [caveat] if caveat else []
+    if caveat:
+        print_status(f"warning: {caveat}")
     lines = [f"valid: signed by {', '.join(signers)} of run {receipt.run_id}"]
     lines.append(f"model {receipt.model.name!r} in {receipt.dtype}, digest {data['model']}")
     if receipt.model.root:

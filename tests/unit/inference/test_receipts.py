@@ -32,6 +32,7 @@ from torchbft.inference.receipts.client import verify_answer
 from torchbft.inference.receipts.collection import SignatureCollection, SignatureReply
 from torchbft.inference.receipts.contradictions import find_contradiction
 from torchbft.inference.receipts.format import SIGN_DOMAIN, Receipt, digest_of, output_of
+from torchbft.inference.rendezvous import RankIdentity
 from torchbft.inference.token_scores import TokenScore
 from torchbft.primitives.keys import SigningKey
 from torchbft.primitives.runspec import dump_run
@@ -326,6 +327,36 @@ def test_the_command_checks_a_file_and_finds_a_contradiction(tiny_server, answer
         f"import sys, torchbft.cli.main as m; exit(m.main({command}) or 'torch' in sys.modules)"
     )
     assert subprocess.run([sys.executable, "-c", script], check=False).returncode == 0
+
+
+@pytest.mark.parametrize("members", [1, 3, 4])
+def test_a_receipt_that_rank_0_can_make_alone_comes_with_a_warning(
+    answer, members, tmp_path, capsys, recwarn
+):
+    seats = [
+        RankIdentity.from_secret(b"t" * 32, rank, members, ("127.0.0.1", 0))
+        for rank in range(members)
+    ]
+    run = seats[0].run
+    receipt = msgspec.convert(answer["receipt"], Receipt)
+    receipt = replace(receipt, run_id=run.run_id.hex(), signatures={})
+    for rank, seat in enumerate(seats[: 1 + members // 4]):
+        receipt.signatures[f"rank-{rank}"] = seat.key.sign(SIGN_DOMAIN, receipt.digest).hex()
+    response = answer | {"receipt": msgspec.to_builtins(receipt)}
+    verify_receipt(run, ASK | CHAT, response)
+    assert any("rank 0 alone" in str(each.message) for each in recwarn) == (members < 4)
+
+    (tmp_path / "run").write_text(dump_run(run))
+    (tmp_path / "a").write_text(json.dumps({"request": ASK | CHAT, "response": response}))
+    assert (
+        main(["verify-receipt", str(tmp_path / "a"), "--run", str(tmp_path / "run"), "--json"]) == 0
+    )
+    printed = capsys.readouterr()
+    assert (
+        bool(json.loads(printed.out)["warnings"])
+        == ("rank 0 alone" in printed.err)
+        == (members < 4)
+    )
 
 
 def test_a_client_without_a_run_file_is_pointed_to_the_servers(tmp_path, capsys):

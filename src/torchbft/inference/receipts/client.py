@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import struct
+import warnings
 from collections.abc import Iterable, Mapping
 from pathlib import Path
 from typing import Any, NamedTuple
@@ -61,9 +62,27 @@ def verify_receipt(
     Raises:
         ReceiptError: The receipt is missing or invalid, or is for something else.
         ConfigError: The run file is invalid or not signed.
+
+    Warns:
+        UserWarning: The run has fewer than four members, so that one signature is enough.
     """
     spec = run if isinstance(run, RunSpec) else load_run(Path(run))
-    return verify_answer(spec, request, response, model).receipt
+    receipt = verify_answer(spec, request, response, model).receipt
+    if caveat := single_signer_warning(spec):
+        warnings.warn(caveat, UserWarning, stacklevel=2)
+    return receipt
+
+
+def single_signer_warning(run: RunSpec) -> str | None:
+    """Return what a receipt of a run that tolerates no attacker fails to prove, or None."""
+    count = len(run.members)
+    if FaultModel(count).f:
+        return None
+    return (
+        f"the run has {count} member{'s' * (count > 1)}, so one signature is enough, and rank 0"
+        " alone can make a valid receipt for any answer; to tolerate one dishonest member, serve"
+        " with four or more"
+    )
 
 
 def verify_answer(run: RunSpec, request: Any, response: Any, model: str = "") -> VerifiedAnswer:
