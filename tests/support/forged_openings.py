@@ -19,7 +19,7 @@ from torchbft.protocols.round.features.audit.bisection import exhaustive_step
 from torchbft.protocols.round.features.audit.interface import Duty
 from torchbft.protocols.round.features.audit.records import Opened
 from torchbft.pytorch.features.audit import carry as carries
-from torchbft.pytorch.features.audit import snapshots
+from torchbft.pytorch.features.audit import sketches, snapshots
 from torchbft.pytorch.features.audit.bundle import BundleWriter, read_sections, read_snapshot
 from torchbft.pytorch.features.audit.opening import NotedHeader, OpeningHeader
 from torchbft.pytorch.features.audit.replica import run_to_end
@@ -86,6 +86,7 @@ class Forger:
         self._directory = tempfile.TemporaryDirectory()
         self.folder = Path(self._directory.name)
         run = replace(tiny_run(inner_state="keep", inner_steps=2, **settings), version=version)
+        self._flags = run.format
         member = SoloMember(task(), run, self.folder)
         earlier = member.train()
         presented = member.present(member.train())
@@ -111,7 +112,7 @@ class Forger:
         link, transcript, digest = self._link, self._own.record.transcript, snapshots.digest(carry)
         if states:
             transcript = replace(transcript, states=tuple(map(snapshots.step_digest, states)))
-        sketch = carries.sketch(carry, digest) if self._is_bisected else b""
+        sketch = sketches.sketch(carry, digest, self._flags) if self._is_bisected else b""
         links = (commitments.trace_root(link, carries.carry_root(digest, sketch)),)
         if self._is_bisected:
             transcript = transcript.shortened()

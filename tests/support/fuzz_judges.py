@@ -26,7 +26,8 @@ from torchbft.protocols.round.features.rollouts.records import Order, Policy, Ti
 from torchbft.protocols.round.ledger import messages as m
 from torchbft.pytorch.data import Feed
 from torchbft.pytorch.features.audit.evidence import EvidenceHeader, find_fault, read_evidence
-from torchbft.pytorch.features.audit.replica import Subject, run_to_end
+from torchbft.pytorch.features.audit.opening import Subject
+from torchbft.pytorch.features.audit.replica import run_to_end
 from torchbft.pytorch.features.rl.batches import Rollouts
 from torchbft.pytorch.features.rl.sampling import complete
 from torchbft.pytorch.features.scoring.scorer import UpdateScorer

@@ -211,7 +211,6 @@ class Format:
     has_bfloat16_carries = Flag(3, ("A carry is", "float32", "bfloat16"))
     has_carry_sketches = _addition(3, "A carry has a sketch in the tolerance tier")
     has_round_notes = _addition(3, "An opening has notes on its round")
-    compares_adam_directions = _addition(3, "The tolerance tier also compares Adam's direction")
     has_generator_pin = _addition(3, "`audit.generator` pins an accelerator's random numbers")
     has_loop_audits = _addition(3, "Audits of a plain loop")
     checks_overlapped_rounds = _addition(3, "Audits or credit with overlap")
@@ -278,6 +277,15 @@ class Format:
     # Version 4
 
     has_screening = _addition(4, "[Screening](docs/protocol/screening.md)")
+    limits_inactive_jurors = Flag(
+        4, ("The limit of f inactive members counts", "all contributors", "only the jury")
+    )
+    refuses_loose_audits = Flag(
+        4, ("16-bit weights whose steps an audit cannot bound", "a warning", "an error")
+    )
+    sketches_blocks = Flag(
+        4, ("A carry's sketch has projections of", "each kind of tensor", "each block of values")
+    )
     bounds_rare_rows = Flag(
         4,
         (

@@ -47,9 +47,16 @@ def max_state_bytes(layout: StateLayout) -> int:
     return STATE_COPIES * sum(sizes) + 4096
 
 
+def max_sketch_bytes(layout: StateLayout) -> int:
+    """Return the size limit for a carry's sketch. It has a line for each kind or block."""
+    blocks = sum(spec.size // 4096 + 1 for spec in layout.all_tensors)
+    return 64 * (64 + 2 * STATE_COPIES * blocks)
+
+
 def max_opening_bytes(layout: StateLayout, steps: int, *, has_states: bool) -> int:
     """Return the size limit for an opening: the carry, the digests, and each step's state."""
-    return max_state_bytes(layout) * (1 + steps * has_states) + 64 * steps
+    sketches = 2 * max_sketch_bytes(layout) if layout.format.sketches_blocks else 0
+    return max_state_bytes(layout) * (1 + steps * has_states) + 64 * steps + sketches
 
 
 class AuditFiles:

@@ -19,7 +19,8 @@ from torchbft.protocols.round.features.audit.interface import AuditTask, Duty
 from torchbft.protocols.round.features.audit.statements import AuditOpening
 from torchbft.protocols.round.ledger import messages as m
 from torchbft.pytorch.features.audit.evidence import read_evidence, write_evidence
-from torchbft.pytorch.features.audit.replica import Subject, run_to_end
+from torchbft.pytorch.features.audit.opening import Subject
+from torchbft.pytorch.features.audit.replica import run_to_end
 from torchbft.pytorch.features.audit.task_audits import MemberAudits
 from torchbft.pytorch.pinning.task import pin_task
 from torchbft.report.audits import audit_view

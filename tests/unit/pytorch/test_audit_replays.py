@@ -20,11 +20,11 @@ from torchbft import attacks
 from torchbft.attacks.adversary import Adversary
 from torchbft.attacks.cheats.training import Cheat
 from torchbft.bench.audit_trials import SoloMember, audit
-from torchbft.primitives import wire
+from torchbft.primitives import formats, wire
 from torchbft.primitives.errors import ConfigError, DecodeError, StorageError
 from torchbft.protocols.round.features.audit.interface import AuditTask, Duty
 from torchbft.pytorch.features.audit import carry as carries
-from torchbft.pytorch.features.audit import snapshots
+from torchbft.pytorch.features.audit import sketches, snapshots
 from torchbft.pytorch.features.audit.bundle import read_sections, read_snapshot
 from torchbft.pytorch.features.audit.opening import OpeningHeader, RoundNotes, read_opening
 from torchbft.pytorch.features.audit.own_rounds import OwnRound
@@ -197,7 +197,9 @@ def forge_carry(member, claim, change, *, commit, sketched=None):
     own = member.work.own.load(claim.trace_root)
     forged = change(snapshots.copied(own.carry))
     digest = snapshots.digest(forged)
-    sketch = carries.sketch(own.carry if sketched == "honest" else forged, digest)
+    sketch = sketches.sketch(
+        own.carry if sketched == "honest" else forged, digest, member.work.run.format
+    )
     transcript = replace(own.record.transcript, carry_root=carries.carry_root(digest, sketch))
     notes = replace(own.notes, digest=digest, sketch=sketch)
     member.work.own.save(
@@ -557,19 +559,26 @@ def test_rounding_a_slow_average_does_not_stall_it():
     assert float(values[0]) == pytest.approx(1 + 50 * 2**-7, abs=3 * 2**-7)
 
 
-def test_a_sketch_estimates_the_distance_of_a_float64_oracle():
+@pytest.mark.parametrize("version", [3, 4])
+def test_a_sketch_estimates_the_distance_of_a_float64_oracle(version):
+    flags = formats.of(version)
     own, noise = torch.randn(2, 300_000, generator=torch.Generator().manual_seed(0))
     one = torch.zeros_like(own).index_fill_(0, torch.tensor([299_999]), 5.0)
     for change in (noise * 0.01, one):
         oracle = float(change.double().norm() / own.double().norm())
         keys = [bytes([key]) for key in range(9)]
         found = (
-            carries.sketch_errors(
-                carries.sketch({"residual/w": own + change}, key), {"residual/w": own}, key
+            sketches.sketch_errors(
+                sketches.sketch({"residual/w": own + change}, key, flags),
+                {"residual/w": own},
+                key,
+                flags,
             )
             for key in keys
         )
-        assert statistics.median(x["residual"] for x in found) == pytest.approx(oracle, rel=0.3)
+        assert statistics.median(x["residual"].whole for x in found) == pytest.approx(
+            oracle, rel=0.3
+        )
 
 
 def test_a_cheat_fails_with_an_empty_carry(tmp_path):

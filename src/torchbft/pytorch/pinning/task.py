@@ -92,7 +92,16 @@ def pin_task(
     if (error := draft_error(run)) and not is_draft:
         raise error
     _check_model_fits(run, state)
+    if run.audit and not isinstance(task, RlTask) and _has_16_bit_weights(state):
+        from torchbft.pytorch.features.audit.trial import check_bounded
+
+        with user_code_errors(spec):
+            check_bounded(task, run)
     return run
+
+
+def _has_16_bit_weights(state: AgreedState) -> bool:
+    return any(spec.torch_dtype.itemsize <= 2 for spec, _ in state.layout.group("parameter"))
 
 
 def check_pinned_task(run: RunSpec, spec: str) -> bool:

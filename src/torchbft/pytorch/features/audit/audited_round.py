@@ -24,6 +24,7 @@ from torchbft.pytorch.features.audit import carry as carries
 from torchbft.pytorch.features.audit import snapshots
 from torchbft.pytorch.features.audit.gathering import SnapshotCollectives, like_parameter
 from torchbft.pytorch.features.audit.opening import Transcript
+from torchbft.pytorch.features.audit.sketches import sketch
 from torchbft.pytorch.features.audit.snapshots import (
     BUFFER,
     GRADIENT,
@@ -343,6 +344,11 @@ class AuditedRound(LocalRound):
         return self.digests_steps or self.steps_done + 1 == self.steps
 
     @property
+    def parameters(self) -> TensorSnapshot:
+        """The parameters that the round's snapshots hold, by name."""
+        return self._parameters
+
+    @property
     def last_digest(self) -> bytes:
         """The ``step_digest`` of the last step."""
         return self.step_digests[-1]
@@ -478,5 +484,6 @@ class AuditedRound(LocalRound):
 
     def _digest_and_sketch(self) -> tuple[bytes, bytes]:
         digest = snapshots.digest(self.carry)
-        sketch = b"" if self.commits_steps else carries.sketch(self.carry, digest)
-        return digest, sketch
+        if self.commits_steps:
+            return digest, b""
+        return digest, sketch(self.carry, digest, self.run.format)

@@ -22,8 +22,8 @@ from torchbft.protocols.round.features.audit.records import Claim
 from torchbft.protocols.round.features.audit.statements import AuditOpening
 from torchbft.protocols.round.ledger.messages import ParsedTx, parse
 from torchbft.pytorch.features.audit.bundle import BundleWriter, read_sections, read_snapshot
-from torchbft.pytorch.features.audit.opening import check_state, read_opening
-from torchbft.pytorch.features.audit.replica import OPENING_STEP, Replica, Subject, run_to_end
+from torchbft.pytorch.features.audit.opening import Subject, check_state, read_opening
+from torchbft.pytorch.features.audit.replica import OPENING_STEP, Replica, run_to_end
 from torchbft.pytorch.features.audit.snapshots import TensorSnapshot
 from torchbft.storage.fsync import replace_file
 from torchbft.tensors.files import tensor_file

@@ -11,11 +11,12 @@ from torch.optim import Optimizer
 from torchbft.primitives.digests import sha256
 from torchbft.primitives.runspec import RunSpec
 from torchbft.pytorch.features.audit import snapshots
-from torchbft.pytorch.features.audit.carry import project
 from torchbft.pytorch.features.audit.generators import generator_name
 from torchbft.pytorch.features.audit.loop_replica import LoopReplica, batch_seed
-from torchbft.pytorch.features.audit.replica import Subject, run_to_end
+from torchbft.pytorch.features.audit.opening import Subject
+from torchbft.pytorch.features.audit.replica import run_to_end
 from torchbft.pytorch.features.audit.schedule import Schedule
+from torchbft.pytorch.features.audit.sketches import project
 from torchbft.pytorch.features.audit.trial import trial_subject
 from torchbft.pytorch.randomness import noting_draws, seed_torch
 from torchbft.pytorch.round.optimizers.optimizer_state import optimizer_chain

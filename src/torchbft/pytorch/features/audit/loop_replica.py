@@ -13,9 +13,10 @@ from torchbft.primitives.errors import ConfigError
 from torchbft.primitives.runspec import RunSpec
 from torchbft.pytorch.data import Batch, Feed, part_of
 from torchbft.pytorch.features.audit.audited_round import AuditedRound
+from torchbft.pytorch.features.audit.opening import Subject
 from torchbft.pytorch.features.audit.own_rounds import MemberRound
 from torchbft.pytorch.features.audit.replay_hooks import ReplayHooks
-from torchbft.pytorch.features.audit.replica import BaseReplica, Steps, Subject
+from torchbft.pytorch.features.audit.replica import BaseReplica, Steps
 from torchbft.pytorch.features.audit.schedule import Options, Schedule
 from torchbft.pytorch.features.loop_step import LoopStep, ReplayPosition
 from torchbft.pytorch.features.training_state import TrainingState

@@ -24,18 +24,20 @@ from torchbft.protocols.round.features.audit.bisection import exhaustive_step
 from torchbft.protocols.round.features.audit.interface import AuditResult, AuditTask, Duty
 from torchbft.protocols.round.features.audit.records import AuditSettings, Claim
 from torchbft.pytorch.features.audit.bundle import BundleWriter, read_sections, read_snapshot
+from torchbft.pytorch.features.audit.drift import FAR_DRIFT
 from torchbft.pytorch.features.audit.evidence import write_evidence
 from torchbft.pytorch.features.audit.opening import (
     NotedHeader,
     Opening,
     OpeningHeader,
     RoundNotes,
+    Subject,
     Transcript,
     read_opening,
     read_state,
 )
 from torchbft.pytorch.features.audit.own_rounds import OwnRecord, OwnRounds
-from torchbft.pytorch.features.audit.replica import OPENING_STEP, BaseReplica, Steps, Subject
+from torchbft.pytorch.features.audit.replica import OPENING_STEP, BaseReplica, Steps
 from torchbft.pytorch.features.audit.snapshots import TensorSnapshot
 from torchbft.pytorch.features.audit.tolerance import Dispute
 from torchbft.pytorch.links.base import TrainerHook
@@ -48,9 +50,6 @@ from torchbft.tensors.layout import StateLayout
 from torchbft.tensors.state import AgreedState
 
 MAX_JOB_BYTES = 1 << 20
-
-FAR_DRIFT = 0.02
-"""A round that is further from its replay passes only once every one of its steps has."""
 
 _log = logging.getLogger(__name__)
 _log.addFilter(printable_record)
@@ -300,7 +299,10 @@ class AuditDuties:
     def read(self, task: AuditTask, state: AgreedState) -> tuple[Subject, Opening]:
         """Return the round that a task's openings describe. Raises DecodeError for a bad one."""
         opening = self._ranks.lead(lambda: self._read_openings(task, state.layout))
-        return self._shared(task.claim, state, opening)
+        subject, opening = self._shared(task.claim, state, opening)
+        if subject.carry and not self._settings.exact:
+            self.replica.check_carry(subject, opening.carry)
+        return subject, opening
 
     @standard_tensor_defaults()
     def _read_openings(self, task: AuditTask, layout: StateLayout) -> Opening:
@@ -338,7 +340,7 @@ class AuditDuties:
             shared = wire.decode(header, NotedHeader, limit=len(header))
             opening = Opening({}, shared.transcript, {}, shared.notes)
         carry = self._collectives.scatter(opening.carry)
-        return Subject(claim, state, carry, opening.notes), opening
+        return Subject(claim, state, carry, opening.notes, whole_carry=opening.carry), opening
 
     def _report(self, claim: Claim, error: DecodeError) -> None:
         if self._ranks.is_first:
@@ -376,7 +378,7 @@ class AuditDuties:
             drift = self.replica.drift(_read_checked(payload, claim.payload_root), own)
         except (StorageError, DecodeError):  # without the payload, the dispute decides
             return False
-        return drift <= max(allowed, self._round_tolerance)
+        return drift.is_within(max(allowed, self._round_tolerance))
 
     def _judge(self, task: AuditTask, dispute: Dispute) -> Steps[AuditResult]:
         """Find a wrong step, or as a panel member check the one that the auditor named."""

@@ -7,9 +7,9 @@ state has an opening of its own, which ends with the transcript.
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 
 from torchbft.primitives import wire
 from torchbft.primitives.errors import DecodeError
@@ -19,10 +19,12 @@ from torchbft.protocols.round.features.audit import commitments
 from torchbft.protocols.round.features.audit.records import Claim
 from torchbft.pytorch.features.audit import snapshots
 from torchbft.pytorch.features.audit.bundle import read_sections, read_snapshot
-from torchbft.pytorch.features.audit.carry import MAX_SKETCH_BYTES, carry_root, is_sketch_of
+from torchbft.pytorch.features.audit.carry import carry_root
+from torchbft.pytorch.features.audit.sketches import is_sketch_of
 from torchbft.pytorch.features.audit.snapshots import TensorSnapshot
-from torchbft.storage.audit_files import max_opening_bytes
+from torchbft.storage.audit_files import max_opening_bytes, max_sketch_bytes
 from torchbft.tensors.layout import StateLayout
+from torchbft.tensors.state import AgreedState
 
 _ENCODED_DIGEST_BYTES = 34
 _FIXED_HEADER_BYTES = 1024
@@ -108,9 +110,27 @@ class Opening:
     notes: RoundNotes = RoundNotes()  # noqa: RUF009  (it is frozen)
 
 
+@dataclass(frozen=True)
+class Subject:
+    """Everything that determines an audited round.
+
+    Attributes:
+        carry: This rank's part of the carry.
+        positions: The samples, if the claim has no assignment.
+        whole_carry: All of another member's carry, on rank 0.
+    """
+
+    claim: Claim
+    state: AgreedState
+    carry: TensorSnapshot
+    notes: RoundNotes = RoundNotes()  # noqa: RUF009  (it is frozen)
+    positions: Sequence[int] = ()
+    whole_carry: TensorSnapshot = field(default_factory=dict)
+
+
 def header_limit(steps: int) -> int:
-    """Return the size limit for a header that holds a transcript."""
-    return _ENCODED_DIGEST_BYTES * steps + _FIXED_HEADER_BYTES + 2 * MAX_SKETCH_BYTES
+    """Return the size limit for a transcript or a header, apart from the header's sketches."""
+    return _ENCODED_DIGEST_BYTES * steps + _FIXED_HEADER_BYTES
 
 
 def read_opening(
@@ -132,7 +152,6 @@ def read_opening(
     """
     state_count = claim.steps if is_full and not is_exact else 0
     digest_count = claim.steps if is_full else 0
-    has_sketches = layout.format.has_carry_sketches and not is_exact
     limit = max_opening_bytes(layout, claim.steps, has_states=state_count > 0)
     if data.nbytes > limit:
         raise DecodeError(
@@ -141,7 +160,7 @@ def read_opening(
         )
     try:
         *sections, last = read_sections(data)
-        header = _read_header(last, claim, layout.format)
+        header = _read_header(last, claim, layout)
     except DecodeError as error:
         raise DecodeError(f"invalid opening: {error.what}", code="opening-malformed") from None
     transcript = header.transcript
@@ -154,7 +173,7 @@ def read_opening(
             code="opening-wrong-length",
         )
     carry = checked_snapshot(sections[0], "the carried state", layout)
-    if carry and not _is_chained(carry, header, claim, has_sketches):
+    if carry and not _is_chained(carry, header, claim, layout.format, is_exact):
         raise DecodeError(
             "the carried state is not the one that the last accepted update committed to",
             code="opening-not-chained",
@@ -199,26 +218,28 @@ def read_state(
     return section, transcript
 
 
-def _read_header(section: memoryview, claim: Claim, flags: Format) -> NotedHeader:
-    limit = header_limit(claim.steps)
+def _read_header(section: memoryview, claim: Claim, layout: StateLayout) -> NotedHeader:
+    limit = header_limit(claim.steps) + 2 * max_sketch_bytes(layout)
     with suppress(DecodeError):
         plain = wire.decode(section, OpeningHeader, limit=limit)
         return NotedHeader(plain.link, plain.transcript, RoundNotes())
     header = wire.decode(section, NotedHeader, limit=limit)
-    if not flags.has_round_notes or (header.notes.ahead or 0) > claim.steps:
+    if not layout.format.has_round_notes or (header.notes.ahead or 0) > claim.steps:
         raise DecodeError("its notes do not fit the round")
     return header
 
 
-def _is_chained(carry: TensorSnapshot, header: NotedHeader, claim: Claim, has_sketch: bool) -> bool:
+def _is_chained(
+    carry: TensorSnapshot, header: NotedHeader, claim: Claim, flags: Format, is_exact: bool
+) -> bool:
     """An auditor of the earlier round has seen only the sketch, so it must be this carry's."""
     digest = snapshots.digest(carry)
     sketch = header.notes.carried_sketch
     if commitments.trace_root(header.link, carry_root(digest, sketch)) not in claim.links:
         return False
-    if not has_sketch:
+    if is_exact or not flags.has_carry_sketches:
         return not sketch
-    return is_sketch_of(sketch, carry, digest)
+    return is_sketch_of(sketch, carry, digest, flags)
 
 
 def _check_root(root: bytes, claim: Claim) -> None:

@@ -100,7 +100,7 @@ class OwnRounds:
         tensors, header, *rest = read_sections(map_file(path))
         record = wire.decode(header, OwnRecord, limit=limit)
         carry = read_snapshot(tensors)
-        notes = wire.decode(rest[0], RoundNotes, limit=limit) if rest else RoundNotes()
+        notes = wire.decode(rest[0], RoundNotes, limit=rest[0].nbytes) if rest else RoundNotes()
         return OwnRound(record, carry, notes)
 
 

@@ -9,24 +9,24 @@ from __future__ import annotations
 
 import math
 from abc import ABC, abstractmethod
-from collections.abc import Generator, Sequence
+from collections.abc import Generator
 from contextlib import AbstractContextManager
-from dataclasses import dataclass
 from typing import TypeVar
 
 from torchbft.primitives.digests import payload_root
 from torchbft.primitives.errors import DecodeError
 from torchbft.primitives.runspec import RunSpec
-from torchbft.protocols.round.features.audit.records import Claim
 from torchbft.protocols.round.ledger.assignment import sample_indices
 from torchbft.pytorch.data import Batch, Feed, MapStyle
 from torchbft.pytorch.features.attribution import blaming_sender
 from torchbft.pytorch.features.audit import carry as carries
-from torchbft.pytorch.features.audit import snapshots
+from torchbft.pytorch.features.audit import reachable, snapshots
 from torchbft.pytorch.features.audit.audited_round import AuditedRound
+from torchbft.pytorch.features.audit.drift import Drift, measure_drift
 from torchbft.pytorch.features.audit.generators import checking_draws, checking_step
-from torchbft.pytorch.features.audit.opening import RoundNotes, Transcript
-from torchbft.pytorch.features.audit.snapshots import BUFFER, RESIDUAL, ROUNDED, TensorSnapshot
+from torchbft.pytorch.features.audit.opening import Subject, Transcript
+from torchbft.pytorch.features.audit.sketches import is_sketch_of
+from torchbft.pytorch.features.audit.snapshots import TensorSnapshot
 from torchbft.pytorch.joining.start_state import initial_state
 from torchbft.pytorch.links.base import RoundStart, TrainerHook
 from torchbft.pytorch.round.attacker import hooked_batch, hooked_step
@@ -34,31 +34,13 @@ from torchbft.pytorch.round.local_round import Contribution
 from torchbft.pytorch.round.state_files import TensorForm
 from torchbft.pytorch.task import Task, TaskStep, build_model
 from torchbft.tensors.defaults import standard_tensor_defaults
-from torchbft.tensors.layout import StateLayout
 from torchbft.tensors.state import AgreedState
-from torchbft.tensors.update import Update
 
 _T = TypeVar("_T")
 Steps = Generator[None, None, _T]
 
 OPENING_STEP = 0
 """The step that a verdict names if the opening itself is invalid."""
-
-
-@dataclass(frozen=True)
-class Subject:
-    """Everything that determines an audited round.
-
-    Attributes:
-        carry: This rank's part of the carry.
-        positions: The samples, if the claim has no assignment.
-    """
-
-    claim: Claim
-    state: AgreedState
-    carry: TensorSnapshot
-    notes: RoundNotes = RoundNotes()  # noqa: RUF009  (it is frozen)
-    positions: Sequence[int] = ()
 
 
 def run_to_end(steps: Steps[_T]) -> _T:
@@ -77,10 +59,12 @@ class BaseReplica(ABC):
     Attributes:
         work: The round in progress.
         initial: A state of the model, for its layout and its frozen values.
+        gradient_norm: The largest that ``take_fresh_step`` has seen, which no member can inflate.
     """
 
     work: AuditedRound
     initial: AgreedState
+    gradient_norm = 0.0
     _run: RunSpec
     _has_opened_state: bool
     """Whether the model or the optimizer holds values that the audited member supplied."""
@@ -116,12 +100,38 @@ class BaseReplica(ABC):
             work.begin_with(start, subject.carry, subject.notes.ahead)
 
     def learn_forms(self, subject: Subject) -> None:
-        """Take a step from no opened state, once, to see what state the optimizer keeps."""
+        """Find out, once, what state the optimizer keeps."""
         if self.work.forms is None:
-            self.begin(Subject(subject.claim, subject.state, {}, positions=subject.positions))
-            run_to_end(self.step())
+            self.take_fresh_step(subject)
             own = snapshots.part(self.work.snapshot(), snapshots.OPTIMIZER)
             self.work.forms = {name: TensorForm.of(tensor) for name, tensor in own.items()}
+
+    def take_fresh_step(self, subject: Subject) -> None:
+        """Take a round's first step from the agreed state alone, and note its gradient's norm."""
+        work = self.work
+        self.begin(Subject(subject.claim, subject.state, {}, positions=subject.positions))
+        work.keeps_gradient = True
+        run_to_end(self.step())
+        found = work.collectives.decide(lambda: reachable.norm(work.gradient.values()))
+        work.gradient = {}
+        if math.isfinite(found):
+            self.gradient_norm = max(self.gradient_norm, found)
+
+    def check_carry(self, subject: Subject, carry: TensorSnapshot) -> None:
+        """Raise DecodeError unless training can lead to a carry, which is whole."""
+        work = self.work
+        self.learn_forms(subject)
+        average = work.collectives.decide(lambda: reachable.average_norm(carry))
+        if average > reachable.USUAL_AVERAGE * self.gradient_norm:
+            self.take_fresh_step(subject)  # gradients may have grown since the last such step
+
+        def check() -> None:
+            weight_norm = reachable.norm([subject.state.parameters_D])
+            reachable.check_reachable(
+                carry, work.optimizers, work.parameters, self.gradient_norm, weight_norm
+            )
+
+        work.collectives.decide(check)
 
     def evaluating(self) -> AbstractContextManager[None]:
         """Blame the member for what raises, once the model holds state that the member opened."""
@@ -161,34 +171,11 @@ class BaseReplica(ABC):
             return self.work.finish()
 
     @standard_tensor_defaults()
-    def drift(self, claimed: memoryview, own: Contribution) -> float:
-        """On rank 0: return how far the member's round is from the replay that has just finished.
-
-        That is the largest relative difference of the updates, the buffers and each kind of tensor
-        in the carries, as it was before they were quantised.
-        """
+    def drift(self, claimed: memoryview, own: Contribution) -> Drift:
+        """On rank 0: return how far the member's round is from the replay that has just ended."""
         if own.fault:
-            return math.inf
-        state = self._subject.state
-        theirs = self.work.codec.decode(claimed, state.layout)
-        ours = self.work.codec.decode(own.payload, state.layout)
-        if theirs.layout != ours.layout:
-            return math.inf
-        layout = ours.layout or state.layout
-        start = {BUFFER: layout.gather("float_buffer", state.value)}
-        buffer_error = snapshots.distance(_buffers(theirs), _buffers(ours), start)
-        update_error = snapshots.distance({"": theirs.parameters_D}, {"": ours.parameters_D}, {})
-        if not self._run.format.has_carry_sketches:
-            return max(buffer_error, update_error)
-        carry, codec_loss = _expected_carry(self.work.carry, layout, theirs, ours)
-        drifts = [buffer_error, carries.drift(update_error, codec_loss)]
-        notes = self._subject.notes
-        for kind, error in carries.sketch_errors(notes.sketch, carry, notes.digest).items():
-            drift = carries.drift(error, carries.BFLOAT16_LOSS)
-            if kind == RESIDUAL and codec_loss:
-                drift *= codec_loss  # relative to the update, of which it may be a tiny part
-            drifts.append(drift)
-        return max(drifts)
+            return Drift(math.inf, math.inf)
+        return measure_drift(self.work, self._subject, claimed, own.payload, self.gradient_norm)
 
     def jump(self, subject: Subject, step: int, state: TensorSnapshot | None) -> None:
         """Go to this rank's part of the state after a step. None stands for the round's start."""
@@ -227,7 +214,7 @@ class BaseReplica(ABC):
             return False
         if not self.work.sketch:
             return not sketch
-        return carries.is_sketch_of(sketch, self.work.carry, digest)
+        return is_sketch_of(sketch, self.work.carry, digest, self._run.format)
 
     def first_wrong_step(
         self, subject: Subject, transcript: Transcript, last: int
@@ -317,26 +304,3 @@ class Replica(BaseReplica):
         with checking_draws(self._run):
             batch = next(self._feed.batches(self._positions[index * size : (index + 1) * size]))
         return hooked_batch(batch, self._hook)
-
-
-def _buffers(update: Update) -> TensorSnapshot:
-    return {BUFFER: update.float_buffers_B, "integer/": update.int_buffers_I}
-
-
-def _expected_carry(
-    own: TensorSnapshot, layout: StateLayout, theirs: Update, ours: Update
-) -> tuple[TensorSnapshot, float]:
-    """Return the carry that goes with the member's payload, and the codec's relative error.
-
-    That error is the residual's norm relative to the update's, and at most 1.
-    """
-    carry = dict(own)
-    norms = []
-    for name, place in layout.slices.items():
-        key = f"{ROUNDED}{RESIDUAL}/{name}"
-        if key in carry:
-            # What the member's payload lacks must be in its residual.
-            carry[key] = carry[key] + (ours.parameters_D[place] - theirs.parameters_D[place])
-            norms.append(float(carry[key].norm()))
-    update_norm = float(ours.parameters_D.norm()) or 1.0
-    return carry, min(math.hypot(*norms) / update_norm, 1.0)

@@ -9,9 +9,9 @@ from torchbft.protocols.round.features.audit.records import Claim
 from torchbft.pytorch.features.audit import snapshots, step_context
 from torchbft.pytorch.features.audit.loop_replica import LoopReplica, trying
 from torchbft.pytorch.features.audit.loop_watch import Signature
-from torchbft.pytorch.features.audit.opening import RoundNotes
+from torchbft.pytorch.features.audit.opening import RoundNotes, Subject
 from torchbft.pytorch.features.audit.own_rounds import MemberRound
-from torchbft.pytorch.features.audit.replica import Subject, run_to_end
+from torchbft.pytorch.features.audit.replica import run_to_end
 from torchbft.pytorch.features.audit.trial import check_replayable, trial_subject
 from torchbft.pytorch.features.loop_step import LoopStep
 

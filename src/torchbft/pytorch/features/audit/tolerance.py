@@ -4,32 +4,97 @@ from __future__ import annotations
 
 import math
 from contextlib import suppress
+from functools import partial
 from itertools import pairwise, product
 
 import torch
 
 from torchbft.primitives.errors import DecodeError
-from torchbft.pytorch.features.audit import snapshots
+from torchbft.pytorch.features.audit import blocks, reachable, snapshots
 from torchbft.pytorch.features.audit.bundle import read_snapshot
-from torchbft.pytorch.features.audit.opening import Opening
-from torchbft.pytorch.features.audit.replica import BaseReplica, Steps, Subject
+from torchbft.pytorch.features.audit.opening import Opening, Subject
+from torchbft.pytorch.features.audit.replica import BaseReplica, Steps
 from torchbft.pytorch.features.audit.snapshots import (
     GRADIENT,
     WEIGHT,
     TensorSnapshot,
+    tensor_name,
     with_directions,
 )
 from torchbft.tensors.dtensors import local_values
 
-PROBES = 3
-PROBE_ULPS = 32
+PROBES = 6
 PROBE_FACTOR = 2.0
 """A gradient is not continuous: rounding can flip a ReLU or a maximum. So a step that exceeds the
-tolerance is repeated with its weights moved by ``PROBE_ULPS``, both ways in ``PROBES`` directions,
-and is allowed ``PROBE_FACTOR`` times the largest change that this causes."""
+tolerance is repeated with noise on its weights, both ways in up to ``PROBES`` directions. Each
+block is allowed ``PROBE_FACTOR`` times the largest change that this causes in it."""
+
+PROBE_SHARE = 1 / 50
+"""That noise is this share of the tolerance, which by default is 32 float32 ulps. A run with mixed
+precision has a higher tolerance, and needs more. It is at least one ulp of the weights."""
+
+LEAST_PROBE = 32 * torch.finfo(torch.float32).eps
 
 _MAX_SPAN_ERROR = 1.0
 """The parts of a bisection whose errors exceed this are tied."""
+
+
+class _StepErrors:
+    """On rank 0: the error of each block of a member's state after a step.
+
+    Args:
+        claimed: That state, with the step's gradient.
+        own: The same from the replay.
+        before: The state that both started from.
+        is_rare: As for ``blocks.without_rounding``.
+    """
+
+    def __init__(
+        self,
+        claimed: TensorSnapshot,
+        own: TensorSnapshot,
+        before: TensorSnapshot,
+        *,
+        is_rare: bool = False,
+    ) -> None:
+        self._own = with_directions(own)
+        self._scales = blocks.step_scales(self._own, before)
+        self._errors: blocks.BlockSizes | None = None
+        if blocks.have_same_forms(claimed, own):
+            claimed = blocks.without_rounding(claimed, own, before, is_rare=is_rare)
+            self._errors = blocks.differences(with_directions(claimed), self._own)
+            for name in self._errors.keys() & _narrow_names(own):
+                # Probes can miss a change as small as the block's own rounding.
+                rounding_B = blocks.NARROW_ROUNDING * self._scales[name]
+                self._errors[name] = (self._errors[name] - rounding_B).clamp(min=0)
+        self._excess = dict(self._errors or {})
+
+    @property
+    def worst(self) -> float:
+        """The largest error beyond the allowance, relative to the replay's change in that block."""
+        return math.inf if self._errors is None else blocks.worst_ratio(self._excess, self._scales)
+
+    def allow(self, probed: TensorSnapshot) -> float:
+        """Forgive what a probe has changed, and return ``worst``."""
+        probed = with_directions(probed)
+        if self._errors is not None and blocks.have_same_forms(probed, self._own):
+            for name, changes_B in blocks.differences(probed, self._own).items():
+                excess_B = self._errors[name] - PROBE_FACTOR * changes_B.nan_to_num(0, 0)
+                self._excess[name] = self._excess[name].minimum(excess_B.clamp(min=0))
+        return self.worst
+
+
+def _narrow_names(state: TensorSnapshot) -> set[str]:
+    """Return the entries that belong to 16-bit weights, with Adam's direction."""
+    weights = snapshots.part(state, WEIGHT)
+    narrow = {tensor_name(name) for name, each in weights.items() if blocks.is_narrow(each)}
+    entries = {name for name in state if tensor_name(name) in narrow}
+    return entries | {f"direction/{name}" for name in narrow}
+
+
+def _are_equal(first: TensorSnapshot, second: TensorSnapshot) -> bool:
+    has_same_forms = blocks.have_same_forms(first, second)
+    return has_same_forms and all(torch.equal(first[name], second[name]) for name in first)
 
 
 class Dispute:
@@ -104,10 +169,11 @@ class Dispute:
         return self._collectives.decide(lambda: snapshots.distance(claimed, own, start))
 
     def step_error(self, step: int, probe_above: float) -> Steps[float]:
-        """Replay one step from the opened state before it, and return the member's relative error.
+        """Replay one step from the opened state before it, and return the member's worst block.
 
-        The gradient is compared with the member's. The optimizer then gets the member's gradient,
-        so its result differs only by rounding, however sensitive it is to small gradients.
+        First the optimizer gets the member's gradient, and must give the member's state. Then it
+        gets the replay's own. That compares the gradients as the optimizer uses them: Adam takes a
+        full step on a gradient that is tiny beside the others.
 
         Args:
             step: The step to replay. The encoding is either exact or infinitely wrong.
@@ -115,33 +181,53 @@ class Dispute:
         """
         if not 0 < step <= self._subject.claim.steps:
             return (yield from self._exact_error(step))
-        work = self._work
+        decide = self._collectives.decide
         claimed = self._state(step)
         claimed_gradient = snapshots.part(claimed, GRADIENT)
         try:
             start = self._jump(step - 1)
-            work.keeps_gradient = True  # after the jump, which resets it
-            yield from self._replica.step(self._collectives.scatter(claimed_gradient))
+            followed = yield from self._take(claimed_gradient)
+            own_gradient = self._work.gradient
+            state_error = decide(lambda: _StepErrors(claimed, followed, start, is_rare=True).worst)
+            if state_error == math.inf or decide(
+                lambda: _are_equal(claimed_gradient, own_gradient)
+            ):
+                return state_error
+            own = yield from self._take_from(step - 1, own_gradient)
         except DecodeError:
             return math.inf
-        own_gradient = work.gradient
-        own_state = self._collectives.copy(work.snapshot())
+        errors = self._collectives.ranks.lead(lambda: _StepErrors(claimed, own, start))
+        error = decide(lambda: errors.worst if errors else 0.0)
+        with suppress(DecodeError):  # a state that raises when it is moved earns no allowance
+            for seed, sign in product(range(PROBES), (1, -1)):
+                if error <= probe_above or probe_above == math.inf:
+                    break
+                probed = yield from self._probe(step, seed, sign)
+                error = decide(partial(errors.allow, probed) if errors else float)
+        return max(error, state_error)
 
-        def compare() -> tuple[float, float]:
-            theirs = snapshots.without(claimed, GRADIENT)
-            ours = own_state
-            if self._work.run.format.compares_adam_directions:
-                theirs = with_directions(theirs)
-                ours = with_directions(ours)
-            state_error = snapshots.distance(theirs, ours, start)
-            return state_error, snapshots.distance(claimed_gradient, own_gradient, {})
+    def allowance(self, step: int) -> Steps[float]:
+        """Return what one probe forgives in a step's weights, relative to the whole step."""
+        start = snapshots.part(self._jump(step - 1), WEIGHT)
+        own = snapshots.part(self._state(step), WEIGHT)
+        probed = snapshots.part((yield from self._probe(step, 0, 1)), WEIGHT)
 
-        state_error, gradient_error = self._collectives.decide(compare)
-        if probe_above < gradient_error < math.inf:
-            with suppress(DecodeError):  # a state that raises when it is moved earns no allowance
-                sensitivity = yield from self._sensitivity(step, own_gradient)
-                gradient_error -= PROBE_FACTOR * sensitivity
-        return max(gradient_error, state_error)
+        def ratio() -> float:
+            step_size = reachable.norm(own[name].double() - start[name].double() for name in own)
+            change = reachable.norm(own[name].double() - probed[name].double() for name in own)
+            return PROBE_FACTOR * change / step_size if step_size else 0.0
+
+        return self._collectives.decide(ratio)
+
+    def _take(self, gradient: TensorSnapshot) -> Steps[TensorSnapshot]:
+        """Take the next step with a whole gradient, and return that with the whole state."""
+        self._work.keeps_gradient = True  # a jump resets it
+        yield from self._replica.step(self._collectives.scatter(gradient))
+        return self._collectives.copy(self._work.snapshot()) | gradient
+
+    def _take_from(self, step: int, gradient: TensorSnapshot) -> Steps[TensorSnapshot]:
+        self._replica.jump(self._subject, step, self._local(step))
+        return (yield from self._take(gradient))
 
     def _exact_error(self, step: int) -> Steps[float]:
         """Return the error of the opening or of the encoding, which have no tolerance."""
@@ -151,30 +237,23 @@ class Dispute:
         is_wrong = yield from self._replica.is_wrong_step(self._subject, transcript, step, before)
         return math.inf if is_wrong else 0.0
 
-    def _sensitivity(self, step: int, gradient: TensorSnapshot) -> Steps[float]:
-        """Return how much a step's gradient changes when the weights change by rounding errors."""
-        work = self._work
-        before = self._local(step - 1)
-        largest = 0.0
-        for seed, sign in product(range(PROBES), (1, -1)):
-            self._replica.jump(self._subject, step - 1, before)
-            self._perturb_weights(seed, sign)
-            work.keeps_gradient = True
-            yield from self._replica.step()
-            change = self._collectives.decide(
-                lambda: snapshots.distance(work.gradient, gradient, {})
-            )
-            if change < math.inf:
-                largest = max(largest, change)
-        return largest
+    def _probe(self, step: int, seed: int, sign: int) -> Steps[TensorSnapshot]:
+        """Return a step's result if its gradient comes from weights with rounding errors."""
+        self._replica.jump(self._subject, step - 1, self._local(step - 1))
+        self._perturb_weights(seed, sign)
+        self._work.keeps_gradient = True
+        yield from self._replica.step()
+        return (yield from self._take_from(step - 1, self._work.gradient))
 
     def _perturb_weights(self, seed: int, sign: int) -> None:
+        audit = self._work.run.audit
+        assert audit, "the run has audits"
         generator = torch.Generator().manual_seed(seed)
-        scale = sign * PROBE_ULPS * torch.finfo(torch.float32).eps
         for parameter in snapshots.part(self._work.snapshot(), WEIGHT).values():
             weight = local_values(parameter)
             noise = torch.randn(weight.shape, generator=generator, device="cpu").to(weight)
-            weight.addcmul_(weight.clone(), noise, value=scale)
+            scale = max(PROBE_SHARE * audit.tolerance, LEAST_PROBE, torch.finfo(weight.dtype).eps)
+            weight.addcmul_(weight.clone(), noise, value=sign * scale)
 
     def _jump(self, step: int) -> TensorSnapshot:
         """Go to the state after a step, and return it whole."""

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 import tempfile
 from dataclasses import replace
 from typing import NamedTuple
@@ -15,16 +16,22 @@ from torchbft.primitives.filemap import map_file
 from torchbft.primitives.runspec import RunSpec
 from torchbft.protocols.round.features.audit.records import Claim
 from torchbft.protocols.round.ledger.assignment import Cursor, assign_samples
+from torchbft.pytorch.features.audit.blocks import is_narrow
 from torchbft.pytorch.features.audit.bundle import BundleWriter, read_sections
-from torchbft.pytorch.features.audit.opening import Opening, RoundNotes, checked_snapshot
-from torchbft.pytorch.features.audit.replica import BaseReplica, Replica, Subject, run_to_end
+from torchbft.pytorch.features.audit.opening import Opening, RoundNotes, Subject, checked_snapshot
+from torchbft.pytorch.features.audit.replica import BaseReplica, Replica, run_to_end
 from torchbft.pytorch.features.audit.tolerance import Dispute
-from torchbft.pytorch.task import exact_version
+from torchbft.pytorch.task import Task, exact_version
 from torchbft.storage.audit_files import max_state_bytes
 from torchbft.tensors.state import AgreedState
 
 TRIAL_STEPS = 2
 """The second step shows whether the state after the first is all that a step depends on."""
+
+MAX_ALLOWANCE = 0.5
+"""Audits are of no use if they must forgive more than this share of a step as rounding."""
+
+_log = logging.getLogger(__name__)
 
 
 class TrialRound(NamedTuple):
@@ -99,12 +106,44 @@ def check_replayable(replica: BaseReplica, run: RunSpec) -> None:
             error.what,
             "use an optimizer with at most four values per weight, such as SGD or AdamW",
         ) from None
+    _check_allowance(replica, run, trial)
     dispute = Dispute(replica, trial.subject, trial.opening)
     if run_to_end(dispute.worst_step(run.audit.tolerance)) is not None:
         raise _not_replayable(
             "a step depends on more than the trainable weights, the buffers and optimizer.state",
             "keep state in persistent buffers, and use an optimizer that keeps none in its groups",
         )
+
+
+def check_bounded(task: Task, run: RunSpec) -> None:
+    """Raise ConfigError if rounding hides too much of a task's steps from an audit."""
+    replica = Replica(task, run)
+    subject = trial_subject(run, replica.initial, 0, min(TRIAL_STEPS, run.training.inner_steps))
+    replica.learn_forms(subject)
+    if trial := train_trial(replica, subject):
+        _check_allowance(replica, run, trial)
+
+
+def _check_allowance(replica: BaseReplica, run: RunSpec, trial: TrialRound) -> None:
+    """Call this right after ``train_trial``, whose end shows what state copies the weights."""
+    work = replica.work
+    has_master_weights = bool(work.kept.copies.keys)  # those are compared in 32 bits
+    if run.is_exact or has_master_weights or not any(map(is_narrow, work.parameters.values())):
+        return
+    dispute = Dispute(replica, trial.subject, trial.opening)
+    allowance = run_to_end(dispute.allowance(trial.subject.claim.steps))
+    if allowance <= MAX_ALLOWANCE:
+        return
+    error = ConfigError(
+        "audits cannot tell a cheat from rounding: with these 16-bit weights they must forgive"
+        f" {allowance:.0%} of a step",
+        where="[audit]",
+        hint="keep the trainable weights in float32, or create the run without audits",
+        code="audit-unbounded",
+    )
+    if run.format.refuses_loose_audits:
+        raise error
+    _log.warning("%s; %s", error.what, error.hint)
 
 
 def _check_deterministic(replica: BaseReplica, subject: Subject, first: TrialRound) -> None:
