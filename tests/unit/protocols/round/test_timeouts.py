@@ -58,7 +58,8 @@ def test_a_withheld_large_payload_is_awaited_in_proportion_to_the_others() -> No
         return timeouts.timeout("attest", size=size, arrivals=arrivals, quorum=3) - 1.0
 
     assert timeout(0.0, 60.0) == size / SLOWEST_LINK
-    assert timeout(0.0, 60.0, 90.0) == TRANSFER_GRACE
+    assert timeout(0.0, 1.0, 2.0) == TRANSFER_GRACE
+    assert timeout(0.0, 60.0, 90.0) == 3 * 90.0
     assert timeout(0.0, 60.0, 9000.0) == 3 * 9000.0
 
 

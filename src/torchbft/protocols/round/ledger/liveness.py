@@ -11,7 +11,7 @@ See ``docs/protocol/round.md``, "Expected members".
 
 from __future__ import annotations
 
-from collections.abc import Set
+from collections.abc import Collection, Set
 
 from msgspec.structs import replace
 
@@ -47,21 +47,32 @@ def _mark_inactive(member: LedgerMember) -> LedgerMember:
     return replace(member, inactive=True, inactive_count=count, recovery_rounds=0)
 
 
-def update_inactive(members: Members, ended: RoundState | None, f: int) -> Members:
+def update_inactive(
+    members: Members, ended: RoundState | None, f: int, uncounted: Collection[str] = ()
+) -> Members:
     """Update the inactive flags for a round that is about to open.
 
     Args:
         members: The member records.
         ended: The round before the one that just ended. Its late statements have arrived by now.
         f: The new round's f.
+        uncounted: Contributors outside the jury, any number of whom may be inactive.
     """
     if ended is not None:
         members = tuple(_track_recovery(member, ended) for member in members)
     contributors = [m for m in members if m.contributor and not m.convicted]
-    free = max(f - sum(m.inactive for m in contributors), 0)
+    free = max(f - sum(m.inactive for m in contributors if m.name not in uncounted), 0)
     absent = [m for m in contributors if m.absent >= ABSENT_ROUNDS and not m.inactive]
-    chosen = sorted(absent, key=lambda m: (-m.absent, m.name))[:free]
+    absent.sort(key=lambda m: (-m.absent, m.name))
+    chosen = [m for m in absent if m.name not in uncounted][:free]
+    chosen += [m for m in absent if m.name in uncounted]
     return tuple(_mark_inactive(m) if m in chosen else m for m in members)
+
+
+def expect_again(members: Members, names: Collection[str]) -> Members:
+    """Clear the absence of members that join the jury, at most f of which may be inactive."""
+    cleared = {"inactive": False, "absent": 0, "recovery_rounds": 0}
+    return tuple(replace(m, **cleared) if m.name in names else m for m in members)
 
 
 def expected_members(members: Members, *, after_void: bool = False) -> tuple[str, ...]:

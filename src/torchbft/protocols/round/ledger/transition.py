@@ -456,9 +456,15 @@ def _freeze_round(
 ) -> tuple[LedgerState, RoundState]:
     """Fix a new round's jury, thresholds, expected members and samples."""
     names = [member.name for member in members if member.contributor]
-    n = len(set(names).difference(lacking(state, Right.COUNTED)))
+    uncounted = set(lacking(state, Right.COUNTED))
+    n = len(set(names) - uncounted)
     bounds = membership.feasible_bounds(state.genesis, n)
-    records = liveness.update_inactive(state.members, before_last, bounds.f)
+    if state.genesis.format.limits_inactive_jurors:
+        promoted = set(jury_of(state, state.current).uncounted) - uncounted
+        records = liveness.expect_again(state.members, promoted)
+        records = liveness.update_inactive(records, before_last, bounds.f, uncounted)
+    else:
+        records = liveness.update_inactive(state.members, before_last, bounds.f)
     expected = liveness.expected_members(records, after_void=state.void_streak > 0)
     state, assignments = _assign(replace(state, members=records), names)
     opened = RoundState(

@@ -23,9 +23,9 @@ MAX_DOUBLINGS = 6
 MAX_SECONDS = 30 * 86_400.0
 """Upper bound of any timeout. 64 payloads of 28 GB take 21 days over the slowest link."""
 
-TRANSFER_GRACE = 3600.0
+TRANSFER_GRACE = 60.0
 """Once n - f payloads have arrived, the time allowed for bytes shrinks to what they needed times
-``timing.factor``, but not below this. Otherwise one withheld payload could stall for days."""
+``timing.factor``, but not below this. A withheld payload thus costs a multiple of the rest."""
 
 UNMEASURED = 4.0
 """Floors are multiplied by this until a phase has been measured."""
@@ -46,6 +46,7 @@ class AdaptiveTimeouts:
 
     def __init__(self, timing: Timing) -> None:
         self.factor = timing.factor
+        self.grace_floor = timing.open_floor
         self._floors = {
             "commit": timing.commit_floor,
             "open": timing.open_floor,

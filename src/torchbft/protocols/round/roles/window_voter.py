@@ -7,8 +7,12 @@ window also follows the arrivals of its own round. See ``docs/protocol/round.md`
 
 from __future__ import annotations
 
+import math
+from collections.abc import Collection
+
 from torchbft.primitives.effects import Effect
 from torchbft.protocols.round.ledger import messages as m
+from torchbft.protocols.round.ledger.queries import committed_authors
 from torchbft.protocols.round.ledger.rules import is_light
 from torchbft.protocols.round.ledger.state import LedgerState, RoundPhase, RoundState, RoundVerdict
 from torchbft.protocols.round.roles.context import RoundContext
@@ -18,6 +22,10 @@ from torchbft.protocols.round.roles.relays import fetch_sources
 STRAGGLER_FACTOR = 1.5
 """Once a round can count, the remaining members get this multiple of the (n - f)-th arrival. It is
 below ``timing.factor`` so that a dead member does not triple an hour-long evaluation."""
+
+GRACE_SHARE = 0.15
+"""Once the jury has answered, the others get this share of its training time, and at least
+``timing.open_floor``. That exceeds the margin within which a slow member keeps all its steps."""
 
 WINDOWS: dict[str, m.Window] = {RoundPhase.COMMIT: "commit", RoundPhase.REVEAL: "open"}
 """The window that is open in a phase."""
@@ -31,6 +39,8 @@ class WindowVoter:
 
     def __init__(self, ctx: RoundContext) -> None:
         self._ctx = ctx
+        self._training_seconds = 0.0
+        """How long the jury's (n - f)-th commitment took in the last commit window."""
 
     def announce_ready(self, state: LedgerState, *, has_model: bool) -> list[Effect]:
         """Sign ``Ready``. A contributor waits for its model, or the run would start without it."""
@@ -99,9 +109,11 @@ class WindowVoter:
         at = ctx.phase_start + self.predicted_timeout(state, ctx.phase_start)
         held = [status.get(name) for name in ctx.jury(current).members].count(m.PayloadStatus.HELD)
         too_few = held < current.m_min
-        if any(too_few or x.author in current.expected for x in missing) and ctx.wait_until(
-            at, now
-        ):
+        if not too_few:
+            revealed = {item.author for item in current.revealed}
+            at = min(at, self._end_of_grace(current, "payload", revealed, ctx.phase_start))
+        is_awaited = any(too_few or x.author in current.expected for x in missing)
+        if is_awaited and ctx.wait_until(at, now):
             return effects
         statuses = bytes(status.get(x.name, m.PayloadStatus.NONE) for x in current.members)
         return [*effects, *ctx.log.sign(m.Attestation(*ctx.header(number), statuses))]
@@ -115,7 +127,10 @@ class WindowVoter:
         if kind is None or start is None or known is None or known.verdict == RoundVerdict.VOID:
             return
         delays = ctx.delays(known, kind, start)
-        ctx.timeouts.observe(phase, delays, ctx.jury(known).quorum, now - start)
+        quorum = ctx.jury(known).quorum
+        ctx.timeouts.observe(phase, delays, quorum, now - start)
+        if phase == RoundPhase.COMMIT:
+            self._training_seconds = max(sorted(delays)[:quorum], default=0.0)
 
     def predicted_timeout(self, state: LedgerState, start: float) -> float:
         """Return the timeout of the current commit, reveal or attest phase, in seconds."""
@@ -134,7 +149,41 @@ class WindowVoter:
         """Return when to vote to close the open window. None while no honest member may be done."""
         is_commit = state.phase == RoundPhase.COMMIT
         least = self._commit_allowance(state.current, start) if is_commit else 0.0
-        return None if least is None else start + max(least, self.predicted_timeout(state, start))
+        if least is None:
+            return None
+        at = start + max(least, self.predicted_timeout(state, start))
+        current = state.current
+        window = WINDOWS[state.phase]
+        usable = len(
+            self._ctx.commitments(current)
+            if is_commit
+            else self._ctx.delays(current, window, start)
+        )
+        if usable < current.m_min:
+            return at
+        owing = current.expected if is_commit else committed_authors(current)
+        return min(at, self._end_of_grace(current, window, owing, start))
+
+    def _end_of_grace(
+        self, current: RoundState, kind: str, owing: Collection[str], start: float
+    ) -> float:
+        """Return until when to wait for members outside the jury. Infinite while it owes an item.
+
+        Args:
+            current: The round.
+            kind: The kind of the items.
+            owing: The members that have one to send.
+            start: The start of the phase.
+        """
+        ctx = self._ctx
+        awaited = {name for name in current.expected if name in owing} - set(current.banned)
+        jurors = awaited.difference(ctx.jury(current).uncounted)
+        times = [ctx.arrivals.time_of(current.number, kind, name) for name in jurors]
+        if jurors == awaited or None in times:
+            return math.inf
+        last = max([start, *filter(None, times)])
+        training = last - start if kind == "commit" else self._training_seconds
+        return last + max(GRACE_SHARE * training, ctx.timeouts.grace_floor)
 
     def _commit_allowance(self, current: RoundState, start: float) -> float | None:
         """Return a timeout that scales with the (f + 1)-th commitment or abstention.
