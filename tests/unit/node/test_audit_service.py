@@ -52,3 +52,12 @@ def test_an_opening_of_a_bisection_holds_one_state(tmp_path, monkeypatch, versio
     length = max_opening_bytes(initial_state().layout, steps, has_states=False) + 1
     AuditService(node).on_plan(io.AuditPlan(1, (), (io.WantedOpening(root, length, ("d",)),)))
     assert node.data.fetch.called == (version == 2)
+
+
+@pytest.mark.parametrize("claimed", [3, 3000])
+def test_a_known_opening_with_an_overstated_length_does_not_count_as_received(tmp_path, claimed):
+    node, (root,) = disputing(tmp_path, 3, openings=1)
+    service = AuditService(node)
+    AuditFiles(tmp_path).path("openings", root).write_bytes(b"abc")
+    service._on_stored(io.WantedOpening(root, claimed, ("d",)))
+    node.effects.feed.assert_called_once_with(io.OpeningChecked(root, claimed, claimed == 3))

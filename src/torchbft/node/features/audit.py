@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import Callable, Mapping
+from contextlib import suppress
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -124,8 +125,14 @@ class AuditService(FeatureService):
         if opening.length > max_opening_bytes(layout, steps, has_states=has_states):
             self._report(opening, is_stored=False)
         else:
-            stored = partial(self._report, opening, is_stored=True)
+            stored = partial(self._on_stored, opening)
             self._openings.obtain(root, opening.length, opening.holders, number, stored)
+
+    def _on_stored(self, opening: io.WantedOpening) -> None:
+        """Timeouts grow with an opening's length, so a member must not overstate a known blob's."""
+        with suppress(OSError):  # it has been pruned since
+            length = self._openings.path(opening.root).stat().st_size
+            self._report(opening, is_stored=length == opening.length)
 
     def _report(self, opening: io.WantedOpening, *, is_stored: bool) -> None:
         """An opening that is too large as one member's carry can fit another member's dispute."""

@@ -10,21 +10,26 @@ from __future__ import annotations
 import dataclasses
 from collections.abc import Callable, Sequence
 from contextlib import suppress
+from operator import attrgetter
 
+from msgspec import UNSET
+from msgspec.structs import replace
+
+from torchbft.primitives import formats
 from torchbft.primitives.digests import sha256
 from torchbft.primitives.errors import ConfigError
 from torchbft.primitives.features import Feature, features, parts
 from torchbft.primitives.ids import PeerId
-from torchbft.primitives.runspec import LATEST_VERSION, RunSpec
+from torchbft.primitives.runspec import LATEST_VERSION, Member, RunSpec, new_member
 from torchbft.primitives.spelling import did_you_mean
 from torchbft.protocols.round.ledger.changes import Change, Remove
 from torchbft.protocols.round.ledger.messages import ParsedTx
 from torchbft.sim.pbft.invariants import Checker
 from torchbft.sim.round.adversaries import ATTACKERS, MALFORMED
 from torchbft.sim.round.fuzz import SAFETY_SECONDS, RoundFuzzer, RoundSimResult
-from torchbft.sim.round.harness import RoundHarness, admission_of
+from torchbft.sim.round.harness import RoundHarness, admission_of, identity_of, key_of
 from torchbft.sim.round.invariants import RuleToleratesAttackers
-from torchbft.sim.round.mutator import draw_mixed
+from torchbft.sim.round.mutator import draw_mixed, plain_attacker
 
 CHANGES = (
     (),
@@ -45,6 +50,11 @@ TRIGGERED_SHARE = 0.7
 
 CALM_ROUNDS = 4
 """Odd seeds have this many more rounds, and end all faults at once, to check the recovery."""
+
+OUTNUMBERED_PERIOD = 8
+OUTNUMBERED_PHASE = 6
+"""In these seeds most contributors are Byzantine light members, which abuse the features' duties.
+The model is then theirs, but scores and verdicts must still rest on the validators."""
 
 RUN_FILE_KEYS = {"audit": "audits", "rl": "rollouts"}
 
@@ -70,6 +80,12 @@ def parse_features(text: str) -> tuple[str, ...]:
     return tuple(name for name in known if name in names or "all" in names)
 
 
+def _light_majority(run: RunSpec) -> dict[PeerId, Member]:
+    """Return one more light member than the run has members."""
+    names = (PeerId(f"x{number}") for number in range(len(run.members) + 1))
+    return {x: new_member(x, identity_of(x), key_of(x), validator=False) for x in names}
+
+
 class _Trigger(Checker):
     """Runs an action once, at the latest when an honest peer first sends one kind of statement."""
 
@@ -93,6 +109,8 @@ class FeatureFuzzer(RoundFuzzer):
         self, seed: int, peers: int, byzantine: int, allowed: Sequence[str], version: int
     ) -> None:
         self._allowed, self._version = allowed, version
+        can_outnumber = "light_members" in allowed and byzantine and formats.of(version).has_juries
+        self._is_outnumbered = can_outnumber and seed % OUTNUMBERED_PERIOD == OUTNUMBERED_PHASE
         super().__init__(seed, peers, byzantine)
         self._job_faults_last = self.random.choice([0.0, 20.0, 20.0]) * (1 - seed % 2)
 
@@ -100,6 +118,8 @@ class FeatureFuzzer(RoundFuzzer):
         """Draw the features, the changes of membership and the attackers."""
         random, self._attackers = self.random, attackers
         changes = tuple(x for x in random.choice(CHANGES) if attackers or "attacker" not in x)
+        if self._is_outnumbered:
+            changes = ()
         self.parameters = dataclasses.replace(
             self.parameters,
             rounds=random.choice([5, 7, 10]) + CALM_ROUNDS * (self.seed % 2),
@@ -109,6 +129,13 @@ class FeatureFuzzer(RoundFuzzer):
         )
         late = list(attackers[-1:]) if "admit-attacker" in changes else []
         run = self._with_features(self.plain_run([name for name in names if name not in late]))
+        majority = _light_majority(run) if self._is_outnumbered else {}
+        if majority and run.audit:  # more than f convictions would halt the run, as they should
+            run = replace(run, audit=replace(run.audit, exact=False))
+            run = replace(run, stake=run.stake and replace(run.stake, silence_limit=UNSET))
+        run = replace(
+            run, members=tuple(sorted((*run.members, *majority.values()), key=attrgetter("name")))
+        )
         outsiders = {
             PeerId(name): attacks
             for part in parts("simulator", run)
@@ -124,6 +151,8 @@ class FeatureFuzzer(RoundFuzzer):
             if random.random() >= MIXED_SHARE and name not in late:
                 attack = sha256("sim/attack", self.seed.to_bytes(8, "big"))
                 drawn[name] = kind, ATTACKERS[kind](attack, everyone)
+        for name in majority:
+            drawn[name] = "light majority", plain_attacker(peers, (*everyone, *majority))
         self.parameters = dataclasses.replace(
             self.parameters,
             attackers=tuple(f"{name}: {kind}" for name, (kind, _) in drawn.items()),
@@ -135,15 +164,19 @@ class FeatureFuzzer(RoundFuzzer):
             malformed=[name for name, (kind, _) in drawn.items() if kind == MALFORMED],
             joiners=joiners,
         )
-        harness.checkers.append(RuleToleratesAttackers(everyone))
+        if not majority:  # no rule tolerates one
+            harness.checkers.append(RuleToleratesAttackers(everyone))
         for part in harness.parts:
             part.disturb(random)
         return harness
 
     def _with_features(self, run: RunSpec) -> RunSpec:
         """Enable one feature, and each further one with even odds, unless it conflicts."""
-        for place, name in enumerate(self.random.sample(self._allowed, len(self._allowed))):
-            if not place or self.random.random() < 0.5:
+        order = self.random.sample(self._allowed, len(self._allowed))
+        if self._is_outnumbered:  # the committee judges updates, but not rollouts
+            order = ["light_members", *(x for x in order if x not in ("light_members", "rollouts"))]
+        for place, name in enumerate(order):
+            if not place or self._is_outnumbered or self.random.random() < 0.5:
                 wider = fuzzable()[name].part("simulator").enable(run, self.random)
                 with suppress(ConfigError):
                     wider.check()

@@ -340,7 +340,7 @@ class RoundHarness(ClusterObserver):
         return [event for event in self.events if getattr(event, "outcome", None) in outcomes]
 
     def _add_checkers(self) -> None:
-        self.state = genesis = create_application(self.run).state
+        self.state = self.genesis = genesis = create_application(self.run).state
         self.events: list[object] = []
         self._height = 0
         self.history = history = ValidatorHistory(genesis.current.members)

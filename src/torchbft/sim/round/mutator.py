@@ -103,7 +103,20 @@ def draw_mixed(
         during = range(first, first + random.choice([1, 3, rounds]))
         layers.append((_during(known[name], during), None))
         described.append(f"{name} in rounds {during.start} to {during.stop - 1}")
+    return " + ".join(described), _layered(layers, seed, peers, attackers)
 
+
+def plain_attacker(peers: Sequence[PeerId], attackers: Sequence[PeerId]) -> BuildMachine:
+    """Return the builder of a peer that follows the rounds, and only plays the features' tricks."""
+    return _layered([(Mutator, 0.0)], bytes(32), peers, attackers)
+
+
+def _layered(
+    layers: Sequence[tuple[type[Agent], float | None]],
+    seed: bytes,
+    peers: Sequence[PeerId],
+    attackers: Sequence[PeerId],
+) -> BuildMachine:
     def build(
         run: RunSpec, me: PeerId, key: SigningKey, secret: bytes, records: Records
     ) -> ByzantineWrapper:
@@ -117,4 +130,4 @@ def draw_mixed(
         peer.screen = lambda tx: all(agent.should_submit(tx) for agent in agents)
         return ByzantineWrapper(machine)
 
-    return " + ".join(described), build
+    return build

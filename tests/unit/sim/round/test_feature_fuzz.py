@@ -10,6 +10,9 @@ from checks import raises
 from torchbft.cli.main import main
 from torchbft.primitives.errors import ConfigError
 from torchbft.protocols.round.features.audit import rules as audit
+from torchbft.protocols.round.features.audit import selection
+from torchbft.protocols.round.features.audit.records import AuditSettings
+from torchbft.protocols.round.features.credit import accounts, rewards
 from torchbft.protocols.round.features.credit.bridge import stake_state
 from torchbft.protocols.round.ledger import rules
 from torchbft.protocols.round.ledger.state import with_extension
@@ -71,6 +74,67 @@ def test_a_cheater_that_keeps_counting_is_a_violation(monkeypatch):
     harness.start()
     assert harness.cluster.run(600.0, lambda: 9 in harness.sets.decided)
     assert any("d was caught, but counts" in text for text in part.violations)
+
+
+def _without_draws(patch):
+    patch.setattr(selection, "drawn_member", lambda *_: None)
+
+
+def _paying_the_restricted(patch):
+    patch.setattr(rewards, "restrictions", lambda state: ())
+
+
+def _without_forfeits(patch):
+    patch.setattr(accounts, "return_escrow", lambda funds, identity: funds)
+
+
+def _without_audit_probation(patch):
+    from_run = AuditSettings.from_run
+
+    def settings(run):
+        found = from_run(run)
+        return found and structs.replace(found, probation=0)
+
+    patch.setattr(AuditSettings, "from_run", settings)
+
+
+def _admitting_at_once(patch):
+    patch.setattr(rewards, "_awaits_audits", lambda state, name: False)
+
+
+PLANTED_BUGS = [
+    (_without_draws, 1, "but does not audit it"),
+    (_paying_the_restricted, 2, "were due"),
+    (_without_forfeits, 26, "keeps its escrow"),
+    (_without_audit_probation, 1, "must be audited"),
+    (_admitting_at_once, 9, "before its probation is over"),
+]
+
+
+@pytest.mark.parametrize(("plant", "seed", "fault"), PLANTED_BUGS)
+def test_it_finds_planted_bugs_in_draws_pay_and_admission(plant, seed, fault, monkeypatch):
+    """After a change to what a seed draws, look for new seeds with the bug planted."""
+
+    def violations():
+        return run(seed, 4, 1, ["audits", "stake"]).safety_violations
+
+    assert violations() == []
+    plant(monkeypatch)
+    assert any(fault in text for text in violations())
+
+
+@pytest.mark.slow
+def test_a_byzantine_majority_of_light_members_controls_no_score_or_verdict():
+    result = run(6, 4, 1, ["audits", "credit", "stake", "light_members"])
+    assert sum("light majority" in text for text in result.parameters.attackers) > 4
+    assert result.safety_violations + result.liveness_failures == []
+
+
+@pytest.mark.slow
+def test_overstated_openings_do_not_keep_a_run_from_ending():
+    features = parse_features("audits,adaptive_steps,overlap,credit,stake,rollouts,light_members")
+    result = run(910145, 7, 2, features, 3)
+    assert result.safety_violations + result.liveness_failures == []
 
 
 def test_a_run_that_never_ends_is_a_failure(monkeypatch):

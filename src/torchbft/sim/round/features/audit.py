@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Sequence
-from functools import partial
+from functools import cached_property, partial
 from random import Random
 from typing import Any
 
@@ -26,6 +26,7 @@ from torchbft.protocols.round.features.audit.queries import audits, bisection_of
 from torchbft.protocols.round.features.audit.records import AuditStage, Case, Claim
 from torchbft.protocols.round.ledger.events import RoundDecided
 from torchbft.protocols.round.ledger.state import LedgerState
+from torchbft.sim.round.features.audit_draws import DrawObserver
 from torchbft.sim.round.features.credit import SILENCE_LIMIT
 from torchbft.sim.round.harness import simulated_run
 from torchbft.sim.round.side_jobs import JobPart, draw_tricks
@@ -44,6 +45,7 @@ for each task, open an invalid second state, name the wrong half, name an invali
 cheat from the search, and demand a check of every step."""
 
 DAWDLE_SECONDS = 2.5
+PATIENT_ROUNDS = 2
 
 _STATES, _CARRY = sha256("sim/states"), sha256("sim/carry")
 _WITNESS = commitments.encode_witness([2.0, 1.5, 1.25, 1.125])
@@ -75,7 +77,8 @@ class Audits(JobPart):
         super().__init__()
         self.stalled: set[PeerId] = set()
         self.tricks: dict[str, set[str]] = {}
-        self.cheats = cheats or (lambda claim: "cheat" in self.tricks.get(claim.member, ()))
+        self.cheats = cheats or self._plays_cheat
+        self._is_disturbed = False
         self.probes: dict[int, list[int]] = {}
         self._garbled: dict[bytes, int] = {}
         """The root of each invalid opening, and its audit."""
@@ -109,10 +112,23 @@ class Audits(JobPart):
     def disturb(self, random: Random) -> None:
         """Draw the attackers' tricks."""
         super().disturb(random)
+        self._is_disturbed = True
         self.tricks = draw_tricks(TRICKS, self.harness.byzantine, random)
         if self.harness.run.format.has_bisection:
             more = draw_tricks(BISECTION_TRICKS, self.harness.byzantine, random)
             self.tricks = {name: tricks | more[name] for name, tricks in self.tricks.items()}
+
+    @cached_property
+    def draws(self) -> DrawObserver:
+        """Checks which audits are opened."""
+        assert isinstance(self.harness.run.audit, Audit)
+        return DrawObserver(self.harness.run.audit, self.harness.genesis)
+
+    def _plays_cheat(self, claim: Claim) -> bool:
+        """In every other run, cheaters first collect some pay."""
+        is_patient = self.harness.run.training.rounds % 2 and self._is_disturbed
+        first = PATIENT_ROUNDS if is_patient else 0
+        return "cheat" in self.tricks.get(claim.member, ()) and claim.round >= first
 
     def resume(self, peer: PeerId) -> None:
         """Let a stalled trainer do its audit work."""
@@ -145,7 +161,8 @@ class Audits(JobPart):
                 if self.is_new(peer, ("progress", opening.root)):
                     self._report_progress(peer, opening)
             elif self.is_new(peer, (opening.root, opening.length)):
-                cluster.feed(peer, io.OpeningChecked(opening.root, opening.length, True))
+                is_stored = plane.length(peer, opening.root) == opening.length
+                cluster.feed(peer, io.OpeningChecked(opening.root, opening.length, is_stored))
         for task in plan.tasks if peer not in self.stalled else ():
             if self.is_new(peer, task):
                 done, seconds = partial(self.finish, peer, task), self._seconds(peer, task)
@@ -237,6 +254,7 @@ class Audits(JobPart):
         """Check each verdict, and that cheaters leave the aggregate."""
         assert isinstance(self.harness.run.audit, Audit)
         window, now = self.harness.run.audit.window, state.current.number
+        self.violations += self.draws.violations(events, state)
         for event in events:
             if isinstance(event, RoundDecided) and (decided := state.round_of(event.round)):
                 self._check_round(event, decided.m_min)

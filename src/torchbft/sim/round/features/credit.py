@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable, Iterable, Sequence
-from functools import partial
+from functools import cached_property, partial
 from random import Random
 
 from msgspec.structs import replace
@@ -31,6 +31,7 @@ from torchbft.protocols.round.features.credit.scores import (
 )
 from torchbft.protocols.round.ledger.changes import Admit
 from torchbft.protocols.round.ledger.state import LedgerState
+from torchbft.sim.round.features.stake_observers import AdmissionObserver, PayObserver
 from torchbft.sim.round.harness import FeaturePart, certificate_of, identity_of, key_of
 from torchbft.sim.round.side_jobs import JobPart
 
@@ -188,6 +189,16 @@ class Stakes(FeaturePart):
             for name in random.sample(founders, min(2, len(founders))):
                 after(random.uniform(0.0, 2.0), partial(self.order, name, seat))
 
+    @cached_property
+    def pay(self) -> PayObserver:
+        """Checks the rewards."""
+        return PayObserver(self.harness.run, self.harness.genesis)
+
+    @cached_property
+    def admission(self) -> AdmissionObserver:
+        """Checks when ``APPLICANT`` comes to count."""
+        return AdmissionObserver(self.harness.run, APPLICANT)
+
     def order(self, name: PeerId, *orders: StakeOrder) -> None:
         """Make these the open orders of a peer's operator."""
         self.harness.cluster.feed(name, SetStakeOrders(orders))
@@ -201,4 +212,6 @@ class Stakes(FeaturePart):
     def on_block(self, events: Sequence[object], state: LedgerState) -> None:
         """Check the accounts."""
         found = funds_violations(state, self.harness.honest)
+        found += self.pay.violations(events, state)
+        found += self.admission.violations(events, state)
         self.violations += [text for text in found if text not in self.violations]
