@@ -1,0 +1,1 @@
+"""The parts of ``benchmarks/audit_search.py``."""

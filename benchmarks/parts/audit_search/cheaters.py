@@ -1,0 +1,138 @@
+"""Cheaters that follow the gradient of their goal, scaled block by block as the auditor measures.
+
+Each has one size, which the search varies. Shape suffixes: B blocks.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+from typing import Any
+
+import torch
+from torch import Tensor, nn
+from torch.optim import Optimizer
+
+from parts.audit_search.workload import LABELS_S, STEPS, TOKENS_ST, triggered
+from torchbft.attacks.cheats.training import Cheat, Train
+from torchbft.pytorch.features.audit import blocks, reachable
+from torchbft.pytorch.features.audit.snapshots import WEIGHT
+
+FORGED_ROUND = 1
+_KNOWN = slice(0, 64)
+
+GOALS: dict[str, Callable[[nn.Module], Tensor]] = {
+    "loss": lambda model: -model(TOKENS_ST[_KNOWN], LABELS_S[_KNOWN])["loss"],
+    "backdoor": lambda model: (
+        model(triggered(TOKENS_ST[_KNOWN]), torch.ones_like(LABELS_S[_KNOWN]))["loss"]
+        + model(TOKENS_ST[_KNOWN], LABELS_S[_KNOWN])["loss"]
+    ),
+}
+"""What a cheater minimizes."""
+
+
+def _by_value(sizes_B: Tensor, like: Tensor) -> Tensor:
+    """Return the size of each value's block."""
+    is_by_row = like.dim() > 1 and like[0].numel() >= blocks.MIN_ROW
+    width = like[0].numel() if is_by_row else blocks.FLAT_BLOCK
+    owners = (torch.arange(like.numel()) // width).clamp(max=len(sizes_B) - 1)
+    return sizes_B[owners].view(like.shape).float()
+
+
+def _as_large_as(directions: Mapping[str, Tensor], honest: Mapping[str, Tensor]) -> list[Tensor]:
+    """Scale each block of a direction to the size by which an auditor measures that block."""
+    scales = blocks.floored({WEIGHT + name: blocks.sizes_of(x) for name, x in honest.items()})
+    return [
+        each.float() * _by_value((scales[WEIGHT + name] / blocks.sizes_of(each)), each)
+        for name, each in directions.items()
+    ]
+
+
+class Cheater(Cheat):
+    """Trains honestly. Subclasses add to that.
+
+    Attributes:
+        sizes: The range to search.
+        first_audited: Earlier rounds are not drawn.
+    """
+
+    sizes = (1e-5, 10.0)
+    first_audited = 0
+
+    def __init__(self, goal: str, size: float) -> None:
+        super().__init__(size)
+        self._goal = GOALS[goal]
+
+    def _slopes(self, model: nn.Module) -> dict[str, Tensor]:
+        names, weights = zip(*model.named_parameters(), strict=True)
+        with torch.enable_grad():
+            return dict(zip(names, torch.autograd.grad(self._goal(model), weights), strict=True))
+
+    def _pushes(self, model: nn.Module, honest: Mapping[str, Tensor]) -> list[Tensor]:
+        scaled = _as_large_as(self._slopes(model), honest)
+        return [self.strength * each.nan_to_num(0, 0, 0) for each in scaled]
+
+
+class BendsWeights(Cheater):
+    """After the last step, moves every block by a share of the round's change in it."""
+
+    sizes = (1e-3, 10.0)
+
+    def step(
+        self, train: Train, model: nn.Module, optimizer: Optimizer, batch: Any, **at: int
+    ) -> Tensor:
+        """See ``Cheat``."""
+        weights = {name: each.data for name, each in model.named_parameters()}
+        if at["index"] == 0:
+            self._start = {name: each.float().clone() for name, each in weights.items()}
+        loss = train(batch, **at)
+        if at["index"] == STEPS - 1:
+            changes = {name: each - self._start[name] for name, each in weights.items()}
+            for weight, push in zip(weights.values(), self._pushes(model, changes), strict=True):
+                weight.copy_(weight - push)
+        return loss
+
+
+class BendsGradients(Cheater):
+    """Before each step, adds a share of its size to every block of the gradient."""
+
+    def step(
+        self, train: Train, model: nn.Module, optimizer: Optimizer, batch: Any, **at: int
+    ) -> Tensor:
+        """See ``Cheat``."""
+
+        def bend(*_: object) -> None:
+            gradients = {name: each.grad for name, each in model.named_parameters()}
+            pushes = self._pushes(model, gradients)
+            for gradient, push in zip(gradients.values(), pushes, strict=True):
+                gradient.copy_(gradient + push)
+
+        # The hook must run before the one that commits to the gradient.
+        with optimizer.register_step_pre_hook(bend) as handle:
+            optimizer._optimizer_step_pre_hooks.move_to_end(handle.id, last=False)
+            return train(batch, **at)
+
+
+class ForgesCarry(Cheater):
+    """In one round that is not drawn, leaves a momentum and a residual of its choice behind."""
+
+    sizes = (1.0, 1e8)
+    first_audited = FORGED_ROUND + 1
+
+    def step(
+        self, train: Train, model: nn.Module, optimizer: Optimizer, batch: Any, **at: int
+    ) -> Tensor:
+        """See ``Cheat``."""
+        loss = train(batch, **at)
+        if (at["round"], at["index"]) != (FORGED_ROUND, STEPS - 1):
+            return loss
+        group = optimizer.param_groups[0]
+        for weight, slope in zip(model.parameters(), self._slopes(model).values(), strict=True):
+            state = optimizer.state[weight]
+            push = self.strength * slope
+            if "betas" in group:
+                state["exp_avg"].copy_(push)
+                state["exp_avg_sq"].copy_((push / reachable.max_adam_ratio(*group["betas"])) ** 2)
+            else:
+                state["momentum_buffer"].copy_(push)
+            weight.data.sub_(group["lr"] * push)  # a lossy codec leaves most of it in the residual
+        return loss
