@@ -49,7 +49,7 @@ _ADAMS = (torch.optim.Adam, torch.optim.AdamW, torch.optim.NAdam, torch.optim.RA
 
 def norm(tensors: Iterable[Tensor]) -> float:
     """Return the Euclidean norm of all values."""
-    chunks = (chunk for each in tensors for chunk in each.flatten().split(_CHUNK_VALUES))
+    chunks = (chunk for each in tensors for chunk in torch.split(each.flatten(), _CHUNK_VALUES))
     return math.hypot(*(float(chunk.abs().to("cpu", torch.float64).norm()) for chunk in chunks))
 
 
