@@ -151,8 +151,10 @@ class AuditedRun:
 
     def _distance(self, sent: bytes, honest: bytes, state: AgreedState) -> float:
         """Return how far an update is from that of a member that never cheated, relative to it."""
-        theirs, ours = (self._pipeline.codec.decode(x, state.layout) for x in (sent, honest))
-        return float((theirs.parameters_D - ours.parameters_D).norm() / ours.parameters_D.norm())
+        layout = state.layout.select(state.layout.specs)
+        updates = [self._pipeline.codec.decode(each, state.layout) for each in (sent, honest)]
+        theirs, ours = (layout.realign(x.parameters_D, x.layout) for x in updates)
+        return float((theirs - ours).norm() / ours.norm())
 
 
 def search(run: AuditedRun, name: str, goal: str) -> Result:

@@ -1,6 +1,6 @@
 """Cheaters that follow the gradient of their goal, scaled block by block as the auditor measures.
 
-Each has one size, which the search varies. Shape suffixes: B blocks.
+Each has one size, which the search varies.
 """
 
 from __future__ import annotations
@@ -30,19 +30,11 @@ GOALS: dict[str, Callable[[nn.Module], Tensor]] = {
 """What a cheater minimizes."""
 
 
-def _by_value(sizes_B: Tensor, like: Tensor) -> Tensor:
-    """Return the size of each value's block."""
-    is_by_row = like.dim() > 1 and like[0].numel() >= blocks.MIN_ROW
-    width = like[0].numel() if is_by_row else blocks.FLAT_BLOCK
-    owners = (torch.arange(like.numel()) // width).clamp(max=len(sizes_B) - 1)
-    return sizes_B[owners].view(like.shape).float()
-
-
 def _as_large_as(directions: Mapping[str, Tensor], honest: Mapping[str, Tensor]) -> list[Tensor]:
     """Scale each block of a direction to the size by which an auditor measures that block."""
     scales = blocks.floored({WEIGHT + name: blocks.sizes_of(x) for name, x in honest.items()})
     return [
-        each.float() * _by_value((scales[WEIGHT + name] / blocks.sizes_of(each)), each)
+        each.float() * (scales[WEIGHT + name] / blocks.sizes_of(each))[blocks.block_numbers(each)]
         for name, each in directions.items()
     ]
 

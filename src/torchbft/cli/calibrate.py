@@ -113,6 +113,12 @@ def _calibrate_audit(
     if out is not None:
         out.parent.mkdir(parents=True, exist_ok=True)
         out.write_text(keys)
+    if any(errors.step > result.tolerance for errors in result.honest.values()):
+        print_status(
+            "warning: no tolerance protects honest members of this task; use the same hardware and"
+            " thread count at every member, or exact = true"
+        )
+        raise typer.Exit(ExitCode.CHECK_FAILED)
     if not result.is_separated:
         print_status(
             "warning: this tolerance protects honest members, but the subtlest cheats may pass;"

@@ -14,7 +14,7 @@ from torchbft.attacks.cheats.training import Cheat
 from torchbft.bench.audit_trials import SoloMember, audit
 from torchbft.primitives.errors import ConfigError
 from torchbft.pytorch.features.audit import blocks, reachable, sketches
-from torchbft.pytorch.features.audit.replica import Replica
+from torchbft.pytorch.features.audit.replica import Replica, run_to_end, with_threads
 from torchbft.pytorch.features.audit.task_audits import MemberAudits
 from torchbft.pytorch.features.audit.trial import check_replayable
 from torchbft.pytorch.pinning.task import pin_task
@@ -133,6 +133,53 @@ def test_moving_every_16_bit_weight_by_its_last_bit_fails(tmp_path):
     assert wrong_step(task, After(move), tmp_path / "cheater") is not None
 
 
+def test_rounding_is_not_forgiven_in_a_16_bit_row_that_the_step_leaves_alone(tmp_path):
+    def move(weight, state):
+        weight[UNUSED, :2] = torch.nextafter(weight[UNUSED, :2], weight.new_zeros(2))
+
+    assert wrong_step(Tokens(torch.bfloat16, rate=1e-2), After(move), tmp_path) is not None
+
+
+class BiasBeforeNorm(Tokens):
+    """The gradient of that bias is nothing but rounding errors, which depend on the threads."""
+
+    def __init__(self):
+        images = torch.randn(SAMPLES, 3, 16, 16, generator=torch.Generator().manual_seed(0))
+        self.train_set, self.rate = TensorDataset(images, torch.arange(SAMPLES) % 3), 1e-2
+
+    def build_model(self):
+        layers = [(nn.Conv2d(width, 8, 3), nn.BatchNorm2d(8), nn.ReLU()) for width in (3, 8)]
+        return nn.Sequential(*layers[0], *layers[1], nn.Flatten(), nn.Linear(8 * 12 * 12, 3))
+
+
+def test_an_honest_gradient_of_pure_noise_passes_with_other_threads(tmp_path):
+    run = tiny_run(inner_state="keep")
+    member = SoloMember(BiasBeforeNorm(), run, tmp_path)
+    auditor = MemberAudits(BiasBeforeNorm(), run, "auditor", tmp_path)
+
+    def audited(presented):
+        yield
+        return audit(auditor, tmp_path, presented, open_all=member.open_all)
+
+    for _ in range(3):
+        presented = member.present(member.train())
+        assert run_to_end(with_threads(2, audited(presented))).wrong_step is None
+
+
+def test_large_averages_are_judged_by_the_gradient_at_the_first_weights(tmp_path):
+    class Converges(Tokens):
+        def loss(self, model, batch, rng):
+            is_first = bool(model[2].bias.eq(first_bias).all())
+            return super().loss(model, batch, rng) * (1.0 if is_first else 1e-9)
+
+    run = tiny_run(inner_state="keep")
+    member = SoloMember(Converges(), run, tmp_path)
+    first_bias = member.work.model[2].bias.detach().clone()
+    member.train()
+    auditor = MemberAudits(Converges(), run, "auditor", tmp_path)
+    assert not audit(auditor, tmp_path, member.present(member.train())).is_disputed
+
+
 def test_a_16_bit_step_that_another_kernel_rounds_twice_is_forgiven():
     random = torch.Generator().manual_seed(0)
     before, change = (torch.randn(4096, generator=random) * size for size in (0.02, 0.002))
@@ -161,11 +208,14 @@ class LostInRounding(Tokens):
     def build_optimizer(self, model):
         return torch.optim.AdamW(model.parameters(), lr=1e-4)
 
+    def learning_rate(self, step):
+        return 1e-4 * min(step / 50, 1) ** 4
+
     def loss(self, model, batch, rng):
         return (model.weight[0] - model.weight[1]).float().square().sum()
 
 
-def test_audits_that_would_bound_nothing_are_refused_by_init_and_join(caplog):
+def test_audits_that_would_bound_nothing_are_rejected_by_init_and_join(caplog):
     run = tiny_run()
     with raises(ConfigError, "audit-unbounded"):
         check_replayable(Replica(LostInRounding(), run), run)

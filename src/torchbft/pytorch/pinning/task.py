@@ -93,10 +93,11 @@ def pin_task(
         raise error
     _check_model_fits(run, state)
     if run.audit and not isinstance(task, RlTask) and _has_16_bit_weights(state):
+        from torchbft.pytorch.features.audit.replica import Replica
         from torchbft.pytorch.features.audit.trial import check_bounded
 
         with user_code_errors(spec):
-            check_bounded(task, run)
+            check_bounded(Replica(task, run), run)
     return run
 
 

@@ -17,10 +17,10 @@ import torch
 from torch import Tensor
 
 from torchbft.pytorch.features.audit.snapshots import (
-    OPTIMIZER,
     ROUNDING_ULPS,
     TensorSnapshot,
     kind_of,
+    tensor_name,
 )
 from torchbft.pytorch.round.state_files import TensorForm
 
@@ -96,13 +96,17 @@ def floored(scales: BlockSizes) -> BlockSizes:
 
 
 def step_scales(after: TensorSnapshot, before: TensorSnapshot) -> BlockSizes:
-    """Return how much a step changed each block.
+    """Return how much a step changed each block, with the floor of ``floored``."""
+    return floored(differences(after, before))
 
-    The optimizer's state gets no floor, because an adaptive optimizer magnifies its small values.
-    """
-    changes = differences(after, before)
-    exact = {name: changes_B for name, changes_B in changes.items() if name.startswith(OPTIMIZER)}
-    return floored(changes) | exact
+
+def block_numbers(values: Tensor) -> Tensor:
+    """Return the block of each value of a real tensor, in its shape."""
+    count = values.numel()
+    is_by_row = values.dim() > 1 and values[0].numel() >= MIN_ROW
+    width = values[0].numel() if is_by_row else FLAT_BLOCK
+    numbers = torch.arange(count, device=values.device) // width
+    return numbers.clamp(max=max(count // width - 1, 0)).view(values.shape)
 
 
 def worst_ratio(errors: Mapping[str, Tensor], scales: Mapping[str, Tensor]) -> float:
@@ -149,8 +153,34 @@ def without_rounding(
                 allowed = eps * (own[name].double().abs() + CHANGE_ULPS * change)
             error = _difference(claimed[name], own[name]).abs()
             is_rounding = error <= allowed.clamp(max=MAX_FLIP * largest)
+            if is_rare and name in narrow:
+                is_rounding &= _has_few_flips(name, error, own, before, largest)
             result[name] = own[name].where(is_rounding, claimed[name])
     return result
+
+
+def _has_few_flips(
+    name: str, error: Tensor, own: TensorSnapshot, before: TensorSnapshot, largest: float
+) -> Tensor:
+    """Return for each value whether its block differs no more than rounding makes likely.
+
+    A block that the step has left alone, with its gradient and its state, may not differ at all.
+    """
+    numbers = block_numbers(error)
+
+    def sums(values: Tensor) -> Tensor:
+        return torch.bincount(numbers.flatten(), values.double().nan_to_num(0).abs().flatten())
+
+    related = (each for each in own if tensor_name(each) == tensor_name(name))
+    changes_B = {
+        each: sums(_difference(own[each], before.get(each)))
+        for each in related
+        if own[each].shape == error.shape and own[each].is_floating_point()
+    }
+    flips_B = FREE_FLIPS + sums(torch.ones_like(error)).sqrt() / 2
+    budgets_B = flips_B * largest + CHANGE_ULPS * NARROW_ROUNDING * changes_B[name]
+    is_active_B = torch.stack([*changes_B.values()]).any(0)
+    return (is_active_B & (sums(error) <= budgets_B))[numbers]
 
 
 def is_narrow(values: Tensor) -> bool:

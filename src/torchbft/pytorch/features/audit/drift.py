@@ -24,6 +24,7 @@ from torchbft.pytorch.features.audit.snapshots import (
     TensorSnapshot,
 )
 from torchbft.tensors.compression.lowbit import LowBitCodec
+from torchbft.tensors.compression.quantiser import QUANTISERS
 from torchbft.tensors.layout import StateLayout
 from torchbft.tensors.update import Update
 
@@ -73,7 +74,7 @@ def measure_drift(
     found = [_buffer_drift(theirs, ours, start)]
     carry, codec_loss = _expected_carry(work.carry, layout, theirs, ours)
     error = snapshots.distance({"": theirs.parameters_D}, {"": ours.parameters_D}, {})
-    block_error = _worst_block(work.carry, layout, theirs, ours)
+    block_error = _worst_block(work, layout, theirs, ours)
     found.append(Drift(carries.drift(error, codec_loss), block_error))
     if work.sketch:
         notes = subject.notes
@@ -93,25 +94,26 @@ def _buffer_drift(theirs: Update, ours: Update, start: TensorSnapshot) -> Drift:
     return Drift(snapshots.distance(claimed, own, start), block_error)
 
 
-def _worst_block(carry: TensorSnapshot, layout: StateLayout, theirs: Update, ours: Update) -> float:
+def _worst_block(work: AuditedRound, layout: StateLayout, theirs: Update, ours: Update) -> float:
     """Return how much worse the member's payload encodes a block than the replay's does.
 
     Honest payloads differ by a whole level where a value lies between two, but then both are as
-    good. A value that a lossy payload leaves out stays in the residual, and is no error.
+    good. A value that a sparse payload leaves out stays in the residual, and is no error.
     """
     errors = {}
     scales = {}
     for spec, place in layout.group("parameter"):
         claimed_T = theirs.parameters_D[place].double()
-        residual_T = _residual(carry, spec.name)
+        residual_T = _residual(work.carry, spec.name)
         total_T = ours.parameters_D[place].double()
         if residual_T is None:
             excess_T = claimed_T - total_T
         else:
             total_T = total_T + residual_T
             excess_T = ((claimed_T - total_T).abs() - residual_T.abs()).clamp(min=0)
-            # A difference d can make the nearest level 2d worse.
-            excess_T = excess_T.where(claimed_T != 0, 0) / 2
+            excess_T /= 2  # a difference d can make the nearest level 2d worse
+            if work.codec.name not in QUANTISERS:  # those send every value
+                excess_T = excess_T.where(claimed_T != 0, 0)
         errors[WEIGHT + spec.name] = blocks.sizes_of(excess_T.view(spec.shape))
         scales[WEIGHT + spec.name] = blocks.sizes_of(total_T.view(spec.shape))
     return blocks.worst_ratio(errors, blocks.floored(scales))

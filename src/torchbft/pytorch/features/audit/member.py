@@ -4,13 +4,12 @@ from __future__ import annotations
 
 import logging
 import os
-from collections.abc import Callable, Iterator
-from contextlib import contextmanager, suppress
+from collections.abc import Callable
+from contextlib import suppress
 from pathlib import Path
 from typing import NamedTuple, cast
 
 import msgspec
-import torch
 from msgspec.structs import replace
 
 from torchbft.primitives import wire
@@ -37,7 +36,7 @@ from torchbft.pytorch.features.audit.opening import (
     read_state,
 )
 from torchbft.pytorch.features.audit.own_rounds import OwnRecord, OwnRounds
-from torchbft.pytorch.features.audit.replica import OPENING_STEP, BaseReplica, Steps
+from torchbft.pytorch.features.audit.replica import OPENING_STEP, BaseReplica, Steps, with_threads
 from torchbft.pytorch.features.audit.snapshots import TensorSnapshot
 from torchbft.pytorch.features.audit.tolerance import Dispute
 from torchbft.pytorch.links.base import TrainerHook
@@ -252,15 +251,7 @@ class AuditDuties:
 
     def _repeat(self, step: int, record: OwnRecord) -> Steps[TensorSnapshot]:
         """Advance to a step, with as many threads as the round had."""
-        steps = self.replica.advance(step)
-        while True:
-            with _threads(record.threads):
-                try:
-                    next(steps)
-                except StopIteration as finished:
-                    state: TensorSnapshot = finished.value
-                    return state
-            yield
+        return with_threads(record.threads, self.replica.advance(step))
 
     def _draft(self) -> Path:
         return self._files.directory("openings") / "own.part"
@@ -301,8 +292,15 @@ class AuditDuties:
         opening = self._ranks.lead(lambda: self._read_openings(task, state.layout))
         subject, opening = self._shared(task.claim, state, opening)
         if subject.carry and not self._settings.exact:
+            if not self.replica.knows_start_gradient and (start := self._start_state()):
+                self.replica.learn_start_gradient(Subject(subject.claim, start, {}))
             self.replica.check_carry(subject, opening.carry)
         return subject, opening
+
+    def _start_state(self) -> AgreedState | None:
+        """Return the state before round 0, if this member has it."""
+        has_file = self._collectives.decide((self._folder / START_FILE).exists)
+        return self.agreed_state(b"") if has_file else None
 
     @standard_tensor_defaults()
     def _read_openings(self, task: AuditTask, layout: StateLayout) -> Opening:
@@ -427,16 +425,6 @@ def _is_bisection(task: AuditTask) -> bool:
 
 def _first_snapshot(data: memoryview) -> TensorSnapshot:
     return read_snapshot(read_sections(data)[0])
-
-
-@contextmanager
-def _threads(count: int) -> Iterator[None]:
-    before = torch.get_num_threads()
-    torch.set_num_threads(count)
-    try:
-        yield
-    finally:
-        torch.set_num_threads(before)
 
 
 def _check_repeated(claim: Claim, is_equal: bool) -> None:

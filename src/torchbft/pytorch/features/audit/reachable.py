@@ -81,7 +81,7 @@ def check_reachable(
         carry: The carry.
         optimizers: This member's optimizers. Only the state of torch's own has known limits.
         parameters: Their parameters by name.
-        gradient_norm: The largest gradient that this member has computed at agreed weights.
+        gradient_norm: The largest gradient that this member has computed at agreed weights, or 0.
         weight_norm: The norm of the agreed weights.
     """
     if gradient_norm and average_norm(carry) > MAX_AVERAGE * gradient_norm:

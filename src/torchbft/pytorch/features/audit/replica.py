@@ -13,6 +13,8 @@ from collections.abc import Generator
 from contextlib import AbstractContextManager
 from typing import TypeVar
 
+import torch
+
 from torchbft.primitives.digests import payload_root
 from torchbft.primitives.errors import DecodeError
 from torchbft.primitives.runspec import RunSpec
@@ -53,6 +55,21 @@ def run_to_end(steps: Steps[_T]) -> _T:
             return result
 
 
+def with_threads(count: int, steps: Steps[_T]) -> Steps[_T]:
+    """Run a replay with a number of threads, and whatever runs between its steps without."""
+    while True:
+        before = torch.get_num_threads()
+        torch.set_num_threads(count)
+        try:
+            next(steps)
+        except StopIteration as finished:
+            result: _T = finished.value
+            return result
+        finally:
+            torch.set_num_threads(before)
+        yield
+
+
 class BaseReplica(ABC):
     """Runs one replay at a time. Subclasses say how a step is taken.
 
@@ -60,11 +77,13 @@ class BaseReplica(ABC):
         work: The round in progress.
         initial: A state of the model, for its layout and its frozen values.
         gradient_norm: The largest that ``take_fresh_step`` has seen, which no member can inflate.
+        knows_start_gradient: That includes a gradient at the run's first weights.
     """
 
     work: AuditedRound
     initial: AgreedState
     gradient_norm = 0.0
+    knows_start_gradient = False
     _run: RunSpec
     _has_opened_state: bool
     """Whether the model or the optimizer holds values that the audited member supplied."""
@@ -117,6 +136,11 @@ class BaseReplica(ABC):
         if math.isfinite(found):
             self.gradient_norm = max(self.gradient_norm, found)
 
+    def learn_start_gradient(self, subject: Subject) -> None:
+        """Take a step from the run's first state. Averages remember it long after convergence."""
+        self.take_fresh_step(subject)
+        self.knows_start_gradient = True
+
     def check_carry(self, subject: Subject, carry: TensorSnapshot) -> None:
         """Raise DecodeError unless training can lead to a carry, which is whole."""
         work = self.work
@@ -127,8 +151,9 @@ class BaseReplica(ABC):
 
         def check() -> None:
             weight_norm = reachable.norm([subject.state.parameters_D])
+            reference = self.gradient_norm if self.knows_start_gradient else 0.0
             reachable.check_reachable(
-                carry, work.optimizers, work.parameters, self.gradient_norm, weight_norm
+                carry, work.optimizers, work.parameters, reference, weight_norm
             )
 
         work.collectives.decide(check)

@@ -74,5 +74,8 @@ class MemberAudits(AuditDuties):
 
         return recorded
 
+    def _start_state(self) -> AgreedState:
+        return self.replica.initial
+
     def _known_state(self) -> AgreedState:
         return self._round.state if self._round else self.replica.initial

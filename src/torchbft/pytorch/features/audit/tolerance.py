@@ -13,9 +13,10 @@ from torchbft.primitives.errors import DecodeError
 from torchbft.pytorch.features.audit import blocks, reachable, snapshots
 from torchbft.pytorch.features.audit.bundle import read_snapshot
 from torchbft.pytorch.features.audit.opening import Opening, Subject
-from torchbft.pytorch.features.audit.replica import BaseReplica, Steps
+from torchbft.pytorch.features.audit.replica import BaseReplica, Steps, with_threads
 from torchbft.pytorch.features.audit.snapshots import (
     GRADIENT,
+    OPTIMIZER,
     WEIGHT,
     TensorSnapshot,
     tensor_name,
@@ -27,7 +28,8 @@ PROBES = 6
 PROBE_FACTOR = 2.0
 """A gradient is not continuous: rounding can flip a ReLU or a maximum. So a step that exceeds the
 tolerance is repeated with noise on its weights, both ways in up to ``PROBES`` directions. Each
-block is allowed ``PROBE_FACTOR`` times the largest change that this causes in it."""
+direction has twice the threads of the last, since they decide the order of sums. Each block is
+allowed ``PROBE_FACTOR`` times the largest change that this causes in it."""
 
 PROBE_SHARE = 1 / 50
 """That noise is this share of the tolerance, which by default is 32 float32 ulps. A run with mixed
@@ -59,6 +61,9 @@ class _StepErrors:
     ) -> None:
         self._own = with_directions(own)
         self._scales = blocks.step_scales(self._own, before)
+        if is_rare:
+            # An adaptive optimizer magnifies small state, which must follow from the gradient.
+            self._scales |= blocks.differences(snapshots.part(own, OPTIMIZER), before)
         self._errors: blocks.BlockSizes | None = None
         if blocks.have_same_forms(claimed, own):
             claimed = blocks.without_rounding(claimed, own, before, is_rare=is_rare)
@@ -242,7 +247,7 @@ class Dispute:
         self._replica.jump(self._subject, step - 1, self._local(step - 1))
         self._perturb_weights(seed, sign)
         self._work.keeps_gradient = True
-        yield from self._replica.step()
+        yield from with_threads(2**seed, self._replica.step())
         return (yield from self._take_from(step - 1, self._work.gradient))
 
     def _perturb_weights(self, seed: int, sign: int) -> None:

@@ -21,7 +21,7 @@ from torchbft.pytorch.features.audit.bundle import BundleWriter, read_sections
 from torchbft.pytorch.features.audit.opening import Opening, RoundNotes, Subject, checked_snapshot
 from torchbft.pytorch.features.audit.replica import BaseReplica, Replica, run_to_end
 from torchbft.pytorch.features.audit.tolerance import Dispute
-from torchbft.pytorch.task import Task, exact_version
+from torchbft.pytorch.task import exact_version
 from torchbft.storage.audit_files import max_state_bytes
 from torchbft.tensors.state import AgreedState
 
@@ -106,29 +106,27 @@ def check_replayable(replica: BaseReplica, run: RunSpec) -> None:
             error.what,
             "use an optimizer with at most four values per weight, such as SGD or AdamW",
         ) from None
-    _check_allowance(replica, run, trial)
     dispute = Dispute(replica, trial.subject, trial.opening)
     if run_to_end(dispute.worst_step(run.audit.tolerance)) is not None:
         raise _not_replayable(
             "a step depends on more than the trainable weights, the buffers and optimizer.state",
             "keep state in persistent buffers, and use an optimizer that keeps none in its groups",
         )
+    check_bounded(replica, run)
 
 
-def check_bounded(task: Task, run: RunSpec) -> None:
-    """Raise ConfigError if rounding hides too much of a task's steps from an audit."""
-    replica = Replica(task, run)
-    subject = trial_subject(run, replica.initial, 0, min(TRIAL_STEPS, run.training.inner_steps))
-    replica.learn_forms(subject)
-    if trial := train_trial(replica, subject):
-        _check_allowance(replica, run, trial)
-
-
-def _check_allowance(replica: BaseReplica, run: RunSpec, trial: TrialRound) -> None:
-    """Call this right after ``train_trial``, whose end shows what state copies the weights."""
+def check_bounded(replica: BaseReplica, run: RunSpec) -> None:
+    """Raise ConfigError if rounding to 16 bits hides too much of a step from an audit."""
+    training = run.training
     work = replica.work
+    if run.is_exact or not any(is_narrow(x) for x in work.model.parameters() if x.requires_grad):
+        return
+    subject = trial_subject(run, replica.initial, 0, min(TRIAL_STEPS, training.inner_steps))
+    replica.learn_forms(subject)
+    halfway = training.rounds // 2 * training.inner_steps  # a warm-up's steps would show nothing
+    trial = train_trial(replica, replace(subject, state=replace(subject.state, inner_step=halfway)))
     has_master_weights = bool(work.kept.copies.keys)  # those are compared in 32 bits
-    if run.is_exact or has_master_weights or not any(map(is_narrow, work.parameters.values())):
+    if trial is None or has_master_weights:
         return
     dispute = Dispute(replica, trial.subject, trial.opening)
     allowance = run_to_end(dispute.allowance(trial.subject.claim.steps))
