@@ -68,7 +68,12 @@ class LossProbe(ABC):
         initial_values: The values of the frozen tensors, on rank 0.
         ranks: The processes that score together.
         share: (index, count) of this process among those that evaluate different samples.
+
+    Attributes:
+        needs_equal_batches: Leave out a small dataset's last, incomplete batch.
     """
+
+    needs_equal_batches = False
 
     def __init__(
         self,
@@ -102,7 +107,7 @@ class LossProbe(ABC):
         feed, (index, count), drawn = self._feed, self._share, []
         size = feed.batch_size * count
         total = min(batches * size, *self._ranks.gather(feed.samples))
-        if total > size and total % size < 2 * count:  # batch normalization needs two samples
+        if self.needs_equal_batches and total > size:
             total -= total % size
         with self._ranks.together():
             seed_torch(seed_number(seed) + index)  # datasets may augment at random

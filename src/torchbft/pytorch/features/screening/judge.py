@@ -39,6 +39,7 @@ _log.addFilter(printable_record)
 class UpdateJudge(LossProbe):
     """Scores the harm of updates. With several ranks, its methods are collective."""
 
+    needs_equal_batches = True  # for their standard error, and batch normalization
     _stored: dict[str, Tensor] | None = None
     """The model's tensors, while they are borrowed."""
     _has_warned = False
