@@ -24,7 +24,9 @@ from torchbft.pytorch.features.audit.replica import Steps
 from torchbft.pytorch.features.audit.task_audits import MemberAudits
 from torchbft.pytorch.links.jobs import JobRunner
 from torchbft.pytorch.solo import SoloNode
+from torchbft.pytorch.task import start_state
 from torchbft.storage.audit_files import JOB_KIND, AuditJob
+from torchbft.tensors.files.state_file import START_FILE
 
 SAMPLES = 4096
 STEPS = 20
@@ -167,6 +169,7 @@ def auditor_of(kind: str, task: Parity, run: RunSpec, folder: Path) -> Any:
     if kind == "task":
         return MemberAudits(task, run, run.members[1].name, folder)
     node = JobAuditor(run)
+    start_state(task, run).save(folder / START_FILE)  # as a real node does
     for_loop = AuditExtension.for_loop
     # A member with a link has no directory of its own.
     with mock.patch.object(
