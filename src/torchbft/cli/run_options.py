@@ -54,6 +54,9 @@ class RunOptions:
     batch_size: Annotated[int, typer.Option(help="Samples per batch.", min=1)] = (
         RunSettings.batch_size
     )
+    accumulate: Annotated[
+        int, typer.Option(help="Batches per optimizer step, for gradient accumulation.", min=1)
+    ] = RunSettings.accumulate
     rule: Annotated[
         str,
         typer.Option(

@@ -36,6 +36,7 @@ class RunSettings:
     rounds: int = 40
     inner_steps: int = 20
     batch_size: int = 32
+    accumulate: int = 1
     contribution: Literal["pseudo_gradient", "momentum", "gradient"] = "pseudo_gradient"
     rule: str = DEFAULT_RULE
     codec: str = DEFAULT_CODEC
@@ -68,6 +69,7 @@ class RunSettings:
             training=runspec.Training(
                 inner_steps=self.inner_steps,
                 batch_size=self.batch_size,
+                accumulate=self.accumulate,
                 rounds=self.rounds,
                 contribution=self.contribution,
                 inner_state="keep",
