@@ -24,6 +24,7 @@ from torchbft.pytorch.data import MapStyle
 from torchbft.pytorch.features.extension import LossFunction
 from torchbft.pytorch.features.loop_step import LoopStep
 from torchbft.pytorch.round.evaluation import Measured
+from torchbft.pytorch.round.script.visible import with_loss_parameters
 from torchbft.pytorch.session import Swarm, join
 
 RESUME_HINT = (
@@ -138,6 +139,7 @@ class BaseSwarmCallback:
         dataset: MapStyle,
         *,
         collate_fn: Callable[[list[Any]], Any] | None = None,
+        public: bool = False,
     ) -> None:
         """Judge the updates, for screening or credit. May be called before training starts.
 
@@ -147,8 +149,11 @@ class BaseSwarmCallback:
             loss_fn: As for ``Swarm.score_with``.
             dataset: As for ``Swarm.score_with``.
             collate_fn: As for a DataLoader.
+            public: As for ``Swarm.score_with``.
         """
-        self._scoring = lambda swarm: swarm.score_with(loss_fn, dataset, collate_fn=collate_fn)
+        self._scoring = lambda swarm: swarm.score_with(
+            loss_fn, dataset, collate_fn=collate_fn, public=public
+        )
         if self.swarm is not None:
             self._scoring(self.swarm)
 
@@ -223,13 +228,17 @@ class BaseSwarmCallback:
         schedulers: Sequence[LRScheduler],
         world_size: int,
         step: Callable[[Swarm, Any], LoopStep],
+        objects: Mapping[str, Any],
     ) -> Swarm:
         """Join the run and open the first round, if there is one left.
 
         ``step`` takes the session and the user's loader, and describes the framework's step.
+        ``objects`` are the framework's that have a ``state_dict``, such as its loss and its scaler.
         """
         group = dist.group.WORLD if world_size > 1 else None
         options = {"process_group": group, **self._options, "data_parallel": self._share}
+        if group is None:
+            model = with_loss_parameters(model, optimizers, objects)
         swarm = self.swarm = join(self._source, model, optimizers, schedulers, **options)
         for function in self._round_callbacks:
             swarm.on_round(function)
@@ -242,9 +251,10 @@ class BaseSwarmCallback:
             swarm.replays.use_step(step(swarm, self._loader))
         if not self._private:
             self._loader = loaders.assigned_loader(swarm, self._loader, self._batch_size)
+        else:
+            self._repeated = loaders.repeat_loader(swarm, self._loader)
+        swarm.see_script(objects)
         self._holds_agreed = not swarm.begin()
-        if self._private:
-            self._repeated = loaders.repeat_loader(self._loader, swarm.round)
         return swarm
 
     def _read_state(self, swarm: Swarm) -> None:

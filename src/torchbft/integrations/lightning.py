@@ -18,6 +18,7 @@ from torchbft.integrations.callback import (
 )
 from torchbft.integrations.callback import RESUME_HINT as RESUME_HINT
 from torchbft.integrations.lightning_intervals import skipping
+from torchbft.pytorch.round.script.visible import stateful_attributes
 
 try:
     from lightning.pytorch import Callback, LightningModule, Trainer, strategies
@@ -131,7 +132,10 @@ class SwarmCallback(BaseSwarmCallback, Callback):  # type: ignore[misc]
         is_scaled = self.run.audit and trainer.precision == "16-mixed"
         reject_conflicts([(is_scaled, 'precision="16-mixed" with audits', FP16_HINT)])
         step = functools.partial(lightning_step, trainer)
-        swarm = self._join(pl_module, trainer.optimizers, schedulers, trainer.world_size, step)
+        objects = stateful_attributes(trainer.precision_plugin)
+        swarm = self._join(
+            pl_module, trainer.optimizers, schedulers, trainer.world_size, step, objects
+        )
         loop = trainer.fit_loop
         epochs = loop.epoch_progress.current
         epochs.ready = epochs.started = epochs.processed = epochs.completed = swarm.round

@@ -18,7 +18,7 @@ from torch.utils.data import (
 from torchbft.primitives.errors import ConfigError
 from torchbft.pytorch.data import is_map_style
 from torchbft.pytorch.loading.seeded import SeededDataset, seeded_indices
-from torchbft.pytorch.loading.streams import fail_when_exhausted, repeat_passes
+from torchbft.pytorch.loading.streams import Passes, fail_when_exhausted
 from torchbft.pytorch.session import Swarm
 
 _KEPT_OPTIONS = (
@@ -54,7 +54,7 @@ def check_assignable(loader: object) -> None:
         problem = f"the training data is a {type(base).__name__}, not a plain DataLoader"
     elif isinstance(base.dataset, IterableDataset):
         problem = "the training dataset is an IterableDataset, which has no indices"
-    elif type(batches) is not BatchSampler:
+    elif getattr(type(batches), "__iter__", None) is not BatchSampler.__iter__:
         problem = f"the DataLoader forms its own batches (batch_sampler is {batches!r})"
     elif not isinstance(sampler, RandomSampler | SequentialSampler | DistributedSampler):
         problem = f"the DataLoader chooses its own samples with a {type(sampler).__name__}"
@@ -79,10 +79,12 @@ def assigned_loader(swarm: Swarm, loader: DataLoader[Any], batch_size: int) -> D
     return DataLoader(loader.dataset, batch_sampler=sampler, **options)
 
 
-def repeat_loader(loader: Iterable[Any], first_epoch: int) -> Generator[Any, None, None]:
-    """Yield pass after pass of ``loader``. Raises ConfigError if a pass is empty."""
+def repeat_loader(swarm: Swarm, loader: Iterable[Any]) -> Generator[Any, None, None]:
+    """Return pass after pass of ``loader``. It raises ConfigError if a pass is empty."""
     sampler = getattr(_batch_sampler(loader), "sampler", None)
-    return fail_when_exhausted(repeat_passes(loader, first_epoch, (loader, sampler)))
+    passes = Passes(loader, swarm.round, (loader, sampler))
+    swarm.keep_position(passes, loader)
+    return fail_when_exhausted(passes)
 
 
 def _batch_sampler(loader: object) -> object:

@@ -280,6 +280,9 @@ class Format:
     limits_inactive_jurors = Flag(
         4, ("The limit of f inactive members counts", "all contributors", "only the jury")
     )
+    strips_privacy_wrappers = Flag(
+        4, ("Tensor names include the prefix of Opacus's wrapper", "yes", "no")
+    )
     refuses_loose_audits = Flag(
         4, ("16-bit weights whose steps an audit cannot bound", "a warning", "an error")
     )

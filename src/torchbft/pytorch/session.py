@@ -19,7 +19,7 @@ import atexit
 import logging
 import sys
 import threading
-from collections.abc import Callable, Generator, Iterable, Iterator, Sequence
+from collections.abc import Callable, Generator, Iterable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, closing, contextmanager
 from pathlib import Path
 from typing import Any, Literal
@@ -53,6 +53,8 @@ from torchbft.pytorch.links.ranks import RankClient
 from torchbft.pytorch.loading.member_data import MemberData, RoundReader
 from torchbft.pytorch.loading.prefetch import GuardedBatches, PrefetchGuard, reject_worker_process
 from torchbft.pytorch.loading.sampling import RoundBatchSampler
+from torchbft.pytorch.loading.streams import Passes
+from torchbft.pytorch.loading.workers import ReadOptions
 from torchbft.pytorch.reporting.notices import Notices
 from torchbft.pytorch.reporting.progress import Metrics, MetricsSink, ProgressBar
 from torchbft.pytorch.round.activity import ActivityHooks, TrainingObserver
@@ -61,6 +63,10 @@ from torchbft.pytorch.round.cycle import Reporters, RoundCycle
 from torchbft.pytorch.round.evaluation import Measured
 from torchbft.pytorch.round.local_round import LocalRound
 from torchbft.pytorch.round.opener import RoundOpener
+from torchbft.pytorch.round.script.kept import Stateful
+from torchbft.pytorch.round.script.privacy import without_privacy_wrapper
+from torchbft.pytorch.round.script.state import ScriptState
+from torchbft.pytorch.round.script.visible import script_objects, with_loss_parameters
 from torchbft.pytorch.sharding.job_checks import data_share, unwrap
 from torchbft.pytorch.sharding.ranks import Ranks
 from torchbft.runfile.weaknesses import known_weaknesses
@@ -106,6 +112,7 @@ class Swarm:
         member_data: Creates the object that reads a round's batches.
         extensions: The features' parts. By default they are created from the run.
         ranks: The member's processes, if it has several. Only rank 0 opens ``link``.
+        keep: As for ``join``.
 
     Attributes:
         run: The run's settings.
@@ -146,6 +153,10 @@ class Swarm:
         agreed on round 1
     """
 
+    _loop_style: Literal["batches", "step"] | None = None
+    _has_looped = False
+    _sampler: RoundBatchSampler | None = None
+
     def __init__(
         self,
         run: RunSpec,
@@ -167,25 +178,23 @@ class Swarm:
         member_data: Callable[..., MemberData] = MemberData,
         extensions: Sequence[TrainerExtension] | None = None,
         ranks: Ranks | None = None,
+        keep: Mapping[str, Stateful] | None = None,
     ) -> None:
         ranks = ranks or Ranks()
+        self.ranks = ranks
+        self._step_arguments = (model, optimizers[0] if len(optimizers) == 1 else optimizers)
+        if run.format.strips_privacy_wrappers:
+            model = without_privacy_wrapper(model)
         self.run = run
         self.model = unwrap(model)
         self.peer = peer
         self.private = private
-        self.ranks = ranks
         self.folder = residual_folder or folder
         self._hook = hook
-        self._step_arguments = (model, optimizers[0] if len(optimizers) == 1 else optimizers)
         self._thread = threading.get_ident()
-        self._loop_style: Literal["batches", "step"] | None = None
-        self._has_looped = False
-        self._sampler: RoundBatchSampler | None = None
+        self._has_seen_script = replayable
         is_first = ranks.is_first if ranks.size > 1 else share[0] == 0
-        self._notices = Notices(run, peer, folder, WAIT_SECONDS, quiet=not is_first)
-        if is_first:
-            for weakness in known_weaknesses(run):
-                self._notices.once(f"warning: {weakness}")
+        self._notices = _open_notices(run, peer, folder, is_first=is_first)
 
         with ExitStack() as on_failure:
             if not callable(link):
@@ -195,6 +204,11 @@ class Swarm:
             self._extensions = _load_extensions(run, extensions, peer, folder, is_task=replayable)
             warn = self._notices.once
             initial = offer_model(model, optimizers, schedulers, run, ranks, folder, warn)
+            with ranks.together():
+                script = ScriptState(
+                    run, self.model, optimizers, schedulers, keep or {}, ranks, warn
+                )
+            on_failure.callback(script.close)
 
             # Before LocalRound: the round must open before its optimizer hooks read gradients.
             self._opener = RoundOpener(self._open, self.model, warn)
@@ -228,18 +242,37 @@ class Swarm:
             bar = ProgressBar(run.training.rounds, progress if is_first else False)
             reporters = Reporters(self._notices, bar, sink)
             self._cycle = RoundCycle(
-                run, node, self._work, state, reporters, rank=share[0], seeded=not replayable
+                run,
+                node,
+                self._work,
+                state,
+                reporters,
+                script,
+                rank=share[0],
+                seeded=not replayable,
             )
+            script.join(self.folder, state.inner_step, saves_plateaus=is_alone)
+            if keep:  # one of them may hold the model, with this member's own weights
+                self._work.load(state)
+            if not replayable:
+                script.weights.note()
             self._opener.cycle = self._cycle
             on_failure.pop_all()
 
-        create_data = self._extensions.data_factory() or member_data
-        self._data = create_data(run, self._cycle, self._notices, peer=peer, share=share)
-        self._data.read_seed = self._extensions.read_seed if self._extensions.is_audited else None
-        self._extensions.on_join(JoinedMember(node, peer, share, warn))
+        self._data = self._create_data(member_data, share)
+        self._extensions.on_join(JoinedMember(node, peer, share, warn, script.is_private))
         self.replays = self._extensions
         self.report_evaluation = self._cycle.report_evaluation
         atexit.register(self.leave)
+
+    def _create_data(
+        self, default: Callable[..., MemberData], share: tuple[int, int]
+    ) -> MemberData:
+        create = self._extensions.data_factory() or default
+        data = create(self.run, self._cycle, self._notices, peer=self.peer, share=share)
+        data.read_seed = self._extensions.read_seed if self._extensions.is_audited else None
+        data.ranks = self.ranks
+        return data
 
     def _connect(
         self,
@@ -304,6 +337,10 @@ class Swarm:
         *,
         collate_fn: Callable[[list[Any]], Batch] | None = None,
         num_workers: int = 0,
+        worker_init_fn: Callable[[int], None] | None = None,
+        pin_memory: bool = False,
+        batched: bool | None = None,
+        sharded: bool | None = None,
     ) -> Iterator[Batch]:
         """Yield the batches of all remaining rounds, and exchange updates between rounds.
 
@@ -316,7 +353,14 @@ class Swarm:
                 used as they are, or any re-iterable of samples, such as an ``IterableDataset``.
             batch_size: If given, it must equal the run file's.
             collate_fn: As for a DataLoader.
-            num_workers: As for a DataLoader.
+            num_workers: As for a DataLoader. The workers stay alive from round to round.
+            worker_init_fn: As for a DataLoader. By default, each worker reseeds the random
+                generators that a map-style dataset and its transforms hold.
+            pin_memory: As for a DataLoader.
+            batched: Whether private data yields batches instead of samples. By default, anything
+                that looks like a DataLoader does.
+            sharded: Whether each rank's stream already has its own data. By default a loader has,
+                and a stream of samples has if the ranks' first samples differ.
 
         Returns:
             An iterator of batches. Do not wrap it in anything that prefetches.
@@ -328,8 +372,10 @@ class Swarm:
         """
         reject_worker_process()
         self._set_loop_style("batches")
+        options = ReadOptions(collate_fn, num_workers, worker_init_fn, pin_memory, batched, sharded)
         with self._leaving_on_error():
-            read = self._data.reader(train_set, batch_size, collate_fn, num_workers)
+            self.see_script()
+            read = self._data.reader(train_set, batch_size, options)
         guard = PrefetchGuard(self.run.training.accumulate, self._thread, self._notices.once)
         rounds = self._rounds(read, guard, LoopSource(train_set, collate_fn))
         return GuardedBatches(rounds, guard, self._cycle.suspend)
@@ -352,9 +398,12 @@ class Swarm:
         self._hooks.observer = TrainingObserver()
         self._hooks.reduce()
         self._cycle.randomness.resume()
+        if self._work.is_set_aside:
+            self._cycle.script.weights.check("between two rounds")
         self._work.unsuspend()
         if not self._cycle.phase.has_left:
             with self._leaving_on_error():
+                self.see_script()
                 self._extensions.start()
         return self._open_for_step()
 
@@ -366,6 +415,8 @@ class Swarm:
         It does nothing once a step of the round has been counted.
         """
         self._work.unshift()
+        if self._work.is_set_aside:
+            self._cycle.script.weights.note()
 
     def step(self, loss: Tensor | float | None = None) -> bool:
         """Count one optimizer step. Call it after ``optimizer.step()`` and ``scheduler.step()``.
@@ -411,6 +462,8 @@ class Swarm:
             )
         if loss is not None:
             self.record(loss)
+        if self._cycle.script.end_batch():
+            return True
         with self._leaving_on_error():
             cycle.advance(self.run.training.accumulate)
         return self._open_for_step()
@@ -475,6 +528,7 @@ class Swarm:
         dataset: MapStyle,
         *,
         collate_fn: Callable[[list[Any]], Batch] | None = None,
+        public: bool = False,
     ) -> None:
         """Judge the members' updates, for screening, credit or stake. Call it before the loop.
 
@@ -487,6 +541,8 @@ class Swarm:
                 the mean loss. It is called without gradients.
             dataset: A map-style dataset: the train set, or data that this member holds out.
             collate_fn: As for a DataLoader.
+            public: The dataset needs no protection. Scores have no noise, so a member that trains
+                with differential privacy judges only if this is set.
 
         Raises:
             MisuseError: ``loss_fn`` is not callable, or the dataset is not map-style.
@@ -494,7 +550,8 @@ class Swarm:
         """
         with self._leaving_on_error():
             how = LossMeasure(loss_fn, dataset, collate_fn)
-            self._extensions.use_loss(self.model, how, self.state.initial_values)
+            if public or not self._cycle.script.is_private:
+                self._extensions.use_loss(self.model, how, self.state.initial_values)
 
     def audit_with(
         self,
@@ -530,6 +587,8 @@ class Swarm:
         Args:
             loss: A number or a scalar tensor. A tensor is detached, and not synchronized here.
         """
+        if not isinstance(loss, Tensor | float) and hasattr(loss, "item"):
+            loss = loss.item()
         if not self.is_replaying:
             self._cycle.losses.append(loss.detach() if isinstance(loss, Tensor) else loss)
 
@@ -560,6 +619,16 @@ class Swarm:
             self._hooks.remove()
         with closing(self.ranks):
             self._cycle.leave()
+
+    def see_script(self, objects: Mapping[str, Any] | None = None) -> None:
+        """For integrations: name the objects to keep or to watch, before the first round opens."""
+        if not self._has_seen_script:
+            self._has_seen_script = True
+            self._cycle.script.see(script_objects() if objects is None else objects)
+
+    def keep_position(self, passes: Passes, source: object) -> None:
+        """For integrations: save the position in a loader with each round, if it has one."""
+        self._data.keep_position(passes, source)
 
     def __enter__(self) -> Swarm:
         return self
@@ -599,6 +668,7 @@ class Swarm:
     def _open_for_step(self) -> bool:
         is_open = self._open()
         if is_open:
+            self._cycle.script.before_batch(self.state.inner_step)
             self._extensions.before_step()
         return is_open
 
@@ -620,6 +690,7 @@ class Swarm:
             while self._open():
                 for batch in read():
                     hooks.observer = guard
+                    cycle.script.before_batch(cycle.state.inner_step)
                     self._extensions.before_batch(self.batch_index, batch)
                     yield hooked_batch(batch, self._hook)
                     self._count_batch(guard)
@@ -650,11 +721,17 @@ class Swarm:
         self._hooks.observer = TrainingObserver()
         if self._cycle.phase.has_left:  # the body called leave()
             return
-        if self.batch_index + 1 == self._cycle.round_batches:
+        if self._cycle.script.end_batch():
+            return
+        script = self._cycle.script
+        accumulate = self.run.training.accumulate
+        count = accumulate if script.is_private else 1
+        if self.batch_index + count >= self._cycle.round_batches:
             guard.check_round()  # before the update leaves
+            script.steps.end_round(self._cycle.round_batches, accumulate)
         if not guard.needs_model_hooks:
             self._hooks.reduce()
-        self._cycle.advance(1)
+        self._cycle.advance(count)
 
     def _check_only_loop(self) -> None:
         """Reject a second loop, which would wait forever for the first one's batches."""
@@ -688,6 +765,7 @@ def join(
     progress: bool | None = None,
     metrics: Metrics | None = None,
     data_parallel: tuple[int, int] | None = None,
+    keep: Mapping[str, Stateful] | None = None,
 ) -> Swarm:
     """Join a run: start this member's node and load the agreed weights into ``model``.
 
@@ -713,6 +791,8 @@ def join(
             a callable that takes a dict.
         data_parallel: (index, count) of this process among those that train on different samples.
             By default they are the ranks of DDP or of FSDP2's mesh.
+        keep: Objects with ``state_dict`` and ``load_state_dict`` by name, such as a moving average
+            of the weights. They are saved with each round, and restored after a restart.
 
     Returns:
         The session. Loop over ``Swarm.batches``, or call ``Swarm.step`` from your own loop.
@@ -747,6 +827,8 @@ def join(
             hint="put several modules into one nn.ModuleDict",
             code="not-a-module",
         )
+    if process_group is None:
+        model = with_loss_parameters(model, _as_tuple(optimizer), script_objects())
     ranks = Ranks(process_group)
     directory: Path | None = None
 
@@ -785,11 +867,19 @@ def join(
             progress=progress,
             metrics=metrics,
             ranks=ranks,
+            keep=keep,
         )
         on_failure.pop_all()
     if directory is not None:
         save_model_config(swarm.model, directory)
     return swarm
+
+
+def _open_notices(run: RunSpec, peer: str, folder: Path | None, *, is_first: bool) -> Notices:
+    notices = Notices(run, peer, folder, WAIT_SECONDS, quiet=not is_first)
+    for weakness in known_weaknesses(run) if is_first else ():
+        notices.once(f"warning: {weakness}")
+    return notices
 
 
 def _load_extensions(

@@ -35,6 +35,12 @@ _AUDITS = Feature(
     lambda run: run.audit is not UNSET,
     needs=Format.has_audits,
     conflicts=(
+        Conflict(
+            "differential_privacy",
+            "an auditor must repeat the noise, and could then subtract it",
+            code="audit-reveals-noise",
+            hint="create the run without audits",
+        ),
         Conflict("local", _SAME_MODEL, code="local-unsupported"),
         Conflict(
             "private_data",
@@ -256,6 +262,7 @@ _SETTINGS = (
         "a plain training loop",
         lambda run: not (run.task.digest and run.task.start_root),
     ),
+    Feature("differential_privacy", "differential privacy", lambda run: False),  # a script's choice
     Feature(
         "gradients",
         'contribution = "gradient" or "momentum"',

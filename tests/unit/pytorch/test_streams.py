@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
+from itertools import islice
 from typing import Any
 
 import pytest
@@ -19,7 +20,7 @@ from torch.utils.data import (
 import torchbft
 from checks import raises
 from torchbft.primitives.errors import ConfigError, MisuseError
-from torchbft.pytorch.loading.streams import stream_batches
+from torchbft.pytorch.loading.streams import SampleShare
 from torchbft.pytorch.session import Swarm
 from torchbft.pytorch.solo import SoloNode, local_run
 
@@ -73,9 +74,8 @@ def test_workers_share_a_plain_iterable() -> None:
 
 
 def test_ranks_share_a_stream() -> None:
-    options: dict[str, Any] = {"collate": list, "workers": 0, "first_epoch": 0}
-    parts = [next(stream_batches(Stream(), 2, share=(rank, 2), **options)) for rank in (0, 1)]
-    assert parts == [[0, 2], [1, 3]]
+    shares = [SampleShare(Stream(), (rank, 2), splits_workers=False) for rank in (0, 1)]
+    assert [[*islice(share, 2)] for share in shares] == [[0, 2], [1, 3]]
 
 
 @pytest.mark.slow

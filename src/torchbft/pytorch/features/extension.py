@@ -50,12 +50,14 @@ class JoinedMember:
     Attributes:
         share: (index, count) of this process among those that train on different samples.
         warn: Logs a message once.
+        is_private: It trains with differential privacy.
     """
 
     node: NodeClient
     name: str
     share: tuple[int, int]
     warn: Callable[[str], None]
+    is_private: bool = False
 
 
 class LoopSource(NamedTuple):

@@ -65,11 +65,14 @@ def _digest(dataset: MapStyle, randomness: RoundRandomness, deadline: float) -> 
     def read(index: int) -> dict[str, bytes]:
         if time.monotonic() > deadline:
             raise TimeoutError(f"reading samples took more than {MAX_SECONDS:.0f} s")
-        return {name: _hash(value) for name, value in _fields(dataset[index])}
+        return {name: content_hash(value) for name, value in _fields(dataset[index])}
 
     randomness.seed(b"content", "read", 0)
     total = len(dataset)
-    large = sum(map(len, _chunks(dataset[0]))) > LARGE_SAMPLE_BYTES
+    first = dataset[0]
+    if _is_opaque(first):
+        raise TypeError(f"the content of a {type(first).__name__} is unknown; give it a to_dict()")
+    large = sum(map(len, _chunks(first))) > LARGE_SAMPLE_BYTES
     count = min(total, MAX_LARGE_SAMPLES if large else MAX_SAMPLES)
     indices = [place * (total - 1) // max(count - 1, 1) for place in range(count)]
     samples = {index: read(index) for index in indices}
@@ -91,6 +94,8 @@ def _fields(sample: Any) -> list[tuple[str, Any]]:
     """Split a sample into its top-level parts, such as image and label."""
     if dataclasses.is_dataclass(sample):
         return [(each.name, getattr(sample, each.name)) for each in dataclasses.fields(sample)]
+    if _has_dict(sample):
+        return _fields(sample.to_dict())
     if isinstance(sample, Mapping):
         named = [(str(key), part) for key, part in sample.items() if isinstance(key, _SCALARS)]
         return sorted(named, key=lambda pair: pair[0])
@@ -99,11 +104,20 @@ def _fields(sample: Any) -> list[tuple[str, Any]]:
     return [("", sample)]
 
 
+def _has_dict(value: object) -> bool:
+    return not isinstance(value, Mapping) and callable(getattr(type(value), "to_dict", None))
+
+
+def _is_opaque(sample: object) -> bool:
+    return not isinstance(sample, str | os.PathLike) and next(_chunks(sample), None) is None
+
+
 def _is_numbers(value: object) -> bool:
     return isinstance(value, list) and {*map(type, value)} <= {bool, int, float}
 
 
-def _hash(value: object) -> bytes:
+def content_hash(value: object) -> bytes:
+    """Return a digest of what is known to be content in a value."""
     hasher = blake3()
     for chunk in _chunks(value):
         hasher.update(len(chunk).to_bytes(8, "big"))
@@ -128,7 +142,11 @@ def _chunks(value: Any) -> Iterator[bytes]:
         yield repr(value).encode()
     elif hasattr(value, "__array_interface__"):  # a PIL image
         yield from _chunks(np.asarray(value))
-    elif isinstance(value, Mapping | tuple | list) or dataclasses.is_dataclass(value):
+    elif (
+        isinstance(value, Mapping | tuple | list)
+        or dataclasses.is_dataclass(value)
+        or _has_dict(value)
+    ):
         for name, part in _fields(value):
             yield name.encode(errors="replace")
             yield from _chunks(part)

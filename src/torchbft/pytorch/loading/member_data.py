@@ -4,11 +4,12 @@ from __future__ import annotations
 
 import itertools
 from collections.abc import Callable, Iterable, Iterator, Sequence
+from dataclasses import replace
 from typing import Any, cast
 
-from torch.utils.data import DataLoader
+from torch.utils.data import DataLoader, IterableDataset
 
-from torchbft.primitives.errors import ConfigError
+from torchbft.primitives.errors import ConfigError, MisuseError
 from torchbft.primitives.runspec import RunSpec
 from torchbft.pytorch.data import (
     Batch,
@@ -20,12 +21,24 @@ from torchbft.pytorch.data import (
     part_of,
     private_seed,
 )
-from torchbft.pytorch.loading.content_digest import content_digest
-from torchbft.pytorch.loading.seeded import SeededDataset, seeded_indices
-from torchbft.pytorch.loading.streams import is_loader, stream_batches
+from torchbft.pytorch.loading.content_digest import content_digest, content_hash
+from torchbft.pytorch.loading.prefetch import tensors_in
+from torchbft.pytorch.loading.streams import (
+    Passes,
+    SampleShare,
+    fail_when_exhausted,
+    is_loader,
+    share_of,
+)
+from torchbft.pytorch.loading.workers import ReadOptions, RoundLoader
 from torchbft.pytorch.randomness import seed_all
 from torchbft.pytorch.reporting.notices import Notices
 from torchbft.pytorch.round.cycle import RoundCycle
+from torchbft.pytorch.round.script.privacy import samples_at_random
+from torchbft.pytorch.sharding.ranks import Ranks
+
+COMPARED_SAMPLES = 4
+"""How many of their first samples the ranks compare, to see whether a stream is already split."""
 
 RoundReader = Callable[[], Iterator[Batch]]
 """Returns the batches of the open round."""
@@ -38,9 +51,11 @@ class MemberData:
 
     Attributes:
         read_seed: If set, it returns the seed with which each batch of the open round is read.
+        ranks: The member's processes.
     """
 
     read_seed: Callable[[int], int] | None = None
+    ranks = Ranks()
 
     def __init__(
         self,
@@ -60,10 +75,10 @@ class MemberData:
         self,
         source: MapStyle | Iterable[Any],
         batch_size: int | None,
-        collate: Callable[[list[Any]], Batch] | None,
-        workers: int,
+        options: ReadOptions,
     ) -> RoundReader:
         """Validate the arguments of ``Swarm.batches``, and return a reader for each round."""
+        workers = options.workers
         agreed = self._run.training.batch_size
         if batch_size not in (None, agreed):
             raise ConfigError(
@@ -79,39 +94,37 @@ class MemberData:
                 hint="0 reads the data in this process",
                 code="bad-num-workers",
             )
-        if self._private and isinstance(source, Iterable) and not is_map_style(source):
-            stream = self._stream(source, collate, workers)
-            return lambda: itertools.islice(stream, self._cycle.round_batches)
-        feed = self.feed(cast(MapStyle, source), collate)
+        is_stream = options.batched or (isinstance(source, Iterable) and not is_map_style(source))
+        if self._private and is_stream:
+            stream = self._stream(source, options)
+            return lambda: stream
+        if options.batched or options.sharded:
+            raise MisuseError(
+                "batched and sharded describe a stream of private data, but this is read by index",
+                where="swarm.batches",
+                hint="omit them; the ranks get their own indices of a map-style dataset",
+                code="loader-options-ignored",
+            )
+        feed = self.feed(cast(MapStyle, source), options.collate)
+        loader = RoundLoader(source, options)
 
         def read() -> Iterator[Batch]:
-            if self.read_seed is not None:
-                return self._seeded(feed, source, collate, workers, self.read_seed)
-            if not workers:
-                return feed.batches(self.positions(feed.samples))
+            positions = self.positions(feed.samples)
+            if self.read_seed is not None and not workers:
+                return _seeded(feed, positions, self.read_seed)
+            if not (workers or options.pin_memory):
+                return feed.batches(positions)
             self._cycle.seed("loader")
-            batches = feed.batches(self.positions(feed.samples), workers)
+            batches = loader.read(feed.index_batches(positions), self.read_seed)
             self._cycle.seed("train")
             return batches
 
         return read
 
-    def _seeded(
-        self, feed: Feed, dataset: Any, collate: Any, workers: int, seed: Callable[[int], int]
-    ) -> Iterator[Batch]:
-        batches = feed.index_batches(self.positions(feed.samples))
-        if workers:
-            sampler = [*seeded_indices(batches, seed)]
-            options = {"batch_sampler": sampler, "num_workers": workers, "collate_fn": collate}
-            yield from DataLoader(SeededDataset(dataset), **options)
-            return
-        for number, indices in enumerate(batches):
-            seed_all(seed(number))
-            yield from feed.batches(indices)
-
     def feed(self, dataset: MapStyle, collate: Callable[[list[Any]], Batch] | None = None) -> Feed:
         """Check a map-style dataset and, where the run file pins no digest, announce its own."""
         feed = Feed(dataset, self._batch_size, collate, peer=self._peer)
+        self._check_sampling(dataset)
         if self._private:
             return feed
         data = self._run.data
@@ -121,6 +134,13 @@ class MemberData:
         if compared and node.has_control and (digest := content_digest(dataset)):
             node.announce_data(digest)
         return feed
+
+    def _check_sampling(self, source: object) -> None:
+        if self._cycle.script.is_private and not samples_at_random(source):
+            self._notices.once(
+                "the accountant assumes secret Poisson sampling, so epsilon is too low for this"
+                " data; train on the loader that make_private returns, in a run with private data"
+            )
 
     def positions(self, samples: int) -> Sequence[int]:
         """Return this process's sample indices in the open round."""
@@ -133,25 +153,94 @@ class MemberData:
             positions = own_positions(samples, start.round, count, seed, start.offset)
         return part_of(positions, self._run.training.batch_size, *self._share)
 
-    def _stream(
-        self, source: Iterable[Any], collate: Callable[[list[Any]], Batch] | None, workers: int
-    ) -> Iterator[Batch]:
-        own_size = getattr(source, "batch_size", None) if is_loader(source) else None
+    def keep_position(self, passes: Passes, source: object, *, is_visible: bool = True) -> None:
+        """Save the position in a source with each round, or else warn after a restart.
+
+        ``is_visible`` is False if only worker processes know that position.
+        """
+        script = self._cycle.script
+        self._check_sampling(source)
+        if passes.has_position and is_visible:
+            script.keep_data(passes, source)
+        elif 0 < self._cycle.round < self._run.training.rounds and not script.is_private:
+            self._notices.once(
+                "the position in this loader or stream is not saved, so it starts a new pass. To"
+                " keep it, use one with state_dict, such as torchdata's StatefulDataLoader"
+            )
+
+    def _stream(self, source: Any, options: ReadOptions) -> Iterator[Batch]:
+        """Return endless batches. Nothing is read before the first is taken."""
+        is_batched = is_loader(source) if options.batched is None else options.batched
+        if is_batched and replace(options, batched=None, sharded=None) != ReadOptions():
+            raise MisuseError(
+                "collate_fn, num_workers, worker_init_fn and pin_memory do not apply to a"
+                f" {type(source).__name__}",
+                where="swarm.batches",
+                hint="set them on the loader itself, or pass batched=False if it yields samples",
+                code="loader-options-ignored",
+            )
+        own_size = getattr(source, "batch_size", None) if is_batched else None
         if own_size not in (None, self._batch_size):
             self._notices.once(
                 f"the loader's batch_size is {own_size}, but the run file's is {self._batch_size}"
                 " per process; this member trains with the loader's"
             )
-        if 0 < self._cycle.round < self._run.training.rounds:
+        passes = Passes.of(source, self._cycle.round)
+        self.keep_position(passes, source, is_visible=not options.workers)
+        if is_batched:
+            return fail_when_exhausted(self._own_batches(passes, options))
+        return fail_when_exhausted(self._collated(passes, source, options))
+
+    def _own_batches(self, passes: Passes, options: ReadOptions) -> Iterator[Batch]:
+        batches = iter(passes)
+        if options.sharded is None and self._has_other_ranks():
+            first = [*itertools.islice(batches, 1)]
+            batches = itertools.chain(first, batches)
+            if not self._differs_between_ranks(first):
+                self._notices.once(
+                    "all ranks begin with the same batch, so they may all train on the same data;"
+                    " give the loader a DistributedSampler, or pass sharded=False to split it"
+                )
+        yield from share_of(batches, *self._share) if options.sharded is False else batches
+
+    def _collated(self, passes: Passes, source: object, options: ReadOptions) -> Iterator[Batch]:
+        samples: Iterable[Any] = passes
+        is_sharded = options.sharded
+        if is_sharded is None and self._has_other_ranks():
+            # With equal random numbers, only a split makes the ranks' samples differ.
+            self._cycle.seed("compare", is_shared=True)
+            rest = iter(passes)
+            first = [*itertools.islice(rest, min(COMPARED_SAMPLES, self._batch_size))]
+            self._cycle.seed("train")
+            is_sharded = self._differs_between_ranks(first)
+            samples = passes if options.workers else itertools.chain(first, rest)
+        splits_workers = not isinstance(source, IterableDataset)
+        share = (0, 1) if is_sharded else self._share
+        own = SampleShare(samples, share, splits_workers=splits_workers)
+        batches = iter(DataLoader(own, self._batch_size, **options.loader_arguments()))
+        for batch in itertools.islice(batches, 1):
+            if options.batched is None and options.collate is None:
+                self._check_unbatched(batch)
+            yield batch
+        yield from batches
+
+    def _check_unbatched(self, batch: Batch) -> None:
+        size = self._batch_size
+        shapes = [tuple(each.shape) for each in tensors_in(batch)]
+        if size > 1 and len(shapes) > 1 and all(shape[:2] == (size, size) for shape in shapes):
             self._notices.once(
-                "the position in a loader or stream is not saved, so it starts a new pass; shuffle"
-                " it, or skip what was trained before the restart"
+                f"the source's items look like batches of {size}, and are batched again into"
+                f" {shapes[0]}; pass batched=True to use them as they are, or batched=False"
             )
-        return stream_batches(
-            source,
-            self._batch_size,
-            collate=collate,
-            workers=workers,
-            share=self._share,
-            first_epoch=self._cycle.round,
-        )
+
+    def _has_other_ranks(self) -> bool:
+        return self._share[1] > 1 and self.ranks.size > 1
+
+    def _differs_between_ranks(self, items: list[Any]) -> bool:
+        return len(set(self.ranks.gather(content_hash(items)))) > 1
+
+
+def _seeded(feed: Feed, positions: Sequence[int], seed: Callable[[int], int]) -> Iterator[Batch]:
+    for number, indices in enumerate(feed.index_batches(positions)):
+        seed_all(seed(number))
+        yield from feed.batches(indices)

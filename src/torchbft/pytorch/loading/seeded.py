@@ -34,7 +34,11 @@ class SeededDataset(Dataset[Any]):
     def __getitem__(self, index: int) -> Any:
         return self.dataset[index]
 
+    def seed(self, seed: int) -> None:
+        """Seed the generators for a batch."""
+        seed_all(seed)
+
     def __getitems__(self, indices: Any) -> Any:
-        seed_all(indices.seed)
+        self.seed(indices.seed)
         get_many = getattr(self.dataset, "__getitems__", None)
         return get_many([*indices]) if get_many else [self.dataset[index] for index in indices]

@@ -2,98 +2,111 @@
 
 from __future__ import annotations
 
-import itertools
-from collections.abc import Callable, Generator, Iterable, Iterator
+from collections.abc import Generator, Iterable, Iterator
 from typing import Any
 
 from torch.utils.data import DataLoader, IterableDataset, get_worker_info
 
-from torchbft.primitives.errors import ConfigError, MisuseError
+from torchbft.primitives.errors import ConfigError
 from torchbft.pytorch.data import Batch
+from torchbft.pytorch.round.script.kept import is_stateful
 
 
 def is_loader(source: object) -> bool:
-    """Return whether ``source`` yields batches instead of samples."""
-    duck_typed = hasattr(source, "batch_size") and not isinstance(source, IterableDataset)
-    return isinstance(source, DataLoader) or duck_typed
+    """Guess whether ``source`` yields batches instead of samples."""
+    has_parts = any(hasattr(source, name) for name in ("batch_size", "batch_sampler", "loader"))
+    return isinstance(source, DataLoader) or (has_parts and not isinstance(source, IterableDataset))
 
 
-def stream_batches(
-    source: Iterable[Any],
-    batch_size: int,
-    *,
-    collate: Callable[[list[Any]], Batch] | None,
-    workers: int,
-    share: tuple[int, int],
-    first_epoch: int,
-) -> Iterator[Batch]:
-    """Return batches of ``source``, pass after pass. Nothing is read before the first is taken.
+class Passes:
+    """The items of a source, pass after pass, until a pass is empty.
 
     Args:
-        source: A loader, whose batches are used as they are, or an iterable of samples.
-        batch_size: Samples per batch, unless ``source`` is a loader.
-        collate: As ``collate_fn`` of a DataLoader.
-        workers: As ``num_workers`` of a DataLoader.
-        share: (rank, world size). Each rank takes its share of an iterable of samples.
-        first_epoch: Passed to ``set_epoch`` before the first pass, where there is such a method.
+        source: A loader or an iterable of samples.
+        first_epoch: The number of the first pass.
+        parts: Those of them that have ``set_epoch`` get each pass's number.
 
-    Raises:
-        MisuseError: ``collate`` or ``workers`` is given together with a loader.
-        ConfigError: During iteration, if a pass is empty.
+    Attributes:
+        has_position: The source can save its position, and ``state_dict`` works.
     """
-    if not is_loader(source):
-        samples = _Samples(source, share, first_epoch)
-        return fail_when_exhausted(
-            DataLoader(samples, batch_size, collate_fn=collate, num_workers=workers)
-        )
-    if collate is not None or workers:
-        raise MisuseError(
-            f"collate_fn and num_workers do not apply to a {type(source).__name__}",
-            where="swarm.batches",
-            hint="set them on the loader itself",
-            code="loader-options-ignored",
-        )
-    return fail_when_exhausted(_passes(source, first_epoch))
 
+    def __init__(self, source: Any, first_epoch: int, parts: Iterable[object]) -> None:
+        self._source = source
+        self._parts = [part for part in parts if callable(getattr(part, "set_epoch", None))]
+        # Accelerate's loaders have the methods in any case.
+        self.has_position = is_stateful(source) and getattr(source, "use_stateful_dataloader", True)
+        # Another epoch would make a source discard a position that the script has loaded.
+        self._epoch = None if self.has_position else first_epoch
 
-class _Samples(IterableDataset[Any]):
-    """Chains the passes before batching, so that every batch is full."""
-
-    def __init__(self, source: Iterable[Any], share: tuple[int, int], first_epoch: int) -> None:
-        self._source, self._share, self._first_epoch = source, share, first_epoch
+    @staticmethod
+    def of(source: Any, first_epoch: int) -> Passes:
+        """Return the passes over a source, which also number those of its sampler and dataset."""
+        parts = [source, *(getattr(source, name, None) for name in ("sampler", "batch_sampler"))]
+        parts += [source.dataset] if isinstance(source, DataLoader) else []
+        return Passes(source, first_epoch, parts)
 
     def __iter__(self) -> Iterator[Any]:
-        rank, ranks = self._share
-        worker = get_worker_info()
-        if worker is not None and not isinstance(self._source, IterableDataset):
-            # An IterableDataset splits itself among workers.
-            rank, ranks = rank + ranks * worker.id, ranks * worker.num_workers
-        return itertools.islice(_passes(self._source, self._first_epoch), rank, None, ranks)
+        may_be_at_end = self.has_position
+        while True:
+            self._announce_epoch()
+            is_empty = True
+            for item in self._source:
+                is_empty = False
+                yield item
+            if is_empty and not may_be_at_end:
+                return
+            may_be_at_end = False
+            self._epoch = self._current_epoch() + 1
+
+    def _announce_epoch(self) -> None:
+        for part in self._parts if self._epoch is not None else ():
+            part.set_epoch(self._epoch)  # type: ignore[attr-defined]
+
+    def _current_epoch(self) -> int:
+        if self._epoch is not None:
+            return self._epoch
+        return max((int(getattr(part, "epoch", 0) or 0) for part in self._parts), default=0)
+
+    def state_dict(self) -> dict[str, Any]:
+        """See ``Stateful``."""
+        return {"epoch": self._current_epoch(), "position": self._source.state_dict()}
+
+    def load_state_dict(self, state: dict[str, Any]) -> None:
+        """See ``Stateful``. Call it before the first item is taken."""
+        self._epoch = state["epoch"]
+        self._announce_epoch()
+        self._source.load_state_dict(state["position"])
 
 
-def repeat_passes(
-    source: Iterable[Any], first_epoch: int, parts: Iterable[object]
-) -> Iterator[Any]:
-    """Yield the items of ``source`` pass after pass, until a pass is empty.
+def share_of(items: Iterable[Any], index: int, count: int) -> Iterator[Any]:
+    """Yield one of each ``count`` items. All are read first, so that positions stay in step."""
+    for group in zip(*[iter(items)] * count, strict=False):
+        yield group[index]
 
-    Before each pass, ``set_epoch`` is called on those of ``parts`` that have it.
+
+class SampleShare(IterableDataset[Any]):
+    """One rank's samples of chained passes, so that every batch is full.
+
+    Args:
+        samples: The samples.
+        share: (index, count) of this rank.
+        splits_workers: The source does not divide itself among workers, as an IterableDataset does.
     """
-    for epoch in itertools.count(first_epoch):
-        for part in parts:
-            if callable(set_epoch := getattr(part, "set_epoch", None)):
-                set_epoch(epoch)
-        empty = True
-        for item in source:
-            empty = False
-            yield item
-        if empty:
-            return
 
+    def __init__(
+        self, samples: Iterable[Any], share: tuple[int, int], *, splits_workers: bool
+    ) -> None:
+        self._samples = samples
+        self._share = share
+        self._splits_workers = splits_workers
 
-def _passes(source: Iterable[Any], first_epoch: int) -> Iterator[Any]:
-    parts = [source, *(getattr(source, name, None) for name in ("sampler", "batch_sampler"))]
-    parts += [source.dataset] if isinstance(source, DataLoader) else []
-    return repeat_passes(source, first_epoch, parts)
+    def __iter__(self) -> Iterator[Any]:
+        index, count = self._share
+        worker = get_worker_info()
+        if worker is not None and self._splits_workers:
+            index += count * worker.id
+            count *= worker.num_workers
+        return share_of(self._samples, index, count)
 
 
 def fail_when_exhausted(batches: Iterable[Batch]) -> Generator[Batch, None, None]:

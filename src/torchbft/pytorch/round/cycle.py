@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import dataclasses
 import time
-from contextlib import ExitStack
+from contextlib import ExitStack, nullcontext
 
 from torch import Tensor
 
@@ -21,9 +21,10 @@ from torchbft.pytorch.randomness import RoundRandomness
 from torchbft.pytorch.reporting.notices import Notices
 from torchbft.pytorch.reporting.progress import MetricsSink, ProgressBar
 from torchbft.pytorch.round.evaluation import AgreedRound, Evaluations
-from torchbft.pytorch.round.local_round import LocalRound
+from torchbft.pytorch.round.local_round import Contribution, LocalRound
 from torchbft.pytorch.round.overlap import Overlap, SubmittedRound
 from torchbft.pytorch.round.phases import TrainerEvent, TrainerPhase, next_phase
+from torchbft.pytorch.round.script.state import ScriptState
 from torchbft.tensors.state import AgreedState
 
 STOP_SECONDS = 60.0
@@ -51,11 +52,13 @@ class RoundCycle:
         work: Computes the model's update in each round.
         state: What ``node.start`` returned.
         reporters: Outputs for the user.
+        script: The script's own state.
         rank: This process's index among those with different samples, which draw different numbers.
         seeded: Seed the global generators in each round. False for a Task, which seeds itself.
 
     Attributes:
         node: As given.
+        script: As given.
         phase: Where the member is in its round.
         state: The latest agreed state.
         start: The open round, or None unless ``phase.is_open``.
@@ -76,6 +79,7 @@ class RoundCycle:
         work: LocalRound,
         state: AgreedState,
         reporters: Reporters,
+        script: ScriptState,
         *,
         rank: int,
         seeded: bool,
@@ -91,6 +95,7 @@ class RoundCycle:
         self._steps_began = 0.0
 
         self.node = node
+        self.script = script
         self.phase = TrainerPhase.BETWEEN
         self.state = state
         self.start: RoundStart | None = None
@@ -147,6 +152,7 @@ class RoundCycle:
             self._completed_rounds() if self._run.format.repeats_void_rounds else start.round
         )
         self._notices.opened(start.round)
+        self.script.begin(start.state.inner_step)
         self._work.begin(start)
         self._start_steps(start)
 
@@ -156,6 +162,7 @@ class RoundCycle:
         self.ledger_round = start.round
         self.round += 1
         self._work.run_ahead(start)
+        self.script.kept.run_ahead()
         self._start_steps(start)
 
     def _start_steps(self, start: RoundStart) -> None:
@@ -193,10 +200,10 @@ class RoundCycle:
         elif self.phase is TrainerPhase.TRAINING and signals.last_cut_round >= self.ledger_round:
             self._give_up()
 
-    def seed(self, purpose: str) -> None:
-        """Seed the global generators from the open round's secret."""
+    def seed(self, purpose: str, *, is_shared: bool = False) -> None:
+        """Seed the global generators from the open round's secret, if shared alike on all ranks."""
         if self._seeded and self.start is not None:
-            self.randomness.seed(self.start.seed, purpose, self._rank)
+            self.randomness.seed(self.start.seed, purpose, 0 if is_shared else self._rank)
 
     def rewind(self, *, optimizers: bool) -> None:
         """Discard what the script did in the open round, optionally in its optimizers too."""
@@ -243,7 +250,7 @@ class RoundCycle:
     def _submit(self) -> SubmittedRound:
         """Hand the open round's update to the node, or abstain if it is invalid."""
         seconds = time.perf_counter() - self._steps_began
-        made = self._work.finish()
+        made = self._finish()
         submitted = self._close(seconds, abstained=bool(made.fault))
         if (train_loss := self._mean_loss()) is not None:
             self.node.report_training(self.ledger_round, train_loss)
@@ -254,6 +261,12 @@ class RoundCycle:
         self.node.submit(self.ledger_round, made.payload, made.trace_root, seconds, made.fault)
         self._work.end_steps()
         return submitted
+
+    def _finish(self) -> Contribution:
+        """Return the open round's contribution, once all that a restart needs is on disk."""
+        self.script.report_undone(self._work.revert(self.script.withheld()))
+        fault = self.script.finish(self.state.inner_step)
+        return Contribution(b"", fault=fault) if fault else self._work.finish()
 
     def _give_up(self) -> None:
         """Abstain from the open round, because the other members will not wait for it."""
@@ -294,6 +307,7 @@ class RoundCycle:
         self._enter(TrainerEvent.SETTLE)  # before the callbacks, which may leave
         self._notices.settled(self.ledger_round, outcome, abstained=submitted.abstained)
         if outcome.void:
+            self.script.after_void()
             return
         metrics = {"accepted": float(outcome.accepted), "train_seconds": submitted.seconds}
         if outcome.members:
@@ -371,6 +385,7 @@ class RoundCycle:
             cleanup.callback(self._reporters.metrics.close)
             cleanup.callback(self._reporters.bar.close)
             cleanup.callback(self.randomness.restore)
+            cleanup.callback(self.script.close)
             if before.has_local_progress:
                 self._work.load(self.state)
             # A link cannot be polled while it owes an outcome that was not deferred.
@@ -424,7 +439,9 @@ class RoundCycle:
         )
         agreed = AgreedRound(round, self.ledger_round, self.state.inner_step)
         train_loss = self._mean_loss()
-        metrics = {"round": round, **own, **self.evaluations.after_round(agreed, train_loss)}
+        is_watched = self._seeded and self.evaluations.on_round  # a task only evaluates
+        with self.script.around_callbacks(agreed.inner_step) if is_watched else nullcontext():
+            metrics = {"round": round, **own, **self.evaluations.after_round(agreed, train_loss)}
         if train_loss is not None:
             metrics["train_loss"] = train_loss
         count = metrics.get("accepted_members")

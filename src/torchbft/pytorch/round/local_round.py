@@ -283,6 +283,11 @@ class LocalRound:
             self._load_weights(Origin(self._state))
             self._is_unshifted = True
 
+    @property
+    def is_set_aside(self) -> bool:
+        """Whether ``unsuspend`` would overwrite the model."""
+        return self._is_unshifted or self._suspended is not None
+
     def unsuspend(self) -> None:
         """Undo ``suspend`` or ``unshift``; does nothing without them."""
         if self._is_unshifted:
@@ -351,6 +356,13 @@ class LocalRound:
         self._ahead = None
         self.kept.copies.hold()
         self._inner.fall_back()
+
+    @standard_tensor_defaults()
+    def revert(self, names: set[str]) -> set[str]:
+        """Undo the round's changes to some tensors, and return those that had any."""
+        changed = names & self._sync.changed(self._origin) if names else set()
+        self._sync.load_some(self._origin, changed)
+        return changed
 
     def batch_done(self) -> None:
         """Count a batch."""

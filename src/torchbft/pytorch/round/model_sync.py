@@ -129,6 +129,12 @@ class ModelSync:
             for name in (spec.name for spec in layout.frozen)
         }
 
+    def load_some(self, origin: Origin, names: Iterable[str]) -> None:
+        """Overwrite some tensors with their values in ``origin``, which was loaded last."""
+        for name in names:
+            tensor = self.live(origin.state.layout)[name]
+            _fill(tensor, origin.reader(name, tensor))
+
     def _load_tensor(self, origin: Origin, name: str, tensor: Tensor) -> None:
         was_uploaded = self._loaded_state is origin.state and name in self._uploaded
         has_agreed_values = was_uploaded and self._uploaded[name] == checksum(tensor)

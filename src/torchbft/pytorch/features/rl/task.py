@@ -252,7 +252,7 @@ class PromptBatch:
 
     def _encode(self, item: Any) -> Tokens:
         try:
-            tokens = tuple(map(int, self._task.encode(item)))
+            tokens = _token_ids(self._task.encode(item))
         except Exception as error:
             if is_local(error):  # the other members would not skip this prompt
                 raise
@@ -275,3 +275,10 @@ class PromptBatch:
             what = f"returned {reward!r:.60} for the completion {text!r:.60}"
             self.errors.append(self._task._error("reward", what, "return a finite number"))
         return math.nan
+
+
+def _token_ids(encoded: Any) -> Tokens:
+    """Accept what a tokenizer returns: a list or a tensor of one row, also under ``input_ids``."""
+    ids = encoded["input_ids"] if isinstance(encoded, Mapping) else encoded
+    ids = ids.tolist() if hasattr(ids, "tolist") else [*ids]
+    return tuple(map(int, ids[0] if len(ids) == 1 and isinstance(ids[0], list) else ids))

@@ -77,6 +77,12 @@ class MeasuringExtension(TrainerExtension):
         if self._alone:  # in one step, which is all that the other ranks take
             with self._alone.lending():
                 return run_to_end(self._alone.run_job(request))
+        if self._member.is_private:
+            self._member.warn(
+                f"{self.without_loss}, because scores would reveal its data without noise; it can"
+                f" judge on other data with score_with(..., public=True). {self.consequence}"
+            )
+            return b""
         cause = ""
         if self._together:
             cause = "its model is sharded, and some rank has no loss function; "

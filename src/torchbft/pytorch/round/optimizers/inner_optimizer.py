@@ -257,7 +257,8 @@ class InnerState:
         taken = [now - start.count for now, start in zip(self._counts(), self._start, strict=True)]
         self.cadences = list(map(_infer_cadence, taken, assumed))
         if self.cadences != assumed:
-            if 0 in self.cadences:
+            cadences = zip(self.schedulers, self.cadences, strict=True)
+            if any(has_step_count(each) and not cadence for each, cadence in cadences):
                 _log.warning(NEVER_STEPPED)
             self._save_cadences()
             if initial and self._missed:
@@ -336,6 +337,11 @@ def unwrap_scheduler(scheduler: LRScheduler) -> LRScheduler:
     if hasattr(scheduler, "optimizer"):
         return scheduler
     return getattr(scheduler, "scheduler", scheduler)
+
+
+def has_step_count(scheduler: LRScheduler) -> bool:
+    """Return whether ``step_count`` can tell a scheduler's position."""
+    return hasattr(scheduler, "last_epoch") or bool(getattr(scheduler, "_schedulers", None))
 
 
 def step_count(scheduler: LRScheduler) -> int:

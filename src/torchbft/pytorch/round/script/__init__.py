@@ -1,0 +1,1 @@
+"""A script's own state besides its model and optimizers: finding it, and keeping it."""

@@ -1,0 +1,219 @@
+"""All that a session does for a script's own state, at the points of the round cycle."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import contextmanager
+from pathlib import Path
+from typing import Any
+
+from torch import nn
+from torch.amp.grad_scaler import GradScaler
+from torch.optim import Optimizer
+
+from torchbft.primitives.runspec import RunSpec
+from torchbft.pytorch.round.optimizers.inner_optimizer import has_step_count, unwrap_scheduler
+from torchbft.pytorch.round.optimizers.plateau import needs_metric
+from torchbft.pytorch.round.script import privacy
+from torchbft.pytorch.round.script.kept import KeptObjects, Stateful, check_keepable, is_data_source
+from torchbft.pytorch.round.script.schedulers import KeptScheduler
+from torchbft.pytorch.round.script.watches import LostStateWatch, StepWatch, Warn, WeightWatch
+from torchbft.pytorch.sharding.ranks import Ranks
+
+
+class ScriptState:
+    """Keeps a script's objects and its privacy budget, and watches what cannot be kept.
+
+    Create it before the node starts, since it checks its arguments, and then call ``join``. From
+    there on its methods are collective.
+
+    Args:
+        run: The run.
+        model: The model.
+        optimizers: Its optimizers.
+        schedulers: Their schedulers.
+        keep: As for ``torchbft.join``.
+        ranks: The member's processes.
+        warn: Logs a message once.
+
+    Attributes:
+        is_private: The member trains with differential privacy.
+        kept: The objects that are saved with each round.
+        steps: Counts the optimizers' steps.
+        weights: Watches the weights between rounds.
+
+    Raises:
+        ConfigError: An object cannot be kept, or the run would break the member's privacy.
+    """
+
+    kept: KeptObjects
+
+    def __init__(
+        self,
+        run: RunSpec,
+        model: nn.Module,
+        optimizers: Sequence[Optimizer],
+        schedulers: Sequence[Any],
+        keep: Mapping[str, Any],
+        ranks: Ranks,
+        warn: Warn,
+    ) -> None:
+        self._run = run
+        self._model = model
+        self._optimizers = optimizers
+        self._schedulers = [*map(unwrap_scheduler, schedulers)]
+        self._keep = keep
+        self._ranks = ranks
+        self._warn = warn
+        for name, value in keep.items():
+            check_keepable(name, value)
+            if isinstance(value, nn.Module) and not value.state_dict():
+                warn(f"the state_dict of {name!r} is empty, so nothing of it is kept")
+        self.is_private = any(map(privacy.adds_noise, optimizers))
+        if self.is_private:
+            privacy.check_private(run, optimizers)
+        self._accountants = privacy.find_accountants(optimizers, keep.values())
+        self.steps = StepWatch(optimizers, warn)
+        self.weights = WeightWatch(model, warn)
+        self._buffers = privacy.BufferGuard(model)
+        self._has_begun = False
+        self._adapters: list[KeptScheduler] = []
+        self._unkept: dict[str, Any] = {}
+        self._lost: LostStateWatch | None = None
+        self._has_finished = False
+
+    def join(self, folder: Path | None, inner_step: int, *, saves_plateaus: bool) -> None:
+        """Restore what an earlier process saved in the member's directory.
+
+        Args:
+            folder: That directory, on rank 0.
+            inner_step: The agreed step.
+            saves_plateaus: Schedulers that step on a metric already have a file of their own.
+        """
+        self._ledger = privacy.PrivacyLedger(self._accountants, self._run, folder, self._ranks)
+        if self._ledger.restore():
+            self._warn("restored the privacy accountant, so epsilon covers the earlier rounds")
+        elif self._accountants and inner_step and self._ranks.broadcast(folder is not None):
+            self._warn(
+                f"the run is under way, but this member has no {privacy.ACCOUNTANT_FILE}; if it has"
+                " trained before, epsilon leaves those rounds out"
+            )
+        elif self.is_private and not self._accountants:
+            self._warn(
+                "the optimizer is differentially private, but its accountant was not found, so"
+                ' epsilon would start over after a restart; pass keep={"accountant": accountant}'
+            )
+        self.kept = KeptObjects(self._run, folder, self._ranks, inner_step)
+        for name, value in self._keep.items():
+            if not (privacy.is_accountant(value) or self._is_joined(value)):
+                self.kept.add(name, value)
+        for index, scheduler in enumerate(self._schedulers):
+            is_handled = saves_plateaus if needs_metric(scheduler) else has_step_count(scheduler)
+            adapter = KeptScheduler(scheduler, with_state=not is_handled)
+            if adapter.is_needed:
+                self._adapters.append(adapter)
+                self.kept.add(f"scheduler.{index}", adapter)
+
+    def _is_joined(self, value: object) -> bool:
+        """The run itself decides the state of what was passed to ``join``."""
+        return any(value is each for each in (self._model, *self._optimizers, *self._schedulers))
+
+    def see(self, objects: Mapping[str, Any]) -> None:
+        """Keep the ``GradScaler`` among a script's objects, and watch the others. Call it once."""
+        weights = set(self._model.parameters())
+        scalers = {id(x): x for x in objects.values() if isinstance(x, GradScaler)}
+        unlisted = [x for x in scalers.values() if x.is_enabled() and x not in self.kept]
+        for index in range(min(self._ranks.gather(len(unlisted)))):
+            self.kept.add(f"scaler.{index}", unlisted[index])
+        for name, value in objects.items():
+            is_known = self._is_joined(value) or value in self.kept or privacy.is_accountant(value)
+            if not (is_known or is_data_source(value) or _trains(value, weights)):
+                self._unkept[name] = value
+
+    def keep_data(self, passes: Stateful, source: object) -> None:
+        """Keep the position in the training data, with the number of its pass."""
+        self.kept.remove(source)  # if the script has listed it, that state lacks the number
+        self.kept.add("data.position", passes)
+
+    def begin(self, inner_step: int) -> None:
+        """Prepare for a round. Call it before the agreed weights are loaded."""
+        self.weights.check("after join")
+        self.kept.begin(inner_step)
+        if self._accountants and not self._has_begun:
+            self._ledger.restore()  # the script may have loaded an older checkpoint since join
+        self._has_begun = True
+
+    def before_batch(self, inner_step: int) -> None:
+        """Prepare for a batch, and begin to watch what a restart has not restored."""
+        if self.is_private:
+            self._buffers.before_batch()
+        if self._unkept:
+            is_restart = inner_step > 0 and not self._has_finished
+            self._lost = LostStateWatch(self._unkept, self._warn) if is_restart else None
+            self._unkept = {}
+
+    def end_batch(self) -> bool:
+        """End a batch, and return whether a private optimizer has only accumulated it.
+
+        Such an optimizer may split a step into any number of batches, to save memory.
+        """
+        is_within_step = self.is_private and not self.steps.has_stepped
+        self.steps.end_batch()
+        self.report_undone(self._buffers.after_batch())
+        return is_within_step
+
+    def report_undone(self, names: set[str]) -> None:
+        """Warn of tensors whose changes a private member has undone, if there are any."""
+        if names:
+            self._warn(
+                f"{min(names)!r} changes without the optimizer's noise, so this differentially"
+                " private member undoes that change"
+            )
+
+    def withheld(self) -> set[str]:
+        """Return the tensors whose changes must not leave this member."""
+        if not self.is_private:
+            return set()
+        return privacy.tensors_without_noise(self._model, self._optimizers)
+
+    def finish(self, inner_step: int) -> str:
+        """Save all state after a round. Return why its update must not be sent, if so."""
+        self._has_finished = True
+        if not self.is_private:
+            privacy.check_not_private(self._model)
+        if self._lost is not None:
+            self._lost.check()
+            self._lost = None
+        self.kept.finish(inner_step)
+        return self._ledger.save() if self._accountants else ""
+
+    def after_void(self) -> None:
+        """Warn a private member that a void round has cost it privacy."""
+        if self.is_private:
+            self._warn(
+                "others may have seen the update of a void round, so its steps count towards"
+                " epsilon, which will exceed a target that was set for the run's rounds"
+            )
+
+    @contextmanager
+    def around_callbacks(self, inner_step: int) -> Iterator[None]:
+        """Watch the ``on_round`` callbacks of the agreed model at a step."""
+        self.weights.note()
+        with self.kept.saving_changes(inner_step):
+            yield
+        self.weights.check("in on_round")
+
+    def close(self) -> None:
+        """Remove all hooks. Not collective."""
+        self.steps.close()
+        for adapter in self._adapters:
+            adapter.close()
+
+
+def _trains(value: object, weights: set[nn.Parameter]) -> bool:
+    """Return whether a module or an optimizer holds only the model's own weights."""
+    if isinstance(value, nn.Module):
+        own = set(value.parameters())
+    else:
+        own = {each for group in getattr(value, "param_groups", ()) for each in group["params"]}
+    return bool(own) and own <= weights

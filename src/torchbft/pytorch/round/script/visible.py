@@ -1,0 +1,82 @@
+"""Find the objects that a script has in its variables when it calls torchbft."""
+
+from __future__ import annotations
+
+import inspect
+from collections.abc import Mapping, Sequence
+from typing import Any, Self
+
+from torch import Tensor, nn
+from torch.optim import Optimizer
+
+from torchbft.pytorch.round.script.kept import is_stateful
+
+
+def script_objects() -> dict[str, Any]:
+    """Return what has a ``state_dict`` in the nearest calling function outside torchbft.
+
+    That covers its local and global variables, and the attributes of its ``self``.
+    """
+    frame = inspect.currentframe()
+    while frame is not None and frame.f_globals.get("__name__", "").startswith("torchbft."):
+        frame = frame.f_back
+    if frame is None:
+        return {}
+    variables = {**frame.f_globals, **frame.f_locals}
+    return stateful_attributes(variables.get("self")) | _stateful(variables)
+
+
+def stateful_attributes(owner: object) -> dict[str, Any]:
+    """Return the attributes of an object that have a ``state_dict``."""
+    return _stateful(getattr(owner, "__dict__", {}))
+
+
+def _stateful(variables: Mapping[str, Any]) -> dict[str, Any]:
+    return {name: value for name, value in variables.items() if is_stateful(value)}
+
+
+class ModelWithLoss(nn.Module):
+    """A model under its own tensor names, and the trained parameters of its loss under ``loss``."""
+
+    def __init__(self, model: nn.Module, parameters: Mapping[str, Tensor]) -> None:
+        super().__init__()
+        vars(self)["_inner"] = model  # not a child, which would add a prefix to its names
+        self._parameters = model._parameters
+        self._buffers = model._buffers
+        self._non_persistent_buffers_set = model._non_persistent_buffers_set
+        own = nn.ParameterDict({name.replace(".", "_"): x for name, x in parameters.items()})
+        self._modules = {**model._modules, "loss": own}
+        self.training = model.training
+
+    def __getattr__(self, name: str) -> Any:
+        try:
+            return super().__getattr__(name)
+        except AttributeError:
+            return getattr(vars(self)["_inner"], name)
+
+    def train(self, mode: bool = True) -> Self:
+        """Set the model's mode."""
+        self._inner.train(mode)
+        self.training = mode
+        return self
+
+    def forward(self, *args: Any, **kwargs: Any) -> Any:
+        """Call the model."""
+        return self._inner(*args, **kwargs)
+
+
+def with_loss_parameters(
+    model: nn.Module, optimizers: Sequence[Optimizer], visible: Mapping[str, Any]
+) -> nn.Module:
+    """Return the model, together with one visible module's parameters that train with it."""
+    groups = (group for each in optimizers for group in getattr(each, "param_groups", ()))
+    stepped = {parameter for group in groups for parameter in group["params"]}
+    foreign = stepped.difference(model.parameters())
+    if not foreign or foreign == stepped or hasattr(model, "loss"):
+        return model
+    for module in visible.values():
+        if isinstance(module, nn.Module) and foreign <= set(module.parameters()):
+            return ModelWithLoss(
+                model, {n: x for n, x in module.named_parameters() if x in foreign}
+            )
+    return model

@@ -1,0 +1,128 @@
+"""Notice what a script does that the run would silently undo or miscount."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping, Sequence
+from typing import Any
+
+from torch import nn
+from torch.optim import Optimizer
+
+from torchbft.primitives.errors import INPUT_ERRORS
+from torchbft.pytorch.round.model_sync import checksum
+from torchbft.pytorch.round.optimizers.optimizer_state import hookable
+from torchbft.pytorch.round.script.packing import pack
+from torchbft.tensors.dtensors import reshard
+
+Warn = Callable[[str], None]
+
+
+class WeightWatch:
+    """Warns of trainable weights that the script writes while no round is open."""
+
+    def __init__(self, model: nn.Module, warn: Warn) -> None:
+        self._model = model
+        self._warn = warn
+        self._checksums: dict[str, int] = {}
+
+    def note(self) -> None:
+        """Remember the weights."""
+        reshard(self._model)  # after a forward pass, FSDP2 may hold the whole parameters
+        trained = ((name, x) for name, x in self._model.named_parameters() if x.requires_grad)
+        self._checksums = {name: checksum(tensor) for name, tensor in trained}
+
+    def check(self, when: str) -> None:
+        """Warn if they have changed since ``note``, and forget them."""
+        before = self._checksums
+        self._checksums = {}
+        if not before:
+            return
+        reshard(self._model)
+        live = dict(self._model.named_parameters())
+        changed = (
+            name for name, x in live.items() if name in before and checksum(x) != before[name]
+        )
+        if name := next(changed, None):
+            self._warn(
+                f"the script changed {name!r} {when}, but every round starts from the agreed model,"
+                " so that is lost. Load weights before join. To prune or clip them, do it in the"
+                " loop after optimizer.step(), at every member"
+            )
+
+
+class StepWatch:
+    """Counts the batches after which an optimizer really stepped.
+
+    Attributes:
+        has_stepped: One has since the last ``end_batch``.
+    """
+
+    def __init__(self, optimizers: Sequence[Optimizer], warn: Warn) -> None:
+        self._warn = warn
+        targets = [each for each in map(hookable, optimizers) if each is not None]
+        self._handles = [each.register_step_post_hook(self._after_step) for each in targets]
+        self.has_stepped = False
+        self._batches = 0
+        self._gaps: list[int] = []
+        """For each step of the round, the batches since the step before."""
+        self._has_differed = False
+
+    def _after_step(self, *_: object) -> None:
+        self.has_stepped = True
+
+    def end_batch(self) -> None:
+        """Count the batch's step, if it had one."""
+        self._batches += 1
+        if self.has_stepped:
+            self._gaps.append(self._batches)
+            self._batches = 0
+        self.has_stepped = False
+
+    def end_round(self, batches: int, accumulate: int) -> None:
+        """Warn if two rounds in a row had other steps. A loop or a GradScaler may skip a few."""
+        gaps = self._gaps
+        self._gaps = []
+        steps = len(gaps)
+        expected = batches // accumulate
+        is_regular = len(set(gaps)) == 1
+        differs = steps not in (0, expected) and (is_regular or 3 * steps < expected)
+        if differs and self._has_differed:
+            self._warn(
+                f"the loop takes {steps} optimizer steps in a round, but the run has {expected},"
+                f" each of {accumulate} batch(es). If it accumulates gradients, create the run with"
+                f" torchbft init --accumulate {max(round(batches / steps), 1)}"
+            )
+        self._has_differed = differs
+
+    def close(self) -> None:
+        """Remove the hooks."""
+        for handle in self._handles:
+            handle.remove()
+
+
+class LostStateWatch:
+    """After a restart, warns of the script's objects that change in training and were not kept."""
+
+    def __init__(self, objects: Mapping[str, Any], warn: Warn) -> None:
+        self._objects = objects
+        self._warn = warn
+        self._before = {name: _fingerprint(value) for name, value in objects.items()}
+
+    def check(self) -> None:
+        """Compare them with their state when this watch began."""
+        for name, value in self._objects.items():
+            if _fingerprint(value) == self._before[name]:
+                continue
+            shared = "; to share what it trains, pass it to join as an optimizer"
+            self._warn(
+                f"{name} ({type(value).__name__}) changes during training, but torchbft did not"
+                f" restore it after the restart. Unless the script does, pass keep={{{name!r}:"
+                f" {name}}}{shared if isinstance(value, Optimizer) else ''}"
+            )
+
+
+def _fingerprint(value: Any) -> int:
+    try:
+        return pack(value.state_dict()).fingerprint()
+    except INPUT_ERRORS:
+        return 0

@@ -1,0 +1,195 @@
+"""Scripts with Opacus, timm and torchdata train as they do alone, also across a restart."""
+
+import pytest
+import torch
+from msgspec.structs import replace
+from torch import nn
+from torch.utils.data import DataLoader, TensorDataset
+
+import torchbft
+from checks import raises
+from judging_node import JudgingNode
+from torchbft.primitives.errors import ConfigError, MisuseError, StorageError
+from torchbft.primitives.screening import Screening
+from torchbft.pytorch.round.script import privacy
+from torchbft.pytorch.solo import SoloNode, local_run
+from torchbft.tensors.pipeline import UpdatePipeline
+
+pytestmark = [pytest.mark.slow, pytest.mark.filterwarnings("ignore::UserWarning")]
+
+ROUNDS, STEPS, BATCH = 4, 3, 16
+TOKENS = torch.randint(5, (96, 2), generator=torch.Generator().manual_seed(0))
+DATA = TensorDataset(TOKENS, TOKENS[:, 0] % 2)
+TRAINING = {"rounds": ROUNDS, "inner_steps": STEPS, "batch_size": BATCH}
+RUN = local_run(training=TRAINING, data={"mode": "private"})
+
+
+class Classifier(nn.Module):
+    """Most rows of its table are unused, and a buffer follows the data."""
+
+    def __init__(self):
+        super().__init__()
+        torch.manual_seed(0)
+        self.layers = nn.Sequential(nn.Embedding(50, 4), nn.Flatten(), nn.Linear(8, 2))
+        self.register_buffer("total", torch.zeros(()))
+
+    def forward(self, tokens):
+        self.total += tokens.sum()
+        return self.layers(tokens)
+
+
+def loss(model, batch):
+    return nn.functional.cross_entropy(model(batch[0]), batch[1])
+
+
+def step(model, optimizer, batch):
+    optimizer.zero_grad()
+    loss(model, batch).backward()
+    optimizer.step()
+
+
+def made_private():
+    from opacus import PrivacyEngine
+
+    model, engine = Classifier(), PrivacyEngine(accountant="rdp")
+    parts = engine.make_private(
+        module=model,
+        optimizer=torch.optim.SGD(model.parameters(), lr=0.1),
+        data_loader=DataLoader(DATA, BATCH),
+        noise_multiplier=1.0,
+        max_grad_norm=1.0,
+    )
+    return engine, *parts
+
+
+def counted(engine):
+    return sum(steps for *_, steps in engine.accountant.history)
+
+
+def train_privately(folder, node, crash=None, run=RUN, prepare=lambda swarm: None):
+    engine, model, optimizer, loader = made_private()
+    swarm = torchbft.Swarm(run, node, model, [optimizer], private=True, folder=folder)
+    prepare(swarm)
+    for batch in swarm.batches(loader):
+        if swarm.ledger_round == crash:
+            break
+        step(model, optimizer, batch)
+    return swarm.state, counted(engine)
+
+
+def test_epsilon_covers_every_step_that_was_sent_even_in_a_void_round(tmp_path):
+    state, steps = train_privately(tmp_path, SoloNode(RUN, void=[1, 2]), crash=3)
+    assert (state.inner_step, steps) == (STEPS, 3 * STEPS)
+    state, steps = train_privately(tmp_path, SoloNode(RUN, resume=state))
+    assert steps == (ROUNDS + 2) * STEPS
+    assert train_privately(tmp_path, SoloNode(RUN, resume=state))[1] == steps
+
+    (tmp_path / privacy.ACCOUNTANT_FILE).write_bytes(b"damaged")
+    with raises(StorageError, "corrupt-file"):
+        train_privately(tmp_path, SoloNode(RUN, resume=state))
+
+
+def test_no_update_is_sent_unless_the_accountant_is_saved(tmp_path, monkeypatch):
+    def full_disk(*_):
+        raise OSError("no space left")
+
+    monkeypatch.setattr(privacy, "save_value", full_disk)
+    train_privately(tmp_path, node := SoloNode(RUN), crash=2)
+    assert (node.swarm.payloads, len(node.swarm.abstentions)) == ({}, 2)
+
+
+def test_an_update_has_the_plain_models_names_and_nothing_without_noise(caplog):
+    state, _ = train_privately(None, node := SoloNode(RUN))
+    assert set(state.layout.specs) == set(Classifier().state_dict())
+    for payload in node.swarm.payloads.values():
+        layout = UpdatePipeline.from_run(RUN).codec.read(payload, state.layout).layout
+        assert (bool(layout.idle), "total" in layout.slices) == (False, False)
+    assert "'total' changes without" in caplog.text
+
+
+@pytest.mark.parametrize("public", [False, True])
+def test_a_private_member_judges_only_on_public_data(public, tmp_path):
+    run = replace(RUN, screening=Screening())
+    node = JudgingNode(run, tmp_path)
+    train_privately(None, node, None, run, lambda x: x.score_with(loss, DATA, public=public))
+    assert [bool(scores) for scores in node.scores] == [public] * ROUNDS
+
+
+@pytest.mark.parametrize("loop", ["batches", "step"])
+def test_a_step_that_is_split_to_save_memory_counts_once(loop):
+    from opacus.utils.batch_memory_manager import wrap_data_loader
+
+    engine, model, optimizer, loader = made_private()
+    small = wrap_data_loader(data_loader=loader, max_batch_size=4, optimizer=optimizer)
+    swarm = torchbft.join(RUN, model, optimizer, link=SoloNode(RUN), private=True)
+    for batch in swarm.batches(small) if loop == "batches" else ():
+        step(model, optimizer, batch)
+    while loop == "step" and swarm.begin():
+        for batch in small:
+            step(model, optimizer, batch)
+            if not swarm.step():
+                break
+    assert counted(engine) == ROUNDS * STEPS
+
+
+def test_joining_before_the_optimizer_is_private_sends_nothing():
+    _, model, optimizer, loader = made_private()
+    node = SoloNode(RUN)
+    swarm = torchbft.join(RUN, model, optimizer.original_optimizer, link=node, private=True)
+    with raises(MisuseError, "optimizer-not-private"):
+        for batch in swarm.batches(loader):
+            step(model, optimizer, batch)
+    assert node.swarm.payloads == {}
+
+
+def test_an_older_checkpoint_a_lost_file_and_other_sampling_do_not_pass_silently(tmp_path, caplog):
+    state, _ = train_privately(tmp_path, SoloNode(RUN), crash=2)
+    engine, model, optimizer, _ = made_private()
+    node = SoloNode(RUN, resume=state)
+    swarm = torchbft.Swarm(RUN, node, model, [optimizer], private=True, folder=tmp_path)
+    engine.accountant.history = []
+    assert "Poisson" not in caplog.text
+    for batch in swarm.batches(DataLoader(DATA, BATCH)):
+        assert swarm.model.total == 0
+        step(model, optimizer, batch)
+    assert counted(engine) == ROUNDS * STEPS
+    assert "Poisson" in caplog.text
+
+    (tmp_path / privacy.ACCOUNTANT_FILE).unlink()
+    train_privately(tmp_path, SoloNode(RUN, resume=state))
+    assert "leaves those rounds out" in caplog.text
+
+
+def test_audits_and_an_optimizer_without_noise_conflict_with_privacy():
+    _, model, optimizer, _ = made_private()
+    audited = local_run(training=TRAINING, data={"samples": len(DATA)}, audit={"rate": 1.0})
+    with raises(ConfigError, "audit-reveals-noise"):
+        torchbft.join(audited, model, optimizer, link=SoloNode(audited))
+    optimizers = [optimizer, torch.optim.SGD(model.parameters(), lr=0.1)]
+    with raises(ConfigError, "optimizer-not-private"):
+        torchbft.join(RUN, model, optimizers, link=SoloNode(RUN), private=True)
+
+
+@pytest.mark.parametrize("workers", [0, 1])
+def test_timms_scheduler_and_a_stateful_loader_continue_after_a_restart(workers, tmp_path):
+    from timm.scheduler import CosineLRScheduler
+    from torchdata.stateful_dataloader import StatefulDataLoader
+
+    def train(folder, crash=None, resume=None):
+        model = Classifier()
+        optimizer = torch.optim.AdamW(model.parameters(), lr=0.01)
+        scheduler = CosineLRScheduler(optimizer, 20, warmup_t=3, t_in_epochs=False)
+        loader = StatefulDataLoader(DATA, 12, num_workers=workers)
+        node = SoloNode(RUN, resume=resume)
+        swarm = torchbft.Swarm(
+            RUN, node, model, [optimizer], [scheduler], private=True, folder=folder
+        )
+        for updates, batch in enumerate(swarm.batches(loader), 1):
+            if swarm.round == crash:
+                break
+            step(model, optimizer, batch)
+            scheduler.step_update(updates)
+        return swarm.state
+
+    restarted = train(tmp_path, resume=train(tmp_path, crash=2))
+    assert restarted.root() == train(None).root()
