@@ -25,6 +25,7 @@ nav:
       - paths/verified-serving.md
   - Training:
       - guides/training-loop.md
+      - guides/privacy.md
       - guides/tasks.md
       - guides/learning.md
       - guides/integrations.md
