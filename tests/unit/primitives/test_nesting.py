@@ -25,6 +25,7 @@ OWN_DATA = {
     "integrations/state_file.py",
     "integrations/trainer_state.py",
     "pytorch/round/optimizers/plateau.py",
+    "pytorch/round/script/packing.py",
     "pytorch/export/saved_form.py",
 }
 """Modules that parse JSON which this package or the user's own training wrote."""

@@ -6,6 +6,7 @@ import math
 from contextlib import suppress
 from functools import partial
 from itertools import pairwise, product
+from pathlib import Path
 
 import torch
 
@@ -36,6 +37,9 @@ PROBE_SHARE = 1 / 50
 precision has a higher tolerance, and needs more. It is at least one ulp of the weights."""
 
 LEAST_PROBE = 32 * torch.finfo(torch.float32).eps
+
+_STAT_FLAGS = 6
+_FORKED_WITHOUT_EXEC = 0x40
 
 _MAX_SPAN_ERROR = 1.0
 """The parts of a bisection whose errors exceed this are tied."""
@@ -95,6 +99,14 @@ def _narrow_names(state: TensorSnapshot) -> set[str]:
     narrow = {tensor_name(name) for name, each in weights.items() if blocks.is_narrow(each)}
     entries = {name for name in state if tensor_name(name) in narrow}
     return entries | {f"direction/{name}" for name in narrow}
+
+
+def _is_forked() -> bool:
+    """Return whether this process is a fork, which may hang if it starts more OpenMP threads."""
+    with suppress(OSError):  # only Linux forks by default
+        fields = Path("/proc/self/stat").read_text().rpartition(")")[2].split()
+        return bool(int(fields[_STAT_FLAGS]) & _FORKED_WITHOUT_EXEC)
+    return False
 
 
 def _are_equal(first: TensorSnapshot, second: TensorSnapshot) -> bool:
@@ -247,7 +259,8 @@ class Dispute:
         self._replica.jump(self._subject, step - 1, self._local(step - 1))
         self._perturb_weights(seed, sign)
         self._work.keeps_gradient = True
-        yield from with_threads(2**seed, self._replica.step())
+        threads = torch.get_num_threads() if _is_forked() else 2**seed
+        yield from with_threads(threads, self._replica.step())
         return (yield from self._take_from(step - 1, self._work.gradient))
 
     def _perturb_weights(self, seed: int, sign: int) -> None:
