@@ -212,6 +212,14 @@ class FeatureFuzzer(RoundFuzzer):
         failures = super().liveness_phase()
         return super().liveness_phase() if failures and self.harness.halted else failures
 
+    def restart_all(self, core: Sequence[PeerId]) -> None:
+        """Also restart a Byzantine majority, which halted too. No round counts without it."""
+        super().restart_all(core)
+        if self._is_outnumbered:
+            for name in self.harness.byzantine:
+                self.cluster.crash(name)
+                self.harness.start(name)
+
     def has_progressed(self, core: Sequence[PeerId], before: int) -> bool:
         """Return whether the run has ended at every honest peer."""
         harness = self.harness

@@ -368,9 +368,13 @@ class RoundFuzzer:
             self.cluster.run(LIVENESS_SECONDS, is_decided)
         if harness.halted:
             self.was_halted = True
-            self.outage()
-            harness.halted.clear()
-            self.faults.heal(core)
+            self.restart_all(core)
+
+    def restart_all(self, core: Sequence[PeerId]) -> None:
+        """Stop the honest peers, and start those of the core again."""
+        self.outage()
+        self.harness.halted.clear()
+        self.faults.heal(core)
 
     def has_progressed(self, core: Sequence[PeerId], before: int) -> bool:
         """Return whether every core peer has finished, or signed and applied further rounds.
