@@ -12,6 +12,7 @@ from torchbft.protocols.round.features.credit.bridge import stake_state
 from torchbft.protocols.round.features.credit.events import ProbationChanged, RoundRated, Slashed
 from torchbft.protocols.round.features.credit.records import GrantState
 from torchbft.protocols.round.features.credit.scores import UNIT
+from torchbft.protocols.round.features.rollouts.events import TicketClosed
 from torchbft.protocols.round.ledger.changes import Admit
 from torchbft.protocols.round.ledger.events import (
     MembershipChanged,
@@ -166,6 +167,8 @@ class AdmissionObserver:
                     found.append(f"{name} is new, but round {event.round} aggregates its update")
             elif isinstance(event, RoundRated):
                 self._seen["ratings"] += name in dict(event.credits)
+            elif isinstance(event, TicketClosed) and event.ticket.worker == name:
+                self._seen["ratings"] += event.outcome != "unused"  # a batch is rated too
             elif isinstance(event, AuditClosed) and event.case.member == name:
                 self._seen["passes"] += event.outcome in ("passed", "cleared")
         self._has_completed |= self._has_served(state)
