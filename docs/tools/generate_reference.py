@@ -37,6 +37,7 @@ API = {
     "Training": {
         "torchbft": "join Swarm RunOver save_weights Task train",
         "torchbft.pytorch.solo": "local_run SoloNode",
+        "torchbft.primitives.site_metrics": "RoundMetrics",
     },
     "Framework callbacks": {
         "torchbft.integrations.huggingface": "SwarmCallback",

@@ -41,8 +41,8 @@ def next_state(
 ) -> AgreedState:
     """Return the state after a round with these updates."""
     steps = state.inner_step + run.training.inner_steps
-    fields = LedgerFields(
-        state.round + 1, steps, 0, 0, state.membership_digest, state.credit_digest
-    )
+    digests = state.membership_digest, state.credit_digest
+    weights = run.aggregation.member_weights or {}
+    fields = LedgerFields(state.round + 1, steps, 0, 0, *digests, weights=weights)
     outer, rounding = outer_optimizer_for(run), rounding_for(run)
     return advance(state, updates, rule=rule, f=f, outer=outer, ledger=fields, rounding=rounding)[0]

@@ -101,12 +101,29 @@ def admit(
     print_status(format_run(run, previous))
     for warning in run_warnings(run):
         print_status(f"warning: {warning}")
+    if has_checkpoints and not belongs_to_run(directory, run.run_id):
+        _warn_of_new_start(run)
     if unfinished is None:
         run = run.signed(me, keys.identity)
     write_atomic(run_file, edited_text(text, run, str(run_file)))
     if unfinished is None:
         record_signed(directory, run)
     _print_outcome(run, previous, unfinished, as_json=as_json)
+
+
+def _warn_of_new_start(run: RunSpec) -> None:
+    """Warn a member that has trained another run that this one does not build on it."""
+    if run.parent:
+        print_status(
+            f"warning: this run starts from round {run.parent.round} of its parent, and not from"
+            " anything trained since. Only torchbft continue checks that start before it signs"
+        )
+    else:
+        print_status(
+            "warning: this is a new run, which starts from scratch and not from the model that this"
+            " member has trained. To train on from that, restore the run file and use torchbft"
+            " continue --rounds N"
+        )
 
 
 def check_own_entry(run: RunSpec, me: str, keys: PeerKeys) -> None:

@@ -38,6 +38,7 @@ from torchbft.runfile.runnable import (
     run_warnings,
     stake_seat_hint,
 )
+from torchbft.runfile.weight_advice import describe_shares
 from torchbft.storage.keystore import member_entry
 from torchbft.storage.lock import lock_holder
 from torchbft.storage.peer_keys import PeerKeys
@@ -231,6 +232,8 @@ def _check_settings(run: RunSpec) -> list[CheckResult]:
     rule = f"{run.aggregation.rule} supports {run.m_min} updates with {faults.f} Byzantine"
     warnings = [CheckResult("settings", WARN, warning) for warning in run_warnings(run)]
     results = [CheckResult("rule", OK, rule), *(warnings or [CheckResult("settings", OK, "valid")])]
+    if weights := describe_shares(run):
+        results.append(CheckResult("weights", OK, f"shares of the aggregate: {weights}"))
     if run.is_gossip:
         from torchbft.protocols.gossip.topology import byzantine_bound, describe_mixing
 

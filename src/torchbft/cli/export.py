@@ -11,6 +11,7 @@ import typer
 
 from torchbft.cli.options import Json, RunDirectory
 from torchbft.cli.output import print_result, print_status
+from torchbft.cli.round_choice import Best, BestMetric, RoundChoice, RoundNumber
 from torchbft.primitives.console import report_if_slow
 from torchbft.primitives.errors import ConfigError, DecodeError
 
@@ -51,10 +52,17 @@ def export(
         ExportFormat,
         typer.Option("--format", help="dcp writes a torch.distributed.checkpoint, as for FSDP2."),
     ] = ExportFormat.SAFETENSORS,
+    number: RoundNumber = None,
+    best: Best = False,
+    metric: BestMetric = "",
 ) -> None:
     """Export the trained model for PyTorch, transformers or peft.
 
-    Exports the newest checkpoint whose root a quorum signed on the ledger. A peft model becomes
+    Exports the newest, the best or a chosen round. Its root is always one that a quorum signed on
+    the ledger. A round without a checkpoint is aggregated again from the stored updates, which a
+    run with --archive always has.
+
+    A peft model becomes
     adapter_model.safetensors and adapter_config.json, a transformers model model.safetensors and
     config.json, and any other model a model.safetensors for load_state_dict. Further adapters,
     and the transformers or peft models inside a wrapper, go into subdirectories. If the run has
@@ -62,13 +70,15 @@ def export(
 
     Example: torchbft export runs/demo --out adapter
     """
-    with report_if_slow("checking the ledger and the checkpoint"):
+    choice = RoundChoice(number, best, metric)
+    with report_if_slow("checking the ledger"):
         from torchbft.pytorch.export.model_config import PLAIN, load_constants
         from torchbft.verify.exported_model import ExportedModel, check_complete
         from torchbft.verify.run_directory import member_directories, member_name
-        from torchbft.verify.signed_checkpoint import signed_checkpoint
+        from torchbft.verify.signed_checkpoint import read_ledger
 
-        checkpoint = signed_checkpoint(run_dir, name)
+        ledger = read_ledger(run_dir, name)
+    checkpoint = choice.checkpoint(ledger)
     for reason in checkpoint.skipped:
         print_status(f"warning: {reason}")
     folders = [checkpoint.folder] if name else member_directories(run_dir, checkpoint.run.run_id)
@@ -96,7 +106,7 @@ def export(
         for path, content in texts.items():
             path.write_text(content, encoding="utf-8")
     root = checkpoint.state.root().hex()
-    if not checkpoint.is_final:
+    if not (checkpoint.is_final or choice.is_given):
         print_status("warning: this is not the final model of a finished run")
     result = {
         "format": "dcp" if is_dcp else config.library,
@@ -122,7 +132,7 @@ def export(
 
 def _local_tensors(checkpoint: SignedCheckpoint, folders: list[Path]) -> dict[str, Tensor]:
     """Return the local tensors of the only member in ``folders``, if the run declares any."""
-    from torchbft.pytorch.round.local_tensors import saved_local_tensors
+    from torchbft.pytorch.round.local_tensors import LATEST_STEP, saved_local_tensors
 
     if not (patterns := ", ".join(checkpoint.run.training.local_patterns)):
         return {}
@@ -130,6 +140,9 @@ def _local_tensors(checkpoint: SignedCheckpoint, folders: list[Path]) -> dict[st
         what = f"each member has its own {patterns[:200]}"
         raise ConfigError(what, code="local-needs-member", hint="choose one with --name")
     if found := saved_local_tensors(folders[0], checkpoint.run, checkpoint.state.inner_step):
+        return found
+    if found := saved_local_tensors(folders[0], checkpoint.run, LATEST_STEP):
+        print_status(f"warning: {patterns[:200]} is kept only for the last rounds, and is newer")
         return found
     print_status(f"warning: {folders[0]} has no saved {patterns[:200]}, so the export lacks them")
     return {}

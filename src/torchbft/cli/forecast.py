@@ -16,6 +16,7 @@ from torchbft.primitives.ids import Round
 from torchbft.primitives.runspec import RunSpec
 from torchbft.storage.checkpoints import CHECKPOINTS_KEPT, checkpoint_name
 from torchbft.storage.payloads import ROUNDS_NEEDED
+from torchbft.storage.retention import KeepPolicy
 
 RESIDUAL_T = 1.0
 """A lossy codec's residual, in units of T. It is on the model's devices, and sharded with it."""
@@ -97,8 +98,9 @@ def forecast(run: RunSpec, size: ModelSize, *, votes: bool = True) -> Forecast:
     if run.payload_budget is not None:
         payloads = min(payloads, max(run.payload_budget, ROUNDS_NEEDED * per_round))
         kept = payloads // per_round
+    has_best = CHECKPOINT_T * trainable <= KeepPolicy().budget(run)
     states = size.model_bytes + int(
-        (START_FILE_T + min(CHECKPOINTS_KEPT, rounds) * CHECKPOINT_T) * trainable
+        (START_FILE_T + min(CHECKPOINTS_KEPT + has_best, rounds) * CHECKPOINT_T) * trainable
     )
     traffic, carry = (len(run.members) - 1) * payload, _carry_bytes(run, trainable)
     aggregate = _aggregate_bytes(run, count)

@@ -13,6 +13,7 @@ import os
 import sys
 from collections.abc import Sequence
 from functools import cache
+from keyword import iskeyword
 from typing import Any
 
 import typer
@@ -28,7 +29,7 @@ from torchbft.primitives.user_code import as_user_error
 SECTIONS = {
     "Try it on this machine": ("demo", "up"),
     "Set up a run": ("init", "invite", "request", "admit", "install", "doctor"),
-    "Train": ("join", "status", "dashboard", "leave"),
+    "Train": ("join", "status", "dashboard", "keep", "stop", "leave", "continue"),
     "Check and use the result": ("export", "report", "verify", "verify-evidence"),
     "Manage members and stake": ("members", "void", "stake", "accounts", "chain"),
     "Serve": ("serve", "verify-receipt"),
@@ -84,7 +85,7 @@ def build() -> typer.Typer:
     ) -> None:
         pass
 
-    modules = {name: name.replace("-", "_") for name in COMMANDS}
+    modules = {name: name.replace("-", "_") + "_" * iskeyword(name) for name in COMMANDS}
     functions = {
         n: getattr(importlib.import_module(f"torchbft.cli.{m}"), m) for n, m in modules.items()
     }

@@ -14,7 +14,7 @@ import typer
 from torchbft.cli.options import CODECS, RULES, STAGES, check_choice
 from torchbft.primitives.errors import ConfigError
 from torchbft.primitives.rl import MAX_STALENESS, Rl
-from torchbft.primitives.runspec import Audit, Gossip, TopologyName
+from torchbft.primitives.runspec import Audit, Gossip, MemberWeights, TopologyName
 from torchbft.runfile.new_run import RunSettings
 from torchbft.runfile.runnable import LARGE_RUN_RULE
 
@@ -29,6 +29,7 @@ PRESETS: dict[str, dict[str, Any]] = {
         "adaptive_steps": True,
         "light_members": True,
     },
+    "fedavg": {"rule": "mean", "trust_all": True, "screening": False},
 }
 """The values that each preset gives to the options that the command line omits."""
 
@@ -42,7 +43,8 @@ class RunOptions:
         typer.Option(
             metavar="NAME",
             help="public: a network that anyone may join, with compression, overlap, unequal"
-            " steps, light members, audits, pay and granted seats. Other options override it.",
+            " steps, light members, audits, pay and granted seats. fedavg: plain federated"
+            " averaging, which trusts every member. Other options override a preset.",
         ),
     ] = ""
     rounds: Annotated[int, typer.Option(help="Number of training rounds.", min=1)] = (
@@ -130,12 +132,32 @@ class RunOptions:
             max=MAX_STALENESS,
         ),
     ] = None
+    trust_all: Annotated[
+        bool,
+        typer.Option(
+            "--trust-all",
+            help="Set f = 0: tolerate no Byzantine or absent contributor, and cap no weight.",
+        ),
+    ] = False
+    member_weight: Annotated[
+        list[str] | None,
+        typer.Option(
+            metavar="NAME=WEIGHT",
+            help="A member's weight in the aggregate, such as its number of samples. Repeat the"
+            " option for each member.",
+        ),
+    ] = None
+    share_metrics: Annotated[
+        bool, typer.Option("--share-metrics", help="Let all members see each other's metrics.")
+    ] = False
 
     def settings(self) -> dict[str, Any]:
         """Return the arguments of ``RunSettings``. Raises ConfigError for invalid options."""
         settings = {key: value for key, value in asdict(self).items() if hasattr(RunSettings, key)}
         settings["audit"] = _audit_table(self.audit_rate, self.exact, self.audit_tolerances)
         settings["public"] = self.preset == "public"
+        settings["plain_outer"] = self.preset == "fedavg"
+        settings["member_weights"] = _member_weights(self.member_weight or [])
         if settings["public"] and not self.audit_rate:
             what, hint = (
                 "--preset public needs audits, or a seat costs nothing",
@@ -214,3 +236,23 @@ def _audit_table(rate: float | None, exact: bool, tolerances: str) -> Audit | ms
             where="--audit-tolerances",
             hint="for example 2e-4,1e-4; torchbft calibrate audit measures them",
         ) from None
+
+
+def _member_weights(entries: list[str]) -> dict[str, int] | msgspec.UnsetType:
+    """Parse the values of ``--member-weight``. Raises ConfigError for an invalid one."""
+    weights: dict[str, int] = {}
+    for entry in entries:
+        name, _, text = entry.partition("=")
+        try:
+            parsed = msgspec.convert({name.strip(): int(text.replace(",", ""))}, MemberWeights)
+        except (ValueError, msgspec.ValidationError):
+            parsed = {}
+        if not parsed or parsed.keys() <= weights.keys():
+            raise ConfigError(
+                f"must be NAME=WEIGHT with a positive integer, once per name, got {entry[:60]!r}",
+                code="invalid-member-weight",
+                where="--member-weight",
+                hint="for example --member-weight clinic-a=20000 --member-weight clinic-b=300",
+            )
+        weights |= parsed
+    return weights or msgspec.UNSET

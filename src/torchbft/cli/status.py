@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import time
+from dataclasses import asdict
 from pathlib import Path
 from typing import Annotated, Any
 
@@ -17,6 +18,7 @@ from torchbft.report.accusations import has_claim_of_proof, ledger_accusations, 
 from torchbft.report.audits import audit_view
 from torchbft.report.consensus_stats import consensus_stats
 from torchbft.report.gossip import gossip_view
+from torchbft.report.metrics import latest_metrics
 from torchbft.report.run_view import LEDGER, UNSIGNED, PeerView, RunView, load_run_view
 from torchbft.report.screening import screening_view
 from torchbft.report.standings import describe_standings, standings_view
@@ -96,6 +98,7 @@ def status_data(view: RunView, now: float, verdict: Verdict | None = None) -> di
     """Return the output of ``status --json`` at Unix time ``now``."""
     phase, waiting_for, deadline = view.current_phase()
     last_round = view.agreed(view.last_round)
+    metrics = latest_metrics(view)
     unsigned = {
         "phase": phase,
         "waiting_for": waiting_for,
@@ -112,6 +115,7 @@ def status_data(view: RunView, now: float, verdict: Verdict | None = None) -> di
         "unverified_reports": unverified_reports(view, verdict),
         "audits": audit_view(view).summary,
         "screening": screening_view(view),
+        "metrics": metrics and {**asdict(metrics), "summary": metrics.summary},
         "standings": standings_view(view),
         "end": view.end,
         "gossip": gossip_view(view),

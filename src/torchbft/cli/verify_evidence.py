@@ -14,6 +14,7 @@ from torchbft.primitives.errors import ConfigError, DecodeError
 from torchbft.primitives.runspec import RunSpec, load_run
 from torchbft.primitives.user_code import user_code_errors
 from torchbft.runfile.runnable import builtin_task
+from torchbft.storage.peer_keys import WEIGHTS_FILE
 
 if TYPE_CHECKING:
     from torchbft.pytorch.features.audit.evidence import EvidenceFile
@@ -49,7 +50,7 @@ def verify_evidence(
         evidence = read_evidence(file)
         _check_origin(evidence, run_file := _run_file(file, run))
         with report_if_slow("loading the task and replaying the step"):
-            fault = _replay(evidence, task)
+            fault = _replay(evidence, task, _weights_directory(file))
     except DecodeError as error:
         print_error(error)
         print_result({"proven": False, "error": error.code}, as_json=as_json)
@@ -113,7 +114,13 @@ def _check_origin(evidence: EvidenceFile, run_file: Path | None) -> None:
     )
 
 
-def _replay(evidence: EvidenceFile, spec: str) -> str | None:
+def _weights_directory(file: Path) -> Path:
+    """Return where to find a continued run's initial weights: beside the file, or its member's."""
+    directory = file.resolve().parent
+    return directory if (directory / WEIGHTS_FILE).exists() else directory.parent
+
+
+def _replay(evidence: EvidenceFile, spec: str, folder: Path) -> str | None:
     from torchbft.pytorch.data import check_dataset
     from torchbft.pytorch.features.audit.evidence import find_fault
     from torchbft.pytorch.features.audit.replica import Replica
@@ -125,7 +132,7 @@ def _replay(evidence: EvidenceFile, spec: str) -> str | None:
     with user_code_errors(spec):
         task = load_task(spec, run.task.digest)
         check_dataset(task.train_set, samples=run.data.samples, digest=run.data.digest)
-        replica = Replica(task, run)
+        replica = Replica(task, run, folder=folder)
         check_replayable(replica, run)  # a broken installation must not look like a fault
         return find_fault(evidence, replica)
 

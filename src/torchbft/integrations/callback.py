@@ -6,7 +6,7 @@ import inspect
 import logging
 import re
 from collections.abc import Callable, Generator, Iterator, Mapping, Sequence
-from contextlib import suppress
+from contextlib import ExitStack, suppress
 from itertools import islice
 from pathlib import Path
 from typing import Any
@@ -20,10 +20,12 @@ from torchbft.integrations import loaders
 from torchbft.integrations.state_file import FrameworkStateFile, decode_state
 from torchbft.primitives.errors import ConfigError, MisuseError
 from torchbft.primitives.runspec import RunSpec, load_run
+from torchbft.primitives.site_metrics import validation_metric
 from torchbft.pytorch.data import MapStyle
 from torchbft.pytorch.features.extension import LossFunction
 from torchbft.pytorch.features.loop_step import LoopStep
 from torchbft.pytorch.round.evaluation import Measured
+from torchbft.pytorch.round.measurement import Measurement, numbers_in
 from torchbft.pytorch.round.script.visible import with_loss_parameters
 from torchbft.pytorch.session import Swarm, join
 
@@ -36,6 +38,9 @@ RUN_KEY = "torchbft_run_id"
 """The entry that marks a framework's checkpoint as written in a run."""
 
 FP16_HINT = "its loss scale is state that an audit cannot replay: use bfloat16, or float32"
+
+_BOOKKEEPING = re.compile(r"^(epoch|step)$|_(runtime|per_second|time)$")
+"""The entries of a framework's metrics that do not describe the model."""
 
 _log = logging.getLogger(__name__)
 
@@ -65,16 +70,6 @@ def check_checkpoint(setting: str, *, is_own: bool) -> None:
     """Raise ConfigError for a checkpoint from outside the run, whose weights would be dropped."""
     what = f"{setting}, which names no checkpoint of this run,"
     reject_conflicts([(not is_own, what, RESUME_HINT)])
-
-
-def _validation_metric(metrics: Mapping[str, Any], kind: str) -> float | None:
-    """Return the metric with the shortest name that has the word ``kind`` and one like "val"."""
-    words = [rf"(?i)(?<![a-z])({each})(?![a-z])" for each in (kind, "e?val|valid|validation|dev")]
-    for name in sorted(metrics, key=len):
-        if all(re.search(word, name) for word in words):
-            with suppress(TypeError, ValueError):  # not a number
-                return float(metrics[name])
-    return None
 
 
 def _judge_with_training_loss(swarm: Swarm, step: LoopStep) -> None:
@@ -112,25 +107,29 @@ class BaseSwarmCallback:
         self._source = run
         self._private = self.run.data.mode == "private"
         self._options = {"private": self._private, **options}
-        self._round_callbacks: list[Callable[[int], Measured]] = []
+        self._round_callbacks: list[tuple[Callable[[int], Measured], bool]] = []
+        self._link = ExitStack()
         self._scoring: Callable[[Swarm], None] | None = None
         self._loader: Any = None
         self._holds_agreed = False
         self._repeated: Generator[Any, None, None] | None = None
         self._batch_size, self._accumulate, self._share = 0, 1, (0, 1)
 
-    def on_round(self, function: Callable[[int], Measured]) -> Callable[[int], Measured]:
+    def on_round(
+        self, function: Callable[[int], Measured], *, public: bool = False
+    ) -> Callable[[int], Measured]:
         """Register a callback for the end of each round. May be called before training starts.
 
         Args:
             function: As for ``Swarm.on_round``.
+            public: As for ``Swarm.on_round``.
 
         Returns:
             ``function``, so that this method can be used as a decorator.
         """
-        self._round_callbacks.append(function)
+        self._round_callbacks.append((function, public))
         if self.swarm is not None:
-            self.swarm.on_round(function)
+            self.swarm.on_round(function, public=public)
         return function
 
     def score_with(
@@ -240,8 +239,9 @@ class BaseSwarmCallback:
         if group is None:
             model = with_loss_parameters(model, optimizers, objects)
         swarm = self.swarm = join(self._source, model, optimizers, schedulers, **options)
-        for function in self._round_callbacks:
-            swarm.on_round(function)
+        self._link.enter_context(swarm.holding_link())
+        for function, public in self._round_callbacks:
+            swarm.on_round(function, public=public)
         if self._scoring is not None:
             self._scoring(swarm)
         elif self.run.screening and loaders.batches_samples(self._loader):
@@ -262,12 +262,18 @@ class BaseSwarmCallback:
         self._file = FrameworkStateFile(swarm.folder / self._state_name if swarm.folder else None)
         self._saved = decode_state(swarm.ranks.broadcast_bytes(self._file.read()))
 
-    def _report_evaluation(self, metrics: Mapping[str, Any]) -> None:
-        """Pass an evaluation during training on to the trace, if it is of the agreed model."""
-        swarm, loss = self.swarm, _validation_metric(metrics, "loss")
-        if swarm is not None and self._holds_agreed and loss is not None:
-            accuracy = _validation_metric(metrics, "acc|accuracy")
-            swarm.report_evaluation(loss, accuracy if 0 <= (accuracy or 0) <= 1 else None)
+    def _report_evaluation(self, metrics: Mapping[str, Any], loader: Any = None) -> None:
+        """Pass an evaluation during training on to the node, if it is of the agreed model."""
+        values = {k: v for k, v in numbers_in(metrics).items() if not _BOOKKEEPING.search(k)}
+        if self.swarm is None or not self._holds_agreed:
+            return
+        for kind in ("loss", "accuracy"):  # in Lightning, the bare name is usually of training
+            if validation_metric(values, kind) or kind == "loss":
+                values.pop(kind, None)
+        samples = 0
+        with suppress(AttributeError, TypeError):  # several loaders, or a stream
+            samples = len(loader.dataset)
+        self.swarm.report_measurement(Measurement(values, samples))
 
     def _step(self) -> bool:
         """Count an optimizer step. If it ends the epoch, load the agreed model and return True."""
@@ -314,6 +320,7 @@ class BaseSwarmCallback:
                 with suppress(MisuseError):  # version 1 runs have no such vote
                     self.swarm.stop()
             self.swarm.leave()
+            self._link.close()
         if self._repeated is not None:
             self._repeated.close()
         self._loader = self._repeated = None

@@ -177,8 +177,8 @@ class SwarmCallback(BaseSwarmCallback, TrainerCallback):  # type: ignore[misc]
         self._handled = state.global_step
 
     def on_evaluate(self, args: Any, state: Any, control: Any, **parts: Any) -> None:
-        """Report the evaluation loss."""
-        self._report_evaluation(parts.get("metrics") or {})
+        """Report the evaluation's metrics."""
+        self._report_evaluation(parts.get("metrics") or {}, parts.get("eval_dataloader"))
 
     def on_train_end(self, args: Any, state: Any, control: Any, **_: Any) -> None:
         """Leave the run."""

@@ -184,8 +184,8 @@ class SwarmCallback(BaseSwarmCallback, Callback):  # type: ignore[misc]
                 loop.epoch_loop.max_steps = max(trainer.max_steps, steps)
 
     def on_validation_end(self, trainer: Trainer, pl_module: LightningModule) -> None:
-        """Report the validation loss."""
-        self._report_evaluation(trainer.callback_metrics)
+        """Report the logged metrics."""
+        self._report_evaluation(trainer.callback_metrics, trainer.val_dataloaders)
 
     def on_train_end(self, trainer: Trainer, pl_module: LightningModule) -> None:
         """Leave the run."""

@@ -16,6 +16,7 @@ ADMIN_SIGNAL = signal.SIGURG
 MAX_REASON = 120
 """Longest reason, in characters, that a vote to void carries."""
 _FILE = "prefer-void"
+_STOP_FILE = "prefer-stop"
 
 
 def request_void(folder: Path, process: int, reason: str) -> None:
@@ -41,3 +42,22 @@ def pop_void_request(folder: Path) -> str | None:
         cancel_void_request(folder)
         return reason
     return None
+
+
+def request_stop(folder: Path, process: int) -> None:
+    """Ask the node with PID ``process`` to vote to end the run. A starting node reads it later."""
+    (folder / _STOP_FILE).touch()
+    os.kill(process, ADMIN_SIGNAL)
+
+
+def has_stop_request(folder: Path) -> bool:
+    """Return whether a request to stop is waiting for the node to read it."""
+    return (folder / _STOP_FILE).exists()
+
+
+def pop_stop_request(folder: Path) -> bool:
+    """Delete a pending request to stop, and return whether there was one."""
+    with suppress(OSError):
+        (folder / _STOP_FILE).unlink()
+        return True
+    return False

@@ -30,7 +30,7 @@ from torchbft.net.control import ControlChannel
 from torchbft.net.effect_loop import EffectLoop
 from torchbft.net.endpoint import Endpoint
 from torchbft.net.payloads.plane import DataPlane
-from torchbft.node.admin import ADMIN_SIGNAL, pop_void_request
+from torchbft.node.admin import ADMIN_SIGNAL, pop_stop_request, pop_void_request
 from torchbft.node.consensus.choice import consensus_class
 from torchbft.node.consensus.service import ConsensusSetup
 from torchbft.node.context import HostedPeer, NodeContext
@@ -45,7 +45,7 @@ from torchbft.node.model_service import ModelService
 from torchbft.node.model_store import ModelStore
 from torchbft.node.payload_service import PayloadService
 from torchbft.node.shell import NodeShell
-from torchbft.node.shutdown import FINISHED
+from torchbft.node.shutdown import FINISHED, PROPOSAL
 from torchbft.node.state_sync.service import STATE
 from torchbft.node.telemetry.events import StatusChanged
 from torchbft.node.telemetry.subscriber import TelemetrySubscriber
@@ -181,11 +181,14 @@ class PeerHost:
         self._model = ModelService(node, self._payloads)
         stack.callback(self._model.state_sync.close)
         self._fingerprints = Fingerprints(node)
-        self._lifecycle = NodeLifecycle(node, self._link, self._fingerprints.new_warnings)
+        self._lifecycle = NodeLifecycle(node, self._link, self._new_warnings)
         stack.callback(self._lifecycle.shutdown.close)
         self._trainer = TrainerSession(
             node, self._model, self._lifecycle, self._fingerprints, lock, self._secret
         )
+
+    def _new_warnings(self) -> list[str]:
+        return [*self._fingerprints.new_warnings(), *self._model.new_warnings()]
 
     def _handlers(self) -> dict[type, Callable[[Any], None]]:
         emit = self._node.emit
@@ -234,6 +237,9 @@ class PeerHost:
 
     def _reload(self) -> None:
         self._membership.reload()
+        if pop_stop_request(self._folder):
+            self._node.notice("this member votes to stop the run")
+            self._effects.feed(rounds.StopRequested())
         for service in self._features:
             service.reload()
 
@@ -261,7 +267,7 @@ class PeerHost:
             self._lifecycle.shutdown.on_finished(sender)
         elif self._run.is_gossip and kind == GOSSIP:
             self._node.control.send(sender, CLOSING)
-        elif not (self._run.is_gossip and kind == CLOSING):
+        elif kind != PROPOSAL and not (self._run.is_gossip and kind == CLOSING):
             self._effects.receive(sender, message)
 
     def _is_taken_by_service(self, sender: PeerId, message: bytes) -> bool:
@@ -276,7 +282,10 @@ class PeerHost:
             self._fingerprints.on_connected(peer)
             for service in self._features:
                 service.on_connected(peer)
-        self._node.emit(StatusChanged({"connected": sorted(self._node.control.connected())}))
+        present = tuple(sorted(self._node.control.connected()))
+        self._node.emit(StatusChanged({"connected": present}))
+        if not self._effects.stopped:
+            self._effects.feed(rounds.ConnectionsChanged(present))
 
     def _on_fault(self, peer: PeerId, fault: Fault | None, reason: str) -> None:
         self._node.emit(peers.PeerSuspected(peer, fault or "misbehaviour", reason))
@@ -290,7 +299,7 @@ class PeerHost:
                 service.on_stored(root)
 
     def _on_admin_signal(self) -> None:
-        """Pick up what ``torchbft vote`` or ``torchbft void`` left in the peer directory."""
+        """Pick up what a command such as ``torchbft void`` left in the peer directory."""
         self._reload()
         reason, unsigned = pop_void_request(self._folder), self._node.state.unsigned_round
         if reason is None:

@@ -36,6 +36,7 @@ from torchbft.primitives.errors import (
     TorchbftError,
 )
 from torchbft.primitives.filemap import FileMap, anonymous_file, descriptor_of, map_file
+from torchbft.primitives.site_metrics import MetricValues, SiteReport
 from torchbft.protocols.fingerprints import STEP_BYTES, SUBJECTS, Subject
 
 MAX_HEADER_BYTES = 64 * 1024
@@ -109,6 +110,19 @@ class Evaluation(wire.Wire, frozen=True, tag="evaluation"):
     accuracy: float | None
     train_loss: float | None
     seconds: float
+
+
+class NamedMetrics(wire.Wire, frozen=True, tag="metrics"):
+    """Trainer to node: metrics of the agreed model. Only public ones may be shared."""
+
+    round: wire.Count
+    values: MetricValues
+    samples: wire.Count
+    is_public: bool
+
+    def as_report(self, site: str) -> SiteReport:
+        """Return the record of metrics that are not shared."""
+        return SiteReport(self.round, site, self.values, self.samples)
 
 
 class Leave(wire.Wire, frozen=True, tag="leave"):
@@ -202,6 +216,7 @@ IpcMessage = (
     | DataDigest
     | TrainerSetup
     | Evaluation
+    | NamedMetrics
     | Leave
     | BeginRun
     | OpenRound

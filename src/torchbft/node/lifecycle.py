@@ -47,13 +47,25 @@ class NodeLifecycle:
         self.trainer = TrainerPort(
             link, peers, node.model.saved, node.machine.round_result, warnings
         )
+        self._is_evaluating = link is not None and node.run.shares_metrics
+        """The trainer may still report on the final model, so the others must stay for it."""
+        self._has_finished = False
         self.shutdown = GracefulShutdown(node, self._exit)
         self.exit_code: asyncio.Future[int] = asyncio.get_running_loop().create_future()
 
     def finish(self, effect: rounds.Finished) -> None:
         """End the run normally. This peer holds the final state."""
-        self.shutdown.on_finished(self._node.me)
+        self._has_finished = True
+        if not self._is_evaluating:
+            self.shutdown.on_finished(self._node.me)
         self._end_run("finished", effect.reason, EXIT_FINISHED, effect.rounds)
+
+    def on_trainer_exit(self) -> None:
+        """Take note that the trainer has closed its socket."""
+        if self._is_evaluating and self._has_finished:
+            self.shutdown.on_finished(self._node.me)
+        self._is_evaluating = False
+        self.exit_when_idle()
 
     def halt(self, effect: rounds.Halt) -> None:
         """End a run that cannot continue safely. A peer that must not sign again exits at once."""
@@ -93,6 +105,8 @@ class NodeLifecycle:
 
         A trainer that never sent its model learns of the end when the socket closes.
         """
+        if self._has_finished and self._is_evaluating:
+            return
         if self.is_over and self.trainer.is_idle:
             self.shutdown.start()
         elif self.is_over and not self._node.model.ready:

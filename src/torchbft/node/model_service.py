@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Callable
+from functools import partial
 
 from torchbft.node.context import NodeContext
 from torchbft.node.model_store import AppliedRound, ledger_fields
@@ -15,6 +16,7 @@ from torchbft.primitives.ids import PeerId, Round
 from torchbft.protocols.round.roles import interface as rounds
 from torchbft.protocols.round.roles.aggregates import SERVED_ROUNDS
 from torchbft.protocols.round.roles.state_follower import MAX_BACKLOG
+from torchbft.tensors.step.left_out import LeftOutWatch
 
 
 class ModelService:
@@ -31,7 +33,19 @@ class ModelService:
         self._aggregates: dict[Round, rounds.FetchAggregate] = {}
         """As a light member, the requested aggregates of the rounds that are not applied yet."""
         self._on_start: Callable[[], None] | None = None
+        self._left_out = LeftOutWatch(node.run, node.me)
+        self._warnings: list[str] = []
         self.state_sync = StateSyncService(node, self._on_adopted)
+
+    def new_warnings(self) -> list[str]:
+        """Return what the trainer has not been warned of yet."""
+        warnings, self._warnings = self._warnings, []
+        return warnings
+
+    def _warn(self, text: str) -> None:
+        if text:
+            self._node.notice(text, logging.WARNING)
+            self._warnings.append(text)
 
     def resume(self) -> None:
         """Load the newest readable checkpoint, if there is one."""
@@ -130,11 +144,14 @@ class ModelService:
                 return model.apply_aggregate(number, effect.from_root, effect.aggregate, fields)
             return model.apply(number, effect.from_root, accepted, effect.f, fields)
 
-        self._node.effects.in_thread(apply, self._on_applied)
+        self._node.effects.in_thread(apply, partial(self._on_applied, effect.f))
 
-    def _on_applied(self, applied: AppliedRound | None) -> None:
+    def _on_applied(self, f: int, applied: AppliedRound | None) -> None:
         if applied is not None:  # otherwise state sync supplies the state, and reports it
             self._node.emit(applied)
+            if self._node.machine.round_result(applied.round).accepted:
+                self._warn(self._left_out.observe(applied.advanced, f))
+            self._warn(self._model.retention.take_warning())
             number = Round(applied.round)
             if applied.aggregate is not None:
                 self._node.effects.feed(rounds.AggregateStored(number, *applied.aggregate))

@@ -30,6 +30,7 @@ from torchbft.protocols.round.roles.aggregates import SERVED_ROUNDS
 from torchbft.storage.checkpoints import CheckpointStore
 from torchbft.storage.fsync import storage_error
 from torchbft.storage.payloads import PayloadStore
+from torchbft.storage.retention import Retention
 from torchbft.tensors.advance import Advanced, LedgerFields, aggregate_round, step_stream
 from torchbft.tensors.compression.reader import PayloadReader
 from torchbft.tensors.exact import spans
@@ -93,10 +94,9 @@ class ModelStore:
         self, run: RunSpec, pipeline: UpdatePipeline, folder: Path, store: PayloadStore
     ) -> None:
         self._run, self._pipeline, self._store = run, pipeline, store
-        self.start_path, self._checkpoints = (
-            folder / START,
-            CheckpointStore(folder / "checkpoints"),
-        )
+        self.start_path = folder / START
+        self.retention = Retention(run, folder)
+        self._checkpoints = CheckpointStore(folder / "checkpoints", choose=self.retention.choose)
         self._own_start_path = self.start_path.with_suffix(".own")
         self._validated: set[bytes] = set()
         """Payloads that were validated since the last round was applied."""
@@ -439,6 +439,7 @@ def ledger_fields(
         membership_digest=summary.membership_digest,
         credit_digest=summary.credit_digest,
         steps=dict(steps),
+        weights=run.aggregation.member_weights or {},
     )
 
 

@@ -19,6 +19,8 @@ not get the model otherwise. The time to transfer it over a slow link is added.
 """
 FINISHED = b"\x05"
 """Control message: the sender holds the final agreed state."""
+PROPOSAL = b"\x07"
+"""First byte of a control message from ``torchbft continue``, which a node ignores."""
 
 
 class GracefulShutdown:

@@ -19,6 +19,7 @@ from torchbft.protocols.round.ledger.assignment import Assignment, sample_count,
 from torchbft.protocols.round.ledger.messages import derive_secret
 from torchbft.protocols.round.roles import interface as rounds
 from torchbft.storage.lock import DirectoryLock
+from torchbft.storage.metrics_file import append_record
 from torchbft.tensors.files import state_file
 from torchbft.tensors.state import AgreedState
 
@@ -81,7 +82,7 @@ class TrainerSession:
                 node.notice(
                     "the trainer has exited; the node continues without it", logging.WARNING
                 )
-            lifecycle.exit_when_idle()
+            lifecycle.on_trainer_exit()
             return
         match message := delivery.message:
             case ipc.TrainerHello():
@@ -101,6 +102,10 @@ class TrainerSession:
                 self._fingerprints.announce_setup(message.prints)
             case ipc.Evaluation():
                 node.emit(message)
+            case ipc.NamedMetrics() if message.is_public and node.run.shares_metrics:
+                node.effects.feed(rounds.Measured(message.round, message.values, message.samples))
+            case ipc.NamedMetrics():
+                append_record(node.folder, message.as_report(node.me))
             case ipc.JobDone():
                 node.jobs.on_done(message, delivery.take())
             case ipc.Leave() if not lifecycle.is_over:

@@ -277,6 +277,11 @@ class Format:
     # Version 4
 
     has_screening = _addition(4, "[Screening](docs/protocol/screening.md)")
+    has_member_weights = _addition(
+        4, "[Member weights](docs/protocol/outer-step.md#member-weights)"
+    )
+    has_shared_metrics = _addition(4, "[Shared metrics](docs/protocol/metrics.md)")
+    has_parent = _addition(4, "A run may [continue another](docs/guides/continuing.md)")
     limits_inactive_jurors = Flag(
         4, ("The limit of f inactive members counts", "all contributors", "only the jury")
     )

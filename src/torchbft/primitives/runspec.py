@@ -55,6 +55,8 @@ ledger state, which holds up to three rounds' assignments for every contributor.
 SIGN_DOMAIN = "run/countersign"
 VOTING_DOMAIN = "run/voting-key"
 VOTED_DOMAIN = "run/voted-key"
+INHERITED_CERTIFICATE = "00" * 64
+"""Stands for the certificate of a voting key that the parent run's ledger has certified."""
 
 HOST = (
     r"^(?=.{0,253}\Z)([A-Za-z0-9_-]{1,63}(\.[A-Za-z0-9_-]{1,63})*\.?"
@@ -83,6 +85,9 @@ LocalPatterns = Annotated[
     msgspec.Meta(max_length=MAX_LOCAL_PATTERNS),
 ]
 Positive = Annotated[int, msgspec.Meta(ge=1, le=2**40)]
+MemberWeights = Annotated[
+    dict[wire.Name, Positive], msgspec.Meta(min_length=1, max_length=MAX_ROSTER)
+]
 Seconds = Annotated[float, msgspec.Meta(gt=0.0, le=86_400.0)]
 
 
@@ -170,6 +175,10 @@ class Aggregation(_Table, frozen=True):
     """Round each round's aggregate to this many bits per value. Members that do not vote are then
     light members, which download only the aggregate. Needs ``version = 3``.
     """
+    member_weights: MemberWeights | msgspec.UnsetType = msgspec.UNSET
+    """Each member's weight in the aggregate by name, such as the size of its dataset. An unlisted
+    member gets the smallest. With f > 0, large weights are capped. Needs ``version = 4``.
+    """
 
 
 class Data(_Table, frozen=True):
@@ -199,8 +208,8 @@ class Task(_Table, frozen=True):
     weights: Annotated[str, msgspec.Meta(min_length=1, max_length=200)] | msgspec.UnsetType = (
         msgspec.UNSET
     )
-    """The name of the file that ``init --weights`` computed ``start_root`` from. Every member then
-    starts from those weights, whatever its own model holds. Needs version 3.
+    """The name of the file or the parent's round that ``start_root`` was computed from. Every
+    member then starts from those weights, whatever its own model holds. Needs version 3.
     """
     architecture: Annotated[str, msgspec.Meta(max_length=200)] | msgspec.UnsetType = msgspec.UNSET
     """With ``weights``: the size, dtype and layout digest of their model. ``join`` checks it."""
@@ -250,6 +259,24 @@ class Storage(_Table, frozen=True):
     """Keep every payload, whatever the budget."""
     payload_budget_bytes: Annotated[int, msgspec.Meta(ge=1, le=2**62)] = DEFAULT_PAYLOAD_BUDGET
     """Above this size, a member deletes the payloads of the oldest rounds."""
+
+
+class Metrics(_Table, frozen=True):
+    """The members' evaluations of the agreed model. Needs version 4."""
+
+    shared: bool = True
+    """Send every member's metrics to all others, signed."""
+
+
+class Parent(_Table, frozen=True):
+    """The run that this one continues, written by ``torchbft continue``. Needs version 4."""
+
+    run_id: Hex32
+    """That run's id."""
+    round: wire.Count
+    """The round after which its model was taken, as its ledger numbers it."""
+    root: Hex32
+    """The root that a quorum signed for that round."""
 
 
 class Audit(_Table, frozen=True):
@@ -340,7 +367,7 @@ class Member(_Table, frozen=True):
     contributor: bool = True
     """Whether the member's updates are aggregated."""
     power: Positive = 1
-    """The member's voting power in consensus. It does not weight its updates."""
+    """The member's voting power in consensus. ``aggregation.member_weights`` weights updates."""
     rollouts: bool | msgspec.UnsetType = msgspec.UNSET
     """Whether the member generates rollouts in a run with ``[rl]``. By default it does."""
 
@@ -395,6 +422,8 @@ class RunSpec(_Table, frozen=True):
     chain: Chain | msgspec.UnsetType = msgspec.UNSET
     rl: Rl | msgspec.UnsetType = msgspec.UNSET
     screening: Screening | msgspec.UnsetType = msgspec.UNSET
+    metrics: Metrics | msgspec.UnsetType = msgspec.UNSET
+    parent: Parent | msgspec.UnsetType = msgspec.UNSET
 
     @property
     def run_id(self) -> bytes:
@@ -458,6 +487,11 @@ class RunSpec(_Table, frozen=True):
     def audit_rounds(self) -> int:
         """The past rounds whose payloads audits need, whatever the budget."""
         return 0 if self.audit is msgspec.UNSET else self.audit.window
+
+    @property
+    def shares_metrics(self) -> bool:
+        """Whether the members see each other's metrics."""
+        return self.metrics is not msgspec.UNSET and self.metrics.shared
 
     @property
     def is_exact(self) -> bool:
@@ -527,6 +561,8 @@ class RunSpec(_Table, frozen=True):
                 hint="upgrade torchbft, or correct the version and let the members sign again",
             )
         for member in self.members:
+            if self.parent and member.voting_certificate == INHERITED_CERTIFICATE:
+                continue
             body = voting_body(member.name, bytes.fromhex(member.voting), epoch=0)
             certificate = bytes.fromhex(member.voting_certificate)
             if not verify(bytes.fromhex(member.identity), VOTING_DOMAIN, body, certificate):
@@ -576,6 +612,7 @@ class RunSpec(_Table, frozen=True):
                 self.stake and self.stake.silence_limit,
                 Format.slashes_silence,
             ),
+            ("[metrics]", self.metrics, Format.has_shared_metrics),
             ("stake.grants", self.stake and self.stake.grants, Format.has_grants),
             ("audit.generator", self.audit and self.audit.generator, Format.has_generator_pin),
         ):

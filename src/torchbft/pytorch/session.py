@@ -33,6 +33,7 @@ from torch.utils.data import get_worker_info
 from torchbft.primitives.errors import MisuseError
 from torchbft.primitives.features import parts
 from torchbft.primitives.runspec import RunSpec, load_run
+from torchbft.primitives.site_metrics import RoundMetrics
 from torchbft.pytorch.data import Batch, MapStyle
 from torchbft.pytorch.data import check_dataset as check_dataset
 from torchbft.pytorch.export.model_config import save_model_config
@@ -70,6 +71,7 @@ from torchbft.pytorch.round.script.visible import script_objects, with_loss_para
 from torchbft.pytorch.sharding.job_checks import data_share, unwrap
 from torchbft.pytorch.sharding.ranks import Ranks
 from torchbft.runfile.weaknesses import known_weaknesses
+from torchbft.storage.retention import Mode, load_policy, update_policy
 from torchbft.tensors.files.state_file import START_FILE as START_FILE
 from torchbft.tensors.layout import StateLayout
 from torchbft.tensors.state import AgreedState
@@ -121,6 +123,8 @@ class Swarm:
         private: Whether the member trains on its own data.
         replays: Where an integration describes its framework's step.
         report_evaluation: Takes the loss and accuracy that a framework found for the agreed model.
+        report_measurement: Takes all metrics that a framework found for it.
+        holding_link: A context in which the link outlasts the run, for a last evaluation.
         folder: The directory for local state. None with a ``link``, and on ranks other than 0.
         ranks: The member's processes.
 
@@ -263,6 +267,8 @@ class Swarm:
         self._extensions.on_join(JoinedMember(node, peer, share, warn, script.is_private))
         self.replays = self._extensions
         self.report_evaluation = self._cycle.report_evaluation
+        self.report_measurement = self._cycle.report_measurement
+        self.holding_link = self._cycle.holding_link
         atexit.register(self.leave)
 
     def _create_data(
@@ -492,7 +498,9 @@ class Swarm:
         )
         return self._sampler
 
-    def on_round(self, function: Callable[[int], Measured]) -> Callable[[int], Measured]:
+    def on_round(
+        self, function: Callable[[int], Measured], *, public: bool = False
+    ) -> Callable[[int], Measured]:
         """Register a callback for the end of each round that is not void.
 
         It runs with the agreed model loaded, so it is the place to evaluate and save. It draws the
@@ -500,13 +508,19 @@ class Swarm:
         afterwards.
 
         Args:
-            function: Takes the round's number, from 0. It may return a loss or (loss, accuracy),
-                which goes to the report and the metrics.
+            function: Takes the round's number, from 0. It may return a loss, (loss, accuracy), a
+                dict of up to 32 numbers by name, (dict, samples), or (loss, samples, dict). That
+                goes to ``status``, the report and the metrics, and to the other members if the run
+                shares metrics.
+            public: Its data needs no protection. A member that trains with differential privacy
+                shares the result only if this is set.
 
         Returns:
             ``function``, so that this method can be used as a decorator.
         """
         self._cycle.evaluations.on_round.append(function)
+        if public:
+            self._cycle.evaluations.public.append(function)
         return function
 
     def on_finish(self, function: Callable[[int], Measured]) -> Callable[[int], Measured]:
@@ -521,6 +535,43 @@ class Swarm:
         """
         self._cycle.evaluations.on_finish.append(function)
         return function
+
+    def site_metrics(self, round: int | None = None, timeout: float = 0.0) -> RoundMetrics | None:
+        """Return every site's metrics of one agreed model, and their summary. Works after the loop.
+
+        Unless the run shares metrics, there are only this member's own.
+
+        Args:
+            round: The round as ``torchbft status`` numbers it. By default the last one that this
+                member has evaluated, which inside ``on_round`` is the one before.
+            timeout: Seconds to wait for the sites that have not reported yet.
+
+        Returns:
+            The metrics, or None if there are none. In a job, only rank 0 gets them.
+        """
+        return self._cycle.evaluations.site_metrics(self.peer, round, timeout)
+
+    def keep_best(self, metric: str, mode: Mode = "auto") -> None:
+        """Keep the checkpoint with the best value of a metric, for ``torchbft export --best``.
+
+        By default a member keeps the one with the lowest loss. If the run shares metrics, their
+        summary decides.
+
+        Args:
+            metric: A name that ``on_round`` or a framework's evaluation reports.
+            mode: ``"min"`` or ``"max"``. By default losses and errors are minimized.
+
+        Raises:
+            ConfigError: An argument is invalid.
+        """
+        if self.folder is not None:
+            update_policy(self.folder, self.run, best=metric, mode=mode)
+
+    def keep_round(self) -> None:
+        """Keep the checkpoint of the latest agreed model, for ``torchbft export --round``."""
+        if self.folder is not None and self.state.inner_step:
+            rounds = (*load_policy(self.folder, self.run).rounds, self.state.round - 1)
+            update_policy(self.folder, self.run, rounds=sorted(set(rounds)))
 
     def score_with(
         self,

@@ -7,6 +7,7 @@ several members that train in threads.
 
 from __future__ import annotations
 
+import copy
 import logging
 import threading
 from collections.abc import Callable, Collection
@@ -25,6 +26,7 @@ from torchbft.primitives.runspec import (
     RunSpec,
     new_member,
 )
+from torchbft.primitives.site_metrics import CountedSites, RoundMetrics, SiteReport, add_record
 from torchbft.protocols.fingerprints import mismatch_warning
 from torchbft.protocols.round.roles.machine import MAX_VOID_STREAK
 from torchbft.pytorch.data import permutation, round_samples
@@ -36,6 +38,7 @@ from torchbft.tensors.compression.reader import PayloadReader
 from torchbft.tensors.defaults import standard_tensor_defaults
 from torchbft.tensors.pipeline import UpdatePipeline
 from torchbft.tensors.state import AgreedState
+from torchbft.tensors.step.left_out import LeftOutWatch
 
 LONGEST_WAIT_S = 120.0
 """Seconds that a trainer waits for the other threads, so that a test fails instead of hanging."""
@@ -136,6 +139,7 @@ class LocalSwarm:
         payloads: The submitted updates, by (round, member).
         roots: The ``trace_root`` and ``local_root`` that came with each of them.
         reports: (round, member, loss, accuracy, training loss) for each evaluation.
+        metrics: The named metrics that each member knows, by round.
         changed: Guards all state. Hold it while calling any method but ``link``.
     """
 
@@ -159,6 +163,8 @@ class LocalSwarm:
         self._data_digests: dict[str, bytes] = {}
         self._void_streak = 0
         self._last_accepted: dict[PeerId, int] = {}
+        self.metrics: dict[PeerId, dict[int, RoundMetrics]] = {peer: {} for peer in self.peers}
+        self._left_out = {peer: LeftOutWatch(run, peer) for peer in self.peers}
         self._pipeline = UpdatePipeline.from_run(run)
         self._slices = Slices(run, samples or run.data.samples)
         self._void, self._refused = frozenset(void), frozenset(refused)
@@ -318,11 +324,12 @@ class LocalSwarm:
         self._round, self._starts = number + 1, {}
 
     def _aggregate(self, before: AgreedState, decoded: dict[PeerId, PayloadReader]) -> AgreedState:
-        after, _ = advance(
+        f = self.run.contributor_faults.f
+        after, advanced = advance(
             before,
             tuple(decoded.items()),
             rule=self._pipeline.rule,
-            f=self.run.contributor_faults.f,
+            f=f,
             outer=self._pipeline.outer,
             rounding=self._pipeline.rounding,
             ledger=LedgerFields(
@@ -334,8 +341,12 @@ class LocalSwarm:
                 cursor=self._slices.cursor,
                 membership_digest=before.membership_digest,
                 credit_digest=before.credit_digest,
+                weights=self.run.aggregation.member_weights or {},
             ),
         )
+        for peer in decoded:
+            if warning := self._left_out[peer].observe(advanced, f):
+                _log.warning("%s", warning)
         return after
 
     def _agreed(self) -> AgreedState:
@@ -389,6 +400,24 @@ class LocalNode:
         """See ``NodeLink.report``."""
         with self._swarm.changed:
             self._swarm.reports.append((round, self.peer, loss, accuracy, train_loss))
+
+    def report_metrics(
+        self, round: int, values: dict[str, float], samples: int, *, is_public: bool
+    ) -> None:
+        """See ``ProcessLink.report_metrics``."""
+        swarm = self._swarm
+        is_shared = is_public and swarm.run.shares_metrics
+        counted = CountedSites(round, swarm.peers, swarm.run.contributor_faults.f)
+        with swarm.changed:
+            for peer in swarm.peers if is_shared else [self.peer]:
+                add_record(swarm.metrics[peer], SiteReport(round, self.peer, values, samples))
+                if is_shared:
+                    add_record(swarm.metrics[peer], counted)
+
+    def known_metrics(self) -> dict[int, RoundMetrics]:
+        """Return the metrics that this member has made or received, by round."""
+        with self._swarm.changed:
+            return copy.deepcopy(self._swarm.metrics[self.peer])
 
     def abstain(self, round: int, reason: str) -> None:
         """See ``ControlLink.abstain``."""

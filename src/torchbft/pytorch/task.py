@@ -13,7 +13,7 @@ import inspect
 import logging
 import sys
 from abc import ABC, abstractmethod
-from contextlib import AbstractContextManager, nullcontext
+from contextlib import AbstractContextManager, nullcontext, suppress
 from importlib.abc import SourceLoader
 from pathlib import Path
 from types import ModuleType
@@ -24,14 +24,16 @@ from torch.optim import Optimizer
 
 from torchbft.primitives.children import safe_child_imports
 from torchbft.primitives.digests import sha256
-from torchbft.primitives.errors import ConfigError
+from torchbft.primitives.errors import ConfigError, DecodeError, StorageError
 from torchbft.primitives.runspec import RunSpec
 from torchbft.primitives.spelling import did_you_mean
 from torchbft.pytorch.data import Batch, Feed, MapStyle
 from torchbft.pytorch.randomness import forked_generators, noting_draws, seed_torch
 from torchbft.pytorch.round.local_tensors import check_local_patterns
 from torchbft.runfile.builtin_tasks import BUILTIN_TASKS, DOWNLOADS
+from torchbft.storage.peer_keys import WEIGHTS_FILE
 from torchbft.tensors import aggregation
+from torchbft.tensors.files.state_file import START_FILE
 from torchbft.tensors.state import AgreedState
 
 _log = logging.getLogger(__name__)
@@ -156,6 +158,29 @@ def build_model(task: Task, run: RunSpec) -> nn.Module:
 
         exact.convert(model)
     return model
+
+
+def build_start_model(task: Task, run: RunSpec, folder: Path | None) -> nn.Module:
+    """Like ``build_model``, but a run that continues another gets the weights in ``folder``.
+
+    Raises:
+        ConfigError: The directory does not have those weights.
+    """
+    model = build_model(task, run)
+    if not run.parent:
+        return model
+    for path in (folder / START_FILE, folder / WEIGHTS_FILE) if folder else ():
+        with suppress(DecodeError, StorageError):
+            state = AgreedState.load(path, copy=False)
+            if state.root().hex() == run.task.start_root:
+                state.load_into(model)
+                return model
+    raise ConfigError(
+        "the run starts from its parent's model, which is not here",
+        where=str(folder or "task"),
+        hint=f"run torchbft continue, or copy a member's {WEIGHTS_FILE} into this directory",
+        code="bad-parent",
+    )
 
 
 def exact_version() -> str:

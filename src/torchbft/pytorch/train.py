@@ -20,7 +20,7 @@ from torchbft.pytorch.session import Swarm
 from torchbft.pytorch.task import (
     Task,
     TaskStep,
-    build_model,
+    build_start_model,
     check_source_digest,
     evaluate,
     source_digest,
@@ -129,7 +129,7 @@ def train_with(
     with ExitStack() as failed:
         failed.callback(link.leave)
         torch.set_num_threads(threads)
-        model = build_model(task, run)
+        model = build_start_model(task, run, folder)
         for extension in parts("trainer"):
             extension.check_task(task, run)
         extensions: list[TrainerExtension] = [create(run) for create in parts("trainer", run)]

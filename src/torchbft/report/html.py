@@ -24,6 +24,7 @@ from torchbft.report.chart import Series, line_chart, stacked_bars
 from torchbft.report.compression import compression_stats
 from torchbft.report.consensus_stats import consensus_stats
 from torchbft.report.gossip import GossipView, gossip_view
+from torchbft.report.metrics import metric_charts, metrics_table
 from torchbft.report.rollouts import rollout_charts
 from torchbft.report.run_view import OVERHEAD_PHASES, RoundCost, RunView, median
 from torchbft.report.screening import screening_view
@@ -82,6 +83,8 @@ def render(
         compression=compression_stats(view),
         audits=audit_view(view, verdict),
         screening=screening_view(view, verdict),
+        metrics=metrics_table(view),
+        metric_charts=metric_charts(view),
         rollout_charts=rollout_charts(view, verdict),
         accounts=accounts.accounts_view(view, verdict),
         standings={x: one for x, one in standings_view(view, verdict).items() if one.reasons},

@@ -9,7 +9,7 @@ Times and byte counts are medians over peers. None of that proves anything.
 from __future__ import annotations
 
 import statistics
-from collections import Counter
+from collections import Counter, defaultdict
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field, fields, replace
 from pathlib import Path
@@ -22,6 +22,8 @@ from torchbft.primitives.evidence import ContributionOutcome
 from torchbft.primitives.faults import FaultModel, Threshold
 from torchbft.primitives.nesting import decode_json
 from torchbft.primitives.runspec import RunSpec, load_run
+from torchbft.primitives.shares import shares
+from torchbft.primitives.site_metrics import RoundMetrics
 from torchbft.primitives.telemetry import (
     VOTED_OUT,
     Accused,
@@ -42,6 +44,7 @@ from torchbft.primitives.telemetry import (
 )
 from torchbft.protocols.round.features.credit.rows import AccountsSummary
 from torchbft.protocols.round.features.screening.counts import ScreeningSummary
+from torchbft.storage.metrics_file import MetricsReader
 from torchbft.verify.findings import Verdict, VerifiedRound
 from torchbft.verify.run_directory import check_files, check_holds_run, run_folder
 
@@ -160,6 +163,7 @@ class PeerView:
     notices: list[Notice] = field(default_factory=list)
     status: PeerStatus | None = None
     gossip: dict[int, Gossiped] = field(default_factory=dict)
+    metrics: dict[int, RoundMetrics] = field(default_factory=dict)
 
     @property
     def last_evaluation(self) -> Evaluated | None:
@@ -317,7 +321,7 @@ class RunView:
     def started(self) -> RunStarted | None:
         """The start record that most peers wrote."""
         records = [peer.started for peer in self.peers.values() if peer.started]
-        return _plurality(records, lambda r: (r.run_id, r.members)) if records else None
+        return plurality(records, lambda r: (r.run_id, r.members)) if records else None
 
     @property
     def name(self) -> str:
@@ -360,7 +364,7 @@ class RunView:
         statuses = [p.status for p in self.peers.values() if p.status and p.status.round >= last]
         reported = [s.threshold for s in statuses if s.threshold and s.threshold.is_possible]
         if reported and self.ledger is None and not self.end:
-            return _plurality(reported, lambda threshold: threshold)
+            return plurality(reported, lambda threshold: threshold)
         rounds = map(self.agreed, sorted(self._round_numbers(), reverse=True))
         ended = next((each for each in rounds if each and each.members), None)
         if ended and ended.threshold:
@@ -382,7 +386,7 @@ class RunView:
         statuses = [p.status for p in self.peers.values() if p.status and p.status.phase]
         if not statuses:
             return ("running" if self.last_round >= 0 else "starting"), (), None
-        phase = _plurality(statuses, lambda status: status.phase).phase
+        phase = plurality(statuses, lambda status: status.phase).phase
         in_phase = [status for status in statuses if status.phase == phase]
         waiting_for = {name for status in in_phase for name in status.waiting_for}
         deadlines = [status.until for status in in_phase if status.until is not None]
@@ -446,7 +450,7 @@ class RunView:
         if self._agreed.get(number, ((), None))[0] != key:
             # A peer that learns the signed root before it has aggregated records no weights.
             records.sort(key=lambda r: not r.weights)
-            self._agreed[number] = key, _plurality(records, _consensus_fields)
+            self._agreed[number] = key, plurality(records, _consensus_fields)
         return self._agreed[number][1]
 
     def _gossip_round(self, number: int, at: float) -> RoundEnded:
@@ -470,7 +474,7 @@ class RunView:
         cells: Matrix = {name: {} for name in self.members}
         for ended in self.rounds():
             row = round_cells(ended, self.members_of(ended))
-            for name, per_step in with_weights_per_step(ended).weights.items():
+            for name, per_step in with_weights_per_step(ended, self.spec).weights.items():
                 if (cell := row.get(name)) and cell.weight and per_step > cell.weight:
                     row[name] = replace(cell, equal_share=cell.equal_share * cell.weight / per_step)
             if self.ledger is not None:
@@ -529,7 +533,7 @@ class RunView:
             ends = [end for end in ends if end.reason != VOTED_OUT]
         if len(ends) < self._traces_needed and all(end.status != "finished" for end in ends):
             return None
-        return _plurality(ends, lambda end: (end.status, end.root)) if ends else None
+        return plurality(ends, lambda end: (end.status, end.root)) if ends else None
 
 
 def _round_record(verified: VerifiedRound, traced: RoundEnded | None) -> RoundEnded:
@@ -584,20 +588,22 @@ def round_cells(ended: RoundEnded, members: Iterable[str]) -> dict[str, MatrixCe
     return cells
 
 
-def with_weights_per_step(ended: RoundEnded) -> RoundEnded:
-    """Undo the scaling of short updates by their steps, up to an equal weight.
+def with_weights_per_step(ended: RoundEnded, run: RunSpec | None = None) -> RoundEnded:
+    """Undo the scaling of updates by their steps and their members' weights, up to an equal weight.
 
     A member with a tenth of the median steps has a tenth of the weight by design; see
     ``tensors.step.short_updates``. Only a weight below that reflects the aggregation rule.
     """
     steps = {name: count for name in ended.accepted if (count := ended.steps.get(name))}
-    if not steps:
+    listed = run.aggregation.member_weights if run else None
+    if not (steps or (listed and ended.accepted)):
         return ended
-    typical, equal = statistics.median_high(steps.values()), 1.0 / len(ended.accepted)
-    weights = {
-        name: max(weight, min(weight * typical / steps.get(name, typical), equal))
-        for name, weight in ended.weights.items()
-    }
+    typical, equal = statistics.median_high(steps.values() or [1]), 1.0 / len(ended.accepted)
+    due = shares(listed or {}, ended.accepted, max(ended.f, 0))
+    weights = {}
+    for name, weight in ended.weights.items():
+        factor = typical / steps.get(name, typical) * equal / due.get(name, equal)
+        weights[name] = max(weight, min(weight * factor, equal))
     return msgspec.structs.replace(ended, weights=weights)
 
 
@@ -607,7 +613,7 @@ def median(values: Iterable[float | None]) -> float | None:
     return float(statistics.median(known)) if known else None
 
 
-def _plurality(records: list[_T], key: Callable[[_T], object]) -> _T:
+def plurality(records: list[_T], key: Callable[[_T], object]) -> _T:
     """Return the first record with the most common key. ``records`` must not be empty."""
     most_common = Counter(map(key, records)).most_common(1)[0][0]
     return next(record for record in records if key(record) == most_common)
@@ -627,6 +633,7 @@ class RunFollower:
     def __init__(self, run_dir: Path, run: RunSpec | None = None) -> None:
         self.view, self._is_fixed = RunView(run_dir, {}, run), run is not None
         self.offsets: dict[str, int] = {}
+        self.metrics: defaultdict[str, MetricsReader] = defaultdict(MetricsReader)
 
     def peer_directories(self) -> list[Path]:
         """Return the directories to read."""
@@ -646,6 +653,7 @@ class RunFollower:
             peer = view.peers.setdefault(name, PeerView(name))
             for record in self.new_records(name, folder / "trace.jsonl"):
                 peer.add(record)
+            peer.metrics = self.metrics[name].refresh(folder)
             peer.status = read_status(folder / "status.json") or peer.status
         self._compare_run_ids()
         return view

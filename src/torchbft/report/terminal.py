@@ -38,6 +38,7 @@ from torchbft.report.formatting import (
     without_countdown,
 )
 from torchbft.report.gossip import gossip_line
+from torchbft.report.metrics import metrics_table
 from torchbft.report.run_view import VOID, Matrix, RunFollower, RunView, median
 from torchbft.verify.findings import Verdict
 
@@ -161,6 +162,7 @@ def render_status(
         Text(""),
         _matrix_table(view, matrix, width, ascii_only),
         _legend_line(matrix, ascii_only),
+        *_metrics_lines(view),
         *([Text(""), *faults] if faults else []),
         Text(f"All of the above is {UNSIGNED_NOTE}", "dim"),
         *([Text(""), Text("From the verified ledger:", "bold"), *accused] if accused else []),
@@ -277,6 +279,23 @@ def _matrix_table(view: RunView, matrix: Matrix, width: int, ascii_only: bool) -
         row = Text.assemble(*(_glyphs(style, ascii_only, len(list(run))) for style, run in styles))
         table.add_row(Text(printable(name)), *(losses[name][index] for index in shown), row)
     return table
+
+
+def _metrics_lines(view: RunView) -> Iterator[RenderableType]:
+    """Yield the sites' latest metrics. Other members choose the names, so they are never markup."""
+    if (metrics := metrics_table(view)) is None:
+        return
+    yield Text(f"\nmetrics after round {metrics.round}", "bold")
+    table = Table(box=None, pad_edge=False, padding=(0, 1))
+    for index, title in enumerate(metrics.header):
+        table.add_column(
+            Text(printable(title)), justify="right" if index else "left", overflow="fold"
+        )
+    for row in metrics.rows:
+        table.add_row(*map(Text, row))
+    yield table
+    if metrics.note:
+        yield Text(metrics.note, "dim")
 
 
 def _ruler(rounds: range) -> str:

@@ -186,6 +186,22 @@ _SCREENING = Feature(
         "simulator": "torchbft.sim.round.features.screening:SimulatedJudges",
     },
 )
+_METRICS = Feature(
+    "metrics",
+    "[metrics] (--share-metrics)",
+    lambda run: run.shares_metrics,
+    needs=Format.has_shared_metrics,
+    conflicts=(
+        Conflict("gossip", "members have no common model to evaluate", code="gossip-unsupported"),
+    ),
+    parts={
+        "ledger": f"{_ROUND}.metrics.rules:RULES",
+        "role": f"{_ROUND}.metrics.role:MetricsRole",
+        "node": "torchbft.node.features.metrics:MetricsService",
+        "verifier": "torchbft.verify.features.metrics:MetricsLog",
+        "simulator": "torchbft.sim.round.features.metrics:SimulatedSites",
+    },
+)
 _CHAIN = Feature(
     "chain",
     "[chain]",
@@ -256,6 +272,26 @@ _SETTINGS = (
         needs=Format.has_pinned_weights,
         check=tables.check_weights,
     ),
+    Feature(
+        "member_weights",
+        "aggregation.member_weights (--member-weight)",
+        lambda run: bool(run.aggregation.member_weights),
+        needs=Format.has_member_weights,
+        conflicts=(
+            Conflict(
+                "gossip",
+                "its mixing is symmetric, and so converges to the unweighted mean",
+                code="gossip-unsupported",
+            ),
+        ),
+    ),
+    Feature(
+        "parent",
+        "[parent] (torchbft continue)",
+        lambda run: bool(run.parent),
+        needs=Format.has_parent,
+        check=tables.check_parent,
+    ),
     Feature("private_data", "private data", lambda run: run.data.mode == "private"),
     Feature(
         "plain_loop",
@@ -275,6 +311,6 @@ _SETTINGS = (
 
 BUILT_IN = (
     *(_AUDITS, _ADAPTIVE_STEPS, _OVERLAP, _CREDIT, _STAKE, _ROLLOUTS, _LIGHT_MEMBERS),
-    *(_SCREENING, _CHAIN, _GOSSIP),
+    *(_SCREENING, _METRICS, _CHAIN, _GOSSIP),
     *_SETTINGS,
 )

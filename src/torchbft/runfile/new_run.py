@@ -30,6 +30,8 @@ class RunSettings:
         stake: Add ``[credit]`` and ``[stake]``.
         public: Also admit anyone, on a grant if it has no stake.
         gossip: Makes it a gossip run.
+        trust_all: Set f to 0.
+        plain_outer: Apply each aggregate as it is, without outer momentum.
         local: Patterns of the tensors that each member keeps to itself.
     """
 
@@ -53,6 +55,10 @@ class RunSettings:
     light_members: bool = False
     rl: Rl | UnsetType = UNSET
     local: tuple[str, ...] = ()
+    trust_all: bool = False
+    plain_outer: bool = False
+    member_weights: dict[str, int] | UnsetType = UNSET
+    share_metrics: bool = False
 
     def draft(self, name: str, seed: bytes, members: tuple[Member, ...], data: Data) -> RunSpec:
         """Return the run, with the presets of its topology and codec. It is not yet checked."""
@@ -65,6 +71,7 @@ class RunSettings:
             seed=seed.hex(),
             members=members,
             version=runspec.LATEST_VERSION,
+            f=0 if self.trust_all else -1,
             data=data,
             training=runspec.Training(
                 inner_steps=self.inner_steps,
@@ -78,7 +85,9 @@ class RunSettings:
                 local=self.local or UNSET,
             ),
             outer=runspec.NEW_OUTER if self.contribution == "pseudo_gradient" else Outer(),
-            aggregation=runspec.Aggregation(self.rule, self.codec, aggregate_bits=bits),
+            aggregation=runspec.Aggregation(
+                self.rule, self.codec, aggregate_bits=bits, member_weights=self.member_weights
+            ),
             ledger=runspec.Ledger(kind=self.kind),
             transport=runspec.Transport(
                 encrypt_payloads=self.encrypt, max_payload_bytes=runspec.NEW_MAX_PAYLOAD_BYTES
@@ -87,10 +96,11 @@ class RunSettings:
             audit=self.audit,
             rl=self.rl,
             screening=Screening() if is_screened else UNSET,
+            metrics=runspec.Metrics() if self.share_metrics else UNSET,
             **default_tables(credit=self.credit, stake=self.stake, public=self.public),
         )
-        if self.gossip:  # a member's local steps apply to its model as they are
-            run = replace(run, gossip=self.gossip, outer=Outer(1.0, 0.0, nesterov=False))
+        if self.gossip or self.plain_outer:  # in gossip, local steps apply as they are
+            run = replace(run, gossip=self.gossip or UNSET, outer=Outer(1.0, 0.0, nesterov=False))
         return run if self.codec == DEFAULT_CODEC else _with_codec(run)
 
 

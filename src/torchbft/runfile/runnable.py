@@ -21,6 +21,7 @@ from torchbft.primitives.incentives import Stake
 from torchbft.primitives.runspec import Aggregation, RunSpec, dump_run, parse_run
 from torchbft.runfile.builtin_tasks import names
 from torchbft.runfile.weaknesses import known_weaknesses
+from torchbft.runfile.weight_advice import weight_warnings
 
 NEEDS_MORE_MEMBERS = (
     "m-min-too-large",
@@ -152,7 +153,8 @@ def _check_addresses(run: RunSpec) -> None:
 
 def _check_pipeline(run: RunSpec) -> None:
     limit = run.transport.max_payload_bytes
-    if run.aggregation == Aggregation() and limit >= SMALL_PAYLOAD_BYTES:
+    unweighted = msgspec.structs.replace(run.aggregation, member_weights=msgspec.UNSET)
+    if unweighted == Aggregation() and limit >= SMALL_PAYLOAD_BYTES:
         return  # works with any members
     from torchbft.tensors.pipeline import UpdatePipeline
 
@@ -280,7 +282,7 @@ def run_warnings(run: RunSpec) -> list[str]:
             f" and rewards are locked for {run.stake.unbonding_rounds} rounds; before the run"
             " starts, give a newcomer or a sponsor that much under [stake.balances]"
         )
-    return warnings + known_weaknesses(run)
+    return warnings + weight_warnings(run) + known_weaknesses(run)
 
 
 def _can_fund_a_seat(stake: Stake) -> bool:

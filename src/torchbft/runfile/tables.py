@@ -20,10 +20,22 @@ MIN_ANCHORS_PER_TIMEOUT = 4
 
 
 def check_weights(run: RunSpec) -> None:
-    """Raise ConfigError unless a run with ``task.weights`` has their root, and no task."""
-    if run.task.digest or not (run.task.start_root and run.task.architecture):
+    """Raise ConfigError unless a run with ``task.weights`` has their root, and no task.
+
+    A run that continues another may have both.
+    """
+    has_task = run.task.digest and not run.parent
+    if has_task or not (run.task.start_root and run.task.architecture):
         what = "task.weights needs task.start_root and task.architecture, and excludes task.digest"
         raise _invalid(what, "create the run with torchbft init --weights", code="bad-weights")
+
+
+def check_parent(run: RunSpec) -> None:
+    """Raise ConfigError unless a run with ``[parent]`` pins the weights that it starts from."""
+    if not run.task.weights:
+        what = "[parent] needs task.weights, or the run would start from scratch"
+        remedy = "remove [parent], or create the run with torchbft continue"
+        raise _invalid(what, remedy, code="bad-parent")
 
 
 def check_overlap(run: RunSpec) -> None:

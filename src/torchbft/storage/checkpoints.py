@@ -1,4 +1,4 @@
-"""Checkpoints of the agreed state, one file per round. Only the newest few are kept.
+"""Checkpoints of the agreed state, one file per round. The newest few are always kept.
 
 The newest state with a signed root is always among them, because a peer never computes more than
 one round beyond it.
@@ -7,7 +7,7 @@ one round beyond it.
 from __future__ import annotations
 
 import re
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Collection, Iterable, Mapping
 from pathlib import Path
 
 from torchbft.primitives.errors import MisuseError
@@ -30,6 +30,12 @@ def checkpoint_name(round: Round) -> str:
     return f"round-{round}.safetensors"
 
 
+def stored_rounds(folder: Path) -> list[Round]:
+    """Return the numbers of the checkpoints in a directory, in ascending order."""
+    names = (_NAME.fullmatch(path.name) for path in folder.iterdir())
+    return sorted(Round(int(match[1])) for match in names if match)
+
+
 class CheckpointStore:
     """The ``round-R.safetensors`` files of one directory.
 
@@ -39,12 +45,19 @@ class CheckpointStore:
     Args:
         folder: The directory, created if it is missing.
         keep: How many checkpoints to keep.
+        choose: Takes the size of each older one, and returns those to keep as well.
     """
 
-    def __init__(self, folder: Path, keep: int = CHECKPOINTS_KEPT) -> None:
+    def __init__(
+        self,
+        folder: Path,
+        keep: int = CHECKPOINTS_KEPT,
+        choose: Callable[[Mapping[Round, int]], Collection[Round]] = lambda sizes: (),
+    ) -> None:
         if keep < 1:
             raise MisuseError(f"keep must be at least 1, got {keep}")
         self.folder, self._keep = folder, keep
+        self._choose = choose
         try:
             folder.mkdir(parents=True, exist_ok=True)
             for stale in folder.glob("*.tmp"):
@@ -58,8 +71,7 @@ class CheckpointStore:
 
     def rounds(self) -> list[Round]:
         """Return the rounds that have a checkpoint, in ascending order."""
-        names = (_NAME.fullmatch(path.name) for path in self.folder.iterdir())
-        return sorted(Round(int(match[1])) for match in names if match)
+        return stored_rounds(self.folder)
 
     def save(self, round: Round, content: _Content) -> Path:
         """Write a checkpoint durably, delete the oldest ones, and return its path.
@@ -71,8 +83,9 @@ class CheckpointStore:
         path = self.path(round)
         replace_file(path, lambda temporary: _write(temporary, content))
         # A file that a crash leaves behind here is deleted by the next save.
-        for old in self.rounds()[: -self._keep]:
-            self.path(old).unlink(missing_ok=True)
+        if sizes := {old: self.path(old).stat().st_size for old in self.rounds()[: -self._keep]}:
+            for old in sizes.keys() - self._choose(sizes):
+                self.path(old).unlink(missing_ok=True)
         return path
 
 

@@ -18,12 +18,13 @@ from torchbft.storage.keystore import (
     member_entry,
     oldest_voting_key,
     own_entry,
+    rotated_keys,
 )
 
 KEY_FILES = ("identity.key", VOTING_KEY, "secret.key")
 """The key files of a peer directory, in the order of the fields of ``PeerKeys``."""
 WEIGHTS_FILE = "weights.safetensors"
-"""The start state that ``init --weights`` leaves beside the keys of the member that pins it."""
+"""The start state that ``init --weights`` or ``continue`` leaves beside a member's keys."""
 
 
 @dataclass(frozen=True)
@@ -97,7 +98,8 @@ class PeerKeys:
         ):
             if what == "voting" and folder is not None and is_erased(folder / VOTING_KEY):
                 continue
-            if key.public.hex() != listed:
+            rotated = rotated_keys(folder) if what == "voting" and folder is not None else []
+            if listed not in (each.public.hex() for each in (key, *rotated)):
                 new = f"torchbft init --name {name if what == 'voting' else 'ANOTHER'}"
                 raise ConfigError(
                     f"the {what} key of {name!r} is not the one in the roster",

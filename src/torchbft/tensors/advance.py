@@ -9,7 +9,8 @@ Only parameters go through the aggregation rule and the outer optimizer. Buffers
 running variance in the thousands would dominate every distance, and outer momentum could drive it
 negative. They are pooled per coordinate instead:
 
-* Float buffers: the trimmed mean, without the f largest and the f smallest values.
+* Float buffers: the trimmed mean, without the f largest and the f smallest values. With f = 0 and
+  member weights, the weighted mean.
 * BatchNorm variances: the trimmed mean of var_i + (mean_i − m)², where m is the pooled mean.
   Without attackers or trimming this equals the variance of the union of the peers' data, (1/n) Σ
   (var_i + mean_i²) − m². No term cancels, so the result is never negative.
@@ -40,6 +41,7 @@ from torch import Tensor
 
 from torchbft.primitives.errors import MisuseError, PreconditionError
 from torchbft.primitives.ids import PeerId
+from torchbft.primitives.shares import capped_weights
 from torchbft.tensors.aggregation import Rule
 from torchbft.tensors.compression.reader import PayloadReader
 from torchbft.tensors.exact import refuse_flushed_subnormals, spans, sum_in_order
@@ -73,6 +75,7 @@ class LedgerFields:
         membership_digest: The ledger's 32-byte digest of the membership.
         credit_digest: The ledger's 32-byte digest of the members' credit.
         steps: Each member's inner steps in the round, or empty if all took the same number.
+        weights: The run file's ``member_weights``, or empty.
     """
 
     round: int
@@ -82,6 +85,7 @@ class LedgerFields:
     membership_digest: bytes
     credit_digest: bytes
     steps: Mapping[str, int] = field(default_factory=dict)
+    weights: Mapping[str, int] = field(default_factory=dict)
 
 
 def advance(
@@ -149,7 +153,10 @@ def aggregate_round(
     refuse_flushed_subnormals("advance")
     ordered = _validate_and_sort(updates, state.layout, f)
     peers = [peer for peer, _ in ordered]
-    updates_of_round = RoundUpdates(state, ordered, rule, f, ledger.inner_step, ledger.steps)
+    weights = [*capped_weights(ledger.weights, peers, f).values()] if ledger.weights else []
+    updates_of_round = RoundUpdates(
+        state, ordered, rule, f, ledger.inner_step, ledger.steps, weights
+    )
     rows = updates_of_round.rows
     moving, followers = updates_of_round.moving_tensors()
     parameters, statistics, info = updates_of_round.aggregate(moving, outer)
@@ -157,7 +164,7 @@ def aggregate_round(
         moving,
         parameters,
         updates_of_round.pool(state.layout.select(followers)) if followers else None,
-        _pooled_buffers(state, rows, moving, f),
+        _pooled_buffers(state, rows, moving, f, weights),
         statistics,
         Advanced(
             dict(zip(peers, info.weights_N, strict=True)),
@@ -255,13 +262,14 @@ def _pooled_buffers(
     rows: Sequence[tuple[Update | PayloadReader, StateLayout]],
     moving: StateLayout,
     f: int,
+    weights: Sequence[int],
 ) -> AgreedState:
     """Return a state that stores only the buffers that move, with their new values."""
     before = moving_buffers(state, moving)
     floats_NB = buffer_rows("float_buffer", rows, before)
     return replace(
         before,
-        float_buffers_B=pool_float_buffers(list(floats_NB), before.layout, f),
+        float_buffers_B=pool_float_buffers(list(floats_NB), before.layout, f, weights),
         int_buffers_I=integer_median(buffer_rows("int_buffer", rows, before)),
     )
 
@@ -285,13 +293,16 @@ def _validate_and_sort(
     return ordered
 
 
-def pool_float_buffers(rows: Sequence[Tensor], layout: StateLayout, f: int) -> Tensor:
+def pool_float_buffers(
+    rows: Sequence[Tensor], layout: StateLayout, f: int, weights: Sequence[int] = ()
+) -> Tensor:
     """Pool the peers' float buffers as described in the module docstring.
 
     Args:
         rows: One float32 vector (B,) per peer. There must be more than 2f.
         layout: Locates the BatchNorm means and variances in a vector.
         f: How many of the vectors may be Byzantine.
+        weights: Each vector's weight, if they differ. They apply only with f = 0.
 
     Returns:
         The pooled buffers, float32 (B,).
@@ -300,15 +311,19 @@ def pool_float_buffers(rows: Sequence[Tensor], layout: StateLayout, f: int) -> T
         return torch.zeros(0)
     rows_NB = torch.stack(list(rows)).to(torch.float64)
     mean_indices_V, variance_indices_V = layout.moments
-    pooled_B = _trimmed_mean(rows_NB, f)
+    pooled_B = _trimmed_mean(rows_NB, f, weights)
     offsets_NV = rows_NB[:, mean_indices_V] - pooled_B[mean_indices_V]
     moments_NV = rows_NB[:, variance_indices_V] + offsets_NV * offsets_NV
-    pooled_B[variance_indices_V] = _trimmed_mean(moments_NV, f)
+    pooled_B[variance_indices_V] = _trimmed_mean(moments_NV, f, weights)
     return pooled_B.to(torch.float32)
 
 
-def _trimmed_mean(rows_NB: Tensor, f: int) -> Tensor:
+def _trimmed_mean(rows_NB: Tensor, f: int, weights: Sequence[int]) -> Tensor:
     """Return the mean of the n − 2f middle values of each column (Yin et al. 2018, def. 2)."""
+    if not f and len(set(weights)) > 1:
+        total = sum(weights)
+        shares_N = torch.tensor([weight / total for weight in weights], dtype=torch.float64)
+        return torch.from_numpy(sum_in_order((rows_NB * shares_N[:, None]).numpy(), axis=0))
     positive_zero_NB = rows_NB + 0.0  # a sort may leave −0 and +0 in either order
     kept_MB = positive_zero_NB.sort(dim=0).values[f : len(rows_NB) - f]
     return torch.from_numpy(sum_in_order(kept_MB.numpy(), axis=0)) / len(kept_MB)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from dataclasses import dataclass
+from pathlib import Path
 
 from torchbft.protocols.round.ledger.state import LedgerState
 from torchbft.verify.findings import Findings, LedgerFault
@@ -17,6 +18,9 @@ class FeatureLog:
 
     def on_event(self, event: object, state: LedgerState, place: str) -> None:
         """Take note of an event of the block at ``place``, which led to ``state``."""
+
+    def check_directory(self, folder: Path, state: LedgerState) -> None:
+        """Check the feature's own files in a member's directory, after the replay."""
 
     def faults(self, state: LedgerState) -> list[LedgerFault]:
         """Return the faults that it has found."""

@@ -70,7 +70,7 @@ from torchbft.verify.findings import (
     MemberResult,
     VerifiedRound,
 )
-from torchbft.verify.logs import LogRecord, transaction_error
+from torchbft.verify.logs import LogRecord, log_records, transaction_error
 from torchbft.verify.pruning import PayloadListing
 from torchbft.verify.run_directory import member_name
 from torchbft.verify.validator_sets import ValidatorSets
@@ -685,3 +685,17 @@ class LedgerReplay:
             self.faults.append(fault)
         else:
             self.findings.problem(place, f"{evidence.accused} is convicted without proof")
+
+
+def load_chain(run: RunSpec, folders: Sequence[Path], findings: Findings) -> MergedChain:
+    """Read, check and merge the block logs of these peer directories."""
+    chain: MergedChain
+    if run.ledger.kind == "cometbft":
+        from torchbft.verify.cometbft import CometChain  # other runs load nothing of CometBFT
+
+        chain = CometChain(run, findings)
+    else:
+        chain = PbftChain(run.run_id, ValidatorSets(run), findings)
+    for folder in folders:
+        chain.add(list(log_records(folder / chain.log_name, findings)))
+    return chain

@@ -13,6 +13,7 @@ It checks, in order:
 6. Every model, by repeating the aggregation from the start state. Each root must be the one that n
    − f validators signed. Each checkpoint must be one of these states, or the result of a last round
    that still waits for its root.
+7. In a run that continues another, that it starts from a model whose root that run's quorum signed.
 
 A member that was offline in a round has none of its payloads. Such a round is listed as not
 replayed, and the replay continues from a checkpoint with a signed root. The same applies to pruned
@@ -30,7 +31,6 @@ It cannot show:
 
 from __future__ import annotations
 
-from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
 
@@ -55,10 +55,10 @@ from torchbft.verify.findings import (
     VerifiedRound,
 )
 from torchbft.verify.gossip import UNCHECKED, check_gossip, describe_unclosed
-from torchbft.verify.logs import check_payloads, check_statements, check_votes, log_records
+from torchbft.verify.logs import check_payloads, check_statements, check_votes
 from torchbft.verify.replay import LedgerReplay, MergedChain, ModelReplay, PbftChain
+from torchbft.verify.replay import load_chain as load_chain
 from torchbft.verify.run_directory import check_files, member_directories
-from torchbft.verify.validator_sets import ValidatorSets
 
 __all__ = [
     "CheckedModel",
@@ -157,6 +157,8 @@ def _verify(run_dir: Path, *, with_models: bool) -> Verdict:
     replay.replay(chain)
     for folder in folders:
         check_statements(folder / "statements.log", run, replay.voting_keys, findings)
+        for log in replay.features:
+            log.check_directory(folder, replay.application.state)
     unbanned = [
         LedgerFault(name, str(Fault.DOUBLE_VOTE), None, True, "signed a conflicting block")
         for name in sorted(chain.convicted - replay.convicted)
@@ -166,6 +168,10 @@ def _verify(run_dir: Path, *, with_models: bool) -> Verdict:
     summaries: dict[str, Any] = {
         key: summary for log in replay.features for key, summary in log.summaries(state).items()
     }
+    if run.parent and with_models:
+        from torchbft.verify.parent import check_parent  # other runs need not load the trainer
+
+        summaries["parent"] = check_parent(run, run_dir, findings)
     return Verdict(
         checked=dict(findings.checked),
         problems=tuple(findings.problems),
@@ -192,20 +198,6 @@ def _verify(run_dir: Path, *, with_models: bool) -> Verdict:
         standings=standings(state),
         weaknesses=tuple(known_weaknesses(run)),
     )
-
-
-def load_chain(run: RunSpec, folders: Sequence[Path], findings: Findings) -> MergedChain:
-    """Read, check and merge the block logs of these peer directories."""
-    chain: MergedChain
-    if run.ledger.kind == "cometbft":
-        from torchbft.verify.cometbft import CometChain  # other runs load nothing of CometBFT
-
-        chain = CometChain(run, findings)
-    else:
-        chain = PbftChain(run.run_id, ValidatorSets(run), findings)
-    for folder in folders:
-        chain.add(list(log_records(folder / chain.log_name, findings)))
-    return chain
 
 
 def _start_states(folder: Path) -> list[Path]:

@@ -58,7 +58,21 @@ def run_folder(peer_dir: Path, run_id: bytes) -> Path | None:
 
 def member_name(folder: Path) -> str:
     """Return the member that a result of ``run_folder`` belongs to."""
-    return folder.parents[1].name if folder.parent.name == ARCHIVE_DIR else folder.name
+    return own_directory(folder).name
+
+
+def own_directory(folder: Path) -> Path:
+    """Return the member's directory that a result of ``run_folder`` is, or is archived in."""
+    return folder.parents[1] if folder.parent.name == ARCHIVE_DIR else folder
+
+
+def earlier_run_directory(run_dir: Path, run_id: str) -> Path:
+    """Return where ``torchbft continue`` puts a run that it replaces.
+
+    That directory has the run file, and a link to ``peers/``. It may itself be ``run_dir``.
+    """
+    is_earlier = run_dir.resolve().parent.name == ARCHIVE_DIR and (run_dir / "peers").is_symlink()
+    return (run_dir.resolve().parent if is_earlier else run_dir / ARCHIVE_DIR) / run_id[:16]
 
 
 def member_directories(

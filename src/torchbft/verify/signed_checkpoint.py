@@ -1,32 +1,20 @@
-"""Find the newest checkpoint whose root a quorum signed on the ledger.
-
-This checks the run file's signatures and the chain of blocks but repeats no aggregation, so it
-needs no payloads. ``verify`` does the full replay.
-"""
+"""Find a stored model whose root a quorum signed on the ledger, by default the newest."""
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
-from torchbft.primitives.errors import ConfigError, StorageError, TorchbftError
-from torchbft.primitives.ids import Height, Round
-from torchbft.primitives.printable import shell_path
+from torchbft.primitives.errors import StorageError
 from torchbft.primitives.runspec import RunSpec, load_run
-from torchbft.protocols.peer import create_application
-from torchbft.protocols.round.ledger.events import RootSigned
 from torchbft.protocols.round.ledger.state import RoundPhase
-from torchbft.storage.checkpoints import checkpoint_name
 from torchbft.tensors.state import AgreedState
-from torchbft.verify.findings import Findings
-from torchbft.verify.run import load_chain
 from torchbft.verify.run_directory import (
     check_files,
     check_holds_run,
-    member_directories,
-    member_name,
+    own_directory,
 )
+from torchbft.verify.signed_ledger import SignedLedger
 
 __all__ = ["SignedCheckpoint", "signed_checkpoint"]
 
@@ -62,83 +50,38 @@ def signed_checkpoint(run_dir: Path, name: str = "") -> SignedCheckpoint:
         ConfigError: There is no such run or member, or no round has been signed yet.
         StorageError: The logs are damaged, or no checkpoint has a signed root.
     """
+    return checkpoint_of(read_ledger(run_dir, name))
+
+
+def read_ledger(run_dir: Path, name: str = "") -> SignedLedger:
+    """Return the ledger of the run in a directory. See ``signed_checkpoint``."""
     check_holds_run(run_dir)
     check_files(run_dir)
-    run = load_run(run_dir / "run.toml")
-    run.check_signed()
-    folders = member_directories(run_dir, run.run_id)
-    holders = [folder for folder in folders if name in ("", member_name(folder))]
-    if name and not holders:
-        raise ConfigError(
-            f"has no member named {name!r}",
-            where=str(run_dir / "peers"),
-            hint=f"--name is one of: {', '.join(map(member_name, folders))}",
-            code="unknown-member",
-        )
-    roots, is_finished = _signed_roots(run, run_dir, folders)
-    skipped: list[str] = []
-    for signed in reversed(roots):
-        for folder, state in _matching(signed, holders, skipped):
-            is_final = is_finished and signed is roots[-1]
-            return SignedCheckpoint(run, state, folder, is_final, tuple(skipped))
-        if signed is roots[-1]:
-            skipped.append(f"the newest signed round, {signed.round}, has no valid checkpoint")
+    return SignedLedger(load_run(run_dir / "run.toml"), run_dir, name)
+
+
+def checkpoint_of(ledger: SignedLedger, number: int | None = None) -> SignedCheckpoint:
+    """Return the model after a round, or else the newest that has a valid checkpoint.
+
+    Raises:
+        ConfigError: No root was signed for that round.
+        StorageError: The files do not have the model.
+    """
+    folder, state = _newest(ledger) if number is None else ledger.model_after(number)
+    is_final = ledger.state.phase == RoundPhase.FINISHED and state.round - 1 == max(ledger.rounds)
+    return SignedCheckpoint(ledger.run, state, folder, is_final, tuple(ledger.skipped))
+
+
+def _newest(ledger: SignedLedger) -> tuple[Path, AgreedState]:
+    for number in reversed(ledger.rounds):
+        for found in ledger.stored_after(number):
+            return found
+        if number == max(ledger.rounds):
+            ledger.skipped.append(f"the newest signed round, {number}, has no valid checkpoint")
+    first, *others = ledger.holders
     raise StorageError(
-        f"no checkpoint has a root that a quorum signed ({skipped[0]})",
-        where=str(holders[0] if name else run_dir / "peers"),
+        f"no checkpoint has a root that a quorum signed ({ledger.skipped[0]})",
+        where=str(own_directory(first).parent if others else first),
         hint="copy another member's directory (without its keys) into peers/, and omit --name",
         code="no-signed-checkpoint",
-    )
-
-
-def _matching(
-    signed: RootSigned, folders: Sequence[Path], skipped: list[str]
-) -> Iterator[tuple[Path, AgreedState]]:
-    """Yield the valid checkpoints after a round, and append why others are not to ``skipped``."""
-    for folder in folders:
-        path = folder / "checkpoints" / checkpoint_name(Round(signed.round + 1))
-        if not path.exists():
-            continue
-        try:
-            state = AgreedState.load(path, copy=False)
-        except TorchbftError as error:
-            skipped.append(str(error))
-            continue
-        if state.root() == signed.root:
-            yield folder, state
-        else:
-            skipped.append(f"{path}: does not have the root that a quorum signed")
-
-
-def _signed_roots(
-    run: RunSpec, run_dir: Path, folders: Sequence[Path]
-) -> tuple[list[RootSigned], bool]:
-    """Return the signed roots in the valid prefix of the ledger, and whether the run finished."""
-    findings = Findings()
-    chain = load_chain(run, folders, findings)
-    application = create_application(run)
-    chain.begin(application)
-    roots: list[RootSigned] = []
-    height = 1
-    while height in chain.places and not chain.block_error(height):
-        txs, misbehaviour = chain.txs(height), chain.misbehaviour(height)
-        result = application.finalize_block(Height(height), txs, misbehaviour)
-        application.commit()
-        chain.on_applied(height, result)
-        roots += [event for event in result.events if isinstance(event, RootSigned)]
-        height += 1
-    if roots:
-        return roots, application.state.phase == RoundPhase.FINISHED
-    if findings.problems or height <= len(chain.places):
-        raise StorageError(
-            f"the ledger is missing or damaged at block {height}, before any signed root",
-            where=str(run_dir / "peers"),
-            hint="run torchbft verify for details, or copy another member's directory into peers/",
-            code="ledger-damaged",
-        )
-    raise ConfigError(
-        "no round has been completed and signed yet, so there is no agreed model",
-        where=str(run_dir),
-        hint=f"check the run's progress with torchbft status {shell_path(run_dir)}",
-        code="no-signed-round",
     )

@@ -13,6 +13,7 @@ import lightning
 import pytest
 import torch
 import transformers
+from msgspec import structs
 from msgspec.structs import replace
 
 from checks import raises
@@ -20,6 +21,7 @@ from framework_members import (
     BATCH,
     RATE,
     ROUNDS,
+    SAMPLES,
     STEPS,
     Member,
     Module,
@@ -35,7 +37,7 @@ from framework_members import (
 )
 from torchbft.integrations.huggingface import SwarmCallback
 from torchbft.primitives.errors import ConfigError, MisuseError
-from torchbft.primitives.runspec import Aggregation
+from torchbft.primitives.runspec import Aggregation, Metrics
 from torchbft.pytorch import session
 from torchbft.pytorch.solo import SoloNode
 from torchbft.tensors.compression.presets import with_codec_preset
@@ -268,3 +270,32 @@ def test_kept_optimizer_state_survives_a_restart(
     expected = plain(Member(run)).weights()
     torch.testing.assert_close(restarted(tmp_path_factory.mktemp("member")), expected)
     assert not torch.allclose(restarted(None), expected)
+
+
+class Validated(Module):
+    def val_dataloader(self):
+        return self.member.loader()
+
+    def validation_step(self, batch):
+        self.log_dict({"val_loss": self.model(**batch).loss, "val/dice": 0.5}, batch_size=1)
+
+
+@pytest.mark.parametrize(
+    ("train", "names"),
+    [
+        (lambda x: hf_trainer(x, eval_strategy="epoch").train(), {"eval_loss"}),
+        (lambda x: lightning_trainer(x).fit(Validated(x)), {"val_loss", "val/dice"}),
+    ],
+    ids=["trainer", "lightning"],
+)
+def test_every_evaluation_is_shared_before_the_link_closes(train, names):
+    run = structs.replace(make_run(), metrics=Metrics())
+    member = Member(run)
+    link, calls = member.options["link"], []
+    report, leave = link.report_metrics, link.leave
+    link.report_metrics = lambda *args, **how: (calls.append(args[0]), report(*args, **how))
+    link.leave = lambda: (calls.append("leave"), leave())
+    train(member)
+    assert calls == [*range(run.training.rounds), "leave"]
+    last = member.callback.swarm.site_metrics()
+    assert (last.summary.keys(), last.samples) == (names, {"peer-00": len(SAMPLES)})

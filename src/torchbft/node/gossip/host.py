@@ -25,6 +25,7 @@ from torchbft.net.effect_loop import EffectLoop
 from torchbft.net.endpoint import Contact, Endpoint
 from torchbft.net.tensor_plane import TensorPlane
 from torchbft.node import ipc
+from torchbft.node.admin import ADMIN_SIGNAL, pop_stop_request
 from torchbft.node.consensus.choice import consensus_class
 from torchbft.node.exits import EXIT_FAILED, EXIT_FINISHED, EXIT_HALTED, log_error
 from torchbft.node.gossip.closing import contribute
@@ -52,6 +53,7 @@ from torchbft.protocols.gossip.replica import GossipReplica
 from torchbft.protocols.round.ledger.messages import derive_secret
 from torchbft.protocols.round.ledger.progress import STOPPED_EARLY
 from torchbft.protocols.round.roles.results import RoundResult
+from torchbft.storage.metrics_file import append_record
 from torchbft.storage.peer_keys import PeerKeys
 from torchbft.storage.wal import AppendLog
 from torchbft.tensors.compression import get_codec
@@ -138,8 +140,14 @@ class GossipHost:
             self._loop.add_signal_handler(signal.SIGTERM, self._stop, "received SIGTERM")
             self._port.begin()
             self._effects.start(machine, control, self._handlers(), {LOG: log})
+            self._loop.add_signal_handler(ADMIN_SIGNAL, self._read_stop_request)
+            self._read_stop_request()
             outcome = await self._outcome
         return outcome if isinstance(outcome, int) else await self._close(outcome)
+
+    def _read_stop_request(self) -> None:
+        if pop_stop_request(self._folder):
+            self._effects.feed(io.StopWanted())
 
     def _open_storage(self, hello: ipc.IpcDelivery) -> tuple[GossipMachine, AppendLog]:
         run, me = self._run, self._me
@@ -309,6 +317,8 @@ class GossipHost:
             self._port.disconnected()
             self._lock.allow_takeover()
             self._release_closing_node()
+        elif isinstance(delivery.message, ipc.NamedMetrics):
+            append_record(self._folder, delivery.message.as_report(self._me))
         elif not self._outcome.done():
             self._on_trainer_message(delivery)
         elif isinstance(delivery.message, ipc.Evaluation | ipc.Leave):

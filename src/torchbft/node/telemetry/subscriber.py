@@ -173,7 +173,9 @@ class TelemetrySubscriber:
         current, connected = self._machine.application.state.current, self._control.connected()
         whom = ", ".join(event.for_whom) or "the ledger"
         away = sorted({*event.for_whom} - connected - {self._control.endpoint.me})
-        if event.phase == "rollouts":  # no quorum applies to workers
+        if event.are_needed:
+            whom += " (connected, and no round can count without it, so there is no timeout)"
+        elif event.phase == "rollouts":  # no quorum applies to workers
             whom = f"any of {whom}" + (f" (not connected: {', '.join(away)})" if away else "")
         elif event.phase == "screen":  # every judge is waited for
             whom += f" (not connected: {', '.join(away)})" if away else ""

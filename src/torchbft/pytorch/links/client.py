@@ -10,6 +10,7 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping
 from typing import NamedTuple
 
+from torchbft.primitives.site_metrics import RoundMetrics
 from torchbft.pytorch.links.base import (
     ControlLink,
     NodeLink,
@@ -54,6 +55,8 @@ class NodeClient:
         self._control = link if isinstance(link, ControlLink) else None
         self._paced = link if isinstance(link, PacedLink) else None
         self._report_training = getattr(link, "report_training", None)
+        self._report_metrics = getattr(link, "report_metrics", None)
+        self._known_metrics = getattr(link, "known_metrics", None)
         self._announce_setup = getattr(link, "announce_setup", None)
         self._await_reply = getattr(link, "await_reply", None)
         if isinstance(link, JobLink):
@@ -129,6 +132,17 @@ class NodeClient:
         """Report the mean training loss of a round, before ``submit``."""
         if self._report_training is not None:
             self._report_training(round, loss)
+
+    def report_metrics(
+        self, round: int, values: dict[str, float], samples: int, *, is_public: bool
+    ) -> None:
+        """See ``ProcessLink.report_metrics``."""
+        if self._report_metrics is not None:
+            self._report_metrics(round, values, samples, is_public=is_public)
+
+    def known_metrics(self) -> Mapping[int, RoundMetrics] | None:
+        """Return the sites' metrics by round, or None if the link does not keep them."""
+        return None if self._known_metrics is None else self._known_metrics()
 
     def vote_stop(self) -> None:
         """See ``ControlLink.vote_stop``."""

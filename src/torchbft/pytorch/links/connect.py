@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import subprocess
 import time
+from collections.abc import Mapping
 from contextlib import closing, suppress
 from pathlib import Path
 
@@ -11,10 +12,12 @@ from torchbft.node import launch
 from torchbft.node.ipc import IpcEndpoint
 from torchbft.primitives.errors import ConfigError
 from torchbft.primitives.runspec import RunSpec
+from torchbft.primitives.site_metrics import RoundMetrics, SiteReport
 from torchbft.primitives.telemetry import Evaluated, TraceWriter
 from torchbft.pytorch.links.base import NodeLink
 from torchbft.pytorch.links.ipc import ProcessLink
 from torchbft.runfile.runnable import check_runnable
+from torchbft.storage.metrics_file import MetricsReader, append_record
 from torchbft.storage.peer_keys import PeerKeys, peer_name
 from torchbft.tensors.state import AgreedState
 
@@ -113,6 +116,7 @@ class _SpawnedLink(ProcessLink):
     ) -> None:
         super().__init__(endpoint)
         self.process, self._joined, self._trace = process, False, trace
+        self._metrics = MetricsReader()
 
     def start(self, initial: AgreedState) -> AgreedState:
         state = super().start(initial)
@@ -133,6 +137,19 @@ class _SpawnedLink(ProcessLink):
             return
         with suppress(OSError), closing(TraceWriter(self._trace)) as trace:
             trace.write(Evaluated(round, loss, accuracy, train_loss, at=time.time()))
+
+    def report_metrics(
+        self, round: int, values: dict[str, float], samples: int, *, is_public: bool
+    ) -> None:
+        if not self._left and self.process.poll() is None:
+            super().report_metrics(round, values, samples, is_public=is_public)
+            return
+        folder = self._trace.parent
+        append_record(folder, SiteReport(round, folder.name, values, samples))
+
+    def known_metrics(self) -> Mapping[int, RoundMetrics]:
+        """Return the metrics that this member has made or received, by round."""
+        return self._metrics.refresh(self._trace.parent)
 
     def leave(self) -> None:
         super().leave()

@@ -125,6 +125,12 @@ class ProcessLink:
         """Report the mean training loss of a round, before ``submit``."""
         self._send(ipc.Evaluation(round, None, None, loss, 0.0))
 
+    def report_metrics(
+        self, round: int, values: dict[str, float], samples: int, *, is_public: bool
+    ) -> None:
+        """Report named metrics of the agreed model after a round. Only public ones are shared."""
+        self._send(ipc.NamedMetrics(round, values, samples, is_public))
+
     def abstain(self, round: int, reason: str) -> None:
         """See ``ControlLink.abstain``."""
         self._send(ipc.Abstain(round, reason[: ipc.MAX_TEXT_CHARS]))

@@ -119,7 +119,7 @@ def check_pinned_task(run: RunSpec, spec: str) -> bool:
     with user_code_errors(spec):
         state = start_state(task, run)
     _check_model_fits(run, state)
-    return run.task.start_root in ("", state.root().hex())
+    return bool(run.parent) or run.task.start_root in ("", state.root().hex())
 
 
 def refresh_pin(
@@ -139,6 +139,10 @@ def refresh_pin(
     """
     is_named, spec = bool(spec), spec or builtin_task(run)
     is_stale = _is_stale(run, previous)
+    if run.parent and (is_stale or force or (spec and not run.task.digest)):
+        what = "this run starts from its parent's model, which a new pin would replace"
+        hint = "make the change with torchbft continue --set KEY=VALUE, or --task file.py:Class"
+        raise ConfigError(what, code="bad-parent", where="run file", hint=hint)
     if is_stale and not spec:
         raise stale_start_root_error(run)
     if force and not spec:

@@ -49,22 +49,44 @@ def pin_weights(
         what = f"must be one of {', '.join(FLOAT_DTYPES)}, got {dtype[:20]!r}"
         raise ConfigError(what, where="--weights-dtype", code="bad-weights")
     try:
-        layout, values = _read_directory(path) if path.is_dir() else _read_file(path)
-        frozen = {spec.name for spec in layout.frozen}
-        layout = _shared_layout(layout, run.training.local_patterns, dtype)
-        header = StateHeader(replace(layout, format_version=run.version))
-        rule, specs = aggregation.get(run.aggregation.rule), layout.specs
-        state = snapshot(header, lambda n: _rounded(values[n], specs[n]), frozen, rule, directory)
+        weights = _read_directory(path) if path.is_dir() else _read_file(path)
+        state = _start_state(run, weights, dtype, directory)
     except (OSError, DecodeError, MisuseError) as error:
         reason = error.strerror if isinstance(error, OSError) else error.what
         hint = f"name a safetensors file or a transformers model directory, or {_SAVE}"
         raise ConfigError(str(reason), where=str(path), hint=hint, code="bad-weights") from None
+    return _with_pin(run, state, path.resolve().name[:200] or "weights"), state
+
+
+def pin_parent_state(
+    run: RunSpec, agreed: AgreedState, directory: Path
+) -> tuple[RunSpec, AgreedState]:
+    """Like ``pin_weights``, for a run that continues from a state of its parent. Keeps the task."""
+    assert run.parent, "the run continues another"
+    state = _start_state(run, _weights_of(agreed), "", directory)
+    return _with_pin(run, state, f"round {run.parent.round} of the parent run"), state
+
+
+def _start_state(run: RunSpec, weights: _Weights, dtype: str, directory: Path) -> AgreedState:
+    layout, values = weights
+    frozen = {spec.name for spec in layout.frozen}
+    layout = _shared_layout(layout, run.training.local_patterns, dtype)
+    header = StateHeader(replace(layout, format_version=run.version))
+    rule, specs = aggregation.get(run.aggregation.rule), layout.specs
+    return snapshot(header, lambda n: _rounded(values[n], specs[n]), frozen, rule, directory)
+
+
+def _with_pin(run: RunSpec, state: AgreedState, name: str) -> RunSpec:
     check_payload_size(run, get_codec(run.aggregation.codec).payload_bytes(state.layout))
-    name, architecture = path.resolve().name[:200] or "weights", describe_architecture(layout)
-    task = Task(start_root=state.root().hex(), weights=name, architecture=architecture)
+    root, architecture = state.root().hex(), describe_architecture(state.layout)
+    task = Task(run.task.name, run.task.digest, root, weights=name, architecture=architecture)
     run = msgspec.structs.replace(run, task=task)
     task = msgspec.structs.replace(task, start_checksum=start_checksum(run))
-    return msgspec.structs.replace(run, task=task), state
+    return msgspec.structs.replace(run, task=task)
+
+
+def _weights_of(state: AgreedState) -> _Weights:
+    return state.layout, {name: state.value(name) for name in state.layout.specs}
 
 
 def _rounded(values: Tensor, spec: TensorSpec) -> Iterator[Tensor]:
@@ -79,8 +101,7 @@ def _rounded(values: Tensor, spec: TensorSpec) -> Iterator[Tensor]:
 def _read_file(path: Path) -> _Weights:
     tensors, metadata = tensor_file.decode(map_file(path))
     if "torchbft" in metadata:
-        state = AgreedState.load(path, trusted=True)
-        return state.layout, {name: state.value(name) for name in state.layout.specs}
+        return _weights_of(AgreedState.load(path, trusted=True))
     ties: dict[str, list[str]] = {name: [name] for name in tensors}
     for dropped, kept in metadata.items():
         if kept in ties and dropped not in tensors:

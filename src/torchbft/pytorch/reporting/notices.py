@@ -4,9 +4,12 @@ from __future__ import annotations
 
 import logging
 from collections import Counter
-from contextlib import AbstractContextManager, nullcontext
+from contextlib import AbstractContextManager, nullcontext, suppress
 from pathlib import Path
 
+import msgspec
+
+from torchbft.primitives.nesting import decode_json
 from torchbft.primitives.printable import printable_record
 from torchbft.primitives.runspec import RunSpec
 from torchbft.primitives.timers import warn_if_slow
@@ -42,6 +45,17 @@ _REASONS = {
 
 _log = logging.getLogger(__name__)
 _log.addFilter(printable_record)  # the user's handlers get reasons that other members wrote
+
+
+class _NodeStatus(msgspec.Struct):
+    waiting_for: tuple[str, ...] = ()
+
+
+def _awaited(folder: Path) -> tuple[str, ...]:
+    """Return the members that a member's node last reported to wait for."""
+    with suppress(OSError, msgspec.DecodeError):
+        return decode_json((folder / "status.json").read_bytes(), _NodeStatus).waiting_for
+    return ()
 
 
 class Notices:
@@ -93,8 +107,9 @@ class Notices:
             _log.warning("%s resumes after %d of %d rounds", self._peer, done, rounds)
         else:
             _log.warning(
-                "%s has already finished this run, so nothing is trained. For a new run, change the"
-                " run file (its seed, for example) and sign it with torchbft admit",
+                "%s has already finished this run, so nothing is trained. To train on from its"
+                " model, run torchbft continue. To start from scratch, change the run file (its"
+                " seed, for example) and sign it with torchbft admit",
                 self._peer,
             )  # fmt: skip
 
@@ -174,9 +189,10 @@ class Notices:
         self._wait_seconds *= 2
         self._waited = True
         if self._has_trained or self._peer in {member.name for member in self._run.members}:
+            awaited = ", ".join(name for name in _awaited(folder) if name != self._peer)
             _log.warning(
-                "%s is waiting for other members; to see who is missing, run torchbft status %s",
-                self._peer, folder.parent.parent,
+                "%s is waiting for other members%s; to see who is missing, run torchbft status %s",
+                self._peer, awaited and f" ({awaited})", folder.parent.parent,
             )  # fmt: skip
         elif hint := stake_seat_hint(self._run):
             _log.warning("%s is waiting for a seat or for other members; %s", self._peer, hint)

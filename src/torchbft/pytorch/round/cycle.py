@@ -8,7 +8,8 @@ from __future__ import annotations
 
 import dataclasses
 import time
-from contextlib import ExitStack, nullcontext
+from collections.abc import Iterator
+from contextlib import ExitStack, contextmanager, nullcontext
 
 from torch import Tensor
 
@@ -22,6 +23,7 @@ from torchbft.pytorch.reporting.notices import Notices
 from torchbft.pytorch.reporting.progress import MetricsSink, ProgressBar
 from torchbft.pytorch.round.evaluation import AgreedRound, Evaluations
 from torchbft.pytorch.round.local_round import Contribution, LocalRound
+from torchbft.pytorch.round.measurement import Measurement, read_measured
 from torchbft.pytorch.round.overlap import Overlap, SubmittedRound
 from torchbft.pytorch.round.phases import TrainerEvent, TrainerPhase, next_phase
 from torchbft.pytorch.round.script.state import ScriptState
@@ -92,6 +94,7 @@ class RoundCycle:
         self._seeded = seeded
         self._overlap = Overlap(node, work, run.training.rounds)
         self._has_voted = False
+        self._holds_link = False
         self._steps_began = 0.0
 
         self.node = node
@@ -107,7 +110,14 @@ class RoundCycle:
         self.interruptions = 0
         self.randomness = RoundRandomness(work.model)
         self.evaluations = Evaluations(
-            run, node, work.model, self.randomness, state.inner_step, seeded=seeded
+            run,
+            node,
+            work.model,
+            self.randomness,
+            state.inner_step,
+            self._notices.once,
+            seeded=seeded,
+            is_private=script.is_private,
         )
 
         work.resume(state)
@@ -381,7 +391,8 @@ class RoundCycle:
             return
         self._enter(TrainerEvent.LEAVE)
         with ExitStack() as cleanup:
-            cleanup.callback(self.node.leave)
+            if not (self._holds_link and before is TrainerPhase.OVER):
+                cleanup.callback(self.node.leave)
             cleanup.callback(self._reporters.metrics.close)
             cleanup.callback(self._reporters.bar.close)
             cleanup.callback(self.randomness.restore)
@@ -393,6 +404,17 @@ class RoundCycle:
                 self._await_stop()
             elif before.has_local_progress:
                 self._notices.left(self._completed_rounds())
+
+    @contextmanager
+    def holding_link(self) -> Iterator[None]:
+        """Keep the link open after the run's end, for a framework's last evaluation."""
+        self._holds_link = self._run.shares_metrics
+        try:
+            yield
+        finally:
+            if self._holds_link and self.phase.has_left:
+                self.node.leave()
+            self._holds_link = False
 
     def _await_stop(self) -> None:
         """Stay until the run ends: a node that left at once could lose its vote."""
@@ -425,10 +447,14 @@ class RoundCycle:
     # Reporting
 
     def report_evaluation(self, loss: float, accuracy: float | None) -> None:
-        """Report an evaluation of the agreed model, unless it has one. Works after ``leave``."""
+        """Like ``report_measurement``, for a loss and an accuracy."""
+        self.report_measurement(read_measured((loss, accuracy), self._notices.once))
+
+    def report_measurement(self, found: Measurement) -> None:
+        """Report a framework's evaluation of the agreed model. Works after ``leave``."""
         state = self.state
         agreed = AgreedRound(self._completed_rounds() - 1, state.round - 1, state.inner_step)
-        self.evaluations.report(agreed, loss, accuracy)
+        self.evaluations.report(agreed, found)
 
     def _report_round(self, own: dict[str, float]) -> None:
         """Run the callbacks on a new agreed model, then update the metrics and the bar."""
@@ -441,7 +467,9 @@ class RoundCycle:
         train_loss = self._mean_loss()
         is_watched = self._seeded and self.evaluations.on_round  # a task only evaluates
         with self.script.around_callbacks(agreed.inner_step) if is_watched else nullcontext():
-            metrics = {"round": round, **own, **self.evaluations.after_round(agreed, train_loss)}
+            measured = self.evaluations.after_round(agreed, train_loss)
+        metrics = {"round": round, **own}
+        metrics |= {name: value for name, value in measured.items() if name not in metrics}
         if train_loss is not None:
             metrics["train_loss"] = train_loss
         count = metrics.get("accepted_members")

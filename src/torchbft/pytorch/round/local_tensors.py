@@ -19,6 +19,8 @@ from torchbft.pytorch.sharding.ranks import Ranks
 from torchbft.tensors.layout import local_tensors
 
 _KIND = "local"
+LATEST_STEP = 2**62
+"""A step that no run reaches, which selects the newest saved tensors."""
 
 
 def check_local_patterns(model: nn.Module, run: RunSpec) -> None:
@@ -47,6 +49,16 @@ def saved_local_tensors(folder: Path, run: RunSpec, inner_step: int) -> dict[str
     """Return the local tensors that a member saved up to an agreed step, if any."""
     found = RoundFiles(folder, _KIND, run.run_id).load(inner_step)
     return {name: values.clone() for name, values in found.tensors.items()} if found else {}
+
+
+def hand_over_local_tensors(
+    folder: Path, parent: RunSpec, inner_step: int, target: Path, child: RunSpec
+) -> None:
+    """Give a continued run the local tensors of a step, or the newest if those are gone."""
+    found = saved_local_tensors(folder, parent, inner_step)
+    if found := found or saved_local_tensors(folder, parent, LATEST_STEP):
+        target.mkdir(parents=True, exist_ok=True)
+        RoundFiles(target, _KIND, child.run_id).save(0, 0, None, found)
 
 
 class LocalTensors:

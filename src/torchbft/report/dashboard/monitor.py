@@ -102,7 +102,9 @@ class _BoundedFollower(RunFollower):
                 self.touched.add(record.round)
             elif isinstance(record, RosterChanged):
                 self.rosters[name] = record
-            yield with_weights_per_step(record) if isinstance(record, RoundEnded) else record
+            if isinstance(record, RoundEnded):
+                record = with_weights_per_step(record, self.view.spec)
+            yield record
         self.sizes[name] = _size(path)  # afterwards, or a trace that grew would seem truncated
 
 
@@ -194,7 +196,8 @@ class RunMonitor:
     def _publish(self, is_loading: bool) -> None:
         follower, view, history = self._follower, self._follower.view, self.history
         statuses = [peer.status for peer in view.peers.values() if peer.status]
-        shown = dict(follower.offsets), statuses, view.spec_problem, is_loading
+        metrics = [reader.offset for reader in follower.metrics.values()]
+        shown = dict(follower.offsets), metrics, statuses, view.spec_problem, is_loading
         if shown == self._shown:
             return
         self._shown = shown

@@ -312,6 +312,7 @@ class RoundHarness(ClusterObserver):
         )
         members = {member.name: member for member in run.members}
         self.cluster.are_neighbours = partial(_are_linked, members, len(self.names))
+        self.cluster.on_up_or_down = self._report_connections
         self.plane = SimulatedDataPlane(self.cluster, self._on_stored, self._serves)
         self.models = {
             name: SimulatedModel(name, self.cluster, self.plane, is_honest=name in self.honest)
@@ -390,6 +391,13 @@ class RoundHarness(ClusterObserver):
                     self.cluster.feed(name, rounds.SetProposals(self.proposals))
                     self.models[name].report()
                     self._report_payloads(name)
+
+    def _report_connections(self) -> None:
+        """Let every running peer see the others as connected, even across a network partition."""
+        running = [name for name in self.names if self.cluster.is_up(name)]
+        for name in running:
+            others = tuple(other for other in running if other != name)
+            self.cluster.feed(name, rounds.ConnectionsChanged(others))
 
     def propose(self, *changes: Change) -> None:
         """Make all honest operators vote for exactly these membership changes."""

@@ -140,6 +140,7 @@ class Cluster:
         self._trace = hashlib.sha256()
         self.messages = 0
         self.on_crash: Callable[[PeerId], None] = lambda peer: None
+        self.on_up_or_down: Callable[[], None] = lambda: None
         """Called whenever a peer goes down."""
         self.are_neighbours: Callable[[PeerId, PeerId], bool] = lambda one, other: True
         """Whether a broadcast of one peer reaches another."""
@@ -162,6 +163,7 @@ class Cluster:
                 node.crash_in = None
                 self._add_to_trace(name, b"start")
                 self._step(node, partial(self._boot, node))
+                self.on_up_or_down()
 
     def crash(self, peer: PeerId) -> None:
         """Kill a peer, losing its machine and possibly its unsynced writes."""
@@ -172,6 +174,7 @@ class Cluster:
             for log, record in node.disk.crash(self._random):
                 self._watcher.on_durable(peer, log, record)
             self.on_crash(peer)
+            self.on_up_or_down()
 
     def crash_in(self, peer: PeerId, effects: int) -> None:
         """Kill a peer after it has executed this many more effects."""

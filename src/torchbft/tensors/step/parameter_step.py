@@ -55,6 +55,7 @@ class RoundUpdates:
         f: How many of them may be Byzantine.
         inner_step: The inner step after the round.
         steps: Each peer's inner steps, or empty if all took the same number.
+        weights: Each update's capped weight, or empty if all are equal.
 
     Attributes:
         rows: Each update, with the layout of the tensors that it contains.
@@ -71,11 +72,13 @@ class RoundUpdates:
         f: int,
         inner_step: int,
         steps: Mapping[str, int],
+        weights: Sequence[int] = (),
     ) -> None:
         self._state = state
         self.rows = [(update, update.layout or state.layout) for _, update in updates]
         self._peers, self._rule, self._f = [peer for peer, _ in updates], rule, f
         self._steps = [steps[peer] for peer in self._peers if steps]
+        self._weights = weights
         self._turn = state.inner_step // max(inner_step - state.inner_step, 1)
         self._masked, self._sparse = self._readers(MaskReader), self._readers(SparseLoCoReader)
 
@@ -99,7 +102,8 @@ class RoundUpdates:
         """
         rule = self._rule if isinstance(self._rule.last, Mean) else TrimmedMean()
         columns, rows_NP = self.matrix(layout, self._f)
-        return columns, aggregate_by_steps(rule, rows_NP, self._f, {}, self._steps)[0]
+        pooled = aggregate_by_steps(rule, rows_NP, self._f, {}, self._steps, weights=self._weights)
+        return columns, pooled[0]
 
     def aggregate(
         self, layout: StateLayout, outer: OuterOptimizer
@@ -120,7 +124,7 @@ class RoundUpdates:
         else:
             out_P = pooled_empty(columns.count, state.parameters_D)
         gradient_P, history, info = aggregate_by_steps(
-            self._rule, common_NP, f, history, self._steps, out_P
+            self._rule, common_NP, f, history, self._steps, out_P, self._weights
         )
         norms: dict[str, float] = {}
         if has_marks:

@@ -21,6 +21,7 @@ from torch import Tensor
 
 from torchbft.tensors.aggregation import AggregationInfo, Rule, RuleState
 from torchbft.tensors.exact import RowSource, row_norms
+from torchbft.tensors.step.member_weights import apply_weights_
 
 
 class _CompletedRows:
@@ -52,6 +53,7 @@ def aggregate_by_steps(
     state: RuleState,
     steps: Sequence[int],
     out_D: Tensor | None = None,
+    weights: Sequence[int] = (),
 ) -> tuple[Tensor, RuleState, AggregationInfo]:
     """Apply a rule deterministically, after completing the updates of fewer steps than the median.
 
@@ -62,6 +64,7 @@ def aggregate_by_steps(
         state: The rule's state.
         steps: The inner steps of each update. Empty means that they are equal.
         out_D: Receives the result, if given.
+        weights: As for ``apply_weights_``.
 
     Returns:
         As ``Rule.aggregate``. The weights are those of the members' own updates.
@@ -69,13 +72,15 @@ def aggregate_by_steps(
     typical = sorted(steps)[len(steps) // 2] if steps else 0
     shares = [min(count / typical, 1.0) for count in steps]
     if min(shares, default=1.0) == 1.0 or not rows_ND.shape[1]:
-        return rule.aggregate(rows_ND, f, state, mode="deterministic", out=out_D)
+        result_D, state, info = rule.aggregate(rows_ND, f, state, mode="deterministic", out=out_D)
+        return result_D, state, apply_weights_(result_D, info, rows_ND, weights, f)
     centre_D, _, first = rule.aggregate(rows_ND, f, dict(state), mode="deterministic")
     completed_ND = _CompletedRows(rows_ND, centre_D, shares)
     result_D, state, second = rule.aggregate(
         completed_ND, f, state, mode="deterministic", out=out_D
     )
+    second = apply_weights_(result_D, second, completed_ND, weights, f)
     own = [weight * share for weight, share in zip(second.weights_N, shares, strict=True)]
     filled = sum(second.weights_N) - sum(own)
-    weights = [mine + filled * other for mine, other in zip(own, first.weights_N, strict=True)]
-    return result_D, state, AggregationInfo(weights, second.refused_by_norm, first.norms_N)
+    parts = [mine + filled * other for mine, other in zip(own, first.weights_N, strict=True)]
+    return result_D, state, AggregationInfo(parts, second.refused_by_norm, first.norms_N)

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 from typing import Any, ClassVar
 
-from torchbft.primitives.effects import Effect
+from torchbft.primitives.effects import Effect, Received
 from torchbft.protocols.round.ledger.messages import PayloadStatus
 from torchbft.protocols.round.ledger.outcomes import payload_holders
 from torchbft.protocols.round.ledger.state import LedgerState, PayloadRef, RoundState
@@ -28,6 +28,10 @@ class FeatureRole:
 
     def on_input(self, event: Any, state: LedgerState, now: float) -> list[Effect]:
         """Take one of its ``inputs``. ``step`` runs next."""
+        return []
+
+    def on_message(self, event: Received, state: LedgerState, now: float) -> list[Effect]:
+        """See a peer's message for the round machine, which may be for another role."""
         return []
 
     def on_phase(self, state: LedgerState, now: float) -> None:

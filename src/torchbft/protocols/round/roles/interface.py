@@ -55,6 +55,22 @@ class StopRequested:
 
 
 @dataclass(frozen=True, slots=True)
+class Measured:
+    """This peer's metrics of the model after a round, for a run that shares them."""
+
+    round: int
+    values: dict[str, float]
+    samples: int
+
+
+@dataclass(frozen=True, slots=True)
+class ConnectionsChanged:
+    """This peer now has a connection to exactly these members."""
+
+    peers: tuple[PeerId, ...]
+
+
+@dataclass(frozen=True, slots=True)
 class PayloadStored:
     """A payload is stored durably and has passed the content checks."""
 
@@ -322,9 +338,11 @@ class Waiting:
         phase: The slot that is awaited, or ``ledger`` if only a block is missing.
         for_whom: The members that have not sent it.
         until: When this peer will stop waiting for them. None if it cannot continue without them.
+        are_needed: They are connected, and no round can count without them.
     """
 
     round: Round
     phase: str
     for_whom: tuple[PeerId, ...]
     until: float | None
+    are_needed: bool = False

@@ -151,6 +151,8 @@ class RoundMachine:
                 return self._contributor.on_abstained(event, state, now)
             case io.StopRequested():
                 self._contributor.wants_stop = True
+            case io.ConnectionsChanged():
+                self._voter.connected = event.peers
             case io.PayloadStored() | io.PayloadRejected():
                 ctx.arrivals.record_payload(event, now)
             case io.StateAdvanced():
@@ -159,6 +161,8 @@ class RoundMachine:
                 self._evidence.add(event.evidence)
             case Received():
                 answers = self._aggregates.on_message(event, state)
+                for role in self._features:
+                    answers += role.on_message(event, state, now)
                 return [*answers, *self._roots.on_message(event, state, now)]
             case io.AggregateStored():
                 return self._aggregates.on_stored(event)

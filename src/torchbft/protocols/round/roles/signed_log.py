@@ -76,14 +76,15 @@ class SignedLog:
         Does nothing if its slot is already filled, or if this peer does not have the key that the
         round lists for it.
         """
-        place, key = (statement.round, statement.slot), self._key_for(statement.round)
+        place, key = (statement.round, statement.slot), self.key_for(statement.round)
         if place in self._own or key is None:
             return []
         tx = sign(statement, key)
         self._own[place], self._pending = tx, None
         return [Persist(LOG, tx)]
 
-    def _key_for(self, number: int) -> SigningKey | None:
+    def key_for(self, number: int) -> SigningKey | None:
+        """Return this peer's voting key for a recent round, or None if it has none."""
         members = self._application.state.members_of(number)
         return self._keys.get(next((m.voting for m in members if m.name == self._me), None))
 
@@ -129,7 +130,7 @@ class SignedLog:
         Such a statement means that the log was lost, or that the key also signs elsewhere.
         """
         for known in self._application.state.rounds:
-            if self._key_for(known.number) is None:
+            if self.key_for(known.number) is None:
                 continue
             for slot in (slot for slot in known.slots if slot.author == self._me):
                 own = self.get(known.number, slot.kind)

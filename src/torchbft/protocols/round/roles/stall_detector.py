@@ -101,6 +101,10 @@ class StallDetector:
         phase, peers, until = self._awaited(state)
         if not peers:  # Everything has arrived, but no block contains it yet.
             phase, until = "ledger", None
+        needed = self._voter.needed_members(state) if phase == "commit" else set()
+        if needed and self._ctx.me not in needed:
+            peers = tuple(map(PeerId, sorted(needed)))
+            return [Waiting(Round(state.current.number), phase, peers, None, are_needed=True)]
         return [Waiting(Round(state.current.number), phase, peers, until)]
 
     def _awaited(self, state: LedgerState) -> tuple[str, tuple[PeerId, ...], float | None]:

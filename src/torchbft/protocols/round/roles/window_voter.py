@@ -35,10 +35,14 @@ class WindowVoter:
     """Decides when this peer stops waiting in each phase, and signs the vote that says so.
 
     A ``start`` argument is the local start time of the phase.
+
+    Attributes:
+        connected: The members that this peer has a connection to.
     """
 
     def __init__(self, ctx: RoundContext) -> None:
         self._ctx = ctx
+        self.connected: Collection[str] = ()
         self._training_seconds = 0.0
         """How long the jury's (n - f)-th commitment took in the last commit window."""
 
@@ -146,7 +150,12 @@ class WindowVoter:
         return ctx.timeouts.timeout(state.phase, size=size, arrivals=delays, quorum=quorum)
 
     def closes_at(self, state: LedgerState, start: float) -> float | None:
-        """Return when to vote to close the open window. None while no honest member may be done."""
+        """Return when to vote to close the open window.
+
+        That is None while no honest member may be done, or while a needed member is at work.
+        """
+        if self.needed_members(state):
+            return None
         is_commit = state.phase == RoundPhase.COMMIT
         least = self._commit_allowance(state.current, start) if is_commit else 0.0
         if least is None:
@@ -163,6 +172,25 @@ class WindowVoter:
             return at
         owing = current.expected if is_commit else committed_authors(current)
         return min(at, self._end_of_grace(current, window, owing, start))
+
+    def needed_members(self, state: LedgerState) -> set[str]:
+        """Return the connected members that owe a commitment, if a round needs all who are present.
+
+        A timeout could then only void this round and the next ones. A Byzantine member gains
+        nothing from the wait, since it could stop those rounds anyway. With one member to spare,
+        the timeout applies, or it could stall every round in which an honest member abstains.
+        """
+        ctx, current = self._ctx, state.current
+        if state.phase != RoundPhase.COMMIT or not state.genesis.format.has_abstentions:
+            return set()
+        committed = ctx.commitments(current).keys()
+        jurors = set(ctx.jury(current).members).difference(current.banned)
+        present = jurors & {ctx.me, *self.connected, *committed}
+        if len(present) != current.m_min:
+            return set()
+        owing = present - committed
+        abstentions = (ctx.arrivals.time_of(current.number, m.ABSTAIN_SLOT, x) for x in owing)
+        return owing if all(at is None for at in abstentions) else set()
 
     def _end_of_grace(
         self, current: RoundState, kind: str, owing: Collection[str], start: float

@@ -11,6 +11,7 @@ import math
 from abc import ABC, abstractmethod
 from collections.abc import Generator
 from contextlib import AbstractContextManager
+from pathlib import Path
 from typing import TypeVar
 
 import torch
@@ -34,7 +35,7 @@ from torchbft.pytorch.links.base import RoundStart, TrainerHook
 from torchbft.pytorch.round.attacker import hooked_batch, hooked_step
 from torchbft.pytorch.round.local_round import Contribution
 from torchbft.pytorch.round.state_files import TensorForm
-from torchbft.pytorch.task import Task, TaskStep, build_model
+from torchbft.pytorch.task import Task, TaskStep, build_start_model
 from torchbft.tensors.defaults import standard_tensor_defaults
 from torchbft.tensors.state import AgreedState
 
@@ -288,12 +289,19 @@ class Replica(BaseReplica):
         task: The task that the run pins.
         run: The run's settings.
         train_set: The assigned dataset, if it is not ``task.train_set``.
+        folder: Has the initial weights, if the run continues another.
     """
 
-    def __init__(self, task: Task, run: RunSpec, train_set: MapStyle | None = None) -> None:
+    def __init__(
+        self,
+        task: Task,
+        run: RunSpec,
+        train_set: MapStyle | None = None,
+        folder: Path | None = None,
+    ) -> None:
         self._task = task
         self._run = run
-        self._model = build_model(task, run)
+        self._model = build_start_model(task, run, folder)
         self._optimizer = task.build_optimizer(self._model)
         self.initial = initial_state(self._model, run)
         self.work = AuditedRound(self._model, [self._optimizer], run, start=self.initial)

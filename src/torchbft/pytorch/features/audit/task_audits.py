@@ -42,7 +42,7 @@ class MemberAudits(AuditDuties):
         train_set: MapStyle | None = None,
         hook: TrainerHook | None = None,
     ) -> None:
-        super().__init__(Replica(task, run, train_set), run, folder, hook)
+        super().__init__(Replica(task, run, train_set, folder), run, folder, hook)
         self._name = name
         self._round: MemberRound | None = None
 

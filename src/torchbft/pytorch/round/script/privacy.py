@@ -29,6 +29,7 @@ from torchbft.pytorch.sharding.ranks import Ranks
 from torchbft.storage.atomic_file import load_value, save_value
 from torchbft.tensors.layout import named_tensors
 
+_DAMAGED_HINT = "restore it from a backup; without it, epsilon would leave out the earlier rounds"
 ACCOUNTANT_FILE = "privacy.state"
 
 
@@ -128,6 +129,16 @@ def _captured_by(function: object) -> Iterator[object]:
             yield cell.cell_contents
 
 
+def hand_over_accountant(folder: Path, parent: RunSpec, target: Path, child: RunSpec) -> bool:
+    """Give a continued run all privacy that its parent spent. Return whether there was any."""
+    data = load_value(folder / ACCOUNTANT_FILE, _DAMAGED_HINT)
+    if data is None or not data.startswith(parent.run_id):
+        return False
+    target.mkdir(parents=True, exist_ok=True)
+    save_value(target / ACCOUNTANT_FILE, child.run_id + data.removeprefix(parent.run_id))
+    return True
+
+
 class PrivacyLedger:
     """Keeps accountants in a file that is never rewound or deleted. Its methods are collective.
 
@@ -172,8 +183,7 @@ class PrivacyLedger:
         return True
 
     def _read(self) -> str:
-        hint = "restore it from a backup; without it, epsilon would leave out the earlier rounds"
-        data = load_value(self._path, hint) if self._path else None
+        data = load_value(self._path, _DAMAGED_HINT) if self._path else None
         is_ours = data is not None and data.startswith(self._run_id)
         return data.removeprefix(self._run_id).decode() if data and is_ours else ""
 

@@ -46,7 +46,8 @@ class WeightWatch:
             self._warn(
                 f"the script changed {name!r} {when}, but every round starts from the agreed model,"
                 " so that is lost. Load weights before join. To prune or clip them, do it in the"
-                " loop after optimizer.step(), at every member"
+                " loop after optimizer.step(), at every member. To go back to an earlier round, use"
+                " torchbft continue --round"
             )
 
 

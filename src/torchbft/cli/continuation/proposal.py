@@ -1,0 +1,98 @@
+"""Make, check and describe a proposal for a continued run."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import dataclass
+from pathlib import Path
+
+from msgspec import UNSET
+from msgspec.structs import replace
+
+from torchbft.cli.round_choice import RoundChoice
+from torchbft.cli.run_summary import changed_settings
+from torchbft.primitives.console import report_if_slow
+from torchbft.primitives.errors import ConfigError
+from torchbft.primitives.runspec import RunSpec, Task
+from torchbft.primitives.user_code import user_code_errors
+from torchbft.pytorch.joining.start_state import describe_architecture
+from torchbft.pytorch.pinning.task import pin_task
+from torchbft.pytorch.pinning.weights import pin_parent_state
+from torchbft.pytorch.task import load_task, start_state
+from torchbft.runfile.continuation import child_of, final_members, with_settings
+from torchbft.runfile.runnable import check_runnable, run_warnings
+from torchbft.tensors.state import AgreedState
+from torchbft.verify.parent import checked_start
+from torchbft.verify.signed_ledger import SignedLedger
+
+_DERIVED = ("parent", "task.start_root", "task.start_checksum", "task.weights", "task.architecture")
+"""The keys that follow from the chosen round, and are checked instead of shown."""
+
+
+@dataclass(frozen=True)
+class Proposal:
+    """A run that has been checked against its parent's ledger, and the state it starts from."""
+
+    run: RunSpec
+    start: AgreedState
+
+
+def propose(
+    ledger: SignedLedger, directory: Path, choice: RoundChoice, settings: Sequence[str], task: str
+) -> Proposal:
+    """Derive a run from the parent. Equal arguments give the same one at every member.
+
+    Raises:
+        TorchbftError: The round is not available, or the settings are invalid.
+    """
+    parent = ledger.run
+    with_settings(parent, [x for x in settings if not x.startswith("members.")])  # fail early
+    checkpoint = choice.checkpoint(ledger)
+    members = final_members(parent, ledger.state)
+    run = child_of(parent, members, checkpoint.state.round - 1, checkpoint.state.root())
+    run = with_settings(run, settings)
+    if task:
+        run = _with_task(run, task, checkpoint.state)
+    with report_if_slow("hashing the initial weights"):
+        run, start = pin_parent_state(run, checkpoint.state, directory)
+    check_runnable(run)
+    return Proposal(run, start)
+
+
+def _with_task(run: RunSpec, spec: str, state: AgreedState) -> RunSpec:
+    """Pin a changed task, whose model must be that of the parent."""
+    with report_if_slow("loading the task"), user_code_errors(spec):
+        task = load_task(spec)
+        pinned = pin_task(replace(run, parent=UNSET, task=Task()), spec, task)
+        own = describe_architecture(start_state(task, pinned).layout)
+    if own != (trained := describe_architecture(state.layout)):
+        what = f"its model has {own}, but the parent's has {trained}"
+        hint = "keep the architecture, or start a new run with torchbft init"
+        raise ConfigError(what, where=spec, hint=hint, code="model-mismatch")
+    return replace(pinned, parent=run.parent)
+
+
+def check_offer(run: RunSpec, ledger: SignedLedger, directory: Path) -> Proposal:
+    """Check another member's run against this member's own files. Raises TorchbftError."""
+    check_runnable(run)
+    with report_if_slow("checking the proposed initial weights"):
+        return Proposal(run, checked_start(run, ledger, directory))
+
+
+def describe(run: RunSpec, ledger: SignedLedger) -> str:
+    """Return where a run starts, and every setting in which it differs from its parent."""
+    assert run.parent, "it continues the ledger's run"
+    parent, link = ledger.run, run.parent
+    usual = child_of(parent, run.members, link.round, bytes.fromhex(link.root))
+    changes = changed_settings(replace(parent, seed=usual.seed), run)
+    shown = [f"  {change}" for change in changes if not change.key.startswith(_DERIVED)]
+    later = sum(number > link.round for number in ledger.rounds)
+    lines = [
+        f"run {run.run_id.hex()}",
+        f"trains {run.training.rounds} more rounds from the model after round {link.round}"
+        f" (signed root {link.root[:16]}…)" + (f", discarding {later} later rounds" * bool(later)),
+        *(["changed settings:", *shown] if shown else ["no setting changes"]),
+        "optimizers, schedulers and the outer momentum start anew"
+        + (", and so do credit, stakes and pay" if run.scoring else ""),
+    ]
+    return "\n".join([*lines, *(f"warning: {warning}" for warning in run_warnings(run))])

@@ -1,0 +1,211 @@
+"""``torchbft continue``: make a new run that starts from a signed model of this one."""
+
+from __future__ import annotations
+
+from contextlib import ExitStack
+from pathlib import Path
+from typing import TYPE_CHECKING, Annotated
+
+import typer
+
+from torchbft.cli.join import ListenAddress
+from torchbft.cli.member_files import find_member
+from torchbft.cli.options import DEFAULT_RUN_FILE, Json, MemberName, RunFile
+from torchbft.cli.output import ExitCode, print_result, print_status
+from torchbft.cli.round_choice import Best, BestMetric, RoundChoice, RoundNumber
+from torchbft.cli.run_summary import LAST_SIGNED_FILE, changed_settings
+from torchbft.net.ports import bind_host, parse_address
+from torchbft.primitives.console import report_if_slow
+from torchbft.primitives.errors import ConfigError, StorageError
+from torchbft.primitives.printable import shell_path
+from torchbft.primitives.runspec import Member, RunSpec, load_run
+from torchbft.storage.lock import DirectoryLock
+from torchbft.storage.peer_keys import PeerKeys
+from torchbft.storage.run_archive import belongs_to_run
+from torchbft.verify.run_directory import check_files, earlier_run_directory
+
+if TYPE_CHECKING:
+    from torchbft.cli.continuation.proposal import Proposal
+    from torchbft.verify.signed_ledger import SignedLedger
+
+Rounds = Annotated[
+    int | None, typer.Option(help="Rounds of the new run. Default: as many as before.", min=1)
+]
+Settings = Annotated[
+    list[str] | None,
+    typer.Option(
+        "--set",
+        metavar="KEY=VALUE",
+        help="Change a key of the run file, such as outer.learning_rate=0.5, or remove it with an"
+        " empty value. May be repeated.",
+    ),
+]
+ChangedTask = Annotated[
+    str, typer.Option(help="Pin a changed task, as file.py:Class. Its model must stay the same.")
+]
+Proposer = Annotated[
+    str, typer.Option("--from", metavar="NAME", help="Consider only this member's proposal.")
+]
+OfferFile = Annotated[
+    Path | None,
+    typer.Option("--file", help="Take the proposal from a copy of another member's new run file."),
+]
+Yes = Annotated[
+    bool, typer.Option("--yes", help="Sign without asking. To accept a proposal, also name --from.")
+]
+Grace = Annotated[
+    float,
+    typer.Option("--wait", help="Seconds to wait for the others once a quorum has signed.", min=0),
+]
+
+
+def continue_(
+    run_file: RunFile = DEFAULT_RUN_FILE,
+    number: RoundNumber = None,
+    best: Best = False,
+    metric: BestMetric = "",
+    rounds: Rounds = None,
+    settings: Settings = None,
+    task: ChangedTask = "",
+    proposer: Proposer = "",
+    file: OfferFile = None,
+    yes: Yes = False,
+    grace: Grace = 60.0,
+    listen: ListenAddress = "",
+    name: MemberName = "",
+    as_json: Json = False,
+) -> None:
+    """Start a new run from this one's last, best or any round.
+
+    One member proposes the new run, by passing a round or a setting. The others run this command
+    without options at about the same time. Each checks the starting model against its own ledger,
+    sees what changes, and is asked to sign. Members and keys stay the same.
+
+    Once a quorum has signed, the new run replaces run.toml, and the old one moves to earlier/. Then
+    start your script or torchbft join as before. End a run that is in progress with torchbft stop.
+
+    Example: torchbft continue run.toml --best --rounds 20 --set outer.learning_rate=0.5
+    """
+    choice = RoundChoice(number, best, metric)
+    changes = [*(settings or ()), *([f"training.rounds={rounds}"] if rounds else ())]
+    is_proposing = choice.is_given or bool(changes or task)
+    me, directory = find_member(run_file, name)
+    keys = PeerKeys.load(directory)
+    parent, offered = _parent_and_offer(run_file, directory, file)
+    _check_options(is_proposing, proposer, file, is_blind=yes and offered is None)
+    with ExitStack() as stack:
+        stack.callback(_lock(directory).release)
+        with report_if_slow("loading PyTorch and checking the ledger"):
+            from torchbft.cli.continuation import agreement, proposal
+            from torchbft.cli.continuation.exchange import ProposalExchange, with_signatures
+            from torchbft.runfile.continuation import final_members
+            from torchbft.verify.signed_ledger import SignedLedger
+
+            check_files(run_file.parent)
+            ledger = SignedLedger(parent, run_file.parent, me)
+        members = final_members(parent, ledger.state)
+        address = _address(members, me, proposer, listen)
+        signer = agreement.Signer(ledger, directory, yes)
+        chosen = None
+        if is_proposing:
+            chosen = proposal.propose(ledger, directory, choice, changes, task)
+        elif offered is not None and not proposer:
+            chosen = proposal.check_offer(offered, ledger, directory)
+        if chosen is not None and not signer.agrees(chosen):
+            print_status("not signed; nothing has changed")
+            raise typer.Exit(ExitCode.CHECK_FAILED)
+
+        exchange = ProposalExchange(parent.run_id, members, me, keys.identity, address)
+        stack.enter_context(exchange)
+        chosen = chosen or signer.await_proposal(exchange, proposer)
+        run = with_signatures(chosen.run.signed(me, keys.identity), ())
+        is_late = not is_proposing and offered is not None and agreement.has_quorum(run)
+        run = agreement.collect_signatures(exchange, run, 0.0 if is_late else grace)
+        _finish(run_file, directory, ledger, chosen, run, as_json=as_json)
+
+
+def _check_options(is_proposing: bool, proposer: str, file: Path | None, *, is_blind: bool) -> None:
+    if is_proposing + bool(proposer) + bool(file) > 1:
+        what = "a run is either proposed here, or taken --from a member or a --file"
+        raise ConfigError(what, code="conflicting-options", hint="use only one of the three")
+    if is_blind and not (is_proposing or proposer):
+        what = "--yes alone would sign whatever any member proposes"
+        hint = "add --from NAME, or the same options as the proposer"
+        raise ConfigError(what, code="conflicting-options", hint=hint)
+
+
+def _parent_and_offer(
+    run_file: Path, directory: Path, file: Path | None
+) -> tuple[RunSpec, RunSpec | None]:
+    """Return the run whose files this member holds, and a continuation of it that is on disk.
+
+    The run file is already that continuation if it was copied, or is shared with another member.
+    """
+    run = load_run(run_file)
+    offered = load_run(file) if file else None
+    if belongs_to_run(directory, run.run_id):
+        return run, offered
+    earlier = earlier_run_directory(run_file.parent, run.parent.run_id) if run.parent else directory
+    for path in filter(Path.exists, (earlier / "run.toml", directory / LAST_SIGNED_FILE)):
+        parent = load_run(path)
+        if run.parent and belongs_to_run(directory, parent.run_id):
+            return parent, offered or run
+    raise ConfigError(
+        "this member's files belong to another run",
+        where=str(run_file),
+        hint="restore the run file that it trained with, and make the changes with --set",
+        code="run-mismatch",
+    )
+
+
+def _lock(directory: Path) -> DirectoryLock:
+    try:
+        with report_if_slow("waiting for this member's node to stop"):
+            return DirectoryLock(directory)
+    except StorageError as error:
+        if error.code != "directory-locked":
+            raise
+        hint = "the run is still in progress: end it with torchbft stop, or leave it first"
+        raise StorageError(error.what, where=error.where, hint=hint, code=error.code) from None
+
+
+def _address(
+    members: tuple[Member, ...], me: str, proposer: str, listen: str
+) -> tuple[str, int] | None:
+    """Return the address that this member binds, if any, after checking the names."""
+    by_name = {member.name: member for member in members}
+    for name in (name for name in (me, proposer) if name and name not in by_name):
+        what = f"{name[:40]!r} is not among the run's final members"
+        raise ConfigError(what, code="unknown-member", hint=f"those are: {', '.join(by_name)}")
+    if listen:
+        return parse_address(listen)
+    own = by_name[me]
+    return None if own.is_behind_nat else (bind_host(own.host), own.port)
+
+
+def _finish(
+    run_file: Path,
+    directory: Path,
+    ledger: SignedLedger,
+    chosen: Proposal,
+    run: RunSpec,
+    *,
+    as_json: bool,
+) -> None:
+    from torchbft.cli.continuation.handover import hand_over
+
+    earlier = hand_over(run_file, directory, ledger, run, chosen.start)
+    signers = run.countersigned_by()
+    print_status(f"signed by {len(signers)} of {len(run.members)} members; wrote {run_file}")
+    print_status(f"the previous run is now {shell_path(earlier)}, for export, report and verify")
+    if missing := [member.name for member in run.members if member.name not in signers]:
+        print_status(f"send a copy to {', '.join(missing)}, for torchbft continue --file COPY")
+    print_status(f"next: {'torchbft join' if run.task.name else 'run your script'}, as before")
+    data = {
+        "run_id": run.run_id.hex(),
+        "parent": run.parent,
+        "parent_directory": str(earlier),
+        "signed_by": signers,
+        "changes": changed_settings(ledger.run, run),
+    }
+    print_result(data, as_json=as_json, text=run.run_id.hex())

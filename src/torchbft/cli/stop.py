@@ -1,0 +1,53 @@
+"""``torchbft stop``: vote to finish the run early."""
+
+from __future__ import annotations
+
+import time
+
+from torchbft.cli.member_files import find_member, running_node_pid
+from torchbft.cli.membership_view import load_membership
+from torchbft.cli.options import DEFAULT_RUN_FILE, Json, MemberName, RunFile
+from torchbft.cli.output import print_result, print_status
+from torchbft.cli.void import PICKUP_SECONDS
+from torchbft.node import admin
+from torchbft.primitives.errors import ConfigError
+from torchbft.primitives.runspec import load_run
+from torchbft.storage.keystore import member_entry
+
+
+def stop(
+    run_file: RunFile = DEFAULT_RUN_FILE, name: MemberName = "", as_json: Json = False
+) -> None:
+    """Vote to finish the run early.
+
+    The run ends once n - f contributors have voted. The round in progress is dropped, and every
+    member ends with the last agreed model. Keep your script running until then. A vote cannot be
+    withdrawn. To stop only your own node, use torchbft leave.
+
+    Example: torchbft stop run.toml
+    """
+    run = load_run(run_file)
+    me, directory = find_member(run_file, name)
+    membership = load_membership(run, directory)
+    if membership.is_finished:
+        data = {"name": me, "voted": False, "needed": 0}
+        print_result(data, as_json=as_json, text="the run has already finished")
+        return
+    if not run.format.has_stop_votes:
+        what = f"a run of version {run.version} cannot be stopped by vote"
+        hint = "each member runs torchbft leave; the last signed model can still be exported"
+        raise ConfigError(what, where=str(run_file), hint=hint, code="stop-unsupported")
+    if me not in membership.members or not member_entry(run, directory, me).contributor:
+        what = f"{me} is not a contributor, and only contributors vote to stop"
+        hint = "ask the members that train to run torchbft stop"
+        raise ConfigError(what, where=str(run_file), hint=hint, code="stop-unsupported")
+
+    admin.request_stop(directory, running_node_pid(directory))
+    deadline = time.monotonic() + PICKUP_SECONDS
+    while admin.has_stop_request(directory) and time.monotonic() < deadline:
+        time.sleep(0.05)
+    has_voted = not admin.has_stop_request(directory)
+    needed = membership.threshold.contributor_faults.quorum
+    print_status(f"{needed} votes are needed; torchbft status shows which are missing")
+    text = "voted to stop the run" if has_voted else "the node is starting, and will then vote"
+    print_result({"name": me, "voted": has_voted, "needed": needed}, as_json=as_json, text=text)

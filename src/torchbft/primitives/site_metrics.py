@@ -1,0 +1,148 @@
+"""The members' evaluations of the agreed model, and their summary across sites."""
+
+from __future__ import annotations
+
+import math
+import re
+from collections.abc import Iterable, Sequence
+from dataclasses import dataclass, field
+from typing import Annotated
+
+import msgspec
+
+from torchbft.primitives.runspec import MAX_ROSTER
+from torchbft.primitives.wire import Count, Name
+
+MAX_METRICS, MAX_NAME_CHARS, MAX_VALUE = 32, 64, 1e100
+"""The limits of one report."""
+MAX_PARTS = 3
+"""Reports per site and round: of ``on_round``, of a framework's evaluation and of ``on_finish``."""
+
+MetricValues = Annotated[
+    dict[
+        Annotated[str, msgspec.Meta(min_length=1, max_length=MAX_NAME_CHARS)],
+        Annotated[float, msgspec.Meta(ge=-MAX_VALUE, le=MAX_VALUE)],
+    ],
+    msgspec.Meta(max_length=MAX_METRICS),
+]
+
+_KINDS = {"loss": "loss", "accuracy": "acc|accuracy"}
+_VALIDATION = "e?val|valid|validation|dev"
+_MINIMIZED = "loss|err|error|nll|ppl|perplexity|r?mse|mae|wer|cer"
+
+
+class SiteReport(msgspec.Struct, frozen=True, tag="report", forbid_unknown_fields=True):
+    """One site's metrics of the model after a round.
+
+    Attributes:
+        round: The round, as the ledger numbers it.
+        samples: How many samples the site evaluated, or 0 if it did not say.
+        part: Counts the site's reports on this round.
+        signature: By the site's voting key. Empty if the report was not shared.
+    """
+
+    round: Count
+    site: Name
+    values: MetricValues
+    samples: Count = 0
+    part: Annotated[int, msgspec.Meta(ge=0, lt=MAX_PARTS)] = 0
+    signature: Annotated[bytes, msgspec.Meta(max_length=64)] = b""
+
+
+class CountedSites(msgspec.Struct, frozen=True, tag="sites", forbid_unknown_fields=True):
+    """The sites whose reports on a round enter its summary, of which ``f`` may be Byzantine."""
+
+    round: Count
+    sites: Annotated[tuple[Name, ...], msgspec.Meta(max_length=MAX_ROSTER)]
+    f: Count
+
+
+MetricRecord = SiteReport | CountedSites
+
+
+@dataclass
+class RoundMetrics:
+    """What a member knows of the sites' evaluations of one agreed model.
+
+    Attributes:
+        round: The round after which the model was evaluated, as ``torchbft status`` numbers it.
+        sites: Each site's metrics by name. Other sites choose their names, so treat them as text.
+        samples: How many samples each site evaluated, or 0 if it did not say.
+        counted: The sites that enter the summary. Empty unless the run shares metrics.
+        f: How many of those may be Byzantine.
+    """
+
+    round: int
+    sites: dict[str, dict[str, float]] = field(default_factory=dict)
+    samples: dict[str, int] = field(default_factory=dict)
+    counted: tuple[str, ...] = ()
+    f: int = 0
+
+    @property
+    def missing(self) -> list[str]:
+        """The counted sites that have not reported."""
+        return [site for site in self.counted if site not in self.sites]
+
+    @property
+    def summary(self) -> dict[str, float]:
+        """Each metric that more than 2f counted sites have reported, combined across them.
+
+        The f highest and the f lowest values are left out, and the rest are averaged by their
+        samples. So f sites cannot move it outside the range of the honest values.
+        """
+        columns: dict[str, list[tuple[float, int]]] = {}
+        for site in self.counted:
+            for name, value in self.sites.get(site, {}).items():
+                columns.setdefault(name, []).append((value, self.samples[site]))
+        usable = {name: column for name, column in columns.items() if len(column) > 2 * self.f}
+        return {name: _trimmed_mean(column, self.f) for name, column in usable.items()}
+
+
+def _trimmed_mean(column: Sequence[tuple[float, int]], f: int) -> float:
+    """Sample counts are capped at an honest one. If a site gives none, all count alike."""
+    cap = sorted(samples for _, samples in column)[-1 - f]
+    kept = sorted(column)[f : len(column) - f]
+    weights = [min(samples, cap) for _, samples in kept]
+    if not all(weights):
+        weights = [1] * len(kept)
+    total = math.fsum(value * weight for (value, _), weight in zip(kept, weights, strict=True))
+    return min(max(total / sum(weights), kept[0][0]), kept[-1][0])
+
+
+def add_record(rounds: dict[int, RoundMetrics], record: MetricRecord) -> None:
+    """Add a record to the metrics by round. A site's later value replaces its earlier one."""
+    known = rounds.setdefault(record.round, RoundMetrics(record.round))
+    if isinstance(record, SiteReport):
+        known.sites.setdefault(record.site, {}).update(record.values)
+        known.samples[record.site] = record.samples or known.samples.get(record.site, 0)
+    elif not known.counted:
+        known.counted = tuple(dict.fromkeys(record.sites))
+        known.f = record.f
+
+
+def _has_word(name: str, pattern: str) -> bool:
+    return re.search(rf"(?i)(?<![a-z])({pattern})(?![a-z])", name) is not None
+
+
+def validation_metric(names: Iterable[str], kind: str) -> str | None:
+    """Return the shortest name of a validation ``loss`` or ``accuracy``, such as ``eval_loss``."""
+    found = (x for x in names if _has_word(x, _KINDS[kind]) and _has_word(x, _VALIDATION))
+    return min(found, key=len, default=None)
+
+
+def find_metric(names: Iterable[str], wanted: str) -> str | None:
+    """Return the name that is ``wanted``, or else a framework's name for it.
+
+    Example:
+        >>> find_metric(["train_loss", "val/loss"], "loss")
+        'val/loss'
+    """
+    names = list(names)
+    if wanted in names:
+        return wanted
+    return validation_metric(names, wanted) if wanted in _KINDS else None
+
+
+def is_minimized(name: str, mode: str) -> bool:
+    """Return whether lower values are better, by the name if the mode is ``auto``."""
+    return _has_word(name, _MINIMIZED) if mode == "auto" else mode == "min"

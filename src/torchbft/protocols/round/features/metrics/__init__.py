@@ -1,0 +1,1 @@
+"""Shared metrics: the members' signed evaluations of the agreed model."""

@@ -1,0 +1,73 @@
+"""Notice that a member's accepted updates hardly ever reach the model, and guess why."""
+
+from __future__ import annotations
+
+import statistics
+from collections import Counter, deque
+
+from torchbft.primitives.ids import PeerId
+from torchbft.primitives.runspec import RunSpec
+from torchbft.primitives.shares import shares
+from torchbft.tensors.step.round_aggregate import Advanced
+
+WINDOW, LIMIT = 10, 8
+"""A member is warned if it was left out in ``LIMIT`` of its last ``WINDOW`` rounds. A rule that
+drops one of four equal members at random does that in 1 of 2,400 windows."""
+
+LEFT_OUT_SHARE = 0.25
+"""An update is left out if it gets less than this fraction of its due share."""
+
+NORM_FACTOR = 3.0
+"""An update's norm is unusual if it differs from the median by more than this factor."""
+
+_SCREENED = (
+    "the others find that it raises their loss. Compare labels and preprocessing with theirs. If"
+    " this member's data just differs, see docs/guides/unequal-sites.md"
+)
+_LARGE = (
+    "its norm is far above the others'. Either they have much less data and already fit it (see"
+    " docs/guides/unequal-sites.md), or this member's learning rate is higher"
+)
+_SMALL = "its norm is far below the others'. Compare the learning rate and the frozen layers"
+_UNUSUAL = (
+    "it points away from the others', so the rule takes it for an outlier. That is common for a"
+    " member whose data is much larger, or of another kind; see docs/guides/unequal-sites.md"
+)
+
+
+class LeftOutWatch:
+    """Follows one member's share of each aggregate."""
+
+    def __init__(self, run: RunSpec, me: PeerId) -> None:
+        self._run = run
+        self._me = me
+        self._reasons: deque[str] = deque(maxlen=WINDOW)
+        self._rounds = 0
+        self._next_warning = 0
+
+    def observe(self, advanced: Advanced, f: int) -> str:
+        """Take a round that accepted the member's update. Return a warning if one is due."""
+        self._rounds += 1
+        self._reasons.append(self._reason(advanced, f))
+        found = Counter(filter(None, self._reasons))
+        if found.total() < LIMIT or self._rounds < self._next_warning:
+            return ""
+        self._next_warning = 4 * self._rounds
+        return (
+            f"the update of {self._me} was left out of the aggregate in {found.total()} of its last"
+            f" {len(self._reasons)} rounds, most likely because {found.most_common(1)[0][0]}"
+        )
+
+    def _reason(self, advanced: Advanced, f: int) -> str:
+        me = self._me
+        if me not in advanced.weights:
+            return _SCREENED
+        due = shares(self._run.aggregation.member_weights or {}, advanced.weights, f)[me]
+        # A slow member's share follows its steps, and it is told of that already.
+        factor = 1 / self._run.training.inner_steps if self._run.training.is_adaptive else 1.0
+        if advanced.weights[me] >= LEFT_OUT_SHARE * factor * due:
+            return ""
+        norm, typical = advanced.norms[me], statistics.median(advanced.norms.values())
+        if norm > NORM_FACTOR * typical:
+            return _LARGE
+        return _SMALL if NORM_FACTOR * norm < typical else _UNUSUAL

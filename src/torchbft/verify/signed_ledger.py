@@ -1,0 +1,188 @@
+"""The roots that a stored ledger has signed, and the models that have them.
+
+This checks the run file's signatures and the chain of blocks. It repeats an aggregation only for a
+model that no checkpoint holds. ``verify`` does the full replay.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass
+from pathlib import Path
+
+from torchbft.primitives.errors import ConfigError, StorageError, TorchbftError
+from torchbft.primitives.ids import Height, Round
+from torchbft.primitives.printable import shell_path
+from torchbft.primitives.runspec import RunSpec
+from torchbft.protocols.peer import create_application
+from torchbft.protocols.round.ledger.events import RootSigned, RoundDecided
+from torchbft.protocols.round.ledger.rules import aggregated_updates
+from torchbft.protocols.round.ledger.state import PayloadRef, RoundState
+from torchbft.storage.checkpoints import checkpoint_name
+from torchbft.storage.payloads import stored_files
+from torchbft.tensors.files.state_file import START_FILE
+from torchbft.tensors.pipeline import UpdatePipeline
+from torchbft.tensors.state import AgreedState
+from torchbft.verify.findings import Findings
+from torchbft.verify.replay import ModelReplay, load_chain
+from torchbft.verify.run_directory import member_directories, member_name
+
+
+@dataclass(frozen=True)
+class SignedRound:
+    """A round whose root a quorum signed, with what it takes to aggregate it again."""
+
+    root: bytes
+    decided: RoundState
+    updates: Sequence[PayloadRef]
+
+
+class SignedLedger:
+    """The valid prefix of a run's ledger, read from all members' logs in a directory.
+
+    Args:
+        run: The run.
+        run_dir: The directory with ``peers/``.
+        name: Use only this member's checkpoints.
+
+    Attributes:
+        run: As given.
+        holders: The directories whose checkpoints are used.
+        rounds: The signed rounds by number, in order. There is at least one.
+        state: The ledger's state after its last block.
+        skipped: Why checkpoints that were tried were not used.
+
+    Raises:
+        ConfigError: There is no such member, or no round has been signed yet.
+        StorageError: The logs are damaged.
+    """
+
+    def __init__(self, run: RunSpec, run_dir: Path, name: str = "") -> None:
+        run.check_signed()
+        self.run = run
+        self._folders = member_directories(run_dir, run.run_id)
+        self.holders = [x for x in self._folders if name in ("", member_name(x))]
+        if name and not self.holders:
+            raise ConfigError(
+                f"has no member named {name!r}",
+                where=str(run_dir / "peers"),
+                hint=f"--name is one of: {', '.join(map(member_name, self._folders))}",
+                code="unknown-member",
+            )
+        self.rounds: dict[int, SignedRound] = {}
+        self.skipped: list[str] = []
+        is_intact, height = self._read()
+        if self.rounds:
+            return
+        if not is_intact:
+            raise StorageError(
+                f"the ledger is missing or damaged at block {height}, before any signed root",
+                where=str(run_dir / "peers"),
+                hint="run torchbft verify for details, or copy another member's directory into"
+                " peers/",
+                code="ledger-damaged",
+            )
+        raise ConfigError(
+            "no round has been completed and signed yet, so there is no agreed model",
+            where=str(run_dir),
+            hint=f"check the run's progress with torchbft status {shell_path(run_dir)}",
+            code="no-signed-round",
+        )
+
+    def _read(self) -> tuple[bool, int]:
+        """Apply the blocks. Return whether all were valid, and the first height not applied."""
+        findings = Findings()
+        chain = load_chain(self.run, self._folders, findings)
+        application = create_application(self.run)
+        chain.begin(application)
+        unsigned: dict[int, RoundState | None] = {}
+        height = 1
+        while height in chain.places and not chain.block_error(height):
+            txs, misbehaviour = chain.txs(height), chain.misbehaviour(height)
+            result = application.finalize_block(Height(height), txs, misbehaviour)
+            application.commit()
+            chain.on_applied(height, result)
+            for event in result.events:
+                if isinstance(event, RoundDecided):
+                    unsigned[event.round] = application.state.round_of(event.round)
+                elif isinstance(event, RootSigned) and (decided := unsigned.pop(event.round, None)):
+                    updates = aggregated_updates(application.state, decided) or ()
+                    self.rounds[event.round] = SignedRound(event.root, decided, updates)
+            height += 1
+        self.state = application.state
+        return not findings.problems and height > len(chain.places), height
+
+    def stored_after(self, number: int) -> Iterator[tuple[Path, AgreedState]]:
+        """Yield the checkpoints that have a signed round's root, each with its holder."""
+        for folder in self.holders:
+            path = folder / "checkpoints" / checkpoint_name(Round(number + 1))
+            if not path.exists():
+                continue
+            try:
+                state = AgreedState.load(path, copy=False)
+            except TorchbftError as error:
+                self.skipped.append(str(error))
+                continue
+            if state.root() == self.rounds[number].root:
+                yield folder, state
+            else:
+                self.skipped.append(f"{path}: does not have the root that a quorum signed")
+
+    def stored_rounds(self) -> list[int]:
+        """Return the signed rounds that have a checkpoint file, which may be damaged."""
+        names = {path.name for x in self.holders for path in x.glob("checkpoints/*.safetensors")}
+        return [number for number in self.rounds if checkpoint_name(Round(number + 1)) in names]
+
+    def model_after(self, number: int) -> tuple[Path, AgreedState]:
+        """Return the model after a round, from a checkpoint or from stored updates, and a holder.
+
+        Raises:
+            ConfigError: No root was signed for that round.
+            StorageError: The files do not suffice.
+        """
+        if number not in self.rounds:
+            last = max(self.rounds)
+            why = "was void" if number < last else "has no signed root"
+            hint = f"choose a round that counted, from {min(self.rounds)} to {last}"
+            raise ConfigError(f"round {number} {why}", hint=hint, code="no-such-round")
+        if found := next(self.stored_after(number), None) or self._replay_to(number):
+            return found
+        kept = ", ".join(map(str, self.stored_rounds()[-20:])) or "none"
+        file = self.holders[0] / "checkpoints" / checkpoint_name(Round(number + 1))
+        raise StorageError(
+            f"the model after round {number} was not kept, nor all updates that lead to it",
+            hint=f"choose a kept round ({kept}), or copy a member's file to {file}. To keep more,"
+            " use torchbft keep, or create the run with --archive",
+            code="round-not-kept",
+        )
+
+    def _replay_to(self, number: int) -> tuple[Path, AgreedState] | None:
+        """Aggregate the rounds since the nearest earlier checkpoint again."""
+        payloads = {
+            root: folder / "payloads" / str(stored_in) / root.hex()
+            for folder in self._folders
+            for stored_in, root, _ in stored_files(folder / "payloads")
+        }
+        pending: list[SignedRound] = []
+        bases = self._start_states()
+        for earlier in (x for x in reversed(self.rounds) if x <= number):
+            if pending and (found := next(self.stored_after(earlier), None)):
+                bases = iter([found])
+                break
+            pending.append(self.rounds[earlier])
+        if any(item.payload_root not in payloads for one in pending for item in one.updates):
+            return None
+        pipeline = UpdatePipeline.from_run(self.run)
+        for folder, base in bases:
+            models = ModelReplay(self.run, pipeline, payloads, (), Findings(), base)
+            if all(models.replay_round(x.decided, x.updates, x.root) for x in reversed(pending)):
+                assert models.state is not None, "the last round has its signed root"
+                return folder, models.state
+        return None
+
+    def _start_states(self) -> Iterator[tuple[Path, AgreedState]]:
+        for folder in self.holders:
+            try:
+                yield folder, AgreedState.load(folder / START_FILE, copy=False)
+            except TorchbftError as error:
+                self.skipped.append(str(error))

@@ -1,0 +1,71 @@
+"""A run waits for a connected member without which no round can count, and for no other."""
+
+import pytest
+
+from torchbft.protocols.round.roles.interface import Abstained, Waiting
+from torchbft.sim.round.harness import RoundHarness, simulated_run
+
+HOUR = 3600.0
+
+
+def started(names, version=4):
+    harness = RoundHarness(simulated_run(names, rounds=4, version=version))
+    waits = []
+    harness.listeners.append(lambda peer, x: isinstance(x, Waiting) and waits.append((peer, x)))
+    harness.start()
+    assert harness.cluster.run(60.0, lambda: 0 in harness.roots.roots)
+    return harness, waits
+
+
+def pause(harness, name, seconds):
+    """Make one member's next round last this long."""
+    harness.slowness[name] = seconds / harness.trainer.seconds
+    harness.cluster.run(5.0)
+    del harness.slowness[name]
+
+
+def finish(harness, names):
+    assert harness.cluster.run(
+        3 * HOUR, lambda: {*names} <= harness.finished or bool(harness.halted)
+    )
+    assert (harness.halted, harness.violations()) == ({}, [])
+
+
+@pytest.mark.parametrize("version", [2, 4])
+@pytest.mark.parametrize("names", ["ab", "abc"])
+def test_two_or_three_sites_wait_for_a_long_validation_and_say_so(names, version):
+    harness, waits = started(names, version)
+    pause(harness, "b", HOUR)
+    finish(harness, names)
+    assert not harness.sets.void
+    needed = [wait for peer, wait in waits if peer == "a" and wait.are_needed]
+    assert {(wait.for_whom, wait.until) for wait in needed} == {(("b",), None)}
+
+
+def test_with_one_of_four_down_the_other_three_wait_for_each_other():
+    harness, _ = started("abcd")
+    harness.cluster.crash("d")
+    pause(harness, "b", HOUR)
+    finish(harness, "abc")
+    assert not harness.sets.void
+
+
+def test_the_wait_ends_when_another_member_returns():
+    harness, _ = started("abcd")
+    harness.cluster.crash("d")
+    harness.slowness["b"] = 1e6
+    harness.cluster.run(600.0)
+    assert not harness.finished
+    harness.start("d")
+    finish(harness, "acd")
+
+
+def test_a_silent_member_cannot_stall_a_round_in_which_another_abstains():
+    harness, waits = started("abcd")
+    harness.slowness["d"] = 1e6
+    assert harness.cluster.run(60.0, lambda: harness.round_of("c") == 2)
+    harness.cluster.feed("c", Abstained(2, "NaN"))
+    finish(harness, "abc")
+    assert list(harness.sets.void) == [2]
+    assert harness.cluster.clock.now < 120.0
+    assert not any(wait.are_needed for _, wait in waits)
