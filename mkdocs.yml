@@ -25,6 +25,8 @@ nav:
       - paths/verified-serving.md
   - Training:
       - guides/training-loop.md
+      - guides/continuing.md
+      - guides/unequal-sites.md
       - guides/privacy.md
       - guides/tasks.md
       - guides/learning.md
@@ -79,6 +81,7 @@ nav:
       - protocol/outer-step.md
       - protocol/network.md
       - protocol/screening.md
+      - protocol/metrics.md
       - protocol/credit.md
       - protocol/compression.md
       - protocol/audits.md
