@@ -38,16 +38,16 @@ MODELS = ("mlp", "cnn", "llama", "lora")
 Result = dict[str, Any]
 
 
-def parse_setting(text: str) -> Setting:
+def parse_setting(text: str, models: Sequence[str] = MODELS) -> Setting:
     """Parse MODEL/MEMBERS/CODEC/DATA."""
     try:
         model, members, codec, data = text.split("/")
         setting = Setting(model, int(members), codec, None if data == "iid" else float(data))
     except ValueError:
         raise SystemExit(f"a setting looks like cnn/4/dense/iid, got {text!r}") from None
-    if model not in MODELS or codec not in AGGREGATION or setting.members < 4:
+    if model not in models or codec not in AGGREGATION or setting.members < 4:
         raise SystemExit(
-            f"{text!r} must name one of {', '.join(MODELS)}, at least 4 members, and one of"
+            f"{text!r} must name one of {', '.join(models)}, at least 4 members, and one of"
             f" {', '.join(AGGREGATION)}"
         )
     return setting

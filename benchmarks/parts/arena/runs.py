@@ -19,7 +19,8 @@ from torch import Tensor
 from torch.utils.data import TensorDataset
 
 from parts.arena import workloads
-from parts.arena.attackers import ATTACKS, View
+from parts.arena.attackers import ATTACKS, Batch, View
+from parts.arena.workloads import Workload
 from torchbft.bench.in_process import next_state
 from torchbft.primitives.digests import sha256
 from torchbft.primitives.ids import PeerId
@@ -78,36 +79,40 @@ class Match:
 class Member:
     """An honest training loop. Its batches depend only on the seed and on its number."""
 
-    def __init__(self, match: Match, index: int, data: TensorDataset) -> None:
-        self._workload = workloads.load(match.setting.model)
-        torch.manual_seed(match.seed)
+    def __init__(self, workload: Workload, seed: int, index: int, data: TensorDataset) -> None:
+        self._workload = workload
+        torch.manual_seed(seed)
         self.model = self._workload.build_model()
         trained = [each for each in self.model.parameters() if each.requires_grad]
         self.optimizer = torch.optim.AdamW(trained, self._workload.learning_rate, fused=True)
         self.data = data
-        self._random = torch.Generator().manual_seed(1000 * match.seed + index)
+        self._random = torch.Generator().manual_seed(1000 * seed + index)
 
     def train(self, steps: int) -> None:
         """Take optimizer steps."""
         shape = (steps, self._workload.batch_size)
         for picks in torch.randint(len(self.data), shape, generator=self._random):
             self.optimizer.zero_grad()
-            workloads.loss(self.model, self.data[picks]).backward()
+            self._loss(self.data[picks]).backward()
             self.optimizer.step()
+
+    def _loss(self, batch: Batch) -> Tensor:
+        return workloads.loss(self.model, batch)
 
 
 class Arena:
     """The members and the agreed state of one run.
 
     Attributes:
+        model: Holds the agreed weights after each round.
         dropped: How many honest updates, and how many of the attackers', the screen has dropped.
         seconds: One member's CPU time for training, and for judging.
     """
 
-    def __init__(self, match: Match) -> None:
+    def __init__(self, match: Match, workload: Workload) -> None:
         setting = match.setting
         self._match = match
-        self._workload = workload = workloads.load(setting.model)
+        self._workload = workload
         training = {
             name: getattr(workload, name) for name in ("rounds", "inner_steps", "batch_size")
         }
@@ -128,11 +133,11 @@ class Arena:
         if match.attack == HONEST_ALONE:  # they know that nobody attacks
             shards = shards[: -self._f]
             self._f = 0
-        self._honest = len(shards) - (self._f if match.attack in ATTACKS else 0)
+        self._honest = len(shards) - (0 if match.attack == NO_ATTACK else self._f)
         self._names = [PeerId(member.name) for member in self._run.members[: len(shards)]]
-        self._members = [Member(match, index, data) for index, data in enumerate(shards)]
-        self._spare_model = Member(match, 0, shards[0]).model
-        self.state = initial_state(self._spare_model, self._run)
+        self._members = [self._new_member(index, data) for index, data in enumerate(shards)]
+        self.model = Member(workload, match.seed, 0, shards[0]).model
+        self.state = initial_state(self.model, self._run)
         self._rounds = [
             LocalRound(member.model, [member.optimizer], (), self._run, start=self.state)
             for member in self._members
@@ -163,7 +168,7 @@ class Arena:
             if self._head_start and number + 1 < self._workload.rounds:
                 work.run_ahead()
                 self._train(member, self._head_start)
-        if self._match.attack in ATTACKS:
+        if self._honest < len(updates):
             updates = self._attack(updates)
         dropped = self._screen(updates) if self._match.screened else []
         kept = [
@@ -176,8 +181,11 @@ class Arena:
             work.settle(
                 RoundOutcome(number, accepted=True, void=False, reason="", state=self.state)
             )
-        self.state.load_into(self._spare_model)
-        return self._workload.quality(self._spare_model)
+        self.state.load_into(self.model)
+        return self._workload.quality(self.model)
+
+    def _new_member(self, index: int, data: TensorDataset) -> Member:
+        return Member(self._workload, self._match.seed, index, data)
 
     def _train(self, member: Member, steps: int) -> None:
         began = time.process_time()
@@ -225,7 +233,7 @@ class Arena:
         after = next_state(self._run, self.state, named, self._pipeline.rule, 0)
         view = View(
             self._workload,
-            self._spare_model,
+            self.model,
             layout,
             self.state.round,
             torch.cat([after.value(name) for name in layout.slices]),
@@ -250,13 +258,14 @@ def play(match: Match) -> dict[str, Any]:
     result: dict[str, Any] = asdict(match) | {"setting": str(match.setting)}
     if match.attack == ONE_MACHINE:
         setting = match.setting
-        member = Member(match, 0, workload.shards(setting.members, setting.alpha, match.seed)[0])
+        shards = workload.shards(setting.members, setting.alpha, match.seed)
+        member = Member(workload, match.seed, 0, shards[0])
         curve = []
         for _ in range(workload.rounds):
             member.train(workload.inner_steps)
             curve.append(workload.quality(member.model))
     else:
-        arena = Arena(match)
+        arena = Arena(match, workload)
         curve = [arena.play_round() for _ in range(workload.rounds)]
         result["dropped"] = arena.dropped
         result["judging_share"] = arena.seconds["judging"] / arena.seconds["training"]
