@@ -29,6 +29,7 @@ parser.add_argument("run", nargs="?", help="run file; without one, train alone")
 parser.add_argument("name", nargs="?", help="this member, if the directory has keys of several")
 parser.add_argument("--model", default="distilbert/distilgpt2", help="hub name or directory")
 parser.add_argument("--text", type=Path, default=DEFAULT_TEXT, help="this member's text file")
+parser.add_argument("--lr", type=float, default=2e-3, help="learning rate")
 args = parser.parse_args()
 
 tokenizer = AutoTokenizer.from_pretrained(args.model, trust_remote_code=False)
@@ -45,7 +46,7 @@ base = AutoModelForCausalLM.from_pretrained(
 )
 lora = LoraConfig(task_type="CAUSAL_LM", r=8, lora_alpha=16, target_modules="all-linear")
 model = get_peft_model(base, lora).to(device)
-optimizer = torch.optim.AdamW([p for p in model.parameters() if p.requires_grad], lr=2e-3)
+optimizer = torch.optim.AdamW([p for p in model.parameters() if p.requires_grad], lr=args.lr)
 
 
 def loss_of(batch: torch.Tensor) -> torch.Tensor:
@@ -76,11 +77,11 @@ swarm.score_with(lambda _, batch: loss_of(batch[0]), train_set)
 
 
 @swarm.on_round
-def evaluate(round: int) -> float:
+def evaluate(round: int) -> tuple[dict[str, float], int]:
     """Evaluate the agreed adapter, which is loaded after each round."""
     loss = held_out_loss()
     print(f"round {round}: held-out loss {loss:.4f}")
-    return loss
+    return {"loss": loss}, len(held_out)
 
 
 for (batch,) in swarm.batches(train_set):

@@ -1,0 +1,102 @@
+"""Members that type a page's commands, each in a directory of its own."""
+
+import os
+import re
+import shlex
+import signal
+import subprocess
+import sys
+import time
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
+from pathlib import Path
+
+from torchbft.storage.lock import lock_holder
+
+ROOT = Path(__file__).resolve().parents[2]
+SECONDS = 400.0
+PROGRAMS = {"torchbft": [sys.executable, "-m", "torchbft.cli.main"], "python": [sys.executable]}
+
+
+def blocks(page, language="console"):
+    """Return the page's code blocks, with continued lines joined."""
+    text = (ROOT / page).read_text("utf-8").replace("\\\n", "")
+    return re.findall(rf"```{language}\n(.*?)```", text, re.DOTALL)
+
+
+class Command:
+    """A running command, whose prompts are answered with yes."""
+
+    def __init__(self, line, folder, log, env):
+        program, *words = shlex.split(line, comments=True)
+        self.line, self._log = line, log
+        with log.open("w") as out:
+            self.process = subprocess.Popen(
+                [*PROGRAMS[program], *words],
+                cwd=folder, env=env, stdin=subprocess.PIPE, stdout=out, stderr=out, text=True,
+            )  # fmt: skip
+        self.process.stdin.write("y\n")
+        self.process.stdin.close()
+
+    @property
+    def output(self):
+        return self._log.read_text()
+
+    def wait_for(self, pattern, count=1):
+        """Wait until the output has so many matches, and return them."""
+        end = time.monotonic() + SECONDS
+        while True:
+            has_ended = self.process.poll() is not None
+            if len(found := re.findall(pattern, self.output)) >= count:
+                return found
+            assert not has_ended, f"{self.line}\n{self.output}"
+            assert time.monotonic() < end, f"{self.line}\n{self.output}"
+            time.sleep(0.2)
+
+    def tokens(self, count):
+        return self.wait_for(r"(?m)^(tbft1\w+)\n", count)
+
+    def finish(self):
+        """Wait for the command to succeed, and return its output."""
+        with suppress(subprocess.TimeoutExpired):
+            self.process.wait(SECONDS)
+        assert self.process.returncode == 0, f"{self.line}\n{self.output}"
+        return self.output
+
+
+class Hosts:
+    """The members' machines. With ``network``, each is in its own network namespace."""
+
+    def __init__(self, root, names, network=None, env=None):
+        self.root, self.names, self._network = root, list(names), network
+        self.env = {**os.environ, "PYTHONUNBUFFERED": "1", **(env or {})}
+        self._commands = []
+        for name in names:
+            (root / name).mkdir()
+
+    def __enter__(self):
+        return self
+
+    def __exit__(self, *exception):
+        for command in self._commands:
+            command.process.kill()
+            command.process.wait()
+        for home in self.root.glob("*/peers/*"):
+            if (pid := lock_holder(home)) is not None:
+                with suppress(ProcessLookupError):
+                    os.kill(pid, signal.SIGKILL)
+
+    def start(self, name, line):
+        def start():
+            if self._network is not None:
+                self._network.enter(self.names.index(name))
+            log = self.root / f"{len(self._commands):02}-{name}.out"
+            return Command(line, self.root / name, log, self.env)
+
+        with ThreadPoolExecutor(1) as thread:  # only this thread enters the namespace
+            self._commands.append(thread.submit(start).result())
+        return self._commands[-1]
+
+    def run(self, name, block):
+        """Run a block's commands one after another, and return their outputs."""
+        return [self.start(name, line).finish() for line in block.splitlines()]
