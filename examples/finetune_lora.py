@@ -90,3 +90,5 @@ for (batch,) in swarm.batches(train_set):
     optimizer.step()
 
 print(f"{swarm.over.status}; agreed root {swarm.state.root().hex()}")
+if swarm.over.status != "finished":
+    raise SystemExit(f"the run did not finish: {swarm.over.reason}")

@@ -41,7 +41,7 @@ def main(arguments: Sequence[str] | None = None, task_name: str = "fashion_mnist
         print(f"error: {error} [{error.code}]\nhint: {error.hint}", file=sys.stderr)
         return 1
     print(f"{over.status} after round {over.state.round - 1}: root {over.state.root().hex()[:16]}")
-    return 0
+    return 0 if over.status == "finished" else 1
 
 
 def train_alone(task: torchbft.Task, rounds: int, inner_steps: int) -> torchbft.RunOver:
