@@ -42,7 +42,7 @@ from torchbft.protocols.round.features.pacing.statements import Pace
 from torchbft.protocols.round.features.rollouts.records import Finding as RolloutFinding
 from torchbft.protocols.round.features.rollouts.statements import RolloutVerdict
 from torchbft.protocols.round.ledger import messages as m
-from torchbft.protocols.round.ledger.changes import Admit
+from torchbft.protocols.round.ledger.changes import Admit, Move
 from torchbft.protocols.round.ledger.state import decode_state, feature
 from torchbft.protocols.round.ledger.transition import apply_block
 from torchbft.sim.round.adversaries import ByzantineWrapper
@@ -125,6 +125,7 @@ def unprompted(run, state, author, c):
         (
             m.Abstention(*head, "no update"),
             m.StopVote(*head),
+            m.MoveNotice(*head, Move(c.pick((author, "d")), c.pick(("moved", "")), turn, 0)),
             Pace(*head, 1),
             SetStake(*head, c.pick((0, 1000, 10**6))),
             SeatRequest(*head, forged_claim(run, b"", c), False),

@@ -2,15 +2,17 @@
 
 from __future__ import annotations
 
+import shutil
 from collections.abc import Sequence
 
 import msgspec
 import tomli_w
+from msgspec.structs import replace
 
 from node_swarm import LocalSwarm, free_ports
 from torchbft.primitives.ids import PeerId
 from torchbft.primitives.runspec import VOTED_DOMAIN, Member, new_member, voted_body
-from torchbft.protocols.round.ledger.changes import Admit, Change, Remove, Rotate
+from torchbft.protocols.round.ledger.changes import Admit, Change, Remove, Replace, Rotate
 from torchbft.storage import keystore
 from torchbft.storage.peer_keys import PeerKeys
 
@@ -93,3 +95,40 @@ async def replace_the_founder(swarm: LocalSwarm) -> None:
     swarm.up(third)
     all_want(swarm, admit, who=[second])
     await swarm.until(lambda: accepted(third) == (second, third))
+
+
+async def move_and_replace(swarm: LocalSwarm) -> None:
+    """Lose peer-d, move peer-a, and replace peer-d. Each step needs all three that are left."""
+    a, b, c, d = swarm.names
+
+    async def counted(*names: PeerId) -> None:
+        before = max(swarm.rounds(b), default=-1)
+        ended = swarm.rounds
+        await swarm.until(
+            lambda: any(n > before and r.accepted == names for n, r in ended(b).items())
+        )
+
+    for name in swarm.names:
+        swarm.up(name)
+    await counted(a, b, c, d)
+    await swarm.down(d)
+    await swarm.down(a)
+    shutil.rmtree(swarm.folder / d)
+    port, ledger_port = free_ports(2)
+    swarm.entries[a] = replace(swarm.run.member(a), port=port, ledger_port=ledger_port)
+    keystore.save_changed_entry(swarm.run, swarm.folder / a, swarm.entries[a])
+    swarm.up(a)
+    await swarm.until(lambda: f"{a} is now at 127.0.0.1:{port}" in swarm.notices(b))
+    all_want(swarm, successor(swarm, d), who=[a, b, c])
+    await swarm.until(lambda: f"replaced by vote: {d}" in swarm.notices(b))
+    swarm.up(d)
+    await counted(a, b, c, d)
+    await swarm.down(c)
+    await counted(a, b, d)
+
+
+def successor(swarm: LocalSwarm, name: PeerId) -> Replace:
+    """Create new keys in a member's empty directory, and return the change that installs them."""
+    change = Replace(newcomer(swarm, name))
+    keystore.save_changed_entry(swarm.run, swarm.folder / name, swarm.entries[name])
+    return change

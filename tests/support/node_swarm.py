@@ -130,6 +130,7 @@ class LocalSwarm:
         ledger: Ledger = EMBEDDED,
         limit: float = LIMIT,
         timing: Timing = TIMING,
+        version: int = 1,
     ) -> None:
         self.limit = limit
         names = [PeerId(f"peer-{letter}") for letter in "abcdefg"[:count]]
@@ -148,6 +149,7 @@ class LocalSwarm:
         )
         self.run = RunSpec(
             name="swarm",
+            version=version,
             seed="33" * 32,
             members=members,
             training=Training(rounds=rounds, inner_steps=1),

@@ -8,6 +8,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable, Collection, Iterable
 from contextlib import suppress
+from dataclasses import replace
 from pathlib import Path
 
 from torchbft.cometbft.address_book import AddressBook, PeerAddress
@@ -209,9 +210,12 @@ class CometBftEngine:
         return keys
 
     def _address_book(self) -> AddressBook:
-        """Return the current members, plus this one if its admission has not been seen yet."""
+        """Return the current members, with this one as it is here. The ledger may not know yet."""
         book = self._members()
-        return book if book.get(self._me) else AddressBook((*book.peers, self._own_address))
+        if (listed := book.get(self._me)) is None:
+            return AddressBook((*book.peers, self._own_address))
+        own = replace(self._own_address, power=listed.power)
+        return AddressBook(tuple(own if peer is listed else peer for peer in book.peers))
 
     async def _prepare(self) -> list[str]:
         """Write the configuration for the next start, and return the command line."""

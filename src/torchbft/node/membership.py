@@ -7,12 +7,14 @@ from collections.abc import Sequence
 from pathlib import Path
 
 from torchbft.net.endpoint import Contact
+from torchbft.net.ports import format_address
 from torchbft.node.context import NodeContext
 from torchbft.primitives.errors import TorchbftError
 from torchbft.primitives.ids import PeerId
 from torchbft.primitives.runspec import Member
 from torchbft.protocols.peer import EraseKey
-from torchbft.protocols.round.ledger.changes import Change, describe_change
+from torchbft.protocols.round.ledger.changes import Move, Proposal, describe_change
+from torchbft.protocols.round.ledger.membership import is_in_force, move_to
 from torchbft.protocols.round.ledger.queries import unknown_members
 from torchbft.protocols.round.ledger.state import LedgerState, RoundPhase
 from torchbft.protocols.round.roles.interface import KeyAdded, ProposalStatus, SetProposals
@@ -41,15 +43,18 @@ def contacts(
 
 
 def is_voted_out(state: LedgerState, own: Member, folder: Path) -> bool:
-    """Return whether a member has been removed and the run needs nothing more from it.
+    """Return whether a member has been removed or replaced and the run needs nothing more from it.
 
     It is still needed while it owes a root signature, and during an epoch change, when the old
     validators must finalize the next block. A member with a newer voting key in ``folder`` is being
     readmitted, and stays.
     """
+    me = state.member(own.name)
+    is_retired = any(key.voting.hex() == own.voting for key in state.retired)
+    if me is not None and is_retired and me.identity.hex() != own.identity:
+        return True  # the others no longer accept a replaced identity, so it cannot help
     if state.phase == RoundPhase.READY:
         return False
-    me = state.member(own.name)
     if me is None or not me.left or state.current.member(me.name) is not None:
         return False
     newest = [own.voting, *(key.public.hex() for key in keystore.rotated_keys(folder))][-1]
@@ -68,7 +73,11 @@ class MembershipService:
 
     def __init__(self, node: NodeContext, own: Member) -> None:
         self._node, self._own, self._extra = node, own, keystore.load_contacts(node.folder)
-        self._proposals: tuple[Change, ...] = ()
+        self._proposals: tuple[Proposal, ...] = ()
+        # Only the address that this node has bound is announced, so a move needs a restart.
+        has_moved = own.host and own in keystore.changed_entry(node.run, node.folder)
+        is_due = has_moved and not is_in_force(node.state, move_to(own))
+        self._moves = (move_to(own),) if is_due else ()
         self._loaded_keys: set[bytes] = set()
 
     def reload(self) -> None:
@@ -77,7 +86,7 @@ class MembershipService:
             if key.public not in self._loaded_keys:
                 self._loaded_keys.add(key.public)
                 self._node.effects.feed(KeyAdded(key))
-        proposals = keystore.load_proposals(self._node.folder)
+        proposals = (*keystore.load_proposals(self._node.folder), *self._moves)
         if proposals != self._proposals:
             self._proposals = proposals
             self._node.effects.feed(SetProposals(proposals))
@@ -95,22 +104,35 @@ class MembershipService:
         """Log what became of a proposal, and delete it once it is in force."""
         status = "is in force" if effect.in_force else f"cannot be voted for now: {effect.reason}"
         self._node.notice(f"{describe_change(effect.change)}: {status}")
-        if effect.in_force:
+        if not effect.in_force:
+            return
+        if isinstance(effect.change, Move):
+            self._moves = ()
+        else:
             keystore.remove_proposal(self._node.folder, effect.change)
-            self._proposals = keystore.load_proposals(self._node.folder)
+        self._proposals = tuple(x for x in self._proposals if x != effect.change)
 
     def update_roster(self) -> None:
-        """Connect to newly admitted members and disconnect from removed ones."""
+        """Connect to new members and addresses, and disconnect from removed and replaced keys."""
         node, endpoint = self._node, self._node.control.endpoint
         roster, before = contacts(node.state, self._own, self._extra), endpoint.roster
         if roster == before:
             return
+        changed = {name for name in roster.keys() & before.keys() if roster[name] != before[name]}
+        replaced = {name for name in changed if roster[name].public != before[name].public}
+        if replaced:  # connections go by name, so the old key's would pass for the successor's
+            endpoint.update_roster({x: one for x, one in roster.items() if x not in replaced})
+            node.control.connect_all()
         endpoint.update_roster(roster)
         node.control.connect_all()
         removed, admitted = before.keys() - roster.keys(), roster.keys() - before.keys()
-        for name in removed:
+        for name in removed | replaced:
             node.data.disconnect(name)
         how = "" if node.run.stake else " by vote"  # stake also takes and gives up seats
-        for verb, names in (("admitted", admitted), ("removed", removed)):
+        for verb, names in (("admitted", admitted), ("removed", removed), ("replaced", replaced)):
             if names:
                 node.notice(f"{verb}{how}: {', '.join(sorted(names))}")
+        for name in sorted(changed):
+            old, new = before[name], roster[name]
+            if new.host and (old.host, old.port) != (new.host, new.port):
+                node.notice(f"{name} is now at {format_address(new.host, new.port)}")

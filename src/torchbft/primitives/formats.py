@@ -282,6 +282,13 @@ class Format:
     )
     has_shared_metrics = _addition(4, "[Shared metrics](docs/protocol/metrics.md)")
     has_parent = _addition(4, "A run may [continue another](docs/guides/continuing.md)")
+    has_moves = _addition(4, "A member can [change its address](docs/protocol/round.md#moves)")
+    has_replacements = _addition(
+        4, "Members can [replace one of them](docs/protocol/round.md#replacements) by vote"
+    )
+    has_serving_runs = _addition(
+        4, "`serve` marks a [run for serving](docs/paths/verified-serving.md)"
+    )
     limits_inactive_jurors = Flag(
         4, ("The limit of f inactive members counts", "all contributors", "only the jury")
     )

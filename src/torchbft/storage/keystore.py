@@ -14,7 +14,7 @@ from pathlib import Path
 from typing import cast
 
 import tomli_w
-from msgspec import to_builtins
+from msgspec import Struct, to_builtins
 
 from torchbft.primitives.errors import ConfigError, DecodeError
 from torchbft.primitives.filesync import sync_file
@@ -29,6 +29,8 @@ PROPOSALS_DIR = "wishes"
 """Directory of the membership changes that this member's operator votes for."""
 CONTACTS_DIR = "contacts"
 """Directory of the entries of members that are not in the run file, to reach the run through."""
+ENTRY_FILE = "entry.toml"
+"""The entry of a member that has moved or is a successor. It overrides the run file's."""
 VOTING_KEY = "voting.key"
 ROTATED = "voting-*.key"
 """File names of the voting keys created by rotations."""
@@ -51,13 +53,33 @@ def _read_entry(path: Path) -> tuple[Member, ...]:
     return ()
 
 
+class _ChangedEntry(Struct, frozen=True, forbid_unknown_fields=True):
+    run_id: str
+    member: Member
+
+
+def save_changed_entry(run: RunSpec, folder: Path, member: Member) -> None:
+    """Make ``member`` this peer's entry for the rest of one run. Raises StorageError."""
+    text = tomli_w.dumps(to_builtins(_ChangedEntry(run.run_id.hex(), member)))
+    replace_file(folder / ENTRY_FILE, lambda temporary: temporary.write_text(text, "utf-8"))
+
+
+def changed_entry(run: RunSpec, folder: Path) -> tuple[Member, ...]:
+    """Return what ``save_changed_entry`` saved for this run as a 1-tuple, or an empty tuple."""
+    with suppress(DecodeError):
+        saved = decode_toml(read_text(folder / ENTRY_FILE, MAX_RUN_FILE_BYTES), _ChangedEntry)
+        if saved.run_id == run.run_id.hex():
+            return (saved.member,)
+    return ()
+
+
 def member_entry(run: RunSpec, folder: Path, name: str) -> Member:
-    """Return a member's entry from the run file, or from ``member.toml`` if it was admitted later.
+    """Return a member's entry: a changed one, else the run file's, else that in ``member.toml``.
 
     Raises:
-        ConfigError: Neither file has a member of that name.
+        ConfigError: No file has a member of that name.
     """
-    for member in (*run.members, *own_entry(folder)):
+    for member in (*changed_entry(run, folder), *run.members, *own_entry(folder)):
         if member.name == name:
             return member
     return run.member(name)

@@ -101,11 +101,13 @@ class PeerKeys:
             rotated = rotated_keys(folder) if what == "voting" and folder is not None else []
             if listed not in (each.public.hex() for each in (key, *rotated)):
                 new = f"torchbft init --name {name if what == 'voting' else 'ANOTHER'}"
+                lost = f"; for keys lost during the run: torchbft members run.toml replace {name}"
                 raise ConfigError(
                     f"the {what} key of {name!r} is not the one in the roster",
                     where=str(folder) if folder is not None else f"run file {run.name!r}",
                     hint="use the directory with the admitted keys; to use new keys, run"
-                    f" {new} and torchbft request, and have the members admit the request",
+                    f" {new} and torchbft request, and have the members admit the request"
+                    + (lost if what == "identity" and run.format.has_replacements else ""),
                     code="key-not-in-roster",
                 )
 

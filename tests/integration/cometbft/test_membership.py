@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 from comet_swarm import needs_cometbft
 
-from membership import all_want, newcomer, replace_the_founder, rotation
+from membership import all_want, move_and_replace, newcomer, replace_the_founder, rotation
 from node_swarm import LocalSwarm, run_swarm
 from torchbft.cometbft.sync.block_follower import CHAIN_LOG
 from torchbft.primitives import telemetry
@@ -129,3 +129,13 @@ def test_a_newcomer_joins_through_a_contact_after_all_founders_have_left(tmp_pat
     swarm = LocalSwarm(tmp_path, count=1, rounds=ROUNDS, ledger=Ledger(kind="cometbft"), limit=240)
     run_swarm(swarm, replace_the_founder)
     assert [member.name for member in state_of(swarm, C).current.validators] == [B, C]
+
+
+def test_one_member_moves_and_a_lost_one_is_replaced(tmp_path: Path) -> None:
+    ledger = Ledger(kind="cometbft")
+    swarm = LocalSwarm(tmp_path / "peers", rounds=ROUNDS, ledger=ledger, limit=240, version=4)
+    (tmp_path / "run.toml").write_text(dump_run(swarm.run))
+    run_swarm(swarm, move_and_replace)
+    verdict = verify(tmp_path)
+    assert verdict.ok, verdict.problems
+    assert verdict.convicted == ()

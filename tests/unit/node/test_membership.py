@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import shutil
 from functools import partial
 from pathlib import Path
 from types import SimpleNamespace
@@ -12,7 +13,7 @@ import pytest
 from msgspec.structs import replace
 
 from checks import raises
-from membership import all_want, newcomer, replace_the_founder, returning, rotation
+from membership import all_want, newcomer, replace_the_founder, returning, rotation, successor
 from node_swarm import LocalSwarm, run_swarm
 from torchbft.node import admin
 from torchbft.node.membership import MembershipService, contacts, is_voted_out
@@ -23,6 +24,7 @@ from torchbft.primitives.keys import SigningKey
 from torchbft.primitives.runspec import Member, dump_run, new_member
 from torchbft.protocols.peer import EraseKey
 from torchbft.protocols.round.ledger.changes import Remove
+from torchbft.protocols.round.ledger.membership import planned_roster
 from torchbft.protocols.round.ledger.state import (
     GenesisConfig,
     RoundPhase,
@@ -176,7 +178,7 @@ def test_a_failure_to_erase_a_key_is_logged_and_not_raised(
     recorded: list[str] = []
     swarm = LocalSwarm(tmp_path)
     node: Any = SimpleNamespace(
-        folder=tmp_path / A, notice=lambda text, level=0: recorded.append(text)
+        run=swarm.run, folder=tmp_path / A, notice=lambda text, level=0: recorded.append(text)
     )
     service = MembershipService(node, swarm.run.member(A))
 
@@ -304,3 +306,32 @@ def test_a_newcomer_is_accused_of_absence_only_after_it_has_joined(tmp_path: Pat
         assert accused(swarm) & {n for n, why in absences(swarm).items() if why == "no-commitment"}
 
     run_swarm(LocalSwarm(tmp_path, rounds=5000), story)
+
+
+def test_a_replaced_key_loses_its_connections_while_its_node_still_runs(tmp_path: Path) -> None:
+    swarm = LocalSwarm(tmp_path, rounds=10_000, version=4)
+
+    async def scenario(swarm: LocalSwarm) -> None:
+        for name in swarm.names:
+            swarm.up(name)
+        await swarm.until(lambda: has_begun(swarm))
+        control = swarm.hosts[A]._node.control
+        await swarm.until(lambda: D in control.connected())
+        elsewhere = LocalSwarm(tmp_path / "elsewhere", count=1)
+        elsewhere.run = swarm.run
+        all_want(swarm, successor(elsewhere, D), who=(A, B, C))
+        await swarm.until(lambda: f"replaced by vote: {D}" in swarm.notices(A))
+        await swarm.until(lambda: D not in control.connected())
+
+    run_swarm(swarm, scenario)
+
+
+def test_a_replaced_member_is_voted_out_but_its_successor_is_not(tmp_path: Path) -> None:
+    swarm = LocalSwarm(tmp_path, version=4)
+    old, state = swarm.run.member(D), genesis_state(GenesisConfig.from_run(swarm.run))
+    shutil.rmtree(tmp_path / D)
+    change = successor(swarm, D)
+    roster, _ = planned_roster(replace(state, passed=(change,)))
+    after = replace(state, members=roster.members, retired=roster.retired)
+    assert [is_voted_out(x, old, tmp_path / D) for x in (state, after)] == [False, True]
+    assert not any(is_voted_out(x, swarm.entries[D], tmp_path / D) for x in (state, after))

@@ -11,6 +11,7 @@ import dataclasses
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from operator import attrgetter
+from random import Random
 
 from msgspec import UNSET
 from msgspec.structs import replace
@@ -22,7 +23,9 @@ from torchbft.primitives.features import Feature, features, parts
 from torchbft.primitives.ids import PeerId
 from torchbft.primitives.runspec import LATEST_VERSION, Member, RunSpec, new_member
 from torchbft.primitives.spelling import did_you_mean
-from torchbft.protocols.round.ledger.changes import Change, Remove
+from torchbft.protocols.peer import BlockCommitted
+from torchbft.protocols.round.ledger.changes import Move, Proposal, Remove
+from torchbft.protocols.round.ledger.membership import is_in_force
 from torchbft.protocols.round.ledger.messages import ParsedTx
 from torchbft.sim.pbft.invariants import Checker
 from torchbft.sim.round.adversaries import ATTACKERS, MALFORMED
@@ -42,6 +45,9 @@ CHANGES = (
 )
 """Sequences of membership changes, after each of which the attackers are at most f. An attacker
 that is admitted is not a founder, so that its admission can raise f."""
+
+MOVE_SHARE, REPLACE_SHARE = 0.2, 0.3
+"""The shares of the runs that allow it in which a member moves, or is lost and replaced."""
 
 MIXED_SHARE = 0.75
 """The share of attackers that mix behaviours. The others play one attack from the start."""
@@ -136,18 +142,20 @@ class FeatureFuzzer(RoundFuzzer):
         run = replace(
             run, members=tuple(sorted((*run.members, *majority.values()), key=attrgetter("name")))
         )
+        if not (late or majority):
+            attackers = self._draw_operations(run)
         outsiders = {
             PeerId(name): attacks
             for part in parts("simulator", run)
             for name, attacks in part.outsiders(run).items()
         }
-        joiners = [*late, *[self.joiner] * ("join" in changes), *outsiders]
+        joiners = [*late, *[self.joiner] * ("join" in self.parameters.changes), *outsiders]
         everyone = (*attackers, *(name for name, attacks in outsiders.items() if attacks))
         peers = sorted({*(PeerId(member.name) for member in run.members), *joiners})
         drawn = {
             name: draw_mixed(random, run.training.rounds, peers, everyone) for name in everyone
         }
-        for name, kind in zip(attackers, self.parameters.attackers, strict=True):
+        for name, kind in zip(attackers, self.parameters.attackers, strict=False):
             if random.random() >= MIXED_SHARE and name not in late:
                 attack = sha256("sim/attack", self.seed.to_bytes(8, "big"))
                 drawn[name] = kind, ATTACKERS[kind](attack, everyone)
@@ -169,6 +177,21 @@ class FeatureFuzzer(RoundFuzzer):
         for part in harness.parts:
             part.disturb(random)
         return harness
+
+    def _draw_operations(self, run: RunSpec) -> tuple[PeerId, ...]:
+        """Draw a move and a replacement, and return the attackers.
+
+        A lost member counts against f, so the last attacker is honest and is lost instead.
+        """
+        random = Random(f"operations/{self.seed}")  # which leaves the seed's other draws alone
+        changes, attackers = self.parameters.changes, self._attackers
+        can_replace = run.format.has_replacements and attackers and not run.stake
+        if can_replace and random.random() < REPLACE_SHARE:
+            changes, attackers = ("replace",), attackers[:-1]
+        if run.format.has_moves and random.random() < MOVE_SHARE:
+            changes = ("move", *changes)
+        self.parameters = dataclasses.replace(self.parameters, changes=changes)
+        return attackers
 
     def _with_features(self, run: RunSpec) -> RunSpec:
         """Enable one feature, and each further one with even odds, unless it conflicts."""
@@ -194,13 +217,26 @@ class FeatureFuzzer(RoundFuzzer):
         self.harness.checkers.append(trigger)
         return clock.at(1.5 * SAFETY_SECONDS, trigger.fire)
 
-    def change_for(self, what: str) -> Change:
-        """Also admit or remove the last attacker."""
+    def change_for(self, what: str) -> Proposal:
+        """Also move a member, replace the lost one, or admit or remove the last attacker."""
+        if what == "move":
+            movable = [x.name for x in self.harness.run.members if x.name in self.harness.honest]
+            return Move(self.random.choice(movable), "moved", 1, 0)
+        if what == "replace":
+            change = self.harness.lose(self._attackers[-1])
+            self.harness.start(self._attackers[-1])
+            return change
         if what == "admit-attacker":
             return admission_of(self.harness.run, self._attackers[-1])
         return (
             Remove(self._attackers[-1]) if what == "remove-attacker" else super().change_for(what)
         )
+
+    def on_block(self, peer: PeerId, done: BlockCommitted) -> None:
+        """Also go on after a move, which has no event."""
+        super().on_block(peer, done)
+        if isinstance(self.proposal, Move) and is_in_force(self.harness.state, self.proposal):
+            self.propose_next()
 
     def liveness_phase(self) -> list[str]:
         """Also end the faults of the side jobs, which may outlast those of the network.

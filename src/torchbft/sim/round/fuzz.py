@@ -25,7 +25,7 @@ from torchbft.primitives.faults import FaultModel
 from torchbft.primitives.ids import PeerId, Round
 from torchbft.primitives.runspec import RunSpec, Timing
 from torchbft.protocols.peer import BlockCommitted
-from torchbft.protocols.round.ledger.changes import Change, Remove
+from torchbft.protocols.round.ledger.changes import Proposal, Remove
 from torchbft.protocols.round.ledger.events import MembershipChanged, RoundDecided
 from torchbft.protocols.round.roles.interface import RootAgreed, VoidRequested
 from torchbft.sim.round.adversaries import ATTACKERS, MALFORMED
@@ -205,7 +205,7 @@ class RoundFuzzer:
         self.signed_rounds: dict[PeerId, set[int]] = {name: set() for name in self.harness.honest}
         self.harness.listeners.append(self.on_effect)
         self.pending_changes = list(drawn.changes)
-        self.proposal: Change | None = None
+        self.proposal: Proposal | None = None
         self.epoch = 0
         self.was_halted = False
         self.harness.abstention_rate = drawn.abstention_rate
@@ -310,7 +310,7 @@ class RoundFuzzer:
         self.proposal = self.change_for(self.pending_changes.pop(0))
         self.harness.propose(self.proposal)
 
-    def change_for(self, what: str) -> Change:
+    def change_for(self, what: str) -> Proposal:
         """Return the change that a scenario calls ``join``, ``rotate`` or ``leave``."""
         members = [
             PeerId(x.name) for x in self.harness.run.members if x.name in self.harness.honest

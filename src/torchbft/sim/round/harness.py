@@ -44,7 +44,7 @@ from torchbft.protocols.peer import (
 )
 from torchbft.protocols.round.ledger.application import RoundApplication
 from torchbft.protocols.round.ledger.assignment import sample_count
-from torchbft.protocols.round.ledger.changes import Admit, Change, Rotate
+from torchbft.protocols.round.ledger.changes import Admit, Move, Proposal, Replace, Rotate
 from torchbft.protocols.round.ledger.events import RevealsClosed
 from torchbft.protocols.round.ledger.jury import counted
 from torchbft.protocols.round.ledger.messages import ParsedTx
@@ -82,6 +82,7 @@ from torchbft.sim.runtime.cluster import (
     reject_effect,
 )
 from torchbft.sim.runtime.dataplane import SimulatedDataPlane
+from torchbft.sim.runtime.disk import Disk
 from torchbft.sim.runtime.faults import HEALTHY
 from torchbft.sim.runtime.network import Network, NetworkConditions
 from torchbft.sim.runtime.validator_history import ValidatorHistory
@@ -286,9 +287,10 @@ class RoundHarness(ClusterObserver):
         self.listeners: list[Callable[[PeerId, Effect], None]] = []
         self.finished: set[PeerId] = set()
         self.halted: dict[PeerId, str] = {}
-        self.proposals: tuple[Change, ...] = ()
+        self.proposals: tuple[Proposal, ...] = ()
         """The membership changes that all honest operators vote for."""
         self._rings = {name: KeyRing(key_of(name)) for name in self.names}
+        self._secrets = {name: sha256("sim/secret", name.encode()) for name in self.names}
         self.abstention_rate = 0.0
         """Probability that a trainer has no update at the end of a round."""
         self.pauses: dict[int, float] = {}
@@ -374,7 +376,7 @@ class RoundHarness(ClusterObserver):
         ]
 
     def _build(self, name: PeerId, records: Records) -> SimulatedMachine:
-        secret = sha256("sim/secret", name.encode())
+        secret = self._secrets[name]
         if name in self.byzantine:
             return self.byzantine[name](self.run, name, key_of(name), secret, records)
         for checker in self.checkers:
@@ -388,7 +390,7 @@ class RoundHarness(ClusterObserver):
                 self.models[name].restart()
                 self.cluster.start(name)
                 if self.cluster.is_up(name):
-                    self.cluster.feed(name, rounds.SetProposals(self.proposals))
+                    self.cluster.feed(name, self._proposals_of(name))
                     self.models[name].report()
                     self._report_payloads(name)
 
@@ -399,11 +401,32 @@ class RoundHarness(ClusterObserver):
             others = tuple(other for other in running if other != name)
             self.cluster.feed(name, rounds.ConnectionsChanged(others))
 
-    def propose(self, *changes: Change) -> None:
-        """Make all honest operators vote for exactly these membership changes."""
+    def propose(self, *changes: Proposal) -> None:
+        """Make all honest operators vote for exactly these changes, and announce their moves."""
         self.proposals = changes
         for name in self.honest:
-            self.cluster.feed(name, rounds.SetProposals(changes))
+            self.cluster.feed(name, self._proposals_of(name))
+
+    def _proposals_of(self, name: PeerId) -> rounds.SetProposals:
+        own = (x for x in self.proposals if not isinstance(x, Move) or x.name == name)
+        return rounds.SetProposals(tuple(own))
+
+    def lose(self, name: PeerId) -> Replace:
+        """Destroy a founder's keys, logs and model, and return the change that replaces it.
+
+        The successor is down until it is started.
+        """
+        self.cluster.crash(name)
+        self.finished.discard(name)
+        identity, key = identity_of(f"{name}/successor"), key_of(f"{name}/successor")
+        self._rings[name] = KeyRing(key)
+        self._secrets[name] = sha256("sim/secret", key.public)
+        self.cluster.nodes[name].disk = Disk()
+        self.models[name].wipe()
+        certificate = identity.sign(VOTED_DOMAIN, voted_body(self.run.run_id, name, key.public))
+        old = self.run.member(name)
+        keys = identity.public, key.public, certificate
+        return Replace(Admit(name, *keys, "successor", 1, 1, old.contributor, old.validator))
 
     def request_stop(self, name: PeerId) -> None:
         """Make a peer's user vote to stop the run. The request is lost if the peer is down."""

@@ -54,6 +54,11 @@ class SimulatedModel:
         while self._aggregates:
             self._plane.drop(self._peer, self._aggregates.pop())
 
+    def wipe(self) -> None:
+        """Lose the disk too."""
+        self.number, self.root = -1, START_ROOT
+        self._previous = None
+
     def store_aggregate(self, number: Round, root: bytes, length: int) -> None:
         """Keep an aggregate, and report it to the peer's machine."""
         self._plane.put(self._peer, root, length)

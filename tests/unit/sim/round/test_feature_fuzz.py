@@ -156,3 +156,14 @@ def test_a_lost_unit_and_an_honest_members_slash_are_violations():
     assert "were issued" in violations(pool=staked.funds.pool + 1)[0]
     accounts = tuple(structs.replace(account, slashed=1) for account in staked.funds.accounts)
     assert "is honest but was slashed" in violations(accounts=accounts)[-1]
+
+
+def test_moves_and_replacements_are_drawn_from_version_4_on():
+    def fuzzers(version):
+        return (FeatureFuzzer(seed, 4, 1, ["credit"], version) for seed in range(40))
+
+    assert not any({"move", "replace"} & set(one.parameters.changes) for one in fuzzers(3))
+    fuzzer = next(one for one in fuzzers(4) if one.parameters.changes == ("move", "replace"))
+    result = fuzzer.play()
+    assert result.safety_violations + result.liveness_failures == []
+    assert "successor" in {member.host for member in fuzzer.harness.state.members}

@@ -12,7 +12,7 @@ from torchbft.primitives.runspec import Timing
 from torchbft.protocols.pbft.certificates import ValidatorSet
 from torchbft.protocols.pbft.chain import FinalizedChain
 from torchbft.protocols.round.ledger import events
-from torchbft.protocols.round.ledger.changes import Change, Remove
+from torchbft.protocols.round.ledger.changes import Change, Move, Remove
 from torchbft.protocols.round.ledger.membership import is_in_force
 from torchbft.protocols.round.ledger.state import RoundState
 from torchbft.protocols.round.roles import interface
@@ -261,3 +261,19 @@ def test_a_joiner_verifies_old_blocks_with_their_own_validator_sets() -> None:
     sets = {tuple(s.name for s in peers.history.validators(h)) for h in range(1, 30)}
     assert (A, B, C, D) in sets
     assert (A, B, C, E) in sets
+
+
+def test_three_of_four_move_one_member_and_replace_the_lost_one() -> None:
+    peers = RoundHarness(simulated_run((A, B, C, D), rounds=10, timing=QUICK, version=4))
+    peers.start()
+    run_until(peers, lambda: 0 in peers.roots.roots)
+    changes = Move(A, "a.example.org", 7800, 0), peers.lose(D)
+    peers.propose(*changes)
+    run_until(peers, lambda: are_in_force(peers, *changes, by=(A, B, C)))
+    peers.start(D)
+    first = peers.round_of(A)
+    run_until(peers, lambda: any(n >= first and D in x for n, x in peers.sets.decided.items()))
+    peers.cluster.crash(C)  # from here on, no quorum lacks the successor
+    run_until(peers, finished(peers, A, B, D))
+    assert all(len(peers.history.members(number)) == 4 for number in range(10))
+    assert (peers.sets.void, peers.accusations.named) == ({}, {})

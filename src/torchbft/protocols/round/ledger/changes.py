@@ -1,4 +1,4 @@
-"""Wire format of the membership changes that validators vote for."""
+"""Wire format of the membership changes that validators vote for, and of a member's move."""
 
 from __future__ import annotations
 
@@ -52,7 +52,34 @@ class Rotate(Wire, frozen=True, tag="rotate"):
     certificate: Bytes64
 
 
-Change = Admit | Remove | Rotate
+class Replace(Wire, frozen=True, tag="replace"):
+    """Give a member's name to new keys and a new address, without the old keys' consent.
+
+    The successor must have the member's roles. It keeps the member's power, whatever it asks for.
+    """
+
+    successor: Admit
+
+    @property
+    def name(self) -> str:
+        """The name of the member and of its successor."""
+        return self.successor.name
+
+
+Change = Admit | Remove | Rotate | Replace
+
+
+class Move(Wire, frozen=True, tag="move"):
+    """A member's new address. It takes no votes, but only that member can sign it."""
+
+    name: Name
+    host: Host
+    port: Port
+    ledger_port: Port
+
+
+Proposal = Change | Move
+"""What an operator asks its node to bring about."""
 
 
 def is_certified(run_id: bytes, identity: bytes, change: Admit | Rotate) -> bool:
@@ -61,13 +88,17 @@ def is_certified(run_id: bytes, identity: bytes, change: Admit | Rotate) -> bool
     return verify(identity, VOTED_DOMAIN, body, change.certificate)
 
 
-def describe_change(change: Change) -> str:
+def describe_change(change: Proposal) -> str:
     """Return a short human-readable description of a change.
 
     Example:
         >>> describe_change(Remove("alice"))
         'remove alice'
     """
+    if isinstance(change, Move):
+        return f"move {change.name} to {change.host}:{change.port}"
+    if isinstance(change, Replace):
+        return "replace" + describe_change(change.successor).removeprefix("admit")
     if isinstance(change, Admit):
         roles = [role for role in ("contributor", "validator") if getattr(change, role)]
         where = f" at {change.host}:{change.port}" if change.host else ""

@@ -21,7 +21,7 @@ from torchbft.primitives.keys import SIGNATURE_BYTES, verify
 from torchbft.primitives.wire import encode
 from torchbft.protocols.round.ledger import messages as m
 from torchbft.protocols.round.ledger.events import RootSigned
-from torchbft.protocols.round.ledger.membership import change_error
+from torchbft.protocols.round.ledger.membership import change_error, move_error
 from torchbft.protocols.round.ledger.progress import stop_voters
 from torchbft.protocols.round.ledger.rules import (
     CarryOver,
@@ -126,6 +126,14 @@ def _stop_error(vote: m.StopVote, state: LedgerState) -> str | None:
     return f"{vote.author} has already voted to stop" if vote.author in stop_voters(state) else None
 
 
+def _move_notice_error(notice: m.MoveNotice, state: LedgerState) -> str | None:
+    if notice.move.name != notice.author:
+        return f"{notice.author} cannot move {notice.move.name}"
+    if notice.round != state.current.number:  # or a delayed notice could undo a later one
+        return f"round {notice.round} is not the current round"
+    return move_error(state, notice.move)
+
+
 # --- verify ---------------------------------------------------------------------------------------
 
 
@@ -173,6 +181,13 @@ def _apply_void_vote(vote: m.VoidVote, state: LedgerState) -> Step:
     if decided.is_quorum(decided.authors("void")):
         state = state.with_round(replace(decided, verdict=RoundVerdict.VOID, reason="voted-void"))
     return state, []
+
+
+def _apply_move(notice: m.MoveNotice, state: LedgerState) -> Step:
+    move = notice.move
+    address = {"host": move.host, "port": move.port, "ledger_port": move.ledger_port}
+    members = tuple(replace(x, **address) if x.name == move.name else x for x in state.members)
+    return replace(state, members=members), []
 
 
 # The rows decide the hashed ledger state. Changing one needs a new run file version.
@@ -226,6 +241,10 @@ KINDS: Mapping[type[m.Statement], StatementKind] = {
         role=Role.CONTRIBUTOR, needs=Format.has_stop_votes, allows_convicted=False, convicts=False,
         limit=None, tracked=True, carry_over=CarryOver.IF_VALIDATOR, is_late=_never,
         check=_stop_error, verify=None, apply=None),
+    m.MoveNotice: StatementKind(
+        role=Role.MEMBER, needs=Format.has_moves, allows_convicted=False, convicts=False,
+        limit=None, tracked=False, carry_over=CarryOver.IF_VALIDATOR, is_late=_never,
+        check=_move_notice_error, verify=None, apply=_apply_move),
 }
 # fmt: on
 

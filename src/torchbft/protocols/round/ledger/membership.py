@@ -16,13 +16,16 @@ from msgspec.structs import asdict, replace
 
 from torchbft.primitives.abci import ValidatorUpdate
 from torchbft.primitives.faults import FaultModel
-from torchbft.primitives.runspec import roster_size_error
+from torchbft.primitives.runspec import Member, roster_size_error
 from torchbft.primitives.telemetry import VoteCount
 from torchbft.primitives.wire import encode
 from torchbft.protocols.round.ledger.changes import (
     Admit,
     Change,
+    Move,
+    Proposal,
     Remove,
+    Replace,
     describe_change,
     is_certified,
 )
@@ -134,6 +137,8 @@ class Roster:
 
 def _try_change(roster: Roster, change: Change, state: LedgerState) -> Roster | str:
     """Return the roster after a change, or the reason why the change is invalid."""
+    if isinstance(change, Replace) and not state.genesis.format.has_replacements:
+        return f"a run of version {state.genesis.version} cannot replace a member"
     if error := _precondition_error(roster, change, state.genesis.run_id):
         return error
     is_idle = isinstance(change, Admit) and not (change.contributor or change.validator)
@@ -175,6 +180,11 @@ def _precondition_error(roster: Roster, change: Change, run_id: bytes) -> str | 
         return None
     elif known.convicted:
         return f"{change.name} is convicted"
+    elif isinstance(change, Replace):
+        change = change.successor
+        if error := _succession_error(roster, change, known):
+            return error
+        identity = change.identity
     else:
         identity = known.identity
     if roster.has_key(change.voting):
@@ -193,6 +203,18 @@ def _admission_error(roster: Roster, change: Admit, known: LedgerMember | None) 
         return f"the name {change.name} belongs to another identity"
     if known is None and roster.has_key(change.identity):
         return "the identity key is already in use"
+    return _key_clash_error(roster, change)
+
+
+def _succession_error(roster: Roster, successor: Admit, known: LedgerMember) -> str | None:
+    if (successor.contributor, successor.validator) != (known.contributor, known.validator):
+        return f"the successor of {known.name} must have the same roles"
+    if roster.has_key(successor.identity):
+        return "the identity key is already in use"
+    return _key_clash_error(roster, successor)
+
+
+def _key_clash_error(roster: Roster, change: Admit) -> str | None:
     if change.identity == change.voting:
         return "the identity key and the voting key must differ"
     if any(change.ledger_id == m.ledger_id != "" for m in roster.members if m.name != change.name):
@@ -204,17 +226,25 @@ def _apply_change(roster: Roster, change: Change, last: int) -> Roster:
     """Apply a valid change. ``last`` is the last round of the old membership."""
     known = roster.member(change.name)
     if isinstance(change, Admit):
-        fields = {name: value for name, value in asdict(change).items() if name != "certificate"}
-        member = LedgerMember(**fields, since=last + 1)
-        if known is not None:
-            member = replace(member, credit=known.credit, inactive_count=known.inactive_count)
-        return roster.put(member)
+        return roster.put(_new_record(change, known, last + 1))
     assert known is not None, "_precondition_error has passed"
     old_key = RetiredKey(known.name, known.voting, min(known.since, last), last)
     if isinstance(change, Remove):
         removed = replace(known, left=True, contributor=False, validator=False, inactive=False)
         return roster.put(removed, old_key)
+    if isinstance(change, Replace):
+        successor = _new_record(change.successor, known, last + 1)
+        return roster.put(replace(successor, power=known.power), old_key)
     return roster.put(replace(known, voting=change.voting, since=last + 1), old_key)
+
+
+def _new_record(change: Admit, known: LedgerMember | None, since: int) -> LedgerMember:
+    """Return the record of an admitted member, with the counters of its name's earlier one."""
+    fields = {name: value for name, value in asdict(change).items() if name != "certificate"}
+    member = LedgerMember(**fields, since=since)
+    if known is None:
+        return member
+    return replace(member, credit=known.credit, inactive_count=known.inactive_count)
 
 
 def planned_roster(state: LedgerState) -> tuple[Roster, tuple[tuple[Change, str], ...]]:
@@ -237,15 +267,37 @@ def change_error(state: LedgerState, change: Change) -> str | None:
     return new if isinstance(new, str) else None
 
 
-def is_in_force(state: LedgerState, change: Change) -> bool:
+def move_error(state: LedgerState, move: Move) -> str | None:
+    """Return why a member cannot take this address, or None.
+
+    It may be another member's, or a Byzantine member could block a move by taking it first.
+    """
+    member = state.member(move.name)
+    if member is None or member.left:
+        return f"{move.name} is not a member"
+    if not member.host:  # which includes everyone whom a public token let in
+        return f"{move.name} was admitted without an address"
+    return None if move.host and move.port else "the new address needs a host and a port"
+
+
+def is_in_force(state: LedgerState, change: Proposal) -> bool:
     """Return whether the membership already reflects a change."""
     member = state.member(change.name)
+    if isinstance(change, Move):
+        return member is not None and change == move_to(member)
+    if isinstance(change, Replace):
+        return is_in_force(state, change.successor)
     if isinstance(change, Remove):
         return member is not None and member.left
     if member is None or member.left or member.voting != change.voting:
         return False
     # Any identity can certify another applicant's name and public voting key as its own.
     return not isinstance(change, Admit) or member.identity == change.identity
+
+
+def move_to(member: LedgerMember | Member) -> Move:
+    """Return the move to a member's address."""
+    return Move(member.name, member.host, member.port, member.ledger_port)
 
 
 # --- Votes ----------------------------------------------------------------------------------------

@@ -37,7 +37,7 @@ from torchbft.primitives.wire import (
     decode,
     encode,
 )
-from torchbft.protocols.round.ledger.changes import Change
+from torchbft.protocols.round.ledger.changes import Change, Move
 
 SIGN_DOMAIN = "round/statement"
 
@@ -181,6 +181,12 @@ class MembershipVote(Statement, frozen=True, tag="member"):
         return "member-" + sha256("round/change", encode(self.change)).hex()[:32]
 
 
+class MoveNotice(Statement, frozen=True, tag="move"):
+    """A member announces its own new address, which takes effect at once."""
+
+    move: Move
+
+
 class Abstention(Statement, frozen=True, tag=ABSTAIN_SLOT):
     """A contributor has no update for this round."""
 
@@ -204,6 +210,7 @@ CoreStatement = (
     | MembershipVote
     | Abstention
     | StopVote
+    | MoveNotice
 )
 
 

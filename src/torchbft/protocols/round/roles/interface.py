@@ -8,7 +8,7 @@ from torchbft.primitives.evidence import Evidence, Fault
 from torchbft.primitives.ids import Height, PeerId, Round
 from torchbft.primitives.keys import SigningKey
 from torchbft.protocols.round.ledger.assignment import Assignment
-from torchbft.protocols.round.ledger.changes import Change
+from torchbft.protocols.round.ledger.changes import Proposal
 from torchbft.protocols.round.ledger.events import Event
 from torchbft.protocols.round.ledger.state import LedgerSummary, PayloadRef
 
@@ -139,7 +139,7 @@ class VoidRequested:
 class SetProposals:
     """This peer's operator approves exactly these membership changes."""
 
-    changes: tuple[Change, ...]
+    changes: tuple[Proposal, ...]
 
 
 @dataclass(frozen=True, slots=True)
@@ -325,7 +325,7 @@ class ReportFault:
 class ProposalStatus:
     """An approved membership change is in force, or is invalid for now because of ``reason``."""
 
-    change: Change
+    change: Proposal
     in_force: bool
     reason: str
 

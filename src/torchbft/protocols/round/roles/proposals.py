@@ -1,13 +1,13 @@
-"""Vote for the membership changes that this peer's operator approves."""
+"""Vote for the membership changes that this peer's operator approves, and announce its move."""
 
 from __future__ import annotations
 
 from collections.abc import Iterable
 
 from torchbft.primitives.effects import Effect
-from torchbft.protocols.round.ledger.changes import Change
-from torchbft.protocols.round.ledger.membership import change_error, is_in_force
-from torchbft.protocols.round.ledger.messages import MembershipVote
+from torchbft.protocols.round.ledger.changes import Move, Proposal
+from torchbft.protocols.round.ledger.membership import change_error, is_in_force, move_error
+from torchbft.protocols.round.ledger.messages import MembershipVote, MoveNotice
 from torchbft.protocols.round.ledger.state import LedgerState, RoundPhase
 from torchbft.protocols.round.roles.context import RoundContext
 from torchbft.protocols.round.roles.interface import ProposalStatus
@@ -22,10 +22,10 @@ class MembershipProposals:
 
     def __init__(self, ctx: RoundContext) -> None:
         self._ctx = ctx
-        self._reported: dict[Change, set[str]] = {}
+        self._reported: dict[Proposal, set[str]] = {}
         """The approved changes, each with the errors already reported for it."""
 
-    def replace(self, changes: Iterable[Change]) -> None:
+    def replace(self, changes: Iterable[Proposal]) -> None:
         """Approve these changes and withdraw all others."""
         self._reported = {change: self._reported.get(change, set()) for change in changes}
 
@@ -40,11 +40,18 @@ class MembershipProposals:
                 effects += self._vote_for(state, change)
         return effects
 
-    def _vote_for(self, state: LedgerState, change: Change) -> list[Effect]:
-        vote = MembershipVote(*self._ctx.header(state.current.number), change)
+    def _vote_for(self, state: LedgerState, change: Proposal) -> list[Effect]:
+        header = self._ctx.header(state.current.number)
+        vote = (
+            MoveNotice(*header, change)
+            if isinstance(change, Move)
+            else MembershipVote(*header, change)
+        )
         if self._ctx.log.get(vote.round, vote.slot) is not None:
             return []
-        error = change_error(state, change)
+        error = (
+            move_error(state, change) if isinstance(change, Move) else change_error(state, change)
+        )
         if error is None:
             return self._ctx.log.sign(vote)
         if error in self._reported[change]:

@@ -20,6 +20,7 @@ from torchbft.protocols.round.features.credit.records import (
     credit_features,
 )
 from torchbft.protocols.round.features.credit.summary import summarize_accounts
+from torchbft.protocols.round.ledger.changes import Change, Replace
 from torchbft.protocols.round.ledger.rules import (
     FeatureRules,
     Restriction,
@@ -48,6 +49,13 @@ def _stake_restrictions(state: LedgerState) -> Iterator[Restriction]:
     bonded.update(grants.holders(state))
     for member in (member for member in state.members if member.identity not in bonded):
         yield Restriction(member.name, Right.PAID, "active", f"its stake is below {minimum:,}")
+
+
+def _change_error(state: LedgerState, change: Change) -> str | None:
+    # Funds belong to an identity key. Votes must neither take them nor put them beyond slashing.
+    if isinstance(change, Replace):
+        return "stake belongs to an identity key, so a run with stake cannot replace a member"
+    return address_error(state, change)
 
 
 CREDIT = FeatureRules(
@@ -89,5 +97,5 @@ STAKE = FeatureRules(
     order=40,
     on_events=rewards.on_events,
     restrictions=_stake_restrictions,
-    change_error=address_error,
+    change_error=_change_error,
 )
