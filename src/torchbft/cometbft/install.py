@@ -15,9 +15,10 @@ import re
 import shutil
 import subprocess
 import tempfile
+import time
 import urllib.request
 import zipfile
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from contextlib import suppress
 from pathlib import Path
 
@@ -38,6 +39,9 @@ DEFAULT_PROXY = "https://proxy.golang.org"
 MAX_TOOLCHAIN_BYTES = 512 << 20
 """Limit on the archive, and on its content. They have about 70 and 220 MB."""
 TIMEOUT_SECONDS = 60.0
+PROGRESS_SECONDS = 15.0
+ERROR_LINES = 20
+"""How much of a failed build's output is shown."""
 _ARCHITECTURES = {"x86_64": "amd64", "aarch64": "arm64"}
 _GO_HINT = f"install Go {MIN_GO[0]}.{MIN_GO[1]} or later, or set GOPROXY to a reachable proxy"
 
@@ -64,15 +68,51 @@ def install_cometbft(report: Callable[[str], None]) -> Path:
             environment |= {"GOROOT": str(go.parents[1]), "GOPATH": f"{scratch}/go"}
             environment |= {"GOCACHE": f"{scratch}/cache", "GOTOOLCHAIN": "local"}
             environment["CGO_ENABLED"] = "0"  # such a machine may lack C headers too
-        report(f"building CometBFT {COMETBFT_VERSION}; this can take a few minutes")
-        command = [str(go), "install", f"{MODULE}/cmd/cometbft@{COMETBFT_VERSION}"]
-        if code := subprocess.call(command, cwd=scratch, env=environment, stdin=subprocess.DEVNULL):
+        report(f"building CometBFT {COMETBFT_VERSION}; this takes several minutes")
+        if code := _build(go, Path(scratch), environment, report):
             what = f"go install failed with exit code {code}"
             hint = "see its messages above; it needs a module proxy (GOPROXY) and 2 GB of disk"
             raise ConfigError(what, code="install-failed", hint=hint)
         check_version(built := Path(scratch) / "cometbft")
         built.replace(target)
     return target
+
+
+def _build(
+    go: Path, scratch: Path, environment: Mapping[str, str], report: Callable[[str], None]
+) -> int:
+    """Run ``go install`` and return its exit code. Report its progress, and its errors."""
+    command = [str(go), "install", "-v", f"{MODULE}/cmd/cometbft@{COMETBFT_VERSION}"]
+    log, began = scratch / "build.log", time.monotonic()
+    with log.open("wb") as file:
+        process = subprocess.Popen(
+            command,
+            cwd=scratch,
+            env=environment,
+            stdin=subprocess.DEVNULL,
+            stdout=file,
+            stderr=file,
+        )
+    try:
+        while process.poll() is None:
+            try:
+                process.wait(PROGRESS_SECONDS)
+            except subprocess.TimeoutExpired:
+                report(f"{_progress(log)} after {time.monotonic() - began:.0f} s")
+    finally:
+        process.kill()
+        process.wait()
+    if process.returncode:
+        report("\n".join(log.read_text(errors="replace").splitlines()[-ERROR_LINES:]))
+    return process.returncode
+
+
+def _progress(log: Path) -> str:
+    """Count the lines of ``go install -v``, which names each module and each package."""
+    lines = log.read_text(errors="replace").splitlines()
+    modules = sum(line.startswith("go: downloading") for line in lines)
+    packages = sum(" " not in line for line in lines)
+    return f"{modules} modules downloaded and {packages} packages compiled"
 
 
 def _recent_go() -> Path | None:
