@@ -23,6 +23,8 @@ from torchbft.verify.run import verify
 
 ROOT = Path(__file__).resolve().parents[2]
 UNIT = (ROOT / "deploy" / "torchbft@.service").read_text().replace("/opt/torchbft", sys.prefix)
+SERVER_UNIT = (ROOT / "deploy" / "torchbft-serve@.service").read_text()
+SERVER_UNIT = SERVER_UNIT.replace("/opt/torchbft", sys.prefix)
 SETTINGS = dict(re.findall(r"(?m)^(\w+)=(.*)$", UNIT))
 COMMAND = SETTINGS["ExecStart"].removesuffix("$JOIN_OPTIONS").split()
 DOCKERFILE = (ROOT / "Dockerfile").read_text()
@@ -41,9 +43,10 @@ def test_an_interrupted_start_is_not_a_failure_of_the_unit():
 
 @pytest.mark.skipif(not shutil.which("systemd-analyze"), reason="needs systemd, as in .ci/run")
 @pytest.mark.parametrize(("key", "is_valid"), [("RestartSec=", True), ("RestartSeconds=", False)])
-def test_systemd_accepts_the_unit(tmp_path, key, is_valid):
+@pytest.mark.parametrize("unit", [UNIT, SERVER_UNIT], ids=["member", "server"])
+def test_systemd_accepts_the_unit(tmp_path, unit, key, is_valid):
     path = tmp_path / "torchbft@trial.service"
-    path.write_text(UNIT.replace("RestartSec=", key))
+    path.write_text(unit.replace("RestartSec=", key))
     done = subprocess.run(["systemd-analyze", "verify", path], capture_output=True, text=True)
     assert (done.returncode == 0 and path.name not in done.stderr) == is_valid, done.stderr
 

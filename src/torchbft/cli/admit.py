@@ -245,7 +245,8 @@ def _print_outcome(
             "hint: each member signs a copy with torchbft admit run.toml, in turn or in parallel;"
             " merge signed copies with torchbft admit run.toml COPY..."
         )
-    if run.ledger.kind == "embedded" and len({member.host for member in run.members}) > 1:
+    is_spread = len({member.host for member in run.members}) > 1
+    if run.ledger.kind == "embedded" and is_spread and not run.is_serving:
         print_status(
             "note: members are on different hosts but use the embedded engine. Between"
             ' organizations, set kind = "cometbft" under [ledger] and sign again; see'

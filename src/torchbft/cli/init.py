@@ -19,6 +19,7 @@ from torchbft.cli.options import (
     Json,
     Role,
     RunFile,
+    check_dialable,
     check_role,
     parse_engine,
     role_fields,
@@ -44,12 +45,13 @@ from torchbft.primitives.runspec import (
     new_member,
 )
 from torchbft.pytorch.pinning.task import draft_error, pin_task
-from torchbft.runfile.new_run import DEFAULT_RULE, RunSettings
+from torchbft.runfile.new_run import DEFAULT_RULE, RunSettings, serving_run
 from torchbft.runfile.runnable import (
     DEFAULT_RULE_MEMBERS,
     LARGE_RUN_RULE,
     check_readable,
     run_warnings,
+    serve_command,
     stake_seat_hint,
 )
 from torchbft.storage.peer_keys import WEIGHTS_FILE, PeerKeys
@@ -60,7 +62,7 @@ if TYPE_CHECKING:
 DEFAULT_PORT = 7700
 RUN_OPTIONS = (
     *("title", "task", "private", "samples", "ledger", "disk_budget", "archive", "members"),
-    *("local", "weights", "weights_dtype", *asdict(RunOptions())),
+    *("local", "weights", "weights_dtype", "serve", *asdict(RunOptions())),
 )
 """Options that configure a new run, as opposed to this member."""
 
@@ -146,6 +148,9 @@ def init(
     weights_dtype: Annotated[
         str, typer.Option(help="The members' parameter dtype, if it is not that of --weights.")
     ] = "",
+    serve: Annotated[
+        bool, typer.Option("--serve", help="Create a run for torchbft serve, which trains nothing.")
+    ] = False,
 ) -> None:
     """Create this member's keys, and a run file if there is none.
 
@@ -158,6 +163,8 @@ def init(
     Example: torchbft init --name clinic-c --host clinic-c.example.org --task task.py:Digits
     """
     parse_peer_id(name)
+    if host:
+        check_dialable(host)
     engine = parse_engine(ledger or ("embedded" if is_loopback(host) else "cometbft"))
     storage = _storage_settings(disk_budget, archive)
     existing = load_run(run_file) if run_file.exists() else None
@@ -168,13 +175,17 @@ def init(
     fields |= role_fields(role)
     trial = PeerKeys.generate()  # so that nothing is written before all options are checked
     member = new_member(name, trial.identity, trial.voting, validator=vote, **fields)
+    title = unicodedata.normalize("NFC", title)
     if (run := existing) is not None:
         _reject_run_options(context, run, str(run_file))
         _check_entry(run, member)
+    elif serve:
+        _reject_training_options(context)
+        run, start, is_runnable = serving_run(title, secrets.token_hex(32), (member,)), None, True
+        check_readable(run)
     else:
         settings = RunSettings(kind=engine, local=tuple(local or ()), **options.settings())
         mode = Data(mode="private") if private else Data(samples=samples)
-        title = unicodedata.normalize("NFC", title)
         run = settings.draft(title, secrets.token_bytes(32), (member,), mode)
         is_large = members > DEFAULT_RULE_MEMBERS and not given_options(context, ["rule"])
         if is_large and not run.is_gossip and run.aggregation.rule == DEFAULT_RULE:
@@ -194,15 +205,7 @@ def init(
         write_atomic(run_file, dump_run(run))
         if is_runnable:
             record_signed(directory, run)
-        print_status(
-            f"wrote {run_file}, a new run with {name} as its first member\n"
-            "next: torchbft invite NAME..., or send the file to the others for torchbft request"
-        )
-        if not ledger and engine == "cometbft":
-            print_status(
-                f"note: using CometBFT because {host} is not a loopback address, and it is better"
-                " tested than the embedded engine; override with --ledger embedded"
-            )
+        _print_new_run(run, run_file, is_engine_chosen=bool(ledger))
     else:
         _print_how_to_join(run, run_file)
     data = {
@@ -213,8 +216,37 @@ def init(
         "run_id": run.run_id.hex(),
         "created_run": existing is None,
         "ledger": run.ledger.kind,
+        "serve": run.is_serving,
     }
     print_result(data, as_json=as_json, text=f"{name} {member.identity}")
+
+
+def _print_new_run(run: RunSpec, run_file: Path, *, is_engine_chosen: bool) -> None:
+    (me,) = run.members
+    if run.is_serving:
+        print_status(
+            f"wrote {run_file}, a run for serving with {me.name} as its first operator\n"
+            "four operators tolerate one that cheats, and seven tolerate two\n"
+            f"open TCP port {me.port}, and {me.ledger_address[1]} if this operator serves HTTP\n"
+            f"next: torchbft invite NAME..., and then everyone runs {serve_command(run_file)}"
+        )
+        return
+    print_status(
+        f"wrote {run_file}, a new run with {me.name} as its first member\n"
+        "next: torchbft invite NAME..., or send the file to the others for torchbft request"
+    )
+    if not is_engine_chosen and run.ledger.kind == "cometbft":
+        print_status(
+            f"note: using CometBFT because {me.host} is not a loopback address, and it is better"
+            " tested than the embedded engine; override with --ledger embedded"
+        )
+
+
+def _reject_training_options(context: typer.Context) -> None:
+    names = [name for name in (*RUN_OPTIONS, "vote", "role") if name not in ("title", "serve")]
+    if options := given_options(context, names):
+        what = f"a run for serving trains nothing, so {options} would have no effect"
+        raise ConfigError(what, code="conflicting-options", hint=f"omit {options}, or --serve")
 
 
 def _print_how_to_join(run: RunSpec, run_file: Path) -> None:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Mapping
 from pathlib import Path
 from typing import Annotated, cast, get_args
@@ -9,8 +10,10 @@ from typing import Annotated, cast, get_args
 import typer
 from msgspec import UNSET
 
+from torchbft.net.ports import is_wildcard
+from torchbft.primitives.console import print_status
 from torchbft.primitives.errors import ConfigError
-from torchbft.primitives.runspec import MAX_MEMBERS, EngineName, Member, RunSpec
+from torchbft.primitives.runspec import HOST, MAX_MEMBERS, EngineName, Member, RunSpec
 from torchbft.primitives.spelling import choices_hint
 from torchbft.runfile.builtin_tasks import names
 from torchbft.runfile.new_run import needs_rl_error
@@ -87,6 +90,21 @@ def check_choice(option: str, value: str, choices: tuple[str, ...]) -> None:
         )
 
 
+def check_dialable(host: str) -> None:
+    """Raise ConfigError unless ``--host`` is an address that other members could dial."""
+    if is_wildcard(host):
+        raise ConfigError(
+            f"{host} means all interfaces, so the other members cannot dial it",
+            code="wildcard-host",
+            where="--host",
+            hint="pass the name or IP address at which they reach this machine; the node then"
+            " binds all interfaces, unless you give torchbft join or invite --listen HOST:PORT",
+        )
+    if not host or re.match(HOST, host) is None:
+        what, hint = f"invalid host {host[:60]!r}", "use an ASCII name or an IP address"
+        raise ConfigError(what, code="invalid-host", where="--host", hint=hint)
+
+
 def parse_engine(name: str) -> EngineName:
     """Return the consensus engine that ``--ledger`` names. Raises ConfigError if it is unknown."""
     check_choice("--ledger", name, ENGINES)
@@ -100,6 +118,26 @@ def installed_engine(name: str) -> EngineName:
 
         find_binary()
     return parse_engine(name)
+
+
+def is_engine_missing(run: RunSpec, member: Member) -> bool:
+    """Return whether a member needs CometBFT and has none. Raises ConfigError for a wrong one."""
+    try:
+        installed_engine(run.ledger.kind if member.validator else "embedded")
+    except ConfigError as error:
+        if error.code != "cometbft-missing":
+            raise
+        return True
+    return False
+
+
+def install_missing_engine(run: RunSpec, member: Member) -> None:
+    """Build CometBFT if a member needs it and has none. Raises ConfigError if that fails."""
+    if is_engine_missing(run, member):
+        from torchbft.cometbft.install import install_cometbft
+
+        print_status("this run needs CometBFT, which is not installed")
+        print_status(f"installed {install_cometbft(print_status)}")
 
 
 def role_fields(role: str | None) -> Mapping[str, bool]:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import time
+from contextlib import suppress
 from dataclasses import asdict
 from pathlib import Path
 from typing import Annotated, Any
@@ -14,6 +15,9 @@ from torchbft.cli.output import ExitCode, print_result, print_status
 from torchbft.cli.verify import describe_failure
 from torchbft.inference.serving_log import describe_summary, read_summary
 from torchbft.node.invitations.records import describe_open_invitations
+from torchbft.primitives.errors import TorchbftError
+from torchbft.primitives.faults import FaultModel
+from torchbft.primitives.runspec import RunSpec, load_run
 from torchbft.report.accusations import has_claim_of_proof, ledger_accusations, unverified_reports
 from torchbft.report.audits import audit_view
 from torchbft.report.consensus_stats import consensus_stats
@@ -22,6 +26,7 @@ from torchbft.report.metrics import latest_metrics
 from torchbft.report.run_view import LEDGER, UNSIGNED, PeerView, RunView, load_run_view
 from torchbft.report.screening import screening_view
 from torchbft.report.standings import describe_standings, standings_view
+from torchbft.runfile.runnable import serve_command
 from torchbft.verify.findings import Verdict
 
 
@@ -38,7 +43,7 @@ def status(
     All of that comes from unsigned traces. If one claims that there is evidence against a peer,
     the ledger is verified (except with --watch), and accusations are taken only from there.
 
-    In the directory of torchbft serve, it also shows the ranks that were excluded or outvoted.
+    In the directory of torchbft serve, it shows the operators, and who was excluded or outvoted.
 
     Example: torchbft status ./run --watch
     """
@@ -46,12 +51,15 @@ def status(
 
     from torchbft.report.terminal import UNSIGNED_NOTE, LiveView, render_status
 
-    if serving := read_summary(run_dir):
-        if not (run_dir / "peers").is_dir() and not (run_dir / "run.toml").is_file():
-            print_result({"serving": serving}, as_json=as_json, text=describe_summary(serving))
-            return
-        if not as_json:
-            print_result(serving, as_json=False, text=describe_summary(serving))
+    serving, run = read_summary(run_dir), _serving_run(run_dir)
+    is_only_serving = serving and not any(run_dir.glob("peers/*/trace.jsonl"))
+    has_no_run = not (run_dir / "peers").is_dir() and not (run_dir / "run.toml").is_file()
+    # --json keeps the keys that it has always had beside a run file for training.
+    if run or (is_only_serving and (has_no_run or not as_json)):
+        _print_server(run, serving, as_json=as_json)
+        return
+    if serving and not as_json:
+        print_result(serving, as_json=False, text=describe_summary(serving))
     view = load_run_view(run_dir)
     now = time.time()
     if view.spec_problem:
@@ -79,6 +87,31 @@ def status(
             print_result(None, as_json=False, text=f"invitation: {line}")
     if view.end and view.end.status == "halted":
         raise typer.Exit(ExitCode.HALTED)
+
+
+def _serving_run(run_dir: Path) -> RunSpec | None:
+    """Return the directory's run if it is for serving."""
+    with suppress(TorchbftError):
+        if (path := run_dir / "run.toml").is_file() and (run := load_run(path)).is_serving:
+            return run
+    return None
+
+
+def _print_server(run: RunSpec | None, serving: dict[str, Any] | None, *, as_json: bool) -> None:
+    data: dict[str, Any] = {"serving": serving}
+    lines = []
+    if run is not None:
+        names, signers = [member.name for member in run.members], run.countersigned_by()
+        f = FaultModel(len(names)).f
+        data |= {"run_id": run.run_id.hex(), "members": names, "signed_by": signers, "f": f}
+        lines.append(f"run {run.name!r} for serving, id {run.run_id.hex()[:16]}…")
+        lines.append(f"operators: {', '.join(names)}; {len(signers)} signed, and {f} may cheat")
+    if serving:
+        lines.append(describe_summary(serving))
+    else:
+        lines.append("no server has logged here; only the operator that serves HTTP keeps a log")
+        lines.append(f"to start this operator: {serve_command()}")
+    print_result(data, as_json=as_json, text="\n".join(lines))
 
 
 def _check_claims(view: RunView) -> Verdict | None:

@@ -70,6 +70,19 @@ def is_loopback(host: str) -> bool:
         return host == "localhost"
 
 
+def is_wildcard(host: str) -> bool:
+    """Whether ``host`` is a spelling of "all interfaces", which can be bound but not dialed.
+
+    Example:
+        >>> [is_wildcard(host) for host in ("0.0.0.0", "0", "[::]", "::ffff:0.0.0.0", "::1")]
+        [True, True, True, True, False]
+    """
+    with suppress(ValueError):
+        address = ipaddress.IPv6Address(host.strip("[]"))
+        return not int(address.ipv4_mapped or address)
+    return re.fullmatch(r"\*|0+(\.0+){0,3}", host) is not None
+
+
 def bind_host(host: str) -> str:
     """Return the address that a member with this host should bind: loopback, or all interfaces."""
     if is_loopback(host):

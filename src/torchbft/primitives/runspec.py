@@ -424,6 +424,8 @@ class RunSpec(_Table, frozen=True):
     screening: Screening | msgspec.UnsetType = msgspec.UNSET
     metrics: Metrics | msgspec.UnsetType = msgspec.UNSET
     parent: Parent | msgspec.UnsetType = msgspec.UNSET
+    serve: bool | msgspec.UnsetType = msgspec.UNSET
+    """The members serve a model, and ignore the training settings. Needs ``version = 4``."""
 
     @property
     def run_id(self) -> bytes:
@@ -435,6 +437,11 @@ class RunSpec(_Table, frozen=True):
     def is_gossip(self) -> bool:
         """Whether the run has a ``[gossip]`` table."""
         return self.gossip is not msgspec.UNSET
+
+    @property
+    def is_serving(self) -> bool:
+        """Whether ``serve`` is on."""
+        return self.serve is True
 
     @property
     def rounds_per_ledger_round(self) -> int:
@@ -601,6 +608,7 @@ class RunSpec(_Table, frozen=True):
         """Check that the run's version has its settings, and that they work together."""
         training, outer, unset = self.training, self.outer, msgspec.UNSET
         for key, value, needed in (
+            ("serve", self.serve, Format.has_serving_runs),
             ("[storage]", self.storage, Format.prunes_payloads),
             ("training.overlap", training.overlap, Format.has_overlap),
             ("training.adaptive_steps", training.adaptive_steps, Format.has_unequal_steps),

@@ -104,6 +104,12 @@ class RunSettings:
         return run if self.codec == DEFAULT_CODEC else _with_codec(run)
 
 
+def serving_run(name: str, seed: str, members: tuple[Member, ...]) -> RunSpec:
+    """Return an unsigned run for serving. Its other settings ask nothing of an operator."""
+    version, data = runspec.LATEST_VERSION, Data(mode="private")
+    return RunSpec(name=name, seed=seed, members=members, version=version, serve=True, data=data)
+
+
 def _with_codec(run: RunSpec) -> RunSpec:
     from torchbft.tensors.compression import get_codec
     from torchbft.tensors.compression.presets import with_codec_preset

@@ -11,13 +11,14 @@ import re
 
 import msgspec
 
-from torchbft.net.ports import is_loopback
+from torchbft.net.ports import is_loopback, is_wildcard
 from torchbft.primitives import wire
 from torchbft.primitives.digests import sha256
 from torchbft.primitives.errors import ConfigError, PreconditionError
 from torchbft.primitives.features import check_conflicts
 from torchbft.primitives.formats import Format
 from torchbft.primitives.incentives import Stake
+from torchbft.primitives.printable import shell_path
 from torchbft.primitives.runspec import Aggregation, RunSpec, dump_run, parse_run
 from torchbft.runfile.builtin_tasks import names
 from torchbft.runfile.weaknesses import known_weaknesses
@@ -66,6 +67,29 @@ def check_runnable(run: RunSpec) -> None:
             where="aggregation.m_min",
             hint="lower it, set it to 0 for n - f, or admit more members",
         )
+
+
+def serve_command(path: object = "run.toml") -> str:
+    """Return the command that starts an operator of a run for serving."""
+    return f"torchbft serve MODEL --run {shell_path(str(path))}"
+
+
+def check_trains(run: RunSpec) -> None:
+    """Raise ConfigError if the run is for serving."""
+    if run.is_serving:
+        what = f"run {run.name!r} is for serving, and trains nothing"
+        raise ConfigError(what, code="serving-run", hint=f"run {serve_command()}")
+
+
+def check_changeable(run: RunSpec) -> None:
+    """Raise ConfigError if the run has no ledger on which its members could change."""
+    hint = "start a new run with the new members"
+    if run.is_gossip:
+        what = "the members of a gossip run are fixed"
+        raise ConfigError(what, code="gossip-unsupported", hint=hint)
+    if run.is_serving:
+        what = "the members of a run for serving are fixed"
+        raise ConfigError(what, code="serving-run", hint=hint)
 
 
 def check_readable(run: RunSpec) -> None:
@@ -250,7 +274,7 @@ def run_warnings(run: RunSpec) -> list[str]:
     """Return the settings that allow the run to start, but are probably mistakes or are weak."""
     warnings, count = [], len(run.contributors)
     members = [m for m in run.members if m.validator or not m.is_behind_nat]
-    local = [m.name for m in members if is_loopback(m.host) or m.host in ("0.0.0.0", "::")]
+    local = [m.name for m in members if is_loopback(m.host) or is_wildcard(m.host)]
     if len(local) == len(members):
         local = []
     hidden = [m.name for m in members if m.name in local or not (m.host and m.port)]
@@ -259,6 +283,9 @@ def run_warnings(run: RunSpec) -> list[str]:
             f"other machines cannot dial {', '.join(hidden)}: the host is local or empty, or the"
             " port is 0; request again after torchbft init --name NAME --host HOST --port PORT"
         )
+    if run.is_serving:
+        few = "with fewer than four operators, one signature makes a receipt, which proves nothing"
+        return warnings + [few] * (1 < len(run.members) < 4)
     if run.rl is not msgspec.UNSET and all(m.rollouts is False for m in run.members):
         warnings.append(
             "no member generates rollouts, so the run would wait forever; before it starts, add a"

@@ -16,7 +16,7 @@ from torchbft.primitives.site_metrics import RoundMetrics, SiteReport
 from torchbft.primitives.telemetry import Evaluated, TraceWriter
 from torchbft.pytorch.links.base import NodeLink
 from torchbft.pytorch.links.ipc import ProcessLink
-from torchbft.runfile.runnable import check_runnable
+from torchbft.runfile.runnable import check_runnable, check_trains
 from torchbft.storage.metrics_file import MetricsReader, append_record
 from torchbft.storage.peer_keys import PeerKeys, peer_name
 from torchbft.tensors.state import AgreedState
@@ -59,6 +59,7 @@ def check_member(run: RunSpec, folder: Path) -> None:
             code="missing-member-directory",
         )
     run.check_signed()
+    check_trains(run)
     check_runnable(run)
     PeerKeys.load(folder).check(run, peer_name(run, folder), folder)
 
