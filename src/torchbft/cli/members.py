@@ -15,17 +15,27 @@ from torchbft.cli.member_files import find_member, read_untrusted, to_toml, writ
 from torchbft.cli.membership_view import MembershipView, load_membership
 from torchbft.cli.options import Json, MemberName, RunFile
 from torchbft.cli.output import print_result
+from torchbft.cli.own_entry import AddressOptions, create_successor, move
 from torchbft.node import admin
 from torchbft.node.invitations.candidates import find_candidate, is_candidate_name
 from torchbft.node.invitations.request import MAX_REQUEST_BYTES, parse_request
 from torchbft.primitives import wire
 from torchbft.primitives.console import print_status
 from torchbft.primitives.errors import ConfigError, DecodeError
+from torchbft.primitives.formats import Format
 from torchbft.primitives.keys import SigningKey
 from torchbft.primitives.runspec import VOTED_DOMAIN, Hex32, Hex64, RunSpec, load_run, voted_body
 from torchbft.primitives.toml import decode_toml
-from torchbft.protocols.round.ledger.changes import Admit, Change, Remove, Rotate, describe_change
+from torchbft.protocols.round.ledger.changes import (
+    Admit,
+    Change,
+    Remove,
+    Replace,
+    Rotate,
+    describe_change,
+)
 from torchbft.report.run_view import read_status
+from torchbft.runfile.runnable import check_changeable
 from torchbft.storage import keystore
 from torchbft.storage.lock import lock_holder
 from torchbft.storage.peer_keys import PeerKeys
@@ -37,6 +47,8 @@ class MembershipAction(StrEnum):
     ADMIT = "admit"
     REMOVE = "remove"
     ROTATE = "rotate"
+    MOVE = "move"
+    REPLACE = "replace"
 
 
 class KeyFile(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_only=True):
@@ -53,7 +65,7 @@ def members(
     run_file: RunFile,
     action: Annotated[
         MembershipAction,
-        typer.Argument(metavar="admit|remove|rotate", help="The change to vote for."),
+        typer.Argument(metavar="admit|remove|rotate|move|replace", help="The change."),
     ],
     target: Annotated[
         str,
@@ -61,7 +73,8 @@ def members(
             metavar="TARGET",
             help="For admit, the name of a newcomer that used a token, or a request file. For"
             " remove, a member's name. For rotate, another member's key file, or your own name to"
-            " generate a new key.",
+            " generate a new key. For move, your own name. For replace, a successor's request file,"
+            " or on the successor's machine the lost member's name.",
         ),
     ],
     withdraw: Annotated[
@@ -69,26 +82,82 @@ def members(
     ] = False,
     name: MemberName = "",
     as_json: Json = False,
+    host: Annotated[
+        str | None, typer.Option(help="For move and replace: the new address that others dial.")
+    ] = None,
+    port: Annotated[
+        int | None, typer.Option(help="For move and replace: the new port.", min=1, max=65_535)
+    ] = None,
+    ledger_port: Annotated[
+        int | None,
+        typer.Option(help="The same for CometBFT's port; 0 means --port + 1.", min=0, max=65_535),
+    ] = None,
 ) -> None:
-    """Vote to add or remove a member, or to rotate a voting key.
+    """Add, remove, move or replace a member, or rotate a key.
 
     This changes the membership during a run, without modifying the run file. Once a quorum has
     voted for a change, it takes effect at the end of the round. This member's node repeats the vote
     every round until then; if the node is not running, it votes when it starts. Rotating your own
     key generates a new key and writes NAME.key.toml for the other members to vote on.
 
+    A move takes no votes: your node announces its new address when it next starts. If a member's
+    machine or keys are lost, replace NAME creates new keys and writes NAME.request.toml. Once a
+    quorum has voted for that file, the new keys take the member's place.
+
     Example: torchbft members run.toml admit clinic-e.request.toml
     """
-    run, (me, directory) = load_run(run_file), find_member(run_file, name)
-    if run.is_gossip:
-        what, hint = "the members of a gossip run are fixed", "start a new run with the new members"
-        raise ConfigError(what, code="gossip-unsupported", where=str(run_file), hint=hint)
+    run, address = load_run(run_file), AddressOptions(host, port, ledger_port)
+    _check_action(run, action)
+    is_name = is_candidate_name(target) and not Path(target).is_file()
+    is_own = action is MembershipAction.MOVE or (action is MembershipAction.REPLACE and is_name)
+    if is_own and (withdraw or name not in ("", target)):
+        what = f"{action} {target} acts as {target} and is not a vote, so it takes no"
+        hint = "omit the option; a vote for a replacement names the successor's request file"
+        raise ConfigError(
+            f"{what} --withdraw or other --name", code="conflicting-options", hint=hint
+        )
+    if is_own:
+        run.check_signed()  # an entry is saved for one run id
+        change_entry = move if action is MembershipAction.MOVE else create_successor
+        return change_entry(run, run_file, target, address, as_json)
+    if address != AddressOptions():
+        what, hint = "a vote takes no address", "omit --host, --port and --ledger-port"
+        raise ConfigError(what, code="conflicting-options", hint=hint)
+    return _vote(run, run_file, name, action, target, withdraw=withdraw, as_json=as_json)
+
+
+def _check_action(run: RunSpec, action: MembershipAction) -> None:
+    """Raise ConfigError if the run's ledger would never accept this kind of change."""
+    check_changeable(run)
+    needs = {"move": Format.has_moves, "replace": Format.has_replacements}.get(action)
+    hint = "admit the member under a new name, and then remove the old one"
+    if not run.format.has(needs):
+        what = f"{action} needs a run of version 4, and this one has version {run.version}"
+        raise ConfigError(what, code="needs-version-4", hint=hint)
+    if action is MembershipAction.REPLACE and run.stake:
+        what = "stake belongs to an identity key, so a run with stake cannot replace a member"
+        raise ConfigError(what, code="not-replaceable", hint=hint)
+
+
+def _vote(
+    run: RunSpec,
+    run_file: Path,
+    name: str,
+    action: MembershipAction,
+    target: str,
+    *,
+    withdraw: bool,
+    as_json: bool,
+) -> None:
+    me, directory = find_member(run_file, name)
     identity = PeerKeys.load(directory).identity
     change: Change
     if action is MembershipAction.REMOVE:
         change = _removal(target)
     elif action is MembershipAction.ADMIT:
         change = _admission(run, directory, target)
+    elif action is MembershipAction.REPLACE:
+        change = Replace(_requested(run, target))
     elif target == me:
         change = _own_rotation(run, directory, identity, run_file.parent / f"{me}.key.toml")
     else:
@@ -146,8 +215,12 @@ def _removal(name: str) -> Remove:
 def _admission(run: RunSpec, directory: Path, target: str) -> Admit:
     if is_candidate_name(target) and not os.path.lexists(target):
         return find_candidate(directory, target)
-    request = parse_request(read_untrusted(Path(target), MAX_REQUEST_BYTES), target)
-    return request.to_change(run, target)
+    return _requested(run, target)
+
+
+def _requested(run: RunSpec, path: str) -> Admit:
+    request = parse_request(read_untrusted(Path(path), MAX_REQUEST_BYTES), path)
+    return request.to_change(run, path)
 
 
 def _own_rotation(run: RunSpec, directory: Path, identity: SigningKey, out: Path) -> Rotate:
