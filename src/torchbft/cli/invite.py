@@ -30,11 +30,12 @@ from torchbft.cli.join import (
     train_or_explain,
 )
 from torchbft.cli.member_files import find_member, write_atomic
-from torchbft.cli.options import DEFAULT_RUN_FILE, Json, MemberName, installed_engine
+from torchbft.cli.options import DEFAULT_RUN_FILE, Json, MemberName, install_missing_engine
 from torchbft.cli.output import print_result
+from torchbft.cli.plain_settings import format_rows, plain_settings
 from torchbft.cli.quantities import parse_seconds
 from torchbft.cli.run_options import given_options
-from torchbft.cli.run_summary import format_settings, last_signed, record_signed
+from torchbft.cli.run_summary import last_signed, record_signed
 from torchbft.net.ports import check_port, is_loopback
 from torchbft.node.invitations.records import Invitation, InvitationStore, format_time
 from torchbft.primitives.console import print_status
@@ -51,7 +52,13 @@ from torchbft.primitives.runspec import (
 )
 from torchbft.pytorch.pinning.task import refresh_pin
 from torchbft.report.run_view import read_status
-from torchbft.runfile.runnable import builtin_task, check_runnable, run_warnings, task_class
+from torchbft.runfile.runnable import (
+    builtin_task,
+    check_changeable,
+    check_runnable,
+    run_warnings,
+    task_class,
+)
 from torchbft.storage.keystore import member_entry
 from torchbft.storage.lock import lock_holder
 from torchbft.storage.peer_keys import PeerKeys
@@ -163,8 +170,7 @@ def invite(
     if wait:
         options.check(draft)
         check_port(*options.address(inviter.entry))
-        if inviter.entry.validator:
-            installed_engine(draft.ledger.kind)
+        install_missing_engine(draft, inviter.entry)
     invitations = _issue(inviter, guests, lifetime)
     for old in inviter.store.load_all():
         if not old.run_id and old not in invitations:
@@ -215,9 +221,7 @@ def _have_founded(inviter: _Inviter, guests: Sequence[str]) -> bool:
 def _check_accepts_newcomers(inviter: _Inviter, guests: Sequence[str]) -> None:
     run, directory, me = inviter.run, inviter.directory, inviter.entry
     run.check_signed()
-    if run.is_gossip:
-        what, hint = "the members of a gossip run are fixed", "start a new run with the new members"
-        raise ConfigError(what, code="gossip-unsupported", hint=hint)
+    check_changeable(run)
     status = read_status(directory / "status.json")
     if status and status.phase == "finished" and belongs_to_run(directory, run.run_id):
         hint = "start a new run: change the seed in the run file, and invite all members again"
@@ -371,7 +375,7 @@ def _found(
                 where=str(path),
                 hint="run torchbft invite again, so that they sign the new settings",
             )
-        print_status(format_settings(run))
+        print_status(f"run {run.run_id.hex()}\n{format_rows(plain_settings(run))}")
         write_atomic(path, edited_text(text, run, str(path)))
         record_signed(inviter.directory, run)
 

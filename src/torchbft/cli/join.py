@@ -17,7 +17,14 @@ from torchbft.cli.invitation.application import apply_with_token
 from torchbft.cli.invitation.enrolment import GuestOptions, enrol
 from torchbft.cli.leave import interruptible_start
 from torchbft.cli.member_files import find_member
-from torchbft.cli.options import DEFAULT_RUN_FILE, Json, MemberName, Role, check_role
+from torchbft.cli.options import (
+    DEFAULT_RUN_FILE,
+    Json,
+    MemberName,
+    Role,
+    check_role,
+    install_missing_engine,
+)
 from torchbft.cli.output import ExitCode, print_result
 from torchbft.net.ports import bind_host, check_port, parse_address
 from torchbft.node.invitations.token import PublicToken, Token, is_token, parse_token
@@ -33,7 +40,14 @@ from torchbft.pytorch.pinning.task import check_pinned_task
 from torchbft.report.formatting import without_countdown
 from torchbft.report.run_view import PeerView, RunView
 from torchbft.runfile.builtin_tasks import DOWNLOADS
-from torchbft.runfile.runnable import builtin_task, check_runnable, is_open_to_stake, task_class
+from torchbft.runfile.runnable import (
+    builtin_task,
+    check_runnable,
+    check_trains,
+    is_open_to_stake,
+    serve_command,
+    task_class,
+)
 from torchbft.storage.keystore import member_entry
 from torchbft.storage.lock import DirectoryLock, lock_holder
 from torchbft.storage.peer_keys import PeerKeys
@@ -95,6 +109,7 @@ class TrainingOptions:
     def check(self, run: RunSpec) -> None:
         """Raise ConfigError if an invitation to ``run`` could not be followed by training."""
         if self.is_training(run):
+            check_trains(run)
             _task_to_train(run, self)
             if self.data is not None:
                 _load_shard(self.data)
@@ -162,6 +177,7 @@ def join(
     With a token from torchbft invite, this first creates your keys, shows the run file, asks
     whether to sign it, and saves it as run.toml. If the run has no task, it stops there, and you
     run your own script. A public token applies for a seat instead, and needs no other option.
+    If the run needs CometBFT and it is missing, this builds it, which takes several minutes.
 
     Peers never send code to each other. Unless the task is built in, pass your own copy with
     --task; its SHA-256 must match the run file. A member that was stopped resumes from its saved
@@ -204,6 +220,9 @@ def _check_invited_run(options: TrainingOptions, run: RunSpec, member: Member) -
     """Raise what would keep this member from training, and return whether it trains next."""
     options.check(run)
     check_role(run, member)
+    if run.is_serving and member.is_behind_nat:
+        what, hint = "every operator of a server needs an address", "pass --host, not --behind-nat"
+        raise ConfigError(what, code="no-address", hint=hint)
     if member.port:
         check_port(*options.address(member))
     _check_invited_task(options, run, is_agreed=False)
@@ -229,7 +248,10 @@ def train_or_explain(run_file: Path, name: str, options: TrainingOptions, *, as_
     files = {"--task": options.task, "--data": options.data}
     flags = "".join(f" {flag} {shell_path(value)}" for flag, value in files.items() if value)
     command = f"torchbft join {shell_path(run_file)}{flags}"
-    print_status(f"next: {command if run.task.name else script}")
+    if run.is_serving:
+        print_status(f"next: {serve_command(run_file)}, with the same MODEL at every operator")
+    else:
+        print_status(f"next: {command if run.task.name else script}")
     result = {"name": name, "run_file": str(run_file), "run_id": run.run_id.hex()}
     print_result(result, as_json=as_json)
 
@@ -248,6 +270,7 @@ def _task_to_train(run: RunSpec, options: TrainingOptions) -> str:
 
 def _train(run_file: Path, name: str, options: TrainingOptions, *, as_json: bool) -> None:
     run, (me, directory) = load_run(run_file), find_member(run_file, name)
+    check_trains(run)
     spec, data, threads = _task_to_train(run, options), options.data, options.threads
     # Checked last, because taking the lock stops a node that is still running without a trainer.
     _check_node_can_start(run, me, directory, options)
@@ -303,6 +326,7 @@ def _check_node_can_start(
         check_runnable(run)
     member = member_entry(run, directory, me)
     PeerKeys.load(directory).check(run, me, directory)
+    install_missing_engine(run, member)
     with report_if_slow("waiting for the previous node to stop"):
         DirectoryLock(directory).release()
     if options.head and not (run.ledger.kind == "cometbft" and member.validator):

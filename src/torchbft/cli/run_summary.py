@@ -92,15 +92,17 @@ def format_settings(run: RunSpec) -> str:
 
 def format_run(run: RunSpec, previous: RunSpec | None) -> str:
     """Return the settings, followed by the changes since ``previous``."""
-    lines = [format_settings(run)]
+    return f"{format_settings(run)}\n{format_changes(run, previous)}"
+
+
+def format_changes(run: RunSpec, previous: RunSpec | None) -> str:
+    """Return the changes since ``previous``, one per line."""
     if previous is None:
-        lines += ["there is no earlier signature of yours to compare with"]
-    elif changes := changed_settings(previous, run):
-        lines += [f"changes since you signed run {previous.run_id.hex()[:16]}…:"]
-        lines += [f"  {change}" for change in changes]
-    else:
-        lines += ["nothing has changed since you last signed"]
-    return "\n".join(lines)
+        return "there is no earlier signature of yours to compare with"
+    if not (changes := changed_settings(previous, run)):
+        return "nothing has changed since you last signed"
+    heading = f"changes since you signed run {previous.run_id.hex()[:16]}…:"
+    return "\n".join([heading, *(f"  {change}" for change in changes)])
 
 
 def _format(value: Any) -> str:

@@ -3,6 +3,7 @@
 import asyncio
 import io
 import json
+import os
 import re
 import shutil
 import threading
@@ -20,6 +21,7 @@ from checks import raises
 from torchbft.cli.invitation import enrolment, founding
 from torchbft.cli.invitation.founding import FoundingHandler
 from torchbft.cli.main import main
+from torchbft.cometbft import binary, install
 from torchbft.net import admission
 from torchbft.net.ports import free_ports
 from torchbft.node.invitations.candidates import find_candidate, save_candidates
@@ -128,16 +130,65 @@ def test_a_guest_sees_the_run_and_signs_only_after_confirming(
         for shown in (
             handler.roster.run_id.hex(),
             handler.roster.members[0].identity,
-            "rounds = 40",
+            "40 rounds",
         ):
             assert shown in declined.err
         assert "b (declined)" in handler.waiting_for()
-        assert re.search(r"you +b at 127.0.0.1:\d+\n +others +a at", declined.err)
+        assert re.search(r"(?s)member a +at 127.0.0.1:.* you +b at 127.0.0.1:\d+\n", declined.err)
         assert "b has joined" in founder.torchbft("status", founder.file).out
         assert not (founder.root / "b" / "run.toml").exists()
         answer(monkeypatch, "y\n")
         assert founder.join(token, "b").code == 0
     assert load_run(founder.root / "b" / "run.toml") == handler.final
+
+
+@pytest.fixture
+def mock_go(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """CometBFT is missing, and the ``go`` on the path builds it once it has seen progress."""
+    go, seen = tmp_path / "bin" / "go", tmp_path / "seen"
+    go.parent.mkdir()
+    go.write_text(
+        '#!/bin/sh\n[ "$1" = version ] && echo "go version go1.99.0 mock" && exit\n'
+        'printf "go: downloading x v1\\nx/one\\nx/two\\n"\n'
+        f'until [ -e {seen} ]; do sleep 0.01; done\ntouch "$GOBIN/cometbft"\n'
+    )
+    go.chmod(0o755)
+    progress = install._progress
+
+    def watched(log: Path) -> str:
+        if "2 packages" in (text := progress(log)):
+            seen.touch()
+        return text
+
+    def check_version(path: Path) -> None:
+        if not path.exists():
+            raise ConfigError("missing")
+
+    monkeypatch.setenv("PATH", f"{go.parent}:{os.defpath}")
+    monkeypatch.setenv("XDG_DATA_HOME", str(tmp_path / "data"))
+    monkeypatch.delenv(binary.BINARY_ENV_VAR, raising=False)
+    monkeypatch.setattr(binary, "TOOLS", tmp_path / "absent")
+    monkeypatch.setattr(binary, "check_version", check_version)
+    monkeypatch.setattr(install, "check_version", check_version)
+    monkeypatch.setattr(install, "_progress", watched)
+    monkeypatch.setattr(install, "PROGRESS_SECONDS", 0.01)
+
+
+@pytest.mark.usefixtures("mock_go")
+def test_a_missing_cometbft_is_built_with_progress_once_the_guest_agrees(
+    founder: Founder, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    text = founder.file.read_text().replace('"embedded"', '"cometbft"')
+    founder.file.write_text(text.replace("ledger_port = 0", f"ledger_port = {free_ports(1)[0]}"))
+    (token,) = founder.tokens("b")
+    with founder.serving():
+        answer(monkeypatch, "n\n")
+        assert "CometBFT, once you agree" in founder.join(token, "b").err
+        assert not binary.install_path().exists()
+        joined = founder.join(token, "b", "--yes", "--json")
+    assert (joined.code, joined.data["name"]) == (0, "b")
+    assert "1 modules downloaded and 2 packages compiled" in joined.err
+    assert binary.find_binary() == binary.install_path()
 
 
 def pin(founder: Founder, task: str) -> None:
@@ -256,6 +307,7 @@ def test_a_mistake_of_the_guest_leaves_its_token_unused(founder: Founder) -> Non
     founder.join(anyone, "x").assert_error("name-required")
     founder.join(named, "x", "--name", "c").assert_error("token-for-another")
     founder.join(named, "x", "--host", "no such host").assert_error("invalid-host")
+    founder.join(named, "x", "--host", "0.0.0.0").assert_error("wildcard-host", "--listen")
     founder.join(named, "x", "--behind-nat", "--vote").assert_error("conflicting-options")
     founder.torchbft("join", founder.file, "--host", "x").assert_error("conflicting-options")
     remote = replace(parse_token(named), host="a.invalid").text()

@@ -6,7 +6,6 @@ The inviter is not trusted. Whatever it sends is checked, and shown before anyth
 from __future__ import annotations
 
 import asyncio
-import re
 import shutil
 import sys
 import time
@@ -21,19 +20,24 @@ from msgspec.structs import replace
 
 from torchbft.cli.init import DEFAULT_PORT
 from torchbft.cli.member_files import to_toml, write_atomic
-from torchbft.cli.options import DEFAULT_RUN_FILE, installed_engine, role_fields
+from torchbft.cli.options import (
+    DEFAULT_RUN_FILE,
+    check_dialable,
+    install_missing_engine,
+    is_engine_missing,
+    role_fields,
+)
 from torchbft.cli.output import ExitCode
+from torchbft.cli.plain_settings import format_rows, plain_settings
 from torchbft.cli.run_summary import (
     changed_settings,
-    format_run,
-    format_settings,
+    format_changes,
     last_signed,
     record_signed,
 )
 from torchbft.net.guests import MAX_REPLY_BYTES, GuestClient, GuestRejectedError
 from torchbft.net.ports import format_address, free_ports, is_loopback
 from torchbft.node.invitations.handler import (
-    MAX_LISTED,
     NEW_TOKEN_HINT,
     PROOF_DOMAIN,
     Query,
@@ -50,7 +54,6 @@ from torchbft.primitives.errors import ConfigError, DecodeError
 from torchbft.primitives.ids import parse_peer_id
 from torchbft.primitives.keys import SigningKey
 from torchbft.primitives.runspec import (
-    HOST,
     SIGN_DOMAIN,
     Member,
     RunSpec,
@@ -186,9 +189,8 @@ def _own_entry(
             where="--host",
             hint="pass --host HOST [--port PORT], or --behind-nat if it has no open port",
         )
-    if re.match(HOST, fields["host"]) is None:
-        what, hint = f"invalid host {fields['host'][:60]!r}", "use an ASCII name or an IP address"
-        raise ConfigError(what, code="invalid-host", where="--host", hint=hint)
+    if fields["host"]:
+        check_dialable(fields["host"])
     if earlier and options.role is None:
         fields |= {"contributor": earlier[0].contributor, "rollouts": earlier[0].rollouts}
     fields |= role_fields(options.role)
@@ -340,8 +342,7 @@ class _Enrolment:
             signers = {old.member(name).identity for name in old.countersigned_by()}
             if old.run_id != run.run_id and not (old.seed == run.seed and signers <= {inviter}):
                 raise other_run_error(self.run_file, old)
-        if self.member.validator:
-            installed_engine(run.ledger.kind)
+        is_engine_missing(run, self.member)  # raises for a wrong one; a missing one is built later
         return self.check(run, self.member)
 
     def _send_request(self, run: RunSpec) -> None:
@@ -432,7 +433,8 @@ class _Enrolment:
             " that shows that these keys are theirs"
         )
         if self.yes or is_confirmed(question):
-            return self.check_agreed(run)
+            self.check_agreed(run)
+            return install_missing_engine(run, self.member)
         self.inviter.query = replace(self.inviter.query, signature=None, declined=True)
         self.inviter.try_to_ask()
         print_status("declined; to reconsider, run the same command again")
@@ -441,39 +443,20 @@ class _Enrolment:
 
 def show_run(run: RunSpec, member: Member, directory: Path) -> None:
     """Print the run that a guest is about to agree to."""
-    previous = last_signed(directory, member.name, run)
-    print_status(format_run(run, previous) if previous else format_settings(run))
-    print_status(_summary(run, member))
+    rows = plain_settings(run)
+    place = f"at {format_address(member.host, member.port)}" if member.host else "behind NAT"
+    rows["you"] = f"{member.name} {place}{'' if member.validator else ', without a vote'}"
+    if download := DOWNLOADS.get(builtin_task(run)):
+        rows["downloads"] = f"{download}, once you agree"
+    if is_engine_missing(run, member):
+        rows["installs"] = "CometBFT, once you agree; its build takes several minutes"
+    print_status(format_rows(rows))
+    if previous := last_signed(directory, member.name, run):
+        print_status(format_changes(run, previous))
     for warning in run_warnings(run):
         print_status(f"warning: {warning}")
     if heavy := [f"{each.name} has {each.power}" for each in run.members if each.power != 1]:
         print_status(f"warning: votes are weighted: {', '.join(heavy)}")
-
-
-def _summary(run: RunSpec, me: Member) -> str:
-    """Return the settings that matter most, in words."""
-
-    def describe(member: Member) -> str:
-        place = f"at {format_address(member.host, member.port)}" if member.host else "behind NAT"
-        return f"{member.name} {place}{'' if member.validator else ', without a vote'}"
-
-    training, bounds = run.training, run.threshold
-    data = "private data" if run.data.mode == "private" else f"{run.data.samples:,} shared samples"
-    length = f"{training.rounds:,} rounds of {training.inner_steps:,} steps"
-    code = f"task {run.task.name!r}" if run.task.name else "your own script"
-    if run.task.weights:
-        code += f", from the weights of {run.task.weights!r} that the founder chose"
-    others = [describe(member) for member in run.members if member.name != me.name]
-    rows = {
-        "you": describe(me),
-        "others": "; ".join(others[:MAX_LISTED]) + ("; and more" if others[MAX_LISTED:] else ""),
-        "training": f"{code} on {data}, {length}",
-        "tolerates": f"{bounds.f} Byzantine: {bounds.contributor_f} of {bounds.contributors}"
-        f" contributors, and {bounds.validator_f} of {bounds.validators} validators",
-    }
-    if download := DOWNLOADS.get(builtin_task(run)):
-        rows["downloads"] = f"{download}, once you agree"
-    return "\n".join(["", "in short:", *(f"  {key:10} {text}" for key, text in rows.items())])
 
 
 def is_confirmed(question: str) -> bool:
