@@ -57,23 +57,19 @@ class Members:
     def peer(self, name: str) -> Path:
         return self.directory / name / "peers" / name
 
-    def admit_all(self, *flags: str, rounds: int = ROUNDS, first_round: float = 60.0) -> None:
+    def admit_all(self) -> None:
         """Create a run file that lists all members and that all have signed."""
         first = self.run_file(NAMES[0])
-        for name in NAMES:
-            port, ledger_port = free_ports(2)
+        for name, port in zip(NAMES, free_ports(len(NAMES)), strict=True):
             own = self.run_file(name)
             own.parent.mkdir()
-            options: list[object] = ["--name", name, "--port", port, "--ledger-port", ledger_port]
+            options: list[object] = ["--name", name, "--port", port]
             if own == first:
-                options += ["--task", "digits", "--rounds", rounds, "--inner-steps", 5, *flags]
+                options += ["--task", "digits", "--rounds", ROUNDS, "--inner-steps", 5]
             else:
                 own.write_bytes(first.read_bytes())
             assert torchbft("init", own, *options) == 0
-            if own == first:
-                text = own.read_text().replace("first_round = 60.0", f"first_round = {first_round}")
-                own.write_text(text)
-            else:
+            if own != first:
                 request = own.parent / "me.request.toml"
                 assert torchbft("request", own, "--out", request) == 0
                 assert torchbft("admit", first, request) == 0
@@ -169,39 +165,32 @@ def test_a_quorum_trains_and_a_member_rejoins_with_the_same_model(
     assert "error" not in "".join(stderr)
 
 
-def test_one_member_moves_and_a_lost_one_is_replaced(tmp_path: Path) -> None:
-    """Three of four are left, so the mover is needed for every block, also for its own move."""
-    members, (a, b, c, lost) = Members(tmp_path), NAMES
-    members.admit_all("--no-screening", rounds=10_000, first_round=3.0)
+def test_one_member_moves_and_the_other_is_replaced(tmp_path: Path) -> None:
+    """The commands, with real processes. ``move_and_replace`` has four members in one process."""
+    members, (a, lost) = Members(tmp_path), NAMES[:2]
+    run_file, ports = members.run_file(a), free_ports(4)
+    options = "--task", "digits", "--rounds", 2, "--inner-steps", 2, "--no-screening"
+    assert torchbft("init", run_file, "--name", a, "--port", ports[0], *options) == 0
+    run_file.write_text(run_file.read_text().replace("first_round = 60.0", "first_round = 5.0"))
+    assert torchbft("init", run_file, "--name", lost, "--port", ports[1], "--no-vote") == 0
+    assert torchbft("request", run_file, "--name", lost) == 0
+    assert torchbft("admit", run_file, run_file.with_name(f"{lost}.request.toml"), "--name", a) == 0
+    assert torchbft("admit", run_file, "--name", lost) == 0
+    shutil.rmtree(run_file.parent / "peers" / lost)
 
-    def accepted(name: str) -> set[str]:
-        records = telemetry.read_trace(members.peer(name) / "trace.jsonl")
-        ended = [r for r in records if isinstance(r, telemetry.RoundEnded)]
-        return set(ended[-1].accepted) if ended else set()
-
-    def new_address() -> tuple[object, ...]:
-        port, ledger_port = free_ports(2)
-        return "--host", "127.0.0.1", "--port", port, "--ledger-port", ledger_port
-
-    shutil.rmtree(members.peer(lost).parent)
-    moved = new_address()
-    assert torchbft("members", members.run_file(a), "move", a, *moved) == 0
-    assert torchbft("members", members.run_file(lost), "replace", lost, *new_address()) == 0
+    successor = members.run_file(lost)
+    successor.parent.mkdir()
+    shutil.copy(run_file, successor)
+    assert torchbft("members", run_file, "move", a, "--port", ports[2]) == 0
+    assert torchbft("members", successor, "replace", lost, "--port", ports[3]) == 0
+    assert (
+        torchbft("members", run_file, "replace", successor.with_name(f"{lost}.request.toml")) == 0
+    )
     try:
-        for name in NAMES:  # the successor waits until it is voted in
-            members.join(name)
-        wait_until(lambda: accepted(b) == {a, b, c}, "no round with the member that moved")
-        for name in (a, b, c):
-            request = members.run_file(lost).with_name(f"{lost}.request.toml")
-            assert torchbft("members", members.run_file(name), "replace", request) == 0
-        wait_until(lambda: accepted(lost) == set(NAMES), "the successor does not count")
-        # Without c, the successor must vote.
-        assert torchbft("leave", members.run_file(c)) == 0
-        before = members.rounds(b)
-        wait_until(lambda: members.rounds(b) >= before + 2, "no round with the successor's vote")
+        results = [wait_for_result(process) for process in [members.join(a), members.join(lost)]]
     finally:
         members.close()
-    assert f"{a} is now at 127.0.0.1:{moved[3]}" in (members.peer(b) / "node.log").read_text()
-    verdict = verify(members.directory / b)
+    assert [(code, result["status"]) for code, result in results] == [(0, "finished")] * 2
+    assert f"{a} is now at 127.0.0.1:{ports[2]}" in (members.peer(lost) / "node.log").read_text()
+    verdict = verify(successor.parent)
     assert verdict.ok, verdict.problems
-    assert verdict.convicted == ()

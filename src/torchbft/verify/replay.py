@@ -34,9 +34,11 @@ from torchbft.protocols.pbft.messages import (
 from torchbft.protocols.pbft.state import GENESIS_DIGEST
 from torchbft.protocols.peer import create_application, evidence_checks
 from torchbft.protocols.round.ledger.application import RoundApplication
+from torchbft.protocols.round.ledger.changes import Replace
 from torchbft.protocols.round.ledger.events import (
     Convicted,
     MemberOutcome,
+    MembershipChanged,
     RevealsClosed,
     RootSigned,
     RoundDecided,
@@ -315,6 +317,14 @@ class ModelReplay:
                     _MissingPayload(ended.number, item.author, available, lacking, lost)
                 )
 
+    def forget_holder(self, name: str) -> None:
+        """Excuse a successor from holding the payloads that its predecessor attested so far."""
+        for index, missing in enumerate(self._missing):
+            holders = [folder for folder in missing.holders if member_name(folder) != name]
+            lacking = [folder for folder in missing.lacking if folder in holders]
+            lost = missing.lost and bool(holders)
+            self._missing[index] = replace(missing, holders=holders, lacking=lacking, lost=lost)
+
     def report_missing(self, current: int, members: int, largest: int) -> None:
         """Report each missing payload as pruned if the disk budget explains it, else as a problem.
 
@@ -578,6 +588,10 @@ class LedgerReplay:
             case RoundVoid():
                 self.unsigned.pop(event.round, None)
                 self._record_round(event, round_of(event.round), place)
+            case MembershipChanged():
+                for change in event.made:
+                    if isinstance(change, Replace):
+                        self.models.forget_holder(change.name)
             case RootSigned():
                 self._on_root_signed(event, place)
             case Convicted() if event.evidence.fault == Fault.FAILED_AUDIT:

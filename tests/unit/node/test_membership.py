@@ -13,7 +13,15 @@ import pytest
 from msgspec.structs import replace
 
 from checks import raises
-from membership import all_want, newcomer, replace_the_founder, returning, rotation, successor
+from membership import (
+    all_want,
+    move_and_replace,
+    newcomer,
+    replace_the_founder,
+    returning,
+    rotation,
+    successor,
+)
 from node_swarm import LocalSwarm, run_swarm
 from torchbft.node import admin
 from torchbft.node.membership import MembershipService, contacts, is_voted_out
@@ -308,7 +316,10 @@ def test_a_newcomer_is_accused_of_absence_only_after_it_has_joined(tmp_path: Pat
     run_swarm(LocalSwarm(tmp_path, rounds=5000), story)
 
 
-def test_a_replaced_key_loses_its_connections_while_its_node_still_runs(tmp_path: Path) -> None:
+def test_a_replaced_key_loses_its_connections_while_its_node_still_runs(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("torchbft.node.driver.is_voted_out", lambda *_: False)  # it stays
     swarm = LocalSwarm(tmp_path, rounds=10_000, version=4)
 
     async def scenario(swarm: LocalSwarm) -> None:
@@ -335,3 +346,17 @@ def test_a_replaced_member_is_voted_out_but_its_successor_is_not(tmp_path: Path)
     after = replace(state, members=roster.members, retired=roster.retired)
     assert [is_voted_out(x, old, tmp_path / D) for x in (state, after)] == [False, True]
     assert not any(is_voted_out(x, swarm.entries[D], tmp_path / D) for x in (state, after))
+
+
+@pytest.mark.slow
+def test_one_member_moves_and_a_lost_one_is_replaced(tmp_path: Path) -> None:
+    swarm = LocalSwarm(tmp_path / "peers", rounds=10_000, version=4)
+    (tmp_path / "run.toml").write_text(dump_run(swarm.run))
+    run_swarm(swarm, move_and_replace)
+    verdict = verify(tmp_path)
+    assert verdict.ok, verdict.problems
+    for name in (A, B, C):
+        shutil.rmtree(tmp_path / "peers" / name)
+    assert verify(tmp_path).ok, "the successor owes none of its predecessor's payloads"
+    shutil.rmtree(tmp_path / "peers" / D / "payloads")
+    assert not verify(tmp_path).ok, "but it owes its own"
