@@ -11,7 +11,7 @@ from torchbft.cli.run_summary import signed_settings
 from torchbft.primitives.chain_settings import Chain
 from torchbft.primitives.incentives import Credit, Stake
 from torchbft.primitives.rl import Rl
-from torchbft.primitives.runspec import Audit, Gossip, Storage, Training
+from torchbft.primitives.runspec import Audit, Gossip, Metrics, Parent, Storage, Training
 from torchbft.primitives.screening import Screening
 from torchbft.runfile.new_run import serving_run
 from torchbft.sim.round.harness import simulated_run
@@ -19,6 +19,7 @@ from torchbft.sim.round.harness import simulated_run
 PLAIN = simulated_run("abcd", rounds=7, version=4)
 TABLES = {"audit": Audit(rate=0.5), "credit": Credit(), "stake": Stake(), "rl": Rl()}
 TABLES |= {"chain": Chain(chain_id=1), "storage": Storage(), "screening": Screening()}
+TABLES |= {"metrics": Metrics(), "parent": Parent("ab" * 32, 3, "cd" * 32)}
 RUNS = [
     replace(PLAIN, **TABLES),
     replace(PLAIN, gossip=Gossip()),
