@@ -34,6 +34,7 @@ nav:
       - guides/sharded-training.md
       - guides/finetuning.md
       - guides/choosing-a-rule.md
+      - guides/backdoors.md
       - guides/compression.md
       - guides/reinforcement-learning.md
       - guides/ddp-backend.md
