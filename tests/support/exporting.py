@@ -2,6 +2,8 @@
 
 import torch
 
+from torchbft.verify import signed_checkpoint as signed
+
 TOKENS = torch.randint(1, 300, (8, 12), generator=torch.Generator().manual_seed(0))
 
 
@@ -9,3 +11,9 @@ def outputs(model):
     with torch.no_grad():
         result = model.eval()(TOKENS)
     return getattr(result, "logits", result)
+
+
+def pretend_signed(monkeypatch, checkpoint):
+    """Make a checkpoint the newest signed one, without a ledger."""
+    monkeypatch.setattr(signed, "read_ledger", lambda *_: None)
+    monkeypatch.setattr(signed, "checkpoint_of", lambda *_: checkpoint)

@@ -62,11 +62,11 @@ def export(
     the ledger. A round without a checkpoint is aggregated again from the stored updates, which a
     run with --archive always has.
 
-    A peft model becomes
-    adapter_model.safetensors and adapter_config.json, a transformers model model.safetensors and
-    config.json, and any other model a model.safetensors for load_state_dict. Further adapters,
-    and the transformers or peft models inside a wrapper, go into subdirectories. If the run has
-    local tensors, those of one member are included. The model need not fit in memory.
+    A peft model becomes adapter_model.safetensors and adapter_config.json, a transformers model
+    model.safetensors and config.json, and any other model a model.safetensors for load_state_dict.
+    Further adapters, and the transformers or peft models inside a wrapper, go into subdirectories.
+    If the run has local tensors, those of one member are included. The model need not fit in
+    memory.
 
     Example: torchbft export runs/demo --out adapter
     """

@@ -7,7 +7,7 @@ import pytest
 import torch
 from torch.utils.data import TensorDataset
 
-from exporting import TOKENS, outputs
+from exporting import TOKENS, outputs, pretend_signed
 from torchbft import join
 from torchbft.cli.main import main
 from torchbft.pytorch.export.model_config import save_model_config
@@ -91,7 +91,7 @@ def trained(tmp_path, monkeypatch):
             (getattr(result, "logits", result) - 1).square().mean().backward()
             optimizer.step()
         found = signed.SignedCheckpoint(run, swarm.state, folder, True, ())
-        monkeypatch.setattr(signed, "signed_checkpoint", lambda *_: found)
+        pretend_signed(monkeypatch, found)
         assert not outputs(model).equal(before)
         return outputs(model)
 

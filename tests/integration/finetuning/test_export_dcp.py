@@ -13,6 +13,7 @@ import torch.distributed as dist
 import torch.distributed.checkpoint as dcp
 from torch import nn
 
+from exporting import pretend_signed
 from torchbft.pytorch.solo import local_run
 from torchbft.storage import distributed_checkpoint
 from torchbft.tensors import state as state_module
@@ -53,7 +54,7 @@ def run_dir(tmp_path, monkeypatch):
     state = AgreedState.load(folder / "state", copy=False)
     state.root()
     found = signed.SignedCheckpoint(local_run(), state, folder, True, ())
-    monkeypatch.setattr(signed, "signed_checkpoint", lambda *_: found)
+    pretend_signed(monkeypatch, found)
     return tmp_path
 
 

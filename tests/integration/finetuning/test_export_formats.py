@@ -13,7 +13,7 @@ from safetensors.torch import load_file
 from torch import nn
 from torch.distributed.algorithms._checkpoint.checkpoint_wrapper import checkpoint_wrapper
 
-from exporting import outputs
+from exporting import outputs, pretend_signed
 from torchbft.pytorch.export.model_config import MODEL_CONFIG, load_model_config, save_model_config
 from torchbft.tensors.files import tensor_file
 from torchbft.verify import signed_checkpoint as signed
@@ -122,7 +122,7 @@ def test_altered_frozen_weights_are_not_exported(trained, torchbft, tmp_path, mo
     trained(tied_model())
     found = signed.signed_checkpoint(tmp_path)
     altered = replace(found.state, initial_values={"2.bias": torch.ones(300)})
-    monkeypatch.setattr(signed, "signed_checkpoint", lambda *_: replace(found, state=altered))
+    pretend_signed(monkeypatch, replace(found, state=altered))
     assert torchbft("export", tmp_path).code == 4
     assert not (tmp_path / "export").exists()
 

@@ -12,6 +12,7 @@ import subprocess
 import sys
 import threading
 from collections.abc import Callable, Sequence
+from keyword import iskeyword
 from pathlib import Path
 from typing import Any
 
@@ -110,7 +111,7 @@ def test_every_command_has_help_with_an_example_and_json(torchbft: Torchbft, nam
     assert shown.code == 0
     assert "Example: torchbft " + name in " ".join(shown.out.split())
     assert "--json" in shown.out
-    words = name.replace("-", "_").split()
+    words = [word + "_" * iskeyword(word) for word in name.replace("-", "_").split()]
     function = getattr(importlib.import_module(f"torchbft.cli.{words[0]}"), words[-1])
     first = (inspect.getdoc(function) or "").splitlines()[0]
     assert first.endswith(".")
