@@ -91,34 +91,47 @@ class Ranking:
     """The rounds that have a value for one metric, best first. Of equal ones, the later wins.
 
     Attributes:
-        is_summary: The values are summaries across sites, and not this member's own.
+        summarized: The rounds whose value is a summary across sites, and not this member's own.
     """
 
     metric: str
     is_minimized: bool
-    is_summary: bool
+    summarized: frozenset[int]
     values: dict[int, float]
 
     def describe(self, number: int) -> str:
         """Return a round's value, with what it is the best of."""
         extreme = "lowest" if self.is_minimized else "highest"
-        source = "across sites" if self.is_summary else "at this site"
+        source = "across sites" if number in self.summarized else "at this site"
         return f"{self.metric} {self.values[number]:.6g} {source}, where the {extreme} is best"
 
 
 def rank_rounds(rounds: Mapping[int, RoundMetrics], site: str, metric: str, mode: Mode) -> Ranking:
-    """Rank the rounds by their summaries or, if none has one, by the values of ``site``."""
+    """Rank the rounds by their summaries, and those without one by the values of ``site``.
+
+    If an honest site does not report, Byzantine ones decide which rounds get a summary. So a round
+    without one comes first if ``site`` found it better than the round with the best summary.
+    """
 
     def pick(tables: Mapping[int, Mapping[str, float]]) -> dict[int, float]:
         names = {number: find_metric(table, metric) for number, table in tables.items()}
         return {number: tables[number][name] for number, name in names.items() if name}
 
     summaries = pick({number: each.summary for number, each in rounds.items()})
-    values = summaries or pick({number: x.sites.get(site, {}) for number, x in rounds.items()})
+    own = pick({number: each.sites.get(site, {}) for number, each in rounds.items()})
     wants_least = is_minimized(metric, mode)
     sign = 1 if wants_least else -1
-    order = sorted(values, key=lambda number: (sign * values[number], -number))
-    return Ranking(metric, wants_least, bool(summaries), {x: values[x] for x in order})
+
+    def best_first(values: Mapping[int, float]) -> dict[int, float]:
+        return dict(sorted(values.items(), key=lambda item: (sign * item[1], -item[0])))
+
+    summaries = best_first(summaries)
+    rivals = {number: value for number, value in own.items() if number not in summaries}
+    if summaries:
+        leader = next(iter(summaries))
+        to_beat = own.get(leader, summaries[leader])
+        rivals = {number: x for number, x in rivals.items() if sign * x < sign * to_beat}
+    return Ranking(metric, wants_least, frozenset(summaries), best_first(rivals) | summaries)
 
 
 class Retention:

@@ -72,6 +72,24 @@ def test_a_byzantine_site_cannot_choose_the_best_round(folder):
     assert train(folder, shared) == ([2], "")
 
 
+def test_a_byzantine_site_cannot_choose_the_best_round_by_withholding_summaries(folder):
+    def shared(number):
+        sites = "abd" if number == 5 else "ab"  # c is honest, but shares nothing
+        reports = [SiteReport(number, site, {"loss": LOSSES[number]}) for site in sites]
+        return [CountedSites(number, tuple("abcd"), 1), *reports]
+
+    assert train(folder, shared) == ([2], "")
+
+
+def test_a_round_without_a_summary_does_not_win_because_this_site_is_easier(folder):
+    def shared(number):
+        losses = {"a": LOSSES[number] / 100} | dict.fromkeys("bcd" * (number != 5), LOSSES[number])
+        reports = [SiteReport(number, site, {"loss": x}) for site, x in losses.items()]
+        return [CountedSites(number, tuple("abcd"), 1), *reports]
+
+    assert train(folder, shared) == ([2], "")
+
+
 def test_a_metric_that_nobody_reports_gives_a_warning(folder):
     update_policy(folder, RUN, best="dize")
     assert "'dize'" in train(folder)[1]
