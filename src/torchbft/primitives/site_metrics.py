@@ -78,6 +78,10 @@ class RoundMetrics:
     counted: tuple[str, ...] = ()
     f: int = 0
 
+    def __post_init__(self) -> None:
+        self._parts: dict[tuple[str, str], int] = {}
+        """The part that each site's value of a metric came from, unless it is 0."""
+
     @property
     def missing(self) -> list[str]:
         """The counted sites that have not reported."""
@@ -110,14 +114,31 @@ def _trimmed_mean(column: Sequence[tuple[float, int]], f: int) -> float:
 
 
 def add_record(rounds: dict[int, RoundMetrics], record: MetricRecord) -> None:
-    """Add a record to the metrics by round. A site's later value replaces its earlier one."""
+    """Add a record to the metrics by round. A site's later value replaces its earlier one.
+
+    Shared reports can arrive in any order, so their parts decide which is later.
+    """
     known = rounds.setdefault(record.round, RoundMetrics(record.round))
     if isinstance(record, SiteReport):
-        known.sites.setdefault(record.site, {}).update(record.values)
-        known.samples[record.site] = record.samples or known.samples.get(record.site, 0)
+        _add_report(known, record)
     elif not known.counted:
         known.counted = tuple(dict.fromkeys(record.sites))
         known.f = record.f
+
+
+def _add_report(known: RoundMetrics, report: SiteReport) -> None:
+    def claim(name: str) -> bool:
+        if report.signature and report.part < known._parts.get((report.site, name), 0):
+            return False
+        if report.part:
+            known._parts[report.site, name] = report.part
+        return True
+
+    latest = {name: value for name, value in report.values.items() if claim(name)}
+    known.sites.setdefault(report.site, {}).update(latest)
+    known.samples.setdefault(report.site, 0)
+    if report.samples and claim(""):  # which is not the name of a metric
+        known.samples[report.site] = report.samples
 
 
 def _has_word(name: str, pattern: str) -> bool:

@@ -1,6 +1,7 @@
 """Shared metrics reach every member, and f members can neither forge them nor move the summary."""
 
 import math
+from itertools import permutations
 from random import Random
 
 import pytest
@@ -116,3 +117,13 @@ def test_with_f_0_the_summary_is_the_mean_over_all_samples():
     sites = {"a": {"m": 1.0}, "b": {"m": 5.0}}
     assert RoundMetrics(0, sites, {"a": 30, "b": 10}, ("a", "b")).summary == {"m": 2.0}
     assert RoundMetrics(0, sites, {"a": 30, "b": 0}, ("a", "b")).summary == {"m": 3.0}
+
+
+def test_a_sites_last_value_counts_in_whichever_order_its_reports_arrive():
+    parts = ({"x": 0.0, "y": 0.0, "z": 0.0}, 10), ({"x": 1.0, "y": 1.0}, 20), ({"x": 2.0}, 0)
+    reports = [SiteReport(0, "b", *each, part, bytes(64)) for part, each in enumerate(parts)]
+    for order in permutations(reports):
+        rounds = {}
+        for report in order:
+            site_metrics.add_record(rounds, report)
+        assert rounds == {0: RoundMetrics(0, {"b": {"x": 2.0, "y": 1.0, "z": 0.0}}, {"b": 20})}
