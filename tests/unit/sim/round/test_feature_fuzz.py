@@ -167,3 +167,9 @@ def test_moves_and_replacements_are_drawn_from_version_4_on():
     result = fuzzer.play()
     assert result.safety_violations + result.liveness_failures == []
     assert "successor" in {member.host for member in fuzzer.harness.state.members}
+
+
+def test_a_silence_during_the_faults_may_last_until_a_slow_auditor_has_judged_the_answer():
+    features = "audits,adaptive_steps,overlap,credit,stake,rollouts,light_members,screening"
+    result = run(473, 4, 1, parse_features(features))
+    assert result.safety_violations + result.liveness_failures == []

@@ -24,6 +24,7 @@ from torchbft.protocols.round.features.audit.events import (
 )
 from torchbft.protocols.round.features.audit.queries import audits, bisection_of, marks
 from torchbft.protocols.round.features.audit.records import AuditStage, Case, Claim
+from torchbft.protocols.round.features.audit.role import PATIENCE_ROUNDS
 from torchbft.protocols.round.ledger.events import RoundDecided
 from torchbft.protocols.round.ledger.state import LedgerState
 from torchbft.sim.round.features.audit_draws import DrawObserver
@@ -90,6 +91,8 @@ class Audits(JobPart):
         self._failed: dict[str, int] = {}
         self._disputed: dict[str, int] = {}
         self._silent: dict[str, int] = {}
+        self._excused: dict[str, int] = {}
+        """The last round in which a member was still suspended for a silence during the faults."""
         """The round from which a member must be left out, until it passes, is judged or answers."""
 
     @staticmethod
@@ -281,6 +284,10 @@ class Audits(JobPart):
                 and case.auditor in self.harness.honest
             ):
                 self._disputed.setdefault(case.member, now + 2 * window)
+            # An answer ends a silence only once it is judged, which can take a whole turn.
+            is_recent = not self.is_after_healing(now - PATIENCE_ROUNDS)
+            if case.is_silent and is_recent and not self.is_after_healing(case.round):
+                self._excused[case.member] = now
             self._check_bisection(state, case, window)
             is_full = case.is_disputed and case.step == exhaustive_step(case.claim.steps)
             if is_full and not self.cheats(case.claim):
@@ -312,7 +319,8 @@ class Audits(JobPart):
                 self.violations.append(f"{name} was caught, but counts in {number}")
         for one in decided.outcomes if self.is_after_healing(number - 1) else ():
             is_honest = one.peer in self.harness.honest and one.peer not in self._failed
-            if is_honest and one.outcome == "suspended":
+            is_excused = number <= self._excused.get(one.peer, -1)
+            if is_honest and one.outcome == "suspended" and not is_excused:
                 self.violations.append(f"{one.peer} is honest, but is left out of round {number}")
 
     def _check_verdict(self, closed: AuditClosed) -> None:
