@@ -90,6 +90,9 @@ def continue_(
     changes = [*(settings or ()), *([f"training.rounds={rounds}"] if rounds else ())]
     is_proposing = choice.is_given or bool(changes or task)
     me, directory = find_member(run_file, name)
+    if proposer == me:
+        what, hint = f"--from names this member, {me}", "to propose a run, pass --rounds instead"
+        raise ConfigError(what, code="conflicting-options", hint=hint)
     keys = PeerKeys.load(directory)
     parent, offered = _parent_and_offer(run_file, directory, file)
     _check_options(is_proposing, proposer, file, is_blind=yes and offered is None)
@@ -110,6 +113,11 @@ def continue_(
         if is_proposing:
             chosen = proposal.propose(ledger, directory, choice, changes, task)
         elif offered is not None and not proposer:
+            if file is None and me in offered.countersigned_by():
+                print_status(
+                    f"note: you have already signed {run_file}, which has not started here; to"
+                    " replace it with another member's new proposal, pass --from NAME"
+                )
             chosen = proposal.check_offer(offered, ledger, directory)
         if chosen is not None and not signer.agrees(chosen):
             print_status("not signed; nothing has changed")

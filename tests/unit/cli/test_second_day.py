@@ -13,7 +13,7 @@ from safetensors.torch import load_file
 from checks import raises
 from run_directories import VERIFIED, SimulatedRun
 from torchbft.cli.continuation.handover import hand_over
-from torchbft.cli.continuation.proposal import check_offer, propose
+from torchbft.cli.continuation.proposal import check_offer, describe, propose
 from torchbft.cli.main import main
 from torchbft.cli.round_choice import RoundChoice
 from torchbft.net.ports import free_ports
@@ -169,6 +169,7 @@ def test_one_command_per_member_continues_a_run_and_a_late_member_uses_a_copy(pl
     _, err = command("continue", late / "run.toml", "--file", sites[0] / "run.toml", "--yes")
     assert "outer.learning_rate: 0.7 -> 0.25" in err
     assert "discarding 1 later" in err
+    assert "--from NAME" in command("continue", late / "run.toml", "--yes")[1]
 
     (child,) = {replace(load_run(x / "run.toml"), signatures=()) for x in (*sites, late)}
     assert (child.parent.run_id, child.parent.round) == (parent.run_id.hex(), 1)
@@ -187,6 +188,36 @@ def test_yes_alone_does_not_sign_an_unknown_proposal(place, command):
     assert (
         "--from" in command("continue", place / "run.toml", "--name", "peer-a", "--yes", code=2)[1]
     )
+
+
+def test_a_member_does_not_wait_for_its_own_proposal(place, command):
+    words = "continue", place / "run.toml", "--name", "peer-a", "--from", "peer-a"
+    assert "conflicting-options" in command(*words, code=2)[1]
+
+
+def after_move(place, name, **address):
+    ledger = read_ledger(place)
+    seats = (replace(x, **address) if x.name == name else x for x in ledger.state.members)
+    ledger.state = replace(ledger.state, members=tuple(seats))
+    return ledger
+
+
+def test_a_proposal_that_undoes_a_move_shows_it(place):
+    ledger = after_move(place, "peer-b", host="new.example.org")
+    honest = propose(ledger, place, RoundChoice(), [], "").run
+    assert "members.peer-b" not in describe(honest, ledger)
+    undone = replace(honest, members=ledger.run.members)
+    assert 'members.peer-b.host: "new.example.org" ->' in describe(undone, ledger)
+
+
+def test_a_move_to_another_members_address_does_not_block_a_continuation(place):
+    victim = load_run(place / "run.toml").member("peer-a")
+    ledger = after_move(place, "peer-d", port=victim.port)
+    with pytest.raises(ConfigError) as caught:
+        propose(ledger, place, RoundChoice(), [], "")
+    assert "--set members." in caught.value.hint
+    run = propose(ledger, place, RoundChoice(), ["members.peer-d.port=9"], "").run
+    check_offer(run, ledger, place)
 
 
 def forgeries(ledger, run, directory):

@@ -55,7 +55,14 @@ def propose(
         run = _with_task(run, task, checkpoint.state)
     with report_if_slow("hashing the initial weights"):
         run, start = pin_parent_state(run, checkpoint.state, directory)
-    check_runnable(run)
+    try:
+        check_runnable(run)
+    except ConfigError as error:
+        if error.code not in ("duplicate-address", "ledger-port"):
+            raise
+        # A member can move to any address, even to another's.
+        hint = "correct the address with --set members.NAME.host=HOST, .port or .ledger_port"
+        raise ConfigError(error.what, where=error.where, hint=hint, code=error.code) from None
     return Proposal(run, start)
 
 
@@ -80,11 +87,16 @@ def check_offer(run: RunSpec, ledger: SignedLedger, directory: Path) -> Proposal
 
 
 def describe(run: RunSpec, ledger: SignedLedger) -> str:
-    """Return where a run starts, and every setting in which it differs from its parent."""
+    """Return where a run starts, and every setting in which it differs from its parent.
+
+    Members are compared with the ledger. Against the run file, an undone move would not show.
+    """
     assert run.parent, "it continues the ledger's run"
     parent, link = ledger.run, run.parent
-    usual = child_of(parent, run.members, link.round, bytes.fromhex(link.root))
-    changes = changed_settings(replace(parent, seed=usual.seed), run)
+    members = final_members(parent, ledger.state)
+    usual = child_of(parent, members, link.round, bytes.fromhex(link.root))
+    changes = changed_settings(replace(parent, seed=usual.seed, members=members), run)
+    altered = ", ".join(sorted({member.name for member in {*members} ^ {*parent.members}}))
     shown = [f"  {change}" for change in changes if not change.key.startswith(_DERIVED)]
     later = sum(number > link.round for number in ledger.rounds)
     lines = [
@@ -92,6 +104,7 @@ def describe(run: RunSpec, ledger: SignedLedger) -> str:
         f"trains {run.training.rounds} more rounds from the model after round {link.round}"
         f" (signed root {link.root[:16]}…)" + (f", discarding {later} later rounds" * bool(later)),
         *(["changed settings:", *shown] if shown else ["no setting changes"]),
+        *([f"the ledger has changed the entries of {altered}, which carry over"] * bool(altered)),
         "optimizers, schedulers and the outer momentum start anew"
         + (", and so do credit, stakes and pay" if run.scoring else ""),
     ]
