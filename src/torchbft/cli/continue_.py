@@ -19,6 +19,7 @@ from torchbft.primitives.console import report_if_slow
 from torchbft.primitives.errors import ConfigError, StorageError
 from torchbft.primitives.printable import shell_path
 from torchbft.primitives.runspec import Member, RunSpec, load_run
+from torchbft.runfile.runnable import check_trains
 from torchbft.storage.lock import DirectoryLock
 from torchbft.storage.peer_keys import PeerKeys
 from torchbft.storage.run_archive import belongs_to_run
@@ -150,6 +151,7 @@ def _parent_and_offer(
     The run file is already that continuation if it was copied, or is shared with another member.
     """
     run = load_run(run_file)
+    check_trains(run)
     offered = load_run(file) if file else None
     if belongs_to_run(directory, run.run_id):
         return run, offered

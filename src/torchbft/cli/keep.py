@@ -15,6 +15,7 @@ from torchbft.cli.round_choice import parse_metric
 from torchbft.primitives.runspec import RunSpec, load_run
 from torchbft.primitives.site_metrics import is_minimized
 from torchbft.report.formatting import format_bytes
+from torchbft.runfile.runnable import check_trains
 from torchbft.storage.checkpoints import CHECKPOINTS_KEPT, stored_rounds
 from torchbft.storage.peer_keys import PeerKeys
 from torchbft.storage.retention import KeepPolicy, load_policy, update_policy
@@ -63,6 +64,7 @@ def keep(
     Example: torchbft keep run.toml --best accuracy --every 10
     """
     run = load_run(run_file)
+    check_trains(run)
     me, directory = find_member(run_file, name)
     PeerKeys.load(directory)
     policy = load_policy(directory, run)

@@ -12,6 +12,7 @@ from torchbft.cli.void import PICKUP_SECONDS
 from torchbft.node import admin
 from torchbft.primitives.errors import ConfigError
 from torchbft.primitives.runspec import load_run
+from torchbft.runfile.runnable import check_trains
 from torchbft.storage.keystore import member_entry
 
 
@@ -27,6 +28,7 @@ def stop(
     Example: torchbft stop run.toml
     """
     run = load_run(run_file)
+    check_trains(run)
     me, directory = find_member(run_file, name)
     membership = load_membership(run, directory)
     if membership.is_finished:

@@ -31,6 +31,8 @@ def test_training_options_are_rejected(torchbft, tmp_path):
 
 def test_nothing_trains_or_votes_in_it(torchbft, run_file):
     torchbft("join", run_file).assert_error("serving-run", "torchbft serve")
+    for command in ("stop", "keep", "continue"):
+        torchbft(command, run_file).assert_error("serving-run")
     torchbft("members", run_file, "remove", "a").assert_error("serving-run")
     with raises(ConfigError, "serving-run"):
         check_member(load_run(run_file), run_file.parent / "peers" / "a")
