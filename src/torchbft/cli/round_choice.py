@@ -72,6 +72,9 @@ class RoundChoice:
         if not (self.best or self.metric):
             with report_if_slow("checking the checkpoint, or aggregating its round again"):
                 return checkpoint_of(ledger, self.number)
+        if ledger.run.is_gossip:
+            what = "a gossip run has one signed model, its last, so there is no best round"
+            raise ConfigError(what, code="gossip-unsupported", hint="omit --best and --metric")
         ranking = self._ranking(ledger)
         best = next(iter(ranking.values))
         print_status(f"round {best} is the best: {ranking.describe(best)}")

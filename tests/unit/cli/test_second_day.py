@@ -3,6 +3,7 @@
 import json
 import shutil
 from concurrent.futures import ThreadPoolExecutor
+from types import SimpleNamespace
 
 import pytest
 import torch
@@ -101,6 +102,11 @@ def test_any_round_of_an_archive_is_exported_with_its_signed_root(place, command
 )
 def test_a_round_that_does_not_exist_is_an_error(place, command, options, code):
     assert code in command("export", place, *options.split(), code=2)[1]
+
+
+def test_a_gossip_run_has_no_best_round():
+    with raises(ConfigError, "gossip-unsupported"):
+        RoundChoice(best=True).checkpoint(SimpleNamespace(run=SimpleNamespace(is_gossip=True)))
 
 
 def test_a_round_whose_updates_were_altered_is_not_exported(place, command):
