@@ -91,9 +91,9 @@ class Audits(JobPart):
         self._failed: dict[str, int] = {}
         self._disputed: dict[str, int] = {}
         self._silent: dict[str, int] = {}
+        """The round from which a member must be left out, until it passes, is judged or answers."""
         self._excused: dict[str, int] = {}
         """The last round in which a member was still suspended for a silence during the faults."""
-        """The round from which a member must be left out, until it passes, is judged or answers."""
 
     @staticmethod
     def enable(run: RunSpec, random: Random) -> RunSpec:
