@@ -283,8 +283,10 @@ def _run_all(
     if jobs == 1 or len(settings) < 2:
         yield from (run_setting(setting, guard) for setting in settings)
         return
-    context = get_context("forkserver")  # imports torch once, before any thread starts
-    context.set_forkserver_preload(["torchbft.bench.training"])
+    from torchbft.pytorch.devices import start_method
+
+    context = get_context(start_method())
+    context.set_forkserver_preload(["torchbft.bench.training"])  # once, before any thread starts
     with safe_child_imports(), ProcessPoolExecutor(min(jobs, len(settings)), context) as pool:
         futures = [pool.submit(run_setting, setting, guard) for setting in settings]
         try:

@@ -151,8 +151,10 @@ def local_ranks(
 ) -> Iterator[None]:
     """Run ranks 1 and up on this machine, and restart any that exits."""
     from torchbft.inference.supervisor import RankSupervisor
+    from torchbft.pytorch.devices import start_method
 
-    context, stopping = multiprocessing.get_context("forkserver"), threading.Event()
+    context: Any = multiprocessing.get_context(start_method())
+    stopping = threading.Event()
     library = ["transformers.modeling_utils", "transformers.models.auto.tokenization_auto"]
     context.set_forkserver_preload(["torchbft.inference.serving", *library * uses_transformers])
     children = RankSupervisor(

@@ -5,10 +5,11 @@ from __future__ import annotations
 import random
 from collections.abc import Callable, Sequence
 from functools import partial
+from pathlib import Path
 from typing import TYPE_CHECKING, Any, TypeVar
 
 from torchbft import attacks
-from torchbft.local.swarm import LocalRun, SwarmPlan
+from torchbft.local.swarm import InstalledAttack, LocalRun, SwarmPlan
 from torchbft.primitives.console import print_status
 from torchbft.primitives.errors import ConfigError
 from torchbft.primitives.ids import PeerId
@@ -78,16 +79,40 @@ def check_topology(plan: SwarmPlan, kind: str, attackers: Sequence[PeerId]) -> N
 
 
 def install_attack(
-    local: LocalRun, attack: str, attackers: Sequence[PeerId], strength: float | None
+    local: LocalRun,
+    attack: str,
+    attackers: Sequence[PeerId],
+    strength: float | None,
+    oracle_folder: Path | None = None,
 ) -> Oracle | None:
     """Install an attack in the attackers' nodes (protocol attack) or trainers (gradient attack).
 
     In a run with screening, attackers that aim at the loss also send false scores.
 
+    Args:
+        local: The run.
+        attack: The attack's name.
+        attackers: The peers that attack.
+        strength: Its strength, or None for its default.
+        oracle_folder: The oracle's directory, if another process has created it.
+
     Returns:
         For an omniscient attack, the oracle that exposes the honest updates. The caller must
-        close it.
+        close it, unless it gave the directory.
     """
+    oracle = _install(local, attack, attackers, strength, oracle_folder)
+    folder = str(oracle.folder) if oracle else ""
+    local.attack = InstalledAttack(attack, tuple(attackers), strength, folder)
+    return oracle
+
+
+def _install(
+    local: LocalRun,
+    attack: str,
+    attackers: Sequence[PeerId],
+    strength: float | None,
+    oracle_folder: Path | None,
+) -> Oracle | None:
     from torchbft.attacks.adversary import HonestWitness
     from torchbft.attacks.cheats.training import Cheat
     from torchbft.attacks.dissensus import Dissensus
@@ -111,8 +136,10 @@ def install_attack(
         what = f"{attack} is neither a gradient attack nor an attack on the round protocol"
         raise ConfigError(what, code="unsupported-attack", where="--attack")
     if kind.needs_loss and local.run.screening:
-        install_attack(local, "colluding_scorers", attackers, None)
-    adversaries, oracle = _adversaries(local, kind, attackers, strength, knows_rule=True)
+        _install(local, "colluding_scorers", attackers, None, None)
+    adversaries, oracle = _adversaries(
+        local, kind, attackers, strength, oracle_folder, knows_rule=True
+    )
     local.hooks.update(adversaries)
     if oracle is not None:
         local.hooks.update({name: HonestWitness(name, oracle) for name in local.without(attackers)})
@@ -130,6 +157,7 @@ def _adversaries(
     kind: type[VectorAttack],
     attackers: Sequence[PeerId],
     strength: float | None,
+    oracle_folder: Path | None = None,
     *,
     knows_rule: bool,
 ) -> tuple[dict[PeerId, Adversary], Oracle | None]:
@@ -146,7 +174,7 @@ def _adversaries(
     knowledge = Knowledge.HISTORY if local.run.scoring and kind.name == "copycat" else None
     attack = partial(kind, strength, knowledge=knowledge) if knowledge else partial(kind, strength)
     if attack().knowledge is Knowledge.OMNISCIENT:
-        oracle = Oracle(create_directory(), local.without(attackers))
+        oracle = Oracle(oracle_folder or create_directory(), local.without(attackers))
     seed = local.plan.seed.to_bytes(8, "big")
     adversary = partial(Adversary, n=len(local.names), f=len(attackers))
     return {

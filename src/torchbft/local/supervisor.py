@@ -1,8 +1,8 @@
-"""Fork the node and trainer processes of local peers, and restart those that crash.
+"""Start the node and trainer processes of local peers, and restart those that crash.
 
-The parent has already imported torch, so seven peers start within seconds and share its memory. It
-must not have run any multithreaded operation: a forked child would wait forever for threads that it
-does not have.
+A role that is a function is forked. The parent has already imported torch, so seven peers start
+within seconds and share its memory. It must not have touched an accelerator, or run a multithreaded
+operation: a forked child would wait forever for threads that it does not have.
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ import signal
 import socket
 import sys
 import time
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
 
@@ -26,6 +26,7 @@ from torchbft.node.exits import (
     configure_logging,
     log_error,
 )
+from torchbft.primitives.children import inherited_imports
 from torchbft.primitives.errors import TorchbftError
 from torchbft.primitives.ids import PeerId
 
@@ -44,12 +45,14 @@ STOP_GRACE = 5.0
 """Seconds between SIGTERM and SIGKILL."""
 
 _STOP_SIGNALS = (signal.SIGKILL, signal.SIGTERM)
+_APPEND = os.O_WRONLY | os.O_CREAT | os.O_APPEND
 
 Role = Callable[[PeerId, socket.socket], int]
 """The main function of a child: takes the peer's name and its end of the IPC socket, and returns
 the exit code.
 """
-
+Command = Sequence[str]
+"""A child's command line, to which the peer's name and the socket's descriptor are added."""
 
 _log = logging.getLogger(__name__)
 
@@ -91,23 +94,46 @@ def fork(role: Role, name: PeerId, sock: socket.socket, other: socket.socket, lo
         return pid
     code = EXIT_FAILED
     try:
-        signal.signal(signal.SIGINT, signal.SIG_IGN)
-        signal.signal(signal.SIGTERM, signal.SIG_DFL)
         other.close()
-        descriptor = os.open(log, os.O_WRONLY | os.O_CREAT | os.O_APPEND, 0o600)
+        descriptor = os.open(log, _APPEND, 0o600)
         os.dup2(descriptor, 1)
         os.dup2(descriptor, 2)
-        configure_logging()
-        code = role(name, sock)
-    except SystemExit as stop:
-        code = stop.code if isinstance(stop.code, int) else EXIT_FAILED
-    except BaseException as error:
-        log_error(error)
-        code = EXIT_REJECTED if isinstance(error, TorchbftError) else EXIT_FAILED
+        code = run_role(role, name, sock)
     finally:
         sys.stdout.flush()
         sys.stderr.flush()
         os._exit(code)
+
+
+def spawn(command: Command, name: PeerId, sock: socket.socket, log: Path) -> int:
+    """Like ``fork``, but run a command. Ctrl-C reaches only the parent, which stops its peers."""
+    sock.set_inheritable(True)
+    arguments = [*command, name, str(sock.fileno())]
+    output = [(os.POSIX_SPAWN_OPEN, 1, log, _APPEND, 0o600), (os.POSIX_SPAWN_DUP2, 1, 2)]
+    try:
+        return os.posix_spawn(
+            command[0],
+            arguments,
+            inherited_imports(),
+            file_actions=output,
+            setsigmask=[signal.SIGINT],
+        )
+    finally:
+        sock.set_inheritable(False)
+
+
+def run_role(role: Role, name: PeerId, sock: socket.socket) -> int:
+    """In a child: run its main function, log an error, and return the exit code."""
+    try:
+        signal.signal(signal.SIGINT, signal.SIG_IGN)
+        signal.signal(signal.SIGTERM, signal.SIG_DFL)
+        configure_logging()
+        return role(name, sock)
+    except SystemExit as stop:
+        return stop.code if isinstance(stop.code, int) else EXIT_FAILED
+    except BaseException as error:
+        log_error(error)
+        return EXIT_REJECTED if isinstance(error, TorchbftError) else EXIT_FAILED
 
 
 def last_error_line(log: Path) -> str:
@@ -128,19 +154,21 @@ class Supervisor:
 
     Args:
         folders: The directory of each peer, which receives ``node.log`` and ``trainer.log``.
-        node: The main function of a node.
-        trainer: The main function of a trainer.
+        node: The main function or the command of a node.
+        trainer: The same for a trainer.
 
     Attributes:
         peers: The processes of each peer.
     """
 
-    def __init__(self, folders: Mapping[PeerId, Path], node: Role, trainer: Role) -> None:
+    def __init__(
+        self, folders: Mapping[PeerId, Path], node: Role | Command, trainer: Role | Command
+    ) -> None:
         self._folders, self._node, self._trainer = dict(folders), node, trainer
         self.peers = {name: PeerProcesses(name) for name in sorted(folders)}
 
     def start(self) -> None:
-        """Fork every peer's processes."""
+        """Start every peer's processes."""
         gc.collect()
         gc.freeze()  # or a child's collector would touch, and so copy, the shared pages
         for peer in self.peers.values():
@@ -149,9 +177,15 @@ class Supervisor:
     def _start(self, peer: PeerProcesses) -> None:
         left, right = socket.socketpair(socket.AF_UNIX, socket.SOCK_STREAM)
         folder = self._folders[peer.name]
+
+        def start(role: Role | Command, own: socket.socket, other: socket.socket, log: Path) -> int:
+            if callable(role):
+                return fork(role, peer.name, own, other, log)
+            return spawn(role, peer.name, own, log)
+
         peer.pids = {
-            "node": fork(self._node, peer.name, left, right, folder / "node.log"),
-            "trainer": fork(self._trainer, peer.name, right, left, folder / "trainer.log"),
+            "node": start(self._node, left, right, folder / "node.log"),
+            "trainer": start(self._trainer, right, left, folder / "trainer.log"),
         }
         left.close()
         right.close()

@@ -1,4 +1,4 @@
-"""Create a run on this machine, fork its peers, and wait for them. Used by ``up`` and ``demo``."""
+"""Create a run on this machine, start its peers, and wait for them. Used by ``up`` and ``demo``."""
 
 from __future__ import annotations
 
@@ -6,11 +6,13 @@ import secrets
 import shutil
 import signal
 import socket
+import sys
 import threading
 import time
 from collections.abc import Callable, Collection, Mapping, Sequence
 from contextlib import nullcontext
 from dataclasses import dataclass, field, replace
+from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -20,7 +22,7 @@ from torchbft.net.ports import free_ports
 from torchbft.primitives.console import print_status, report_if_slow
 from torchbft.primitives.errors import INPUT_ERRORS, ConfigError
 from torchbft.primitives.ids import PeerId
-from torchbft.primitives.runspec import Data, Member, RunSpec, dump_run, new_member
+from torchbft.primitives.runspec import Data, Member, RunSpec, dump_run, load_run, new_member
 from torchbft.primitives.user_code import user_code_errors
 from torchbft.pytorch.pinning.task import pin_task
 from torchbft.report.run_view import read_status
@@ -76,6 +78,28 @@ class SwarmPlan(RunSettings):
         return tuple(PeerId(f"peer-{number:0{width}d}") for number in range(1, self.peers + 1))
 
 
+class InstalledAttack(msgspec.Struct, frozen=True):
+    """The arguments of ``install_attack``. ``oracle`` is the directory that it created, if any."""
+
+    name: str
+    attackers: tuple[PeerId, ...]
+    strength: float | None
+    oracle: str
+
+
+class Recipe(msgspec.Struct, frozen=True):
+    """What a peer that is not forked needs of a ``LocalRun``, besides the run's directory."""
+
+    out: str
+    task: str
+    peers: int
+    seed: int
+    alpha: float
+    model: str | None
+    text: str | None
+    attack: InstalledAttack | None
+
+
 @dataclass
 class LocalRun:
     """A local run that is ready to start.
@@ -86,6 +110,7 @@ class LocalRun:
         hooks: Hooks in a peer's trainer, such as a gradient attack.
         evaluation_seconds: Extra grace time for the final evaluation of a large model.
         gossip_builds: Like ``builds``, for a peer's gossip machine.
+        attack: What filled ``builds``, ``hooks`` and ``gossip_builds``.
     """
 
     plan: SwarmPlan
@@ -97,6 +122,7 @@ class LocalRun:
     hooks: dict[PeerId, TrainerHook] = field(default_factory=dict)
     evaluation_seconds: float = 0.0
     gossip_builds: dict[PeerId, BuildGossip] = field(default_factory=dict)
+    attack: InstalledAttack | None = None
 
     @property
     def names(self) -> tuple[PeerId, ...]:
@@ -156,12 +182,42 @@ def create_local_run(plan: SwarmPlan) -> LocalRun:
     return LocalRun(plan, run, task, keys, shards)
 
 
-def _load_task(plan: SwarmPlan) -> Task:
+def _recipe(local: LocalRun) -> Recipe:
+    plan = local.plan
+    assert local.attack or not (local.builds or local.hooks), "only a fork inherits own hooks"
+    text = None if plan.text is None else str(plan.text)
+    return Recipe(
+        str(plan.out), plan.task, plan.peers, plan.seed, plan.alpha, plan.model, text, local.attack
+    )
+
+
+def open_local_run(recipe: Recipe, *, with_task: bool) -> LocalRun:
+    """Return a run that another process created. A node needs no task."""
+    import torch
+
+    torch.set_num_threads(1)
+    plan = SwarmPlan(
+        Path(recipe.out),
+        recipe.task,
+        recipe.peers,
+        recipe.seed,
+        alpha=recipe.alpha,
+        model=recipe.model,
+        text=None if recipe.text is None else Path(recipe.text),
+    )
+    run = load_run(plan.out / "run.toml")
+    keys = {name: PeerKeys.load(plan.out / "peers" / name) for name in plan.names}
+    task: Any = _load_task(plan, run.task.digest) if with_task else None
+    shards = _private_shards(plan, task) if with_task and plan.alpha else None
+    return LocalRun(plan, run, task, keys, shards)
+
+
+def _load_task(plan: SwarmPlan, digest: str = "") -> Task:
     from torchbft.pytorch.task import load_task
 
     if plan.task != "lora":
         with user_code_errors(plan.task):
-            return load_task(plan.task)
+            return load_task(plan.task, digest)
     from torchbft.pytorch.tasks.lora import LoraFineTuning
 
     options: dict[str, Any] = {"model": plan.model, "text": plan.text}
@@ -227,7 +283,9 @@ def preload(local: LocalRun) -> None:
     """
     import torch
 
-    import torchbft.node.driver
+    import torchbft.node.launch
+    import torchbft.pytorch.links.ipc
+    import torchbft.pytorch.train
     from torchbft.node.consensus.choice import consensus_class
     from torchbft.pytorch.task import build_model
 
@@ -242,37 +300,50 @@ def preload(local: LocalRun) -> None:
 
 
 def build_supervisor(local: LocalRun) -> Supervisor:
-    """Return a supervisor that, once started, forks a node and a trainer for each peer."""
+    """Return a supervisor that, once started, runs a node and a trainer for each peer."""
     from torchbft.local.supervisor import Supervisor
-    from torchbft.node.ipc import IpcEndpoint
+    from torchbft.pytorch.devices import can_fork
+
+    folders = {name: local.peer_directory(name) for name in local.names}
+    if can_fork():
+        preload(local)
+        return Supervisor(folders, partial(run_node_of, local), partial(run_trainer_of, local))
+    python = [sys.executable, "-P", "-m", "torchbft.local.peer_process"]
+    recipe = msgspec.json.encode(_recipe(local)).decode()
+    return Supervisor(folders, [*python, "node", recipe], [*python, "trainer", recipe])
+
+
+def run_node_of(local: LocalRun, name: PeerId, sock: socket.socket) -> int:
+    """Run a peer's node, and return its exit code."""
     from torchbft.node.launch import run_node
+
+    return run_node(
+        local.run,
+        name,
+        local.peer_directory(name),
+        sock,
+        keys=local.keys[name],
+        build=local.builds.get(name),
+        build_gossip=local.gossip_builds.get(name),
+    )
+
+
+def run_trainer_of(local: LocalRun, name: PeerId, sock: socket.socket) -> int:
+    """Run a peer's trainer, and return its exit code."""
+    from torchbft.node.ipc import IpcEndpoint
     from torchbft.pytorch.links.ipc import ProcessLink
     from torchbft.pytorch.train import train_with
 
-    preload(local)
-
-    def node(name: PeerId, sock: socket.socket) -> int:
-        keys, build, gossip = (
-            local.keys[name],
-            local.builds.get(name),
-            local.gossip_builds.get(name),
-        )
-        folder = local.peer_directory(name)
-        return run_node(local.run, name, folder, sock, keys=keys, build=build, build_gossip=gossip)
-
-    def trainer(name: PeerId, sock: socket.socket) -> int:
-        over = train_with(
-            local.task,
-            ProcessLink(IpcEndpoint(sock)),
-            local.run,
-            peer=name,
-            adversary=local.hooks.get(name),
-            train_set=local.shards[name] if local.shards else None,
-            folder=local.peer_directory(name),
-        )
-        return 0 if over.status == "finished" else 1
-
-    return Supervisor({name: local.peer_directory(name) for name in local.names}, node, trainer)
+    over = train_with(
+        local.task,
+        ProcessLink(IpcEndpoint(sock)),
+        local.run,
+        peer=name,
+        adversary=local.hooks.get(name),
+        train_set=local.shards[name] if local.shards else None,
+        folder=local.peer_directory(name),
+    )
+    return 0 if over.status == "finished" else 1
 
 
 def run_swarm(

@@ -1,0 +1,67 @@
+"""Facts about the accelerators of this process and of a model."""
+
+from __future__ import annotations
+
+import sys
+from typing import Any
+
+import torch
+from torch import Tensor, nn
+
+from torchbft.tensors.dtensors import is_dtensor
+
+
+def can_fork() -> bool:
+    """Return whether a forked child can compute, whatever this process has done before.
+
+    It cannot once CUDA or Metal has been touched, which an import or an optimizer's step on the CPU
+    may do. So the answer is no on every machine that has either.
+    """
+    return sys.platform != "darwin" and not torch.accelerator.is_available()
+
+
+def start_method() -> str:
+    """Return how ``multiprocessing`` should start processes that compute."""
+    return "forkserver" if can_fork() else "spawn"
+
+
+def compute_devices(model: nn.Module) -> set[torch.device]:
+    """Return the devices that a model computes on, even if FSDP2 offloads its shards."""
+    return {_compute_device(parameter) for parameter in model.parameters()}
+
+
+def _compute_device(parameter: Any) -> torch.device:
+    is_offloaded = is_dtensor(parameter) and parameter.is_cpu
+    return torch.device(parameter.device_mesh.device_type if is_offloaded else parameter.device)
+
+
+def offloaded_shards(model: nn.Module) -> set[Tensor]:
+    """Return the parameters that FSDP2's ``CPUOffloadPolicy`` needs on the CPU."""
+    groups: list[Any] = []
+    for module in model.modules():
+        get_state: Any = getattr(type(module), "_get_fsdp_state", None)
+        if get_state is not None:
+            state = get_state(module)
+            # Older versions of torch have at most one group for each module.
+            has_several = hasattr(state, "_fsdp_param_groups")
+            groups += state._fsdp_param_groups if has_several else [state._fsdp_param_group]
+    parameters = (each for group in filter(None, groups) for each in group.fsdp_params)
+    return {each.sharded_param for each in parameters if each.offload_to_cpu}
+
+
+def raise_device_errors() -> None:
+    """Wait for CUDA's kernels, which otherwise report a failure at some later call."""
+    if torch.cuda.is_initialized():  # type: ignore[no-untyped-call]
+        torch.cuda.synchronize()
+
+
+def tf32_operators() -> list[str]:
+    """Return which of ``cuda.matmul`` and ``cudnn``, in ``torch.backends``, may compute in TF32."""
+    matmul: Any = torch.backends.cuda.matmul
+    cudnn: Any = torch.backends.cudnn
+    if not hasattr(cudnn, "conv"):  # before torch 2.9
+        settings = {"cuda.matmul": matmul.allow_tf32, "cudnn": cudnn.allow_tf32}
+    else:  # reading the older switches raises if a script has used the newer ones
+        precisions = {"cuda.matmul": matmul.fp32_precision, "cudnn": cudnn.conv.fp32_precision}
+        settings = {name: precision == "tf32" for name, precision in precisions.items()}
+    return [name for name, is_allowed in settings.items() if is_allowed]
