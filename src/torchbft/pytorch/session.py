@@ -636,12 +636,14 @@ class Swarm:
         """Record one batch's training loss. The mean over the round is reported.
 
         Args:
-            loss: A number or a scalar tensor. A tensor is detached, and not synchronized here.
+            loss: A number or a scalar tensor. A tensor is copied on its device.
         """
         if not isinstance(loss, Tensor | float) and hasattr(loss, "item"):
             loss = loss.item()
+        if isinstance(loss, Tensor):
+            loss = loss.detach().clone()  # a CUDA graph reuses the memory of its outputs
         if not self.is_replaying:
-            self._cycle.losses.append(loss.detach() if isinstance(loss, Tensor) else loss)
+            self._cycle.losses.append(loss)
 
     def stop(self) -> None:
         """Vote to end the run early; it ends once n - f contributors vote. Does not block.

@@ -242,7 +242,7 @@ class TaskStep:
             with _arithmetic(self._run):
                 self._set_rate(base + step)
                 self._optimizer.step()
-        return loss.detach()
+        return loss.detach().clone()  # a CUDA graph reuses the memory of its outputs
 
     def skip(self, base: int, steps: int) -> None:
         """Leave the learning rate as the first ``steps`` steps of a round would."""
@@ -271,8 +271,7 @@ def evaluate(task: Task, model: nn.Module) -> tuple[float, float | None]:
 def dry_run(task: Task, run: RunSpec) -> set[str]:
     """Compute one batch's loss and one evaluation, to find a broken task before a run starts.
 
-    There is no backward pass: on a machine with accelerators, a process that has run one can no
-    longer fork trainers. Exceptions from the task's own code propagate.
+    Exceptions from the task's own code propagate.
 
     Returns:
         The types of the accelerators on which the batch and its loss drew random numbers.

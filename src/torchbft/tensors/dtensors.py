@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
+import torch
 from torch import Tensor, nn
 
 
@@ -40,3 +41,12 @@ def reshard(model: nn.Module) -> None:
     """
     for module in fsdp_modules(model):
         module.reshard()
+
+
+def is_writable(tensor: Tensor) -> bool:
+    """Return whether ``copy_`` can fill a tensor. An expanded one has a value in several places."""
+    values = local_values(tensor)
+    if values.layout != torch.strided or values.is_inference():
+        return False
+    dimensions = zip(values.stride(), values.shape, strict=True)
+    return not any(stride == 0 and size > 1 for stride, size in dimensions)

@@ -11,7 +11,6 @@ from collections import defaultdict
 from collections.abc import Collection, Iterator, Sequence
 from typing import Any, NamedTuple
 
-import torch
 from torch import Tensor, nn
 from torch.optim import Optimizer
 from torch.optim.lr_scheduler import LRScheduler
@@ -21,7 +20,7 @@ from torchbft.pytorch.round.optimizers.optimizer_state import (
     optimizer_chain,
     param_groups,
 )
-from torchbft.tensors.dtensors import local_values, reshard
+from torchbft.tensors.dtensors import is_writable, local_values, reshard
 
 MAX_ATTRIBUTE_VALUES = 1 << 16
 """A module's plain tensor is a statistic, such as a metric's, up to this size, and else a cache."""
@@ -91,7 +90,7 @@ class TrainingState:
         for items, before in self._lists:
             items[:] = before
         for tensor, values in self._values:
-            if _is_writable(tensor) and local_values(tensor).shape == values.shape:
+            if is_writable(tensor) and local_values(tensor).shape == values.shape:
                 local_values(tensor).copy_(values)
         for parameter, requires_grad, gradient in self._parameters:
             parameter.requires_grad = requires_grad
@@ -123,13 +122,4 @@ def _optimizer_dicts(optimizers: Sequence[Optimizer]) -> list[dict[Any, Any]]:
 def _is_statistic(value: object) -> bool:
     if not isinstance(value, Tensor):
         return False
-    return value.numel() <= MAX_ATTRIBUTE_VALUES and _is_writable(value)
-
-
-def _is_writable(tensor: Tensor) -> bool:
-    """An expanded tensor has one value in several places."""
-    values = local_values(tensor)
-    if values.layout != torch.strided or values.is_inference():
-        return False
-    dimensions = zip(values.stride(), values.shape, strict=True)
-    return not any(stride == 0 and size > 1 for stride, size in dimensions)
+    return value.numel() <= MAX_ATTRIBUTE_VALUES and is_writable(value)

@@ -23,6 +23,7 @@ from torch.optim import Optimizer
 from torchbft.primitives import wire
 from torchbft.primitives.digests import blake3_digest
 from torchbft.primitives.errors import ConfigError, DecodeError
+from torchbft.pytorch.round.optimizers.cleared_state import is_cleared
 from torchbft.pytorch.round.state_files import TensorForm
 from torchbft.tensors.files.state_root import tensor_view
 from torchbft.tensors.layout import StateLayout, TensorSpec
@@ -132,7 +133,8 @@ def optimizer_state(
         if not optimizer.state:
             continue
         for name, parameter in parameters.items():
-            for key, value in optimizer.state.get(parameter, {}).items():
+            state = optimizer.state.get(parameter, {})
+            for key, value in () if is_cleared(state) else state.items():
                 if isinstance(value, Tensor):
                     dense = value.to_dense() if value.is_sparse else value
                     found[f"{OPTIMIZER}{key}/{name}"] = dense
@@ -190,6 +192,8 @@ def load_optimizer_state(
             raise DecodeError(f"{entry[:80]!r} has another shape or type", code="opening-malformed")
         if is_fused and not is_number and not _fits_fused_kernel(key, tensor, weight):
             raise DecodeError(f"{entry[:80]!r} has another shape or type", code="opening-malformed")
+        if is_cleared(optimizer.state.get(weight)):  # its zeros must not fill a gap in the snapshot
+            del optimizer.state[weight]
         if is_number:
             optimizer.state[weight][key] = tensor.item()
         elif key == "step" and not (is_fused or optimizer in capturable):

@@ -16,6 +16,7 @@ import torch
 from torch import Tensor, nn
 from torch.optim import Optimizer
 
+from torchbft.pytorch.round.optimizers.cleared_state import clear_state, is_cleared
 from torchbft.pytorch.round.optimizers.optimizer_state import (
     OPTIONS,
     attributes,
@@ -24,7 +25,7 @@ from torchbft.pytorch.round.optimizers.optimizer_state import (
 )
 from torchbft.pytorch.round.optimizers.weight_copies import StateKey, WeightCopies
 from torchbft.pytorch.round.state_files import SavedState, TensorForm
-from torchbft.tensors.dtensors import is_dtensor, local_values
+from torchbft.tensors.dtensors import is_dtensor, is_writable, local_values
 from torchbft.tensors.layout import FLOAT_DTYPES, INT_DTYPES
 
 _DTYPES = {*FLOAT_DTYPES.values(), *INT_DTYPES.values(), torch.uint8}
@@ -93,14 +94,17 @@ class OptimizerImages:
 
     @torch.no_grad()
     def load(self, image: SavedState) -> None:
-        """Replace the state with a saved ``capture``. Collective."""
+        """Replace the state with a saved ``capture``, in place where it fits. Collective."""
         body = image.body
-        self._clear_states()  # first, so that the device never holds both
-        states = self._unpack(body["states"], image, None)
-        groups = self._unpack(body["groups"], image, None)
-        counters = self._unpack(body["counters"], image, None)
-        for index, state in enumerate(states):
-            self._copies.owners[index].state.update(state)
+        owners = self._copies.owners
+        current = [dict(owner.state) for owner in owners]
+        self._clear_states()
+        reader = _ImageReader(image, self._known, self._groups())
+        states = reader.unpack(body["states"], None, current)
+        groups = reader.unpack(body["groups"], None, self._groups())
+        counters = reader.unpack(body["counters"], None, None)
+        for owner, state in zip(owners, states, strict=True):
+            owner.state.update(state)
         self._set_groups(groups)
         self._set_counters(counters)
         for mirror, node in zip(self._copies.mirrors, body["mirrors"], strict=True):
@@ -119,7 +123,7 @@ class OptimizerImages:
 
     def _clear_states(self) -> None:
         for owner in self._copies.owners:
-            owner.state.clear()
+            clear_state(owner)
 
     def _changed_groups(self) -> list[dict[str, Any]]:
         initial = dict(enumerate(self._initial_groups))  # the script may have added groups since
@@ -183,41 +187,74 @@ class OptimizerImages:
         tensors[name] = value
         return ["tensor", name, value.is_cpu]
 
-    def _unpack(self, node: Any, image: SavedState, parameter: Tensor | None) -> Any:
-        """Tensors get the device, memory format and sharding of the parameter they belong to."""
+
+class _ImageReader:
+    """Rebuilds an image's values, in the live tensors that they replace or beside their parameter.
+
+    Args:
+        image: The saved state.
+        known: The tensors that it refers to by index.
+        groups: The optimizers' param groups.
+    """
+
+    def __init__(
+        self, image: SavedState, known: Sequence[Tensor], groups: Sequence[Mapping[str, Any]]
+    ) -> None:
+        self._image = image
+        self._known = known
+        self._taken = set(known)
+        """The tensors that must not be overwritten, or not again."""
+        on_device = (group for group in groups if group.get("fused") or group.get("capturable"))
+        self._counts_on_device = {each for group in on_device for each in group["params"]}
+
+    def unpack(self, node: Any, parameter: Tensor | None, current: Any) -> Any:
+        """Return a node's value. It belongs to ``parameter``, and replaces ``current``."""
         match node:
             case ["float", text]:
                 return float.fromhex(text)
             case ["known", index]:
                 return self._known[index]
-            case ["tensor", name, is_cpu]:
-                like = local_values(self._known[0]) if parameter is None else parameter
-                return image.copy_to(name, _empty(like, image.forms[name], is_cpu=is_cpu))
+            case ["tensor", name, was_on_cpu]:
+                form = self._image.forms[name]
+                if not self._can_overwrite(current, form):
+                    current = self._empty(parameter, form, was_on_cpu=was_on_cpu)
+                self._taken.add(current)
+                return self._image.copy_to(name, current)
             case ["dict", *items]:
-                keys = [self._unpack(key, image, None) for key, _ in items]
+                live = current if isinstance(current, dict) else {}
                 unpacked = {}
-                for key, (_, value) in zip(keys, items, strict=True):
+                for key_node, value in items:
+                    key = self.unpack(key_node, None, None)
                     owner = key if isinstance(key, Tensor) else parameter
-                    unpacked[key] = self._unpack(value, image, owner)
+                    unpacked[key] = self.unpack(value, owner, live.get(key))
                 return unpacked
             case [kind, *items]:
-                values = [self._unpack(each, image, parameter) for each in items]
+                live = dict(enumerate(current)) if isinstance(current, list | tuple) else {}
+                values = [self.unpack(each, parameter, live.get(i)) for i, each in enumerate(items)]
                 if kind == "sparse":
                     return torch.sparse_coo_tensor(*values, check_invariants=True)
                 return _SEQUENCES[kind](values)
         return node
 
+    def _can_overwrite(self, current: object, form: TensorForm) -> bool:
+        if not isinstance(current, Tensor) or current in self._taken:
+            return False
+        return TensorForm.of(current) == form and is_writable(current)
 
-def _empty(like: Tensor, form: TensorForm, *, is_cpu: bool) -> Tensor:
-    dtype, shape = form
-    if is_dtensor(like) and shape:
-        if like.shape == shape:
-            return torch.empty_like(like, dtype=dtype)
-        return like.new_empty(shape, dtype=dtype)  # of another shape, it is replicated
-    device = "cpu" if is_cpu else like.device
-    if like.shape == shape and not is_dtensor(like):
-        return torch.empty_like(like, dtype=dtype, device=device)
-    return torch.empty(shape, dtype=dtype, device=device)
+    def _empty(self, parameter: Tensor | None, form: TensorForm, *, was_on_cpu: bool) -> Tensor:
+        """Return a tensor with the device, memory format and sharding of its parameter."""
+        like = local_values(self._known[0]) if parameter is None else parameter
+        dtype, shape = form
+        if is_dtensor(like) and shape:
+            if like.shape == shape:
+                return torch.empty_like(like, dtype=dtype)
+            return like.new_empty(shape, dtype=dtype)  # of another shape, it is replicated
+        # torch keeps step counts on the host, so that reading one does not wait for the device.
+        is_count = not shape and parameter not in self._counts_on_device
+        device = "cpu" if was_on_cpu and is_count else like.device
+        if like.shape == shape and not is_dtensor(like):
+            return torch.empty_like(like, dtype=dtype, device=device)
+        return torch.empty(shape, dtype=dtype, device=device)
 
 
 def _used_state(optimizer: Optimizer) -> dict[Any, Any]:
@@ -237,7 +274,8 @@ def _is_local(value: object) -> bool:
 
 
 def _is_blank(state: object) -> bool:
-    return isinstance(state, dict) and all(value is None for value in state.values())
+    is_empty = isinstance(state, dict) and all(value is None for value in state.values())
+    return is_empty or is_cleared(state)
 
 
 def _entries(group: Mapping[str, Any]) -> dict[str, Any]:

@@ -15,6 +15,7 @@ import torch
 from torch import Tensor, nn
 from torch.optim import SGD, Adagrad, Optimizer
 
+from torchbft.pytorch.round.optimizers.cleared_state import clear_state
 from torchbft.tensors.dtensors import local_values
 
 OPTIONS = frozenset({"lr", "initial_lr", "momentum", "betas", "weight_decay", "eps"})
@@ -171,7 +172,7 @@ class OptimizerState:
         """Put the optimizer into the state that it had before its first step."""
         for owner, initial in self._initial:
             current = {key: owner.state[key] for key in initial if key in owner.state}
-            owner.state.clear()
+            clear_state(owner)
             owner.state.update(_restored(initial, current))
         if self._group_state:
             self._reset_groups()
