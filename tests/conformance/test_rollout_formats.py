@@ -7,7 +7,8 @@ import pytest
 from torchbft.primitives.wire import encode
 from torchbft.protocols.round.features.rollouts import records as r
 from torchbft.protocols.round.features.rollouts.statements import RolloutsMade, RolloutVerdict
-from torchbft.pytorch.features.rl.sampling import gumbel_noise
+from torchbft.pytorch.features.rl.sampling import noise_words
+from torchbft.tensors.gumbel import gumbel
 
 A, B = bytes([1]) * 32, bytes([2]) * 32
 
@@ -27,6 +28,6 @@ def test_the_formats_are_frozen():
 
 def test_a_seed_gives_the_same_prompts_and_noise_everywhere():
     assert r.prompt_indices(A, 4, 1000) == [761, 948, 797, 467]
-    assert gumbel_noise(A, [0, 5], 2).flatten().tolist() == pytest.approx(
+    assert gumbel(noise_words(A, [0, 5], 2)).flatten().tolist() == pytest.approx(
         [5.52058733, -0.961333707, 0.25593869, 1.203020982]
     )

@@ -4,11 +4,12 @@ A token is a function of its logits, the seed and its position, so a text does n
 batch that it is in or on the rank that computes it. Sampling uses the Gumbel-max trick: rounding
 changes the token only if the two best scores are almost equal.
 
-Shapes: B sequences, T tokens, S steps, V vocabulary.
+Shapes: B sequences, T tokens, S steps, V vocabulary, N selected tokens.
 """
 
 from __future__ import annotations
 
+from collections import Counter, defaultdict
 from collections.abc import Callable
 from typing import Annotated, Any
 
@@ -19,6 +20,8 @@ from torch import Tensor, nn
 
 from torchbft.inference.models import Generator, LanguageModel
 from torchbft.inference.tensor_parallel import kv_cache
+from torchbft.tensors.exact import Array
+from torchbft.tensors.gumbel import NoisyLogits, gumbel
 
 MAX_NEW_TOKENS = 1024
 """Tokens to generate per text, for a model without a context length."""
@@ -64,42 +67,72 @@ class Continuation(msgspec.Struct, forbid_unknown_fields=True):
 
     def choose(self, logits_V: Tensor) -> int:
         """Return the next token. Raises ValueError if the logits contain NaN or Inf."""
-        how, scores_V = self.sampling, self._shift(logits_V)
+        how, shifted_V = self.sampling, self._shift(logits_V)
         if how.temperature == 0:
-            return int(scores_V.argmax())
-        scores_V /= how.temperature
-        if how.top_p < 1:
-            probabilities_V, order_V = scores_V.softmax(0).sort(descending=True, stable=True)
-            scores_V[order_V[1:][probabilities_V.cumsum(0)[:-1] >= how.top_p]] = -torch.inf
-        return int((scores_V + self._noise(len(scores_V))).argmax())
+            return int(shifted_V.argmax())
+        words_V = self._words(len(shifted_V))
+        allowed_V = shifted_V
+        while True:  # each attempt rules out a random share of the probability
+            token = int(self._noisy(allowed_V, words_V).best().tokens_B)
+            if how.top_p >= 1:
+                return token
+            is_ahead_V = _ranked_before(shifted_V, token)
+            if _is_in_nucleus(shifted_V, is_ahead_V, how):
+                return token
+            allowed_V = shifted_V.where(is_ahead_V, -torch.inf)
 
     def candidates(self, logits_V: Tensor, error: float) -> list[int]:
         """Return the tokens that ``choose`` could give if differences of logits had this error."""
         how, shifted_V = self.sampling, self._shift(logits_V)
-        scores_V = shifted_V + (how.temperature and how.temperature * self._noise(len(logits_V)))
-        rivals_V = scores_V
-        if how.temperature and how.top_p < 1:
-            rivals_V, scores_V = (
-                scores_V.where(is_in_V, -torch.inf) for is_in_V in _nuclei(shifted_V, how, error)
-            )
-        is_possible_V = (scores_V >= rivals_V.max() - error) & scores_V.isfinite()
+        if how.temperature == 0:
+            return (shifted_V >= -error).nonzero()[:, 0].tolist()
+        words_V = self._words(len(shifted_V))
+        if how.top_p >= 1:
+            _, tokens_N, scores_N = self._noisy(shifted_V, words_V).near_best(error)
+            return tokens_N[scores_N >= scores_N.max() - error].tolist()
+        shifted_V = shifted_V.cpu().double()  # the edge of the nucleus needs this precision
+        scores_V = shifted_V + how.temperature * gumbel(words_V)
+        is_certain_V, is_possible_V = _nuclei(shifted_V, how, error)
+        rival = scores_V.where(is_certain_V, -torch.inf).max()
+        is_possible_V &= (scores_V >= rival - error) & scores_V.isfinite()
         return is_possible_V.nonzero()[:, 0].tolist()
 
     def _shift(self, logits_V: Tensor) -> Tensor:
-        """Apply the penalties and biases, and make the largest logit 0."""
-        how, scores_V = self.sampling, logits_V.cpu().to(torch.float64, copy=True)
+        """Apply the penalties and biases on the logits' device, and make the largest logit 0."""
+        how = self.sampling
+        scores_V = logits_V.to(torch.float64 if logits_V.is_cpu else torch.float32, copy=True)
+        changes = defaultdict(float, how.logit_bias)
         if how.presence_penalty or how.frequency_penalty:
-            counts_V = torch.tensor(self.tokens, dtype=torch.int64).bincount(None, len(scores_V))
-            scores_V -= how.frequency_penalty * counts_V + how.presence_penalty * (counts_V > 0)
-        for token, bias in how.logit_bias.items():
-            scores_V[token] += bias
+            for token, count in Counter(self.tokens).items():
+                changes[token] -= how.frequency_penalty * count + how.presence_penalty
+        if changes:
+            scores_V[[*changes]] += scores_V.new_tensor([*changes.values()])
         if not (largest := scores_V.max()).isfinite():
             raise ValueError("the model's logits contain NaN or Inf")
-        return scores_V - largest
+        return scores_V.sub_(largest)
 
-    def _noise(self, size: int) -> Tensor:
+    def _words(self, size: int) -> Array:
         place = [self.sampling.seed % 2**64, self.variant, len(self.tokens)]
-        return -(-torch.from_numpy(np.random.default_rng(place).random(size)).log()).log()
+        return np.random.PCG64(place).random_raw(size)
+
+    def _noisy(self, logits_V: Tensor, words_V: Array) -> NoisyLogits:
+        return NoisyLogits(logits_V[None], words_V[None], self.sampling.temperature)
+
+
+def _ranked_before(logits_V: Tensor, token: int) -> Tensor:
+    """Return which tokens precede one in a stable sort by descending logit."""
+    is_ahead_V = logits_V > logits_V[token]
+    is_ahead_V[:token] = logits_V[:token] >= logits_V[token]
+    return is_ahead_V
+
+
+def _is_in_nucleus(shifted_V: Tensor, is_ahead_V: Tensor, how: Sampling) -> bool:
+    """Return whether the tokens ahead of one have less than ``top_p`` of the probability."""
+    temperature = max(how.temperature, torch.finfo(shifted_V.dtype).tiny)
+    weights_V = (shifted_V / temperature).exp_()
+    # Both sums are needed to full precision, since either may be tiny beside the other.
+    ahead, rest = (float(weights_V.where(side, 0).sum()) for side in (is_ahead_V, ~is_ahead_V))
+    return ahead == 0 or ahead * (1 - how.top_p) < rest * how.top_p
 
 
 def _nuclei(logits_V: Tensor, how: Sampling, error: float) -> tuple[Tensor, Tensor]:

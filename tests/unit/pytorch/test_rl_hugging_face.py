@@ -10,9 +10,10 @@ from torchbft.primitives import wire
 from torchbft.primitives.rl import Rl
 from torchbft.protocols.round.features.rollouts.records import Order, Policy, Ticket
 from torchbft.pytorch.features.rl.batches import Rollouts, copy_policy
-from torchbft.pytorch.features.rl.sampling import complete, gumbel_noise
+from torchbft.pytorch.features.rl.sampling import complete, noise_words
 from torchbft.pytorch.pinning.task import pin_task
 from torchbft.pytorch.solo import local_run
+from torchbft.tensors.gumbel import gumbel
 
 pytestmark = pytest.mark.slow
 
@@ -46,7 +47,7 @@ def generated(model, prompt):
     """Return what ``generate`` samples with the ticket's noise."""
 
     def add_noise(tokens_BT, logits_BV):
-        noise = gumbel_noise(ORDER.ticket.seed, [tokens_BT.shape[1] - len(prompt)], 4 * 257)
+        noise = gumbel(noise_words(ORDER.ticket.seed, [tokens_BT.shape[1] - len(prompt)], 4 * 257))
         return logits_BV / Letters.temperature + noise.view(4, 257)
 
     options = {"max_new_tokens": 6, "logits_processor": [add_noise], "pad_token_id": 255}

@@ -14,6 +14,7 @@ import inspect
 import sys
 from bisect import bisect_left
 from collections.abc import Callable, Generator, Iterator, Sequence
+from contextlib import nullcontext
 from dataclasses import dataclass
 from typing import Any, TypeVar
 
@@ -23,7 +24,10 @@ from torch import Tensor, nn
 
 from torchbft.primitives.errors import ConfigError
 from torchbft.pytorch.features.attribution import is_local
+from torchbft.pytorch.features.rl.checked_indices import CheckedIndices
 from torchbft.pytorch.features.rl.model_settings import logits_processors
+from torchbft.tensors.exact import Array
+from torchbft.tensors.gumbel import NoisyLogits
 
 Tokens = tuple[int, ...]
 _T = TypeVar("_T")
@@ -84,8 +88,10 @@ def forward(
 
 def forward_error(model: nn.Module, tokens: Tokens) -> Exception | None:
     """Return what the model raises on a sequence. An error of this machine is raised instead."""
+    is_on_cpu = next(model.parameters()).is_cpu
+    checking: Any = nullcontext if is_on_cpu else CheckedIndices
     try:
-        with torch.no_grad():
+        with torch.no_grad(), checking():
             forward(model, padded([tokens]), 1)
     except Exception as error:
         if is_local(error):
@@ -151,7 +157,7 @@ class Sampler:
                 with torch.no_grad():
                     new_BT = tokens_BT[:, -1:] if cache else tokens_BT
                     logits_BTV, cache = forward(model, new_BT, 1, use_cache=True, **cache)
-                chosen_B = score(tokens_BT, logits_BTV[:, -1]).argmax(-1)
+                chosen_B = score(tokens_BT, logits_BTV[:, -1]).best().tokens_B
                 tokens_BT = torch.cat([tokens_BT, chosen_B[:, None]], dim=1)
                 is_over_B |= torch.isin(chosen_B, chosen_B.new_tensor(list(self.end_tokens)))
                 yield
@@ -175,9 +181,11 @@ class Sampler:
                 logits_BLV = forward(model, tokens_BT[:, :-1], tokens_BT.shape[1] - start)[0]
             score = self._scorer(model, prompts[chunk[0]], seed, chunk)
             targets_BL, margins = tokens_BT[:, start:], []
+            rows_B = torch.arange(len(rows), device="cpu")
             for position, targets_B in enumerate(targets_BL.unbind(1)):
-                scores_BV = score(tokens_BT[:, : start + position], logits_BLV[:, position])
-                margins.append(scores_BV.amax(-1) - scores_BV.gather(1, targets_B[:, None])[:, 0])
+                noisy = score(tokens_BT[:, : start + position], logits_BLV[:, position])
+                shortfall_B = noisy.best().scores_B - noisy.scores(rows_B, targets_B)
+                margins.append(shortfall_B / self.temperature)
             place = rows, slice(len(margins))
             margins_BL[place] = torch.stack(margins, dim=1).float()
             log_probs_BL[place] = log_probs(logits_BLV, targets_BL, self.temperature).cpu()
@@ -201,44 +209,46 @@ class Sampler:
 
     def _scorer(
         self, model: nn.Module, prompt: Tokens, seed: bytes, chunk: Sequence[int]
-    ) -> Callable[[Tensor, Tensor], Tensor]:
+    ) -> Callable[[Tensor, Tensor], NoisyLogits]:
         """Return a function from a chunk's tokens so far and its next logits to their scores."""
         ends, start, stop = sorted(self.end_tokens), len(prompt), len(prompt) + self.limit(prompt)
         processors = logits_processors(model, ends, start, stop) if self.uses_processors else []
 
-        def score(tokens_BT: Tensor, logits_BV: Tensor) -> Tensor:
+        def score(tokens_BT: Tensor, logits_BV: Tensor) -> NoisyLogits:
+            # The words come first, while the device still computes the logits.
+            blocks = [index * self.max_new_tokens + tokens_BT.shape[1] - start for index in chunk]
+            words = noise_words(seed, blocks, self.group_size * logits_BV.shape[1])
             if not logits_BV.amax(-1).isfinite().all():  # NaN margins would pass any tolerance
                 what, hint = "its logits contain NaN or Inf", "lower the learning rate"
                 raise ConfigError(what, where="the policy", hint=hint, code="bad-policy-output")
-            logits_BV = logits_BV.cpu().double()
-            for process in processors:
-                logits_BV = process(tokens_BT, logits_BV)
-            if processors:
+            if processors:  # they hold tensors on the CPU
+                logits_BV = logits_BV.cpu().double()
+                for process in processors:
+                    logits_BV = process(tokens_BT, logits_BV)
                 logits_BV = logits_BV.nan_to_num(-MAX_LOGIT, MAX_LOGIT, -MAX_LOGIT)
-            blocks = [index * self.max_new_tokens + tokens_BT.shape[1] - start for index in chunk]
-            noise_BV = gumbel_noise(seed, blocks, self.group_size * logits_BV.shape[1])
-            return logits_BV / self.temperature + noise_BV.view(logits_BV.shape)
+            return NoisyLogits(logits_BV, words.reshape(logits_BV.shape), self.temperature)
 
         return score
 
 
-def gumbel_noise(seed: bytes, blocks: Sequence[int], size: int) -> Tensor:
-    """Return some blocks of ``size`` values from the seed's stream of standard Gumbel noise.
+def noise_words(seed: bytes, blocks: Sequence[int], size: int) -> Array:
+    """Return some blocks of ``size`` words from the seed's stream, for ``tensors.gumbel``.
 
-    The stream uses PCG64's raw output, which NumPy keeps the same across versions and platforms.
+    The stream is PCG64's raw output, which NumPy keeps the same across versions and platforms. The
+    last of the 53 bits that count is set, so that no uniform number is 0.
 
     Args:
         seed: Selects the stream.
         blocks: The blocks' numbers, ascending.
-        size: The values per block.
+        size: The words per block.
     """
-    bits, words, after = np.random.PCG64(int.from_bytes(seed, "big")), [], 0
-    for block in blocks:
+    bits, after = np.random.PCG64(int.from_bytes(seed, "big")), 0
+    words = np.empty((len(blocks), size), np.uint64)
+    for block, row in zip(blocks, words, strict=True):
         bits.advance((block - after) * size)
-        words.append(bits.random_raw(size))
+        np.bitwise_or(bits.random_raw(size), np.uint64(1 << 11), out=row)
         after = block + 1
-    integers = torch.from_numpy((np.stack(words) >> np.uint64(12)).view(np.int64))
-    return integers.double().add_(0.5).mul_(2.0**-52).log_().neg_().log_().neg_()
+    return words
 
 
 def log_probs(logits_BTV: Tensor, targets_BT: Tensor, temperature: float) -> Tensor:

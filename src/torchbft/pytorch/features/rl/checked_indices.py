@@ -1,0 +1,57 @@
+"""Check a forward pass's indices on the host, before an accelerator's kernel sees them.
+
+On the CPU, an index that is out of range raises ``IndexError``. On CUDA it trips an assertion that
+makes the device unusable for the rest of the process, and MPS may not notice it.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from typing import Any, NamedTuple
+
+import torch
+from torch import Tensor
+from torch.utils._python_dispatch import TorchDispatchMode
+
+_ALONG_A_DIMENSION = ("index_select", "gather", "scatter", "scatter_", "index_copy_", "index_add_")
+_ADVANCED = ("index", "index_put", "index_put_", "_index_put_impl_")
+
+
+class _Lookup(NamedTuple):
+    """Indices, which must be at least ``start`` and less than ``stop``."""
+
+    indices: Tensor
+    start: int
+    stop: int
+
+
+class CheckedIndices(TorchDispatchMode):  # type: ignore[no-untyped-call]
+    """Within this context, torch's indexing operators raise ``IndexError`` on every device."""
+
+    @classmethod
+    def _should_skip_dynamo(cls) -> bool:
+        return False  # or torch would import its compiler
+
+    def __torch_dispatch__(
+        self, func: Any, types: Any, args: Sequence[Any] = (), kwargs: Any = None
+    ) -> Any:
+        """Run an operator, after checking its indices."""
+        for indices, start, stop in _lookups(func._opname, args):
+            if indices.numel() and not start <= int(indices.min()) <= int(indices.max()) < stop:
+                raise IndexError(f"an index of {func._opname} is out of range for size {stop}")
+        return func(*args, **(kwargs or {}))
+
+
+def _lookups(name: str, args: Sequence[Any]) -> Iterator[_Lookup]:
+    if name == "embedding":
+        yield _Lookup(args[1], 0, len(args[0]))
+    elif name in _ALONG_A_DIMENSION and args[0].ndim:
+        yield _Lookup(args[2], 0, args[0].shape[args[1]])
+    elif name in _ADVANCED:
+        dimension = 0
+        for indices in args[1]:
+            is_mask = indices is not None and indices.dtype in (torch.bool, torch.uint8)
+            if indices is not None and not is_mask:
+                size = args[0].shape[dimension]
+                yield _Lookup(indices, -size, size)
+            dimension += indices.ndim if is_mask else 1
