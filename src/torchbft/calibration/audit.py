@@ -1,7 +1,8 @@
 """Measure how far honest replays of a task drift across CPU settings, and how far cheats do.
 
 This process trains the rounds. Each vector width needs a process of its own, because torch chooses
-its kernels at startup; that process replays the rounds with each thread count.
+its kernels at startup; that process replays the rounds with each thread count. GPUs are hidden from
+it, so a task that trains on one is compared with the CPU, if it can run there.
 """
 
 from __future__ import annotations
@@ -11,7 +12,7 @@ import os
 import sys
 import tempfile
 from collections.abc import Callable, Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 
 import msgspec
@@ -20,15 +21,17 @@ import torch
 from torchbft.attacks.cheats.training import Cheat, HalfBatch, LowPrecision
 from torchbft.bench.audit_trials import SoloMember, load_presented, save_presented
 from torchbft.calibration.simd import available_widths, run_with_width
+from torchbft.primitives.errors import ConfigError
 from torchbft.primitives.filemap import map_file
 from torchbft.primitives.runspec import RunSpec, dump_run, load_run
 from torchbft.protocols.round.features.audit.interface import Duty
+from torchbft.pytorch.devices import compute_devices
 from torchbft.pytorch.features.audit.replica import Replica, run_to_end
 from torchbft.pytorch.features.audit.task_audits import MemberAudits
 from torchbft.pytorch.features.audit.tolerance import Dispute
 from torchbft.pytorch.features.audit.trial import check_replayable
 from torchbft.pytorch.solo import local_run
-from torchbft.pytorch.task import Task, load_task
+from torchbft.pytorch.task import Task, dry_run, load_task
 from torchbft.tensors.compression.presets import with_codec_preset
 
 CHEATS: Mapping[str, Callable[[], Cheat]] = {
@@ -60,6 +63,7 @@ class AuditCalibration:
         cheats: For each cheat, the smallest errors over its rounds.
         escalated: The share of honest replays that exceed ``round_tolerance``.
         is_separated: Whether honest errors and cheats are both ``MARGIN`` away from ``tolerance``.
+        device: The type of accelerator that trained, or empty for the CPU.
     """
 
     tolerance: float
@@ -68,6 +72,7 @@ class AuditCalibration:
     cheats: dict[str, RoundErrors]
     escalated: float
     is_separated: bool
+    device: str = ""
 
 
 def trial_run(
@@ -126,7 +131,8 @@ def measure_elsewhere(
     with tempfile.TemporaryDirectory() as scratch:
         out = Path(scratch) / "errors.json"
         pairs = [str(item) for job in jobs.items() for item in job]
-        run_with_width(width, __name__, [out, width, probe_above, *pairs], what="the replays")
+        arguments = [out, width, probe_above, *pairs]
+        run_with_width(width, __name__, arguments, what="the replays", hides_gpus=True)
         return msgspec.json.decode(out.read_bytes(), type=dict[str, dict[str, list[RoundErrors]]])
 
 
@@ -147,7 +153,13 @@ def calibrate_audit(
     """
     task = load_task(spec)
     run = trial_run(task, inner_steps, batch_size)
-    check_replayable(Replica(task, run), run)
+    check_replayable(replica := Replica(task, run), run)
+    device = max({each.type for each in compute_devices(replica.work.model)} - {"cpu"}, default="")
+    del replica
+    if device and (drawn := dry_run(task, run)):
+        raise _no_second_device(device, f"it draws random numbers on {min(drawn)}")
+    if device not in ("", "cuda"):
+        raise _no_second_device(device, "that device cannot be hidden from the task")
     honest: dict[str, list[RoundErrors]] = {}
     cheats: dict[str, RoundErrors] = {}
     with tempfile.TemporaryDirectory() as scratch:
@@ -155,13 +167,26 @@ def calibrate_audit(
         record_rounds(task, run, folder := Path(scratch) / "honest", rounds)
         for width in available_widths():
             progress(f"replaying them with ATEN_CPU_CAPABILITY={width}")
-            honest |= measure_elsewhere(width, {folder: spec})[str(folder)]
+            try:
+                honest |= measure_elsewhere(width, {folder: spec})[str(folder)]
+            except ConfigError as error:
+                raise _no_second_device(device, error.what) if device else error from None
         for index, (name, cheat) in enumerate(CHEATS.items()):
             progress(f"cheating with {name}")
             record_rounds(task, run, folder := Path(scratch) / str(index), min(rounds, 2), cheat())
             if (errors := _extreme(min, measure_rounds(task, folder))).step:  # it changed something
                 cheats[name] = errors
-    return _thresholds(honest, cheats)
+    return replace(_thresholds(honest, cheats), device=device)
+
+
+def _no_second_device(device: str, reason: str) -> ConfigError:
+    """Replays on the same device have no error, and would suggest a tolerance that is too tight."""
+    return ConfigError(
+        f"the task trains on {device}, and cannot be compared with the CPU: {reason}",
+        hint="for this measurement, let it use the CPU if torch.cuda.is_available() is false, and"
+        " turn dropout off; or compare the members' output of torchbft doctor --device",
+        code="measurement-failed",
+    )
 
 
 def _extreme(choose: Callable[[list[float]], float], errors: list[RoundErrors]) -> RoundErrors:

@@ -37,9 +37,12 @@ def run_with_width(
     what: str,
     limits_libraries: bool = True,
     timeout: float | None = None,
+    hides_gpus: bool = False,
 ) -> None:
     """Run ``python -m module``, and raise ConfigError, which names ``what``, if it fails."""
     environment = inherited_imports() | {"ATEN_CPU_CAPABILITY": width}
+    if hides_gpus:
+        environment["CUDA_VISIBLE_DEVICES"] = ""
     if limits_libraries:
         environment |= {"OMP_WAIT_POLICY": "PASSIVE", **WIDTHS[width]}
     process = subprocess.run(

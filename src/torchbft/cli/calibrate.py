@@ -113,6 +113,11 @@ def _calibrate_audit(
     if out is not None:
         out.parent.mkdir(parents=True, exist_ok=True)
         out.write_text(keys)
+    if result.device:
+        print_status(
+            f"note: {result.device} trained and the CPU replayed. Another GPU may round"
+            " differently; compare the members' output of torchbft doctor --device"
+        )
     if any(errors.step > result.tolerance for errors in result.honest.values()):
         print_status(
             "warning: no tolerance protects honest members of this task; use the same hardware and"

@@ -14,6 +14,7 @@ import torch
 from torch import Tensor, nn
 
 from torchbft.primitives.digests import sha256
+from torchbft.pytorch.devices import compute_devices
 
 _MT_WORDS, _MT_OFFSET = 624, 24
 """Size and byte offset of the Mersenne Twister's words in ``torch.get_rng_state()``."""
@@ -25,7 +26,7 @@ GeneratorStates = dict[str, Callable[[], Any]]
 class RoundRandomness:
     """Switches torch, NumPy and ``random`` between the script's stream and a seeded one.
 
-    Covers the CPU generator and those of the accelerators that hold the model.
+    Covers the CPU generator and those of the accelerators that the model computes on.
     """
 
     def __init__(self, model: nn.Module) -> None:
@@ -83,7 +84,7 @@ class RoundRandomness:
         return saved
 
     def _accelerators(self) -> dict[torch.device, ModuleType]:
-        devices = {parameter.device for parameter in self._model.parameters()}
+        devices = compute_devices(self._model)
         backends: dict[torch.device, Any] = {
             device: getattr(torch, device.type, None) for device in devices if device.type != "cpu"
         }
@@ -108,8 +109,7 @@ def seed_all(seed: int) -> None:
 def forked_generators() -> Iterator[None]:
     """Restore torch's generators after the block: the CPU's, and those of accelerators in use.
 
-    Unlike ``torch.random.fork_rng``, it does not initialize CUDA, after which a process cannot fork
-    trainers.
+    Unlike ``torch.random.fork_rng``, it does not initialize CUDA, which takes time and memory.
     """
     cpu, states = torch.get_rng_state(), _accelerator_states()
     try:

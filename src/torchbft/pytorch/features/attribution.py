@@ -6,6 +6,7 @@ cannot be evaluated. So the sender is at fault, unless the cause is clearly on t
 
 from __future__ import annotations
 
+import logging
 import re
 from collections.abc import Iterator
 from contextlib import contextmanager
@@ -13,6 +14,7 @@ from contextlib import contextmanager
 import torch
 
 from torchbft.primitives.errors import DecodeError, StorageError
+from torchbft.pytorch.devices import raise_device_errors
 
 _LOCAL_TYPES = (MemoryError, OSError, StorageError, torch.cuda.OutOfMemoryError)
 _LOCAL_MESSAGE = re.compile(
@@ -20,6 +22,9 @@ _LOCAL_MESSAGE = re.compile(
     r"|(CUDA|HIP|cuDNN|cuFFT|XPU|NCCL) (driver )?error"
 )
 """It must match at the start, where a sender cannot put text, such as a tensor's name."""
+_DEVICE_ASSERTION = re.compile(r"(CUDA|HIP) error: device-side assert")
+
+_log = logging.getLogger(__name__)
 
 
 def is_local(error: BaseException | None) -> bool:
@@ -37,12 +42,23 @@ def is_local(error: BaseException | None) -> bool:
 
 @contextmanager
 def blaming_sender(what: str, *, code: str, is_foreign: bool = True) -> Iterator[None]:
-    """Turn an exception that is not local into a ``DecodeError``, if the data ``is_foreign``."""
+    """Turn an exception that is not local into a ``DecodeError``, if the data ``is_foreign``.
+
+    Where the CPU raises ``IndexError``, CUDA trips an assertion, after which every call fails. The
+    sender is blamed only if the device still worked when the block began.
+    """
+    if not is_foreign:
+        yield
+        return
+    raise_device_errors()
     try:
         yield
+        raise_device_errors()
     except DecodeError:
         raise
     except Exception as error:
-        if not is_foreign or is_local(error):
+        if isinstance(error, RuntimeError) and _DEVICE_ASSERTION.match(str(error)):
+            _log.error("another member's data has disabled the GPU; start this process again")
+        elif is_local(error):
             raise
         raise DecodeError(f"{what}: {error!r:.200}", code=code) from None

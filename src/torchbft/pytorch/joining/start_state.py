@@ -14,6 +14,7 @@ from torch import Tensor, nn
 
 from torchbft.primitives.errors import ConfigError, DecodeError, MisuseError, StorageError
 from torchbft.primitives.runspec import LATEST_VERSION, RunSpec
+from torchbft.pytorch.devices import offloaded_shards
 from torchbft.pytorch.joining.inventory import ModelInventory
 from torchbft.pytorch.round.local_tensors import check_local_patterns
 from torchbft.pytorch.sharding.job_checks import check_job, unwrap
@@ -194,7 +195,7 @@ def materialize_(inventory: ModelInventory, run: RunSpec) -> None:
     """Give memory to a model that has tensors on the meta device. This outdates its inventory.
 
     Parameters stay the same objects, so optimizers and ties remain valid. Shards go to their mesh's
-    device, and other tensors to that or the default device.
+    device, or to the CPU if they are offloaded. Others go to the mesh's or the default device.
 
     Raises:
         MisuseError: The run pins no weights, or a tensor that it cannot supply has no values.
@@ -202,6 +203,15 @@ def materialize_(inventory: ModelInventory, run: RunSpec) -> None:
     model = inventory.model
     shared = inventory.shared
     empty = [name for name, tensor in shared.items() if tensor.is_meta]
+    if any(map(_is_offloaded_by_accelerate, inventory.modules.values())):
+        raise MisuseError(
+            f"Accelerate has offloaded tensor {empty[0]!r}, so it is in the model only during a"
+            " forward pass",
+            where="join",
+            hint='load the model with a device_map that names no "cpu" or "disk". If it does not'
+            " fit, quantize its frozen weights, or use fully_shard with CPUOffloadPolicy",
+            code="uninitialized-tensor",
+        )
     if not run.task.start_root:
         hint = "load its weights first, or create a run that pins them: torchbft init --weights"
         raise _no_values(empty[0], hint)
@@ -214,8 +224,9 @@ def materialize_(inventory: ModelInventory, run: RunSpec) -> None:
             raise _no_values(name, hint)
     sharded: list[Any] = [*filter(is_dtensor, shared.values())]
     device = sharded[0].device_mesh.device_type if sharded else torch.get_default_device()
+    offloaded = offloaded_shards(model)
     for tensor in {shared[name] for name in empty}:
-        new: Tensor = torch.zeros_like(tensor, device=device)
+        new: Tensor = torch.zeros_like(tensor, device="cpu" if tensor in offloaded else device)
         if isinstance(tensor, nn.Parameter):
             new = nn.Parameter(new, tensor.requires_grad)
         vars(new).update(vars(tensor))
@@ -224,6 +235,11 @@ def materialize_(inventory: ModelInventory, run: RunSpec) -> None:
         for name in module._non_persistent_buffers_set & module._buffers.keys():
             if (buffer := module._buffers[name]) is not None:
                 module._buffers[name] = buffer.to(device)
+
+
+def _is_offloaded_by_accelerate(module: nn.Module) -> bool:
+    hook = vars(module).get("_hf_hook")
+    return any(getattr(each, "offload", False) for each in getattr(hook, "hooks", [hook]))
 
 
 def _no_values(name: str, hint: str) -> MisuseError:

@@ -18,7 +18,7 @@ from torch import Tensor
 
 from torchbft.tensors.dtensors import is_dtensor, local_values
 
-CPU_BLOCK_VALUES, DEVICE_BLOCK_VALUES = 1 << 18, 1 << 24
+CPU_BLOCK_VALUES, DEVICE_BLOCK_VALUES = 1 << 18, 1 << 22
 """Values processed at a time: few enough for a core's cache, or enough to fill an accelerator."""
 
 

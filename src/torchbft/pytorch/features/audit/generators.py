@@ -23,6 +23,7 @@ from torch import nn
 from torchbft.primitives.digests import sha256
 from torchbft.primitives.errors import ConfigError
 from torchbft.primitives.runspec import RunSpec
+from torchbft.pytorch.devices import compute_devices
 from torchbft.pytorch.links.base import TrainerHook
 from torchbft.pytorch.randomness import forked_generators, noting_draws, seed_torch
 from torchbft.pytorch.task import seed_step
@@ -63,7 +64,7 @@ def check_generator(run: RunSpec, model: nn.Module) -> None:
     pinned = _pinned(run)
     if not pinned:
         return
-    types = {weight.device.type for weight in model.parameters()}
+    types = {device.type for device in compute_devices(model)}
     wanted = _device_type(pinned)
     own = generator_name(wanted) if wanted in types else ", ".join(sorted(types))
     if own != pinned:

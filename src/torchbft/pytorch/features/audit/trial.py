@@ -18,6 +18,7 @@ from torchbft.protocols.round.features.audit.records import Claim
 from torchbft.protocols.round.ledger.assignment import Cursor, assign_samples
 from torchbft.pytorch.features.audit.blocks import is_narrow
 from torchbft.pytorch.features.audit.bundle import BundleWriter, read_sections
+from torchbft.pytorch.features.audit.device_settings import device_warnings
 from torchbft.pytorch.features.audit.opening import Opening, RoundNotes, Subject, checked_snapshot
 from torchbft.pytorch.features.audit.replica import BaseReplica, Replica, run_to_end
 from torchbft.pytorch.features.audit.tolerance import Dispute
@@ -93,6 +94,8 @@ def check_replayable(replica: BaseReplica, run: RunSpec) -> None:
         ConfigError: The steps cannot be repeated or opened.
     """
     assert run.audit is not msgspec.UNSET
+    for warning in device_warnings(replica.work.model, run.audit.tolerance):
+        _log.warning("%s", warning)
     subject = trial_subject(run, replica.initial, 0, min(TRIAL_STEPS, run.training.inner_steps))
     replica.learn_forms(subject)
     trial = train_trial(replica, subject)
