@@ -21,13 +21,14 @@ from torchbft.cli.forecast import Forecast, ModelSize
 from torchbft.cli.member_files import find_member
 from torchbft.cli.membership_view import load_membership
 from torchbft.cli.options import DEFAULT_RUN_FILE, Json, MemberName, RunFile
-from torchbft.cli.output import ExitCode, print_result
+from torchbft.cli.output import ExitCode, print_result, print_status
 from torchbft.net.metering import BBR, set_congestion_control
 from torchbft.net.ports import bind_host, check_port, is_loopback
+from torchbft.primitives.console import report_if_slow
 from torchbft.primitives.errors import ConfigError, CorruptLogError, TorchbftError
 from torchbft.primitives.runspec import EngineName, Member, RunSpec, load_run
 from torchbft.primitives.topology import are_neighbours
-from torchbft.primitives.user_code import user_code_errors
+from torchbft.primitives.user_code import describe_error, user_code_errors
 from torchbft.pytorch.pinning.task import OTHER_START_ROOT, check_pinned_task
 from torchbft.report.formatting import format_bytes as size
 from torchbft.report.run_view import load_run_view
@@ -83,6 +84,9 @@ def doctor(
     trainable: Annotated[
         str, typer.Option(metavar="COUNT", help="Trainable parameters, such as 20M. Default: all.")
     ] = "",
+    device: Annotated[
+        bool, typer.Option("--device", help="Test this machine's accelerator instead of a run.")
+    ] = False,
 ) -> None:
     """Check that this member is ready to join a run.
 
@@ -93,14 +97,40 @@ def doctor(
     Also forecasts memory, disk and traffic, and warns if memory or disk is short. The model's
     size comes from --parameters and --trainable, the member's saved state, or the task.
 
+    With --device, it needs no run file. It trains a small model with each kind of codec, restarts,
+    repeats a step, and measures how gradients are rounded. Attach its output to a bug report.
+
     Example: torchbft doctor run.toml --name clinic-c
     """
+    if device:
+        _report([_check_versions(), *_check_device()], as_json)
+        return
     model = forecasts.size_from_options(parameters, trainable)
     results = list(run_checks(run_file, name, task))
     forecast, forecast_results = _forecast(run_file, name, task, model)
-    results += forecast_results
+    _report(results + forecast_results, as_json, forecast=forecast)
+
+
+def _check_device() -> Iterator[CheckResult]:
+    with report_if_slow("loading PyTorch"):
+        from torchbft.calibration.device import DeviceTrial
+
+    trial = DeviceTrial()
+    hint = (
+        "check the driver, and that this is not PyTorch's build for CPUs; testing the CPU instead"
+    )
+    yield _result("device", trial.device.type != "cpu", trial.describe(), WARN, hint)
+    for name, check in trial.checks().items():
+        print_status(f"testing {name}…")
+        try:
+            yield CheckResult(name, OK, check())
+        except Exception as error:
+            yield CheckResult(name, FAIL, describe_error(error), "report a bug, with this output")
+
+
+def _report(results: list[CheckResult], as_json: bool, **more: object) -> None:
     failed = any(result.state == FAIL for result in results)
-    data = {"ok": not failed, "findings": results, "forecast": forecast}
+    data = {"ok": not failed, "findings": results, **more}
     print_result(data, as_json=as_json, text="\n".join(map(str, results)))
     if failed:
         raise typer.Exit(ExitCode.CHECK_FAILED)
