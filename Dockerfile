@@ -17,6 +17,8 @@ RUN pip install --no-cache-dir -c constraints.txt uv \
     && /opt/torchbft/bin/python -c "from torchbft.tensors import kernels; assert kernels.built()"
 
 FROM python:3.11-slim-bookworm
+# torch.compile needs a compiler.
+RUN apt-get update && apt-get install -y --no-install-recommends g++ && rm -rf /var/lib/apt/lists/*
 COPY --from=cometbft /out/cometbft /usr/local/bin/
 COPY --from=build /opt/torchbft /opt/torchbft
 # HOME and USER stand in for the passwd entry that the id of "docker run --user" lacks.

@@ -194,6 +194,7 @@ def parse(arguments: Sequence[str] | None) -> argparse.Namespace:
     parser.add_argument("--length", type=int, default=128, help="tokens in a sample")
     parser.add_argument("--lr", type=float, default=2e-3)
     parser.add_argument("--rounds", type=int, default=5, help="rounds, when training alone")
+    parser.add_argument("--device", help="cpu, cuda or xpu; by default a GPU if each rank has one")
     parser.add_argument("--bf16", action="store_true", help="compute in bfloat16")
     parser.add_argument("--activation-checkpointing", action="store_true")
     args = parser.parse_args(arguments)
@@ -207,16 +208,31 @@ def parse(arguments: Sequence[str] | None) -> argparse.Namespace:
         )
     if args.config and args.config.endswith(".json") and not Path(args.config).is_file():
         parser.error(f"--config {args.config} does not exist")
+    args.device = choose_device(parser, args.device)
     return args
+
+
+def choose_device(parser: argparse.ArgumentParser, wanted: str | None) -> torch.device:
+    """Return this rank's device. Ranks cannot share a GPU, and MPS has no collectives."""
+    accelerator = torch.accelerator.current_accelerator()
+    kind = accelerator.type if accelerator and accelerator.type != "mps" else "cpu"
+    count = 0 if kind == "cpu" else torch.accelerator.device_count()
+    ranks = int(os.environ.get("LOCAL_WORLD_SIZE", "1"))
+    if wanted in (None, kind) and count >= ranks:
+        return torch.device(kind, int(os.environ["LOCAL_RANK"]))
+    if wanted not in (None, "cpu"):
+        found = count if wanted == kind else 0
+        parser.error(f"{ranks} ranks need one {wanted} device each, but this machine has {found}")
+    if wanted is None and count and os.environ["LOCAL_RANK"] == "0":
+        print(f"training on the CPU; for the GPU, pass --nproc_per_node {count} to torchrun")
+    return torch.device("cpu")
 
 
 def main(arguments: Sequence[str] | None = None) -> int:
     """Run this rank, and return its exit code."""
-    args, device = parse(arguments), torch.device("cpu")
-    if torch.accelerator.is_available():
-        device = torch.device(
-            torch.accelerator.current_accelerator().type, int(os.environ["LOCAL_RANK"])
-        )
+    args = parse(arguments)
+    device = args.device
+    if device.type != "cpu":
         torch.accelerator.set_device_index(device.index)
     dist.init_process_group(dist.get_default_backend_for_device(device))
     try:
