@@ -3,6 +3,7 @@
 import gc
 import os
 import signal
+import sys
 from collections.abc import Iterator
 
 import pytest
@@ -12,6 +13,8 @@ from hypothesis import HealthCheck, settings
 settings.register_profile("torchbft", deadline=None, suppress_health_check=[HealthCheck.too_slow])
 settings.load_profile("torchbft")
 os.environ["XDG_DATA_HOME"] = os.devnull  # hides a CometBFT from torchbft install
+if "--accelerator" not in sys.argv:  # many tests fork, which a process that has a GPU must not
+    os.environ.setdefault("CUDA_VISIBLE_DEVICES", "")
 # A background job ignores SIGINT, and the processes that tests interrupt would inherit that.
 signal.signal(signal.SIGINT, signal.default_int_handler)
 
@@ -40,3 +43,13 @@ def _freeze_heap() -> None:
 
 def pytest_sessionfinish() -> None:
     gc.unfreeze()  # so that pytest's last collection reports the errors of every finalizer
+
+
+@pytest.fixture(scope="session")
+def stand_in(tmp_path_factory: pytest.TempPathFactory) -> dict[str, str]:
+    """The environment variables that give a process the stand-in GPU, if this machine can."""
+    import stand_in_gpu
+
+    if not stand_in_gpu.IS_SUPPORTED:
+        return {}
+    return stand_in_gpu.environment(tmp_path_factory.mktemp("stand-in"))

@@ -34,3 +34,24 @@ jobs:
         with:
           node-version: 22
       - run: bash .ci/run
+
+  platform:
+    strategy:
+      fail-fast: false
+      matrix:
+        os: [macos-15, ubuntu-24.04-arm]
+    runs-on: ${{ matrix.os }}
+    timeout-minutes: 45
+    env:
+      UV_TORCH_BACKEND: cpu
+    steps:
+      - uses: actions/checkout@v6
+        with:
+          persist-credentials: false
+      - uses: actions/setup-python@v6
+        with:
+          python-version: "3.11"
+      - run: make demo
+      - name: A task with Adam
+        run: .venv/bin/torchbft up --task rl --peers 2 --rounds 2
+      - run: .venv/bin/python -m pytest -n 2 tests/conformance

@@ -1,12 +1,12 @@
-"""Both days of the consortium's path, on four hosts in network namespaces."""
+"""Both days of the consortium's path, on four hosts in network namespaces, with stand-in GPUs."""
 
 import re
 import shutil
 
 import pytest
+from parts.wan.network import Link, WideAreaNetwork, address, support_error
 
 from hosts import ROOT, Hosts, blocks
-from parts.wan.network import Link, WideAreaNetwork, address, support_error
 from torchbft.primitives.runspec import load_run
 from torchbft.pytorch.tasks.lora import DEFAULT_TEXT
 
@@ -66,8 +66,11 @@ def follow_the_path(hosts, options):
     assert first.run_id.hex()[:8] in verified
 
 
-def test_a_consortium_trains_continues_and_stops(tmp_path, peft, tiny_gpt2):
-    with WideAreaNetwork(4, Link(0.01, loss=0.0)) as net, Hosts(tmp_path, NAMES, net) as hosts:
+def test_a_consortium_trains_continues_and_stops(tmp_path, peft, tiny_gpt2, stand_in):
+    with (
+        WideAreaNetwork(4, Link(0.01, loss=0.0)) as net,
+        Hosts(tmp_path, NAMES, net, stand_in) as hosts,
+    ):
         follow_the_path(hosts, f"--model {tiny_gpt2}")
     for name, folder in [(FOUNDER, "adapter"), (GUESTS[0], "best"), (GUESTS[1], "final")]:
         peft.AutoPeftModelForCausalLM.from_pretrained(tmp_path / name / folder)

@@ -1,0 +1,291 @@
+"""What needs torch's CUDA code. ``test_devices.py`` runs this file with the stand-in GPU."""
+
+import json
+import logging
+import runpy
+from contextlib import suppress
+from pathlib import Path
+
+import pytest
+import stand_in_kernels
+import torch
+import torch.distributed as dist
+from torch import nn
+
+import torchbft
+import torchbft.rl
+from checks import raises
+from device_tasks import CPU, DATA, Classify, loss_of, small_run
+from torchbft.bench.audit_trials import SoloMember
+from torchbft.calibration import device as trial
+from torchbft.calibration.audit import calibrate_audit
+from torchbft.cli.main import main
+from torchbft.primitives.errors import ConfigError, MisuseError
+from torchbft.protocols.round.features.audit.interface import Duty
+from torchbft.pytorch.devices import can_fork
+from torchbft.pytorch.features.audit.device_settings import device_warnings
+from torchbft.pytorch.features.audit.replica import run_to_end
+from torchbft.pytorch.features.audit.task_audits import MemberAudits
+from torchbft.pytorch.joining.inventory import ModelInventory
+from torchbft.pytorch.joining.start_state import materialize_
+from torchbft.pytorch.randomness import RoundRandomness
+from torchbft.pytorch.session import Swarm
+from torchbft.pytorch.solo import SoloNode
+from torchbft.pytorch.tasks.rl import Characters
+
+CUDA = torch.device("cuda", 0)
+torch.cuda.init()
+
+
+@pytest.fixture(autouse=True)
+def working_gpu():
+    yield
+    stand_in_kernels.status.value = 0
+
+
+def test_the_stand_in_has_cudas_rules():
+    ones = torch.ones(3, device=CUDA)
+    assert (ones + ones).tolist() == [2, 2, 2]
+    assert not can_fork()
+    with pytest.raises(RuntimeError, match="same device"):
+        ones + torch.ones(3)
+    with pytest.raises(RuntimeError, match="device-side assert"):
+        ones[torch.tensor([3], device=CUDA)]
+    with pytest.raises(RuntimeError, match="device-side assert"):
+        torch.cuda.synchronize()
+
+
+@pytest.mark.parametrize(("first", "second"), [(CPU, CUDA), (CUDA, CPU)])
+def test_a_member_restarts_on_another_device(first, second, tmp_path):
+    run = trial._trial_run("mask")
+    crashing = trial._Node(run)
+    crashing.crash_at = 1
+    with suppress(InterruptedError):
+        trial._train(first, run, crashing, tmp_path)
+    resumed = trial._train(second, run, trial._Node(run, resume=crashing.state), tmp_path)
+    expected = trial._train(CPU, run)
+    torch.testing.assert_close(resumed.parameters_D, expected.parameters_D, atol=1e-4, rtol=0)
+
+
+def test_a_mask_member_needs_its_residual_and_one_block(tmp_path):
+    model = nn.Sequential(nn.Linear(40, 128), *(nn.Linear(128, 128) for _ in range(24))).to(CUDA)
+    optimizer = torch.optim.SGD(model.parameters(), lr=0.01)
+    run = small_run("mask", inner_steps=1)
+
+    def step(batch):
+        optimizer.zero_grad()
+        loss_of(model, batch).backward()
+        optimizer.step()
+
+    step(DATA[:8])
+    before = torch.cuda.memory_allocated()
+    torch.cuda.reset_peak_memory_stats()
+    swarm = Swarm(run, SoloNode(run), model, [optimizer], residual_folder=tmp_path)
+    for batch in swarm.batches(DATA):
+        step(batch)
+    size = sum(each.numel() for each in model.parameters())
+    assert 4 * size <= torch.cuda.max_memory_allocated() - before <= 4 * size + 24 * 128 * 128
+
+
+# --- Errors in kernels ----------------------------------------------------------------------------
+
+
+class ShortPolicy(nn.Module):
+    def __init__(self, is_embedded):
+        super().__init__()
+        self.tokens, self.places = nn.Embedding(4, 4), nn.Embedding(6, 4)
+        self.look_up = self.places if is_embedded else lambda at: self.places.weight[at]
+
+    def forward(self, ids):
+        return self.tokens(ids) + self.look_up(torch.arange(ids.shape[1], device=ids.device))
+
+
+class LongAnswers(torchbft.rl.Task):
+    tokenizer, prompts, max_new_tokens = Characters("abc"), ("a", "ab", "c"), 16
+
+    def build_model(self):
+        raise NotImplementedError
+
+    def encode(self, prompt):
+        return [99] if prompt == "c" else super().encode(prompt)
+
+    def reward(self, prompt, completion):
+        return float(len(completion))
+
+
+@pytest.mark.parametrize("is_embedded", [True, False])
+def test_the_context_length_and_bad_prompts_are_found_without_harm(is_embedded):
+    policy = ShortPolicy(is_embedded)
+    expected = LongAnswers().evaluate(policy)
+    assert LongAnswers().evaluate(policy.to(CUDA)) == expected
+
+
+class Permuting(Classify):
+    """Its model has a buffer of indices, which is part of an opened state."""
+
+    def build_model(self):
+        model = super().build_model()
+        model.register_buffer("order", torch.arange(8, device=self.device))
+        return model
+
+    def loss(self, model, batch, rng):
+        return loss_of(model, [each.to(self.device)[model.order] for each in batch])
+
+
+def test_a_state_that_trips_an_assertion_fails_its_member_and_no_other(tmp_path, monkeypatch):
+    run = small_run(tables={"audit": {"rate": 1.0}}, inner_steps=3)
+    cheater, honest = (SoloMember(Permuting(CPU), run, tmp_path) for _ in range(2))
+    clean = honest.present(honest.train())
+    work = cheater.audits.replica.work
+    snapshot = work.snapshot
+
+    def forged():
+        state = snapshot()
+        is_forged = work.steps_done == 1
+        return state | {"buffer/order": torch.full((8,), 99)} if is_forged else state
+
+    claim = cheater.train()
+    monkeypatch.setattr(work, "snapshot", forged)
+    monkeypatch.setattr(cheater.audits, "_state_at_low", lambda task: {})
+    trap = cheater.present(claim)
+    auditor = MemberAudits(Permuting(CUDA), run, "auditor", tmp_path)
+
+    def judge(presented):
+        return run_to_end(auditor.run_task(presented.task(Duty.JUDGE, 2), tmp_path))
+
+    assert not judge(clean).is_failure
+    assert judge(trap).is_failure
+    assert stand_in_kernels.status.value
+    with pytest.raises(RuntimeError, match="device-side assert"):
+        judge(clean)
+
+
+# --- Settings that audits depend on ---------------------------------------------------------------
+
+
+def test_settings_that_break_audits_are_named(monkeypatch):
+    def warnings(model, tolerance=2e-4):
+        return " ".join(device_warnings(model, tolerance))
+
+    linear, convolution = nn.Linear(2, 2).to(CUDA), nn.Conv1d(2, 2, 1).to(CUDA)
+    assert not warnings(nn.Conv1d(2, 2, 1))
+    assert "use_deterministic_algorithms" in warnings(linear)
+    monkeypatch.setattr(torch, "are_deterministic_algorithms_enabled", lambda: True)
+    assert not warnings(linear)
+    assert "cudnn.allow_tf32 = False" in warnings(convolution)
+    assert not warnings(convolution, 1e-2)
+    torch.set_float32_matmul_precision("high")
+    assert "matmul.allow_tf32 = False" in warnings(linear)
+    torch.set_float32_matmul_precision("highest")
+    with torch.backends.cudnn.flags(benchmark=True):
+        assert "cudnn.benchmark = False" in warnings(linear)
+
+
+@pytest.mark.parametrize(
+    ("arguments", "reason"),
+    [
+        ('"cuda" if torch.cuda.is_available() else "cpu"', ""),
+        ('"cuda"', "No CUDA GPUs"),
+        ('"cuda", 0.5', "draws random numbers on cuda"),
+    ],
+)
+def test_a_gpu_task_is_calibrated_against_the_cpu(arguments, reason, tmp_path, monkeypatch, caplog):
+    monkeypatch.setattr("torchbft.calibration.audit.available_widths", lambda: ["default"])
+    (tmp_path / "task.py").write_text(
+        "import torch, device_tasks\n"
+        "class Mine(device_tasks.Classify):\n"
+        f"    def __init__(self): super().__init__({arguments})\n"
+    )
+    settings = f"{tmp_path / 'task.py'}:Mine", 1, 2, 8, print
+    if reason:
+        with pytest.raises(ConfigError, match=reason):
+            calibrate_audit(*settings)
+        return
+    with caplog.at_level(logging.WARNING):
+        assert calibrate_audit(*settings).device == "cuda"
+    assert "use_deterministic_algorithms" in caplog.text
+
+
+# --- Offloading -----------------------------------------------------------------------------------
+
+
+def test_offloaded_shards_stay_on_the_cpu_and_the_gpus_generator_is_seeded():
+    from torch.distributed.device_mesh import init_device_mesh
+    from torch.distributed.fsdp import CPUOffloadPolicy, fully_shard
+
+    dist.init_process_group("gloo", store=dist.HashStore(), rank=0, world_size=1)
+    try:
+        with torch.device("meta"):
+            model = nn.Sequential(nn.Linear(4, 4), nn.Linear(4, 4))
+        mesh = init_device_mesh("cuda", (1,))
+        fully_shard(model[0], mesh=mesh, offload_policy=CPUOffloadPolicy(pin_memory=False))
+        fully_shard(model[1], mesh=mesh)
+        run = small_run(tables={"task": {"start_root": "00" * 32}})
+        materialize_(ModelInventory.of(model), run)
+        assert [each.weight.to_local().device for each in model] == [CPU, CUDA]
+
+        def draw(number):
+            RoundRandomness(model[0]).seed(b"key", "round", number)
+            return torch.rand(4, device=CUDA).tolist()
+
+        assert draw(1) == draw(1) != draw(2)
+    finally:
+        dist.destroy_process_group()
+
+
+def test_a_model_that_accelerate_has_offloaded_gets_advice_that_works():
+    import accelerate
+
+    model = nn.Sequential(nn.Linear(4, 4))
+    optimizer = torch.optim.SGD(model.parameters())
+    accelerate.cpu_offload(model, CUDA)
+    run = small_run(tables={"task": {"start_root": "00" * 32}})
+    with raises(MisuseError, "uninitialized-tensor") as caught:
+        torchbft.join(run, model, optimizer, link=SoloNode(run))
+    assert "device_map" in caught.value.hint
+
+
+@pytest.mark.parametrize(
+    ("ranks", "wanted", "device"),
+    [(1, None, CUDA), (2, None, CPU), (1, "cpu", CPU), (2, "cuda", None), (1, "xpu", None)],
+)
+def test_the_pretraining_example_gives_each_rank_a_device(ranks, wanted, device, monkeypatch):
+    example = runpy.run_path(str(Path(__file__).parents[2] / "examples" / "pretrain.py"))
+    for name, value in {
+        "RANK": ranks - 1,
+        "LOCAL_RANK": ranks - 1,
+        "LOCAL_WORLD_SIZE": ranks,
+    }.items():
+        monkeypatch.setenv(name, str(value))
+    arguments = ["--save-start", "unused", *(["--device", wanted] if wanted else [])]
+    if device is None:
+        with pytest.raises(SystemExit):
+            example["parse"](arguments)
+    else:
+        assert example["parse"](arguments).device == device
+
+
+# --- doctor, which changes torch's settings and so comes last -------------------------------------
+
+
+def test_doctor_passes_the_gpu(capsys):
+    assert main(["doctor", "--device", "--json"]) == 0
+    findings = {each["check"]: each for each in json.loads(capsys.readouterr().out)["findings"]}
+    assert {each["state"] for each in findings.values()} == {"ok"}
+    assert "stand-in" in findings["device"]["detail"]
+    assert {"codec mask", "restart", "repeat", "gradients in tf32"} <= findings.keys()
+
+
+@pytest.mark.parametrize("check", ["codec float32", "repeat", "restart", "gradients in float32"])
+def test_each_check_finds_a_broken_kernel(check, monkeypatch):
+    correct, noise = stand_in_kernels.run_on_cpu, torch.Generator().manual_seed(0)
+
+    def broken(operator, *arguments):
+        result = correct(operator, *arguments)
+        if operator._opname != "embedding_dense_backward":
+            return result
+        return torch.randn(result.shape, generator=noise)
+
+    monkeypatch.setattr(stand_in_kernels, "run_on_cpu", broken)
+    with pytest.raises(trial.DeviceError):
+        trial.DeviceTrial().checks()[check]()
