@@ -25,6 +25,7 @@ nav:
       - paths/verified-serving.md
   - Training:
       - guides/training-loop.md
+      - guides/gpus.md
       - guides/continuing.md
       - guides/unequal-sites.md
       - guides/privacy.md
