@@ -13,6 +13,7 @@ from checks import raises
 from torchbft.attacks.cheats.training import Cheat
 from torchbft.bench.audit_trials import SoloMember, audit
 from torchbft.primitives.errors import ConfigError
+from torchbft.protocols.round.features.audit.interface import Duty
 from torchbft.pytorch.features.audit import blocks, reachable, sketches
 from torchbft.pytorch.features.audit.replica import Replica, run_to_end, with_threads
 from torchbft.pytorch.features.audit.task_audits import MemberAudits
@@ -237,3 +238,20 @@ def test_from_version_4_a_sketch_shows_a_change_in_one_block_of_a_large_carry(ve
     claimed = sketches.sketch({"residual/w": forged}, bytes(32), flags)
     errors = sketches.sketch_errors(claimed, {"residual/w": honest}, bytes(32), flags)
     assert (errors["residual"].block > 0.2) == (version == 4)
+
+
+@pytest.mark.parametrize("is_exact", [False, True])
+def test_opened_optimizer_state_does_not_reach_the_next_audit(is_exact, tmp_path):
+    def plant(weight, state):
+        state["max_exp_avg_sq"] = torch.zeros_like(weight)
+
+    run = tiny_run(audit={"exact": is_exact}, inner_state="keep")
+    cheater = SoloMember(Plain(), run, tmp_path, After(plant))
+    cheater.train()
+    planted = cheater.present(cheater.train())
+    honest = SoloMember(Plain(), run, tmp_path)
+    presented = honest.present(honest.train())
+    auditor = MemberAudits(Plain(), run, "auditor", tmp_path)
+    audit(auditor, tmp_path, planted)
+    assert not run_to_end(auditor.run_task(presented.task(Duty.JUDGE, 1), tmp_path)).is_failure
+    assert not audit(auditor, tmp_path, presented).is_disputed

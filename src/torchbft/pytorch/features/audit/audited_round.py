@@ -80,7 +80,8 @@ class AuditedRound(LocalRound):
         ahead: The steps that the round took from the carried weights, or None without a head start.
         keeps_gradient: Copy each step's gradient to ``gradient``, whole.
         substitute: A gradient that the optimizer gets instead of the computed one.
-        forms: If set, the types and shapes that loaded optimizer state must have.
+        forms: The types and shapes that loaded optimizer state must have. It is set before any
+            that another member opened is loaded.
     """
 
     def __init__(
@@ -230,6 +231,10 @@ class AuditedRound(LocalRound):
 
     def _load_carry(self, carry: TensorSnapshot, layout: StateLayout) -> None:
         """Replace all local state. Raises DecodeError if the run has no use for some entry."""
+        if self.forms is not None:
+            # A reset keeps zeroed tensors, whose keys and shapes another member may have chosen.
+            for optimizer in self.optimizers:
+                optimizer.state.clear()
         self._inner.reset()
         self.kept.discard()
         self.feedback.forget()
