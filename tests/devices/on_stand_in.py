@@ -132,8 +132,10 @@ class Permuting(Classify):
         return loss_of(model, [each.to(self.device)[model.order] for each in batch])
 
 
-def test_a_state_that_trips_an_assertion_fails_its_member_and_no_other(tmp_path, monkeypatch):
-    run = small_run(tables={"audit": {"rate": 1.0}}, inner_steps=3)
+@pytest.fixture
+def trapped(tmp_path, monkeypatch):
+    """Return a judge on the GPU, an honest round, and one with bad indices after its first step."""
+    run = small_run(tables={"audit": {"rate": 1.0}}, inner_steps=5)
     cheater, honest = (SoloMember(Permuting(CPU), run, tmp_path) for _ in range(2))
     clean = honest.present(honest.train())
     work = cheater.audits.replica.work
@@ -150,14 +152,24 @@ def test_a_state_that_trips_an_assertion_fails_its_member_and_no_other(tmp_path,
     trap = cheater.present(claim)
     auditor = MemberAudits(Permuting(CUDA), run, "auditor", tmp_path)
 
-    def judge(presented):
-        return run_to_end(auditor.run_task(presented.task(Duty.JUDGE, 2), tmp_path))
+    def judge(presented, *task):
+        return run_to_end(auditor.run_task(presented.task(*task), tmp_path))
 
-    assert not judge(clean).is_failure
-    assert judge(trap).is_failure
+    return judge, clean, trap
+
+
+def test_a_state_that_trips_an_assertion_fails_its_member_and_no_other(trapped):
+    judge, clean, trap = trapped
+    assert not judge(clean, Duty.JUDGE, 2).is_failure
+    assert judge(trap, Duty.JUDGE, 2).is_failure
     assert stand_in_kernels.status.value
     with pytest.raises(RuntimeError, match="device-side assert"):
-        judge(clean)
+        judge(clean, Duty.JUDGE, 2)
+
+
+def test_a_bisection_names_the_half_that_trips_an_assertion(trapped):
+    judge, _, trap = trapped
+    assert judge(trap, Duty.LOCATE, 3, 1, 5).step == 3
 
 
 # --- Settings that audits depend on ---------------------------------------------------------------

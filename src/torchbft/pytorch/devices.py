@@ -51,8 +51,12 @@ def offloaded_shards(model: nn.Module) -> set[Tensor]:
 
 def raise_device_errors() -> None:
     """Wait for CUDA's kernels, which otherwise report a failure at some later call."""
-    if torch.cuda.is_initialized():  # type: ignore[no-untyped-call]
-        torch.cuda.synchronize()
+    if not torch.cuda.is_initialized():  # type: ignore[no-untyped-call]
+        return
+    for index in range(torch.cuda.device_count()):
+        # The model need not be on the current GPU. Waiting for an unused one takes memory on it.
+        if torch._C._cuda_hasPrimaryContext(index):
+            torch.cuda.synchronize(index)
 
 
 def tf32_operators() -> list[str]:

@@ -168,6 +168,8 @@ class Dispute:
         for low, high in pairwise(ends):
             if high > low + 1:
                 error = yield from self.span_error(low, high)
+                if error == math.inf:
+                    return high  # its state may have disabled the GPU, and no later part is worse
                 errors[high] = min(error, _MAX_SPAN_ERROR)
             elif (yield from self._fails(high, tolerance)):
                 return high
