@@ -8,6 +8,7 @@ import torch
 from checks import raises
 from torchbft.primitives.errors import DecodeError
 from torchbft.pytorch.features.attribution import blaming_sender
+from torchbft.pytorch.features.rl.checked_indices import checking_indices
 
 ASSERTION = "CUDA error: device-side assert triggered"
 LIBRARY_ERRORS = [
@@ -53,3 +54,13 @@ def test_the_next_sender_is_not_blamed_for_a_disabled_gpu(gpus):
     with pytest.raises(RuntimeError, match="device-side assert"):
         evaluate(gpus, ASSERTION, trips=False)
     assert gpus.synchronized == {1}  # waiting for an unused GPU would take memory on it
+
+
+def test_a_compiled_models_indices_are_checked_without_compiling():
+    graphs = []
+    model = torch.compile(torch.nn.Embedding(4, 4), backend=lambda x, _: graphs.append(x) or x)
+    with checking_indices(), pytest.raises(IndexError, match="index of embedding"):
+        model(torch.tensor([4]))
+    assert not graphs
+    model(torch.tensor([3]))
+    assert graphs

@@ -6,7 +6,9 @@ makes the device unusable for the rest of the process, and MPS may not notice it
 
 from __future__ import annotations
 
+import sys
 from collections.abc import Iterator, Sequence
+from contextlib import contextmanager, nullcontext
 from typing import Any, NamedTuple
 
 import torch
@@ -25,9 +27,17 @@ class _Lookup(NamedTuple):
     stop: int
 
 
-class CheckedIndices(TorchDispatchMode):  # type: ignore[no-untyped-call]
+@contextmanager
+def checking_indices() -> Iterator[None]:
     """Within this context, torch's indexing operators raise ``IndexError`` on every device."""
+    # In a compiled model, torch would compile the checks too.
+    may_compile = "torch._dynamo" in sys.modules
+    eagerly = torch.compiler.set_stance("force_eager") if may_compile else nullcontext()
+    with eagerly, _CheckedIndices():  # type: ignore[no-untyped-call]
+        yield
 
+
+class _CheckedIndices(TorchDispatchMode):  # type: ignore[no-untyped-call]
     @classmethod
     def _should_skip_dynamo(cls) -> bool:
         return False  # or torch would import its compiler

@@ -24,7 +24,7 @@ from torch import Tensor, nn
 
 from torchbft.primitives.errors import ConfigError
 from torchbft.pytorch.features.attribution import is_local
-from torchbft.pytorch.features.rl.checked_indices import CheckedIndices
+from torchbft.pytorch.features.rl.checked_indices import checking_indices
 from torchbft.pytorch.features.rl.model_settings import logits_processors
 from torchbft.tensors.exact import Array
 from torchbft.tensors.gumbel import NoisyLogits
@@ -89,7 +89,7 @@ def forward(
 def forward_error(model: nn.Module, tokens: Tokens) -> Exception | None:
     """Return what the model raises on a sequence. An error of this machine is raised instead."""
     is_on_cpu = next(model.parameters()).is_cpu
-    checking: Any = nullcontext if is_on_cpu else CheckedIndices
+    checking: Any = nullcontext if is_on_cpu else checking_indices
     try:
         with torch.no_grad(), checking():
             forward(model, padded([tokens]), 1)
