@@ -103,6 +103,13 @@ def doctor(
     Example: torchbft doctor run.toml --name clinic-c
     """
     if device:
+        if run_file != DEFAULT_RUN_FILE:
+            raise ConfigError(
+                f"takes no value and no run file, got {str(run_file)!r}",
+                code="conflicting-options",
+                where="--device",
+                hint="to test another GPU, set CUDA_VISIBLE_DEVICES",
+            )
         _report([_check_versions(), *_check_device()], as_json)
         return
     model = forecasts.size_from_options(parameters, trainable)

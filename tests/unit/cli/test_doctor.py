@@ -11,6 +11,7 @@ import msgspec
 import pytest
 
 import torchbft.cli.doctor as doctor
+from torchbft.calibration.device import CPU, DeviceTrial
 from torchbft.cli.doctor import check_clock, check_reachability, run_checks
 from torchbft.cometbft import binary
 from torchbft.cometbft.genesis import chain_id
@@ -358,3 +359,14 @@ def test_a_task_with_different_source_fails(run_file: Path, tmp_path: Path) -> N
     source.write_text("raise SystemExit('never run')")
     result = result_of(run_file, "task", task=f"{source}:X")
     assert_failed(result, "task-digest-mismatch", source)
+
+
+def test_the_restart_check_passes_on_the_cpu(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(DeviceTrial, "__init__", lambda self: None)  # it changes torch's settings
+    trial = DeviceTrial()
+    trial.device = CPU
+    assert trial.checks()["restart"]()
+
+
+def test_a_value_after_device_is_not_ignored(torchbft: Any) -> None:
+    torchbft("doctor", "--device", "cuda:1").assert_error("conflicting-options", "cuda:1")
