@@ -191,6 +191,8 @@ def test_settings_that_break_audits_are_named(monkeypatch):
     torch.set_float32_matmul_precision("highest")
     with torch.backends.cudnn.flags(benchmark=True):
         assert "cudnn.benchmark = False" in warnings(linear)
+    monkeypatch.setattr(torch, "is_deterministic_algorithms_warn_only_enabled", lambda: True)
+    assert "warn_only" in warnings(linear)
 
 
 @pytest.mark.parametrize(

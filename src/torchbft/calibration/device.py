@@ -121,7 +121,8 @@ class DeviceTrial:
         accelerator = torch.accelerator.current_accelerator()
         self.device = accelerator if accelerator and torch.accelerator.is_available() else CPU
         self._default_tf32 = tf32_operators()
-        torch.use_deterministic_algorithms(True, warn_only=True)
+        # With ``warn_only``, CUDA's attention kernels stay nondeterministic.
+        torch.use_deterministic_algorithms(True, warn_only=self.device.type != "cuda")
         _allow_tf32(is_allowed=False)
 
     def describe(self) -> str:

@@ -26,6 +26,11 @@ def device_warnings(model: nn.Module, tolerance: float) -> Iterator[str]:
         )
     if "cuda" not in types:
         return
+    if torch.is_deterministic_algorithms_warn_only_enabled():
+        yield (
+            "with warn_only=True, attention's backward pass may not repeat bit for bit, which"
+            " audits need; call torch.use_deterministic_algorithms(True) without it"
+        )
     if torch.backends.cudnn.benchmark:
         yield (
             "with cuDNN's autotuning, a restart can choose other kernels, and this member then"
