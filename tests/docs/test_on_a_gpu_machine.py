@@ -39,8 +39,8 @@ class Line(torchbft.Task):
 
 
 def on_loopback(block):
-    """Rehearse on one machine, as the pages say, on ports that are free."""
-    return re.sub(r"--host \S+", lambda _: f"--port {free_ports(1)[0]}", block)
+    """Rehearse on one machine, as the pages say. A founder gets a free port, and the next one."""
+    return re.sub(r"--host \S+", f"--port {free_ports(2)[0]}" * ("init" in block), block)
 
 
 def test_the_demo_and_a_task_on_the_gpu(tmp_path, stand_in):
@@ -81,7 +81,7 @@ def test_public_pretraining(tmp_path, stand_in):
 
 
 def test_verified_serving(tmp_path, stand_in):
-    page, model = "docs/paths/verified-serving.md", str(tiny_models.save("Llama", tmp_path / "m"))
+    page, model = "docs/paths/verified-serving.md", tiny_models.save("Llama", tmp_path / "tiny")
     found, join, _, serve, verify = blocks(page)
     (port,) = free_ports(1)
     name_of_model = re.search(r"serve (\S+)", serve)[1]
@@ -93,10 +93,10 @@ def test_verified_serving(tmp_path, stand_in):
             waiting.append(hosts.start(name, on_loopback(join).replace("TOKEN", token)))
         for command in waiting:
             command.finish()
-        serve = f"{serve.strip().replace(name_of_model, model)} --port {port}"
+        serve = f"{serve.strip().replace(name_of_model, str(model))} --port {port}"
         servers = [hosts.start(name, serve) for name in "abcd"]
         servers[0].wait_for("ready with 4 of 4 ranks")
-        client = blocks(page, "python")[0].replace(name_of_model, model).replace("8000", str(port))
+        client = blocks(page, "python")[0].replace(name_of_model, "tiny").replace("8000", str(port))
         (tmp_path / "a" / "client.py").write_text(client)
         hosts.run("a", f"python client.py\n{verify}")
     assert json.loads((tmp_path / "a" / "answer.json").read_text())["response"]["choices"]

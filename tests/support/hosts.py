@@ -14,7 +14,7 @@ from pathlib import Path
 from torchbft.storage.lock import lock_holder
 
 ROOT = Path(__file__).resolve().parents[2]
-SECONDS = 400.0
+SECONDS = 300.0
 PROGRAMS = {"torchbft": [sys.executable, "-m", "torchbft.cli.main"], "python": [sys.executable]}
 
 

@@ -38,5 +38,6 @@ def environment(folder):
         "LD_PRELOAD": str(library),
         "LD_LIBRARY_PATH": str(folder),
         "CUDA_VISIBLE_DEVICES": "0",
+        "USE_HUB_KERNELS": "0",  # or transformers downloads compiled kernels for the GPU
         "PYTHONPATH": os.pathsep.join(filter(None, [str(PARTS), os.environ.get("PYTHONPATH")])),
     }

@@ -10,12 +10,11 @@ import socket
 import sys
 from pathlib import Path
 
-import msgspec
-
 from torchbft.local.attackers import install_attack
 from torchbft.local.supervisor import run_role
 from torchbft.local.swarm import Recipe, open_local_run, run_node_of, run_trainer_of
 from torchbft.primitives.ids import PeerId
+from torchbft.primitives.nesting import decode_json
 
 ROLES = {"node": run_node_of, "trainer": run_trainer_of}
 
@@ -24,7 +23,7 @@ def main(role: str, encoded_recipe: str, name: str, descriptor: str) -> int:
     """Run one process of a peer, and return its exit code."""
 
     def run(name: PeerId, sock: socket.socket) -> int:
-        recipe = msgspec.json.decode(encoded_recipe, type=Recipe)
+        recipe = decode_json(encoded_recipe, Recipe)
         local = open_local_run(recipe, with_task=role == "trainer")
         if (attack := recipe.attack) is not None:
             oracle = Path(attack.oracle) if attack.oracle else None
