@@ -153,7 +153,7 @@ class DeviceTrial:
         start_D = start_state(_Successors(CPU), run).parameters_D
         own_D, expected_D = (_train(each, run).parameters_D for each in (self.device, CPU))
         distance = float((own_D - expected_D).norm() / (expected_D - start_D).norm())
-        found = f"two rounds end {distance:.1e} of their length from the CPU's"
+        found = f"after two rounds, the relative distance from the CPU's model is {distance:.1e}"
         if not distance <= MAX_DISTANCE:
             raise DeviceError(found)
         return found
