@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import re
-import tomllib
 from collections.abc import Sequence
 from typing import Any
 
@@ -19,7 +18,7 @@ from torchbft.primitives.runspec import (
     Parent,
     RunSpec,
 )
-from torchbft.primitives.toml import convert
+from torchbft.primitives.toml import convert, decode_toml
 from torchbft.protocols.round.ledger.rules import Right, lacking
 from torchbft.protocols.round.ledger.state import LedgerState
 
@@ -127,6 +126,6 @@ def _with_value(run: RunSpec, path: list[str], text: str) -> RunSpec:
 def _parse_value(text: str) -> object:
     """Read a TOML value. Anything else is a string, since a shell removes the quotes."""
     try:
-        return tomllib.loads(f"value = {text}")["value"]
-    except (tomllib.TOMLDecodeError, RecursionError):
+        return decode_toml(f"value = {text}", dict)["value"]
+    except DecodeError:
         return text

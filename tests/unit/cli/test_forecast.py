@@ -88,7 +88,7 @@ def test_the_budget_caps_the_disk_but_two_rounds_always_stay() -> None:
     for budget, kept in ((10 * per_round, 10), (1, 2), (99 * per_round, 50)):
         found = forecast(run_of(storage=Storage(payload_budget_bytes=budget)), MILLION)
         assert found.rounds_kept == kept
-        best_checkpoint = 2 * MILLION.model_bytes * (budget == 1)  # it does not fit in that budget
+        best_checkpoint = 2 * found.trainable_bytes * (budget == 1)  # no longer fits
         assert archive.disk_bytes - found.disk_bytes == (50 - kept) * per_round + best_checkpoint
 
 

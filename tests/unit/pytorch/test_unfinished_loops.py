@@ -82,10 +82,10 @@ def test_a_round_that_changes_no_parameter_is_reported(points, model, caplog, fr
     assert ("no parameter changed" in caplog.text) == frozen
 
 
-def test_a_dict_from_on_round_is_rejected_with_a_hint(points, model):
+def test_text_from_on_round_is_rejected_with_a_hint(points, model):
     swarm, step = session(model)
-    swarm.on_round(lambda _: {"eval_loss": 1.0})
+    swarm.on_round(lambda _: "good")
     with raises(MisuseError, "bad-callback-result") as raised:
         for x, y in swarm.batches(points):
             step(x, y)
-    assert "eval_loss" in raised.value.hint
+    assert "a dict of metrics" in raised.value.hint
