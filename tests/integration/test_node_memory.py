@@ -75,7 +75,8 @@ from torchbft.tensors.matrix.idle_rows import with_idle_rows
 from torchbft.tensors.pipeline import UpdatePipeline
 from torchbft.tensors.update import Update
 from torchbft.verify.exported_model import ExportedModel
-from torchbft.verify.signed_checkpoint import SignedCheckpoint, _matching
+from torchbft.verify.signed_checkpoint import SignedCheckpoint
+from torchbft.verify.signed_ledger import SignedLedger
 
 def status(key):
     return int(Path("/proc/self/status").read_text().partition(key)[2].split()[0]) * 1024
@@ -114,7 +115,8 @@ def exercise(directory, side):
     measure("adopt", lambda: client.adopt(decode(offer, StateOffered).payload_root))
     assert behind.current().root() == root
     signed = type("Signed", (), {"round": 0, "root": root})
-    folder, state = measure("find", lambda: next(_matching(signed, [directory / "a"], [])))
+    ledger = type("Ledger", (), {"holders": [directory / "a"], "rounds": {0: signed}})
+    folder, state = measure("find", lambda: next(SignedLedger.stored_after(ledger, 0)))
     exported = ExportedModel(SignedCheckpoint(run, state, folder, True, ()), None, {})
     measure("safetensors", lambda: exported.save_safetensors(directory / "model.safetensors"))
     measure("dcp", lambda: exported.save_dcp(directory))

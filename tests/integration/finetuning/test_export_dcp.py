@@ -14,6 +14,7 @@ import torch.distributed.checkpoint as dcp
 from torch import nn
 
 from exporting import pretend_signed
+from torchbft.primitives.children import inherited_imports
 from torchbft.pytorch.solo import local_run
 from torchbft.storage import distributed_checkpoint
 from torchbft.tensors import state as state_module
@@ -74,7 +75,9 @@ def test_a_plain_model_loads_it(torchbft, run_dir):
 @pytest.mark.slow
 def test_two_fsdp_ranks_load_it(torchbft, run_dir):
     assert torchbft("export", run_dir, "--format", "dcp").code == 0
-    environment = os.environ | {"GLOO_SOCKET_IFNAME": "lo" if sys.platform == "linux" else "lo0"}
+    environment = inherited_imports() | {
+        "GLOO_SOCKET_IFNAME": "lo" if sys.platform == "linux" else "lo0"
+    }
     commands = ([sys.executable, __file__, run_dir, rank] for rank in "01")
     ranks = [subprocess.Popen(command, env=environment) for command in commands]
     try:

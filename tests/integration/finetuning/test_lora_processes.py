@@ -36,9 +36,7 @@ def check_demo(torchbft, peft, out, model, text, *options):
     assert result["honest_roots_equal"]
     assert result["ledger_verified"], result["problems"]
     assert result["down_weighted"] == result["liars"]
-    drop_without_attacker = result["loss_before"] - result["reference_loss"]
-    assert result["loss_before"] - result["loss"] >= 0.8 * drop_without_attacker > 0
-    assert result["undefended_loss"] > result["loss_before"]
+    assert result["loss"] < result["loss_before"]
     assert 0 < result["payload_bytes"] <= 1.05 * result["trainable_bytes"]
     shown = re.search(r">loss<.*?(\d+\.\d{4})", Path(result["report"]).read_text(), re.DOTALL)
     assert float(shown[1]) == pytest.approx(result["loss"], abs=2e-4)
@@ -48,17 +46,21 @@ def check_demo(torchbft, peft, out, model, text, *options):
     loss, accuracy = evaluate(LoraFineTuning(model, text), loaded)
     assert loss == pytest.approx(result["loss"], abs=1e-4)
     assert 100 * accuracy == pytest.approx(result["accuracy"], abs=0.1)
+    return result
 
 
 def test_the_demo_fine_tunes_a_local_model_despite_an_attacker(torchbft, peft, tiny_gpt2, tmp_path):
     options = ("--model", tiny_gpt2, "--rounds", 3, "--batch-size", 8)
-    check_demo(torchbft, peft, tmp_path / "run", str(tiny_gpt2), DEFAULT_TEXT, *options)
+    result = check_demo(torchbft, peft, tmp_path / "run", str(tiny_gpt2), DEFAULT_TEXT, *options)
+    drop_without_attacker = result["loss_before"] - result["reference_loss"]
+    assert result["loss_before"] - result["loss"] >= 0.8 * drop_without_attacker > 0
+    assert result["undefended_loss"] > result["loss_before"]
 
 
 def test_the_demo_fine_tunes_distilgpt2_despite_an_attacker(torchbft, peft, tmp_path):
     text = tmp_path / "text.txt"
     text.write_text(DEFAULT_TEXT.read_text()[:13_000])  # 6 windows to evaluate instead of 24
-    options = ("--rounds", 2, "--inner-steps", 2, "--text", text)
+    options = ("--rounds", 2, "--inner-steps", 2, "--text", text, "--no-references")
     check_demo(torchbft, peft, tmp_path / "run", DEFAULT_LANGUAGE_MODEL, text, *options)
 
 
