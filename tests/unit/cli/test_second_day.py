@@ -8,7 +8,6 @@ from types import SimpleNamespace
 import pytest
 import torch
 from msgspec.structs import replace
-from opacus.accountants import RDPAccountant
 from safetensors.torch import load_file
 
 from checks import raises
@@ -318,7 +317,8 @@ def test_a_bad_member_weight_is_rejected(tmp_path, command, entries):
 
 def test_the_privacy_accountant_carries_over(place):
     folder, ledger = place / "peers" / "peer-a", read_ledger(place)
-    spent, restored = RDPAccountant(), RDPAccountant()
+    accountant = pytest.importorskip("opacus.accountants").RDPAccountant
+    spent, restored = accountant(), accountant()
     spent.step(noise_multiplier=1.0, sample_rate=0.1)
     assert not PrivacyLedger([spent], ledger.run, folder, Ranks()).save()
     chosen = propose(ledger, folder, RoundChoice(0), [], "")
