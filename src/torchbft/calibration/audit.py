@@ -25,7 +25,7 @@ from torchbft.primitives.errors import ConfigError
 from torchbft.primitives.filemap import map_file
 from torchbft.primitives.runspec import RunSpec, dump_run, load_run
 from torchbft.protocols.round.features.audit.interface import Duty
-from torchbft.pytorch.devices import compute_devices
+from torchbft.pytorch.devices import accelerator_types
 from torchbft.pytorch.features.audit.replica import Replica, run_to_end
 from torchbft.pytorch.features.audit.task_audits import MemberAudits
 from torchbft.pytorch.features.audit.tolerance import Dispute
@@ -154,7 +154,7 @@ def calibrate_audit(
     task = load_task(spec)
     run = trial_run(task, inner_steps, batch_size)
     check_replayable(replica := Replica(task, run), run)
-    device = max({each.type for each in compute_devices(replica.work.model)} - {"cpu"}, default="")
+    device = max(accelerator_types(replica.work.model), default="")
     del replica
     if device and (drawn := dry_run(task, run)):
         raise _no_second_device(device, f"it draws random numbers on {min(drawn)}")

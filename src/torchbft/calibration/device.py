@@ -71,7 +71,7 @@ class _Model(nn.Module):
         return functional.cross_entropy(self.head(hidden_BTC).flatten(0, 1), targets)
 
 
-class _Successors(Task):
+class _TrialTask(Task):
     """Draws each batch from its step's seed, because a ``SoloNode`` restarts its data order."""
 
     tokens_BT = (_uniform(99, SAMPLES * LENGTH) * VOCABULARY).long().view(SAMPLES, LENGTH)
@@ -144,13 +144,14 @@ class DeviceTrial:
         }
         checks["repeat"] = self._check_repeat
         checks["restart"] = self._check_restart
-        for precision in ("float32", *["tf32"] * (self.device.type == "cuda"), "bfloat16"):
+        is_cuda = self.device.type == "cuda"
+        for precision in ("float32", "tf32", "bfloat16") if is_cuda else ("float32", "bfloat16"):
             checks[f"gradients in {precision}"] = partial(self._fingerprint, precision)
         return checks
 
     def _check_codec(self, codec: str) -> str:
         run = _trial_run(codec)
-        start_D = start_state(_Successors(CPU), run).parameters_D
+        start_D = start_state(_TrialTask(CPU), run).parameters_D
         own_D, expected_D = (_train(each, run).parameters_D for each in (self.device, CPU))
         distance = float((own_D - expected_D).norm() / (expected_D - start_D).norm())
         found = f"after two rounds, the relative distance from the CPU's model is {distance:.1e}"
@@ -199,7 +200,7 @@ def _train(
     device: torch.device, run: RunSpec, node: _Node | None = None, folder: Path | None = None
 ) -> AgreedState:
     node = node or _Node(run)
-    train_with(_Successors(device), node, run, peer="peer-00", folder=folder)
+    train_with(_TrialTask(device), node, run, peer="peer-00", folder=folder)
     return node.state
 
 
@@ -221,7 +222,7 @@ def _computing_in(precision: str, device: torch.device) -> Iterator[None]:
 def _gradients(device: torch.device, precision: str) -> list[Tensor]:
     model = _Model().to(device, torch.float64 if precision == "float64" else torch.float32)
     with _computing_in(precision, device):
-        loss = model(_Successors.tokens_BT.to(device))
+        loss = model(_TrialTask.tokens_BT.to(device))
         return [each.cpu() for each in torch.autograd.grad(loss, [*model.parameters()])]
 
 

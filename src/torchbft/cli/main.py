@@ -85,7 +85,7 @@ def build() -> typer.Typer:
     ) -> None:
         pass
 
-    modules = {name: name.replace("-", "_") + "_" * iskeyword(name) for name in COMMANDS}
+    modules = {name: f"{name}_" if iskeyword(name) else name.replace("-", "_") for name in COMMANDS}
     functions = {
         n: getattr(importlib.import_module(f"torchbft.cli.{m}"), m) for n, m in modules.items()
     }

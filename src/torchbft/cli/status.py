@@ -54,7 +54,7 @@ def status(
     serving, run = read_summary(run_dir), _serving_run(run_dir)
     is_only_serving = serving and not any(run_dir.glob("peers/*/trace.jsonl"))
     has_no_run = not (run_dir / "peers").is_dir() and not (run_dir / "run.toml").is_file()
-    # --json keeps the keys that it has always had beside a run file for training.
+    # Beside a run file for training, --json also has that run's keys, on which programs rely.
     if run or (is_only_serving and (has_no_run or not as_json)):
         _print_server(run, serving, as_json=as_json)
         return

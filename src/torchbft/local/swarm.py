@@ -184,7 +184,7 @@ def create_local_run(plan: SwarmPlan) -> LocalRun:
 
 def _recipe(local: LocalRun) -> Recipe:
     plan = local.plan
-    assert local.attack or not (local.builds or local.hooks), "only a fork inherits own hooks"
+    assert local.attack or not (local.builds or local.hooks), "a new process lacks other hooks"
     text = None if plan.text is None else str(plan.text)
     return Recipe(
         str(plan.out), plan.task, plan.peers, plan.seed, plan.alpha, plan.model, text, local.attack

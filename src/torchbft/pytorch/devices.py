@@ -30,6 +30,11 @@ def compute_devices(model: nn.Module) -> set[torch.device]:
     return {_compute_device(parameter) for parameter in model.parameters()}
 
 
+def accelerator_types(model: nn.Module) -> set[str]:
+    """Return the types of those devices, such as ``cuda``, without the CPU."""
+    return {device.type for device in compute_devices(model)} - {"cpu"}
+
+
 def _compute_device(parameter: Any) -> torch.device:
     is_offloaded = is_dtensor(parameter) and parameter.is_cpu
     return torch.device(parameter.device_mesh.device_type if is_offloaded else parameter.device)

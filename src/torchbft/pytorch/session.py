@@ -512,8 +512,8 @@ class Swarm:
                 dict of up to 32 numbers by name, (dict, samples), or (loss, samples, dict). That
                 goes to ``status``, the report and the metrics, and to the other members if the run
                 shares metrics.
-            public: Its data needs no protection. A member that trains with differential privacy
-                shares the result only if this is set.
+            public: The evaluation's data needs no protection. A member that trains with
+                differential privacy shares the result only if this is set.
 
         Returns:
             ``function``, so that this method can be used as a decorator.

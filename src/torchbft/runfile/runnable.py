@@ -284,8 +284,12 @@ def run_warnings(run: RunSpec) -> list[str]:
             " port is 0; request again after torchbft init --name NAME --host HOST --port PORT"
         )
     if run.is_serving:
-        few = "with fewer than four operators, one signature makes a receipt, which proves nothing"
-        return warnings + [few] * (1 < len(run.members) < 4)
+        if 1 < len(run.members) < 4:
+            warnings.append(
+                "with fewer than four operators, one signature makes a receipt, which proves"
+                " nothing"
+            )
+        return warnings
     if run.rl is not msgspec.UNSET and all(m.rollouts is False for m in run.members):
         warnings.append(
             "no member generates rollouts, so the run would wait forever; before it starts, add a"

@@ -99,13 +99,17 @@ def describe(run: RunSpec, ledger: SignedLedger) -> str:
     altered = ", ".join(sorted({member.name for member in {*members} ^ {*parent.members}}))
     shown = [f"  {change}" for change in changes if not change.key.startswith(_DERIVED)]
     later = sum(number > link.round for number in ledger.rounds)
-    lines = [
-        f"run {run.run_id.hex()}",
+    start = (
         f"trains {run.training.rounds} more rounds from the model after round {link.round}"
-        f" (signed root {link.root[:16]}…)" + (f", discarding {later} later rounds" * bool(later)),
-        *(["changed settings:", *shown] if shown else ["no setting changes"]),
-        *([f"the ledger has changed the entries of {altered}, which carry over"] * bool(altered)),
-        "optimizers, schedulers and the outer momentum start anew"
-        + (", and so do credit, stakes and pay" if run.scoring else ""),
-    ]
-    return "\n".join([*lines, *(f"warning: {warning}" for warning in run_warnings(run))])
+        f" (signed root {link.root[:16]}…)"
+    )
+    if later:
+        start += f", discarding {later} later rounds"
+    lines = [f"run {run.run_id.hex()}", start]
+    lines += ["changed settings:", *shown] if shown else ["no setting changes"]
+    if altered:
+        lines.append(f"the ledger has changed the entries of {altered}, which carry over")
+    fresh = "optimizers, schedulers and the outer momentum start anew"
+    lines.append(f"{fresh}, and so do credit, stakes and pay" if run.scoring else fresh)
+    lines += [f"warning: {warning}" for warning in run_warnings(run)]
+    return "\n".join(lines)

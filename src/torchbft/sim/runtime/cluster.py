@@ -140,8 +140,9 @@ class Cluster:
         self._trace = hashlib.sha256()
         self.messages = 0
         self.on_crash: Callable[[PeerId], None] = lambda peer: None
-        self.on_up_or_down: Callable[[], None] = lambda: None
         """Called whenever a peer goes down."""
+        self.on_up_or_down: Callable[[], None] = lambda: None
+        """Called after a peer has started or gone down."""
         self.are_neighbours: Callable[[PeerId, PeerId], bool] = lambda one, other: True
         """Whether a broadcast of one peer reaches another."""
 

@@ -11,14 +11,14 @@ from collections.abc import Iterator
 import torch
 from torch import nn
 
-from torchbft.pytorch.devices import compute_devices, tf32_operators
+from torchbft.pytorch.devices import accelerator_types, tf32_operators
 
 TF32_EPSILON = 2.0**-10
 
 
 def device_warnings(model: nn.Module, tolerance: float) -> Iterator[str]:
     """Yield a warning for each such setting. There is none for a model on the CPU."""
-    types = {device.type for device in compute_devices(model)} - {"cpu"}
+    types = accelerator_types(model)
     if types and not torch.are_deterministic_algorithms_enabled():
         yield (
             "audits need steps that repeat bit for bit, which some kernels do only after"

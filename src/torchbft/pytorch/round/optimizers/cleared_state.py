@@ -14,7 +14,7 @@ from torch.optim import Optimizer
 from torch.utils.weak import WeakTensorKeyDictionary
 
 _BEGIN_AS_ZEROS = (optim.Adam, optim.AdamW, optim.Adamax, optim.RAdam, optim.RMSprop)
-_THEIR_KEYS = {
+_STANDARD_KEYS = {
     *("step", "exp_avg", "exp_avg_sq", "max_exp_avg_sq", "exp_inf"),
     *("square_avg", "grad_avg", "momentum_buffer"),
 }
@@ -42,6 +42,6 @@ def is_cleared(state: object) -> bool:
 
 
 def _is_standard(state: Any) -> bool:
-    if not isinstance(state, dict) or "step" not in state or not state.keys() <= _THEIR_KEYS:
+    if not isinstance(state, dict) or "step" not in state or not state.keys() <= _STANDARD_KEYS:
         return False
     return all(isinstance(each, Tensor) and not each.is_inference() for each in state.values())
