@@ -69,7 +69,7 @@ def measure_slow() -> dict[str, Any]:
 
 def measure_loss() -> list[dict[str, Any]]:
     """Train with and without overlap."""
-    return [row for codec in ("float32", "mask") for row in wan_overlap.overlap_costs(codec, 2)]
+    return [row for codec in ("float32", "mask") for row in wan_overlap.overlap_costs(codec, 3)]
 
 
 def measure_rounding() -> list[dict[str, Any]]:

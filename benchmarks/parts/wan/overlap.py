@@ -12,9 +12,10 @@ from typing import Any
 from parts.learning.models import LEARNING_RATES, load_workload
 from parts.learning.runs import Cohort, Trial
 
-MODEL, MEMBERS, ROUNDS, STEPS = "llama", 7, 50, 10
-DELAYS = (0, 1, 3, STEPS)
-"""The steps that a member takes before the previous round's outcome arrives. 0 is no overlap."""
+MODEL, MEMBERS, ROUNDS, STEPS = "llama", 7, 60, 8
+DELAYS = (0, 1, 3, 5, STEPS)
+"""The steps that a member takes before the previous round's outcome arrives. 0 is no overlap, and 5
+is the share of a 20-minute round that 20 members need to exchange 72B parameters at 500 Mbit/s."""
 
 
 def final_loss(

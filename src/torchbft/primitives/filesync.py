@@ -1,4 +1,4 @@
-"""Flush files to stable storage with the strongest call that the operating system offers.
+"""Write files, and flush them to stable storage with the strongest call that the system offers.
 
 On macOS, ``fsync`` leaves data in the drive's cache, where a power failure loses it, and
 ``fdatasync`` does not exist. ``F_FULLFSYNC`` replaces both.
@@ -39,3 +39,11 @@ def _try_full_sync(descriptor: int) -> bool:
             return False
         raise
     return True
+
+
+def write_all(descriptor: int, data: bytes | memoryview, offset: int) -> None:
+    """Write all of ``data`` at ``offset``, continuing after short writes."""
+    view = memoryview(data)
+    while view.nbytes:
+        written = os.pwrite(descriptor, view, offset)
+        view, offset = view[written:], offset + written

@@ -37,14 +37,6 @@ def storage_error(error: OSError, path: Path, doing: str) -> StorageError:
     return StorageError(what, where=str(path), hint=hint, code="disk-error")
 
 
-def write_all(descriptor: int, data: bytes | memoryview, offset: int) -> None:
-    """Write all of ``data`` at ``offset``, continuing after short writes."""
-    view = memoryview(data)
-    while view.nbytes:
-        written = os.pwrite(descriptor, view, offset)
-        view, offset = view[written:], offset + written
-
-
 def sync_directory(folder: Path) -> None:
     """Fsync a directory, which makes created, renamed and deleted entries durable."""
     descriptor = os.open(folder, os.O_RDONLY | os.O_DIRECTORY)

@@ -39,9 +39,9 @@ from torchbft.primitives.digests import (
 )
 from torchbft.primitives.errors import StorageError
 from torchbft.primitives.filemap import evicted_blocks
-from torchbft.primitives.filesync import sync_data
+from torchbft.primitives.filesync import sync_data, write_all
 from torchbft.primitives.ids import Round
-from torchbft.storage.fsync import replace_file, storage_error, sync_directory, write_all
+from torchbft.storage.fsync import replace_file, storage_error, sync_directory
 
 INCOMING, TRANSIENT = "incoming", "passing"
 _STORED = re.compile(rf"(0|[1-9][0-9]*)/[0-9a-f]{{{2 * DIGEST_BYTES}}}")

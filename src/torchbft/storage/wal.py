@@ -25,8 +25,8 @@ from typing import BinaryIO, overload
 
 from torchbft.primitives.digests import DIGEST_BYTES, sha256
 from torchbft.primitives.errors import CorruptLogError, MisuseError, StorageError
-from torchbft.primitives.filesync import sync_data, sync_file
-from torchbft.storage.fsync import storage_error, sync_directory, write_all
+from torchbft.primitives.filesync import sync_data, sync_file, write_all
+from torchbft.storage.fsync import storage_error, sync_directory
 
 MAGIC = b"torchbft-log/1\r\n"
 HEAD_BYTES = 8

@@ -1,9 +1,9 @@
 """Compute the next agreed state from a round's updates.
 
 ``aggregate_round`` and ``step_stream`` are pure functions, of which the second yields the next
-state in blocks. The node writes them to its checkpoint, and ``advance`` collects them in memory for
-the offline verifier. Sums run in float64 in a fixed order, so the result is bitwise identical on
-every CPU.
+state in blocks. The node writes them to shared memory or to its checkpoint, and ``advance``
+collects them for the offline verifier. Sums run in float64 in a fixed order, so the result is
+bitwise identical on every CPU, and for any number of threads.
 
 Only parameters go through the aggregation rule and the outer optimizer. Buffers stay out of both: a
 running variance in the thousands would dominate every distance, and outer momentum could drive it
@@ -35,6 +35,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
+from functools import partial
 
 import torch
 from torch import Tensor
@@ -59,7 +60,16 @@ from torchbft.tensors.step.parameter_step import RoundUpdates
 from torchbft.tensors.step.round_aggregate import Advanced as Advanced
 from torchbft.tensors.step.round_aggregate import AggregateCodec, RoundAggregate, moving_buffers
 from torchbft.tensors.step.spectral_norm import fit_singular_vectors_, singular_vector_names
-from torchbft.tensors.step.state_stream import MOMENTUM, VALUES, StateStream, TensorBlock
+from torchbft.tensors.step.state_stream import (
+    MOMENTUM,
+    VALUES,
+    BlockJob,
+    BlockMemory,
+    StateStream,
+    TensorBlock,
+    TensorJobs,
+)
+from torchbft.tensors.threads import JOB_VALUES, Jobs
 from torchbft.tensors.update import WRONG_SHAPE, Update, update_error
 
 
@@ -198,7 +208,7 @@ def step_stream(
         StateHeader(layout, counters, *digests, aggregate.statistics),
         {key: values_P.dtype for key, values_P in rule_state.items()},
         state.initial_values,
-        parts.blocks(layout),
+        partial(parts.jobs, layout),
     )
 
 
@@ -219,42 +229,51 @@ class _NextTensors:
     buffers: AgreedState
     histories: tuple[str, ...]
 
-    def blocks(self, layout: StateLayout) -> Iterator[TensorBlock]:
+    def jobs(self, layout: StateLayout, jobs: Jobs) -> TensorJobs:
         """Yield what ``layout`` stores. The buffers come last: some depend on the new weights."""
         normalized = (
             singular_vector_names(self.moving) if layout.format.fits_singular_vectors else {}
         )
         for spec in sorted(layout.tensors, key=lambda spec: spec.kind != "parameter"):
             if spec.name not in self.moving.slices:
-                yield from self._not_stepped(spec)
+                still = partial(self._not_stepped, spec, self.state.value(spec.name))
+                yield spec, (partial(still, span) for span in spans(spec.size, JOB_VALUES))
             elif spec.kind != "parameter":
                 values = self.buffers.value(spec.name)
-                yield TensorBlock(VALUES[spec.kind], spec, slice(0, spec.size), values)
+                yield (
+                    spec,
+                    [_giving(TensorBlock(VALUES[spec.kind], spec, slice(0, spec.size), values))],
+                )
             elif spec.name in normalized:
-                yield from self._normalized(spec, normalized[spec.name])
+                yield spec, self._normalized(spec, normalized[spec.name])
             else:
-                yield from self.step.blocks(spec)
+                yield spec, self.step.jobs(spec, jobs)
 
-    def _normalized(self, spec: TensorSpec, vectors: list[str]) -> Iterator[TensorBlock]:
+    def _normalized(self, spec: TensorSpec, vectors: list[str]) -> Iterator[BlockJob]:
+        """Compute on this thread, so that the vectors are fitted before their own jobs start."""
         weight = torch.empty(spec.shape, dtype=torch.float32, device="cpu")
         for block in self.step.blocks(spec):
             if block.vector == VALUES["parameter"]:
                 weight.view(-1)[block.span] = block.values_B
-            yield block
+            yield _giving(block._replace(values_B=block.values_B.clone()))
         fit_singular_vectors_(weight, *map(self.buffers.value, vectors))
 
-    def _not_stepped(self, spec: TensorSpec) -> Iterator[TensorBlock]:
+    def _not_stepped(
+        self, spec: TensorSpec, values: Tensor, span: slice, _: BlockMemory
+    ) -> Iterator[TensorBlock]:
         """Yield a follower or a tensor that does not move. Neither has momentum or rule state."""
-        values = self.state.value(spec.name)
-        for span in spans(spec.size, STEP_VALUES):
-            block = values[span].to(self.state.flat(spec.kind).dtype)
-            if self.followers and spec.name in self.followers[0].places:
-                columns, change_P = self.followers
-                block = block - columns.scatter(change_P, spec, span)
-            yield TensorBlock(VALUES[spec.kind], spec, span, block)
-            evict_tensor(values[span])
-            for vector in self.histories if spec.kind == "parameter" else ():
-                yield TensorBlock(vector, spec, span, torch.zeros_like(block))
+        block = values[span].to(self.state.flat(spec.kind).dtype)
+        if self.followers and spec.name in self.followers[0].places:
+            columns, change_P = self.followers
+            block = block - columns.scatter(change_P, spec, span)
+        yield TensorBlock(VALUES[spec.kind], spec, span, block)
+        evict_tensor(values[span])
+        for vector in self.histories if spec.kind == "parameter" else ():
+            yield TensorBlock(vector, spec, span, torch.zeros_like(block))
+
+
+def _giving(block: TensorBlock) -> BlockJob:
+    return lambda _: [block]
 
 
 def _pooled_buffers(

@@ -43,6 +43,7 @@ from torchbft.tensors.files.state_file import (
 from torchbft.tensors.files.state_root import root_of_bytes, tensor_root, tensor_view
 from torchbft.tensors.files.tensor_file import TensorEntry, evict_tensor, stream
 from torchbft.tensors.layout import AGREED_DTYPES, FlatModel, Kind, StateLayout, TensorSpec
+from torchbft.tensors.threads import Jobs
 from torchbft.tensors.workspace import lazy_zeros
 
 __all__ = ["AgreedState", "FlatModel", "StateLayout", "TensorSpec"]
@@ -314,14 +315,22 @@ class AgreedState:
     @cached_property
     def _history_digests(self) -> dict[str, tuple[bytes, ...]]:
         vectors = (self.outer_momentum_D, *(self.rule_state[k] for k in sorted(self.rule_state)))
-        return {
-            spec.name: tuple(_digest_unless_zero(vector_D[place]) for vector_D in vectors)
-            for spec, place in self.layout.group("parameter")
-        }
+        places = {spec.name: place for spec, place in self.layout.group("parameter")}
+        with Jobs(self.layout.parameter_count) as jobs:
+            found = {
+                name: [jobs.start(_digest_unless_zero, vector_D[place]) for vector_D in vectors]
+                for name, place in places.items()
+            }
+        return {name: tuple(digest() for digest in own) for name, own in found.items()}
 
     @cached_property
     def _value_digests(self) -> dict[str, bytes]:
-        return {spec.name: _digest_of(spec, self.value(spec.name)) for spec in self.layout.tensors}
+        with Jobs(self.layout.parameter_count) as jobs:
+            specs = self.layout.tensors
+            found = {
+                spec.name: jobs.start(_digest_of, spec, self.value(spec.name)) for spec in specs
+            }
+        return {name: digest() for name, digest in found.items()}
 
     def encode_chunks(self, *, frozen: bool = True) -> Iterator[memoryview]:
         """Yield the state's safetensors file in chunks.

@@ -48,9 +48,14 @@ def workspace(name: str, *shape: int, dtype: DTypeLike = np.float64) -> NDArray[
         return np.empty(shape, dtype)
     flat = _thread_buffers.buffers.get(name)
     if flat is None or len(flat) < size:
-        flat = np.empty(size + _CACHE_LINE, np.uint8)
-        flat = _thread_buffers.buffers[name] = flat[-flat.ctypes.data % _CACHE_LINE :]
+        flat = _thread_buffers.buffers[name] = aligned_empty(size)
     return flat[:size].view(dtype).reshape(shape)
+
+
+def aligned_empty(size: int) -> NDArray[np.uint8]:
+    """Return ``size`` uninitialised bytes that begin with a cache line."""
+    flat = np.empty(size + _CACHE_LINE, np.uint8)
+    return flat[-flat.__array_interface__["data"][0] % _CACHE_LINE :][:size]
 
 
 def scratch(size: int) -> ctypes.Array[ctypes.c_char]:

@@ -80,12 +80,11 @@ def test_the_agreement_of_long_updates_is_sampled_from_their_whole_length(monkey
 
 
 def orthogonalized(matrix, skipped=()):
-    spec, values = TensorSpec("w", tuple(matrix.shape), "float32", "parameter"), matrix.flatten()
+    spec = TensorSpec("w", tuple(matrix.shape), "float32", "parameter")
     if not orthogonalize.is_matrix(spec):
         return matrix
     is_skipped = np.isin(np.arange(spec.rows), skipped)
-    blocks = orthogonalize.orthogonalized(values.__getitem__, spec, is_skipped)
-    return torch.cat([block.clone() for _, block in blocks]).view(matrix.shape)
+    return orthogonalize.orthogonalized(matrix.flatten(1), is_skipped).view(matrix.shape)
 
 
 @pytest.mark.parametrize("shape", [(8, 300), (300, 8), (BLOCK_SIDE, 5000), (12, 3, 5, 5)])

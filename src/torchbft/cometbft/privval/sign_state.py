@@ -25,9 +25,9 @@ import msgspec
 from torchbft.cometbft.home import write_private
 from torchbft.primitives.digests import DIGEST_BYTES, sha256
 from torchbft.primitives.errors import DecodeError, StorageError
-from torchbft.primitives.filesync import sync_data
+from torchbft.primitives.filesync import sync_data, write_all
 from torchbft.primitives.wire import Bytes32, Count, Wire, decode, encode
-from torchbft.storage.fsync import storage_error, write_all
+from torchbft.storage.fsync import storage_error
 
 SLOT_BYTES = 4096
 """One disk sector, so a torn write damages only one slot."""

@@ -10,8 +10,9 @@ from __future__ import annotations
 
 import math
 from abc import abstractmethod
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from functools import reduce
+from itertools import chain, count
 from operator import add
 
 import numpy as np
@@ -43,6 +44,7 @@ from torchbft.tensors.exact import (
     Mixer,
     RowSource,
     float32_blocks,
+    map_spans,
     matmul_in_order,
     mix_rows,
     row_norms,
@@ -172,19 +174,32 @@ class CoordinateRule(Rule):
             _block_width(m, d, _UNMIXED_BLOCK_VALUES) if mixing_MN is None else PLAIN_COLUMNS
         )
         width = _block_width(m, d) if work.exact else fast_width
-        out_D, every, samples = as_block(work.out_D), -(-d // SHARE_COLUMNS), []
+        out_D, every = as_block(work.out_D), -(-d // SHARE_COLUMNS)
         mixed = _mixed_blocks(mixing_MN, work.rows_ND, width, exact=work.exact)
-        for span, block_MB in zip(spans(d, width), mixed, strict=True):
-            into_B = out_D[span]
-            if isinstance(block_MB, np.ndarray):
-                block_MB.flags.writeable = False  # it may alias the caller's updates
-            found_B = self.combine(block_MB, f, exact=exact, out_B=into_B)
-            # An overflow in fast mode is not an error: carry_out repeats the call exactly.
-            self.check_result(found_B, into_B.shape, "a value for each column", finite=exact)
-            if found_B is not into_B:
-                into_B[:] = found_B
-            if work.info:
-                samples.append(block_MB[:, ::every] + 0)  # a copy
+
+        def combine_span(wide: slice) -> list[RowBlock]:
+            sampled = []
+            for start, block_MB in zip(count(wide.start, width), mixed(wide)):
+                into_B = out_D[start : start + width]
+                if isinstance(block_MB, np.ndarray):
+                    block_MB.flags.writeable = False  # it may alias the caller's updates
+                found_B = self.combine(block_MB, f, exact=exact, out_B=into_B)
+                # An overflow in fast mode is not an error: carry_out repeats the call exactly.
+                self.check_result(found_B, into_B.shape, "a value for each column", finite=exact)
+                if found_B is not into_B:
+                    into_B[:] = found_B
+                if work.info:
+                    sampled.append(block_MB[:, ::every] + 0)  # a copy
+            return sampled
+
+        wide = wide_spans(work.rows_ND, width)
+        # A user's ``combine`` need not be thread-safe.
+        by_span = (
+            map(combine_span, wide)
+            if self._by_user
+            else map_spans(combine_span, work.rows_ND, wide)
+        )
+        samples = [*chain.from_iterable(by_span)]
         if not work.info:
             return np.zeros(m)
         sampled_MS = namespace_of(out_D).hstack(samples)
@@ -268,23 +283,28 @@ def _kept_within(block_MS: RowBlock, kept: list[RowBlock]) -> list[int]:
 
 def _mixed_blocks(
     mixing_MN: Float64s | None, rows_ND: RowSource, width: int, *, exact: bool
-) -> Iterator[RowBlock]:
-    """Yield the mixed rows in blocks of ``width`` columns, each valid until the next."""
+) -> Callable[[slice], Iterator[RowBlock]]:
+    """Return a function that yields a span's mixed rows in blocks, each valid until the next."""
     dtype, device = working_dtype(rows_ND.dtype), "cpu" if exact else rows_ND.device
-    read = (rows_ND[:, span].to(device, dtype) for span in wide_spans(rows_ND, width))
-    blocks = (block_NB for wide_NB in read for block_NB in torch.split(wide_NB, width, 1))
+
+    def read(span: slice) -> tuple[torch.Tensor, ...]:
+        return torch.split(rows_ND[:, span].to(device, dtype), width, 1)
+
     if mixing_MN is None:
-        yield from map(as_block, blocks)
-    elif not exact:
+        return lambda span: map(as_block, read(span))
+    if not exact:
         weights_MN = torch.from_numpy(mixing_MN).to(device, dtype)
-        yield from (as_block(plain_product(weights_MN, block_NB)) for block_NB in blocks)
-    else:
-        mixer = Mixer(mixing_MN)
-        buffer = torch.empty(len(mixing_MN) * width, dtype=dtype, device=device)
-        for block_NB in blocks:
-            mixed_MB = buffer[: len(mixing_MN) * block_NB.shape[1]].view(len(mixing_MN), -1)
+        return lambda span: (as_block(plain_product(weights_MN, x_NB)) for x_NB in read(span))
+    mixer, m = Mixer(mixing_MN), len(mixing_MN)
+
+    def mixed(span: slice) -> Iterator[RowBlock]:
+        buffer = torch.empty(m * width, dtype=dtype, device=device)
+        for block_NB in read(span):
+            mixed_MB = buffer[: m * block_NB.shape[1]].view(m, -1)
             mix_rows(mixer, block_NB, mixed_MB, width)
             yield mixed_MB.numpy()
+
+    return mixed
 
 
 class RankRule(CoordinateRule):

@@ -29,16 +29,21 @@ from torchbft.tensors.exact import (
     Array,
     Blocks,
     Float64s,
+    RoundRows,
     RowSource,
     add_gram_,
+    add_in_order_,
     block_columns,
     float32_blocks,
     magnitude,
+    map_spans,
+    read_float32,
     spans,
+    wide_spans,
     working_dtype,
     workspace,
 )
-from torchbft.tensors.kernels import BORDER_REFERENCES, Kernels, active, kernels_for
+from torchbft.tensors.kernels import BORDER_REFERENCES, Kernels, RowPointers, active, kernels_for
 
 NORM_BOUND = 100.0
 """An update is dropped if its distance to the median is more than this many times the (n−f)-th
@@ -111,20 +116,22 @@ def _exact_gram(rows_ND: RowSource, references: list[Tensor], *, about_zero: boo
     """
     n, d = rows_ND.shape
     size, width = n + len(references), block_columns(d)
-    total_TT = np.zeros((size, size))
     blocks, sources = Blocks(rows_ND), [Blocks(vector_D[None]) for vector_D in references]
     together = width * max(1, WORK_VALUES // (size * width))
-    for span in spans(d, together):
+
+    def terms(span: slice) -> Float64s:
         block_NB = blocks[span]
         centre_B = np.zeros_like(block_NB[0]) if about_zero else median_of(block_NB)
-        _add_blocks_(block_NB, [source[span][0] for source in sources], centre_B, width, total_TT)
+        return _block_grams(block_NB, [source[span][0] for source in sources], centre_B, width)
+
+    total_TT = np.zeros((size, size))
+    for terms_KTT in map_spans(terms, rows_ND, spans(d, together)):
+        add_in_order_(total_TT, terms_KTT)
     return total_TT
 
 
-def _add_blocks_(
-    block_NB: Array, others: list[Array], centre_B: Array, width: int, total_TT: Float64s
-) -> None:
-    """Add the exact centred products of one span of columns to ``total_TT``."""
+def _block_grams(block_NB: Array, others: list[Array], centre_B: Array, width: int) -> Float64s:
+    """Return the exact centred products of each block in one span of columns."""
     rows_TB = [*block_NB, *others]
     is_float32 = all(row_B.dtype == np.float32 for row_B in rows_TB)
     points_TKB = _centred(rows_TB, centre_B, width, np.float32 if is_float32 else np.float64)
@@ -132,7 +139,10 @@ def _add_blocks_(
     if is_float32 and largest_TK.max() >= LARGEST_SINGLE:
         points_TKB = _centred(rows_TB, centre_B, width, np.float64)
         largest_TK = magnitude(points_TKB, -1)
-    add_gram_(points_TKB, largest_TK, total_TT)
+    size, count = largest_TK.shape
+    grams_KTT = np.zeros((count, size, size))
+    add_gram_(points_TKB, largest_TK, grams_KTT)
+    return grams_KTT
 
 
 def _kernels_for_all(rows_ND: RowSource, references: list[Tensor]) -> Kernels | None:
@@ -146,10 +156,26 @@ def _kernel_exact_gram(
     n, d = rows_ND.shape
     size, width = n + 1 + len(references), block_columns(d)
     total_TT, network = np.zeros((size, size)), kernel_comparators(n, (n - 1) // 2, n // 2 + 1)
-    for span, rows in float32_blocks(rows_ND, width):
+
+    def add_(span: slice, rows: RowPointers, to: Float64s) -> bool:
         points, columns = rows.with_references(references, span), span.stop - span.start
-        if not kernels.add_gram_(points, n, columns, width, network, total_TT, border=border):
+        return kernels.add_gram_(points, n, columns, width, network, to, border=border)
+
+    if not isinstance(rows_ND, RoundRows):
+        is_done = all(add_(span, rows, total_TT) for span, rows in float32_blocks(rows_ND, width))
+        return total_TT if is_done else None
+
+    def terms(span: slice) -> Float64s | None:
+        terms_KTT = None if references else rows_ND.grams_directly(span, width, is_centred=True)
+        if terms_KTT is not None:
+            return terms_KTT
+        terms_KTT = np.zeros((-(-(span.stop - span.start) // width), size, size))
+        return terms_KTT if add_(span, read_float32(rows_ND, span), terms_KTT) else None
+
+    for terms_KTT in map_spans(terms, rows_ND, wide_spans(rows_ND, width)):
+        if terms_KTT is None:
             return None
+        add_in_order_(total_TT, terms_KTT)
     return total_TT
 
 

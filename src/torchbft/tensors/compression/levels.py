@@ -11,12 +11,14 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 from dataclasses import dataclass
+from functools import cached_property
 
 import numpy as np
 
 from torchbft.primitives.errors import DecodeError
 from torchbft.tensors.exact import Array, spans
 from torchbft.tensors.kernels import active
+from torchbft.tensors.kernels.round import PayloadBits, Payloads
 from torchbft.tensors.update import NON_FINITE_PARAMETERS
 
 GROUP = 256
@@ -51,17 +53,20 @@ def pack(flags_M: Array) -> Array:
     return np.packbits(flags_M, bitorder="little")
 
 
-def _unpack(packed: Array, start: int, stop: int) -> Array:
+def unpack(packed: Array, start: int, stop: int) -> Array:
+    """Return a run of packed bits as int8."""
     bits = np.unpackbits(packed[start >> 3 : (stop + 7) >> 3], bitorder="little")
     return bits[start & 7 : (start & 7) + stop - start].view(np.int8)
 
 
 def _count_per_group(packed: Array, edges_E: Array) -> Array:
     """Return the number of set bits in each group."""
+    if (kernels := active()) is not None:
+        return kernels.round.count_per_group(packed, edges_E)
     counts_G = np.zeros(len(edges_E) - 1, np.int64)
-    for span in spans(len(counts_G) if packed.any() else 0, _BLOCK_GROUPS):
+    for span in spans(len(counts_G), _BLOCK_GROUPS):
         start, stop = edges_E[span.start], edges_E[span.stop]
-        bits_B = _unpack(packed, start, stop)
+        bits_B = unpack(packed, start, stop)
         counts_G[span] = np.add.reduceat(bits_B, edges_E[span] - start, dtype=np.int16)
     return counts_G
 
@@ -96,18 +101,25 @@ class Levels:
         """The number of values, M."""
         return int(self.edges_E[-1])
 
-    def scales(self) -> Array:
-        """Return each group's scale as float32."""
-        return (self.codes_G.astype(np.uint32) << 16).view(np.float32)
+    @cached_property
+    def has_outer(self) -> bool:
+        """Whether any value is outer."""
+        return bool(self.outer.any())
+
+    def scales(self, groups: slice = slice(None)) -> Array:
+        """Return the scale of some groups, by default all, as float32."""
+        return (self.codes_G[groups].astype(np.uint32) << 16).view(np.float32)
 
     def outer_indices(self) -> Array:
         """Return the indices of the outer values."""
-        return np.flatnonzero(_unpack(self.outer, 0, self.count).view(np.bool_))
+        return np.flatnonzero(unpack(self.outer, 0, self.count).view(np.bool_))
 
-    def norms(self) -> Array:
-        """Return each group's Euclidean norm as float64, as if no value were idle."""
-        squares_G = np.diff(self.edges_E) + 8 * _count_per_group(self.outer, self.edges_E)
-        norms_G: Array = self.scales() * np.sqrt(squares_G.astype(np.float64))
+    def norms(self, groups: slice = slice(None)) -> Array:
+        """Return the Euclidean norm of some groups as float64, as if no value were idle."""
+        first, last, _ = groups.indices(len(self.codes_G))
+        edges_E = self.edges_E[first : last + 1]
+        squares_G = np.diff(edges_E) + 8 * _count_per_group(self.outer, edges_E)
+        norms_G: Array = self.scales(groups) * np.sqrt(squares_G.astype(np.float64))
         return norms_G
 
     def values(self, scales_G: Array, span: slice | None = None) -> Array:
@@ -117,20 +129,19 @@ class Levels:
             return np.zeros(0, np.float32)
         first, last = self.edges_E.searchsorted((start + 1, stop))
         if (kernels := active()) is not None and 0 <= start < stop <= self.count:
-            values_B, bits = (
-                np.empty(stop - start, np.float32),
-                (self.negative, self.outer, self.idle),
-            )
+            values_B = np.empty(stop - start, np.float32)
+            bits = PayloadBits(self.negative, self.outer, self.idle)
             edges_E = np.ascontiguousarray(self.edges_E[first - 1 : last + 1], np.int64)
             own_G = np.ascontiguousarray(scales_G[first - 1 : last], np.float32)
-            kernels.level_values(bits, edges_E, own_G, slice(start, stop), values_B)
+            payloads = Payloads([bits], own_G, edges_E)
+            kernels.round.decode(payloads, range(1), slice(start, stop), values_B)
             return values_B
         counts = np.diff(np.minimum(np.maximum(self.edges_E[first - 1 : last + 1], start), stop))
-        levels_B = 1 - 2 * _unpack(self.negative, start, stop)
+        levels_B = 1 - 2 * unpack(self.negative, start, stop)
         if self.outer[start >> 3 : (stop + 7) >> 3].any():
-            levels_B *= 1 + 2 * _unpack(self.outer, start, stop)
+            levels_B *= 1 + 2 * unpack(self.outer, start, stop)
         if self.idle is not None:
-            levels_B *= 1 - _unpack(self.idle, start, stop)
+            levels_B *= 1 - unpack(self.idle, start, stop)
         values_B = np.repeat(scales_G[first - 1 : last], counts)
         values_B *= levels_B
         return values_B
@@ -145,7 +156,10 @@ class Levels:
             reason = "a scale is negative, subnormal or above 2^120"
         elif spare and (self.negative[-1] | self.outer[-1]) >> spare:
             reason = "a padding bit is set"
-        elif (_count_per_group(self.outer, edges_E) == np.maximum(used_G, 1)).any():
+        elif (
+            self.has_outer
+            and (_count_per_group(self.outer, edges_E) == np.maximum(used_G, 1)).any()
+        ):
             reason = "all values of a group are outer"
         elif zero_G.any() and _count_per_group(self.negative | self.outer, edges_E)[zero_G].any():
             reason = "a group with scale zero has a bit set"

@@ -3,19 +3,16 @@
 The payloads of a round cover the same coordinates, so they need no indices, and robust rules apply
 to them as to dense updates. ``docs/protocol/compression.md`` specifies the format.
 
-Shape suffixes: N updates, D parameter values, M values of a part, G groups, S stripes, B values of
-one block.
+Shape suffixes: M values of a part, S stripes, E edges, B values of one block.
 """
 
 from __future__ import annotations
 
-from collections.abc import Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
+from functools import lru_cache
 
 import numpy as np
-import torch
 from blake3 import blake3
-from torch import Tensor
 
 from torchbft.primitives.digests import blake3_digest
 from torchbft.primitives.errors import DecodeError
@@ -26,20 +23,17 @@ from torchbft.tensors.compression.lowbit import (
     LowBitCodec,
     LowBitReader,
     parameter_sizes,
-    ranked_norms,
 )
 from torchbft.tensors.compression.reader import Source
 from torchbft.tensors.exact import Array, spans
 from torchbft.tensors.kernels import active
-from torchbft.tensors.layout import Kind, StateLayout, TensorSpec
-from torchbft.tensors.matrix.columns import Columns
+from torchbft.tensors.kernels.round import Stripes
+from torchbft.tensors.layout import StateLayout, TensorSpec
+from torchbft.tensors.matrix.columns import Columns, all_values
 from torchbft.tensors.matrix.idle_rows import covered_span, idle_rows, value_edges
-from torchbft.tensors.matrix.update_rows import UpdateRows
 
 MAX_PARTS = 256
 """A payload names its part in one byte."""
-MAX_UPSCALING = 32.0
-"""The largest factor on a group. One that is much smaller than the median is mostly noise."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -97,16 +91,30 @@ class MaskCodec(LowBitCodec):
         if self.is_dense(spec.size):
             return np.arange(size)
         stripes, rest = divmod(size, self.parts)
-        generator = blake3(key=blake3_digest("codec/mask", spec.name.encode()))
         # One more byte than whole stripes need: the last, short stripe is not rotated.
-        stream = generator.digest(stripes, seek=span.start // self.parts) + bytes(1)
-        offsets = (bytes(range(self.parts)) * (2 + 256 // self.parts))[part : part + 256]
+        stream = _rotations(spec, span.start // self.parts, stripes) + bytes(1)
+        offsets = self._offsets(part)
         if (kernels := active()) is not None:
             indices_S = kernels.stripe_indices(stream, offsets, self.parts)
         else:
             offsets_S = np.frombuffer(stream.translate(offsets), np.uint8)
             indices_S = np.add(np.arange(stripes + 1) * self.parts, offsets_S)
         return indices_S[: stripes + (part < rest)]
+
+    def stripes(self, spec: TensorSpec, part: int) -> Stripes:
+        """Return a part's values in a tensor, for the C kernels."""
+        if self.parts == 1 or self.is_dense(spec.size):
+            return all_values(spec)
+        stream_S = np.zeros(spec.size // self.parts + 1, np.uint8)
+        for span in spans(len(stream_S) - 1, BLOCK_VALUES):
+            stream_S.data[span] = _rotations(spec, span.start, span.stop - span.start)
+        offsets = np.frombuffer(self._offsets(part), np.uint8)
+        count = len(range(part, spec.size, self.parts))
+        return Stripes(stream_S, offsets, count, self.parts, spec.rows, spec.size // spec.rows)
+
+    def _offsets(self, part: int) -> bytes:
+        """Return a part's place in a stripe, for each of the 256 rotations."""
+        return (bytes(range(self.parts)) * (2 + 256 // self.parts))[part : part + 256]
 
     def section_bytes(self, layout: StateLayout, part: int) -> int:
         """Return the length of a part's parameter section."""
@@ -133,9 +141,20 @@ class MaskCodec(LowBitCodec):
         return MaskReader(self, source, layout)
 
 
+def _rotations(spec: TensorSpec, first: int, count: int) -> bytes:
+    """Return one byte for each of some stripes of a tensor."""
+    return blake3(key=blake3_digest("codec/mask", spec.name.encode())).digest(count, seek=first)
+
+
 def _encode_section(part: int, levels: Levels, bits: int) -> bytes:
     columns = (levels.codes_G, levels.negative, levels.outer)[: 1 + bits]
     return bytes([part]) + b"".join(column.tobytes() for column in columns)
+
+
+@lru_cache(maxsize=2)
+def _shared_edges(counts: tuple[int, ...]) -> Array:
+    """Return ``group_edges``, which would otherwise add a quarter to each payload in memory."""
+    return group_edges(counts)
 
 
 class MaskReader(LowBitReader):
@@ -144,7 +163,6 @@ class MaskReader(LowBitReader):
     Attributes:
         codec: The run's codec.
         part: The part that the payload holds.
-        groups: The number of groups of each parameter.
     """
 
     def __init__(self, codec: MaskCodec, source: Source, layout: StateLayout) -> None:
@@ -161,7 +179,7 @@ class MaskReader(LowBitReader):
                 code="payload-wrong-size",
             )
         counts = codec.counts(self.layout, self.part)
-        edges_E, self.groups = group_edges(counts), [group_count([count]) for count in counts]
+        edges_E = _shared_edges(tuple(counts))
         signs = 1 + 2 * (len(edges_E) - 1)
         codes, negative, outer = np.split(section, (signs, signs - (-edges_E[-1] // 8)))
         outer = outer if codec.bits > 1 else np.zeros_like(negative)
@@ -175,56 +193,6 @@ class MaskReader(LowBitReader):
     def encode_section(self) -> bytes:
         """Return the canonical parameter section of the decoded values."""
         return _encode_section(self.part, self.levels, self.codec.bits)
-
-
-@dataclass(frozen=True, eq=False)
-class _PartValues:
-    """The M values of a payload with new scales, as a row of ``UpdateRows``."""
-
-    levels: Levels
-    scales_G: Array
-
-    def read(self, kind: Kind, span: slice, into_B: Tensor | None = None) -> Tensor:
-        values_B = torch.from_numpy(self.levels.values(self.scales_G, span))
-        return values_B if into_B is None else into_B.copy_(values_B)
-
-
-def part_rows(
-    readers: Sequence[MaskReader], layout: StateLayout, turn: int, f: int
-) -> tuple[Columns, UpdateRows]:
-    """Return the columns of a round's part, and the updates' values there as a matrix (N, M).
-
-    With f > 0, each group is rescaled to the median of the members' norms of that group, so that an
-    attacker cannot spend its whole norm on a few coordinates. A payload that holds another part
-    counts as zeros, like an omitted tensor.
-
-    Args:
-        readers: The accepted payloads.
-        layout: The tensors that move in this round.
-        turn: The number of earlier rounds that counted.
-        f: How many of the payloads may be Byzantine.
-    """
-    codec = readers[0].codec
-    part = turn % codec.parts
-    due = [reader for reader in readers if reader.part == part]
-    scales = {reader: reader.levels.scales() for reader in due}
-    if f > 0:
-        norms = [(reader.levels.norms(), reader.layout, reader.groups) for reader in due]
-        medians = ranked_norms(norms, larger=len(readers) // 2)
-        for scales_G, (norms_G, _, _), median_G in zip(
-            scales.values(), norms, medians, strict=True
-        ):
-            factors_G = np.minimum(median_G / np.where(norms_G > 0, norms_G, 1.0), MAX_UPSCALING)
-            scales_G[:] = scales_G * factors_G
-    columns = _part_layout(codec, layout, part)
-
-    def row(reader: MaskReader) -> tuple[_PartValues, StateLayout]:
-        if reader.part != part:
-            return _PartValues(reader.levels, reader.levels.scales()), StateLayout(())
-        own = columns if reader.layout == layout else _part_layout(codec, reader.layout, part)
-        return _PartValues(reader.levels, scales[reader]), own
-
-    return PartColumns(codec, layout, part), UpdateRows([*map(row, readers)], columns)
 
 
 class PartColumns(Columns):
@@ -246,19 +214,33 @@ class PartColumns(Columns):
         first, indices_S = self.places[spec.name].start + stripe, indices_S[low:high]
         return slice(first + low, first + high), indices_S - before if before else indices_S
 
+    def stripes(self, spec: TensorSpec) -> Stripes:
+        """See ``Columns.stripes``."""
+        return self._codec.stripes(spec, self.part)
+
+    def columns_before(self, spec: TensorSpec, positions_E: Array) -> Array:
+        """See ``Columns.columns_before``. Rows usually begin with a stripe."""
+        if self._codec.is_dense(spec.size):
+            return positions_E
+        stripes_E, within_E = np.divmod(positions_E, self._codec.parts)
+        if within_E.any():
+            stream_S, offsets, *_ = self.stripes(spec).kept
+            stripes_E += offsets[stream_S[stripes_E]] < within_E
+        return stripes_E
+
     def idle_bits(self) -> Array | None:
         """Return ``Levels.idle`` for the rows that the layout marks."""
-        edges_E = self.edges(value_edges(self.layout, idle_rows(self.layout)))
-        if not len(edges_E):
-            return None
-        packed = np.zeros(-(-self.count // 8), np.uint8)
-        for span in spans(self.count, 8 * BLOCK_VALUES):
-            if (idle_B := covered_span(edges_E, span)) is not None:
-                packed[span.start // 8 : -(-span.stop // 8)] = pack(idle_B)
-        return packed
+        return covered_bits(
+            self.edges(value_edges(self.layout, idle_rows(self.layout))), self.count
+        )
 
 
-def _part_layout(codec: MaskCodec, layout: StateLayout, part: int) -> StateLayout:
-    """Return a layout in which each parameter is the vector of its values in a part."""
-    specs = zip(layout.group("parameter"), codec.counts(layout, part), strict=True)
-    return StateLayout(tuple(replace(spec, shape=(count,)) for (spec, _), count in specs))
+def covered_bits(edges_E: Array, count: int) -> Array | None:
+    """Return a packed bit for each of ``count`` values, set inside the runs. None without runs."""
+    if not len(edges_E):
+        return None
+    packed = np.zeros(-(-count // 8), np.uint8)
+    for span in spans(count, BLOCK_VALUES):
+        if (covered_B := covered_span(edges_E, span)) is not None:
+            packed[span.start // 8 : -(-span.stop // 8)] = pack(covered_B)
+    return packed

@@ -20,6 +20,7 @@ from torchbft.tensors.compression.section import SectionFormat
 from torchbft.tensors.exact import all_finite, spans
 from torchbft.tensors.files.state_root import tensor_view
 from torchbft.tensors.layout import AGREED_DTYPES, Kind, StateLayout
+from torchbft.tensors.threads import for_each
 from torchbft.tensors.update import NON_FINITE_PARAMETERS, Update, buffers_error
 
 
@@ -163,9 +164,12 @@ class SectionReader(PayloadReader):
         return np.concatenate([[0], np.cumsum(counts_R, dtype=np.int64)])
 
     def _validate_parameters(self) -> None:
-        for span in spans(self.layout.parameter_count, self._format.block_values):
+        def check(span: slice) -> None:
             if not all_finite(self._decode(span.start, span.stop, check=True)):
                 raise DecodeError(NON_FINITE_PARAMETERS, code="payload-invalid-values")
+
+        width = self._format.block_values
+        for_each(check, spans(self.layout.parameter_count, width), width)
 
     def _read_parameters(self, span: slice, into_B: Tensor) -> None:
         if self._format.lossless:

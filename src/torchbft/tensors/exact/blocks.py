@@ -5,19 +5,28 @@ Shape suffixes: N rows, D columns, B columns of one block.
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
-from typing import Protocol
+import threading
+from abc import ABC, abstractmethod
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from typing import Protocol, TypeVar
 
+import numpy as np
 import torch
 from torch import Tensor
 
-from torchbft.tensors.exact.scaling import Array
+from torchbft.tensors.exact.scaling import Array, Float64s
 from torchbft.tensors.kernels import RowPointers
+from torchbft.tensors.threads import map_in_order
+from torchbft.tensors.workspace import pooled_bytes
 
 COMPILED_COLUMNS = 1 << 16
 """Columns passed to a C kernel at a time: enough to split among several threads."""
 READ_VALUES = 1 << 21
 """Limit on the values read at a time (8 MiB of float32). It applies if there are many rows."""
+_SPANS_PER_JOB = 8
+"""Jobs are this much longer than usual, because computing directly takes so little time."""
+
+_R = TypeVar("_R")
 
 
 def working_dtype(dtype: torch.dtype) -> torch.dtype:
@@ -66,6 +75,63 @@ class RowList:
         return torch.stack(pieces, out=self._block[:size].view(len(pieces), len(pieces[0])))
 
 
+class RoundRows(ABC):
+    """A ``RowSource`` of a round's updates, which several threads may read at once.
+
+    The methods that compute *directly* do so without decoding any block, if they can. Their results
+    are bitwise identical to those from the blocks.
+
+    Args:
+        n: The number of updates.
+        d: The number of columns.
+    """
+
+    dtype, device = torch.float32, torch.device("cpu")
+
+    def __init__(self, n: int, d: int) -> None:
+        self.shape = torch.Size((n, d))
+        self._own = threading.local()
+
+    @abstractmethod
+    def __getitem__(self, at: tuple[slice, slice], /) -> Tensor:
+        """Return a block, which is valid until this thread reads the next."""
+
+    def buffer(self, rows: int, columns: int) -> Tensor:
+        """Return memory for this thread's next block."""
+        flat = getattr(self._own, "flat", None)
+        if flat is None or len(flat) < rows * columns:
+            flat = self._own.flat = pooled_bytes(4 * rows * columns).view(np.float32)
+        return torch.from_numpy(flat[: rows * columns].reshape(rows, columns))
+
+    def is_zero(self, span: slice) -> bool:
+        """Return whether a span is known to hold only zeros."""
+        return False
+
+    def sum_directly(self, weights_N: Float64s, out_D: Tensor) -> bool:
+        """Write the exact ``weighted_sum``, or return False."""
+        return False
+
+    def grams_directly(self, span: slice, width: int, *, is_centred: bool) -> Float64s | None:
+        """Return a Gram matrix of the updates and zero for each block of a span, or None.
+
+        They are the terms of the exact ``centred_gram``, or of ``gram`` unless ``is_centred``.
+        """
+        return None
+
+    def shortcuts_without(self, edges_E: Array) -> RoundRows | None:
+        """Return rows that compute directly as if some runs of columns were zero, or None."""
+        return None
+
+
+def map_spans(
+    function: Callable[[slice], _R], rows_ND: RowSource, spans: Iterable[slice]
+) -> Iterator[_R]:
+    """Call a function with each wide span of the rows, on threads if they are ``RoundRows``."""
+    if not isinstance(rows_ND, RoundRows):
+        return map(function, spans)
+    return map_in_order(function, spans, rows_ND.shape[0] * COMPILED_COLUMNS // _SPANS_PER_JOB)
+
+
 def float32_blocks(rows_ND: RowSource, width: int = 1) -> Iterable[tuple[slice, RowPointers]]:
     """Convert CPU rows to the input of the C kernels: float32 with unit stride.
 
@@ -82,10 +148,12 @@ def float32_blocks(rows_ND: RowSource, width: int = 1) -> Iterable[tuple[slice, 
             return [(slice(0, d), RowPointers.of_matrix(rows_ND))]
         if isinstance(rows_ND, RowList) and all(row_D.stride(0) == 1 for row_D in rows_ND.rows):
             return [(slice(0, d), RowPointers.of_vectors(rows_ND.rows))]
-    return (
-        (span, RowPointers.of_matrix(rows_ND[:, span].float().contiguous()))
-        for span in wide_spans(rows_ND, width)
-    )
+    return ((span, read_float32(rows_ND, span)) for span in wide_spans(rows_ND, width))
+
+
+def read_float32(rows_ND: RowSource, span: slice) -> RowPointers:
+    """Return one block as the input of the C kernels."""
+    return RowPointers.of_matrix(rows_ND[:, span].float().contiguous())
 
 
 def wide_spans(rows_ND: RowSource, width: int) -> Iterable[slice]:

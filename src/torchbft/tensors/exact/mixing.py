@@ -10,7 +10,16 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from torchbft.tensors.exact.blocks import Blocks, RowSource, float32_blocks, working_dtype
+from torchbft.tensors.exact.blocks import (
+    Blocks,
+    RoundRows,
+    RowSource,
+    float32_blocks,
+    map_spans,
+    read_float32,
+    wide_spans,
+    working_dtype,
+)
 from torchbft.tensors.exact.scaling import Array, Float64s, all_finite, magnitude, rounder, to_grid_
 from torchbft.tensors.exact.sums import spans
 from torchbft.tensors.kernels import MixingSpec, RowPointers, active, kernels_for
@@ -113,7 +122,15 @@ def weighted_sum(
     """
     if out_D is None:
         out_D = torch.empty(rows_ND.shape[1], dtype=working_dtype(rows_ND.dtype))
-    if (kernels := kernels_for(rows_ND)) is not None:
+    kernels = kernels_for(rows_ND)
+    if kernels is not None and isinstance(rows_ND, RoundRows):
+
+        def write(span: slice) -> None:
+            kernels.weighted(read_float32(rows_ND, span), weights_N, out_D, span, exact=True)
+
+        if not rows_ND.sum_directly(weights_N, out_D):
+            [*map_spans(write, rows_ND, wide_spans(rows_ND, 1))]
+    elif kernels is not None:
         for span, rows in float32_blocks(rows_ND):
             if exact or not kernels.weighted(
                 rows, weights_N, out_D, span, exact=False, guarded=True

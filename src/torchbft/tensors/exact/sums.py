@@ -21,7 +21,14 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from torchbft.tensors.exact.blocks import RowSource, float32_blocks
+from torchbft.tensors.exact.blocks import (
+    RoundRows,
+    RowSource,
+    float32_blocks,
+    map_spans,
+    read_float32,
+    wide_spans,
+)
 from torchbft.tensors.exact.scaling import BLOCK_COLUMNS, Array, Float64s, magnitude, quantise_
 from torchbft.tensors.kernels import active, kernels_for
 from torchbft.tensors.workspace import workspace
@@ -51,6 +58,12 @@ def sum_in_order(x: Array, axis: int = -1) -> Array:
     for part in parts:
         total += part
     return total
+
+
+def add_in_order_(total: Float64s, terms: Float64s) -> None:
+    """Add each of ``terms`` to ``total``, one after the other."""
+    for term in terms:
+        total += term
 
 
 @overload
@@ -97,14 +110,15 @@ def add_gram_(points_TKB: Array, largest_TK: Array, total_TT: Float64s) -> None:
     Args:
         points_TKB: T rows in K blocks of at most 4096 columns. They are quantised in place.
         largest_TK: The largest magnitude of each row in each block.
-        total_TT: The running total, updated in place.
+        total_TT: The running total, updated in place, or one (K, T, T) for each block.
     """
     size, _, width = points_TKB.shape
-    for block_TB in quantise_(points_TKB, largest_TK).unbind(1):
+    for index, block_TB in enumerate(quantise_(points_TKB, largest_TK).unbind(1)):
         factor_TB = block_TB
         if block_TB.dtype != torch.float64:
             factor_TB = torch.from_numpy(workspace("factor", size, width)).copy_(block_TB)
-        total_TT += (factor_TB @ factor_TB.t()).numpy()
+        own_TT = total_TT[index] if total_TT.ndim > 2 else total_TT
+        own_TT += (factor_TB @ factor_TB.t()).numpy()
 
 
 def gram(rows_ND: Tensor) -> Float64s:
@@ -139,7 +153,19 @@ def row_squares(rows_ND: RowSource, *, exact: bool = True) -> Float64s:
             sum the unquantised squares in float64.
     """
     total_N = np.zeros(rows_ND.shape[0])
-    if (kernels := kernels_for(rows_ND)) is not None:
+    kernels = kernels_for(rows_ND)
+    if kernels is not None and isinstance(rows_ND, RoundRows):
+
+        def terms(span: slice) -> Float64s:
+            if rows_ND.is_zero(span):
+                return np.zeros((0, len(total_N)))
+            rows = read_float32(rows_ND, span)
+            return kernels.block_squares(rows, span.stop - span.start, exact=exact)
+
+        for terms_KN in map_spans(terms, rows_ND, wide_spans(rows_ND, BLOCK_COLUMNS)):
+            add_in_order_(total_N, terms_KN)
+        return total_N
+    if kernels is not None:
         for span, rows in float32_blocks(rows_ND, BLOCK_COLUMNS):
             kernels.add_squares_(rows, span.stop - span.start, total_N, exact=exact)
         return total_N

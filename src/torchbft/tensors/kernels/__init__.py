@@ -1,4 +1,4 @@
-"""Optional C kernels for the aggregation rules and the codecs, loaded with ctypes.
+"""Optional C kernels for the aggregation rules, the codecs and the outer step, loaded with ctypes.
 
 ``kernels.c`` builds as a plain shared library and needs no Python headers. ctypes releases the GIL
 during each call. If the library was not built, the NumPy and torch reference implementation runs
@@ -18,8 +18,8 @@ import ctypes
 import os
 import struct
 from collections.abc import Callable, Sequence
-from concurrent.futures import ThreadPoolExecutor
 from functools import cache
+from itertools import pairwise
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -30,9 +30,11 @@ from torch import Tensor
 from torch.autograd.graph import increment_version
 
 from torchbft.primitives.errors import MisuseError
+from torchbft.tensors.kernels.round import BLOCK_LINES, RoundKernels
+from torchbft.tensors.threads import JOB_VALUES, map_in_order, thread_count
 from torchbft.tensors.workspace import scratch
 
-VERSION = 13
+VERSION = 14
 """The interface version of ``kernels.c``. A stale library with another version is ignored."""
 LEVELS = ("baseline", "avx2", "avx512")
 """SIMD levels, narrowest first: the compiler's baseline, AVX2 with FMA, and AVX-512 (F, BW, DQ,
@@ -67,18 +69,9 @@ _BYTES = 4
 _P, _I, _L, _D = ctypes.c_void_p, ctypes.c_int32, ctypes.c_int64, ctypes.c_double
 
 
-@cache
-def _pool(threads: int) -> ThreadPoolExecutor:
-    """Return a pool whose threads do not flush subnormals, even if the calling thread does."""
-    return ThreadPoolExecutor(threads, "kernels", torch.set_flush_denormal, (False,))
-
-
-os.register_at_fork(after_in_child=_pool.cache_clear)  # a forked child inherits no threads
-
-
 def _threads_for(count: int, least: int = _MIN_THREAD_COLUMNS) -> int:
-    """Return how many threads get at least ``least`` items each, from 1 to torch's thread count."""
-    return 1 if count < 2 * least else min(torch.get_num_threads(), count // least)
+    """Return how many threads get at least ``least`` items each, from 1 to ``thread_count``."""
+    return 1 if count < 2 * least else min(thread_count(), count // least)
 
 
 def _in_threads(count: int, least: int, call: Callable[[int, int], Any]) -> list[Any]:
@@ -86,7 +79,7 @@ def _in_threads(count: int, least: int, call: Callable[[int, int], Any]) -> list
     if (threads := _threads_for(count, least)) == 1:
         return [call(0, count)]
     edges = [count * share // threads for share in range(threads + 1)]
-    return list(_pool(threads).map(call, edges[:-1], edges[1:]))
+    return [*map_in_order(lambda share: call(*share), pairwise(edges), JOB_VALUES)]
 
 
 class RowPointers:
@@ -153,6 +146,7 @@ class Kernels:
 
     def __init__(self, library: ctypes.CDLL, level: int) -> None:
         self.level = level
+        self.round = RoundKernels(library, level)
 
         def bind(name: str, returns: Any, *takes: Any) -> Any:
             return ctypes.CFUNCTYPE(returns, *takes)((f"tb_{name}", library))
@@ -160,7 +154,7 @@ class Kernels:
         self._ranks = bind("ranks", _I, _I, _P, _I, _L, _P, _I, _I, _I, _I, _I, _I, _P, _P)
         self._weighted = bind("weighted", _I, _I, _P, _P, _I, _L, _I, _I, _P)
         self._mean = bind("mean", _I, _I, _P, _L, _L, _I, _P)
-        self._squares = bind("squares", None, _I, _P, _I, _L, _I, _P)
+        self._squares = bind("squares", None, _I, _P, _I, _L, _I, _L, _P)
         mixing = (_I, _P, _I, _L, _P, _P, _I, _L, _I)
         self._mixed = bind("mixed", None, *mixing, _L, _P, _P)
         self._mixed_ranks = bind("mixed_ranks", None, *mixing, _P, _I, _I, _I, _I, _P, _P)
@@ -174,7 +168,6 @@ class Kernels:
         self._eigenpairs = bind("top_eigenpairs", None, _I, _P, _I, _I, _I, _I, _P, _P)
         self._decayed_sum = bind("decayed_sum", _I, _I, _P, _D, _P, _L, _P)
         self._stripe_indices = bind("stripe_indices", None, _P, _L, _P, _L, _P)
-        self._level_values = bind("level_values", None, _P, _P, _P, _P, _P, _L, _L, _P)
         self._top_k = bind("top_k", _L, _I, _P, _L, _I, _I, _I, _P, _P)
 
     def ranks(
@@ -261,9 +254,16 @@ class Kernels:
 
         def run_share(start: int, stop: int) -> None:
             addresses = rows.at(0)[start * ctypes.sizeof(_P) :]
-            self._squares(self.level, addresses, stop - start, d, exact, _address(total_N[start:]))
+            to = _address(total_N[start:])
+            self._squares(self.level, addresses, stop - start, d, exact, 0, to)
 
         _in_threads(rows.count, 1 + _MIN_THREAD_VALUES // (d + 1), run_share)
+
+    def block_squares(self, rows: RowPointers, d: int, *, exact: bool) -> Float64s:
+        """Return the terms (K, N) that ``add_squares_`` adds, computed on this thread."""
+        found_KN = np.zeros((-(-d // BLOCK_LINES), rows.count))
+        self._squares(self.level, rows.at(0), rows.count, d, exact, rows.count, _address(found_KN))
+        return found_KN
 
     def mixed_ranks(
         self,
@@ -365,22 +365,6 @@ class Kernels:
         self._stripe_indices(stream, len(stream), offsets, width, _address(found))
         return found
 
-    def level_values(
-        self,
-        bits: tuple[NDArray[np.uint8], NDArray[np.uint8], NDArray[np.uint8] | None],
-        edges_E: NDArray[np.int64],
-        scales_G: Float32s,
-        span: slice,
-        out_B: Float32s,
-    ) -> None:
-        """Compute ``Levels.values`` from the negative, outer and idle bits, which may be read-only.
-
-        All arrays are contiguous. The edges and the scales begin with the span's first group.
-        """
-        arrays = (*bits, edges_E, scales_G)
-        given = [x if x is None else x.__array_interface__["data"][0] for x in arrays]
-        self._level_values(*given, span.start, span.stop, _address(out_B))
-
     def top_k(self, rows_ND: Float32s, k: int, least: int) -> NDArray[np.int64]:
         """Compute ``sparseloco.top_k``. ``least`` is the bit pattern of the smallest magnitude."""
         n, d = rows_ND.shape
@@ -414,16 +398,17 @@ class Kernels:
     ) -> bool:
         """Add the exact median-centred products of blocks of ``width`` columns, in order.
 
-        With ``border``, the products of two different updates are skipped.
+        With ``border``, the products of two different updates are skipped. If ``total_TT`` has a
+        matrix (K, T, T) for each block, the products are kept apart.
 
         Returns:
             False if a value is NaN or too large to quantise in float32. ``total_TT`` is then
             invalid.
         """
-        size, threads = rows.count, torch.get_num_threads()
+        size = rows.count
 
         def add(start: int, stop: int, to: Float64s) -> bool:
-            buffer, per_block = scratch(self._gram_scratch(size)), to is not total_TT
+            buffer, per_block = scratch(self._gram_scratch(size)), to.ndim > 2
             sizes = (size, n, min(d, stop) - start, width, pairs.tobytes(), len(pairs))
             return bool(
                 self._exact(
@@ -431,10 +416,10 @@ class Kernels:
                 )
             )
 
-        if _threads_for(d) == 1:
+        if total_TT.ndim > 2 or _threads_for(d) == 1:
             return add(0, d, total_TT)
         least = max(1, _MIN_THREAD_COLUMNS // width)
-        held = max(threads * least, _BUFFERED_PRODUCTS // (size * size))
+        held = max(thread_count() * least, _BUFFERED_PRODUCTS // (size * size))
 
         def add_batch(at: int) -> bool:
             blocks_KTT = np.zeros((min(held, -(-(d - at) // width)), size, size))

@@ -342,9 +342,26 @@ TARGET static void NAME(mixed_ranks)(const float *const *rows, int32_t n, int64_
     }
 }
 
+TARGET static void NAME(run_mean)(const float *block, int64_t n, int64_t d, const int64_t *counts,
+                                  int64_t runs, const double *factors, float *out) {
+    for (int64_t run = 0, at = 0; run < runs; run++)
+        for (int64_t end = at + counts[run], count; at < end; at += count) {
+            double sums[COLUMNS] = {0.0};
+            count = AT_MOST(COLUMNS, end - at);
+            for (int64_t row = 0; row < n; row++)
+                for (int64_t j = 0; j < count; j++)
+                    sums[j] += factors[row * runs + run] * block[row * d + at + j];
+            for (int64_t j = 0; j < count; j++)
+                out[at + j] = (float)(sums[j] / (double)n);
+        }
+}
+
 #include "codec.h"
 #include "gram.h"
 #include "matrices.h"
+#include "bits.h"
+#include "encode.h"
+#include "step.h"
 
 #undef VF
 #undef VD

@@ -1,9 +1,9 @@
-/* CPU kernels for the aggregation rules and the codecs, on float32 rows.
+/* CPU kernels for the aggregation rules, the codecs and the outer step.
  *
- * The reference implementation in tensors/exact, aggregation and compression defines what each
- * function computes; "bitwise identical" below means identical to it. The library uses no Python
- * API and is loaded with ctypes (see __init__.py). It is stateless, and the caller allocates all
- * memory.
+ * The reference implementation in tensors/exact, aggregation, compression and step defines what
+ * each function computes; "bitwise identical" below means identical to it. The library uses no
+ * Python API and is loaded with ctypes (see __init__.py). It is stateless, and the caller allocates
+ * all memory.
  *
  * body.h is compiled once per SIMD level, and the caller selects a level up to tb_level(). Compile
  * with -ffp-contract=off and without -ffast-math: a product and a sum must be rounded separately
@@ -16,7 +16,7 @@
 #include <immintrin.h>
 #endif
 
-#define TB_VERSION 13 /* of the interface and arithmetic; must equal kernels.VERSION */
+#define TB_VERSION 14 /* of the interface and arithmetic; must equal kernels.VERSION */
 
 #if !defined(__GNUC__)
 #error "GCC or Clang vector extensions are required; without them torchbft uses its reference code"
@@ -77,6 +77,8 @@ enum { LOW = 1, HIGH = 2, BOTH = 3 };
 static inline char *aligned(void *memory) {
     return (char *)(((uintptr_t)memory + 63) & ~(uintptr_t)63);
 }
+
+#include "round.h"
 
 #define NAME(name) name##_baseline
 #define TARGET
@@ -185,12 +187,14 @@ EXPORT int32_t tb_mean(int32_t level, const float *matrix, int64_t n, int64_t d,
     return tb_weighted(level, rows, weights, (int32_t)n, d, exact, 1, out);
 }
 
-/* Add each row's squared norm to its total. If exact, bitwise identical to row_squares. */
+/* Add each row's squared norm to its total. If exact, bitwise identical to row_squares. Each block
+ * of columns has its totals `apart` values after those of the block before. */
 EXPORT void tb_squares(int32_t level, const float *const *rows, int32_t n, int64_t d,
-                       int32_t exact, double *total) {
+                       int32_t exact, int64_t apart, double *total) {
     for (int32_t row = 0; row < n; row++)
         for (int64_t at = 0; at < d; at += BLOCK_COLUMNS)
-            total[row] += RUN(level, square, rows[row] + at, AT_MOST(d - at, BLOCK_COLUMNS), exact);
+            total[at / BLOCK_COLUMNS * apart + row] +=
+                RUN(level, square, rows[row] + at, AT_MOST(d - at, BLOCK_COLUMNS), exact);
 }
 
 /* Write m weighted sums of n rows, stride values apart, in blocks of width columns. Bitwise
@@ -342,34 +346,98 @@ EXPORT void tb_stripe_indices(const uint8_t *stream, int64_t n, const uint8_t *o
         out[stripe] = stripe * width + offsets[stream[stripe]];
 }
 
-#define SIGN(nibble, k) ((nibble) >> (k) & 1 ? -1.0f : 1.0f)
-#define SIGNS_OF(n) {SIGN(n, 0), SIGN(n, 1), SIGN(n, 2), SIGN(n, 3)}
-#define SIGNS_FROM(n) SIGNS_OF(n), SIGNS_OF(n + 1), SIGNS_OF(n + 2), SIGNS_OF(n + 3)
-static const float SIGNS[16][4] = {SIGNS_FROM(0), SIGNS_FROM(4), SIGNS_FROM(8), SIGNS_FROM(12)};
+/* Write the columns start..stop of some payloads as contiguous rows, hidden ones included.
+ * Bitwise identical to Levels.values. */
+EXPORT void tb_decode(int32_t level, const Payloads *payloads, int64_t first_row, int64_t rows,
+                      int64_t start, int64_t stop, float *out) {
+    RUN(level, decode, payloads, first_row, rows, start, stop, out);
+}
 
-/* Decode the values start..stop of a low-bit payload, as Levels.values does without kernels.
- * edges and scales begin with the group of the first value. idle may be NULL. */
-EXPORT void tb_level_values(const uint8_t *negative, const uint8_t *outer, const uint8_t *idle,
-                            const int64_t *edges, const float *scales, int64_t start, int64_t stop,
-                            float *restrict out) {
-    for (int64_t at = start; at < stop; edges++, scales++) {
-        const int64_t end = edges[1] < stop ? edges[1] : stop;
-        const float scale = *scales;
-        while (at < end) {
-            const int64_t byte = at >> 3;
-            const int signs = negative[byte], wide = outer[byte], unused = idle ? idle[byte] : 0;
-            if (!(at & 7) && at + 8 <= end && !(wide | unused)) {
-                float low[4], high[4];
-                for (int k = 0; k < 4; k++) low[k] = scale * SIGNS[signs & 15][k];
-                for (int k = 0; k < 4; k++) high[k] = scale * SIGNS[signs >> 4][k];
-                memcpy(out + (at - start), low, sizeof low);
-                memcpy(out + (at - start) + 4, high, sizeof high);
-                at += 8;
-            } else {
-                const int shift = at & 7, sign = 1 - 2 * (signs >> shift & 1);
-                const int level = sign * (1 + 2 * (wide >> shift & 1)) * (~unused >> shift & 1);
-                out[at++ - start] = scale * (float)level;
-            }
+/* Count the set bits between consecutive edges, which are at most GROUP apart. */
+EXPORT void tb_count_per_group(int32_t level, const uint8_t *packed, const int64_t *edges,
+                               int64_t groups, int64_t *counts) {
+    RUN(level, count_per_group, packed, edges, groups, counts);
+}
+
+/* Scratch bytes for tb_weighted_bits and tb_gram_bits. */
+EXPORT int64_t tb_bits_scratch(int64_t n) {
+    return 64 + (n + 2) * (sizeof(Bits) + (n + 3) * sizeof(double));
+}
+
+/* An exact tb_weighted of the columns start..stop of all payloads. */
+EXPORT void tb_weighted_bits(int32_t level, const Payloads *payloads, const double *weights,
+                             int64_t start, int64_t stop, void *scratch, float *out) {
+    RUN(level, weighted_bits, payloads, weights, start, stop, scratch, out);
+}
+
+/* Write the Gram matrix of the payloads and the zero vector for each block of width <= 4096 columns.
+ * Bitwise identical to tb_gram_exact if is_centred, and otherwise to sums.gram.
+ *
+ * Returns 0, leaving out invalid, if some block needs that general kernel. */
+EXPORT int32_t tb_gram_bits(int32_t level, const Payloads *payloads, int64_t start, int64_t stop,
+                            int64_t width, int32_t is_centred, void *scratch, double *out) {
+    return RUN(level, gram_bits, payloads, start, stop, width, is_centred, scratch, out);
+}
+
+/* For each of n contiguous rows of d values, write the sums of squares of consecutive runs, which
+ * have `counts` values. Each sum is added in order, and four rows' additions overlap. */
+EXPORT void tb_run_squares(const float *block, int64_t n, int64_t d, const int64_t *counts,
+                           int64_t runs, double *out) {
+    for (int64_t row = 0; row < n; row += 4)
+        for (int64_t run = 0, at = 0; run < runs; run++) {
+            double sums[4] = {0.0};
+            for (const int64_t end = at + counts[run]; at < end; at++)
+                UNROLLED for (int32_t k = 0; k < 4; k++) {
+                    const double value = block[AT_MOST(row + k, n - 1) * d + at];
+                    sums[k] += value * value;
+                }
+            for (int32_t k = 0; k < AT_MOST(4, n - row); k++)
+                out[(row + k) * runs + run] = sums[k];
         }
-    }
+}
+
+/* Write the mean of such rows, each times its factor (n x runs) for each run, added in order. */
+EXPORT void tb_run_mean(int32_t level, const float *block, int64_t n, int64_t d,
+                        const int64_t *counts, int64_t runs, const double *factors, float *out) {
+    RUN(level, run_mean, block, n, d, counts, runs, factors, out);
+}
+
+/* Scratch bytes for the three kernels of the outer step. */
+EXPORT int64_t tb_step_scratch(void) { return 64 + sizeof(StepScratch); }
+
+/* Step a span of a tensor without orthogonalizing it. Bitwise identical to adaptive_step. The four
+ * vectors hold only that span. */
+EXPORT void tb_step_span(int32_t level, const TensorStep *step, int64_t start, int64_t length,
+                         void *scratch, const float *weights, const float *momentum,
+                         float *next_weights, float *next_momentum) {
+    RUN(level, step_span, step, start, length, scratch, weights, momentum, next_weights,
+        next_momentum);
+}
+
+/* Find the matrix that orthogonalizes one block.
+ *
+ * mixing: 64 x 64 values, aligned to 64 bytes, in a layout that depends on the level.
+ * span_grids: one value for each 4096 lines. They are 0 for a block of zeros. */
+EXPORT void tb_block_mixing(int32_t level, const TensorStep *step, int64_t block, void *scratch,
+                            double *mixing, double *span_grids) {
+    RUN(level, block_mixing, step, block, scratch, mixing, span_grids);
+}
+
+/* Like tb_step_span for up to 64 rows from `top`, a multiple of 64, which are orthogonalized first.
+ * mixings and span_grids have the results of tb_block_mixing for the blocks that those rows cross:
+ * all of a tall matrix, or one of a wide one. */
+EXPORT void tb_step_slab(int32_t level, const TensorStep *step, int64_t top, const double *mixings,
+                         const double *span_grids, void *scratch, const float *weights,
+                         const float *momentum, float *next_weights, float *next_momentum) {
+    RUN(level, step_slab, step, top, mixings, span_grids, scratch, weights, momentum, next_weights,
+        next_momentum);
+}
+
+/* Add a span of an update to the residual, and move the values that are sent into a scale code and
+ * 32 bytes of signs per group. The span begins with a group. Bitwise identical to MaskCodec.encode.
+ *
+ * Returns 0, leaving all results invalid, if a value is NaN or Inf. */
+EXPORT int32_t tb_encode_signs(int32_t level, const TensorUpdate *update, int64_t start,
+                               int64_t stop, uint16_t *codes, uint8_t *negative) {
+    return RUN(level, encode_signs, update, start, stop, codes, negative);
 }

@@ -14,11 +14,14 @@ from torch import Tensor
 
 from torchbft.tensors.exact import Array, spans
 from torchbft.tensors.files.tensor_file import STREAMED_VALUES, evict_tensor
+from torchbft.tensors.kernels.round import Stripes
 from torchbft.tensors.layout import StateLayout, TensorSpec
 
 
 class Columns:
-    """One column for each parameter value. A subclass overrides ``locate`` to leave some out.
+    """One column for each parameter value.
+
+    To leave some out, a subclass overrides ``locate``, ``stripes`` and ``columns_before``.
 
     Args:
         layout: The tensors that are aggregated.
@@ -40,6 +43,14 @@ class Columns:
         """Return the columns in a span of a tensor, and their indices in it (None for all)."""
         first = self.places[spec.name].start
         return slice(first + span.start, first + span.stop), None
+
+    def stripes(self, spec: TensorSpec) -> Stripes:
+        """Return the values of a tensor that have a column, for the C kernels."""
+        return all_values(spec)
+
+    def columns_before(self, spec: TensorSpec, positions_E: Array) -> Array:
+        """Return how many of a tensor's columns come before each of some positions in it."""
+        return positions_E
 
     def scatter(self, values_P: Tensor, spec: TensorSpec, span: slice) -> Tensor:
         """Return a span of a tensor, with zeros where it has no column. Do not write to it."""
@@ -65,15 +76,16 @@ class Columns:
         """Convert ascending edges in the flat parameters to edges in the columns."""
         found_E = np.full(len(edges_E), self.count, np.int64)
         for spec, place in self.layout.group("parameter") if len(edges_E) else ():
-            for span in spans(spec.size, STREAMED_VALUES):
-                start = place.start + span.start
-                first, last = np.searchsorted(edges_E, (start, place.start + span.stop))
-                if first < last:
-                    columns, indices = self.locate(spec, span)
-                    own_E = edges_E[first:last] - start
-                    before_E = own_E if indices is None else np.searchsorted(indices, own_E)
-                    found_E[first:last] = columns.start + before_E
+            first, last = np.searchsorted(edges_E, (place.start, place.stop))
+            if first < last:
+                before_E = self.columns_before(spec, edges_E[first:last] - place.start)
+                found_E[first:last] = self.places[spec.name].start + before_E
         return found_E
+
+
+def all_values(spec: TensorSpec) -> Stripes:
+    """Return the stripes of a tensor that sends every value."""
+    return Stripes(None, None, spec.size, 1, spec.rows, spec.size // max(spec.rows, 1))
 
 
 def pick(values_B: Tensor, indices: Array | None) -> Tensor:

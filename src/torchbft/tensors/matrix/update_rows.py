@@ -9,9 +9,9 @@ from bisect import bisect_right
 from collections.abc import Iterator, Sequence
 from typing import NamedTuple, Protocol
 
-import torch
 from torch import Tensor
 
+from torchbft.tensors.exact import RoundRows
 from torchbft.tensors.layout import Kind, StateLayout
 from torchbft.tensors.state import AgreedState
 
@@ -31,7 +31,7 @@ class _Segment(NamedTuple):
     source: int | None
 
 
-class UpdateRows:
+class UpdateRows(RoundRows):
     """A ``RowSource`` over the updates' parameters. A tensor that an update omits reads as zero.
 
     Args:
@@ -39,22 +39,16 @@ class UpdateRows:
         layout: Defines the columns.
     """
 
-    dtype, device = torch.float32, torch.device("cpu")
-
     def __init__(
         self, updates: Sequence[tuple[Readable, StateLayout]], layout: StateLayout
     ) -> None:
-        self.shape = torch.Size((len(updates), layout.parameter_count))
+        super().__init__(len(updates), layout.parameter_count)
         self._rows = [(update, list(_segments(layout, own))) for update, own in updates]
-        self._block = torch.empty(0, dtype=self.dtype, device=self.device)
 
     def __getitem__(self, at: tuple[slice, slice]) -> Tensor:
-        """Return a block, which is valid until the next one is read."""
+        """Return a block, which is valid until this thread reads the next."""
         rows, (start, stop, _) = self._rows[at[0]], at[1].indices(self.shape[1])
-        size = len(rows) * (stop - start)
-        if len(self._block) < size:
-            self._block = self._block.new_empty(size)
-        block_NB = self._block[:size].view(len(rows), stop - start)
+        block_NB = self.buffer(len(rows), stop - start)
         for (update, segments), row_B in zip(rows, block_NB, strict=True):
             first = bisect_right(segments, start, key=lambda segment: segment.stop)
             for segment in segments[first:]:

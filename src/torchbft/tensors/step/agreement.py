@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import numpy as np
 
-from torchbft.tensors.exact import BLOCK_COLUMNS, RowSource, gram, spans, sqrt
+from torchbft.tensors.exact import BLOCK_COLUMNS, Float64s, RoundRows, RowSource, gram, sqrt
 
 SAMPLED_VALUES = 1 << 22
 """Larger updates are compared on evenly spaced blocks of columns, with this many values in all."""
@@ -25,13 +25,22 @@ def agreement(rows_ND: RowSource) -> float:
     n, d = rows_ND.shape
     if n < 2:
         return 1.0
-    blocks, gram_NN = [*spans(d, BLOCK_COLUMNS)], np.zeros((n, n))
-    count = min(len(blocks), max(SAMPLED_VALUES // (n * BLOCK_COLUMNS), 1))
+    blocks, gram_NN = -(-d // BLOCK_COLUMNS), np.zeros((n, n))
+    count = min(blocks, max(SAMPLED_VALUES // (n * BLOCK_COLUMNS), 1))
     for index in range(count):
-        gram_NN += gram(rows_ND[:, blocks[index * len(blocks) // count]])
+        start = index * blocks // count * BLOCK_COLUMNS
+        gram_NN += _block_gram(rows_ND, slice(start, min(start + BLOCK_COLUMNS, d)))
     norms_N = sqrt(gram_NN.diagonal())
     products_NN = norms_N[:, None] * norms_N
     cosines_NN = np.divide(gram_NN, products_NN, out=np.ones((n, n)), where=products_NN > 0)
     others = cosines_NN[~np.eye(n, dtype=np.bool_)].reshape(n, n - 1)
     median = float(np.sort(np.sort(others)[:, (n - 1) // 2])[n // 2])
     return min(median, 1.0) if median > 0 else 0.0
+
+
+def _block_gram(rows_ND: RowSource, span: slice) -> Float64s:
+    if isinstance(rows_ND, RoundRows):
+        found_1TT = rows_ND.grams_directly(span, BLOCK_COLUMNS, is_centred=False)
+        if found_1TT is not None:
+            return found_1TT[0, :-1, :-1]
+    return gram(rows_ND[:, span])

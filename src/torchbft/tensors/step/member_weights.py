@@ -20,23 +20,27 @@ import math
 from collections.abc import Sequence
 
 import numpy as np
-import torch
 from torch import Tensor
 
 from torchbft.tensors.aggregation import AggregationInfo
-from torchbft.tensors.exact import RowSource, row_norms, weighted_sum, wide_spans
+from torchbft.tensors.exact import (
+    RoundRows,
+    RowSource,
+    map_spans,
+    row_norms,
+    weighted_sum,
+    wide_spans,
+)
 from torchbft.tensors.step.rare_signals import clipping_factors, norm_bound
 
 
-class _HalfOffsets:
+class _HalfOffsets(RoundRows):
     """A ``RowSource`` of (u_i − c)/2. Halving first keeps every difference finite."""
 
-    dtype, device = torch.float32, torch.device("cpu")
-
     def __init__(self, rows_ND: RowSource, centre_D: Tensor) -> None:
+        super().__init__(*rows_ND.shape)
         self._rows_ND = rows_ND
         self._centre_D = centre_D
-        self.shape = rows_ND.shape
 
     def __getitem__(self, at: tuple[slice, slice]) -> Tensor:
         return (self._rows_ND[at] * 0.5).sub_(self._centre_D[at[1]] * 0.5)
@@ -50,7 +54,7 @@ def apply_weights_(
     Args:
         result_D: The rule's result.
         info: How the rule treated the updates.
-        rows_ND: The updates.
+        rows_ND: The updates, which several threads may read at once.
         weights: Their capped weights. Empty means that they are equal.
         f: How many of them may be Byzantine.
 
@@ -66,9 +70,12 @@ def apply_weights_(
         distances_N = row_norms(offsets_ND)
         pulls_N *= clipping_factors(distances_N, norm_bound(distances_N, f))
         pulls_N *= np.clip(len(weights) * np.array(info.weights_N), 0.0, 1.0)
-    for span in wide_spans(rows_ND, 1):
+
+    def move(span: slice) -> None:
         half_B = weighted_sum(pulls_N, offsets_ND[:, span])
         result_D[span].add_(half_B).add_(half_B)
+
+    [*map_spans(move, rows_ND, wide_spans(rows_ND, 1))]
     pulls = pulls_N.tolist()
     rest = 1.0 - math.fsum(pulls)
     shares = [rest * share + pull for share, pull in zip(info.weights_N, pulls, strict=True)]

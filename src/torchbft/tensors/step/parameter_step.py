@@ -23,10 +23,11 @@ from torch import Tensor
 from torchbft.primitives.errors import MisuseError
 from torchbft.primitives.ids import PeerId
 from torchbft.tensors.aggregation import AggregationInfo, Mean, Rule, TrimmedMean
-from torchbft.tensors.compression.mask import MaskReader, part_rows
+from torchbft.tensors.compression.mask import MaskReader
+from torchbft.tensors.compression.mask_rows import part_rows
 from torchbft.tensors.compression.reader import PayloadReader
 from torchbft.tensors.compression.sparseloco import SparseLoCoReader, clipped_rows
-from torchbft.tensors.exact import Array, RowSource
+from torchbft.tensors.exact import Array, RoundRows
 from torchbft.tensors.files.state_file import RoundStatistics
 from torchbft.tensors.layout import StateLayout
 from torchbft.tensors.matrix.columns import Columns
@@ -116,7 +117,7 @@ class RoundUpdates:
         history = dict(state.rule_state)
         if self._masked or layout is not state.layout:
             history = {k: columns.gather(partial(history_of, state, v)) for k, v in history.items()}
-        common_NP: RowSource = rows_NP
+        common_NP = rows_NP
         if len(rare_E):
             common_NP = rare_signals.SomeColumns(rows_NP, rare_E, inside=False)
         if self._masked:  # the parts differ in size, so the pool would keep a block for each
@@ -155,7 +156,7 @@ class RoundUpdates:
                 if readers[0].codec.is_dense(spec.size):
                     gradient_P[columns.places[spec.name]] *= 1 / outer.lr
 
-    def matrix(self, layout: StateLayout, f: int) -> tuple[Columns, UpdateRows]:
+    def matrix(self, layout: StateLayout, f: int) -> tuple[Columns, RoundRows]:
         """Return the values that were sent, and the updates with the codec's defence against f."""
         if self._masked:
             return part_rows(self._masked, layout, self._turn, f)

@@ -23,7 +23,16 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from torchbft.tensors.exact import Array, RowSource, row_norms, weighted_sum, wide_spans
+from torchbft.tensors.exact import (
+    Array,
+    Float64s,
+    RoundRows,
+    RowSource,
+    map_spans,
+    row_norms,
+    weighted_sum,
+    wide_spans,
+)
 from torchbft.tensors.layout import StateLayout
 from torchbft.tensors.matrix.idle_rows import covered_span, rows_without_gradient
 
@@ -41,7 +50,7 @@ def norm_bound(norms: Iterable[float], f: int) -> float:
     return min(sorted((*norms, *[0.0] * (f + 1)), reverse=True)[: f + 1])
 
 
-class SomeColumns:
+class SomeColumns(RoundRows):
     """A ``RowSource`` that is zero either inside or outside some runs of columns.
 
     Args:
@@ -50,14 +59,27 @@ class SomeColumns:
         inside: Keep the values in the runs, and not the others.
     """
 
-    dtype, device = torch.float32, torch.device("cpu")
-
-    def __init__(self, rows_ND: RowSource, edges_E: Array, *, inside: bool) -> None:
+    def __init__(self, rows_ND: RoundRows, edges_E: Array, *, inside: bool) -> None:
+        super().__init__(*rows_ND.shape)
         self._rows_ND, self._edges_E, self._inside = rows_ND, edges_E, inside
-        self.shape = rows_ND.shape
+        self._direct = None if inside else rows_ND.shortcuts_without(edges_E)
+
+    def is_zero(self, span: slice) -> bool:
+        """See ``RoundRows``."""
+        return self._inside and covered_span(self._edges_E, span) is None
+
+    def sum_directly(self, weights_N: Float64s, out_D: Tensor) -> bool:
+        """See ``RoundRows``."""
+        return self._direct is not None and self._direct.sum_directly(weights_N, out_D)
+
+    def grams_directly(self, span: slice, width: int, *, is_centred: bool) -> Float64s | None:
+        """See ``RoundRows``."""
+        if self._direct is None:
+            return None
+        return self._direct.grams_directly(span, width, is_centred=is_centred)
 
     def __getitem__(self, at: tuple[slice, slice]) -> Tensor:
-        """Return a block, which is valid until the next one is read."""
+        """Return a block, which is valid until this thread reads the next."""
         start, stop, _ = at[1].indices(self.shape[1])
         covered_B = covered_span(self._edges_E, slice(start, stop))
         if covered_B is not None:
@@ -70,7 +92,7 @@ class SomeColumns:
         return torch.zeros(count, stop - start, dtype=self.dtype, device=self.device)
 
 
-def whole_norms(rows_ND: RowSource, edges_E: Array, others_N: Sequence[float]) -> list[float]:
+def whole_norms(rows_ND: RoundRows, edges_E: Array, others_N: Sequence[float]) -> list[float]:
     """Return each update's norm, given its norm outside the rare columns."""
     rare_N = row_norms(SomeColumns(rows_ND, edges_E, inside=True))
     return [math.sqrt(a * a + b * b) for a, b in zip(rare_N, others_N, strict=True)]
@@ -84,7 +106,10 @@ def clipping_factors(norms_N: Sequence[float], bound: float) -> Array:
 def write_clipped_mean(rows_ND: RowSource, edges_E: Array, factors_N: Array, out_D: Tensor) -> None:
     """Overwrite the rare columns of ``out_D`` with the mean of the updates times their factors."""
     weights_N = factors_N / len(factors_N)
-    for span in wide_spans(rows_ND, 1):
+
+    def write(span: slice) -> None:
         if (rare_B := covered_span(edges_E, span)) is not None:
             mean_B = weighted_sum(weights_N, rows_ND[:, span])
             out_D[span] = torch.where(torch.from_numpy(rare_B), mean_B, out_D[span])
+
+    [*map_spans(write, rows_ND, wide_spans(rows_ND, 1))]

@@ -19,6 +19,7 @@ from torch import Tensor
 from torchbft.primitives.errors import DecodeError
 from torchbft.tensors.exact import Array, spans
 from torchbft.tensors.matrix.columns import Columns
+from torchbft.tensors.threads import for_each
 
 GROUP = 64
 BLOCK_VALUES = 1024 * GROUP
@@ -33,7 +34,9 @@ def rounded_bytes(columns: Columns, bits: int) -> int:
 def write_rounded(values_P: Tensor, columns: Columns, bits: int, out: Array) -> None:
     """Round finite float32 values into ``out``, which has ``rounded_bytes`` uint8 elements."""
     levels = np.float32(2 ** (bits - 1) - 1)
-    for span, records_GR in _blocks(columns, bits, out):
+
+    def write(block: tuple[slice, Array]) -> None:
+        span, records_GR = block
         values_GW = np.zeros((len(records_GR), GROUP), np.float32)
         values_GW.reshape(-1)[: span.stop - span.start] = values_P[span].numpy()
         halves_G = ((np.abs(values_GW).max(axis=1) / levels).view(np.uint32) >> 16).astype("<u2")
@@ -43,6 +46,8 @@ def write_rounded(values_P: Tensor, columns: Columns, bits: int, out: Array) -> 
         records_GR[:, :2] = halves_G.view(np.uint8).reshape(-1, 2)
         records_GR[:, 2:] = codes_GW if bits == 8 else codes_GW[:, ::2] | codes_GW[:, 1::2] << 4
 
+    for_each(write, _blocks(columns, bits, out), BLOCK_VALUES)
+
 
 def read_rounded(data: Array, columns: Columns, bits: int) -> Tensor:
     """Return the float32 values (P,) of ``rounded_bytes`` bytes.
@@ -51,7 +56,9 @@ def read_rounded(data: Array, columns: Columns, bits: int) -> Tensor:
         DecodeError: A value is NaN or Inf.
     """
     values_P = np.empty(columns.count, np.float32)
-    for span, records_GR in _blocks(columns, bits, data):
+
+    def read(block: tuple[slice, Array]) -> None:
+        span, records_GR = block
         codes_GW = records_GR[:, 2:]
         if bits == 4:
             codes_GW = np.stack((codes_GW & 15, codes_GW >> 4), axis=2).reshape(-1, GROUP)
@@ -61,6 +68,8 @@ def read_rounded(data: Array, columns: Columns, bits: int) -> Tensor:
         if not np.isfinite(values_GW).all():
             raise DecodeError("the aggregate contains NaN or Inf")
         values_P[span] = values_GW.reshape(-1)[: span.stop - span.start]
+
+    for_each(read, _blocks(columns, bits, data), BLOCK_VALUES)
     return torch.from_numpy(values_P)
 
 

@@ -18,10 +18,10 @@ from __future__ import annotations
 from collections.abc import Iterator, Sequence
 
 import numpy as np
-import torch
 from torch import Tensor
 
-from torchbft.tensors.exact import Array, RowSource, spans, sqrt
+from torchbft.tensors.exact import Array, RowSource, map_spans, spans, sqrt
+from torchbft.tensors.kernels import active
 from torchbft.tensors.layout import StateLayout
 from torchbft.tensors.matrix.columns import Columns
 from torchbft.tensors.matrix.idle_rows import rows_without_gradient
@@ -66,22 +66,36 @@ def write_bounded_mean(
         _write_mean(rows_NP, edges_E, rare_R, factors_NR, out_P)
 
 
-def _blocks(edges_E: Array) -> Iterator[tuple[slice, slice, Array]]:
-    """Yield blocks of a tensor's columns, their rows, and each column's index among those."""
+def _blocks(edges_E: Array) -> Iterator[slice]:
+    """Yield blocks of a tensor's columns."""
     for own in spans(int(edges_E[-1] - edges_E[0]), BLOCK_COLUMNS):
-        span = slice(int(edges_E[0]) + own.start, int(edges_E[0]) + own.stop)
-        first, last = np.searchsorted(edges_E, (span.start, span.stop - 1), side="right") - 1
-        counts = np.diff(edges_E[first : last + 2].clip(span.start, span.stop))
-        yield span, slice(first, last + 1), np.repeat(np.arange(len(counts)), counts)
+        yield slice(int(edges_E[0]) + own.start, int(edges_E[0]) + own.stop)
+
+
+def _rows_in(edges_E: Array, span: slice) -> tuple[slice, Array]:
+    """Return the rows that a block touches, and how many of its columns each has."""
+    first, last = np.searchsorted(edges_E, (span.start, span.stop - 1), side="right") - 1
+    return slice(first, last + 1), np.diff(edges_E[first : last + 2].clip(span.start, span.stop))
 
 
 def _row_norms(rows_NP: RowSource, edges_E: Array) -> Array:
-    squares_NR = np.zeros((rows_NP.shape[0], len(edges_E) - 1))
-    for span, rows, index_B in _blocks(edges_E):
-        for squares_R, values_B in zip(squares_NR, rows_NP[:, span].numpy(), strict=True):
-            # bincount adds in order, unlike sum.
-            squares_R[rows] += np.bincount(index_B, np.square(values_B, dtype=np.float64))
-    return sqrt(squares_NR)
+    def squares(span: slice) -> tuple[slice, Array]:
+        rows, counts_R = _rows_in(edges_E, span)
+        return rows, _run_squares(rows_NP[:, span].numpy(), counts_R)
+
+    total_NR = np.zeros((rows_NP.shape[0], len(edges_E) - 1))
+    for rows, squares_NR in map_spans(squares, rows_NP, _blocks(edges_E)):
+        total_NR[:, rows] += squares_NR
+    return sqrt(total_NR)
+
+
+def _run_squares(block_NB: Array, counts_R: Array) -> Array:
+    """Return each update's sum of squares in consecutive runs of columns, added in order."""
+    if (kernels := active()) is not None:
+        return kernels.round.run_squares(np.ascontiguousarray(block_NB), counts_R)
+    index_B = np.repeat(np.arange(len(counts_R)), counts_R)
+    squares_NB = np.square(block_NB, dtype=np.float64)
+    return np.stack([np.bincount(index_B, squares_B) for squares_B in squares_NB])
 
 
 def _clipping_factors(norms_NR: Array, trained_NR: Array, f: int) -> Array:
@@ -98,11 +112,21 @@ def _clipping_factors(norms_NR: Array, trained_NR: Array, f: int) -> Array:
 def _write_mean(
     rows_NP: RowSource, edges_E: Array, rare_R: Array, factors_NR: Array, out_P: Tensor
 ) -> None:
-    for span, rows, index_B in _blocks(edges_E):
-        if not rare_R[rows].any():
-            continue
-        total_B = np.zeros(len(index_B))
-        for factors_R, values_B in zip(factors_NR, rows_NP[:, span].numpy(), strict=True):
-            total_B += factors_R[rows][index_B] * values_B
-        mean_B = torch.from_numpy((total_B / len(factors_NR)).astype(np.float32))
-        out_P[span] = torch.where(torch.from_numpy(rare_R[rows][index_B]), mean_B, out_P[span])
+    def write(span: slice) -> None:
+        rows, counts_R = _rows_in(edges_E, span)
+        if rare_R[rows].any():
+            mean_B = _run_mean(rows_NP[:, span].numpy(), counts_R, factors_NR[:, rows])
+            np.copyto(out_P[span].numpy(), mean_B, where=np.repeat(rare_R[rows], counts_R))
+
+    [*map_spans(write, rows_NP, _blocks(edges_E))]
+
+
+def _run_mean(block_NB: Array, counts_R: Array, factors_NR: Array) -> Array:
+    """Return the float32 mean of the updates, each with a factor for each run of columns."""
+    if (kernels := active()) is not None:
+        arrays = map(np.ascontiguousarray, (block_NB, counts_R, factors_NR))
+        return kernels.round.run_mean(*arrays)
+    total_B = np.zeros(block_NB.shape[1])
+    for factors_R, values_B in zip(factors_NR, block_NB, strict=True):
+        total_B += np.repeat(factors_R, counts_R) * values_B
+    return (total_B / len(block_NB)).astype(np.float32)

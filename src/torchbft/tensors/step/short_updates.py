@@ -16,23 +16,21 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-import torch
 from torch import Tensor
 
 from torchbft.tensors.aggregation import AggregationInfo, Rule, RuleState
-from torchbft.tensors.exact import RowSource, row_norms
+from torchbft.tensors.exact import RoundRows, RowSource, row_norms
 from torchbft.tensors.step.member_weights import apply_weights_
 
 
-class _CompletedRows:
+class _CompletedRows(RoundRows):
     """A ``RowSource`` in which each short row is replaced by ``a·u + (1 − λ)·c``."""
 
-    dtype, device = torch.float32, torch.device("cpu")
-
     def __init__(self, rows_ND: RowSource, centre_D: Tensor, shares: Sequence[float]) -> None:
+        super().__init__(*rows_ND.shape)
         norms = row_norms(rows_ND)
         typical = sorted(norms)[len(norms) // 2]
-        self._rows_ND, self._centre_D, self.shape = rows_ND, centre_D, rows_ND.shape
+        self._rows_ND, self._centre_D = rows_ND, centre_D
         self._factors = [
             (share * typical / norm if norm > share * typical else 1.0, 1.0 - share)
             for share, norm in zip(shares, norms, strict=True)
@@ -59,7 +57,7 @@ def aggregate_by_steps(
 
     Args:
         rule: The aggregation rule.
-        rows_ND: The updates, float32.
+        rows_ND: The updates, float32. Several threads may read them at once.
         f: How many of them may be Byzantine.
         state: The rule's state.
         steps: The inner steps of each update. Empty means that they are equal.

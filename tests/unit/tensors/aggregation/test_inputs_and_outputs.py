@@ -15,7 +15,7 @@ from checks import raises
 from kernel_selection import use_kernels
 from torchbft import attacks, robust
 from torchbft.primitives.errors import MisuseError, PreconditionError
-from torchbft.tensors import kernels
+from torchbft.tensors import kernels, threads
 
 X_ND = torch.randn(13, 50, generator=torch.Generator().manual_seed(0)) + 1.0
 MODELS = [{"w": row_D} for row_D in X_ND]
@@ -483,8 +483,8 @@ def test_flushed_subnormals_are_rejected_only_in_deterministic_mode() -> None:
         for call in (MEDIAN, robust.Mean(), partial(robust.pre_aggregate, "nnm")):
             with raises(MisuseError, "flushed-subnormals"):
                 call(X_ND, 0)
-        kernels._pool.cache_clear()
-        pool = kernels._pool(2)
+        threads._pool.cache_clear()
+        pool = threads._pool(2)
         assert pool.submit(lambda: sys.float_info.min * 0.5 > 0.0).result()
         assert MEDIAN(X_ND, 3, mode="fast").shape == X_ND[0].shape
     finally:

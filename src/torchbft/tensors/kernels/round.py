@@ -1,0 +1,210 @@
+"""The kernels of a round: aggregation on bits, the outer step, and a member's encoding.
+
+``kernels.c`` documents each function, and ``round.h`` the structs. Callers pass contiguous arrays
+of the right dtype and size.
+
+Shape suffixes: N payloads, G groups, E = G + 1 group edges, B values of one block, K blocks,
+T = N + 1 points of a Gram matrix, R runs of columns.
+"""
+
+from __future__ import annotations
+
+import ctypes
+from collections.abc import Sequence
+from typing import Any, NamedTuple
+
+import numpy as np
+from numpy.typing import NDArray
+
+from torchbft.tensors.workspace import aligned_empty, scratch
+
+Array = NDArray[Any]
+
+BLOCK_SIDE, BLOCK_LINES, GROUP = 64, 4096, 256
+"""As ``BLOCK_SIDE``, ``BLOCK_COLUMNS`` and ``GROUP`` in the C code."""
+_P, _I, _L, _F = ctypes.c_void_p, ctypes.c_int32, ctypes.c_int64, ctypes.c_float
+
+
+def _address(array: Array | None) -> int:
+    if array is None:
+        return 0
+    assert array.flags.c_contiguous, "the kernels read contiguous memory"
+    return int(array.__array_interface__["data"][0])
+
+
+class _Struct(ctypes.Structure):
+    """A struct that takes an array or None for each pointer, and keeps the array alive."""
+
+    def __init__(self, *fields: Any) -> None:
+        self.kept = fields
+        super().__init__(*(_address(x) if isinstance(x, np.ndarray) else x for x in fields))
+
+
+class Stripes(_Struct):
+    """The values of a tensor that are sent."""
+
+    _fields_ = (
+        *((name, _P) for name in ("stream", "offsets")),
+        *((name, _L) for name in ("count", "parts", "rows", "width")),
+    )
+
+
+class TensorStep(_Struct):
+    """One tensor of an aggregate, and the factors of the outer optimizer."""
+
+    _fields_ = (
+        ("stripes", Stripes),
+        *((name, _P) for name in ("values", "rare_rows")),
+        *((name, _F) for name in ("decay", "ahead", "rate")),
+        ("nesterov", _I),
+    )
+
+
+class TensorUpdate(_Struct):
+    """One tensor of a member's update, and of its residual."""
+
+    _fields_ = (
+        ("stripes", Stripes),
+        *((name, _P) for name in ("agreed", "weights", "shift", "before", "after", "idle_rows")),
+        *((name, _F) for name in ("keep", "decay")),
+    )
+
+
+class PayloadBits(NamedTuple):
+    """The packed bits of one payload. None stands for bits that are all clear."""
+
+    negative: Array | None
+    outer: Array | None
+    idle: Array | None
+
+
+class Payloads(_Struct):
+    """Low-bit payloads with the same groups. See ``round.h``."""
+
+    _fields_ = (
+        *((name, _P) for name in (*PayloadBits._fields, "hidden", "scales", "edges")),
+        *((name, _L) for name in ("n", "groups")),
+    )
+
+    def __init__(
+        self,
+        bits: Sequence[PayloadBits],
+        scales_GN: Array,
+        edges_E: Array,
+        hidden: Array | None = None,
+    ) -> None:
+        groups, n = len(edges_E) - 1, len(bits)
+        assert (scales_GN.size, scales_GN.dtype, edges_E.dtype) == (groups * n, "f4", "i8")
+        packed = (each for own in (*bits, [hidden]) for each in own if each is not None)
+        assert all(8 * len(each) >= edges_E[-1] for each in packed), "a bit for every value"
+        pointers = np.array([[*map(_address, own)] for own in bits], np.uintp).T.copy()
+        super().__init__(*pointers, hidden, scales_GN, edges_E, n, groups)
+        self.bits = bits
+
+
+class Mixings(NamedTuple):
+    """What ``block_mixing`` finds for each of some blocks."""
+
+    matrices_K: Array
+    grids_K: Array
+
+    @staticmethod
+    def empty(blocks: int, lines: int) -> Mixings:
+        """Return room for blocks of this length."""
+        matrices_K = aligned_empty(8 * blocks * BLOCK_SIDE**2).reshape(blocks, -1)
+        return Mixings(matrices_K, np.empty((blocks, -(-lines // BLOCK_LINES))))
+
+
+class RoundKernels:
+    """These functions of a loaded library, at one SIMD level."""
+
+    def __init__(self, library: ctypes.CDLL, level: int) -> None:
+        self._level = level
+
+        def bind(name: str, returns: Any, *takes: Any) -> Any:
+            return ctypes.CFUNCTYPE(returns, *takes)((f"tb_{name}", library))
+
+        payloads, step = ctypes.POINTER(Payloads), ctypes.POINTER(TensorStep)
+        self._decode = bind("decode", None, _I, payloads, _L, _L, _L, _L, _P)
+        self._count = bind("count_per_group", None, _I, _P, _P, _L, _P)
+        self._bits_scratch = bind("bits_scratch", _L, _L)
+        self._weighted = bind("weighted_bits", None, _I, payloads, _P, _L, _L, _P, _P)
+        self._gram = bind("gram_bits", _I, _I, payloads, _L, _L, _L, _I, _P, _P)
+        self._run_squares = bind("run_squares", None, _P, _L, _L, _P, _L, _P)
+        self._run_mean = bind("run_mean", None, _I, _P, _L, _L, _P, _L, _P, _P)
+        self._step_bytes = bind("step_scratch", _L)()
+        self._span = bind("step_span", None, _I, step, _L, _L, *[_P] * 5)
+        self._mixing = bind("block_mixing", None, _I, step, _L, _P, _P, _P)
+        self._slab = bind("step_slab", None, _I, step, _L, *[_P] * 7)
+        self._encode = bind("encode_signs", _I, _I, ctypes.POINTER(TensorUpdate), _L, _L, _P, _P)
+
+    def decode(self, payloads: Payloads, rows: range, span: slice, out_NB: Array) -> None:
+        """Write the float32 values of consecutive payloads in a span."""
+        where = (rows.start, len(rows), span.start, span.stop)
+        self._decode(self._level, payloads, *where, _address(out_NB))
+
+    def count_per_group(self, packed: Array, edges_E: Array) -> Array:
+        """Return the number of set bits in each group."""
+        assert 8 * len(packed) >= edges_E[-1], "a bit for every value"
+        counts_G = np.empty(len(edges_E) - 1, np.int64)
+        self._count(
+            self._level, _address(packed), _address(edges_E), len(counts_G), _address(counts_G)
+        )
+        return counts_G
+
+    def weighted_sum(self, payloads: Payloads, weights_N: Array, span: slice, out_B: Array) -> None:
+        """Write the exact float32 sum of the payloads in a span, given float64 weights."""
+        buffer = scratch(self._bits_scratch(payloads.n))
+        weights, out = _address(weights_N), _address(out_B)
+        self._weighted(self._level, payloads, weights, span.start, span.stop, buffer, out)
+
+    def block_grams(
+        self, payloads: Payloads, span: slice, width: int, *, is_centred: bool
+    ) -> Array | None:
+        """Return the Gram matrices (K, T, T) of a span, or None if it needs the general kernel."""
+        size, buffer = payloads.n + 1, scratch(self._bits_scratch(payloads.n))
+        grams_KTT = np.empty((-(-(span.stop - span.start) // width), size, size))
+        where = (span.start, span.stop, width)
+        is_done = self._gram(self._level, payloads, *where, is_centred, buffer, _address(grams_KTT))
+        return grams_KTT if is_done else None
+
+    def run_squares(self, block_NB: Array, counts_R: Array) -> Array:
+        """Compute ``row_bounds._run_squares``."""
+        found_NR = np.empty((len(block_NB), len(counts_R)))
+        runs = (_address(counts_R), len(counts_R))
+        self._run_squares(_address(block_NB), *block_NB.shape, *runs, _address(found_NR))
+        return found_NR
+
+    def run_mean(self, block_NB: Array, counts_R: Array, factors_NR: Array) -> Array:
+        """Compute ``row_bounds._run_mean``."""
+        mean_B = np.empty(block_NB.shape[1], np.float32)
+        runs = (_address(counts_R), len(counts_R), _address(factors_NR))
+        self._run_mean(self._level, _address(block_NB), *block_NB.shape, *runs, _address(mean_B))
+        return mean_B
+
+    def step_span(self, step: TensorStep, span: slice, vectors: Sequence[Array]) -> None:
+        """Step a span. ``vectors`` are its weights and momentum, and room for the next ones."""
+        where = (span.start, span.stop - span.start)
+        self._span(self._level, step, *where, scratch(self._step_bytes), *map(_address, vectors))
+
+    def block_mixing(self, step: TensorStep, block: int, out: Mixings, index: int) -> None:
+        """Write what orthogonalizes a block to one entry of ``out``."""
+        places = (_address(each_K[index]) for each_K in out)
+        self._mixing(self._level, step, block, scratch(self._step_bytes), *places)
+
+    def step_slab(
+        self, step: TensorStep, top: int, mixings: Mixings, vectors: Sequence[Array]
+    ) -> None:
+        """Like ``step_span`` for the rows from ``top``, which cross the blocks of ``mixings``."""
+        buffer = scratch(self._step_bytes)
+        self._slab(self._level, step, top, *map(_address, mixings), buffer, *map(_address, vectors))
+
+    def encode_signs(self, update: TensorUpdate, span: slice) -> tuple[int, Array, Array] | None:
+        """Return a span's number of sent values, codes and signs, or None for NaN or Inf."""
+        stripes = update.stripes
+        count = min(-(-span.stop // stripes.parts), stripes.count) - span.start // stripes.parts
+        codes_G = np.empty(-(-count // GROUP), np.uint16)
+        negative = np.empty(len(codes_G) * GROUP // 8, np.uint8)
+        outputs = map(_address, (codes_G, negative))
+        is_finite = self._encode(self._level, update, span.start, span.stop, *outputs)
+        return (count, codes_G, negative) if is_finite else None
