@@ -1,22 +1,27 @@
 """CPU time and memory of a round with large models, compared with trusted DiLoCo over gloo.
 
-    python benchmarks/large_model.py [--cases mlp25:4:mask,...] [--rounds 6] [--json]
+    python benchmarks/large_model.py [--parts processes,stages] [--cases llama25:4:mask] [--json]
 
-Each case is MODEL:MEMBERS:CODEC. ``mlpN`` has about N million parameters, ``distilgpt2`` is
-fine-tuned in full and ``lora`` trains adapters on it; the last two need the ``lora`` extra and
-download the model. MEMBERS may be ``1x2``, for one member that is an FSDP2 job of two ranks. Every
-member is a plain training script with plain SGD, its own node, and the settings that ``init``
-writes for a long run. Rounds have two small inner steps.
+Every member trains with AdamW, keeps its state, and has the settings that ``init`` writes for a
+long run. ``llamaN`` has about N million parameters. CPU time is user plus system time per member
+and round, without the inner steps and the first rounds.
 
-CPU time is user plus system time of the trainer and its node, per member and round, without the
-inner steps and the first two rounds. Memory is the peak resident set (Linux), including mapped
-files, in bytes per parameter of the whole model. The trainer's is relative to the same loop without
-torchbft, and the node's to a node with a tiny model.
+``processes`` runs plain training scripts, each with its own node. A case is MODEL:MEMBERS:CODEC,
+and then optionally ``:K`` to save every K rounds, and ``:disk`` to keep the node's state out of
+memory. ``distilgpt2`` is fine-tuned in full and ``lora`` trains adapters on it; both need the
+``lora`` extra and download the model. MEMBERS may be ``1x2``, for one member that is an FSDP2 job
+of two ranks. Memory is the peak resident set (Linux), including mapped files, in bytes per
+parameter of the whole model. The trainer's is relative to the same loop without torchbft, and the
+node's to a node with a tiny model.
+
+``stages`` times one member of a ``mask`` run with 4, 20 and 64 members, on one and two threads, in
+nanoseconds per parameter. It includes screening, and an attacker who rules out aggregation on bits.
 """
 
 from __future__ import annotations
 
 import argparse
+import gc
 import json
 import os
 import re
@@ -25,28 +30,41 @@ import statistics
 import subprocess
 import sys
 import time
-from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import astuple, dataclass, replace
+from functools import cache
 from pathlib import Path
 from typing import Any
 
 import msgspec
 import torch
 import torch.distributed as dist
+from parts.large_model import stages
+from parts.large_model.models import LLAMAS, SAMPLES, adamw, build, diloco
+from parts.large_model.stages import Cell
 from support.host import Host
 from support.measuring import read_status, scratch_directory
 from torch import Tensor, nn
 
 import torchbft
 from torchbft.net.ports import free_ports
-from torchbft.primitives import runspec, telemetry
+from torchbft.primitives import machine, runspec, telemetry
 from torchbft.pytorch.solo import local_run
 from torchbft.storage.peer_keys import PeerKeys
 
-INNER_STEPS, BATCH_SIZE, SAMPLES, TOKENS = 2, 2, 256, 16
-WIDTH, PRETRAINED = 2048, "distilbert/distilgpt2"
-CASES = "mlp25:4:mask,mlp25:1x2:mask,mlp25:4:float32,mlp25:4:sparseloco,lora:4:float32"
+INNER_STEPS, BATCH_SIZE = 2, 2
+CASES = (
+    "llama25:4:mask:6,llama25:4:mask,llama25:4:mask:disk,llama25:1x2:mask:6,llama25:4:sparseloco:6,"
+    "llama25:4:float32:6,lora:4:float32"
+)
+CASE = re.compile(
+    rf"({'|'.join(LLAMAS)}|distilgpt2|lora):(\d+)(?:x([12]))?:(\w+)(?::(\d+))?(:disk)?"
+)
+GRID = [
+    *(Cell(members, threads) for members in (4, 20, 64) for threads in (1, 2)),
+    *(Cell(20, threads, is_forced=True) for threads in (1, 2)),
+]
+SAVE_EVERY = 2 * len(GRID)
 WARM_UP_ROUNDS = 2
 TIMEOUT_SECONDS = 1800
 
@@ -60,35 +78,9 @@ class Case:
     ranks: int
     codec: str
     rounds: int
+    save_every: int = 1
+    is_on_disk: bool = False
     fixed_outer: bool = False
-
-
-class SideBySide(nn.ModuleList):
-    """Layers whose outputs are added. In a deep stack, most would get no gradient."""
-
-    def forward(self, x: Tensor) -> Tensor:
-        """Return the mean of the layers' outputs."""
-        return sum((layer(x) for layer in self), torch.zeros(())) / len(self)
-
-
-def build(name: str) -> tuple[nn.Module, Tensor, Callable[[Tensor], Tensor]]:
-    """Return the model, its samples and its loss function."""
-    torch.manual_seed(0)
-    if name.startswith("mlp"):
-        depth = round(int(name[3:]) * 1e6 / WIDTH**2)
-        width = WIDTH if depth else 8
-        mlp = SideBySide(nn.Linear(width, width) for _ in range(depth or 6))
-        return mlp, torch.randn(SAMPLES, width), lambda x: (mlp(x) - x).square().mean()
-    from transformers import AutoModelForCausalLM
-
-    model = AutoModelForCausalLM.from_pretrained(PRETRAINED, trust_remote_code=False).train()
-    for parameter in model.parameters():  # otherwise the baseline's weights stay memory-mapped
-        parameter.data = parameter.data.clone()
-    if name == "lora":
-        from peft import LoraConfig, get_peft_model
-
-        model = get_peft_model(model, LoraConfig(task_type="CAUSAL_LM", fan_in_fan_out=True))
-    return model, torch.randint(50_000, (SAMPLES, TOKENS)), lambda x: model(x, labels=x).loss
 
 
 def peak_bytes(pid: int) -> int:
@@ -121,10 +113,12 @@ def shard(model: nn.Module, case: Case, index: int, directory: Path) -> dist.Pro
 def worker(mode: str, case: Case, index: int, directory: Path) -> None:
     """Train as a member, as a rank of trusted DiLoCo, or alone, and print the measurements."""
     torch.set_num_threads(1)
+    os.environ[machine.SAVE_EVERY] = str(case.save_every)
+    os.environ[machine.STATE_IN_MEMORY] = "off" if case.is_on_disk else "auto"
     model, samples, loss_of = build(case.model)
     group, name = shard(model, case, index, directory), f"m{index // case.ranks}"
     trainable = [parameter for parameter in model.parameters() if parameter.requires_grad]
-    optimizer = torch.optim.SGD(trainable, lr=0.1)
+    optimizer = adamw(model)
     Path("/proc/self/clear_refs").write_text("5")  # the peak of loading the model does not count
     marks: list[tuple[float, float]] = []
     training, node = 0.0, 0
@@ -133,11 +127,11 @@ def worker(mode: str, case: Case, index: int, directory: Path) -> None:
         nonlocal training
         began = time.process_time()
         optimizer.zero_grad()
-        loss_of(batch).backward()
+        loss_of(model, batch).backward()
         optimizer.step()
         training += time.process_time() - began
 
-    def mark(_: int) -> None:
+    def mark() -> None:
         marks.append((time.process_time() - training, cpu_seconds(node) if node else 0.0))
 
     if mode == "torchbft":
@@ -145,20 +139,21 @@ def worker(mode: str, case: Case, index: int, directory: Path) -> None:
         swarm = torchbft.join(run_file, model, optimizer, name=name, process_group=group)
         while not (node := read_status(directory / "peers" / name).get("pid", 0)):
             time.sleep(0.1)
-        swarm.on_round(mark)
         for batch in swarm.batches(samples):
+            if swarm.batch_index == 0:  # on_round would make the trainer load the weights twice
+                mark()
             step(batch)
         if swarm.state.layout.parameter_count != sum(each.numel() for each in trainable):
             raise SystemExit("some parameters did not change, so the figures would be too low")
     else:
         exchange = diloco(trainable, index, case.members, directory) if mode == "gloo" else None
-        for round in range(case.rounds):
+        for _ in range(case.rounds):
+            mark()
             for _ in range(INNER_STEPS):
                 step(samples[torch.randint(SAMPLES, (BATCH_SIZE // case.ranks,))])
             if exchange is not None:
                 exchange()
-            mark(round)
-    first = min(WARM_UP_ROUNDS, case.rounds - 1) - 1
+    first = min(WARM_UP_ROUNDS, case.rounds - 2)
     costs = zip(marks[first], marks[-1], strict=True)
     trainer_cpu, node_cpu = ((b - a) / (case.rounds - 1 - first) for a, b in costs)
     result = {
@@ -169,31 +164,6 @@ def worker(mode: str, case: Case, index: int, directory: Path) -> None:
         "parameters": sum(parameter.numel() for parameter in model.parameters()),
     }
     print(json.dumps(result))
-
-
-def diloco(
-    parameters: list[nn.Parameter], rank: int, members: int, directory: Path
-) -> Callable[[], None]:
-    """Return the outer step of DiLoCo among ranks that trust each other."""
-    store = f"file://{directory / 'gloo'}"
-    dist.init_process_group("gloo", init_method=store, rank=rank, world_size=members)
-    master = nn.utils.parameters_to_vector(parameters).detach()
-    master.grad = torch.empty_like(master)
-    outer = torch.optim.SGD([master], lr=0.7, momentum=0.5, nesterov=True)
-    sizes = [parameter.numel() for parameter in parameters]
-    views = list(zip(parameters, master.split(sizes), master.grad.split(sizes), strict=True))
-
-    @torch.no_grad()
-    def exchange() -> None:
-        for parameter, start, gradient in views:
-            torch.sub(start, parameter.view(-1), out=gradient)
-        dist.all_reduce(master.grad)
-        master.grad /= members
-        outer.step()
-        for parameter, start, _ in views:
-            parameter.view(-1).copy_(start)
-
-    return exchange
 
 
 def create_run(directory: Path, case: Case) -> None:
@@ -219,6 +189,7 @@ def create_run(directory: Path, case: Case) -> None:
     (directory / "run.toml").write_text(runspec.dump_run(run))
 
 
+@cache
 def launch(mode: str, case: Case) -> dict[str, Any]:
     """Run the workers of one mode, and return the mean CPU times and the largest peaks."""
     print(f"{case.model}, {case.members} x {case.ranks} x {mode}...", file=sys.stderr, flush=True)
@@ -249,7 +220,8 @@ def launch(mode: str, case: Case) -> dict[str, Any]:
 
 def measure(case: Case, idle_node_bytes: int, *, has_gloo: bool) -> dict[str, Any]:
     """Run one case alone, over gloo and with torchbft, and compare the three."""
-    plain = launch("plain", replace(case, members=1))
+    standard = replace(case, codec="float32", save_every=1, is_on_disk=False)
+    plain = launch("plain", replace(standard, members=1))
     ours = launch("torchbft", case)
     size, cpu = ours["parameters"], ours["trainer_cpu"] + ours["node_cpu"]
     row = vars(case) | {
@@ -261,51 +233,96 @@ def measure(case: Case, idle_node_bytes: int, *, has_gloo: bool) -> dict[str, An
         "accepted": ours["accepted"],
     }
     if has_gloo and case.ranks == 1 and case.members > 1:
-        gloo = launch("gloo", case)
+        gloo = launch("gloo", standard)
         row["gloo_cpu_seconds"] = round(gloo["trainer_cpu"], 3)
         row["cpu_over_gloo"] = round(cpu / gloo["trainer_cpu"], 2)
         row["gloo_memory"] = round((gloo["peak_bytes"] - plain["peak_bytes"]) / size, 2)
     return row
 
 
+def measure_stages(model: str) -> dict[str, Any]:
+    """Time one member's stages when it saves rarely and in every round, and then gloo."""
+    torch.set_num_threads(1)
+    is_large = model == "llama250"
+    rarely = stages.measure(model, GRID, 2 if is_large else 6, SAVE_EVERY, [4, 20, 64])
+    always = stages.measure(model, GRID[:1], 2 if is_large else 6, 1, [])
+    gc.collect()
+    gloo = launch("gloo", Case(model, 4, 1, "float32", 5 if is_large else 9))
+    nanoseconds = gloo["trainer_cpu"] * 1e9 / gloo["parameters"]
+    for cell in (*rarely["cells"], *always["cells"]):
+        cell["over_gloo"] = round(cell["total"] / nanoseconds, 2)
+    return {"gloo": round(nanoseconds, 2), "rarely": rarely, "always": always}
+
+
+def describe_case(row: dict[str, Any]) -> str:
+    """Return one line for a row of ``processes``."""
+    return (
+        f"{row['model']}, {row['members']} x {row['ranks']}, {row['codec']}, saving every"
+        f" {row['save_every']}{' on disk' * row['is_on_disk']}:"
+        f" trainer {row['trainer_cpu_seconds']} s and {row['trainer_memory']} B/p,"
+        f" node {row['node_cpu_seconds']} s and {row['node_memory']} B/p"
+        + (f", {row['cpu_over_gloo']} x gloo's CPU time" if "cpu_over_gloo" in row else "")
+    )
+
+
+def describe_stages(found: dict[str, Any]) -> str:
+    """Return the lines for one model of ``stages``."""
+    lines = [f"{found['rarely']['model']} in ns per parameter; gloo takes {found['gloo']}"]
+    for each in (found["rarely"], found["always"]):
+        lines.append(f"  saving every {each['save_every']}: {each['every_cell']}")
+        lines += [f"    {cell}" for cell in each["cells"]]
+        lines += [f"    screening {n} updates: {x}" for n, x in each["screening"].items()]
+    return "\n".join(lines)
+
+
+def parse_case(text: str, options: argparse.Namespace) -> Case | None:
+    """Return the case that an item of ``--cases`` names, if it is valid."""
+    if not (found := CASE.fullmatch(text)):
+        return None
+    model, members, ranks, codec, save_every, disk = found.groups("1")
+    sizes = (int(members), int(ranks), codec, options.rounds, int(save_every))
+    return Case(model, *sizes, disk == ":disk", options.fixed_outer)
+
+
 def main() -> None:
     """Run the benchmark, or one of its workers."""
     parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
-    parser.add_argument("--cases", default=CASES)
-    parser.add_argument("--rounds", type=int, default=6)
+    parser.add_argument("--parts", default="processes,stages")
+    parser.add_argument("--cases", default=CASES, help="for processes")
+    parser.add_argument("--models", default="llama25,llama250", help="for stages")
+    parser.add_argument("--rounds", type=int, default=9, help="for processes")
     parser.add_argument("--fixed-outer", action="store_true", help="use the baseline's outer step")
     parser.add_argument("--no-gloo", action="store_true", help="skip it, for lack of memory")
     parser.add_argument("--json", action="store_true")
     parser.add_argument("--worker", help=argparse.SUPPRESS)
-    options, cases = parser.parse_args(), []
+    options = parser.parse_args()
     if options.worker:
         mode, fields, index, directory = json.loads(options.worker)
         worker(mode, Case(*fields), index, Path(directory))
         return
+    parts, models = options.parts.split(","), options.models.split(",")
+    cases = [parse_case(text, options) for text in options.cases.split(",")]
     if options.rounds < 2:
         parser.error(f"--rounds must be at least 2, got {options.rounds}")
-    for text in options.cases.split(","):
-        if not (found := re.fullmatch(r"(mlp\d+|distilgpt2|lora):(\d+)(?:x([12]))?:(\w+)", text)):
-            parser.error(
-                f"a case is like mlp25:4:mask, lora:4:float32 or mlp25:1x2:mask, got {text}"
-            )
-        model, members, ranks, codec = found.groups("1")
-        cases.append(
-            Case(model, int(members), int(ranks), codec, options.rounds, options.fixed_outer)
-        )
-    host = Host()
-    idle = launch("torchbft", Case("mlp0", 1, 1, "mask", 2))["node_peak_bytes"]
-    rows = [measure(case, idle, has_gloo=not options.no_gloo) for case in cases]
+    if not {*parts} <= {"processes", "stages"}:
+        parser.error(f"--parts takes processes and stages, got {options.parts}")
+    if not {*models} <= LLAMAS.keys():
+        parser.error(f"--models takes {', '.join(LLAMAS)}, got {options.models}")
+    if None in cases:
+        parser.error(f"a case is like llama25:4:mask or llama25:1x2:mask:6, got {options.cases}")
+    host, report = Host(), dict[str, Any](cases=[], stages=[])
+    if "processes" in parts:
+        idle = launch("torchbft", Case("llama0", 1, 1, "mask:parts=1", 2))["node_peak_bytes"]
+        report["idle_node_bytes"] = idle
+        report["cases"] = [measure(x, idle, has_gloo=not options.no_gloo) for x in cases if x]
+    if "stages" in parts:
+        report["stages"] = [*map(measure_stages, models)]
     if options.json:
-        print(json.dumps({"host": host.report(), "idle_node_bytes": idle, "cases": rows}, indent=2))
+        print(json.dumps({"host": host.report(), **report}, indent=2))
         return
-    for row in rows:
-        print(
-            f"{row['model']}, {row['members']} x {row['ranks']}, {row['codec']}:"
-            f" trainer {row['trainer_cpu_seconds']} s and {row['trainer_memory']} B/p,"
-            f" node {row['node_cpu_seconds']} s and {row['node_memory']} B/p"
-            + (f", {row['cpu_over_gloo']} x gloo's CPU time" if "cpu_over_gloo" in row else "")
-        )
+    print(
+        "\n".join([*map(describe_case, report["cases"]), *map(describe_stages, report["stages"])])
+    )
 
 
 if __name__ == "__main__":

@@ -13,7 +13,8 @@ it, and hands each effect to one of these services:
 - ``TelemetrySubscriber`` writes the trace, the status file and the metrics.
 
 One event loop owns the machine, the connections and the logs. One worker thread decodes, aggregates
-and stores tensors. In a CometBFT run, CometBFT is a child process.
+and stores tensors, with a pool of others for a large model. In a CometBFT run, CometBFT is a child
+process.
 """
 
 from __future__ import annotations
@@ -40,6 +41,7 @@ from torchbft.node.invitations.service import InvitationService
 from torchbft.node.ipc import IpcEndpoint
 from torchbft.node.jobs import JobQueue
 from torchbft.node.lifecycle import NodeLifecycle
+from torchbft.node.machine_share import MachineShare
 from torchbft.node.membership import MembershipService, contacts, is_voted_out
 from torchbft.node.model_service import ModelService
 from torchbft.node.model_store import ModelStore
@@ -54,6 +56,7 @@ from torchbft.primitives.evidence import Fault
 from torchbft.primitives.features import parts
 from torchbft.primitives.ids import PeerId, Round
 from torchbft.primitives.keys import KeyRing, SigningKey
+from torchbft.primitives.machine import LocalSettings
 from torchbft.primitives.runspec import RunSpec
 from torchbft.primitives.trusted_head import TrustedHead
 from torchbft.protocols import peer as peers
@@ -63,6 +66,7 @@ from torchbft.storage.keystore import load_contacts, load_keyring, member_entry
 from torchbft.storage.lock import DirectoryLock
 from torchbft.storage.payloads import PayloadStore
 from torchbft.tensors.pipeline import UpdatePipeline
+from torchbft.tensors.threads import using_threads
 
 if TYPE_CHECKING:
     from torchbft.cometbft.adapter import ConsensusEngine
@@ -127,6 +131,9 @@ class PeerHost:
             TorchbftError: The node cannot start, for example because its port is in use.
         """
         async with self._shell.stack as stack:
+            self._share = MachineShare(LocalSettings.from_environment())
+            stack.callback(self._share.close)
+            stack.enter_context(using_threads(self._share.threads))
             lock = self._shell.lock(self._effects)
             self._open_storage()
             self._create_services(stack, lock)
@@ -150,7 +157,7 @@ class PeerHost:
     def _create_services(self, stack: AsyncExitStack, lock: DirectoryLock) -> None:
         run, me, folder, machine = self._run, self._me, self._folder, self._machine
         store = PayloadStore(folder / "payloads", budget=run.payload_budget, kept=run.audit_rounds)
-        model = ModelStore(run, self._pipeline, folder, store)
+        model = ModelStore(run, self._pipeline, folder, store, self._share)
         roster = contacts(machine.application.state, self._member, load_contacts(folder))
         endpoint = Endpoint(me, self._identity, roster, run_id=run.run_id, meter=self._meter)
         stack.push_async_callback(endpoint.close)
@@ -203,7 +210,7 @@ class PeerHost:
             rounds.CatchUp: self._model.state_sync.request,
             rounds.Diverged: self._model.state_sync.request,
             rounds.Halt: self._lifecycle.halt,
-            rounds.Finished: self._lifecycle.finish,
+            rounds.Finished: self._finish,
             rounds.ProposalStatus: self._membership.on_proposal_status,
             peers.EraseKey: self._membership.erase_key,
             peers.BlockCommitted: self._on_block,
@@ -217,18 +224,21 @@ class PeerHost:
 
     async def _start(self, stack: AsyncExitStack) -> None:
         node, loop = self._node, asyncio.get_running_loop()
+        self._model.resume()  # first, since a replay would stall the connections
         await self._shell.connect(node.control, self._member)
         loop.add_signal_handler(signal.SIGTERM, self._lifecycle.stop, "received SIGTERM")
         loop.add_signal_handler(ADMIN_SIGNAL, self._on_admin_signal)
         await self._shell.serve_metrics()
         self._trainer.listen()
-        self._model.resume()
         node.emit(StatusChanged({"phase": "starting", "round": 0}, urgent=True))
         self._effects.start(node.machine, node.control, self._handlers(), self._logs)
         self._reload()
         if node.model.ready:
             self._model.publish_state()
         await self._consensus.start(node, stack, self._lifecycle.fail)
+
+    def _finish(self, effect: rounds.Finished) -> None:
+        self._model.save_final(then=lambda: self._lifecycle.finish(effect))
 
     def _start_training(self, effect: rounds.StartTraining) -> None:
         for service in self._features:

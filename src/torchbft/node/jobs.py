@@ -24,6 +24,7 @@ class _QueuedJob:
     done: Callable[[bytes | None], None]
     priority: int
     round: int
+    reads: object
 
 
 class JobQueue:
@@ -47,6 +48,8 @@ class JobQueue:
         request: bytes,
         done: Callable[[bytes | None], None],
         priority: int = 0,
+        *,
+        reads: object = None,
     ) -> None:
         """Queue a job, unless one with the same kind and key is pending.
 
@@ -56,8 +59,11 @@ class JobQueue:
             request: The handler's argument.
             done: Called later with the result, or with None if the job failed or cannot run.
             priority: Lower values run first.
+            reads: Kept alive while the job is pending, so that a file which it names stays intact.
         """
-        self._pending[kind].setdefault(key, _QueuedJob(request, done, priority, self._round()))
+        self._pending[kind].setdefault(
+            key, _QueuedJob(request, done, priority, self._round(), reads)
+        )
         self._dispatch()
 
     def cancel(self, kind: str, key: Hashable) -> None:

@@ -48,11 +48,20 @@ class ModelService:
             self._warnings.append(text)
 
     def resume(self) -> None:
-        """Load the newest readable checkpoint, if there is one."""
+        """Load the newest readable checkpoint, if there is one, and replay the rounds since."""
         self._node.emit(NodeStarted(0))
-        self._model.resume()
+        self._model.resume(lambda round_: self._node.notice(f"replaying round {round_}"))
         for error in self._model.load_errors:
-            self._node.notice(f"skipped an unreadable checkpoint: {error}", logging.WARNING)
+            self._node.notice(
+                f"skipped an unreadable checkpoint or round: {error}", logging.WARNING
+            )
+
+    def save_final(self, then: Callable[[], None]) -> None:
+        """Make sure that a finished run's model has a checkpoint, and then call back."""
+        if self._model.is_replayed_on_restart:
+            self._node.effects.in_thread(self._model.save_final, lambda _: then())
+        else:
+            then()
 
     def fetch_start(self, then: Callable[[], None]) -> None:
         """Fetch the pinned start state for a trainer without weights. See ``publish_state``."""

@@ -1,20 +1,30 @@
 """Hold the agreed state of one node: validate payloads, apply rounds and write checkpoints.
 
 The slow methods run on the worker thread, so that tensor work never delays a vote. Payloads are
-validated and aggregated block by block from their files, and the next state goes block by block
-to its checkpoint. A state is only ever a memory map of that file, so a round needs little more
-memory than its aggregate.
+validated and aggregated block by block, and the next state goes to one of two places:
+
+* An image in shared memory, if the machine can spare that. The image is written as a checkpoint
+  every ``save_every`` rounds, and the rounds in between go to the ``ReplayLog``.
+* Otherwise its checkpoint. The state is then only ever a memory map of that file, so a round needs
+  little more memory than its aggregate.
+
+Either way a root is durable before it is reported, and so is the state before it.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+import math
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from contextlib import suppress
 from dataclasses import dataclass, replace
 from io import BufferedReader
 from pathlib import Path
 
 import torch
 
+from torchbft.node.machine_share import MachineShare
+from torchbft.node.replay_log import ReplayLog, RoundInputs
+from torchbft.node.start_rounding import differs_only_by_rounding
 from torchbft.primitives.errors import (
     ConfigError,
     DecodeError,
@@ -29,26 +39,23 @@ from torchbft.protocols.round.ledger.state import LedgerSummary
 from torchbft.protocols.round.roles.aggregates import SERVED_ROUNDS
 from torchbft.storage.checkpoints import CheckpointStore
 from torchbft.storage.fsync import storage_error
-from torchbft.storage.payloads import PayloadStore
+from torchbft.storage.payloads import PayloadStore, check_file
 from torchbft.storage.retention import Retention
+from torchbft.storage.state_images import StateImage, StateImages
 from torchbft.tensors.advance import Advanced, LedgerFields, aggregate_round, step_stream
+from torchbft.tensors.compression.lowbit import LowBitReader
 from torchbft.tensors.compression.reader import PayloadReader
-from torchbft.tensors.exact import spans
 from torchbft.tensors.files.state_file import START_FILE
-from torchbft.tensors.files.tensor_file import STREAMED_VALUES, evict_tensor
 from torchbft.tensors.layout import StateLayout, first_difference
 from torchbft.tensors.pipeline import UpdatePipeline
 from torchbft.tensors.state import AgreedState, is_start_state
 from torchbft.tensors.step.round_aggregate import RoundAggregate
-from torchbft.tensors.workspace import lazy_zeros
 
 START = START_FILE
 """The file of the state before round 0. Never pruned, because the verifier replays the run from it.
 """
-START_ROUNDING = 1e-4
-"""How far two initial models may differ, relative to a tensor's largest value. Normal samples drawn
-with and without AVX2 differ by about 1e-6.
-"""
+MIN_IMAGE_BYTES = 16 << 20
+"""A smaller state gains nothing from an image if every round writes a checkpoint."""
 EVICTED = "evicted"
 """Returned instead of a verdict for a payload that was evicted before it could be validated."""
 
@@ -69,13 +76,15 @@ class AppliedRound:
 
 @dataclass(frozen=True, slots=True)
 class StoredState:
-    """An agreed state with its open file, which stays readable even after it is deleted.
+    """An agreed state with its open file, which stays unchanged for as long as this exists.
 
     The node passes the file to the trainer, so it never encodes a model on the event loop.
     """
 
     state: AgreedState
     file: BufferedReader
+    path: Path
+    """Where another process finds the file: a checkpoint if there is one, or else an image."""
     start: BufferedReader | None = None
     """In a version 2 run, the file of the start state, which holds the frozen tensors."""
 
@@ -88,20 +97,35 @@ class ModelStore:
         pipeline: The run's codec, aggregation rule and outer optimizer.
         folder: The peer directory.
         store: Holds the payloads to validate and aggregate.
+        share: The node's share of its machine. Without one, no state is kept in memory.
     """
 
     def __init__(
-        self, run: RunSpec, pipeline: UpdatePipeline, folder: Path, store: PayloadStore
+        self,
+        run: RunSpec,
+        pipeline: UpdatePipeline,
+        folder: Path,
+        store: PayloadStore,
+        share: MachineShare | None = None,
     ) -> None:
         self._run, self._pipeline, self._store = run, pipeline, store
         self.start_path = folder / START
         self.retention = Retention(run, folder)
         self._checkpoints = CheckpointStore(folder / "checkpoints", choose=self.retention.choose)
         self._own_start_path = self.start_path.with_suffix(".own")
-        self._validated: set[bytes] = set()
-        """Payloads that were validated since the last round was applied."""
+        self._log = ReplayLog(folder)
+        self._images = StateImages(share.may_hold) if share else None
+        self._save_every = share.settings.save_every_in(run) if share else 1
+        self._saved_round = 0
+        """The rounds before the newest checkpoint that the current state follows from."""
+        self._unsaved: StateImage | None = None
+        """The image of the current state, unless that has a checkpoint."""
+        self._validated: dict[bytes, LowBitReader | None] = {}
+        """Payloads that were validated since the state last changed, the small ones parsed."""
+        self._parsed_limit = len(run.contributors)
+        """How many are kept parsed: as many as a round has, so junk costs no more memory."""
         self._start: StoredState | None = None
-        self._previous: AgreedState | None = None
+        self._previous: StoredState | None = None
         self._current: StoredState | None = None
         self.expected: StateLayout | None = None
         """The model of a trainer that has no weights."""
@@ -137,15 +161,18 @@ class ModelStore:
     def _initial_values(self) -> Mapping[str, torch.Tensor]:
         return self._start.state.initial_values if self._start else {}
 
-    def _set_current(self, state: AgreedState, path: Path) -> None:
-        """Continue from a state that is saved at ``path``."""
-        first = self._start if state.layout.format.omits_frozen_tensors else None
-        self._current = StoredState(state, _open(path), first.file if first else None)
+    def _stored(self, state: AgreedState, path: Path) -> StoredState:
+        return StoredState(state, _open(path), path.absolute())
+
+    def _set_current(self, stored: StoredState) -> None:
+        first = self._start if stored.state.layout.format.omits_frozen_tensors else None
+        self._current = replace(stored, start=first.file if first else None)
+        self._validated.clear()
 
     def _set_start(self, start: AgreedState, path: Path) -> None:
         start.save(path)
-        self._start = StoredState(start.remap(path, {}), _open(path))
-        self._set_current(self._start.state, path)
+        self._start = self._stored(start.remap(path, {}), path)
+        self._set_current(self._start)
 
     def _load(self, path: Path) -> AgreedState | None:
         """Load a state, or return None if its file is missing or unreadable."""
@@ -156,28 +183,68 @@ class ModelStore:
             self.load_errors.append(str(error))
         return None
 
-    def resume(self) -> bool:
-        """Load the newest readable checkpoint, and return whether there was one.
+    def resume(self, on_replay: Callable[[int], None] = lambda round_: None) -> bool:
+        """Load the newest readable checkpoint, and replay the rounds since. Return ``ready``.
 
-        The checkpoint before it is loaded too. Its root may be the newest signed one, which lagging
-        peers request.
+        The state before the newest is loaded too. Its root may be the newest signed one, which
+        lagging peers request.
+
+        Args:
+            on_replay: Called with the number of each round before it is replayed.
         """
         if (start := self._load(self.start_path)) is not None:
-            self._start = StoredState(start, _open(self.start_path))
-        saved = self._saved_states()
-        for state, path in saved:
-            self._set_current(state, path)
-            self._previous = next((before for before, _ in saved), None)
-            break
+            self._start = self._stored(start, self.start_path)
+        self._restore(math.inf, on_replay)
         return self.ready
 
-    def _saved_states(self) -> Iterator[tuple[AgreedState, Path]]:
-        """Yield the readable states on disk, newest first."""
-        for path in map(self._checkpoints.path, reversed(self._checkpoints.rounds())):
+    def _restore(self, last: float, on_replay: Callable[[int], None]) -> None:
+        """Continue from the newest state of at most ``last`` rounds that the disk can give."""
+        saved, recorded = self._saved_states(last), self._log.rounds()
+        if (newest := next(saved, None)) is None:
+            return
+        if recorded and recorded[-1] < newest.state.round:  # they lead to the state before it
+            self._restore(newest.state.round - 1, on_replay)
+            self._previous = self._current
+        else:
+            self._previous = next(saved, None)
+        self._set_current(newest)
+        self._saved_round = newest.state.round
+        self._unsaved = None
+        try:
+            for round_ in (x for x in recorded if newest.state.round <= x < last):
+                inputs = self._log.read(round_)
+                if inputs is not None and inputs.from_root == self.current().root():
+                    on_replay(round_)
+                    self._replay(inputs)
+        except (DecodeError, StorageError) as error:
+            self.load_errors.append(str(error))
+
+    def _saved_states(self, last: float) -> Iterator[StoredState]:
+        """Yield the readable checkpoints of at most ``last`` rounds, newest first."""
+        rounds = (x for x in reversed(self._checkpoints.rounds()) if x <= last)
+        for path in map(self._checkpoints.path, rounds):
             if (state := self._load(path)) is not None:
-                yield state, path
+                yield self._stored(state, path)
         if self._start is not None:
-            yield self._start.state, self.start_path
+            yield self._start
+
+    def _replay(self, inputs: RoundInputs) -> None:
+        """Repeat a recorded round. Raises StorageError or DecodeError if a file is damaged."""
+        before, pipeline = self.current(), self._pipeline
+
+        def checked(root: bytes) -> Path:
+            check_file(path := self._log.payload(inputs.round, root), root)
+            return path
+
+        if pipeline.rounding is not None:
+            aggregate = pipeline.rounding.decode(map_file(checked(inputs.aggregate)), before)
+        else:
+            updates = [
+                (peer, pipeline.codec.open(checked(root), before.layout, validated=True))
+                for peer, root in inputs.accepted
+            ]
+            aggregate = self._aggregate(updates, inputs)
+        self._step(aggregate, inputs.ledger)
 
     def attach(self, initial: AgreedState) -> bool:
         """Start from the trainer's initial state, or check it against the resumed one.
@@ -244,6 +311,9 @@ class ModelStore:
 
     def _open_payload(self, root: bytes) -> PayloadReader:
         """Raises DecodeError for a malformed payload, and StorageError for a damaged file."""
+        if (parsed := self._validated.get(root)) is not None and self._store.has(root):
+            self._store.make_permanent(root)
+            return parsed
         layout, codec = self.current().layout, self._pipeline.codec
         limit = min(self._run.transport.max_payload_bytes, self.max_payload_bytes)
         if self._store.length(root) > limit:
@@ -255,13 +325,21 @@ class ModelStore:
             self._store.check(root)  # do not blame the author for damage on the local disk
             raise
         self._store.make_permanent(root)
-        self._validated.add(root)
+        has_room = sum(map(bool, self._validated.values())) < self._parsed_limit
+        self._validated[root] = reader if has_room and isinstance(reader, LowBitReader) else None
         return reader
 
     def by_root(self, root: bytes) -> AgreedState | None:
         """Return the current, previous or start state if it has this root, else None."""
-        known = (self.state, self._previous, self._start and self._start.state)
-        return next((state for state in known if state and state.root() == root), None)
+        found = self.stored_by_root(root)
+        return found.state if found else None
+
+    def stored_by_root(self, root: bytes) -> StoredState | None:
+        """Like ``by_root``, with the state's file. An empty root is that of the start state."""
+        if not root:
+            return self._start
+        known = (self._current, self._previous, self._start)
+        return next((each for each in known if each and each.state.root() == root), None)
 
     def adopt(self, state: AgreedState) -> None:
         """Continue from a state whose root the caller has checked against a signed one.
@@ -276,14 +354,15 @@ class ModelStore:
             if later > state.round:
                 self._checkpoints.path(later).unlink(missing_ok=True)
         if self._start is not None and state.root() == self._start.state.root():
-            state = self._start.state
-            self._set_current(state, self.start_path)
+            self._set_current(self._start)
         elif state.root().hex() == self._run.task.start_root:
             self._set_start(state, self.start_path)
         else:
             self._save(state)
         self._own_start_path.unlink(missing_ok=True)
-        self._previous = None
+        self._previous = self._unsaved = None
+        self._saved_round = state.round
+        self._log.drop()
 
     def _check_same_model(self, state: AgreedState) -> None:
         if self.state is None and self.expected is not None:
@@ -303,7 +382,7 @@ class ModelStore:
                 hint="build it as the other members do, or use the run's task",
                 code="model-mismatch",
             )
-        if self.missing_start_root and not _differs_only_by_rounding(self.current(), state):
+        if self.missing_start_root and not differs_only_by_rounding(self.current(), state):
             raise HaltError(
                 f"the initial weights (root {self.current().root().hex()[:16]}…) differ from the"
                 f" run file's (root {state.root().hex()[:16]}…) by more than rounding",
@@ -326,8 +405,7 @@ class ModelStore:
 
     def _save(self, state: AgreedState) -> None:
         path = self._checkpoints.save(Round(state.round), state.encode_chunks())
-        self._set_current(state.remap(path, self._initial_values), path)
-        self._validated.clear()
+        self._set_current(self._stored(state.remap(path, self._initial_values), path))
 
     def rollback(self, round_: int) -> bool:
         """Undo a round that was voided after it was decided, and return whether it had been
@@ -335,11 +413,10 @@ class ModelStore:
         """
         if self.state is None or self.state.round != round_ + 1:
             return False
-        saved = (state for state, _ in self._saved_states() if state.round <= round_)
-        before = self._previous or next(saved, None)
+        before = self._previous or next(self._saved_states(round_), None)
         if before is None:
             return False
-        self.adopt(before)
+        self.adopt(before.state)
         return True
 
     def apply(
@@ -350,7 +427,7 @@ class ModelStore:
         f: int,
         ledger: LedgerFields,
     ) -> AppliedRound | None:
-        """Aggregate a decided round, take the outer step and write the checkpoint.
+        """Aggregate a decided round, take the outer step and make the result durable.
 
         Args:
             round_: The round's number.
@@ -384,16 +461,16 @@ class ModelStore:
                 if self._store.has(root):
                     raise
                 return None
-        pipeline = self._pipeline
-        aggregate = aggregate_round(
-            before, updates, rule=pipeline.rule, f=f, outer=pipeline.outer, ledger=ledger
-        )
-        if pipeline.rounding is None:
-            return self._step(round_, aggregate, ledger)
-        encoded = pipeline.rounding.encode(aggregate)
+        self._parsed_limit = max(self._parsed_limit, len(accepted))
+        inputs = RoundInputs(round_, from_root, ledger, tuple(accepted), f)
+        aggregate, rounding = self._aggregate(updates, inputs), self._pipeline.rounding
+        if rounding is None:
+            return self._commit(aggregate, inputs)
+        encoded = rounding.encode(aggregate)
         del aggregate  # before its rounded copy is allocated
         root = self._store.put(encoded, Round(round_ + SERVED_ROUNDS), transient=True)
-        applied = self._step(round_, pipeline.rounding.decode(encoded, before), ledger)
+        inputs = RoundInputs(round_, from_root, ledger, aggregate=root)
+        applied = self._commit(rounding.decode(encoded, before), inputs)
         return replace(applied, aggregate=(root, len(encoded)))
 
     def apply_aggregate(
@@ -409,18 +486,75 @@ class ModelStore:
         except DecodeError as error:
             what = f"the validators' aggregate of round {round_} is malformed: {error.what}"
             raise HaltError(what, where="node", code="accepted-payload-malformed") from None
-        return self._step(round_, aggregate, ledger)
+        return self._commit(aggregate, RoundInputs(round_, from_root, ledger, aggregate=root))
 
-    def _step(self, round_: int, aggregate: RoundAggregate, ledger: LedgerFields) -> AppliedRound:
-        before = self.current()
-        stream = step_stream(before, aggregate, self._pipeline.outer, ledger)
-        path = self._checkpoints.save(Round(ledger.round), stream.write)
-        after = stream.load(path)
-        root = after.root()  # cached before the event loop can ask for it
-        self._set_current(after, path)
-        self._validated.clear()
+    def _aggregate(
+        self, updates: Sequence[tuple[PeerId, PayloadReader]], inputs: RoundInputs
+    ) -> RoundAggregate:
+        rule, outer = self._pipeline.rule, self._pipeline.outer
+        return aggregate_round(
+            self.current(), updates, rule=rule, f=inputs.f, outer=outer, ledger=inputs.ledger
+        )
+
+    def _commit(self, aggregate: RoundAggregate, inputs: RoundInputs) -> AppliedRound:
+        """Step, and record the round or write its checkpoint."""
+        # The state before this round is signed, so no rollback can need an earlier checkpoint.
+        self._log.drop(before=self._saved_round)
+        every, number = self._save_every, inputs.ledger.round
+        is_due = number // every > self._saved_round // every or self.retention.names(inputs.round)
+
+        def secure(stored: StoredState, image: StateImage) -> StoredState:
+            if not is_due:
+                with suppress(StorageError):  # such as a payload that was pruned during the step
+                    self._log.append(inputs, self._store.path)
+                    return stored
+            return self._checkpointed(stored, image)
+
+        self._step(aggregate, inputs.ledger, secure)
+        return AppliedRound(inputs.round, self.current().root(), aggregate.advanced)
+
+    def _step(
+        self,
+        aggregate: RoundAggregate,
+        ledger: LedgerFields,
+        secure: Callable[[StoredState, StateImage], StoredState] = lambda stored, _: stored,
+    ) -> None:
+        """Take the outer step. ``secure`` makes a result durable that is only in an image."""
+        before = self.saved()
+        stream = step_stream(before.state, aggregate, self._pipeline.outer, ledger)
+        self._previous = None  # frees its image. Peers ask for the newest signed state: ``before``
+        image = None
+        if self._images and (self._save_every > 1 or stream.file_bytes >= MIN_IMAGE_BYTES):
+            image = self._images.claim(stream.file_bytes)
+        if image is None:
+            path = self._checkpoints.save(Round(ledger.round), stream.write)
+            after = self._stored(stream.load(path), path)
+            self._saved_round = ledger.round
+        else:
+            after = secure(
+                StoredState(*image.fill(stream.file_bytes, stream.fill), image.path), image
+            )
+        after.state.root()  # cached before the event loop can ask for it
+        self._unsaved = image if self._saved_round < ledger.round else None
         self._previous = before
-        return AppliedRound(round_, root, aggregate.advanced)
+        self._set_current(after)
+
+    def _checkpointed(self, stored: StoredState, image: StateImage) -> StoredState:
+        path = self._checkpoints.save(Round(stored.state.round), image.copy_to)
+        self._saved_round = stored.state.round
+        return replace(stored, path=path.absolute())
+
+    @property
+    def is_replayed_on_restart(self) -> bool:
+        """Whether ``save_final`` has anything to do."""
+        return bool(self._log.rounds())
+
+    def save_final(self) -> None:
+        """Give the current state, which is signed, a checkpoint if it has none."""
+        if self._unsaved is not None:
+            self._current = self._checkpointed(self.saved(), self._unsaved)
+            self._unsaved = None
+        self._log.drop()
 
 
 def ledger_fields(
@@ -441,42 +575,6 @@ def ledger_fields(
         steps=dict(steps),
         weights=run.aggregation.member_weights or {},
     )
-
-
-def _differs_only_by_rounding(own: AgreedState, other: AgreedState) -> bool:
-    """Return whether two start states are the same random draw, rounded by different CPUs.
-
-    Without this check, the author of the run file could name initial weights of their own choosing.
-    """
-    for spec in own.layout.all_tensors:
-        tolerance = 0.0 if spec.kind == "int_buffer" else START_ROUNDING
-        if not _is_close(own.value(spec.name), other.value(spec.name), tolerance):
-            return False
-    zeros_D = lazy_zeros(other.layout.parameter_count)
-    alike = replace(
-        own,
-        layout=other.layout,
-        parameters_D=other.parameters_D,
-        float_buffers_B=other.float_buffers_B,
-        int_buffers_I=other.int_buffers_I,
-        outer_momentum_D=zeros_D,
-        rule_state=dict.fromkeys(own.rule_state, zeros_D),
-    )
-    return alike.root() == other.root()
-
-
-def _is_close(mine: torch.Tensor, theirs: torch.Tensor, tolerance: float) -> bool:
-    """Compare flat tensors in blocks, relative to the largest of ``mine``, or as integers."""
-    errors, largest = [], []
-    for span in spans(len(mine), STREAMED_VALUES):
-        if tolerance:
-            errors.append((mine[span].float() - theirs[span]).abs().max())
-            largest.append(mine[span].abs().max())
-        elif not torch.equal(mine[span].long(), theirs[span].long()):
-            return False
-        evict_tensor(mine[span])
-        evict_tensor(theirs[span])
-    return not errors or bool(torch.stack(errors).max() <= tolerance * torch.stack(largest).max())
 
 
 def _open(path: Path) -> BufferedReader:

@@ -3,13 +3,17 @@
 from __future__ import annotations
 
 import ctypes
+import fcntl
 import mmap
 import os
 import tempfile
 import threading
 import weakref
 from collections.abc import Iterator
+from contextlib import ExitStack, suppress
+from io import BufferedReader
 from pathlib import Path
+from typing import NamedTuple
 
 MIN_MAPPED_BYTES = 4 << 20
 """Smaller data is copied instead: that is as fast, and holds no file open."""
@@ -56,9 +60,57 @@ class FileMap(mmap.mmap):
 def map_file(source: int | str | os.PathLike[str]) -> memoryview:
     """Return a copy-on-write view of a file, given by path or descriptor. Raises OSError."""
     if not isinstance(source, int):
-        with Path(source).open("rb") as file:
+        with open_shared(source) as file:
             return map_file(file.fileno())
     return memoryview(FileMap(source) if os.fstat(source).st_size else b"")
+
+
+def open_shared(path: str | os.PathLike[str]) -> BufferedReader:
+    """Open a file to read it. Raises OSError.
+
+    A file without a name may be a node's image of a state, so it gets a reader's lock.
+    """
+    with ExitStack() as on_failure:
+        file = on_failure.enter_context(Path(path).open("rb"))
+        if not os.fstat(file.fileno()).st_nlink:
+            fcntl.flock(file, fcntl.LOCK_SH | fcntl.LOCK_NB)
+        on_failure.pop_all()
+    return file
+
+
+def descriptor_path(descriptor: int) -> Path:
+    """Return the path by which this user's other processes can open a file on Linux."""
+    return Path(f"/proc/{os.getpid()}/fd/{descriptor}")
+
+
+class MappedFile(NamedTuple):
+    """A file that one process has mapped, as another process on that machine can find it."""
+
+    path: str
+    identity: str
+
+    def map(self) -> memoryview | None:
+        """Map the file, or return None if this process cannot reach it."""
+        with suppress(OSError):
+            if _identity(Path(self.path).stat()) == self.identity:  # elsewhere it may be a pipe
+                return map_file(self.path)
+        return None
+
+
+def find_mapped(address: int) -> tuple[MappedFile, int] | None:
+    """Return the file that is mapped copy-on-write at an address, and the offset in it."""
+    with _lock:
+        found = next((x for x in _private_maps if 0 <= address - x.address < len(x)), None)
+    with suppress(OSError):  # not Linux
+        if found is not None:
+            path, status = descriptor_path(found.descriptor), os.fstat(found.descriptor)
+            return MappedFile(str(path), _identity(status)), address - found.address
+    return None
+
+
+def _identity(status: os.stat_result) -> str:
+    boot = Path("/proc/sys/kernel/random/boot_id").read_text().strip()
+    return f"{boot} {status.st_dev} {status.st_ino} {status.st_size}"
 
 
 def anonymous_file() -> int:

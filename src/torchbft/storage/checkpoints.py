@@ -1,7 +1,7 @@
-"""Checkpoints of the agreed state, one file per round. The newest few are always kept.
+"""Checkpoints of the agreed state, by default one file per round. The newest few are always kept.
 
-The newest state with a signed root is always among them, because a peer never computes more than
-one round beyond it.
+The newest state with a signed root is then among them, because a peer never computes more than one
+round beyond it. A node that writes fewer records the rounds in between (``node/replay_log.py``).
 """
 
 from __future__ import annotations
@@ -18,6 +18,9 @@ _Content = bytes | Iterable[memoryview] | Callable[[Path], object]
 
 CHECKPOINTS_KEPT = 3
 """The round in progress, the signed round before it, and one spare."""
+
+REPLAY_DIRECTORY = "replay"
+"""Beside ``checkpoints``: a directory for each round since the newest one, with its payloads."""
 
 _NAME = re.compile(r"round-(\d{1,19})\.safetensors")
 

@@ -317,13 +317,7 @@ class PayloadStore:
 
     def check(self, root: bytes) -> list[bytes]:
         """Hash the payload's file again and return its chunk digests. Raises if it is damaged."""
-        path = self.path(root)
-        try:
-            length, chunks = hash_file(path)
-        except OSError as error:
-            raise storage_error(error, path, "reading a payload") from error
-        if root_of_chunks(length, chunks) != root:
-            raise _damaged(path)
+        chunks = check_file(self.path(root), root)
         self._cache_chunks(root, chunks)
         return chunks
 
@@ -460,6 +454,17 @@ def hash_file(path: Path) -> tuple[int, list[bytes]]:
             length += len(block)
             chunks += chunk_digests(block)
     return length, chunks
+
+
+def check_file(path: Path, root: bytes) -> list[bytes]:
+    """Return a payload's chunk digests. Raises StorageError if its file is missing or damaged."""
+    try:
+        length, chunks = hash_file(path)
+    except OSError as error:
+        raise storage_error(error, path, "reading a payload") from error
+    if root_of_chunks(length, chunks) != root:
+        raise _damaged(path)
+    return chunks
 
 
 def _remove(path: Path) -> None:

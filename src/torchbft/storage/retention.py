@@ -149,6 +149,14 @@ class Retention:
         self._warned: set[str] = set()
         self._warning = ""
 
+    def names(self, number: int) -> bool:
+        """Return whether the policy asks for the model after a round by its number."""
+        try:
+            policy = load_policy(self._folder, self._run)
+        except ConfigError:  # ``choose`` warns of it
+            return False
+        return number in policy.rounds or bool(policy.every and (number + 1) % policy.every == 0)
+
     def choose(self, sizes: Mapping[Round, int]) -> set[Round]:
         """Return the checkpoints to keep, given the size of each one that is due for deletion.
 

@@ -8,6 +8,7 @@ from pathlib import Path
 from torchbft.primitives.errors import StorageError
 from torchbft.primitives.runspec import RunSpec, load_run
 from torchbft.protocols.round.ledger.state import RoundPhase
+from torchbft.storage.checkpoints import REPLAY_DIRECTORY
 from torchbft.tensors.state import AgreedState
 from torchbft.verify.run_directory import (
     check_files,
@@ -61,7 +62,7 @@ def read_ledger(run_dir: Path, name: str = "") -> SignedLedger:
 
 
 def checkpoint_of(ledger: SignedLedger, number: int | None = None) -> SignedCheckpoint:
-    """Return the model after a round, or else the newest that has a valid checkpoint.
+    """Return the model after a round, or else the newest that a restart would have.
 
     Raises:
         ConfigError: No root was signed for that round.
@@ -77,6 +78,9 @@ def _newest(ledger: SignedLedger) -> tuple[Path, AgreedState]:
         for found in ledger.stored_after(number):
             return found
         if number == max(ledger.rounds):
+            recorded = (x / REPLAY_DIRECTORY / str(number) for x in ledger.holders)
+            if any(map(Path.exists, recorded)) and (replayed := ledger.replay_to(number)):
+                return replayed
             ledger.skipped.append(f"the newest signed round, {number}, has no valid checkpoint")
     first, *others = ledger.holders
     raise StorageError(

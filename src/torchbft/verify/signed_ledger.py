@@ -18,7 +18,7 @@ from torchbft.protocols.peer import create_application
 from torchbft.protocols.round.ledger.events import RootSigned, RoundDecided
 from torchbft.protocols.round.ledger.rules import aggregated_updates
 from torchbft.protocols.round.ledger.state import PayloadRef, RoundState
-from torchbft.storage.checkpoints import checkpoint_name
+from torchbft.storage.checkpoints import REPLAY_DIRECTORY, checkpoint_name
 from torchbft.storage.payloads import stored_files
 from torchbft.tensors.files.state_file import START_FILE
 from torchbft.tensors.pipeline import UpdatePipeline
@@ -145,7 +145,7 @@ class SignedLedger:
             why = "was void" if number < last else "has no signed root"
             hint = f"choose a round that counted, from {min(self.rounds)} to {last}"
             raise ConfigError(f"round {number} {why}", hint=hint, code="no-such-round")
-        if found := next(self.stored_after(number), None) or self._replay_to(number):
+        if found := next(self.stored_after(number), None) or self.replay_to(number):
             return found
         kept = ", ".join(map(str, self.stored_rounds()[-20:])) or "none"
         file = self.holders[0] / "checkpoints" / checkpoint_name(Round(number + 1))
@@ -156,12 +156,13 @@ class SignedLedger:
             code="round-not-kept",
         )
 
-    def _replay_to(self, number: int) -> tuple[Path, AgreedState] | None:
+    def replay_to(self, number: int) -> tuple[Path, AgreedState] | None:
         """Aggregate the rounds since the nearest earlier checkpoint again."""
         payloads = {
-            root: folder / "payloads" / str(stored_in) / root.hex()
+            root: store / str(stored_in) / root.hex()
             for folder in self._folders
-            for stored_in, root, _ in stored_files(folder / "payloads")
+            for store in (folder / "payloads", folder / REPLAY_DIRECTORY)
+            for stored_in, root, _ in stored_files(store)
         }
         pending: list[SignedRound] = []
         bases = self._start_states()

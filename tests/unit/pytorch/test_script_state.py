@@ -17,8 +17,8 @@ from checks import raises
 from paced_link import ScriptedNode
 from rank_processes import run_ranks
 from torchbft.primitives.errors import ConfigError
+from torchbft.pytorch.round.round_files import RoundFiles
 from torchbft.pytorch.round.script.packing import pack, unpack
-from torchbft.pytorch.round.state_files import RoundFiles
 from torchbft.pytorch.sharding.ranks import Ranks
 from torchbft.pytorch.solo import SoloNode, local_run
 

@@ -7,7 +7,6 @@ import logging
 from collections.abc import Callable, Mapping
 from contextlib import suppress
 from functools import partial
-from pathlib import Path
 from typing import Any
 
 from torchbft.node.context import NodeContext
@@ -99,7 +98,7 @@ class AuditService(FeatureService):
 
     def _keep_state(self) -> None:
         saved = self._node.model.saved()
-        self._files.link("states", saved.state.root(), Path(saved.file.name))
+        self._files.link("states", saved.state.root(), saved.path)
 
     def _submit(self, task: io.AuditTask) -> None:
         def done(result: bytes | None) -> None:

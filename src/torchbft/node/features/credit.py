@@ -7,7 +7,7 @@ from typing import Any
 
 from torchbft.node.context import NodeContext
 from torchbft.node.feature_service import FeatureService
-from torchbft.node.features.job_files import payload_files, state_file
+from torchbft.node.features.job_files import payload_files
 from torchbft.primitives.wire import Wire, encode
 from torchbft.protocols.peer import BlockCommitted
 from torchbft.protocols.round.features.credit.interface import (
@@ -67,7 +67,7 @@ class CreditService(FeatureService):
 
         steps = self._audited_steps(effect)
         items = tuple(dict.fromkeys((*effect.updates, *effect.reference)))
-        base, updates = state_file(node, effect.base), payload_files(node, items)
+        base, updates = node.model.stored_by_root(effect.base), payload_files(node, items)
         if base is None or len(updates) < len(items):
             done(None)
             return
@@ -75,9 +75,11 @@ class CreditService(FeatureService):
             payload_files(node, effect.previous),
             tuple(x.author for x in effect.reference),
         )
-        request = ScoreRequest(str(base), updates, previous, effect.trained, effect.seed, reference)
+        request = ScoreRequest(
+            str(base.path), updates, previous, effect.trained, effect.seed, reference
+        )
         self._scoring.add(number)
-        node.jobs.submit(SCORE_JOB, number, encode(request), done)
+        node.jobs.submit(SCORE_JOB, number, encode(request), done, reads=base)
 
     def _audited_steps(self, effect: ScoreUpdates) -> list[int]:
         """Return each update's steps, or nothing unless they can differ and are audited."""

@@ -91,7 +91,7 @@ class RolloutService(FeatureService):
 
     def _keep_files(self, plan: io.RolloutPlan, *, is_first: bool) -> None:
         saved = self._node.model.saved()
-        link_file(Path(saved.file.name), self._policy(root := saved.state.root()))
+        link_file(saved.path, self._policy(root := saved.state.root()))
         if plan.policies != self._kept and not is_first:  # at first the ledger may be behind
             self._made = {k: number for k, number in self._made.items() if number >= plan.round - 2}
             prune_by_digest(self._policies, {root, *plan.policies})

@@ -7,7 +7,7 @@ from typing import Any
 
 from torchbft.node.context import NodeContext
 from torchbft.node.feature_service import FeatureService
-from torchbft.node.features.job_files import payload_files, state_file
+from torchbft.node.features.job_files import payload_files
 from torchbft.primitives.wire import Count, Wire, encode
 from torchbft.protocols.peer import BlockCommitted
 from torchbft.protocols.round.features.credit.scores import decode_scores
@@ -54,17 +54,17 @@ class ScreeningService(FeatureService):
             if not node.effects.stopped:
                 node.effects.feed(Screened(effect.round, decode_scores(result) if result else None))
 
-        base = state_file(node, effect.base)
+        base = node.model.stored_by_root(effect.base)
         updates = payload_files(node, effect.updates)
         if base is None or len(updates) < len(effect.updates):
             done(None)
             return
         request = ScreenRequest(
-            str(base), updates, effect.f, effect.max_dropped, effect.trained, effect.seed
+            str(base.path), updates, effect.f, effect.max_dropped, effect.trained, effect.seed
         )
         self._cancel()
         self._round = effect.round
-        node.jobs.submit(SCREEN_JOB, effect.round, encode(request), done)
+        node.jobs.submit(SCREEN_JOB, effect.round, encode(request), done, reads=base)
 
     def on_block(self, block: BlockCommitted) -> None:
         """Drop a job whose screening has closed without it."""

@@ -1,7 +1,8 @@
 """Make a job of several ranks one member: rank 0 talks to the node and passes its replies on.
 
-With each new agreed state, every other rank receives what it needs into a temporary file, and maps
-that. So loading the agreed weights is never collective, and a rank can leave by itself.
+Ranks on rank 0's machine map each agreed state's file themselves. Every other rank receives what it
+needs into a temporary file, and maps that. So loading the agreed weights is never collective, and a
+rank can leave by itself.
 
 Side jobs reach the other ranks within the broadcasts that carry the node's replies and signals, so
 they cost nothing until there is one.
@@ -9,10 +10,10 @@ they cost nothing until there is one.
 
 from __future__ import annotations
 
-import os
 import tempfile
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
+from dataclasses import replace
 from functools import partial
 from itertools import accumulate
 from typing import Any, cast
@@ -21,7 +22,8 @@ import torch
 from torch import Tensor
 
 from torchbft.primitives.errors import StorageError
-from torchbft.primitives.filemap import map_file
+from torchbft.primitives.filemap import MappedFile, find_mapped, map_file
+from torchbft.primitives.filesync import write_all
 from torchbft.pytorch.links.base import (
     NodeLink,
     RoundOutcome,
@@ -33,7 +35,7 @@ from torchbft.pytorch.links.client import NodeClient, Signals
 from torchbft.pytorch.links.jobs import JobRunner
 from torchbft.pytorch.sharding.box import Split
 from torchbft.pytorch.sharding.ranks import Ranks
-from torchbft.pytorch.sharding.state_shard import StateShard, encode_header
+from torchbft.pytorch.sharding.state_shard import StateShard, box_of, encode_header
 from torchbft.pytorch.sharding.whole import Shard, WholeTensor, assemble
 from torchbft.tensors.files import state_file
 from torchbft.tensors.files.state_root import tensor_view
@@ -181,23 +183,61 @@ class RankClient(NodeClient):
         self, state: AgreedState | None, dtypes: Mapping[str, torch.dtype]
     ) -> dict[str, Tensor]:
         """Return the flat boxes of some tensors of rank 0's state; nothing on rank 0 itself."""
+        if not dtypes:
+            return {}
+        mapped = self._map_from_first(lambda: [cast(AgreedState, state).value(x) for x in dtypes])
+        needs_copy = self.ranks.gather(state is None and mapped is None)
+        received = self._send_boxes(state, dtypes, needs_copy) if any(needs_copy) else {}
+        if mapped is None:
+            return received
+        return {k: box_of(x, self._splits[k].own) for k, x in zip(dtypes, mapped, strict=True)}
+
+    def _map_from_first(self, vectors: Callable[[], list[Tensor]]) -> list[Tensor] | None:
+        """On the other ranks, return some flat tensors of rank 0's if their files can be mapped."""
+
+        def describe() -> list[tuple[MappedFile | None, int, int, str]] | None:
+            found = [(find_mapped(x.data_ptr()) if x.nbytes else (None, 0), x) for x in vectors()]
+            if not all(place for place, _ in found):
+                return None
+            return [(*place, x.nbytes, str(x.dtype)) for place, x in found if place]
+
+        places = self.ranks.broadcast(self.ranks.lead(describe))
+        if places is None or self.ranks.is_first:
+            return None
+        files = {MappedFile(*file) for file, *_ in places if file}
+        maps = {file: file.map() for file in files}
+        if None in maps.values():
+            return None
+        return [
+            tensor_from_bytes(
+                ((file and maps[MappedFile(*file)]) or memoryview(b""))[start : start + size],
+                getattr(torch, dtype.removeprefix("torch.")),
+            )
+            for file, start, size, dtype in places
+        ]
+
+    def _send_boxes(
+        self,
+        state: AgreedState | None,
+        dtypes: Mapping[str, torch.dtype],
+        receivers: Sequence[bool],
+    ) -> dict[str, Tensor]:
+        """Like ``_share_boxes``, through the network and only for some ranks."""
 
         def fill(tensors: dict[str, WholeTensor]) -> None:
             for name, tensor in tensors.items():
                 tensor.fill(cast(AgreedState, state).value(name))
 
-        if state is not None or not dtypes:
-            shards = {n: Shard(self._splits[n], x, write=_discard) for n, x in dtypes.items()}
-            if shards:
-                assemble(self.ranks, shards, fill)
+        shards = {n: Shard(self._splits[n], x, receivers=receivers) for n, x in dtypes.items()}
+        if not receivers[self.ranks.rank]:
+            assemble(self.ranks, shards, fill)
             return {}
         sizes = {name: self._splits[name].own.size * x.itemsize for name, x in dtypes.items()}
         edges = accumulate((size + -size % 8 for size in sizes.values()), initial=0)
         starts = dict(zip(sizes, edges, strict=False))
         with _temporary_file() as file:
             writers = {name: partial(_write_at, file, start) for name, start in starts.items()}
-            shards = {n: Shard(self._splits[n], x, write=writers[n]) for n, x in dtypes.items()}
-            assemble(self.ranks, shards, fill)
+            assemble(self.ranks, {n: replace(x, write=writers[n]) for n, x in shards.items()}, fill)
             data = map_file(file)
         return {
             name: tensor_from_bytes(data[starts[name] : starts[name] + sizes[name]], dtype)
@@ -205,7 +245,12 @@ class RankClient(NodeClient):
         }
 
     def _share_whole(self, state: AgreedState | None, frozen: dict[str, Tensor]) -> AgreedState:
-        """Send the state's file in pieces, ending with an empty one."""
+        """Let all ranks map the state's file, or else send it in pieces and then an empty one."""
+        own = state.mapped if state and state.mapped else memoryview(bytearray(1))
+        mapped = self._map_from_first(lambda: [tensor_from_bytes(own, torch.uint8)])
+        if not self.ranks.any([state is None and mapped is None])[0]:
+            data = tensor_view(mapped[0]) if mapped else own
+            return state or AgreedState.decode(data, initial_values=frozen, trusted=True)
         if state is not None:
             for piece in state.encode_chunks(frozen=False):
                 self.ranks.broadcast_bytes(piece)
@@ -227,15 +272,8 @@ def _plain_fields(reply: object) -> dict[str, Any]:
     return {name: plain(value) for name, value in vars(reply).items()}
 
 
-def _discard(*_: object) -> None:
-    """Drop rank 0's boxes, which it reads from the checkpoint."""
-
-
 def _write_at(file: int, start: int, span: slice, values: Tensor) -> None:
-    data, at = tensor_view(values), start + span.start * values.itemsize
-    while data.nbytes:
-        written = os.pwrite(file, data, at)
-        data, at = data[written:], at + written
+    write_all(file, tensor_view(values), start + span.start * values.itemsize)
 
 
 @contextmanager

@@ -43,6 +43,11 @@ class MetricsSink:
                 code="bad-metrics-target",
             )
 
+    @property
+    def is_user_code(self) -> bool:
+        """Whether the target is a function, which might read the model."""
+        return callable(self._target)
+
     def write(self, values: dict[str, float]) -> None:
         """Emit one round. ``values["round"]`` is the step on TensorBoard's axis."""
         if hasattr(self._target, "add_scalar"):

@@ -313,6 +313,9 @@ class RoundCycle:
         self.round = submitted.round
         self.ledger_round = submitted.start.round
         self.losses = submitted.losses
+        self._work.is_watched = (
+            bool(self.evaluations.on_round) or self._reporters.metrics.is_user_code
+        )
         self._work.settle(outcome)
         self._enter(TrainerEvent.SETTLE)  # before the callbacks, which may leave
         self._notices.settled(self.ledger_round, outcome, abstained=submitted.abstained)
@@ -397,7 +400,7 @@ class RoundCycle:
             cleanup.callback(self._reporters.bar.close)
             cleanup.callback(self.randomness.restore)
             cleanup.callback(self.script.close)
-            if before.has_local_progress:
+            if before.has_local_progress or self._work.is_stale:
                 self._work.load(self.state)
             # A link cannot be polled while it owes an outcome that was not deferred.
             if self._has_voted and before not in (TrainerPhase.SUBMITTED, TrainerPhase.OVER):

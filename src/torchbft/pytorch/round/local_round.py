@@ -30,6 +30,7 @@ from torch.optim import Optimizer
 from torch.optim.lr_scheduler import LRScheduler
 
 from torchbft.primitives.errors import ConfigError
+from torchbft.primitives.machine import LocalSettings
 from torchbft.primitives.runspec import RunSpec
 from torchbft.pytorch.links.base import RoundOutcome, RoundStart, RunOver
 from torchbft.pytorch.reporting.discarded import DiscardWarnings
@@ -105,6 +106,9 @@ class LocalRound:
         local: The tensors that the members do not share.
         feedback: The error-feedback residual.
         writer: Encodes each update.
+        is_watched: Something may read the model between ``settle`` and ``begin``. If not, only
+            ``begin`` loads weights.
+        is_stale: ``settle`` has left the loading to ``begin``, which has not come yet.
 
     Raises:
         ConfigError: The contribution type needs ``inner_steps = 1``, or an update would exceed the
@@ -134,6 +138,9 @@ class LocalRound:
         self._sync = ModelSync(model)
         self._max_payload = run.transport.max_payload_bytes
         self._check_settings(layout)
+        save_every = ranks.broadcast_result(
+            lambda: LocalSettings.from_environment().save_every_in(run)
+        )
 
         # These register optimizer hooks, which run in this order.
         self._inner = InnerState(
@@ -144,7 +151,7 @@ class LocalRound:
             cadence_path=cadence_path,
             ranks=ranks,
         )
-        self.kept = KeptState(model, optimizers, run, residual_folder, ranks)
+        self.kept = KeptState(model, optimizers, run, residual_folder, ranks, save_every)
         self.local = LocalTensors(model, run, residual_folder, ranks)
         self._use: ParameterUse | None = None
         if run.format.has_marks and not run.is_gossip:
@@ -170,10 +177,13 @@ class LocalRound:
             # A rejected update must not enter the residual if it will be sent again anyway:
             # assigned samples are reassigned, and a momentum already includes earlier gradients.
             keeps_rejected=run.data.mode != "assigned" and beta is None,
+            saves=save_every == 1,
         )
         self.writer = PayloadWriter(self.codec, encoder, self.feedback, is_first=ranks.is_first)
         self._discards = DiscardWarnings(run, self.codec) if ranks.is_first else None
 
+        self.is_watched = True
+        self.is_stale = False
         self.batches = 0
         self._round = 0
         self._origin = Origin(start)
@@ -248,14 +258,18 @@ class LocalRound:
             self.kept.files.clear()
 
     def _load(self, origin: Origin) -> None:
+        self._move_to(origin)
+        self._load_weights(origin)
+
+    def _move_to(self, origin: Origin) -> None:
         if origin.state.round != self._state.round:
             self.writer.observe(self._state, origin.state)
         self._origin = origin
         self._suspended = None
         self._is_unshifted = False
-        self._load_weights(origin)
 
     def _load_weights(self, origin: Origin) -> None:
+        self.is_stale = False
         self.kept.copies.hold()
         self._sync.load(origin)
         self.kept.copies.follow()
@@ -414,7 +428,11 @@ class LocalRound:
             self._ahead.set_aside()  # before ``load`` overwrites it
         if outcome.accepted and self._discards is not None:
             self._discards.check(self._sent, self._state, outcome.state)
-        self.load(outcome.state)
+        if self.is_watched:
+            self.load(outcome.state)
+        else:
+            self._move_to(Origin(outcome.state))
+            self.is_stale = True
 
     @standard_tensor_defaults()
     def update(self) -> Update | bytes:

@@ -14,7 +14,7 @@ from torch import Tensor, nn
 from torchbft.primitives.errors import ConfigError
 from torchbft.primitives.runspec import RunSpec
 from torchbft.primitives.spelling import did_you_mean
-from torchbft.pytorch.round.state_files import RoundFiles, SavedState
+from torchbft.pytorch.round.round_files import RoundFiles, SavedRound
 from torchbft.pytorch.sharding.ranks import Ranks
 from torchbft.tensors.layout import local_tensors
 
@@ -48,7 +48,7 @@ def check_local_patterns(model: nn.Module, run: RunSpec) -> None:
 def saved_local_tensors(folder: Path, run: RunSpec, inner_step: int) -> dict[str, Tensor]:
     """Return the local tensors that a member saved up to an agreed step, if any."""
     found = RoundFiles(folder, _KIND, run.run_id).load(inner_step)
-    return {name: values.clone() for name, values in found.tensors.items()} if found else {}
+    return {name: found.whole(name).clone() for name in found.forms} if found else {}
 
 
 def hand_over_local_tensors(
@@ -114,7 +114,7 @@ class LocalTensors:
         return local_tensors(self._model, self._patterns)
 
 
-def _check_shapes(live: dict[str, Tensor], saved: SavedState) -> None:
+def _check_shapes(live: dict[str, Tensor], saved: SavedRound) -> None:
     forms = saved.forms
     for name in sorted(live.keys() | forms.keys()):
         if name not in live or name not in forms or live[name].shape != forms[name].shape:

@@ -10,19 +10,21 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from dataclasses import dataclass, field
-from functools import lru_cache
 from typing import NamedTuple
 
 import torch
 from torch import Tensor, nn
+from torch.autograd.graph import increment_version
 
 from torchbft.pytorch.sharding.box import Box, block_values
 from torchbft.pytorch.sharding.state_shard import StateShard, agreed_box
+from torchbft.tensors.compression.lowbit import decayed_sum
 from torchbft.tensors.dtensors import is_dtensor, local_values
 from torchbft.tensors.exact import spans
-from torchbft.tensors.files.tensor_file import evict_tensor
+from torchbft.tensors.files.tensor_file import STREAMED_VALUES, evict_tensor
 from torchbft.tensors.layout import AGREED_DTYPES, StateLayout, TensorSpec, named_tensors
 from torchbft.tensors.state import AgreedState, values_digest
+from torchbft.tensors.threads import for_each
 
 FIRST_COMPARED_VALUES = 1 << 10
 """A tensor that trains almost always differs within this many values."""
@@ -68,6 +70,35 @@ class Origin:
             residual, keep = self.shifts[name]
             values_B.sub_((residual[span] * keep).to(values_B.device))
         return values_B
+
+
+class PseudoGradient:
+    """The ``Changes`` of a model since ``origin``."""
+
+    def __init__(self, origin: Origin, live: Mapping[str, Tensor]) -> None:
+        self._origin = origin
+        self._live = live
+        self._latest: tuple[str, Callable[[slice], Tensor], Tensor] | None = None
+
+    def __call__(self, name: str, span: slice) -> Tensor:
+        """See ``Changes``."""
+        if self._latest is None or self._latest[0] != name:
+            tensor = self._live[name]
+            self._latest = name, self._origin.reader(name, tensor), local_values(tensor).reshape(-1)
+        _, start, end = self._latest
+        return start(span).float().sub_(end[span].float())
+
+    def operands(self, name: str) -> tuple[Tensor, Tensor, Tensor | None, float]:
+        """Return a box's agreed values, its weights, and the residual and factor of its shift."""
+        tensor = self._live[name]
+        agreed = agreed_box(self._origin.state, name, Box.of(tensor))
+        return agreed, local_values(tensor), *self._origin.shifts.get(name, (None, 0.0))
+
+
+def is_plain_on_cpu(values: Tensor) -> bool:
+    """Return whether the C kernels can take a tensor as it is."""
+    is_float32 = type(values) is Tensor and values.dtype == torch.float32
+    return is_float32 and values.is_cpu and values.is_contiguous()
 
 
 class _FrozenMark(NamedTuple):
@@ -143,7 +174,7 @@ class ModelSync:
         if has_agreed_values and tensor.dtype == torch.float32:  # shift them on the device
             flat = local_values(tensor).reshape(-1)
             _fill(tensor, lambda span: origin.shift_(name, span, flat[span]))
-        else:
+        elif not _load_in_place(origin, name, tensor):
             _fill(tensor, origin.reader(name, tensor))
 
     def distrust(self, names: Iterable[str]) -> None:
@@ -161,22 +192,37 @@ class ModelSync:
 
     def changes(self, origin: Origin) -> Changes:
         """Return the pseudo-gradient, start − end, as ``difference`` computes it."""
-        live = self.live(origin.state.layout)
-
-        @lru_cache(maxsize=1)
-        def operands(name: str) -> tuple[Callable[[slice], Tensor], Tensor]:
-            return origin.reader(name, live[name]), local_values(live[name]).reshape(-1)
-
-        def change(name: str, span: slice) -> Tensor:
-            start, end = operands(name)
-            return start(span).float().sub_(end[span].float())
-
-        return change
+        return PseudoGradient(origin, self.live(origin.state.layout))
 
     def _intact(self, state: AgreedState, live: dict[str, Tensor]) -> set[str]:
         """Return the frozen tensors that have not changed since they were verified."""
         known = (spec.name for spec in state.layout.frozen if spec.name in self._verified)
         return {name for name in known if self._verified[name] == _mark(state, name, live[name])}
+
+
+def _load_in_place(origin: Origin, name: str, tensor: Tensor) -> bool:
+    """Write a tensor's start in one pass without temporaries, or return False."""
+    values = local_values(tensor)
+    if not is_plain_on_cpu(values):
+        return False
+    agreed, flat = agreed_box(origin.state, name, Box.of(tensor)), values.view(-1)
+    residual, keep = origin.shifts.get(name, (None, 0.0))
+    if not all(x is None or is_plain_on_cpu(x) for x in (agreed, residual)):
+        return False
+
+    def shift(span: slice) -> None:
+        assert residual is not None
+        decayed_sum(residual[span].numpy(), -keep, agreed[span].numpy(), flat[span].numpy())
+        evict_tensor(agreed[span])
+
+    if residual is not None:
+        for_each(shift, spans(len(flat), STREAMED_VALUES), STREAMED_VALUES)
+        increment_version(flat)  # autograd does not see the kernel's writes
+        return True
+    for span in spans(len(flat), STREAMED_VALUES):
+        flat[span].copy_(agreed[span])
+        evict_tensor(agreed[span])
+    return True
 
 
 def _fill(tensor: Tensor, read: Callable[[slice], Tensor]) -> None:

@@ -74,6 +74,11 @@ class Box:
         """Whether the box fills its ``extent``."""
         return self.shape[1:] == self.whole[1:]
 
+    def overlap(self, other: Box) -> tuple[slice, ...]:
+        """Return the index that selects, from this box's values, those that another has too."""
+        pairs = zip(self.offset, other.offset, other.shape, strict=True)
+        return tuple(slice(max(at - own, 0), max(at + n - own, 0)) for own, at, n in pairs)
+
     def local_span(self, span: slice) -> slice:
         """Return the box's own flat positions that lie in a span of the whole tensor."""
         return slice(self._count_before(span.start), self._count_before(span.stop))

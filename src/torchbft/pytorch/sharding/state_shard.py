@@ -73,7 +73,11 @@ def agreed_box(state: AgreedState, name: str, box: Box) -> Tensor:
     """Return the flat agreed values in this rank's box of a tensor. Do not write to them."""
     if isinstance(state, StateShard):
         return state.boxes[name]
-    values = state.value(name)
+    return box_of(state.value(name), box)
+
+
+def box_of(values: Tensor, box: Box) -> Tensor:
+    """Return the flat values in a box of a flat tensor: a view if the box is contiguous."""
     if box.is_contiguous:
         return values[box.extent]
     picked = values.view(box.whole)[box.index].reshape(-1)

@@ -43,12 +43,14 @@ class Shard:
         dtype: The dtype of the values that are read and written.
         read: Returns a span of the box's flat values, on any device.
         write: Takes a span of the box's flat values, and a CPU tensor for it.
+        receivers: Whether each rank gets what rank 0 writes. By default all do.
     """
 
     split: Split
     dtype: torch.dtype
     read: Callable[[slice], Tensor] = _unsupported
     write: Callable[[slice, Tensor], object] = _unsupported
+    receivers: Sequence[bool] | None = None
 
     @staticmethod
     def over(split: Split, values: Tensor) -> Shard:
@@ -58,6 +60,12 @@ class Shard:
             return Shard(split, local.dtype, lambda span: _flattened(local, span))
         flat = local.view(-1)
         return Shard(split, flat.dtype, flat.__getitem__, lambda span, new: flat[span].copy_(new))
+
+    def entry(self) -> TensorEntry:
+        """Return the entry that writes this rank's box to a file."""
+        box = self.split.own
+        blocks = (self.read(span).cpu() for span in spans(box.size, MESSAGE_VALUES))
+        return TensorEntry(self.dtype, box.shape, blocks)
 
 
 def _flattened(values: Tensor, span: slice) -> Tensor:
@@ -102,7 +110,8 @@ class WholeTensor:
         """Give the values of a span to every rank that holds some of them."""
         values_B = values_B.to(self.dtype)
         for rank, box in enumerate(self._shard.split.boxes):
-            if (own := box.local_span(span)).start == own.stop:
+            is_left_out = self._shard.receivers is not None and not self._shard.receivers[rank]
+            if is_left_out or (own := box.local_span(span)).start == own.stop:
                 continue
             if rank == 0:
                 self._shard.write(own, values_B[box.places(span)])

@@ -152,20 +152,19 @@ class Levels:
         if (codes_G & _INFINITE_SCALE == _INFINITE_SCALE).any():
             raise DecodeError(NON_FINITE_PARAMETERS, code="payload-invalid-values")
         zero_G, used_G = codes_G == 0, _used_per_group(self.idle, edges_E)
+        bits = self.negative | self.outer if self.has_outer else self.negative
         if (~zero_G & ((codes_G < _SMALLEST_SCALE) | (codes_G > _LARGEST_SCALE))).any():
             reason = "a scale is negative, subnormal or above 2^120"
-        elif spare and (self.negative[-1] | self.outer[-1]) >> spare:
+        elif spare and bits[-1] >> spare:
             reason = "a padding bit is set"
         elif (
             self.has_outer
             and (_count_per_group(self.outer, edges_E) == np.maximum(used_G, 1)).any()
         ):
             reason = "all values of a group are outer"
-        elif zero_G.any() and _count_per_group(self.negative | self.outer, edges_E)[zero_G].any():
+        elif zero_G.any() and _count_per_group(bits, edges_E)[zero_G].any():
             reason = "a group with scale zero has a bit set"
-        elif self.idle is not None and (
-            ((self.negative | self.outer) & self.idle).any() or codes_G[used_G == 0].any()
-        ):
+        elif self.idle is not None and ((bits & self.idle).any() or codes_G[used_G == 0].any()):
             reason = "an idle row has a value"
         else:
             return

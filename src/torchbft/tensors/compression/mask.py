@@ -105,12 +105,20 @@ class MaskCodec(LowBitCodec):
         """Return a part's values in a tensor, for the C kernels."""
         if self.parts == 1 or self.is_dense(spec.size):
             return all_values(spec)
-        stream_S = np.zeros(spec.size // self.parts + 1, np.uint8)
-        for span in spans(len(stream_S) - 1, BLOCK_VALUES):
-            stream_S.data[span] = _rotations(spec, span.start, span.stop - span.start)
-        offsets = np.frombuffer(self._offsets(part), np.uint8)
-        count = len(range(part, spec.size, self.parts))
-        return Stripes(stream_S, offsets, count, self.parts, spec.rows, spec.size // spec.rows)
+        count, width = len(range(part, spec.size, self.parts)), spec.size // spec.rows
+        return Stripes(self.stripe_offsets(spec, part), count, self.parts, spec.rows, width)
+
+    def stripe_offsets(self, spec: TensorSpec, part: int) -> Array:
+        """Return a part's place in each stripe of a tensor, and then in a last, short one."""
+        offsets_S = np.full(spec.size // self.parts + 1, part, np.uint8)
+        kernels, table = active(), self._offsets(part)
+        for span in spans(len(offsets_S) - 1, BLOCK_VALUES):
+            stream = _rotations(spec, span.start, span.stop - span.start)
+            if kernels is None:
+                offsets_S.data[span] = stream.translate(table)
+            else:
+                kernels.round.translate(stream, table, offsets_S[span])
+        return offsets_S
 
     def _offsets(self, part: int) -> bytes:
         """Return a part's place in a stripe, for each of the 256 rotations."""
@@ -157,6 +165,12 @@ def _shared_edges(counts: tuple[int, ...]) -> Array:
     return group_edges(counts)
 
 
+@lru_cache(maxsize=2)
+def _no_bits(size: int) -> Array:
+    """Return the outer bits that all 1-bit payloads of a size share."""
+    return np.zeros(size, np.uint8)
+
+
 class MaskReader(LowBitReader):
     """A payload of the ``mask`` codec. As a dense update, it is zero outside its part.
 
@@ -182,7 +196,7 @@ class MaskReader(LowBitReader):
         edges_E = _shared_edges(tuple(counts))
         signs = 1 + 2 * (len(edges_E) - 1)
         codes, negative, outer = np.split(section, (signs, signs - (-edges_E[-1] // 8)))
-        outer = outer if codec.bits > 1 else np.zeros_like(negative)
+        outer = outer if codec.bits > 1 else _no_bits(len(negative))
         idle = PartColumns(codec, self.layout, self.part).idle_bits()
         self.levels = Levels(edges_E, codes[1:].copy().view("<u2"), negative, outer, idle)
 
@@ -224,8 +238,7 @@ class PartColumns(Columns):
             return positions_E
         stripes_E, within_E = np.divmod(positions_E, self._codec.parts)
         if within_E.any():
-            stream_S, offsets, *_ = self.stripes(spec).kept
-            stripes_E += offsets[stream_S[stripes_E]] < within_E
+            stripes_E += self._codec.stripe_offsets(spec, self.part)[stripes_E] < within_E
         return stripes_E
 
     def idle_bits(self) -> Array | None:
@@ -240,7 +253,7 @@ def covered_bits(edges_E: Array, count: int) -> Array | None:
     if not len(edges_E):
         return None
     packed = np.zeros(-(-count // 8), np.uint8)
-    for span in spans(count, BLOCK_VALUES):
+    for span in spans(int(edges_E[-1]), BLOCK_VALUES):
         if (covered_B := covered_span(edges_E, span)) is not None:
             packed[span.start // 8 : -(-span.stop // 8)] = pack(covered_B)
     return packed

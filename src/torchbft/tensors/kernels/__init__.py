@@ -30,7 +30,7 @@ from torch import Tensor
 from torch.autograd.graph import increment_version
 
 from torchbft.primitives.errors import MisuseError
-from torchbft.tensors.kernels.round import BLOCK_LINES, RoundKernels
+from torchbft.tensors.kernels.round import BLOCK_LINES, RoundKernels, address_of
 from torchbft.tensors.threads import JOB_VALUES, map_in_order, thread_count
 from torchbft.tensors.workspace import scratch
 
@@ -201,7 +201,7 @@ class Kernels:
             sizes = (len(pairs), *kept, nearest, exact, guarded)
             return self._ranks(
                 *(self.level, rows.at(start), rows.count, stop - start, pairs.tobytes()),
-                *(*sizes, buffer, _address(out_D) + _BYTES * start),
+                *(*sizes, buffer, address_of(out_D) + _BYTES * start),
             )
 
         return all(_in_threads(len(out_D), _MIN_THREAD_COLUMNS, run_share))
@@ -254,7 +254,7 @@ class Kernels:
 
         def run_share(start: int, stop: int) -> None:
             addresses = rows.at(0)[start * ctypes.sizeof(_P) :]
-            to = _address(total_N[start:])
+            to = address_of(total_N[start:])
             self._squares(self.level, addresses, stop - start, d, exact, 0, to)
 
         _in_threads(rows.count, 1 + _MIN_THREAD_VALUES // (d + 1), run_share)
@@ -262,7 +262,9 @@ class Kernels:
     def block_squares(self, rows: RowPointers, d: int, *, exact: bool) -> Float64s:
         """Return the terms (K, N) that ``add_squares_`` adds, computed on this thread."""
         found_KN = np.zeros((-(-d // BLOCK_LINES), rows.count))
-        self._squares(self.level, rows.at(0), rows.count, d, exact, rows.count, _address(found_KN))
+        self._squares(
+            self.level, rows.at(0), rows.count, d, exact, rows.count, address_of(found_KN)
+        )
         return found_KN
 
     def mixed_ranks(
@@ -277,7 +279,7 @@ class Kernels:
     ) -> None:
         """Mix the rows, then apply ``ranks`` to the mixed rows with exact sums."""
         ranking = (pairs.tobytes(), len(pairs), *kept, nearest)
-        self._mix(self._mixed_ranks, rows, mixture, ranking, _address(out_D), len(out_D))
+        self._mix(self._mixed_ranks, rows, mixture, ranking, address_of(out_D), len(out_D))
 
     def mixed(self, rows: RowPointers, mixture: MixingSpec, out_MD: Tensor, span: slice) -> None:
         """Write the exact mixed rows to ``out_MD[:, span]``, which is float32 with unit stride."""
@@ -329,7 +331,13 @@ class Kernels:
         m, (k, n) = len(left_MK), right_KN.shape
         out_MN = np.empty((m, n))
         self._product(
-            self.level, _float64_bytes(left_MK), _float64_bytes(right_KN), m, k, n, _address(out_MN)
+            self.level,
+            _float64_bytes(left_MK),
+            _float64_bytes(right_KN),
+            m,
+            k,
+            n,
+            address_of(out_MN),
         )
         return out_MN
 
@@ -348,7 +356,7 @@ class Kernels:
             squarings,
             refinements,
             buffer,
-            _address(found),
+            address_of(found),
         )
         return found[:, 0], found[:, 1:]
 
@@ -356,13 +364,13 @@ class Kernels:
         self, before_D: Float32s, decay: float, update_D: Float32s, out_D: Float32s
     ) -> bool:
         """Compute ``lowbit.decayed_sum`` for vectors of equal length."""
-        before, update, out = map(_address, (before_D, update_D, out_D))
+        before, update, out = map(address_of, (before_D, update_D, out_D))
         return bool(self._decayed_sum(self.level, before, decay, update, len(out_D), out))
 
     def stripe_indices(self, stream: bytes, offsets: bytes, width: int) -> NDArray[np.int64]:
         """Return j·width + offsets[stream[j]] for every j, given 256 offsets."""
         found = np.empty(len(stream), np.int64)
-        self._stripe_indices(stream, len(stream), offsets, width, _address(found))
+        self._stripe_indices(stream, len(stream), offsets, width, address_of(found))
         return found
 
     def top_k(self, rows_ND: Float32s, k: int, least: int) -> NDArray[np.int64]:
@@ -370,7 +378,9 @@ class Kernels:
         n, d = rows_ND.shape
         found, buffer = np.empty(n * k + 1, np.int64), scratch(9 * d + 2 * _ALIGNMENT)
         return found[
-            : self._top_k(self.level, _address(rows_ND), n, d, k, least, buffer, _address(found))
+            : self._top_k(
+                self.level, address_of(rows_ND), n, d, k, least, buffer, address_of(found)
+            )
         ]
 
     def is_centre_near(
@@ -412,7 +422,7 @@ class Kernels:
             sizes = (size, n, min(d, stop) - start, width, pairs.tobytes(), len(pairs))
             return bool(
                 self._exact(
-                    self.level, rows.at(start), *sizes, border, per_block, buffer, _address(to)
+                    self.level, rows.at(start), *sizes, border, per_block, buffer, address_of(to)
                 )
             )
 
@@ -488,11 +498,6 @@ def _matrix_type(size: int) -> Any:
 def _float64_bytes(values: NDArray[Any]) -> bytes:
     """Return the values as a C array of doubles. A user's rule may have used another dtype."""
     return np.asarray(values, np.float64).tobytes()
-
-
-def _address(array: NDArray[Any]) -> int:
-    """Return the address of a contiguous, writable array, four times faster than NumPy does."""
-    return ctypes.addressof(ctypes.c_char.from_buffer(array.data)) if array.size else 0
 
 
 def load(path: Path) -> tuple[Kernels, ...]:

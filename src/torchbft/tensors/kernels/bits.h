@@ -12,17 +12,15 @@ TARGET static inline void NAME(decode_piece)(const Payloads *payloads, int64_t r
     read_bits(payloads->negative[row], piece, &negative);
     if (has_only_signs(payloads, row, piece)) {
         for (int32_t byte = 0; 8 * byte < piece->count; byte++)
-            UNROLLED for (int32_t k = 0; k < 8; k++)
-                out[8 * byte + k] = scale * SIGNS[signs[byte]][k];
+            ((Eight *)out)[byte] = scale * SIGNS[signs[byte]];
         return;
     }
     read_bits(payloads->outer[row], piece, &outer);
     read_bits(payloads->idle[row], piece, &idle);
-    for (int32_t byte = 0; 8 * byte < piece->count; byte++)
-        UNROLLED for (int32_t k = 0; k < 8; k++) { /* adding zero turns -0 into +0 */
-            float level = SIGNS[signs[byte]][k] * MAGNITUDES[wide[byte]][k] * USED[unused[byte]][k];
-            out[8 * byte + k] = scale * (level + 0.0f);
-        }
+    for (int32_t byte = 0; 8 * byte < piece->count; byte++) {
+        const Eight levels = SIGNS[signs[byte]] * MAGNITUDES[wide[byte]] * USED[unused[byte]];
+        ((Eight *)out)[byte] = scale * (levels + 0.0f); /* adding zero turns -0 into +0 */
+    }
 }
 
 TARGET static void NAME(decode)(const Payloads *payloads, int64_t first_row, int64_t rows,
@@ -136,6 +134,24 @@ TARGET static inline void NAME(append_medians)(Bits *rows, int64_t n) {
     rows[n] = planes[top] | is_tie, rows[n + 1] = planes[top];
 }
 
+/* Add the inner products of rows of signs, times a factor, to a lower triangle. */
+TARGET static void NAME(add_sign_products)(const uint64_t *rows, int64_t n, int32_t columns,
+                                           double factor, double *restrict products) {
+    int32_t differing[COLUMNS];
+    for (int64_t i = 0; i < n; i++)
+        for (int64_t first = 0, count; first <= i; first += count, products += count) {
+            const uint64_t *own = rows + i * WORDS, *other = rows + first * WORDS;
+            count = AT_MOST(COLUMNS, i + 1 - first);
+            for (int32_t j = 0; j < count; j++, other += WORDS) {
+                differing[j] = 0;
+                UNROLLED for (int32_t word = 0; word < WORDS; word++)
+                    differing[j] += __builtin_popcountll(own[word] ^ other[word]);
+            }
+            for (int32_t j = 0; j < count; j++)
+                products[j] += factor * (columns - 2 * differing[j]);
+        }
+}
+
 /* Write the lower triangle of the products of the n updates and their two medians in one block.
  * Return 0 unless the updates have equal scales, which rounding to the block's grid would keep. */
 TARGET static int32_t NAME(sign_products)(const Payloads *payloads, int64_t start, int64_t stop,
@@ -167,16 +183,7 @@ TARGET static int32_t NAME(sign_products)(const Payloads *payloads, int64_t star
         highest = bits >> MANTISSA_BITS > highest ? bits >> MANTISSA_BITS : highest;
         NAME(append_medians)(rows, n);
         const double square = (double)*scales * *scales;
-        double *product = products;
-        for (int64_t i = 0; i < n + 2; i++) {
-            const Bits own = rows[i];
-            for (int64_t j = 0; j <= i; j++) {
-                int32_t differing = 0;
-                UNROLLED for (int32_t word = 0; word < WORDS; word++)
-                    differing += __builtin_popcountll(own[word] ^ rows[j][word]);
-                *product++ += square * (visible - 2 * differing);
-            }
-        }
+        NAME(add_sign_products)((const uint64_t *)rows, n + 2, visible, square, products);
     }
     /* A centred value is up to twice the largest scale, which leaves 19 of the grid's 20 bits. The
      * smallest scale needs 8. Outside the other two limits, the general kernel has special cases. */

@@ -339,6 +339,13 @@ EXPORT int64_t tb_top_k(int32_t level, const int32_t *values, int64_t n, int32_t
     return RUN(level, top_k, values, n, width, k, least, scratch, out);
 }
 
+/* Look up n bytes in a table, like bytes.translate, which holds the GIL and is slower. */
+EXPORT void tb_translate(const uint8_t *from, int64_t n, const uint8_t *table,
+                         uint8_t *restrict out) {
+    UNROLLED for (int64_t i = 0; i < n; i++)
+        out[i] = table[from[i]];
+}
+
 /* Write one index in each of n stripes of a mask, as MaskCodec does without kernels. */
 EXPORT void tb_stripe_indices(const uint8_t *stream, int64_t n, const uint8_t *offsets,
                               int64_t width, int64_t *restrict out) {
@@ -414,23 +421,26 @@ EXPORT void tb_step_span(int32_t level, const TensorStep *step, int64_t start, i
         next_momentum);
 }
 
-/* Find the matrix that orthogonalizes one block.
+/* Find what orthogonalizes the blocks first..last of a tall matrix.
  *
- * mixing: 64 x 64 values, aligned to 64 bytes, in a layout that depends on the level.
- * span_grids: one value for each 4096 lines. They are 0 for a block of zeros. */
-EXPORT void tb_block_mixing(int32_t level, const TensorStep *step, int64_t block, void *scratch,
-                            double *mixing, double *span_grids) {
-    RUN(level, block_mixing, step, block, scratch, mixing, span_grids);
+ * mixings: 64 x 64 values for each block of the matrix, aligned to 64 bytes. Their order depends on
+ *   the level.
+ * span_grids: for each block, one value per 4096 lines. They are 0 for a block of zeros. */
+EXPORT void tb_find_mixings(int32_t level, const TensorStep *step, int64_t first, int64_t last,
+                            double *mixings, double *span_grids, void *scratch) {
+    const int64_t spans = (step->stripes.rows + BLOCK_COLUMNS - 1) / BLOCK_COLUMNS;
+    for (int64_t block = first; block < last; block++)
+        RUN(level, block_mixing, step, block, scratch, mixings + block * BLOCK_SIDE * BLOCK_SIDE,
+            span_grids + block * spans);
 }
 
-/* Like tb_step_span for up to 64 rows from `top`, a multiple of 64, which are orthogonalized first.
- * mixings and span_grids have the results of tb_block_mixing for the blocks that those rows cross:
- * all of a tall matrix, or one of a wide one. */
-EXPORT void tb_step_slab(int32_t level, const TensorStep *step, int64_t top, const double *mixings,
-                         const double *span_grids, void *scratch, const float *weights,
+/* Like tb_step_span for the rows first..last, which are orthogonalized. They begin with a multiple
+ * of 64. A tall matrix needs the results of tb_find_mixings, and a wide one room for one block's. */
+EXPORT void tb_step_rows(int32_t level, const TensorStep *step, int64_t first, int64_t last,
+                         double *mixings, double *span_grids, void *scratch, const float *weights,
                          const float *momentum, float *next_weights, float *next_momentum) {
-    RUN(level, step_slab, step, top, mixings, span_grids, scratch, weights, momentum, next_weights,
-        next_momentum);
+    RUN(level, step_rows, step, first, last, mixings, span_grids, scratch, weights, momentum,
+        next_weights, next_momentum);
 }
 
 /* Add a span of an update to the residual, and move the values that are sent into a scale code and

@@ -12,10 +12,10 @@
 #define SMALLEST_MAGNITUDE (27 << 23)
 #define LARGEST_SCALE 0x7B80
 
-/* The values of a tensor that are sent: one in each stripe of `parts`, which is at
- * offsets[stream[stripe]]. If stream is NULL, parts is 1. */
+/* The values of a tensor that are sent: one in each stripe of `parts`, at its offset. If offsets is
+ * NULL, parts is 1. */
 typedef struct {
-    const uint8_t *stream, *offsets;
+    const uint8_t *offsets;
     int64_t count, parts, rows, width;
 } Stripes;
 
@@ -23,21 +23,23 @@ typedef struct {
  * how many there are. *first becomes the stripe of the first. positions needs 2 spare entries. */
 static inline int32_t locate(const Stripes *stripes, int64_t start, int32_t length, int64_t *first,
                              int32_t *restrict positions) {
-    const uint8_t *stream = stripes->stream, *offsets = stripes->offsets;
-    const int64_t parts = stripes->parts, count = stripes->count;
-    if (stream == NULL) {
+    const uint8_t *offsets = stripes->offsets;
+    const uint32_t parts = stripes->parts;
+    if (offsets == NULL) {
         for (int32_t i = 0; i < length; i++)
             positions[i] = i;
         *first = start;
         return length;
     }
     int64_t stripe = start / parts;
-    int32_t base = stripe * parts - start, found = 0;
-    if (base && stripe < count && base + offsets[stream[stripe]] < 0)
+    int32_t base = stripe * parts - start;
+    if (base && stripe < stripes->count && base + offsets[stripe] < 0)
         stripe++, base += parts;
+    const int64_t begun = (length - base + parts - 1) / parts;
+    const int32_t found = AT_MOST(begun, stripes->count - stripe);
+    for (int32_t i = 0; i < found; i++)
+        positions[i] = base + i * parts + offsets[stripe + i];
     *first = stripe;
-    for (; base < length && stripe < count; stripe++, base += parts)
-        positions[found++] = base + offsets[stream[stripe]];
     return found - (found && positions[found - 1] >= length);
 }
 
@@ -56,21 +58,15 @@ static inline double rounder_of(double largest) {
  * so that a sparse matrix occupies few cache lines. */
 typedef struct {
     double values[BLOCK_SIDE][BLOCK_SIDE];
-    uint8_t columns[BLOCK_SIDE][BLOCK_SIDE];
+    uint16_t columns[BLOCK_SIDE][BLOCK_SIDE];
     int32_t counts[BLOCK_SIDE];
 } SparseTile;
-
-static inline void append(SparseTile *tile, int32_t row, int32_t column, double value) {
-    int32_t at = tile->counts[row]++;
-    tile->values[at][row] = value;
-    tile->columns[at][row] = column;
-}
 
 /* WEAKEST and EVEN_ENOUGH in step/orthogonalize.py. */
 #define WEAKEST 0.2
 #define EVEN_ENOUGH 0.7
 
-/* The scratch space of tb_block_mixing and tb_step_slab. */
+/* The scratch space of the outer step. */
 typedef struct {
     SparseTile sparse;
     double tiles[5][BLOCK_SIDE * BLOCK_SIDE];
@@ -206,9 +202,10 @@ static inline int32_t has_only_signs(const Payloads *payloads, int64_t row, cons
 #define BYTES_128(b, s, c) BYTES_64(b, s, c), BYTES_64(b + 64, s, c)
 #define BY_BYTE(set, clear) {BYTES_128(0, set, clear), BYTES_128(128, set, clear)}
 static const double WIDE_SIGNS[256][8] __attribute__((aligned(64))) = BY_BYTE(-1.0, 1.0);
-static const float SIGNS[256][8] = BY_BYTE(-1.0f, 1.0f);
-static const float MAGNITUDES[256][8] = BY_BYTE(3.0f, 1.0f);
-static const float USED[256][8] = BY_BYTE(0.0f, 1.0f);
+typedef float Eight __attribute__((vector_size(32), aligned(4), may_alias));
+static const Eight SIGNS[256] = BY_BYTE(-1.0f, 1.0f);
+static const Eight MAGNITUDES[256] = BY_BYTE(3.0f, 1.0f);
+static const Eight USED[256] = BY_BYTE(0.0f, 1.0f);
 
 /* One tensor of a member's update, and of its residual before and after the round. shift is the
  * residual that the round's start was shifted by. It, before and idle_rows may be NULL, and after

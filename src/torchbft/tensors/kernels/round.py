@@ -15,6 +15,7 @@ from typing import Any, NamedTuple
 
 import numpy as np
 from numpy.typing import NDArray
+from torch import Tensor
 
 from torchbft.tensors.workspace import aligned_empty, scratch
 
@@ -25,10 +26,13 @@ BLOCK_SIDE, BLOCK_LINES, GROUP = 64, 4096, 256
 _P, _I, _L, _F = ctypes.c_void_p, ctypes.c_int32, ctypes.c_int64, ctypes.c_float
 
 
-def _address(array: Array | None) -> int:
+def address_of(array: Array | None) -> int:
+    """Return the address of a contiguous array, or 0 for None."""
     if array is None:
         return 0
     assert array.flags.c_contiguous, "the kernels read contiguous memory"
+    if array.size and array.flags.writeable:  # four times faster
+        return ctypes.addressof(ctypes.c_char.from_buffer(array.data))
     return int(array.__array_interface__["data"][0])
 
 
@@ -37,14 +41,14 @@ class _Struct(ctypes.Structure):
 
     def __init__(self, *fields: Any) -> None:
         self.kept = fields
-        super().__init__(*(_address(x) if isinstance(x, np.ndarray) else x for x in fields))
+        super().__init__(*(address_of(x) if isinstance(x, np.ndarray) else x for x in fields))
 
 
 class Stripes(_Struct):
     """The values of a tensor that are sent."""
 
     _fields_ = (
-        *((name, _P) for name in ("stream", "offsets")),
+        ("offsets", _P),
         *((name, _L) for name in ("count", "parts", "rows", "width")),
     )
 
@@ -97,13 +101,13 @@ class Payloads(_Struct):
         assert (scales_GN.size, scales_GN.dtype, edges_E.dtype) == (groups * n, "f4", "i8")
         packed = (each for own in (*bits, [hidden]) for each in own if each is not None)
         assert all(8 * len(each) >= edges_E[-1] for each in packed), "a bit for every value"
-        pointers = np.array([[*map(_address, own)] for own in bits], np.uintp).T.copy()
+        pointers = np.array([[*map(address_of, own)] for own in bits], np.uintp).T.copy()
         super().__init__(*pointers, hidden, scales_GN, edges_E, n, groups)
         self.bits = bits
 
 
 class Mixings(NamedTuple):
-    """What ``block_mixing`` finds for each of some blocks."""
+    """What orthogonalizes each of some blocks."""
 
     matrices_K: Array
     grids_K: Array
@@ -134,28 +138,33 @@ class RoundKernels:
         self._run_mean = bind("run_mean", None, _I, _P, _L, _L, _P, _L, _P, _P)
         self._step_bytes = bind("step_scratch", _L)()
         self._span = bind("step_span", None, _I, step, _L, _L, *[_P] * 5)
-        self._mixing = bind("block_mixing", None, _I, step, _L, _P, _P, _P)
-        self._slab = bind("step_slab", None, _I, step, _L, *[_P] * 7)
+        self._mixings = bind("find_mixings", None, _I, step, _L, _L, _P, _P, _P)
+        self._rows = bind("step_rows", None, _I, step, _L, _L, *[_P] * 7)
+        self._translate = bind("translate", None, _P, _L, _P, _P)
         self._encode = bind("encode_signs", _I, _I, ctypes.POINTER(TensorUpdate), _L, _L, _P, _P)
 
     def decode(self, payloads: Payloads, rows: range, span: slice, out_NB: Array) -> None:
         """Write the float32 values of consecutive payloads in a span."""
         where = (rows.start, len(rows), span.start, span.stop)
-        self._decode(self._level, payloads, *where, _address(out_NB))
+        self._decode(self._level, payloads, *where, address_of(out_NB))
 
     def count_per_group(self, packed: Array, edges_E: Array) -> Array:
         """Return the number of set bits in each group."""
         assert 8 * len(packed) >= edges_E[-1], "a bit for every value"
         counts_G = np.empty(len(edges_E) - 1, np.int64)
         self._count(
-            self._level, _address(packed), _address(edges_E), len(counts_G), _address(counts_G)
+            self._level,
+            address_of(packed),
+            address_of(edges_E),
+            len(counts_G),
+            address_of(counts_G),
         )
         return counts_G
 
     def weighted_sum(self, payloads: Payloads, weights_N: Array, span: slice, out_B: Array) -> None:
         """Write the exact float32 sum of the payloads in a span, given float64 weights."""
         buffer = scratch(self._bits_scratch(payloads.n))
-        weights, out = _address(weights_N), _address(out_B)
+        weights, out = address_of(weights_N), address_of(out_B)
         self._weighted(self._level, payloads, weights, span.start, span.stop, buffer, out)
 
     def block_grams(
@@ -165,39 +174,49 @@ class RoundKernels:
         size, buffer = payloads.n + 1, scratch(self._bits_scratch(payloads.n))
         grams_KTT = np.empty((-(-(span.stop - span.start) // width), size, size))
         where = (span.start, span.stop, width)
-        is_done = self._gram(self._level, payloads, *where, is_centred, buffer, _address(grams_KTT))
+        is_done = self._gram(
+            self._level, payloads, *where, is_centred, buffer, address_of(grams_KTT)
+        )
         return grams_KTT if is_done else None
 
     def run_squares(self, block_NB: Array, counts_R: Array) -> Array:
         """Compute ``row_bounds._run_squares``."""
         found_NR = np.empty((len(block_NB), len(counts_R)))
-        runs = (_address(counts_R), len(counts_R))
-        self._run_squares(_address(block_NB), *block_NB.shape, *runs, _address(found_NR))
+        runs = (address_of(counts_R), len(counts_R))
+        self._run_squares(address_of(block_NB), *block_NB.shape, *runs, address_of(found_NR))
         return found_NR
 
     def run_mean(self, block_NB: Array, counts_R: Array, factors_NR: Array) -> Array:
         """Compute ``row_bounds._run_mean``."""
         mean_B = np.empty(block_NB.shape[1], np.float32)
-        runs = (_address(counts_R), len(counts_R), _address(factors_NR))
-        self._run_mean(self._level, _address(block_NB), *block_NB.shape, *runs, _address(mean_B))
+        runs = (address_of(counts_R), len(counts_R), address_of(factors_NR))
+        self._run_mean(
+            self._level, address_of(block_NB), *block_NB.shape, *runs, address_of(mean_B)
+        )
         return mean_B
 
-    def step_span(self, step: TensorStep, span: slice, vectors: Sequence[Array]) -> None:
+    def step_span(self, step: TensorStep, span: slice, vectors: Sequence[Tensor]) -> None:
         """Step a span. ``vectors`` are its weights and momentum, and room for the next ones."""
         where = (span.start, span.stop - span.start)
-        self._span(self._level, step, *where, scratch(self._step_bytes), *map(_address, vectors))
+        self._span(
+            self._level, step, *where, scratch(self._step_bytes), *map(Tensor.data_ptr, vectors)
+        )
 
-    def block_mixing(self, step: TensorStep, block: int, out: Mixings, index: int) -> None:
-        """Write what orthogonalizes a block to one entry of ``out``."""
-        places = (_address(each_K[index]) for each_K in out)
-        self._mixing(self._level, step, block, scratch(self._step_bytes), *places)
+    def find_mixings(self, step: TensorStep, blocks: slice, out: Mixings) -> None:
+        """Write what orthogonalizes some blocks of a tall matrix."""
+        where = (blocks.start, blocks.stop, *map(address_of, out))
+        self._mixings(self._level, step, *where, scratch(self._step_bytes))
 
-    def step_slab(
-        self, step: TensorStep, top: int, mixings: Mixings, vectors: Sequence[Array]
+    def step_rows(
+        self, step: TensorStep, rows: slice, mixings: Mixings, vectors: Sequence[Tensor]
     ) -> None:
-        """Like ``step_span`` for the rows from ``top``, which cross the blocks of ``mixings``."""
-        buffer = scratch(self._step_bytes)
-        self._slab(self._level, step, top, *map(_address, mixings), buffer, *map(_address, vectors))
+        """Like ``step_span`` for rows that are orthogonalized."""
+        where = (rows.start, rows.stop, *map(address_of, mixings), scratch(self._step_bytes))
+        self._rows(self._level, step, *where, *map(Tensor.data_ptr, vectors))
+
+    def translate(self, data: bytes, table: bytes, out: Array) -> None:
+        """Write ``data.translate(table)``."""
+        self._translate(data, len(data), table, address_of(out))
 
     def encode_signs(self, update: TensorUpdate, span: slice) -> tuple[int, Array, Array] | None:
         """Return a span's number of sent values, codes and signs, or None for NaN or Inf."""
@@ -205,6 +224,6 @@ class RoundKernels:
         count = min(-(-span.stop // stripes.parts), stripes.count) - span.start // stripes.parts
         codes_G = np.empty(-(-count // GROUP), np.uint16)
         negative = np.empty(len(codes_G) * GROUP // 8, np.uint8)
-        outputs = map(_address, (codes_G, negative))
+        outputs = map(address_of, (codes_G, negative))
         is_finite = self._encode(self._level, update, span.start, span.stop, *outputs)
         return (count, codes_G, negative) if is_finite else None

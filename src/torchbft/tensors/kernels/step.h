@@ -64,7 +64,7 @@ TARGET static void NAME(find_peaks)(const TensorStep *step, int64_t first_side, 
         const float *values = step->values + first;
         if (is_tall) {
             READ_AHEAD(values, ahead), READ_AHEAD(values, ahead + found);
-            READ_AHEAD((uintptr_t)stripes->stream + first, ahead / 4);
+            READ_AHEAD((uintptr_t)stripes->offsets + first, ahead / 4);
             for (int32_t i = 0; i < found; i++) {
                 float size = __builtin_fabsf(values[i]), peak = peaks[positions[i]];
                 peaks[positions[i]] = size > peak ? size : peak;
@@ -80,32 +80,68 @@ TARGET static void NAME(find_peaks)(const TensorStep *step, int64_t first_side, 
     }
 }
 
-/* Quantise a tile on one grid per side. With a dense tile, write it there with a row per line, and
- * to the sparse one with a row per side. Without, write the sparse one with a row per line. */
+/* Quantise a tile. For a Gram matrix each side has a grid, the sparse tile gets a row per side, and
+ * the dense one a row per line. Otherwise there is one grid, and the sparse tile gets the lines. */
 TARGET static inline __attribute__((always_inline)) void
-NAME(read_tile)(const TensorStep *step, const int32_t is_tall, int64_t top, int64_t left,
-                const double *grids, SparseTile *sparse, double *restrict dense) {
+NAME(read_tile)(const TensorStep *step, const int32_t is_gram, const int32_t is_tall, int64_t top,
+                int64_t left, const double *grids, SparseTile *sparse, double *restrict dense) {
     const Stripes *stripes = &step->stripes;
-    const int32_t rows = AT_MOST(BLOCK_SIDE, stripes->rows - top);
+    const uint32_t rows = AT_MOST(BLOCK_SIDE, stripes->rows - top);
     const int32_t columns = AT_MOST(BLOCK_SIDE, stripes->width - left);
     int32_t positions[BLOCK_SIDE + 2];
     __builtin_memset(sparse->counts, 0, sizeof sparse->counts);
-    if (dense)
+    if (is_gram)
         __builtin_memset(dense, 0, BLOCK_SIDE * BLOCK_SIDE * sizeof *dense);
-    for (int32_t row = 0; row < rows; row++) {
+    for (uint32_t row = 0; row < rows; row++) {
         if (step->rare_rows[top + row])
             continue;
         int64_t first;
         const int32_t found =
             locate(stripes, (top + row) * stripes->width + left, columns, &first, positions);
         const float *values = step->values + first;
+        const double own = grids[is_gram ? row : 0], shared = *grids;
         READ_AHEAD(values, 2 * found);
         for (int32_t i = 0; i < found; i++) {
-            const uint32_t side = is_tall ? positions[i] : row, line = is_tall ? row : positions[i];
-            const double grid = grids[dense ? side : 0], value = (values[i] + grid) - grid;
-            if (dense)
-                dense[PLACE(line, side)] = value;
-            append(sparse, dense ? side : line, dense ? line : side, value);
+            const uint32_t column = positions[i];
+            const double grid = !is_gram ? shared : is_tall ? grids[column] : own;
+            const double value = (values[i] + grid) - grid;
+            if (is_gram)
+                dense[is_tall ? PLACE(row, column) : PLACE(column, row)] = value;
+            if (is_gram != is_tall) {
+                sparse->values[i][row] = value, sparse->columns[i][row] = column;
+                continue;
+            }
+            const int32_t entry = sparse->counts[column]++;
+            sparse->values[entry][column] = value, sparse->columns[entry][column] = row;
+        }
+        if (is_gram != is_tall)
+            sparse->counts[row] = found;
+    }
+}
+
+/* NAME(product) for square matrices. In a whole tile, the values of a column are in the same few
+ * cache sets, so the right factor's columns are copied first. */
+TARGET static void NAME(square_product)(const double *left, const double *right, int32_t n,
+                                        double *restrict out) {
+    if (n < BLOCK_SIDE) {
+        NAME(product)(left, right, n, n, n, out);
+        return;
+    }
+    for (int32_t j = 0; j < BLOCK_SIDE; j += 2 * DOUBLES) {
+        VD columns[BLOCK_SIDE][2];
+        for (int32_t k = 0; k < BLOCK_SIDE; k++)
+            __builtin_memcpy(columns[k], right + k * BLOCK_SIDE + j, sizeof columns[k]);
+        for (int32_t i = 0; i < BLOCK_SIDE; i += 4) {
+            VD sums[4][2] = {{{0.0}}};
+            _Pragma("GCC unroll 4") for (int32_t k = 0; k < BLOCK_SIDE; k++)
+                UNROLLED for (int32_t row = 0; row < 4; row++) {
+                    sums[row][0] += left[(i + row) * BLOCK_SIDE + k] * columns[k][0];
+                    sums[row][1] += left[(i + row) * BLOCK_SIDE + k] * columns[k][1];
+                }
+            UNROLLED for (int32_t row = 0; row < 4; row++) {
+                VD *to = (VD *)(out + (i + row) * BLOCK_SIDE + j);
+                to[0] = sums[row][0], to[1] = sums[row][1];
+            }
         }
     }
 }
@@ -133,12 +169,12 @@ TARGET static void NAME(whiten)(double *gram, int32_t n, double *out) {
         for (int32_t i = 0; i < n; i++)
             factor[i * n + i] = linear - gram[i * n + i] * cubic;
         if (low > weakest) /* at first it is the identity */
-            NAME(product)(factor, mixing, n, n, n, spare);
+            NAME(square_product)(factor, mixing, n, spare);
         __builtin_memcpy(mixing, low > weakest ? spare : factor, n * n * sizeof *mixing);
         low *= linear - cubic * low * low;
-        NAME(product)(factor, gram, n, n, n, spare);
+        NAME(square_product)(factor, gram, n, spare);
         if (low < EVEN_ENOUGH)
-            NAME(product)(spare, factor, n, n, n, gram);
+            NAME(square_product)(spare, factor, n, gram);
         else /* only the trace is still needed */
             for (int32_t i = 0; i < n; i++) {
                 gram[i * n + i] = 0.0;
@@ -181,9 +217,9 @@ TARGET static void NAME(block_mixing)(const TensorStep *step, int64_t block, voi
         __builtin_memset(exact, 0, sizeof work->tiles[0]);
         for (int64_t line = start; line < start + lines; line += BLOCK_SIDE) {
             if (is_tall)
-                NAME(read_tile)(step, 1, line, first, grids, &work->sparse, dense);
+                NAME(read_tile)(step, 1, 1, line, first, grids, &work->sparse, dense);
             else
-                NAME(read_tile)(step, 0, first, line, grids, &work->sparse, dense);
+                NAME(read_tile)(step, 1, 0, first, line, grids, &work->sparse, dense);
             NAME(add_triangle)(&work->sparse, dense, exact);
         }
         for (int32_t i = 0; i < sides; i++)
@@ -201,7 +237,7 @@ TARGET static void NAME(block_mixing)(const TensorStep *step, int64_t block, voi
 /* Write a span of the aggregate, of at most CHUNK values, with zeros where none was sent. */
 TARGET static void NAME(scatter)(const TensorStep *step, int64_t start, int32_t length,
                                  int32_t *positions, float *restrict out) {
-    if (step->stripes.stream == NULL) {
+    if (step->stripes.offsets == NULL) {
         __builtin_memcpy(out, step->values + start, length * sizeof *out);
         return;
     }
@@ -252,10 +288,10 @@ TARGET static void NAME(mix_tile)(const TensorStep *step, int64_t top, int64_t l
             NAME(scatter)(step, (top + row) * width + left, AT_MOST(BLOCK_SIDE, width - left),
                           work->positions, work->mixed[row] + to);
     } else if (is_tall) {
-        NAME(read_tile)(step, 1, top, left, grid, &work->sparse, NULL);
+        NAME(read_tile)(step, 0, 1, top, left, grid, &work->sparse, NULL);
         NAME(write_product)(&work->sparse, mixing, work->mixed[0] + to, CHUNK + LINE);
     } else {
-        NAME(read_tile)(step, 0, top, left, grid, &work->sparse, NULL);
+        NAME(read_tile)(step, 0, 0, top, left, grid, &work->sparse, NULL);
         NAME(write_product)(&work->sparse, mixing, work->transposed[0], BLOCK_SIDE);
         for (int32_t row = 0; row < BLOCK_SIDE; row += 4)
             for (int32_t column = 0; column < BLOCK_SIDE; column += 4)
@@ -263,20 +299,26 @@ TARGET static void NAME(mix_tile)(const TensorStep *step, int64_t top, int64_t l
     }
 }
 
-TARGET static void NAME(step_slab)(const TensorStep *step, int64_t top, const double *mixings,
-                                   const double *span_grids, void *scratch, const float *weights,
-                                   const float *momentum, float *next_weights,
+TARGET static void NAME(step_rows)(const TensorStep *step, int64_t first, int64_t last,
+                                   double *mixings, double *span_grids, void *scratch,
+                                   const float *weights, const float *momentum, float *next_weights,
                                    float *next_momentum) {
     StepScratch *work = (StepScratch *)aligned(scratch);
-    const int64_t width = step->stripes.width, rows = AT_MOST(BLOCK_SIDE, step->stripes.rows - top);
-    for (int64_t left = 0; left < width; left += CHUNK) {
-        const int32_t columns = AT_MOST(CHUNK, width - left);
-        for (int32_t to = 0; to < columns; to += BLOCK_SIDE)
-            NAME(mix_tile)(step, top, left + to, to, mixings, span_grids, work);
-        for (int64_t row = 0, at = left; row < rows; row++, at += width)
-            NAME(step_chunk)(step, top * width + at, columns,
-                             step->rare_rows[top + row] ? NULL : work->mixed[row], work,
-                             weights + at, momentum + at, next_weights + at, next_momentum + at);
+    const int64_t width = step->stripes.width;
+    for (int64_t top = first; top < last; top += BLOCK_SIDE) {
+        if (step->stripes.rows <= width)
+            NAME(block_mixing)(step, top / BLOCK_SIDE, scratch, mixings, span_grids);
+        for (int64_t left = 0; left < width; left += CHUNK) {
+            const int32_t columns = AT_MOST(CHUNK, width - left);
+            for (int32_t to = 0; to < columns; to += BLOCK_SIDE)
+                NAME(mix_tile)(step, top, left + to, to, mixings, span_grids, work);
+            for (int64_t row = top; row < AT_MOST(top + BLOCK_SIDE, last); row++) {
+                const float *mixed = step->rare_rows[row] ? NULL : work->mixed[row - top];
+                const int64_t at = (row - first) * width + left;
+                NAME(step_chunk)(step, row * width + left, columns, mixed, work, weights + at,
+                                 momentum + at, next_weights + at, next_momentum + at);
+            }
+        }
     }
 }
 

@@ -85,7 +85,7 @@ class Columns:
 
 def all_values(spec: TensorSpec) -> Stripes:
     """Return the stripes of a tensor that sends every value."""
-    return Stripes(None, None, spec.size, 1, spec.rows, spec.size // max(spec.rows, 1))
+    return Stripes(None, spec.size, 1, spec.rows, spec.size // max(spec.rows, 1))
 
 
 def pick(values_B: Tensor, indices: Array | None) -> Tensor:

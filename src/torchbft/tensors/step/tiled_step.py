@@ -13,14 +13,16 @@ from functools import partial
 
 from torch import Tensor
 
-from torchbft.tensors.exact import Array, spans
+from torchbft.tensors.exact import spans
 from torchbft.tensors.files.tensor_file import evict_tensor
 from torchbft.tensors.kernels.round import Mixings, RoundKernels, TensorStep
 from torchbft.tensors.layout import TensorSpec
 from torchbft.tensors.step.orthogonalize import BLOCK_SIDE
 from torchbft.tensors.step.state_stream import MOMENTUM, VALUES, BlockJob, BlockMemory, TensorBlock
-from torchbft.tensors.threads import JOB_VALUES, Jobs
+from torchbft.tensors.threads import Jobs
 
+SLAB_VALUES = 1 << 19
+"""The values of a job, unless 64 rows are more."""
 _VECTORS = (VALUES["parameter"], MOMENTUM)
 
 
@@ -48,55 +50,40 @@ class TiledStep:
 
     def plain_jobs(self) -> Iterator[BlockJob]:
         """Yield the jobs of a step without orthogonalization."""
-        for span in spans(self._spec.size, JOB_VALUES):
-            yield partial(self._run, span, self._step_span)
+
+        def step(span: slice, vectors: list[Tensor]) -> None:
+            self._kernels.step_span(self._step(), span, vectors)
+
+        return (partial(self._run, step, span) for span in spans(self._spec.size, SLAB_VALUES))
 
     def orthogonalizing_jobs(self, jobs: Jobs) -> Iterator[BlockJob]:
         """Yield the jobs of a matrix, after starting those that they wait for."""
         rows, width = self._spec.rows, self._spec.size // self._spec.rows
-        compute = self._step_wide
-        if rows > width:
-            mixings = Mixings.empty(-(-width // BLOCK_SIDE), rows)
-            batches = spans(len(mixings.grids_K), -(-JOB_VALUES // (BLOCK_SIDE * rows)))
-            found = [jobs.start(self._find_mixings, blocks, mixings) for blocks in batches]
-            compute = partial(self._step_tall, mixings, found)
-        slab_values = BLOCK_SIDE * width
-        for span in spans(self._spec.size, slab_values * max(JOB_VALUES // slab_values, 1)):
-            yield partial(self._run, span, compute)
+        shared = Mixings.empty(-(-width // BLOCK_SIDE), rows) if rows > width else None
+
+        def find(blocks: slice, out: Mixings) -> None:
+            self._kernels.find_mixings(self._step(), blocks, out)
+
+        found = []
+        if shared is not None:
+            batches = spans(len(shared.grids_K), -(-SLAB_VALUES // (BLOCK_SIDE * rows)))
+            found = [jobs.start(find, blocks, shared) for blocks in batches]
+
+        def step(span: slice, vectors: list[Tensor]) -> None:
+            for wait in found:
+                wait()
+            slab = slice(span.start // width, span.stop // width)
+            self._kernels.step_rows(self._step(), slab, shared or Mixings.empty(1, width), vectors)
+
+        slab_rows = BLOCK_SIDE * max(SLAB_VALUES // (BLOCK_SIDE * width), 1)
+        return (partial(self._run, step, x) for x in spans(self._spec.size, slab_rows * width))
 
     def _run(
-        self, span: slice, compute: Callable[[slice, list[Array]], None], memory: BlockMemory
+        self, step: Callable[[slice, list[Tensor]], None], span: slice, memory: BlockMemory
     ) -> Iterator[TensorBlock]:
         old = [values_T[span] for values_T in self._old]
         new = [memory(vector, self._spec, span) for vector in _VECTORS]
-        compute(span, [values_B.float().contiguous().numpy() for values_B in (*old, *new)])
+        step(span, [*(before_B.float().contiguous() for before_B in old), *new])
         for vector, before_B, after_B in zip(_VECTORS, old, new, strict=True):
             evict_tensor(before_B)
             yield TensorBlock(vector, self._spec, span, after_B)
-
-    def _step_span(self, span: slice, vectors: list[Array]) -> None:
-        self._kernels.step_span(self._step(), span, vectors)
-
-    def _find_mixings(self, blocks: slice, out: Mixings) -> None:
-        for block in range(blocks.start, blocks.stop):
-            self._kernels.block_mixing(self._step(), block, out, block)
-
-    def _step_tall(
-        self, mixings: Mixings, found: list[Callable[[], None]], span: slice, vectors: list[Array]
-    ) -> None:
-        for wait in found:
-            wait()
-        for top, own in self._slabs(span, vectors):
-            self._kernels.step_slab(self._step(), top, mixings, own)
-
-    def _step_wide(self, span: slice, vectors: list[Array]) -> None:
-        mixing = Mixings.empty(1, self._spec.size // self._spec.rows)
-        for top, own in self._slabs(span, vectors):
-            self._kernels.block_mixing(self._step(), top // BLOCK_SIDE, mixing, 0)
-            self._kernels.step_slab(self._step(), top, mixing, own)
-
-    def _slabs(self, span: slice, vectors: list[Array]) -> Iterator[tuple[int, list[Array]]]:
-        """Yield the first row of each 64 in a span, and their part of the vectors."""
-        width = self._spec.size // self._spec.rows
-        for slab in spans(span.stop - span.start, BLOCK_SIDE * width):
-            yield (span.start + slab.start) // width, [values_B[slab] for values_B in vectors]

@@ -9,7 +9,7 @@ Shape suffix: B values of one block.
 from __future__ import annotations
 
 import tempfile
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, contextmanager, nullcontext
 from functools import partial
 from pathlib import Path
@@ -19,7 +19,7 @@ import torch
 from torch import Tensor
 
 from torchbft.primitives.filemap import MIN_MAPPED_BYTES, map_file, shared_buffer
-from torchbft.pytorch.round.encoding.mask_encoder import encode_mask_
+from torchbft.pytorch.round.encoding.mask_encoder import EncodedSpan, encode_mask_
 from torchbft.pytorch.round.model_sync import Changes
 from torchbft.pytorch.sharding.box import Split
 from torchbft.pytorch.sharding.ranks import Ranks
@@ -28,7 +28,6 @@ from torchbft.storage.fsync import storage_error
 from torchbft.tensors.compression import BaseCodec, wire
 from torchbft.tensors.compression.base import SectionStream
 from torchbft.tensors.compression.mask import MaskCodec
-from torchbft.tensors.exact import all_finite
 from torchbft.tensors.files.state_root import tensor_view
 from torchbft.tensors.layout import AGREED_DTYPES, Kind, StateLayout
 from torchbft.tensors.update import NON_FINITE_PARAMETERS, Update, buffers_error
@@ -77,6 +76,7 @@ class UpdateEncoder:
         live: Mapping[str, Tensor],
         totals: Mapping[str, Tensor] | Changes,
         turn: int,
+        encoded: Mapping[str, Sequence[EncodedSpan | None]] | None = None,
     ) -> EncodedUpdate:
         """Encode an update. A large payload is valid until the next call.
 
@@ -86,19 +86,21 @@ class UpdateEncoder:
             totals: The values to send. A lossy codec needs flat tensors, and leaves in them what it
                 does not send.
             turn: The number of earlier rounds that counted.
+            encoded: See ``encode_mask_``.
         """
         ranks = self._ranks
         section = None
         if isinstance(self._codec, MaskCodec) and not callable(totals):
-            is_finite = all(map(all_finite, totals.values()))
-            if ranks.any([not is_finite])[0]:
+            section = encode_mask_(
+                self._codec, totals, self._splits, layout, turn, ranks, encoded or {}
+            )
+            if section is None:
                 return _without_payload(NON_FINITE_PARAMETERS)
-            section = encode_mask_(self._codec, totals, self._splits, layout, turn, ranks)
         shards = self._shards(layout, live, totals)
-        encoded = assemble(ranks, shards, partial(self._payload, layout, section, turn))
-        if encoded is None:
-            encoded = _without_payload("")
-        return EncodedUpdate(encoded.payload, ranks.broadcast(encoded.fault))
+        written = assemble(ranks, shards, partial(self._payload, layout, section, turn))
+        if written is None:
+            written = _without_payload("")
+        return EncodedUpdate(written.payload, ranks.broadcast(written.fault))
 
     def gather(self, layout: StateLayout, live: Mapping[str, Tensor], changes: Changes) -> Update:
         """Return a whole update, in a member of one process."""

@@ -4,40 +4,48 @@ Each rank holds its own box of it, on the model's device, and updates that in pl
 rejected round it is read again from the member's directory. Without a saved copy, the previous
 residual stays in memory until the round is settled.
 
+A member that saves its state only every few rounds does not save its residual, since a restart
+would nearly always find it outdated. It keeps the previous one in host memory.
+
 Shape suffixes: D parameter values, B values of one block.
 """
 
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Mapping
-from dataclasses import dataclass, replace
+from collections.abc import Callable, Iterator, Mapping
+from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
-from typing import Any, NamedTuple, TypeVar
+from typing import NamedTuple
 
 import torch
 from torch import Tensor
 
 from torchbft.pytorch.round.encoding.residual_store import (
+    RESIDUAL,
     SETTLED_FILE,
     SUBMITTED_FILE,
+    UPDATE,
     UPDATE_FILE,
     ResidualStore,
     RoundResidual,
 )
 from torchbft.pytorch.round.model_sync import Changes, ModelSync
-from torchbft.pytorch.sharding.box import Split, block_values
+from torchbft.pytorch.sharding.box import CPU_BLOCK_VALUES, Split, block_values
 from torchbft.pytorch.sharding.ranks import Ranks
-from torchbft.pytorch.sharding.whole import MESSAGE_VALUES, FlatVector, Shard, assemble
+from torchbft.pytorch.sharding.whole import Shard
 from torchbft.tensors.compression import BaseCodec
 from torchbft.tensors.compression.lowbit import LowBitCodec
 from torchbft.tensors.dtensors import local_values
 from torchbft.tensors.exact import spans
-from torchbft.tensors.files.tensor_file import evict_tensor
+from torchbft.tensors.files.tensor_file import STREAMED_VALUES
 from torchbft.tensors.layout import StateLayout
 
-_T = TypeVar("_T")
+_Boxes = Callable[[str], Tensor]
+"""Returns this rank's flat box of a parameter, on the CPU. It may be collective."""
+_Fused = Callable[[str, Tensor | None, float, Tensor], bool]
+"""See ``OnePassEncoder.encode_``."""
 
 _NO_ROUND = -1
 """The round of a missing file, which is earlier than any other."""
@@ -46,6 +54,7 @@ _NO_ROUND = -1
 class _ResidualBackup(NamedTuple):
     values: dict[str, Tensor]
     layout: StateLayout
+    is_copy: bool = False
 
 
 @dataclass
@@ -56,7 +65,7 @@ class _Submitted:
         before: The previous residual, or None if it is only in the settled file.
         is_saved: The submitted file holds this round.
         is_loaded: The residual in memory includes this round. False after a restart.
-        update_D: On rank 0, the update that a rejection adds to the residual.
+        update: The update that a rejection adds to the residual.
     """
 
     round: int
@@ -64,7 +73,7 @@ class _Submitted:
     before: _ResidualBackup | None
     is_saved: bool = False
     is_loaded: bool = True
-    update_D: Tensor | None = None
+    update: _Boxes | None = None
 
 
 class ErrorFeedback:
@@ -79,6 +88,7 @@ class ErrorFeedback:
         folder: The member's directory on rank 0, or None to keep nothing.
         run_id: The run's id.
         keeps_rejected: Add a rejected update to the residual.
+        saves: The member saves its state in every round.
 
     Attributes:
         values: The flat float32 residual of this rank's box of each parameter; zero if missing.
@@ -97,14 +107,17 @@ class ErrorFeedback:
         folder: Path | None,
         run_id: bytes,
         keeps_rejected: bool,
+        saves: bool = True,
     ) -> None:
         self._codec = codec
         self._sync = sync
         self._ranks = ranks
         self._splits = splits
-        self.store = ResidualStore(folder, run_id)
+        self.store = ResidualStore(folder, run_id, ranks)
         self._keeps_rejected = keeps_rejected
-        self._has_folder = ranks.broadcast(folder is not None)
+        self._saves = saves and self.store.is_enabled
+        self._copies_to_host = self.store.is_enabled and not (saves or codec.lossless)
+        self._host_copies: dict[tuple[str, str], Tensor] = {}
         self.values: dict[str, Tensor] = {}
         self.layout = layout
         self._is_saved = False
@@ -125,16 +138,15 @@ class ErrorFeedback:
     def restore(self) -> None:
         """Read what an earlier process saved."""
         settled_round = self._load(SETTLED_FILE)
-        found, layout = self._read(SUBMITTED_FILE)
-        round = self._round_of(found)
-        if layout is not None and round > settled_round:
+        found = self.store.read(SUBMITTED_FILE, self.layout)
+        if found is not None and found.round > settled_round:
             self._submitted = _Submitted(
-                round,
-                layout,
+                found.round,
+                found.layout,
                 before=_ResidualBackup(self.values, self.layout),
                 is_saved=True,
                 is_loaded=False,
-                update_D=found.update_D if found else None,
+                update=self._update_in(found),
             )
 
     def adopt(self, layout: StateLayout, values: Mapping[str, Tensor]) -> None:
@@ -145,25 +157,36 @@ class ErrorFeedback:
         for name, own in self.values.items():
             own.copy_(values[name])
 
-    def add(self, round: int, layout: StateLayout, changes: Changes) -> dict[str, Tensor] | None:
+    def add(
+        self, round: int, layout: StateLayout, changes: Changes, encode_: _Fused = lambda *_: False
+    ) -> dict[str, Tensor] | None:
         """Add an update to the decayed residual, and return the totals that are to be encoded.
 
         A tensor that the update omits loses its residual. Returns None if the totals are just the
-        update, and the codec will leave nothing of them.
+        update, and the codec will leave nothing of them. ``encode_`` may take a tensor over.
         """
+        if not self._saves:
+            self.store.clear()  # an earlier process's residual is about to be outdated
+            self._is_saved = False
         submitted = _Submitted(round, layout, self._backup())
         self._submitted = submitted
         if self._codec.lossless and not self.values:
             return None
         if self._keeps_rejected:
-            submitted.update_D = self._set_update_aside(round, layout, changes)
+            submitted.update = self._set_update_aside(round, layout, changes)
             submitted.before = self._backup()  # a failed write has deleted the settled file
-        # The residual is overwritten only if ``undo`` can read it again.
+        # The residual is overwritten only if ``undo`` can find it elsewhere.
         reused = self.values if submitted.before is None else {}
+        if self._copies_to_host:
+            reused = self.values
+            copies = {k: self._on_host(RESIDUAL, k, x.__getitem__) for k, x in reused.items()}
+            submitted.before = _ResidualBackup(copies, self.layout, is_copy=True)
         totals = self._zeros(layout, reused)
         for name, total in totals.items():
             old = self.values.get(name)
             decay = self._decay(name, layout)
+            if encode_(name, old, decay, total):
+                continue
             for span in spans(len(total), block_values(total.device)):
                 change_B = changes(name, span)  # first, since it depends on the old residual
                 if old is not None:
@@ -182,9 +205,11 @@ class ErrorFeedback:
         submitted = self._submitted
         assert submitted is not None, "add has been called"
         if self._codec.lossless and not self.values:
-            submitted.update_D = payload_D if self._keeps_rejected else None
-        elif self._has_folder:
-            values = None if self._codec.lossless else self.values
+            if self._keeps_rejected:
+                update = RoundResidual.of_update(payload_D, submitted.layout, self._ranks)
+                submitted.update = self._update_in(update)
+        elif self._saves:
+            values = {} if self._codec.lossless else self.values
             submitted.is_saved = self._save(SUBMITTED_FILE, submitted.round, values)
 
     def undo(self) -> None:
@@ -195,14 +220,18 @@ class ErrorFeedback:
         self._submitted = None
         if submitted.before is None:
             self._load(SETTLED_FILE)
+        elif submitted.before.is_copy:
+            self.values = {}  # frees the device's memory first
+            self.adopt(submitted.before.layout, submitted.before.values)
         else:
-            self.values, self.layout = submitted.before
+            self.values, self.layout, _ = submitted.before
 
     def forget(self) -> None:
         """Drop the residual and its files. Not collective."""
         self.values = {}
         self._is_saved = False
         self._submitted = None
+        self._host_copies = {}
         self.store.clear()
 
     def catch_up(self, round: int, last_accepted: int) -> None:
@@ -231,10 +260,7 @@ class ErrorFeedback:
         self._submitted = None
         if not submitted.is_loaded:
             self._load(SUBMITTED_FILE)
-        if submitted.is_saved:
-            self._is_saved = self._ranks.broadcast(self.store.accept())
-        else:
-            self._is_saved = False
+        self._is_saved = submitted.is_saved and self.store.accept()
 
     def _backup(self) -> _ResidualBackup | None:
         return None if self._is_saved else _ResidualBackup(self.values, self.layout)
@@ -242,39 +268,74 @@ class ErrorFeedback:
     def _decay(self, name: str, layout: StateLayout) -> float:
         return self._codec.decay_of(name, layout) if isinstance(self._codec, LowBitCodec) else 1.0
 
-    def _set_update_aside(self, round: int, layout: StateLayout, changes: Changes) -> Tensor | None:
-        """Save the update. If that is impossible, return it on rank 0."""
+    def _on_host(self, vector: str, name: str, read: Callable[[slice], Tensor]) -> Tensor:
+        """Copy a box to host memory, which is reused if it is needed in every round."""
+        size = self._splits[name].own.size
+        copy = self._host_copies.get((vector, name))
+        if copy is None:
+            copy = torch.empty(size, dtype=torch.float32, device="cpu")
+        if self._copies_to_host:
+            self._host_copies[vector, name] = copy
+        for span in spans(size, STREAMED_VALUES):
+            copy[span].copy_(read(span))
+        return copy
 
-        def keep(update: FlatVector) -> Tensor | None:
-            if self.store.write(UPDATE_FILE, round, layout, {"update": update.entry()}):
-                return None
-            return update.read(slice(0, update.size)).clone()
+    def _set_update_aside(self, round: int, layout: StateLayout, changes: Changes) -> _Boxes | None:
+        """Save the update. If that is impossible or unwanted, return it."""
+        readers = {spec.name: partial(changes, spec.name) for spec, _ in layout.group("parameter")}
+        shards = {k: Shard(self._splits[k], torch.float32, read) for k, read in readers.items()}
+        if self._saves and self.store.write(UPDATE_FILE, round, layout, UPDATE, shards):
+            return None
+        self._is_saved = False  # a failed write deletes all files
+        return {k: self._on_host(UPDATE, k, read) for k, read in readers.items()}.__getitem__
 
-        shards = {
-            spec.name: Shard(self._splits[spec.name], torch.float32, partial(changes, spec.name))
-            for spec, _ in layout.group("parameter")
-        }
-        update_D = self._on_vector(shards, keep)
-        is_written = self._ranks.broadcast(update_D is None)
-        if not is_written:
-            self._is_saved = False  # a failed write deletes all files
-        return update_D
+    def _update_in(self, found: RoundResidual | None) -> _Boxes | None:
+        if found is None or UPDATE not in found.vectors:
+            return None
+
+        def read(name: str) -> Tensor:
+            values = torch.empty(self._splits[name].own.size, dtype=torch.float32, device="cpu")
+            found.fill(UPDATE, name, self._splits[name], values)
+            return values
+
+        return read
 
     def _add_rejected(self, submitted: _Submitted) -> None:
-        update_D = submitted.update_D
-        if update_D is None:
+        update = submitted.update
+        if update is None:
             found = self.store.read(UPDATE_FILE, self.layout)
-            if found is not None and found.round == submitted.round:
-                update_D = found.update_D
-        if not self._ranks.broadcast(update_D is not None):
+            update = self._update_in(found if found and found.round == submitted.round else None)
+        if update is None:
             return
         self.values = self._zeros(submitted.layout, self.values)
         self.layout = submitted.layout
-        is_finite = self._on_vector(self._shards(self.values), partial(_add_clipped_, update_D))
-        if not self._ranks.broadcast(is_finite):
+        if not self._add_clipped(update):
             self.forget()
-        elif self._has_folder:
+        elif self._saves:
             self._is_saved = self._save(SETTLED_FILE, submitted.round, self.values)
+
+    def _add_clipped(self, update: _Boxes) -> bool:
+        """Apply ``Residual.rejected`` block by block. Return whether the result is finite."""
+
+        def blocks() -> Iterator[tuple[str, Tensor, Tensor]]:
+            for name, residual in self.values.items():
+                change = update(name)
+                for span in spans(len(change), CPU_BLOCK_VALUES):
+                    yield name, residual[span], change[span]
+
+        squares = torch.zeros(3, dtype=torch.float64)
+        for name, residual_B, update_B in blocks():
+            if self._ranks.rank in self._splits[name].owners:
+                before_B = residual_B.cpu()
+                terms = torch.stack([before_B, update_B, before_B + update_B])
+                squares += terms.double().square().sum(1)
+        by_rank = zip(*self._ranks.gather(squares.tolist()), strict=True)
+        residual_norm, update_norm, sum_norm = (math.sqrt(sum(each)) for each in by_rank)
+        limit = max(residual_norm, update_norm)
+        factor = limit / sum_norm if sum_norm > limit else 1.0
+        for _, residual_B, update_B in blocks():
+            residual_B.add_(update_B.to(residual_B.device)).mul_(factor)
+        return math.isfinite(sum_norm)
 
     def _zeros(
         self, layout: StateLayout, reused: Mapping[str, Tensor] | None = None
@@ -291,75 +352,22 @@ class ErrorFeedback:
             found[spec.name] = values
         return found
 
-    def _shards(self, values: Mapping[str, Tensor]) -> dict[str, Shard]:
-        return {name: Shard.over(self._splits[name], own) for name, own in values.items()}
-
-    def _on_vector(
-        self, shards: Mapping[str, Shard], action: Callable[[FlatVector], _T]
-    ) -> _T | None:
-        """Call ``action`` on rank 0 with the whole tensors as one vector."""
-        return assemble(self._ranks, shards, lambda whole: action(FlatVector([*whole.values()])))
-
-    def _save(self, name: str, round: int, values: Mapping[str, Tensor] | None) -> bool:
-        def write(residual: FlatVector) -> bool:
-            vectors = {} if values is None else {"residual": residual.entry()}
-            return self.store.write(name, round, self.layout, vectors)
-
-        is_written = self._on_vector(self._shards(values or {}), write)
-        if self._ranks.broadcast(is_written):
+    def _save(self, name: str, round: int, values: Mapping[str, Tensor]) -> bool:
+        shards = {key: Shard.over(self._splits[key], own) for key, own in values.items()}
+        if self.store.write(name, round, self.layout, RESIDUAL, shards):
             return True
         self._is_saved = False  # a failed write deletes all files
         return False
 
-    def _read(self, name: str) -> tuple[RoundResidual | None, StateLayout | None]:
-        """Return a file's contents on rank 0, and its layout on every rank."""
-        found = self._ranks.lead(lambda: self.store.read(name, self.layout))
-        message = None
-        if found is not None:
-            message = [*found.layout.slices], sorted(found.layout.followers)
-        message = self._ranks.broadcast(message)
-        if message is None:
-            return None, None
-        names, followers = message
-        return found, replace(self.layout.select(names), followers=frozenset(followers))
-
-    def _round_of(self, found: RoundResidual | None) -> int:
-        """Return the round of rank 0's file on every rank."""
-        return self._ranks.broadcast(_NO_ROUND if found is None else found.round)
-
     def _load(self, name: str) -> int:
         """Replace the residual with a file's, and return its round or ``_NO_ROUND``."""
-        found, layout = self._read(name)
-        residual_D = found.residual_D if found else None
-        self._is_saved = self._ranks.broadcast(residual_D is not None)
-        if layout is None or not self._is_saved:
+        found = self.store.read(name, self.layout)
+        self._is_saved = found is not None and RESIDUAL in found.vectors
+        if found is None or not self._is_saved:
             self.values = {}
         else:
-            self.values = self._zeros(layout, self.values)
-            self.layout = layout
-            self._on_vector(self._shards(self.values), partial(_fill, residual_D))
-        return self._round_of(found)
-
-
-def _fill(source_D: Any, target: FlatVector) -> None:
-    for span in spans(target.size, MESSAGE_VALUES):
-        target.write(span, source_D[span])
-        evict_tensor(source_D[span])
-
-
-def _add_clipped_(update_D: Any, residual: FlatVector) -> bool:
-    """Apply ``Residual.rejected`` block by block. Return whether the result is finite."""
-    squares = torch.zeros(3, dtype=torch.float64)
-    for span in spans(residual.size, MESSAGE_VALUES):
-        before_B = residual.read(span)
-        update_B = update_D[span]
-        terms = torch.stack([before_B, update_B, before_B + update_B])
-        squares += terms.double().square().sum(1)
-        evict_tensor(update_B)
-    residual_norm, update_norm, sum_norm = squares.sqrt().tolist()
-    limit = max(residual_norm, update_norm)
-    factor = limit / sum_norm if sum_norm > limit else 1.0
-    for span in spans(residual.size, MESSAGE_VALUES):
-        residual.write(span, (residual.read(span) + update_D[span]) * factor)
-        evict_tensor(update_D[span])
-    return math.isfinite(sum_norm)
+            self.values = self._zeros(found.layout, self.values)
+            self.layout = found.layout
+            for key, own in self.values.items():
+                found.fill(RESIDUAL, key, self._splits[key], own)
+        return _NO_ROUND if found is None else found.round

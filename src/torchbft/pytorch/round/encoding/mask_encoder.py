@@ -9,7 +9,7 @@ Shape suffixes: L values of a box, M values of a part, G groups, W = 256 values 
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Literal, NamedTuple
 
@@ -21,7 +21,7 @@ from torchbft.pytorch.sharding.box import Split, block_values
 from torchbft.pytorch.sharding.ranks import Ranks
 from torchbft.tensors.compression.levels import GROUP, pack, scale_codes, step_factors
 from torchbft.tensors.compression.mask import MaskCodec
-from torchbft.tensors.exact import Array, spans
+from torchbft.tensors.exact import Array, all_finite, spans
 from torchbft.tensors.layout import StateLayout, TensorSpec
 from torchbft.tensors.matrix.idle_rows import idle_rows
 
@@ -29,7 +29,7 @@ _Combine = Callable[[Tensor, Literal["MAX", "SUM"]], Array]
 """Takes values for this rank's groups, and returns those of all groups, reduced over the ranks."""
 
 
-class _EncodedSpan(NamedTuple):
+class EncodedSpan(NamedTuple):
     """A span's number of sent values, its scale codes, and its packed bit columns."""
 
     sent_count: int
@@ -72,17 +72,24 @@ def encode_mask_(
     layout: StateLayout,
     turn: int,
     ranks: Ranks,
-) -> bytes:
+    encoded: Mapping[str, Sequence[EncodedSpan | None]],
+) -> bytes | None:
     """Return the parameter section, and subtract what it sends from ``totals``. Collective.
+
+    It is None if a value on any rank is NaN or Inf.
 
     Args:
         codec: The run's codec.
-        totals: This rank's box of each parameter's update plus residual: flat, float32 and finite.
+        totals: This rank's box of each parameter's update plus residual: flat and float32.
         splits: How each parameter is split.
         layout: The update's layout.
         turn: The number of earlier rounds that counted.
         ranks: The member's processes.
+        encoded: The tensors that ``OnePassEncoder`` has already dealt with.
     """
+    is_finite = (all(encoded[k]) if k in encoded else all_finite(x) for k, x in totals.items())
+    if ranks.any([not all(is_finite)])[0]:
+        return None
     part = turn % codec.parts
     all_idle_R = idle_rows(layout)
     codes = []
@@ -90,11 +97,11 @@ def encode_mask_(
     for spec, _ in layout.group("parameter"):
         idle_R = all_idle_R[layout.rows[spec.name]]
         tensor = _TensorEncoder(codec, spec, splits[spec.name], totals[spec.name], part, ranks)
-        for span in tensor.spans():
-            encoded = tensor.encode_(span, idle_R if idle_R.any() else None)
-            codes.append(encoded.codes_G.astype("<u2").tobytes())
-            for column, packed in zip(columns, encoded.columns, strict=True):
-                column.append(packed, encoded.sent_count)
+        fresh = (tensor.encode_(span, idle_R if idle_R.any() else None) for span in tensor.spans())
+        for own in filter(None, encoded.get(spec.name, fresh)):
+            codes.append(own.codes_G.astype("<u2").tobytes())
+            for column, packed in zip(columns, own.columns, strict=True):
+                column.append(packed, own.sent_count)
     return b"".join([bytes([part]), *codes, *(column.finish() for column in columns)])
 
 
@@ -106,6 +113,9 @@ class _BitColumn:
         self._rest = np.zeros(0, np.uint8)
 
     def append(self, packed: Array, count: int) -> None:
+        if not (len(self._rest) or count % 8):
+            self._pieces.append(packed.reshape(-1)[: count // 8].tobytes())
+            return
         bits = np.unpackbits(packed.reshape(-1), count=count, bitorder="little")
         bits = np.concatenate([self._rest, bits])
         whole = len(bits) // 8 * 8
@@ -138,7 +148,7 @@ class _TensorEncoder:
             return spans(self.spec.size, self._stride * block_values(self.total_L.device) // 2)
         return spans(self.spec.size, max(self.spec.size, 1))
 
-    def encode_(self, span: slice, idle_R: Array | None) -> _EncodedSpan:
+    def encode_(self, span: slice, idle_R: Array | None) -> EncodedSpan:
         """Encode a span, and subtract what it sends from this rank's totals."""
         stride = self._stride
         sent_count = len(range(span.start + self.part % stride, span.stop, stride))
@@ -170,7 +180,7 @@ class _TensorEncoder:
         self.total_L.index_copy_(0, own.positions_M, unsent_GW.view(-1)[own.slots])
         # Each bit has one owner, so summing the packed bytes joins them.
         columns = [combine(_packed(flags_GW), "SUM") for flags_GW in quantised.flags]
-        return _EncodedSpan(sent_count, quantised.codes_G, columns)
+        return EncodedSpan(sent_count, quantised.codes_G, columns)
 
     def _own_span(self, span: slice) -> slice:
         """Return the part of a span whose groups overlap the extent of this rank's box."""

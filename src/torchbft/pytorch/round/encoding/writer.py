@@ -12,6 +12,7 @@ from torch import Tensor
 from torchbft.primitives.filemap import MIN_MAPPED_BYTES
 from torchbft.pytorch.round.encoding.encoder import UpdateEncoder
 from torchbft.pytorch.round.encoding.error_feedback import ErrorFeedback
+from torchbft.pytorch.round.encoding.one_pass import OnePassEncoder
 from torchbft.pytorch.round.model_sync import Changes
 from torchbft.tensors.compression import BaseCodec, Codec
 from torchbft.tensors.layout import StateLayout
@@ -86,9 +87,12 @@ class PayloadWriter:
 
     def write(self, draft: UpdateDraft) -> WrittenPayload:
         """Encode the update plus the residual, a block at a time."""
-        totals = self.feedback.add(draft.round, draft.layout, draft.changes)
+        at_once = OnePassEncoder(self.codec, draft.layout, draft.changes, draft.turn)
+        totals = self.feedback.add(draft.round, draft.layout, draft.changes, at_once.encode_)
         values = draft.changes if totals is None else totals
-        view, fault = self.encoder.encode(draft.layout, draft.live, values, draft.turn)
+        view, fault = self.encoder.encode(
+            draft.layout, draft.live, values, draft.turn, at_once.encoded
+        )
         if fault:
             return WrittenPayload(fault=fault)
         payload = bytes(view) if len(view) < MIN_MAPPED_BYTES else view

@@ -3,6 +3,9 @@
 A round begins with the state that this member's last round before the agreed step left. That is
 usually the state in memory. After a restart, a void round or a round that was cut short, it is read
 from the member's directory, and replaces whatever the script has loaded.
+
+A member may save it only every few rounds. A restart then continues from an older state, and a void
+round keeps the state in memory unless the saved one is that of its start.
 """
 
 from __future__ import annotations
@@ -17,7 +20,7 @@ from torch.optim import Optimizer
 from torchbft.primitives.runspec import RunSpec
 from torchbft.pytorch.round.optimizers.optimizer_image import OptimizerImage, OptimizerImages
 from torchbft.pytorch.round.optimizers.weight_copies import WeightCopies
-from torchbft.pytorch.round.state_files import RoundFiles, SavedState
+from torchbft.pytorch.round.round_files import RoundFiles, SavedRound
 from torchbft.pytorch.sharding.ranks import Ranks
 
 _log = logging.getLogger(__name__)
@@ -40,6 +43,7 @@ class KeptState:
         run: The run's settings.
         folder: The member's directory. Without one, a void round can restore only empty state.
         ranks: The member's processes. ``begin`` and ``finish`` are collective.
+        save_every: The rounds between two saves.
 
     Attributes:
         copies: The optimizers' copies of the weights.
@@ -53,10 +57,11 @@ class KeptState:
         run: RunSpec,
         folder: Path | None,
         ranks: Ranks,
+        save_every: int = 1,
     ) -> None:
         followed = [*optimizers] if follows_optimizers(run) else []
         self.copies = WeightCopies(model, followed)
-        self.files = RoundFiles(folder, "optimizer", run.run_id, ranks)
+        self.files = RoundFiles(folder, "optimizer", run.run_id, ranks, by_rank=True)
         self._ranks = ranks
         self._images = OptimizerImages(model, followed, self.copies)
         self._steps = run.training.inner_steps
@@ -66,6 +71,11 @@ class KeptState:
         self._empty_at: int | None = None
         """The inner step at which there was no state, and so there is no file."""
         self._is_first = True
+        self._interval = save_every * self._steps
+        self._saved_at = 0
+        """The inner step of the latest save, or of the state that this process began with."""
+        self._was_saved: dict[int, bool] = {}
+        """Whether the state at the end of each of the latest rounds was saved, by inner step."""
 
     def begin(self, inner_step: int) -> bool:
         """Load the state that belongs to an agreed step. Return whether it was read from a file."""
@@ -76,9 +86,11 @@ class KeptState:
         if not self._is_kept:
             self.copies.adopt()
             return False
-        if is_current:
+        start = max((step for step in self._was_saved if step <= inner_step), default=None)
+        if is_current or (start is not None and not self._was_saved[start]):
             return False
         saved = self._read(inner_step)
+        self._saved_at = saved.header.inner_step if saved else inner_step
         if saved is not None:
             self._images.load(saved)
             return True
@@ -97,16 +109,26 @@ class KeptState:
         """Save the state after the round that began at ``inner_step``."""
         self.copies.hold()
         self._finished_at = inner_step + self._steps
-        if self._is_kept and self.files.is_enabled:
-            self._save(inner_step, self._finished_at)
+        if not (self._is_kept and self.files.is_enabled):
+            return
+        end = self._finished_at
+        # After a void round, the file of its end must be replaced.
+        is_due = end // self._interval > min(self._saved_at, inner_step) // self._interval
+        earlier = [step for step in self._was_saved if step <= inner_step]
+        self._was_saved = {step: self._was_saved[step] for step in sorted(earlier)[-1:]}
+        self._was_saved[end] = is_due
+        if is_due:
+            self._save(inner_step, end)
+            self._saved_at = end
 
     def discard(self) -> None:
         """Forget the saved state and the offsets, once the optimizers have been reset."""
         self._empty_at = None
+        self._was_saved = {}
         self.files.clear()
         self.copies.adopt()
 
-    def _read(self, inner_step: int) -> SavedState | None:
+    def _read(self, inner_step: int) -> SavedRound | None:
         saved = self.files.load(inner_step)
         if saved is not None and not self._images.fits(saved):
             _log.warning("the saved optimizer state is of another optimizer, and is ignored")

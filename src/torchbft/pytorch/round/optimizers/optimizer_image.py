@@ -24,7 +24,8 @@ from torchbft.pytorch.round.optimizers.optimizer_state import (
     param_groups,
 )
 from torchbft.pytorch.round.optimizers.weight_copies import StateKey, WeightCopies
-from torchbft.pytorch.round.state_files import SavedState, TensorForm
+from torchbft.pytorch.round.round_files import SavedRound
+from torchbft.pytorch.round.state_files import TensorForm
 from torchbft.tensors.dtensors import is_dtensor, is_writable, local_values
 from torchbft.tensors.layout import FLOAT_DTYPES, INT_DTYPES
 
@@ -86,16 +87,16 @@ class OptimizerImages:
         }
         return OptimizerImage(body, tensors)
 
-    def fits(self, image: SavedState) -> bool:
+    def fits(self, image: SavedRound) -> bool:
         """Return whether an image is of the same kinds of optimizer."""
-        if image.body["signature"] != self._signature:
+        if image.header.body["signature"] != self._signature:
             return False
-        return len(image.body["mirrors"]) == len(self._copies.mirrors)
+        return len(image.header.body["mirrors"]) == len(self._copies.mirrors)
 
     @torch.no_grad()
-    def load(self, image: SavedState) -> None:
+    def load(self, image: SavedRound) -> None:
         """Replace the state with a saved ``capture``, in place where it fits. Collective."""
-        body = image.body
+        body = image.header.body
         owners = self._copies.owners
         current = [dict(owner.state) for owner in owners]
         self._clear_states()
@@ -198,7 +199,7 @@ class _ImageReader:
     """
 
     def __init__(
-        self, image: SavedState, known: Sequence[Tensor], groups: Sequence[Mapping[str, Any]]
+        self, image: SavedRound, known: Sequence[Tensor], groups: Sequence[Mapping[str, Any]]
     ) -> None:
         self._image = image
         self._known = known

@@ -269,7 +269,8 @@ def _version(value: object) -> int:
 def _is_finite(value: object) -> bool:
     """Only tensors of floats with more than 8 bits are checked."""
     if isinstance(value, Tensor) and value.dtype.itemsize > 1 and value.is_floating_point():
-        return math.isfinite(max_abs(value._values() if value.is_sparse else value))
+        values = local_values(value._values() if value.is_sparse else value)
+        return math.isfinite(values.sum()) or math.isfinite(max_abs(values))  # a sum is faster
     return True
 
 

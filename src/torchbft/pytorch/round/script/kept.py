@@ -17,8 +17,8 @@ from torch import nn
 
 from torchbft.primitives.errors import INPUT_ERRORS, ConfigError
 from torchbft.primitives.runspec import RunSpec
+from torchbft.pytorch.round.round_files import RoundFiles, SavedRound
 from torchbft.pytorch.round.script.packing import PackedState, pack, unpack
-from torchbft.pytorch.round.state_files import RoundFiles, SavedState
 from torchbft.pytorch.sharding.ranks import Ranks
 from torchbft.tensors.defaults import standard_tensor_defaults
 from torchbft.tensors.dtensors import is_dtensor
@@ -123,9 +123,9 @@ class KeptObject:
         return str((shapes, PackedState("", replicated).fingerprint()))
 
     @standard_tensor_defaults()
-    def load(self, saved: SavedState) -> str:
+    def load(self, saved: SavedRound) -> str:
         """Give the object a saved state. Return why that failed, or an empty string."""
-        texts = saved.body["texts"]
+        texts = saved.header.body["texts"]
         if len(texts) not in (1, self._ranks.size):
             return f"each of {len(texts)} ranks saved its own, and there are {self._ranks.size} now"
         current = None if is_data_source(self.value) else self.value.state_dict()
@@ -133,7 +133,7 @@ class KeptObject:
         problem = ""
         try:
             self.value.load_state_dict(state)
-            self.loaded_from = saved.body["step"]
+            self.loaded_from = saved.header.body["step"]
         except INPUT_ERRORS as error:
             problem = f"load_state_dict raised {type(error).__name__}: {error!s:.200}"
         return next(filter(None, self._ranks.gather(problem)), "")

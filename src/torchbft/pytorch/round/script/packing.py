@@ -17,7 +17,7 @@ import torch
 from torch import Tensor
 
 from torchbft.pytorch.round.model_sync import checksum
-from torchbft.pytorch.round.state_files import SavedState
+from torchbft.pytorch.round.round_files import SavedRound
 from torchbft.tensors.dtensors import is_dtensor
 
 MAX_INLINE_BYTES = 1 << 13
@@ -75,7 +75,7 @@ def _describe_tensor(value: Tensor, tensors: dict[str, Tensor]) -> list[Any]:
     return ["inline", str(value.dtype).removeprefix("torch."), list(value.shape), text]
 
 
-def unpack(text: str, saved: SavedState, current: object) -> Any:
+def unpack(text: str, saved: SavedRound, current: object) -> Any:
     """Rebuild a state. Collective.
 
     Args:

@@ -22,9 +22,9 @@ from torchbft.pytorch.round.optimizers.optimizer_state import (
     optimizer_chain,
     param_groups,
 )
+from torchbft.pytorch.round.round_files import SavedRound
 from torchbft.pytorch.round.script.kept import is_stateful
 from torchbft.pytorch.round.script.packing import pack, unpack
-from torchbft.pytorch.round.state_files import SavedState
 from torchbft.pytorch.sharding.ranks import Ranks
 from torchbft.storage.atomic_file import load_value, save_value
 from torchbft.tensors.layout import named_tensors
@@ -170,7 +170,7 @@ class PrivacyLedger:
         if not text:
             return False
         try:
-            states = unpack(text, SavedState(None, {}, {}, self._ranks), None)
+            states = unpack(text, SavedRound(None, {}, {}, self._ranks), None)
             for accountant, state in zip(self._accountants, states, strict=True):
                 accountant.load_state_dict(state)
         except ValueError as error:
