@@ -9,10 +9,13 @@ from msgspec.structs import replace
 from torchbft.local import swarm as local_runs
 from torchbft.local.demo import run_demo
 from torchbft.local.swarm import SwarmPlan, create_local_run, run_swarm
+from torchbft.primitives.machine import SAVE_EVERY
 from torchbft.primitives.runspec import Timing
 from torchbft.pytorch.links.ipc import ProcessLink
 from torchbft.pytorch.round.encoding.residual_store import ResidualStore
+from torchbft.storage.checkpoints import stored_rounds
 from torchbft.tensors.compression import get_codec
+from torchbft.verify.run import verify
 
 pytestmark = [pytest.mark.integration, pytest.mark.slow, pytest.mark.xdist_group("swarms")]
 
@@ -90,3 +93,32 @@ def test_a_killed_member_sends_the_same_bytes_as_an_uninterrupted_one(tmp_path, 
         forgetful = payloads(tmp_path / "forgetful", codec, monkeypatch, CRASHES[:1])
         assert forgetful[0] == expected[0]
         assert forgetful[1] != expected[1]
+
+
+def test_members_that_save_rarely_replay_after_a_kill_and_keep_screening(tmp_path, monkeypatch):
+    """All are killed between two checkpoints, so none could fetch the state from another."""
+    monkeypatch.setenv(SAVE_EVERY, "4")
+    next_round = ProcessLink.next_round
+
+    def crashing_round(link):
+        start = next_round(link)
+        marker = tmp_path / f"crash-{os.getpid()}"
+        if getattr(start, "round", -1) == 6 and len([*tmp_path.glob("crash-*")]) < 4:
+            marker.touch()
+            os.kill(os.getpid(), signal.SIGKILL)
+        return start
+
+    monkeypatch.setattr(ProcessLink, "next_round", crashing_round)
+    options = {"codec": "mask", "credit": True}
+    local = create_local_run(
+        SwarmPlan(tmp_path / "run", peers=4, rounds=7, inner_steps=2, **options)
+    )
+    assert run_swarm(local, local.names, seconds=240, quiet=True)[0] == "finished"
+    for folder in map(local.peer_directory, local.names):
+        log = (folder / "trace.jsonl").read_text()
+        assert "replaying round 5" in log
+        assert "fetching the agreed state" not in log
+        assert stored_rounds(folder / "checkpoints") == [4, 7]
+    verdict = verify(tmp_path / "run")
+    assert verdict.ok, verdict.problems
+    assert verdict.summaries["screening"].rounds >= 6

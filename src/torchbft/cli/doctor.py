@@ -22,10 +22,13 @@ from torchbft.cli.member_files import find_member
 from torchbft.cli.membership_view import load_membership
 from torchbft.cli.options import DEFAULT_RUN_FILE, Json, MemberName, RunFile
 from torchbft.cli.output import ExitCode, print_result, print_status
+from torchbft.cli.round_forecast import RoundForecast, forecast_round
 from torchbft.net.metering import BBR, set_congestion_control
 from torchbft.net.ports import bind_host, check_port, is_loopback
+from torchbft.node.machine_share import MEMORY_SHARE
 from torchbft.primitives.console import report_if_slow
 from torchbft.primitives.errors import ConfigError, CorruptLogError, TorchbftError
+from torchbft.primitives.machine import LocalSettings, available_memory, usable_cores
 from torchbft.primitives.runspec import EngineName, Member, RunSpec, load_run
 from torchbft.primitives.topology import are_neighbours
 from torchbft.primitives.user_code import describe_error, user_code_errors
@@ -94,8 +97,9 @@ def doctor(
     clock, package versions, the C kernels, free disk space and existing logs. Exits with 1 if a
     check fails; warnings do not affect the exit code.
 
-    Also forecasts memory, disk and traffic, and warns if memory or disk is short. The model's
-    size comes from --parameters and --trainable, the member's saved state, or the task.
+    Also forecasts memory, disk, traffic and the time between two rounds, and warns if memory or
+    disk is short. The model's size comes from --parameters and --trainable, the member's saved
+    state, or the task.
 
     With --device, it needs no run file. It trains a small model with each kind of codec, restarts,
     repeats a step, and measures how gradients are rounded. Attach its output to a bug report.
@@ -113,9 +117,10 @@ def doctor(
         _report([_check_versions(), *_check_device()], as_json)
         return
     model = forecasts.size_from_options(parameters, trainable)
+    settings = LocalSettings.from_environment()
     results = list(run_checks(run_file, name, task))
-    forecast, forecast_results = _forecast(run_file, name, task, model)
-    _report(results + forecast_results, as_json, forecast=forecast)
+    forecast, of_round, forecast_results = _forecast(run_file, name, task, model, settings)
+    _report(results + forecast_results, as_json, forecast=forecast, round_forecast=of_round)
 
 
 def _check_device() -> Iterator[CheckResult]:
@@ -193,9 +198,9 @@ def _result(check: str, is_ok: bool, detail: str, otherwise: str, hint: str) -> 
 
 
 def _forecast(
-    run_file: Path, name: str, task: str, model: ModelSize | None
-) -> tuple[Forecast | None, list[CheckResult]]:
-    """Return the forecast, if the model's size is known, and the results that report it."""
+    run_file: Path, name: str, task: str, model: ModelSize | None, settings: LocalSettings
+) -> tuple[Forecast | None, RoundForecast | None, list[CheckResult]]:
+    """Return the forecasts, if the model's size is known, and the results that report them."""
     hint = "pass --parameters 7B [--trainable 20M], or --task file.py:Class"
     try:
         directory = find_member(run_file, name)[1]
@@ -210,14 +215,23 @@ def _forecast(
             with user_code_errors(task):
                 model = forecasts.size_from_task(run, task)
         if model is None:
-            return None, []
+            return None, None, []
         votes = directory is None or member_entry(run, directory, directory.name).validator
-        forecast = forecasts.forecast(run, model, votes=votes)
+        forecast = forecasts.forecast(
+            run, model, votes=votes, save_every=settings.save_every_in(run)
+        )
     except TorchbftError as error:
-        return None, [CheckResult("forecast", WARN, f"skipped: {error}", error.hint or hint)]
+        return None, None, [CheckResult("forecast", WARN, f"skipped: {error}", error.hint or hint)]
     stored = forecasts.stored_bytes(directory) if directory is not None else 0
     available = shutil.disk_usage(run_file.parent).free + stored
-    return forecast, list(_check_forecast(run, forecast, available))
+    results = list(_check_forecast(run, forecast, available))
+    if run.is_gossip:  # it has other rounds
+        return forecast, None, results
+    spare = MEMORY_SHARE * (available_memory() - forecast.trainer_memory_bytes)
+    of_round = forecast_round(run, forecast, settings, usable_cores(), int(spare))
+    time, saving = of_round.describe()
+    results += [CheckResult("round forecast", OK, time), CheckResult("write forecast", OK, saving)]
+    return forecast, of_round, results
 
 
 def _check_forecast(run: RunSpec, forecast: Forecast, disk: int) -> Iterator[CheckResult]:

@@ -77,7 +77,7 @@ class Forecast:
     audit_bytes: int = 0
 
 
-def forecast(run: RunSpec, size: ModelSize, *, votes: bool = True) -> Forecast:
+def forecast(run: RunSpec, size: ModelSize, *, votes: bool = True, save_every: int = 1) -> Forecast:
     """Return a member's forecast for a whole run. Raises PreconditionError for an unknown codec."""
     from torchbft.protocols.round.roles.aggregates import SERVED_ROUNDS
     from torchbft.tensors.compression import get_codec
@@ -96,7 +96,8 @@ def forecast(run: RunSpec, size: ModelSize, *, votes: bool = True) -> Forecast:
     rounds, per_round = run.training.rounds, held * payload
     kept, payloads = rounds, rounds * per_round
     if run.payload_budget is not None:
-        payloads = min(payloads, max(run.payload_budget, ROUNDS_NEEDED * per_round))
+        needed = max(ROUNDS_NEEDED, save_every) * per_round  # a restart replays that many rounds
+        payloads = min(payloads, max(run.payload_budget, needed))
         kept = payloads // per_round
     has_best = CHECKPOINT_T * trainable <= KeepPolicy().budget(run)
     states = size.model_bytes + int(
@@ -115,7 +116,9 @@ def forecast(run: RunSpec, size: ModelSize, *, votes: bool = True) -> Forecast:
         states += CARRIES_KEPT * carry + int(AUDIT_STATES * CHECKPOINT_T * trainable)
         trainer_memory += carry + int(REPLAY_MEMORY_T * trainable)
         traffic += int(run.audit.rate * carry)
-    if not (is_lossless or run.audit):
+    if not is_lossless and save_every > 1:  # the host keeps what those files would hold
+        trainer_memory += int((RESIDUAL_FILES_T[run.data.mode] - RESIDUAL_T) * trainable)
+    elif not (is_lossless or run.audit):
         states += int(RESIDUAL_FILES_T[run.data.mode] * trainable)
     if run.format.saves_optimizer_state and run.training.inner_state == "keep" and not run.audit:
         states += int(OPTIMIZER_FILES_T * trainable)
@@ -252,7 +255,7 @@ def machine_memory() -> int:
 
 def stored_bytes(directory: Path) -> int:
     """Return the bytes of states and payloads that a member's directory holds already."""
-    patterns = ("*.safetensors", "checkpoints/*", "payloads/*/*")
+    patterns = ("*.safetensors", "*.safetensors/*", "checkpoints/*", "payloads/*/*")
     total = 0
     for path in (path for pattern in patterns for path in directory.glob(pattern)):
         try:

@@ -56,7 +56,6 @@ from torchbft.primitives.evidence import Fault
 from torchbft.primitives.features import parts
 from torchbft.primitives.ids import PeerId, Round
 from torchbft.primitives.keys import KeyRing, SigningKey
-from torchbft.primitives.machine import LocalSettings
 from torchbft.primitives.runspec import RunSpec
 from torchbft.primitives.trusted_head import TrustedHead
 from torchbft.protocols import peer as peers
@@ -66,7 +65,6 @@ from torchbft.storage.keystore import load_contacts, load_keyring, member_entry
 from torchbft.storage.lock import DirectoryLock
 from torchbft.storage.payloads import PayloadStore
 from torchbft.tensors.pipeline import UpdatePipeline
-from torchbft.tensors.threads import using_threads
 
 if TYPE_CHECKING:
     from torchbft.cometbft.adapter import ConsensusEngine
@@ -95,6 +93,7 @@ class PeerHost:
         engine: Replaces the CometBFT process.
         head: A trusted block for CometBFT's state sync.
         metrics_port: The loopback port for Prometheus, or 0 for none. CometBFT uses the next port.
+        share: The node's share of its machine. Without one, it writes a checkpoint in every round.
     """
 
     def __init__(
@@ -112,7 +111,9 @@ class PeerHost:
         engine: ConsensusEngine | None = None,
         head: TrustedHead | None = None,
         metrics_port: int = 0,
+        share: MachineShare | None = None,
     ) -> None:
+        self._share = share
         self._run, self._me, self._folder = run, me, folder
         self._identity, self._voting, self._secret = identity, voting, secret
         self._link = link
@@ -131,9 +132,6 @@ class PeerHost:
             TorchbftError: The node cannot start, for example because its port is in use.
         """
         async with self._shell.stack as stack:
-            self._share = MachineShare(LocalSettings.from_environment())
-            stack.callback(self._share.close)
-            stack.enter_context(using_threads(self._share.threads))
             lock = self._shell.lock(self._effects)
             self._open_storage()
             self._create_services(stack, lock)

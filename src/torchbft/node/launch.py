@@ -11,12 +11,13 @@ import socket
 import subprocess
 import sys
 from collections.abc import Iterator
-from contextlib import contextmanager, suppress
+from contextlib import closing, contextmanager, suppress
 from pathlib import Path
 from typing import TYPE_CHECKING
 
 from torchbft.node.exits import EXIT_FINISHED
 from torchbft.node.ipc import IpcEndpoint, endpoint_pair, startup_failure, stopped_while_starting
+from torchbft.node.machine_share import MachineShare
 from torchbft.primitives.errors import (
     ConfigError,
     HaltError,
@@ -25,6 +26,7 @@ from torchbft.primitives.errors import (
     as_storage_error,
 )
 from torchbft.primitives.ids import PeerId
+from torchbft.primitives.machine import LocalSettings
 from torchbft.primitives.runspec import RunSpec, load_run
 from torchbft.primitives.trusted_head import parse_head
 from torchbft.storage.lock import LEAVE_SECONDS, StartMarker
@@ -59,8 +61,8 @@ def run_node(
 ) -> int:
     """Run a node in this process until it ends, and return its exit code.
 
-    Imports torch and limits it to one thread. ``build``, ``listen`` and ``metrics_port`` are passed
-    to ``PeerHost``.
+    Imports torch and limits it to one thread, because the node has a pool of its own. ``build``,
+    ``listen`` and ``metrics_port`` are passed to ``PeerHost``.
 
     Args:
         run: The signed run file.
@@ -78,6 +80,7 @@ def run_node(
 
     from torchbft.node.driver import PeerHost
     from torchbft.protocols.peer import create_peer
+    from torchbft.tensors.threads import using_threads
 
     torch.set_num_threads(1)
 
@@ -94,6 +97,7 @@ def run_node(
             listen=listen,
             head=parse_head(head) if head else None,
             metrics_port=metrics_port,
+            share=share,
         )
         return await peer.run()
 
@@ -113,13 +117,15 @@ def run_node(
         run.check_signed()
         peer_keys = keys or PeerKeys.load(folder)
         peer_keys.check(run, me, folder)
+        share = MachineShare(LocalSettings.from_environment())
         raise_open_file_limit()
         gc.collect()
         gc.freeze()  # torch's objects live as long as the node, so never scan them
         before = gc.get_threshold()
         gc.set_threshold(GC_THRESHOLD)
         try:
-            return asyncio.run(start(peer_keys))
+            with closing(share), using_threads(share.threads):
+                return asyncio.run(start(peer_keys))
         finally:
             gc.unfreeze()  # or libraries warn at exit about objects that were never collected
             gc.set_threshold(*before)

@@ -31,7 +31,7 @@ HEADER_SLACK = 1 << 20
 _T = TypeVar("_T")
 
 
-class _Lease(np.ndarray):  # type: ignore[type-arg]
+class _Lease(np.ndarray):
     """The bytes of an image. Whatever refers to them keeps the locked file open."""
 
     file: BufferedReader

@@ -121,7 +121,7 @@ def map_in_order(function: Callable[[_T], _R], items: Iterable[_T], values: int)
             return
         started: deque[Callable[[], list[_R]]] = deque()
         for batch in chain(first, batches):
-            started.append(jobs.start(list, map(function, batch)))
+            started.append(jobs.start(lambda own: [*map(function, own)], batch))
             if len(started) > QUEUED_PER_THREAD * jobs.threads:
                 yield from started.popleft()()
         while started:

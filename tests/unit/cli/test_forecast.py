@@ -13,9 +13,12 @@ from torch import nn
 from torchbft.cli import forecast as forecasts
 from torchbft.cli.forecast import ModelSize, forecast
 from torchbft.cli.quantities import parse_bytes
+from torchbft.cli.round_forecast import RoundForecast, forecast_round
 from torchbft.net.ports import free_ports
 from torchbft.primitives.keys import SigningKey
+from torchbft.primitives.machine import LocalSettings
 from torchbft.primitives.runspec import Aggregation, RunSpec, Storage, Training, new_member
+from torchbft.pytorch.solo import local_run
 from torchbft.pytorch.tasks import get_task
 from torchbft.report.formatting import format_bytes
 from torchbft.tensors.state import AgreedState
@@ -198,3 +201,41 @@ def test_a_validators_traffic_includes_the_aggregates_that_it_serves() -> None:
     run = msgspec.structs.replace(run, members=tuple(roster))
     light = forecast(run, MILLION, votes=False).traffic_bytes_per_round
     assert forecast(run, MILLION).traffic_bytes_per_round == 23 * light
+
+
+def round_of(settings: LocalSettings, memory: int = 10**12, members: int = 20) -> RoundForecast:
+    run = local_run(members, aggregation={"codec": "mask"}, training={"rounds": 100})
+    sizes = forecast(run, ModelSize(8 * 10**9, 32 * 10**9, ""), save_every=settings.save_every)
+    return forecast_round(run, sizes, settings, 48, memory)
+
+
+def test_a_round_follows_the_links_the_threads_and_the_members() -> None:
+    found = round_of(LocalSettings())
+    payload_bits = 8e9 / 4 * (1 + 16 / 256)
+    assert found.exchange_seconds[500] == pytest.approx(19 * payload_bits / 500e6, rel=0.001)
+    assert round_of(LocalSettings(threads=12)).node_seconds == pytest.approx(4 * found.node_seconds)
+    assert round_of(LocalSettings(threads=96)).node_seconds == found.node_seconds
+    assert round_of(LocalSettings(), members=64).node_seconds > found.node_seconds
+
+
+def test_saving_rarely_cuts_the_checkpoints_only_where_memory_allows() -> None:
+    payloads = 20 * 8e9 / 4 * (1 + 16 / 256) / 8
+    for settings, memory, bytes_per_parameter in (
+        (LocalSettings(), 10**12, 8 + 8 + 4),
+        (LocalSettings(save_every=8), 10**12, 1 + 1),
+        (LocalSettings(save_every=8), 10**11, 8 + 1),
+    ):
+        found = round_of(settings, memory)
+        assert found.written_bytes == pytest.approx(8e9 * bytes_per_parameter + payloads, rel=0.001)
+        assert found.state_memory_bytes == 128 * 10**9 * (memory == 10**12)
+
+
+def test_doctor_forecasts_a_round_with_the_local_settings(
+    torchbft: Torchbft, run_file: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("TORCHBFT_SAVE_EVERY", "7")
+    found = torchbft("doctor", run_file, "--parameters", "1B", "--json").data["round_forecast"]
+    assert found["save_every"] == 7
+    assert "saving every 7 rounds" in torchbft("doctor", run_file, "--parameters", "1B").out
+    monkeypatch.setenv("TORCHBFT_THREADS", "all")
+    torchbft("doctor", run_file).assert_error("bad-local-setting", "TORCHBFT_THREADS", "all")

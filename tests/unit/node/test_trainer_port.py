@@ -72,7 +72,7 @@ class Wired:
     def save(self, state: AgreedState) -> StoredState:
         path = self.folder / "state.safetensors"
         state.save(path)
-        return StoredState(state, path.open("rb"))
+        return StoredState(state, path.open("rb"), path)
 
     def ended(self, round_: int) -> RoundResult:
         return self.outcomes.get(round_, RoundResult(True, False, ""))

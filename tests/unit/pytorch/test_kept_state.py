@@ -24,6 +24,7 @@ from optimizer_zoo import (
 )
 from paced_link import ScriptedNode
 from torchbft.primitives.errors import ConfigError
+from torchbft.primitives.machine import SAVE_EVERY
 from torchbft.pytorch.joining.start_state import initial_state
 from torchbft.pytorch.links.base import RoundOutcome, RoundStart
 from torchbft.pytorch.round import state_files
@@ -437,3 +438,33 @@ def test_gradients_are_read_from_every_wrapped_optimizer(points):
     layout = initial_state(model, run_of()).layout
     taken = watch.take(layout, Ranks())
     assert all(taken(spec.name, slice(None)).all() for spec, _ in layout.group("parameter"))
+
+
+@pytest.mark.parametrize("void", [(), (2,), (1, 3)])
+def test_saving_rarely_changes_no_update_unless_a_void_round_lacks_its_file(
+    points, tmp_path_factory, monkeypatch, void
+):
+    run = run_of(MASK, rounds=9)
+    expected = Member(points, tmp_path_factory.mktemp("a"), run=run).payloads(void=void, rounds=6)
+    monkeypatch.setenv(SAVE_EVERY, "2")
+    rare = Member(points, folder := tmp_path_factory.mktemp("b"), run=run)
+    assert (rare.payloads(void=void, rounds=6) == expected) == (void != (1, 3))
+    assert rare.work.kept.files.load(99).header.inner_step == (6 - len(void)) // 2 * 2 * STEPS
+    assert not [*folder.glob("residual*")]
+    steps = {int(state["step"]) for state in rare.optimizer.state.values()}
+    assert min(steps) >= (6 - len(void)) * STEPS, "a void round does not return to an old file"
+
+
+def test_a_restart_between_saves_has_older_moments_and_no_outdated_residual(
+    points, tmp_path, monkeypatch
+):
+    member = Member(points, tmp_path, run=run_of(MASK, rounds=9))
+    member.payloads(rounds=1)
+    monkeypatch.setenv(SAVE_EVERY, "2")
+    member.restart()
+    assert member.work.feedback.values, "the residual of the last round is not outdated"
+    member.payloads(rounds=2)
+    member.restart()
+    member.begin()
+    assert {int(state["step"]) for state in member.optimizer.state.values()} == {2 * STEPS}
+    assert not member.work.feedback.values

@@ -9,6 +9,7 @@ import torch
 from torch import nn
 from torch.nn import functional
 
+from torchbft.primitives.machine import SAVE_EVERY
 from torchbft.pytorch.joining.start_state import initial_state
 from torchbft.pytorch.links.base import RoundOutcome, RoundStart
 from torchbft.pytorch.round import state_files
@@ -240,3 +241,15 @@ def test_a_model_with_batch_norm_learns(codec, contribution, points):
         member.work.settle(member.decide(number % 6, member.train(number % 6).payload))
     assert functional.cross_entropy(member.model.eval()(x), y) < before / 2
     assert member.model[1].num_batches_tracked == 30
+
+
+@pytest.mark.parametrize("mode", ["assigned", "private"])
+@pytest.mark.parametrize("codec", [MASK, TOP_K, "float32"])
+def test_a_member_that_saves_rarely_undoes_a_round_from_memory(
+    codec, mode, points, tmp_path, monkeypatch
+):
+    run = run_of(codec, mode)
+    expected = contributions(Member(run, points, None))
+    monkeypatch.setenv(SAVE_EVERY, "3")
+    assert contributions(Member(run, points, tmp_path)) == expected
+    assert not [*tmp_path.iterdir()]

@@ -189,8 +189,9 @@ class GossipHost:
         return saved
 
     def _save(self, state: AgreedState) -> StoredState:
-        state.save(self._folder / MODEL_FILE)
-        return StoredState(state, (self._folder / MODEL_FILE).open("rb"))
+        path = self._folder / MODEL_FILE
+        state.save(path)
+        return StoredState(state, path.open("rb"), path)
 
     async def _connect(self, stack: AsyncExitStack) -> ControlChannel:
         run, me, recorder = self._run, self._me, self._trace.recorder

@@ -37,6 +37,7 @@ from torchbft.tensors.exact import spans
 from torchbft.tensors.files.tensor_file import TensorEntry, evict_tensor
 
 _H = TypeVar("_H", bound=FileHeader)
+_K = TypeVar("_K", bound=FileHeader)
 _DRAFT = ".tmp"
 
 
@@ -103,8 +104,8 @@ class SavedState(Generic[_H]):
 
     def _copy_box(self, name: str, box: Box, values: Tensor) -> None:
         for saved in self.boxes[name]:
-            source = torch.atleast_1d(saved.values[saved.box.overlap(box)])
-            target = torch.atleast_1d(values[box.overlap(saved.box)])
+            source = saved.values[saved.box.overlap(box) or None]  # a scalar gets a dimension
+            target = values[box.overlap(saved.box) or None]
             rows = max(MESSAGE_VALUES // max(math.prod(source.shape[1:]), 1), 1)
             for span in spans(len(source) if source.numel() else 0, rows):
                 target[span].copy_(source[span])
@@ -227,7 +228,7 @@ class SavedFiles:
         """Return the owner's header as JSON, and the boxes. The readers share the checksums."""
         readers = self._ranks.size if self._shared_folder else 1
 
-        def decode(file: Path, kind: type[_H], index: int) -> tuple[_H, dict[str, Tensor]] | None:
+        def decode(file: Path, kind: type[_K], index: int) -> tuple[_K, dict[str, Tensor]] | None:
             is_mine = index % readers == self._ranks.rank
             return decode_tensors(
                 map_file(file), self._kind, kind, self._run_id, is_checked=is_mine
@@ -254,9 +255,10 @@ class SavedFiles:
 
     def delete(self, name: str) -> None:
         """Delete what is saved, and any draft that a crash left. Not collective."""
-        for each in (name, name + _DRAFT) if self._folder else ():
-            with suppress(OSError):
-                _remove(self._folder / each)
+        if self._folder is not None:
+            for each in (name, name + _DRAFT):
+                with suppress(OSError):
+                    _remove(self._folder / each)
 
 
 def is_reachable(file: str) -> bool:

@@ -98,7 +98,7 @@ class Payloads(_Struct):
         hidden: Array | None = None,
     ) -> None:
         groups, n = len(edges_E) - 1, len(bits)
-        assert (scales_GN.size, scales_GN.dtype, edges_E.dtype) == (groups * n, "f4", "i8")
+        assert (scales_GN.nbytes, edges_E.itemsize) == (4 * groups * n, 8), "float32 and int64"
         packed = (each for own in (*bits, [hidden]) for each in own if each is not None)
         assert all(8 * len(each) >= edges_E[-1] for each in packed), "a bit for every value"
         pointers = np.array([[*map(address_of, own)] for own in bits], np.uintp).T.copy()

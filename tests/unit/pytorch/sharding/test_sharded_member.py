@@ -1,8 +1,10 @@
 """A job of several ranks, on the CPU with gloo, is the same member as one process."""
 
 import copy
+import dataclasses
 import os
 import sys
+import tempfile
 import time
 from datetime import timedelta
 
@@ -23,13 +25,16 @@ import torchbft
 from checks import raises
 from paced_link import ScriptedNode
 from rank_processes import run_ranks
+from torchbft.primitives import filemap
 from torchbft.primitives.errors import ConfigError, HaltError, MisuseError
 from torchbft.primitives.runspec import Task
 from torchbft.pytorch.joining.start_state import describe_architecture, initial_state
+from torchbft.pytorch.round import saved_state
 from torchbft.pytorch.session import Swarm
 from torchbft.pytorch.sharding import box, ranks, whole
 from torchbft.pytorch.sharding.job_checks import data_share
 from torchbft.pytorch.solo import SoloNode, local_run
+from torchbft.tensors import state as state_module
 from torchbft.tensors.layout import named_tensors
 from torchbft.tensors.state import AgreedState
 
@@ -198,13 +203,94 @@ def test_a_job_overlaps_as_one_process_does():
     assert root("plain") != scripted(run_of(), "plain", SoloNode(run_of()))[1]
 
 
-def test_a_member_restarts_with_other_world_sizes(tmp_path):
+def on_another_host(monkeypatch, rank):
+    """Make a forked rank unable to reach the files of rank 0."""
+    if dist.get_rank() == rank:
+        monkeypatch.setattr(saved_state, "is_reachable", lambda _: False)
+        monkeypatch.setattr(filemap.MappedFile, "map", lambda _: None)
+
+
+class MappingNode(SoloNode):
+    """Passes each state as a mapped file, as a node in another process does."""
+
+    def start(self, initial):
+        self._latest = None, None
+        return self._mapped(super().start(initial))
+
+    def next_round(self):
+        return dataclasses.replace(reply := super().next_round(), state=self._mapped(reply.state))
+
+    def outcome(self, round):
+        return dataclasses.replace(reply := super().outcome(round), state=self._mapped(reply.state))
+
+    def _mapped(self, state):
+        if self._latest[0] is not state:
+            with tempfile.TemporaryFile(buffering=0) as file:
+                file.write(state.encode())
+                data, values = filemap.map_file(file.fileno()), state.initial_values
+            self._latest = state, AgreedState.decode(data, initial_values=values, trusted=True)
+        return self._latest[1]
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="ranks find each other's files in /proc")
+@pytest.mark.parametrize("remote", [None, 1])
+@pytest.mark.parametrize("kind", ["columns", "ddp"])
+def test_only_a_rank_on_another_host_moves_tensors_through_rank_0(
+    kind, remote, tmp_path, monkeypatch
+):
+    monkeypatch.setattr(state_module, "MIN_MAPPED_BYTES", 0)
+    run, send, broadcast = run_of(mode="private"), ranks.Ranks.send, ranks.Ranks.broadcast_bytes
+    sizes = []
+
+    def session(_):
+        on_another_host(monkeypatch, remote)
+        begin = Swarm.begin
+
+        def watched_begin(swarm):  # joining compares and sends the initial weights
+            ranks.Ranks.send = lambda *x: (sizes.append(x[1].nbytes), send(*x))[1]
+            ranks.Ranks.broadcast_bytes = lambda *x: (sizes.append(len(x[1])), broadcast(*x))[1]
+            return begin(swarm)
+
+        Swarm.begin = watched_begin
+        found = scripted(run, kind, MappingNode(run, void={1}), folder=tmp_path, until=3)
+        return found[1], max(sizes)
+
+    roots, largest = zip(*run_ranks(2, session), strict=True)
+    (folder := tmp_path / "plain").mkdir()
+    expected = scripted(run, "plain", SoloNode(run, void={1}), folder=folder, until=3)[1]
+    assert {*roots} == {expected}
+    assert (max(largest) > 4000) == (remote is not None)
+    by_rank = [path.parent.name for path in tmp_path.glob("*.safetensors/rank-1.safetensors")]
+    assert len(by_rank) == 3 * (kind == "columns" and remote is None)
+
+
+def test_a_damaged_file_of_one_rank_is_dropped_by_all(tmp_path):
+    run = run_of()
+
+    def session(until, state):
+        return lambda _: scripted(
+            run, "fsdp", SoloNode(run, resume=state), folder=tmp_path, until=until
+        )
+
+    data = run_ranks(2, session(2, None))[0][2]
+    state = AgreedState.decode(data, initial_values=initial_state(build(), run).initial_values)
+    for path in tmp_path.glob("*.safetensors/rank-1.safetensors"):
+        path.write_bytes(path.read_bytes()[:-3] + b"bad")
+    without_files = scripted(run, "plain", SoloNode(run, resume=state), until=3)[1]
+    assert [root for _, root, _ in run_ranks(2, session(3, state))] == [without_files] * 2
+
+
+@pytest.mark.parametrize("remote", [None, 1])
+def test_a_member_restarts_with_other_world_sizes(tmp_path, monkeypatch, remote):
+    """With ``remote``, the second job cannot read the files that the first one's ranks wrote."""
     run = run_of(mode="private", local=["block.0.bias"])
     expected, state = scripted(run, "plain", SoloNode(run))[1], None
     four_ranks = "2d" if torch.__version__ >= "2.8" else "hsdp"  # 2.7 has no uneven FSDP with TP
     for until, kind in enumerate(("fsdp3", four_ranks, "plain", "ddp"), 1):
 
         def session(_, until=until, kind=kind, state=state):
+            if until == 2:
+                on_another_host(monkeypatch, remote)
             return scripted(run, kind, SoloNode(run, resume=state), folder=tmp_path, until=until)
 
         _, root, data = session(0) if kind == "plain" else run_ranks(RANKS[kind], session)[0]

@@ -5,12 +5,9 @@ pyproject.toml, which also covers a checkout without the extension, and emulate 
 this CPU lacks.
 """
 
-import hashlib
 import os
-import shutil
 import subprocess
 import sys
-import tomllib
 from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any
@@ -20,6 +17,7 @@ import pytest
 import torch
 
 from checks import raises
+from kernel_builds import ROOT, built, built_level
 from kernel_selection import use_kernels
 from torchbft import robust
 from torchbft.primitives.errors import MisuseError
@@ -33,44 +31,12 @@ from torchbft.tensors.aggregation.sorting_network import (
 from torchbft.tensors.exact import Mixer, matmul_in_order, row_squares, weighted_sum
 from torchbft.tensors.kernels import Kernels, RowPointers
 
-ROOT = Path(__file__).resolve().parents[4]
-SOURCES = Path(kernels.__file__).parent
-COMPILER = os.environ.get("CC") or shutil.which("cc") or shutil.which("gcc")
-EMULATED = Path(__file__).with_name("emulated")
 pytestmark = pytest.mark.xdist_group("kernels")
-
-
-def built(*more: str) -> Path:
-    """Compile the library, unless ``build/`` has it from the same compiler, flags and sources."""
-    if COMPILER is None:
-        pytest.skip("no C compiler")
-    (extension,) = tomllib.loads((ROOT / "pyproject.toml").read_text())["tool"]["setuptools"][
-        "ext-modules"
-    ]
-    strict = ["-Wall", "-Wextra", "-Werror", "-shared", "-fPIC", *more]
-    sources = [str(ROOT / source) for source in extension["sources"]]
-    command = [str(COMPILER), *extension["extra-compile-args"], *strict, *sources]
-    inputs = [*Path(sources[0]).parent.glob("*.[ch]"), *EMULATED.iterdir()]
-    contents = [file.read_bytes() for file in sorted(inputs)]
-    version = subprocess.check_output([COMPILER, "--version"])
-    key = hashlib.sha256(repr((version, command, contents)).encode()).hexdigest()[:16]
-    path = ROOT / "build" / "test-kernels" / key / "_kernels.so"
-    if not path.exists():
-        path.parent.mkdir(parents=True, exist_ok=True)
-        draft = path.with_suffix(f".{os.getpid()}")
-        subprocess.run([*command, "-o", draft], check=True, capture_output=True, text=True)
-        draft.replace(path)
-    return path
 
 
 @pytest.fixture(scope="session")
 def library() -> Path:
     return built()
-
-
-@pytest.fixture(scope="session")
-def emulated() -> Path:
-    return built(f"-I{EMULATED}", "-Og", "-Wno-psabi")
 
 
 @pytest.fixture(
@@ -87,13 +53,7 @@ def compiled(request: pytest.FixtureRequest) -> Kernels:
         if not kernels.built():
             pytest.skip("the extension was not built")
         return kernels.built()[-1]
-    found = kernels.load(request.getfixturevalue("library"))
-    assert found, "the library that was just built loads"
-    if request.param >= len(found):
-        found = kernels.load(request.getfixturevalue("emulated"))
-    if request.param >= len(found):
-        pytest.skip("these levels are built for x86-64 only")
-    return found[request.param]
+    return built_level(request.param)
 
 
 @pytest.fixture

@@ -163,7 +163,8 @@ class ErrorFeedback:
         """Add an update to the decayed residual, and return the totals that are to be encoded.
 
         A tensor that the update omits loses its residual. Returns None if the totals are just the
-        update, and the codec will leave nothing of them. ``encode_`` may take a tensor over.
+        update, and the codec will leave nothing of them. ``encode_`` may take a tensor over
+        that is not sharded.
         """
         if not self._saves:
             self.store.clear()  # an earlier process's residual is about to be outdated
@@ -185,7 +186,7 @@ class ErrorFeedback:
         for name, total in totals.items():
             old = self.values.get(name)
             decay = self._decay(name, layout)
-            if encode_(name, old, decay, total):
+            if self._splits[name].is_replicated and encode_(name, old, decay, total):
                 continue
             for span in spans(len(total), block_values(total.device)):
                 change_B = changes(name, span)  # first, since it depends on the old residual

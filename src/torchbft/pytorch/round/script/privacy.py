@@ -22,7 +22,7 @@ from torchbft.pytorch.round.optimizers.optimizer_state import (
     optimizer_chain,
     param_groups,
 )
-from torchbft.pytorch.round.round_files import SavedRound
+from torchbft.pytorch.round.round_files import RoundHeader, SavedRound
 from torchbft.pytorch.round.script.kept import is_stateful
 from torchbft.pytorch.round.script.packing import pack, unpack
 from torchbft.pytorch.sharding.ranks import Ranks
@@ -170,7 +170,8 @@ class PrivacyLedger:
         if not text:
             return False
         try:
-            states = unpack(text, SavedRound(None, {}, {}, self._ranks), None)
+            no_tensors = SavedRound(RoundHeader(b"", 0, None), {}, {}, self._ranks)
+            states = unpack(text, no_tensors, None)
             for accountant, state in zip(self._accountants, states, strict=True):
                 accountant.load_state_dict(state)
         except ValueError as error:

@@ -1,0 +1,101 @@
+"""Forecast the time between two rounds of training, and what a round writes to the disk.
+
+The costs are CPU nanoseconds per trainable parameter, from ``benchmarks/large_model.py`` on the
+machine of ``docs/benchmarks/cost.md``. Threads are assumed to scale linearly.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+
+from torchbft.cli.forecast import CHECKPOINT_T, FLOAT32_BYTES, Forecast
+from torchbft.primitives.machine import LocalSettings
+from torchbft.primitives.runspec import RunSpec
+from torchbft.report.formatting import format_bytes
+
+STEP_NS = 10.0
+"""The outer step and the hash of its result."""
+UPDATE_NS = {"mask": 0.4, "sparseloco": 1.5, "other": 10.0}
+"""Checking and aggregating one update, by codec."""
+SCREENING_NS, SCREENING_NS_PER_UPDATE = 20.0, 8.0
+"""Preparing the weights that a judge evaluates, on rank 0. The forward passes come on top."""
+LINKS_MBIT = (100, 500, 2000)
+STATE_IMAGES = 2
+OPTIMIZER_T = 2.0
+"""Kept optimizer state in units of the trainable bytes, assuming Adam's two moments."""
+
+
+@dataclass(frozen=True, slots=True)
+class RoundForecast:
+    """Estimates for one round of one member.
+
+    Attributes:
+        state_memory_bytes: The shared memory for the agreed state, or 0 if it stays on the disk.
+        node_seconds: From the last payload to the signed root.
+        screening_cpu_seconds: See ``SCREENING_NS``.
+        exchange_seconds: The transfers, by the link's Mbit/s in each direction.
+        written_bytes: The mean over all rounds.
+    """
+
+    threads: int
+    save_every: int
+    state_memory_bytes: int
+    node_seconds: float
+    screening_cpu_seconds: float
+    exchange_seconds: dict[int, float]
+    written_bytes: int
+
+    def describe(self) -> tuple[str, str]:
+        """Return a line about time, and one about saving."""
+        links = ", ".join(f"{_seconds(x)} at {k} Mbit/s" for k, x in self.exchange_seconds.items())
+        threads = f"{self.threads} thread" + "s" * (self.threads > 1)
+        node = _seconds(self.node_seconds)
+        time = f"the exchange takes {links}; then the node takes {node} on {threads}"
+        if self.screening_cpu_seconds:
+            cpu = _seconds(self.screening_cpu_seconds)
+            time += f"; screening adds {cpu} of CPU time in the trainer, and its forward passes"
+        place = "on the disk"
+        if self.state_memory_bytes:
+            place = f"in {format_bytes(self.state_memory_bytes)} of shared memory"
+        every = "round" if self.save_every == 1 else f"{self.save_every} rounds"
+        written = format_bytes(self.written_bytes)
+        return time, f"{written} per round, saving every {every}, with the agreed state {place}"
+
+
+def forecast_round(
+    run: RunSpec, sizes: Forecast, settings: LocalSettings, cores: int, spare_memory: int
+) -> RoundForecast:
+    """Return the forecast for a node that has these cores, and this memory for states."""
+    trainable, save_every = sizes.trainable_bytes, settings.save_every_in(run)
+    billions = trainable / FLOAT32_BYTES / 1e9
+    checkpoint, codec = CHECKPOINT_T * trainable, run.aggregation.codec.partition(":")[0]
+    is_in_memory = settings.is_state_in_memory
+    if is_in_memory is None:
+        is_in_memory = STATE_IMAGES * checkpoint <= spare_memory
+    updates = sizes.disk_bytes_per_round // sizes.payload_bytes
+    node_ns = STEP_NS + updates * UPDATE_NS.get(codec, UPDATE_NS["other"])
+    screening_ns = SCREENING_NS + updates * SCREENING_NS_PER_UPDATE if run.screening else 0.0
+
+    written = sizes.disk_bytes_per_round + checkpoint / (save_every if is_in_memory else 1)
+    if run.format.saves_optimizer_state and run.training.inner_state == "keep":
+        written += OPTIMIZER_T * trainable / save_every
+    if codec != "float32" and save_every == 1:  # the residual, and with private data the update
+        written += trainable * (1 + (run.data.mode == "private"))
+    threads = settings.threads or cores
+    return RoundForecast(
+        threads=threads,
+        save_every=save_every,
+        state_memory_bytes=int(STATE_IMAGES * checkpoint * is_in_memory),
+        node_seconds=billions * node_ns / min(threads, cores),
+        screening_cpu_seconds=billions * screening_ns,
+        exchange_seconds={x: 8 * sizes.traffic_bytes_per_round / (1e6 * x) for x in LINKS_MBIT},
+        written_bytes=int(written),
+    )
+
+
+def _seconds(seconds: float) -> str:
+    if seconds < 10:
+        return f"{max(seconds, 0.01):.2g} s"
+    if seconds < 600:
+        return f"{seconds:.0f} s"
+    return f"{seconds / 60:.0f} min" if seconds < 7200 else f"{seconds / 3600:.1f} h"

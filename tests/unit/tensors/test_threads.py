@@ -1,0 +1,64 @@
+"""Jobs on threads: their order, their errors, and how many are unfinished."""
+
+import threading
+
+import pytest
+import torch
+
+from torchbft.tensors.threads import (
+    JOB_VALUES,
+    QUEUED_PER_THREAD,
+    Jobs,
+    for_each,
+    map_in_order,
+    thread_count,
+    using_threads,
+)
+
+
+@pytest.fixture(autouse=True)
+def three_threads():
+    with using_threads(lambda: 3):
+        yield
+
+
+def test_large_jobs_run_at_the_same_time_and_return_in_order():
+    barrier = threading.Barrier(3, timeout=60)
+    found = map_in_order(lambda x: (barrier.wait(), x * x)[1], range(30), JOB_VALUES)
+    assert [*found] == [x * x for x in range(30)]
+
+
+def test_little_work_stays_on_the_callers_thread():
+    assert {*map_in_order(lambda _: threading.get_ident(), range(9), 10)} == {threading.get_ident()}
+
+
+def test_a_job_starts_no_threads_of_its_own():
+    assert {*map_in_order(lambda _: thread_count(), range(6), JOB_VALUES)} == {1}
+
+
+def test_few_items_are_taken_ahead_of_their_results():
+    taken = []
+    items = (taken.append(x) or x for x in range(100))
+    for result in map_in_order(abs, items, JOB_VALUES):
+        assert len(taken) <= result + 1 + 3 * QUEUED_PER_THREAD
+
+
+def test_an_error_is_raised_once_no_job_runs():
+    running = set()
+
+    def job(number):
+        running.add(number)
+        threading.Event().wait(0.002)
+        running.remove(number)
+        return 1 / (number - 5)
+
+    with pytest.raises(ZeroDivisionError), Jobs(10**9) as jobs:
+        [jobs.start(job, number) for number in range(40)]
+    assert not running
+
+
+@torch.inference_mode()
+def test_jobs_can_write_to_the_callers_inference_tensors():
+    values = torch.zeros(6)
+    for_each(lambda index: values[index].add_(1), range(6), JOB_VALUES)
+    assert values.tolist() == [1.0] * 6
