@@ -4,7 +4,7 @@ use_directory_urls: false  # so that the site opens from the file system
 exclude_docs: tools/
 theme:
   font: false
-  features: [navigation.sections, content.code.copy]
+  features: [content.code.copy]
 markdown_extensions:
   - pymdownx.superfences
   - toc:
@@ -41,20 +41,16 @@ nav:
       - guides/ddp-backend.md
   - Open networks:
       - guides/wide-area.md
-      - guides/scaling.md
       - guides/gossip.md
-      - guides/public-network.md
       - guides/audits.md
       - guides/stake.md
       - guides/chain.md
   - Serving:
       - guides/serving.md
-      - guides/receipts.md
       - guides/inference.md
   - Operating:
       - guides/service.md
       - guides/membership.md
-      - guides/run-file-by-hand.md
       - guides/cometbft.md
       - guides/storage.md
       - guides/monitoring.md
@@ -73,7 +69,7 @@ nav:
       - reference/rules.md
       - reference/attacks.md
       - reference/exact.md
-      - reference/peer-directory.md
+      - reference/member-directory.md
       - reference/trace-and-metrics.md
       - reference/platforms.md
       - reference/glossary.md

@@ -12,9 +12,8 @@ import json
 import os
 import re
 import textwrap
-from collections import defaultdict
-from collections.abc import Callable, Iterator
-from itertools import product
+from collections import Counter
+from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
 from typing import Any
 
@@ -23,7 +22,7 @@ import typer.main
 from msgspec import inspect as schema
 
 import torchbft
-from torchbft.cli.main import build
+from torchbft.cli.main import ALIASES, build
 from torchbft.primitives import formats, runspec
 from torchbft.primitives.features import features
 
@@ -32,6 +31,8 @@ SOURCE = Path(torchbft.__file__).parent
 NOTICE = "<!-- Generated from the code by `make docs`. Do not edit. -->"
 END_NOTICE = "<!-- End of the generated part. -->"
 VERSIONS_PAGE = PAGES.parent / "protocol" / "wire-and-versioning.md"
+
+Row = Sequence[str]
 
 API = {
     "Training": {
@@ -67,6 +68,39 @@ API = {
     },
 }
 
+MEMBERS = {
+    "torchbft.Swarm": "state round ledger_round inner_step over batch_index is_replaying batches"
+    " begin load_agreed step batch_sampler on_round on_finish site_metrics keep_best keep_round"
+    " score_with audit_with record stop leave",
+    "torchbft.integrations.huggingface.SwarmCallback": "attach",
+    "torchbft.integrations.lightning.SwarmCallback": "",
+    "torchbft.robust.Rule": "kappa init advance aggregate partial_gram plan_for combine_slice",
+    "torchbft.robust.SpanRule": "select",
+    "torchbft.robust.CoordinateRule": "combine",
+    "torchbft.robust.Compose": "",
+    "torchbft.tensors.state.AgreedState": "initial value state_dict load_into root save load",
+}
+"""The members that users call, for each class that also has hooks or internal methods."""
+CREATED_BY_A_FUNCTION = ("torchbft.Swarm",)
+"""Classes whose constructor users do not call."""
+
+COMMON_ARGUMENTS = ("`RUN.TOML`", "`DIR`", "`--name`", "`--json`", "`--rpc`", "`--keystore`")
+NEW_RUN_COMMANDS = ("demo", "up", "init")
+
+ERROR_AREAS = {
+    "Run files and keys": "primitives runfile",
+    "Commands": "cli local calibration bench sim attacks",
+    "Training": "pytorch integrations exact",
+    "Rules, codecs and the agreed state": "tensors",
+    "The node": "node net protocols storage",
+    "CometBFT": "cometbft",
+    "The chain": "chain",
+    "Verification and reports": "verify report",
+    "Collective calls": "distributed",
+    "Inference": "inference",
+}
+"""The packages behind each heading of the error reference."""
+
 
 def markdown(text: str) -> str:
     """Convert docstring text to one line that is safe in a Markdown table."""
@@ -75,15 +109,17 @@ def markdown(text: str) -> str:
     return "`".join(pieces)
 
 
-def table(header: list[str], rows: list[list[str]]) -> str:
+def table(header: Row, rows: Sequence[Row]) -> str:
     """Format a Markdown table."""
     return "\n".join(f"| {' | '.join(row)} |" for row in [header, ["---"] * len(header), *rows])
 
 
-def docstring_blocks(value: object) -> Iterator[str]:
-    """Convert a Google-style docstring to Markdown blocks."""
+def docstring_blocks(value: object, omit: tuple[str, ...] = ()) -> Iterator[str]:
+    """Convert a Google-style docstring to Markdown blocks, without the sections in ``omit``."""
     for section in re.split(r"\n\n(?=\S)", inspect.getdoc(value) or ""):
         title, _, body = section.partition("\n")
+        if title in omit:
+            continue
         if not (title.endswith(":") and body.lstrip("\n").startswith("    ")):
             yield section.replace("``", "`")
             continue
@@ -111,17 +147,28 @@ def signature(name: str, function: Callable[..., Any]) -> str:
     return f"```text\n{textwrap.fill(text, 90, subsequent_indent='    ')}\n```"
 
 
+def documented_members(path: str, value: object) -> list[str]:
+    """Return the names of the methods and properties that the reference has for a class."""
+    if not inspect.isclass(value):
+        return []
+    if path in MEMBERS:
+        return MEMBERS[path].split()
+    public = {name: getattr(value, name, None) for name in vars(value) if name[0] != "_"}
+    return [name for name, x in public.items() if inspect.isroutine(x) or isinstance(x, property)]
+
+
 def api_entry(module: str, name: str) -> Iterator[str]:
-    """Document one function or class, with the class's public members."""
-    value = getattr(importlib.import_module(module), name)
-    yield f"### `{module}.{name}`"
-    if not inspect.isclass(value) or "__init__" in vars(value):
-        yield signature(name, value)
-    yield from docstring_blocks(value)
-    for member in vars(value) if inspect.isclass(value) else ():
-        inner = getattr(value, member, None)
-        if member.startswith("_") or not (inspect.isroutine(inner) or isinstance(inner, property)):
-            continue
+    """Document one function or class, with the class's members."""
+    path, value = f"{module}.{name}", getattr(importlib.import_module(module), name)
+    yield f"### `{path}`"
+    if path in CREATED_BY_A_FUNCTION:
+        yield from docstring_blocks(value, omit=("Args:", "Raises:"))
+    else:
+        if not inspect.isclass(value) or "__init__" in vars(value):
+            yield signature(name, value)
+        yield from docstring_blocks(value)
+    for member in documented_members(path, value):
+        inner = getattr(value, member)
         yield f"#### `{name}.{member}`"
         if callable(inner):
             yield signature(member, inner)
@@ -146,25 +193,45 @@ def commands_of(group: Any, prefix: str = "") -> Iterator[tuple[str, Any]]:
         yield from commands_of(command, f"{prefix}{name} ")
 
 
+def argument_rows(command: Any) -> Iterator[Row]:
+    """Yield the label, the default and the help of each visible argument."""
+    for option in (each for each in command.params if not each.hidden):
+        flags = [flag for flag in (*option.opts, *option.secondary_opts) if flag[0] == "-"]
+        label = ", ".join(f"`{flag}`" for flag in flags or [option.metavar or option.name.upper()])
+        unset = option.default is None or option.default is False or option.default == ""
+        default = "required" if option.required else "" if unset else f"`{option.default}`"
+        yield label.replace("|", "` or `"), default, markdown(option.help or "")
+
+
 def cli() -> Iterator[str]:
-    """Generate ``cli.md``."""
-    program: Any = typer.main.get_command(build())
+    """Generate ``cli.md``. Arguments that several commands share are described once."""
+    commands = dict(commands_of(typer.main.get_command(build())))
+    rows = {name: list(argument_rows(command)) for name, command in commands.items()}
+    by_frequency = [row for row, _ in Counter(itertools.chain(*rows.values())).most_common()]
+    common = [next(row for row in by_frequency if row[0] == label) for label in COMMON_ARGUMENTS]
+    settings = [
+        row
+        for row in rows[NEW_RUN_COMMANDS[0]]
+        if row not in common and all(row in rows[name] for name in NEW_RUN_COMMANDS)
+    ]
+    header = ("Argument", "Default", "Meaning")
     yield "# Command line"
     yield "[Troubleshooting](../guides/troubleshooting.md#exit-codes) lists the exit codes."
-    for name, command in commands_of(program):
+    yield from ("## Common arguments", table(header, common))
+    yield from ("## Settings of a new run", table(header, settings))
+    for name, command in commands.items():
         yield f"## `torchbft {name}`"
         yield from map(markdown, (command.help or "").split("\n\n"))
-        rows = []
-        for option in (each for each in command.params if not each.hidden):
-            flags = [flag for flag in (*option.opts, *option.secondary_opts) if flag[0] == "-"]
-            label = ", ".join(
-                f"`{flag}`" for flag in flags or [option.metavar or option.name.upper()]
-            )
-            unset = option.default is None or option.default is False or option.default == ""
-            default = "required" if option.required else "" if unset else f"`{option.default}`"
-            rows.append([label.replace("|", "` or `"), default, markdown(option.help or "")])
-        if rows:
-            yield table(["Argument", "Default", "Meaning"], rows)
+        if name in ALIASES:
+            continue
+        shared = common + settings if name in NEW_RUN_COMMANDS else common
+        if own := [row for row in rows[name] if row not in shared]:
+            yield table(header, own)
+        others = [row[0] for row in rows[name] if row in common]
+        if name in NEW_RUN_COMMANDS:
+            others.append("[the settings of a new run](#settings-of-a-new-run)")
+        if others:
+            yield f"{'Also takes' if own else 'Takes'} {', '.join(others)}."
 
 
 def field_docstrings(cls: type) -> dict[str, str]:
@@ -227,7 +294,8 @@ def run_file() -> Iterator[str]:
     yield (
         "`torchbft init` writes `run.toml`. Each setting is part of the run id, so an edit starts a"
         " new run,\nwhich the members must sign again with `torchbft admit`. Unknown keys are"
-        " rejected. The defaults\nbelow apply when a key is absent."
+        " rejected. The defaults\nbelow apply when a key is absent. [Older runs]"
+        "(../protocol/wire-and-versioning.md#older-runs) lack some keys."
     )
     yield from run_file_table("Top level", msgspec.inspect.type_info(runspec.RunSpec))
 
@@ -235,86 +303,53 @@ def run_file() -> Iterator[str]:
 def compatibility() -> Iterator[str]:
     """Generate ``compatibility.md``."""
     named = {feature.name: feature for feature in features()}
-    found = {(x.name, one.other): one for x in named.values() for one in x.conflicts}
-    shown = [x for x in named.values() if x.name != "chain"]
-    main = [x for x in shown if x.parts or x.conflicts]
-
-    def with_implied(name: str) -> list[str]:
-        return [name, "audits"] if name == "exact_audits" else [name]
-
-    def cell(first: str, second: str) -> str:
-        for a, b in product(with_implied(first), with_implied(second)):
-            if one := found.get((a, b)) or found.get((b, a)):
-                return "no" if one.is_inherent else "not yet"
-        return "" if first == second else "yes"
-
     yield "# Compatibility of features"
     yield (
-        'A run file with a pair that is marked "no" or "not yet" is rejected. "No" follows from the'
-        ' methods\nthemselves, and "not yet" is possible but not implemented. `[chain]` needs'
-        " `[stake]`,\nand so has its conflicts."
+        "Features combine unless this page says otherwise, and a run file with a conflict is"
+        " rejected. A conflict\nfollows from the methods themselves, unless it is marked *not yet*."
+        " `[chain]` has the conflicts of\n`[stake]`, and exact audits those of `[audit]`."
     )
-    rows = [[markdown(x.setting), *(cell(x.name, y.name) for y in main)] for x in shown]
-    yield table(["", *(x.name.replace("_", " ") for x in main)], rows)
-    yield "## Reasons"
-    rows = [
-        [*map(markdown, (named[name].setting, named[other].setting, one.reason, one.hint))]
-        for (name, other), one in found.items()
-    ]
-    yield table(["Feature", "Conflicts with", "Why", "What to do"], rows)
+    for feature in (x for x in named.values() if x.conflicts):
+        rows = [
+            (
+                markdown(named[one.other].setting) + ("" if one.is_inherent else " (*not yet*)"),
+                markdown(one.reason),
+                markdown(one.hint),
+            )
+            for one in feature.conflicts
+        ]
+        yield f"## {markdown(feature.setting)}"
+        yield table(("Conflicts with", "Why", "What to do"), rows)
 
 
-def message_template(node: ast.expr, variables: dict[str, ast.expr]) -> str:
-    """Return the literal text of a message expression, with an ellipsis for each value."""
-    if isinstance(node, ast.Constant):
-        return str(node.value)
-    if isinstance(node, ast.Name) and node.id in variables:
-        return message_template(variables[node.id], {})
-    if isinstance(node, ast.JoinedStr):
-        return "".join(message_template(value, {}) for value in node.values)
-    if isinstance(node, ast.BinOp):
-        return message_template(node.left, variables) + message_template(node.right, variables)
-    return "…"
-
-
-def error_messages(tree: ast.Module) -> Iterator[tuple[str, str]]:
-    """Yield the code and a message template for every error that a module defines or raises."""
-    variables: dict[str, ast.expr] = {}
-    nodes = [n for n in ast.walk(tree) if isinstance(n, ast.Assign | ast.Call | ast.ClassDef)]
-    for node in sorted(nodes, key=lambda node: node.lineno):
-        if isinstance(node, ast.Assign):
-            target, value = node.targets[0], node.value
-            if isinstance(target, ast.Tuple) and isinstance(value, ast.Tuple):
-                variables.update(zip(map(ast.unparse, target.elts), value.elts, strict=False))
-            variables[ast.unparse(target)] = value
-        elif isinstance(node, ast.Call):
-            for keyword in node.keywords:
-                code = getattr(keyword.value, "value", None)
-                if keyword.arg == "code" and isinstance(code, str):
-                    texts = [message_template(argument, variables) for argument in node.args]
-                    yield code, max(texts, key=len, default="…")
-        else:
-            for statement in node.body:
-                if match := re.fullmatch(r"code = '(.+)'", ast.unparse(statement)):
-                    yield match[1], ast.get_docstring(node).partition("\n")[0]
+def error_codes(tree: ast.Module) -> Iterator[str]:
+    """Yield the code of every error that a module defines or raises."""
+    for node in ast.walk(tree):
+        if isinstance(node, ast.keyword) and node.arg == "code":
+            if isinstance(code := getattr(node.value, "value", None), str):
+                yield code
+        elif isinstance(node, ast.ClassDef):
+            matches = (re.fullmatch(r"code = '(.+)'", ast.unparse(each)) for each in node.body)
+            yield from (match[1] for match in matches if match)
 
 
 def errors() -> Iterator[str]:
     """Generate ``errors.md``."""
     yield "# Error codes"
     yield (
-        "Every `TorchbftError` has a `code`, which the command line prints in brackets. Codes are"
-        " stable\nbetween releases, whereas messages may change. Several messages can share a code."
+        "Every [`TorchbftError`](python-api.md#errors) names the offending value, and most have a"
+        " hint. Its `code`, which\nthe command line prints in brackets, is stable between releases,"
+        " whereas the message may change.\n[Troubleshooting](../guides/troubleshooting.md) covers"
+        " the errors that need more than their hint."
     )
-    messages = defaultdict(list)
-    for path in sorted(SOURCE.rglob("*.py")):
-        for code, text in error_messages(ast.parse(path.read_text(encoding="utf-8"))):
-            messages[code].append(text)
-    rows = [
-        [f"`{code}`", markdown(next((text for text in texts if len(text) > 12), texts[0]))]
-        for code, texts in sorted(messages.items())
-    ]
-    yield table(["Code", "Example message"], rows)
+    area_of = {name: area for area, names in ERROR_AREAS.items() for name in names.split()}
+    codes: dict[str, set[str]] = {area: set() for area in ERROR_AREAS}
+    for path in SOURCE.rglob("*.py"):
+        for code in error_codes(ast.parse(path.read_text(encoding="utf-8"))):
+            codes[area_of[path.relative_to(SOURCE).parts[0]]].add(code)
+    for area, found in codes.items():
+        yield f"## {area}"
+        yield textwrap.fill(", ".join(f"`{x}`" for x in sorted(found)), 120, break_on_hyphens=False)
 
 
 def relative_links(text: str, page: Path) -> str:
@@ -328,16 +363,11 @@ def relative_links(text: str, page: Path) -> str:
 
 def version_differences() -> Iterator[str]:
     """Generate a table for each format version, of what it changes."""
-    flags = {name: x for name, x in vars(formats.Format).items() if isinstance(x, formats.Flag)}
-    for version in sorted({flag.since for flag in flags.values()}):
-        rows = [
-            [*row, f"`{name}`"]
-            for name, flag in flags.items()
-            if flag.since == version
-            for row in flag.rows
-        ]
-        header = ["", f"Version {version - 1}", f"Version {version}", "Flag"]
-        yield f"Version {version} is version {version - 1} with these changes:"
+    flags = [x for x in vars(formats.Format).values() if isinstance(x, formats.Flag)]
+    for version in sorted({flag.since for flag in flags}, reverse=True):
+        rows = [row for flag in flags if flag.since == version for row in flag.rows]
+        header = ["", f"Version {version - 1}", f"Version {version}"]
+        yield f"### From version {version - 1} to version {version}"
         yield relative_links(table(header, rows), VERSIONS_PAGE)
 
 

@@ -108,7 +108,7 @@ def test_the_archive_for_a_verifier_holds_no_secrets(tmp_path):
         path = tmp_path / "peers/clinic-a" / name
         path.parent.mkdir(parents=True, exist_ok=True)
         path.touch()
-    run_shell(block("docs/reference/peer-directory.md", "share"), tmp_path)
+    run_shell(block("docs/reference/member-directory.md", "share"), tmp_path)
     with tarfile.open(tmp_path / "run.tar.gz") as archive:
         files = {each.name.removeprefix("peers/clinic-a/") for each in archive if each.isfile()}
     assert files == needed | {"run.toml"}

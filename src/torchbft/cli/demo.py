@@ -1,4 +1,4 @@
-"""``torchbft demo``: train on this machine with Byzantine peers, and compare with baselines."""
+"""``torchbft demo``: train on this machine with Byzantine members, and compare with baselines."""
 
 from __future__ import annotations
 
@@ -47,7 +47,7 @@ def demo(
     attack: Annotated[
         str, typer.Option(help=f"Attack to run: none, {', '.join(attacks.names())}.")
     ] = "sign_flip",
-    byzantine: Annotated[int, typer.Option(help="Number of Byzantine peers.", min=0)] = 2,
+    byzantine: Annotated[int, typer.Option(help="Number of Byzantine members.", min=0)] = 2,
     peers: Peers = 7,
     rounds: Annotated[int | None, _size_option("Number of training rounds", "rounds")] = None,
     inner_steps: Annotated[int | None, _size_option("Local steps per round", "inner_steps")] = None,
@@ -84,12 +84,12 @@ def demo(
     ] = None,
     workers: Workers = None,
 ) -> None:
-    """Train a model on this machine while some peers attack.
+    """Train a model on this machine while some members attack.
 
-    Each peer runs in its own processes. The seed selects the Byzantine peers; the protocol does
+    Each member runs in its own processes. The seed selects the Byzantine members; the protocol does
     not know which or how many they are. The result is compared with one member that trains
     alone, and with three baselines that use a plain mean: under the same gradient attack, without
-    an attack, and with the honest peers only. With screening, it is also compared with the rule
+    an attack, and with the honest members only. With screening, it is also compared with the rule
     alone under that attack. The ledger is then verified offline and an HTML report is written.
     Exits with 3 if the run halted or no round counted, and with 1 if a check failed.
 

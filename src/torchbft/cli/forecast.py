@@ -1,7 +1,7 @@
 """Forecast one member's memory, disk and traffic from the run file and the size of the model.
 
 T is the bytes of the trainable parameters in float32, M those of the whole model, P those of one
-payload, and n the number of contributors. ``docs/reference/peer-directory.md`` has the formulas.
+payload, and n the number of contributors. ``docs/reference/member-directory.md`` has the formulas.
 """
 
 from __future__ import annotations

@@ -179,7 +179,7 @@ def join(
     run your own script. A public token applies for a seat instead, and needs no other option.
     If the run needs CometBFT and it is missing, this builds it, which takes several minutes.
 
-    Peers never send code to each other. Unless the task is built in, pass your own copy with
+    Members never send code to each other. Unless the task is built in, pass your own copy with
     --task; its SHA-256 must match the run file. A member that was stopped resumes from its saved
     state. Press Ctrl-C to leave cleanly.
 

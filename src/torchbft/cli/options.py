@@ -55,7 +55,7 @@ RunDirectory = Annotated[
 MemberName = Annotated[
     str, typer.Option(help="Member to act as. Needed only if peers/ has keys of several members.")
 ]
-Peers = Annotated[int, typer.Option(help="Number of peers.", min=1, max=MAX_MEMBERS)]
+Peers = Annotated[int, typer.Option(help="Number of members.", min=1, max=MAX_MEMBERS)]
 Seed = Annotated[int, typer.Option(help="Seed for all randomness except keys.", min=0)]
 Jobs = Annotated[int, typer.Option(help="Worker processes; 0 means one per core.", min=0)]
 Role = Annotated[
@@ -65,7 +65,7 @@ Role = Annotated[
 Workers = Annotated[
     int | None,
     typer.Option(
-        help="In reinforcement learning: how many of the peers only generate rollouts, and open no"
+        help="In reinforcement learning: how many members only generate rollouts, and open no"
         " port. The others learn and generate. Default: 0, or all but 4 in a demo of an attack by"
         " workers.",
         min=0,

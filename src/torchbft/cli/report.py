@@ -32,12 +32,12 @@ def report(
     """Write a self-contained HTML report of a run.
 
     The report shows loss and accuracy, the outcome of every update in every round, time and
-    traffic per round, the fault tolerance of the run, and the evidence against rejected peers.
+    traffic per round, the fault tolerance of the run, and the evidence against rejected members.
     With --json, the underlying data is printed as well. If verification fails, the report is
     still written and the exit code is 1.
 
     Accusations come only from the verified ledger, so there are none with --no-verify. Whatever
-    comes from the peers' unsigned traces is labelled as such.
+    comes from the members' unsigned traces is labelled as such.
 
     Example: torchbft report ./run --out run.html
     """

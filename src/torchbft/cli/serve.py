@@ -1,4 +1,4 @@
-"""``torchbft serve``: serve a model over HTTP, computed jointly by several peers."""
+"""``torchbft serve``: serve a model over HTTP, computed jointly by several ranks."""
 
 from __future__ import annotations
 
@@ -48,14 +48,14 @@ def serve(
     ],
     peers: Annotated[
         int | None,
-        typer.Option(help="Number of peers. Default: 4, or the run's members.", min=1, max=64),
+        typer.Option(help="Number of ranks. Default: 4, or the run's members.", min=1, max=64),
     ] = None,
     port: Annotated[int, typer.Option(help="HTTP port; 0 picks one.", min=0, max=65535)] = 8000,
     host: Annotated[str, typer.Option(help="Address to serve HTTP on.")] = "127.0.0.1",
     redundancy: Annotated[
         int,
         typer.Option(
-            help="Peers that compute and vote on each answer; 0 means tensor-parallel. A request"
+            help="Ranks that compute and vote on each answer; 0 means tensor-parallel. A request"
             " can choose another value."
         ),
     ] = 0,
@@ -63,7 +63,7 @@ def serve(
         str, typer.Option(help="Text generation task that the checkpoint was trained on: kjv.")
     ] = "",
     rank: Annotated[
-        int, typer.Option(help="Run only the peer of this rank; -1 runs all of them.", min=-1)
+        int, typer.Option(help="Run only this rank; -1 runs all of them.", min=-1)
     ] = -1,
     meet: Annotated[
         str, typer.Option(help="Rendezvous address, HOST:PORT on rank 0. Required with --rank.")
@@ -78,14 +78,14 @@ def serve(
     ] = "",
     run: Annotated[
         Path | None,
-        typer.Option(help="Signed run file whose members are the peers. Runs only this member."),
+        typer.Option(help="Signed run file whose members are the ranks. Runs only this member."),
     ] = None,
     name: MemberName = "",
     front: Annotated[
         str, typer.Option(help="With --run, the member that serves HTTP. Default: the first.")
     ] = "",
     timeout: Annotated[
-        float, typer.Option(help="Seconds after which a silent peer is excluded.", min=1, max=3600)
+        float, typer.Option(help="Seconds after which a silent rank is excluded.", min=1, max=3600)
     ] = 30.0,
     shards_only: Annotated[
         bool,
@@ -102,13 +102,13 @@ def serve(
         str, typer.Option(help="Device to compute on, as in cuda:0. All but cpu need --redundancy.")
     ] = "cpu",
 ) -> None:
-    """Serve a model over HTTP, computed jointly by several peers.
+    """Serve a model over HTTP, computed jointly by several ranks.
 
-    With the default --redundancy, answers are correct as long as fewer than a third of the peers
+    With the default --redundancy, answers are correct as long as fewer than a third of the ranks
     (ranks) are Byzantine, and rank 0, which talks to the clients, is not. A client that sends
     "receipt": true need not trust rank 0 either; see torchbft verify-receipt. The routes
     /v1/chat/completions, /v1/completions, /v1/embeddings and /v1/models follow the OpenAI API.
-    Without --run or --rank, all peers run on this machine. torchbft status shows the peers that
+    Without --run or --rank, all ranks run on this machine. torchbft status shows the ranks that
     were excluded or outvoted. Press Ctrl-C to stop.
 
     Example: torchbft serve HuggingFaceTB/SmolLM2-135M-Instruct --peers 4

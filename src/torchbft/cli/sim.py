@@ -36,7 +36,7 @@ def sim(
         str, typer.Option(help="Number of seeds (200), or an inclusive range (0-4, 7-7).")
     ] = "20",
     peers: Peers = 7,
-    byzantine: Annotated[int, typer.Option(help="Number of Byzantine peers.", min=0)] = 2,
+    byzantine: Annotated[int, typer.Option(help="Number of Byzantine members.", min=0)] = 2,
     jobs: Jobs = 0,
     as_json: Json = False,
     features: Annotated[
@@ -54,7 +54,7 @@ def sim(
     """Simulate rounds with crashes, network faults and attackers.
 
     Each seed determines a network, a fault schedule and the attackers. Safety is checked
-    throughout. Then the network heals, and the honest peers must complete further rounds
+    throughout. Then the network heals, and the honest members must complete further rounds
     (liveness). The same seed always gives the same trace hash. With a single seed, its scenario is
     printed. Exits with 1 if any seed violates safety or liveness.
 

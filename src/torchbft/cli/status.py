@@ -35,12 +35,12 @@ def status(
     watch: Annotated[bool, typer.Option("--watch", help="Refresh until the run ends.")] = False,
     as_json: Json = False,
 ) -> None:
-    """Show the progress of a run and which peers it waits for.
+    """Show the progress of a run and which members it waits for.
 
-    Prints the current phase, the quorum, each peer's loss and the outcome of each update. It only
+    Prints the current phase, the quorum, each member's loss and the outcome of each update. It only
     reads the run directory, so it is safe to use during a run. Exits with 3 if the run halted.
 
-    All of that comes from unsigned traces. If one claims that there is evidence against a peer,
+    All of that comes from unsigned traces. If one claims that there is evidence against a member,
     the ledger is verified (except with --watch), and accusations are taken only from there.
 
     In the directory of torchbft serve, it shows the operators, and who was excluded or outvoted.

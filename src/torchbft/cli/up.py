@@ -1,4 +1,4 @@
-"""``torchbft up``: train with several honest peers on this machine."""
+"""``torchbft up``: train with several honest members on this machine."""
 
 from __future__ import annotations
 
@@ -37,16 +37,16 @@ def up(
     options: RunOptions,
     ledger: LedgerName = "embedded",
     voters: Annotated[
-        int, typer.Option(help="Number of peers that are also validators; 0 means all.", min=0)
+        int, typer.Option(help="Number of members that are also validators; 0 means all.", min=0)
     ] = 0,
     out: NewRunDirectory = None,
     as_json: Json = False,
     workers: Workers = None,
 ) -> None:
-    """Train a task with several honest peers on this machine.
+    """Train a task with several honest members on this machine.
 
-    Each peer runs in its own processes. A peer that crashes is restarted and resumes. Press Ctrl-C
-    to stop all peers cleanly.
+    Each member runs in its own processes. One that crashes is restarted and resumes. Press Ctrl-C
+    to stop all members cleanly.
 
     Example: torchbft up --task task.py:Digits --peers 4 --out runs/mine
     """

@@ -25,7 +25,7 @@ def verify(
         ),
     ] = "",
 ) -> None:
-    """Verify a run offline, without trusting any peer.
+    """Verify a run offline, without trusting any member.
 
     Checks the run file's signatures, every log record, the chain of blocks and their quorum
     certificates. Then it repeats the aggregation of each round and compares the resulting model

@@ -24,7 +24,7 @@ _Address = Annotated[str, msgspec.Meta(pattern=r"^0x[0-9a-fA-F]{40}\Z")]
 
 
 class Credit(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_only=True):
-    """Loss-aware credit and reputation. Needs version 2 or later. ``[stake]`` implies it."""
+    """Loss-aware credit and reputation. ``[stake]`` implies it."""
 
     batches: Annotated[int, msgspec.Meta(ge=0, le=4096)] = 0
     """Batches on which a scorer evaluates each update. 0 chooses between 2 and 16, so that scoring
@@ -39,14 +39,14 @@ class Credit(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_only=Tr
 
 
 class Stake(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_only=True):
-    """Stake, rewards and slashing, in integer units. Needs version 2 or later."""
+    """Stake, rewards and slashing, in integer units."""
 
     minimum: _Amount = 10_000
     """The stake for one seat. Only members that have bonded it are paid. Without a chain, each
     member of the run file starts with it.
     """
     reward: _Amount = 1_000
-    """The reward for one round. It is shared by credit or, with audits from version 3 on, mostly by
+    """The reward for one round. It is shared by credit or, with audits, mostly by
     the samples trained. Without a chain, the pool starts with enough for all rounds.
     """
     admission: Literal["vote", "stake"] = "vote"
@@ -57,7 +57,7 @@ class Stake(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_only=Tru
     """
     reporter_percent: Annotated[int, msgspec.Meta(ge=0, le=50)] = 10
     """The share of a slashed amount that goes to the reporter. The rest is burned. At most 25 on a
-    chain, from version 3 on.
+    chain.
     """
     probation_limit: _Rounds = 64
     """Rounds after which a member admitted by stake loses its seat if it is still on probation."""
@@ -69,7 +69,7 @@ class Stake(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_only=Tru
     """With ``on_chain``, each member's chain address by name. Every validator needs one."""
     silence_limit: _Silence | msgspec.UnsetType = msgspec.UNSET
     """With exact audits, the seconds after which a member that does not answer one is slashed. An
-    honest member that is offline for that long can be too. By default a day. Needs ``version = 3``.
+    honest member that is offline for that long can be too. By default a day.
     """
     grants: Annotated[int, msgspec.Meta(ge=1, le=MAX_GRANTS)] | msgspec.UnsetType = msgspec.UNSET
     """How many applicants and members at a time may hold a seat without stake of their own. Needs

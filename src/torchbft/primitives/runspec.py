@@ -105,7 +105,7 @@ class Training(_Table, frozen=True):
     batch_size: Positive = 32
     """Samples per batch at each member."""
     rounds: Positive = 40
-    """The length of the run. From version 2 on, void rounds do not count."""
+    """The length of the run. Void rounds do not count."""
     contribution: Literal["pseudo_gradient", "momentum", "gradient"] = "pseudo_gradient"
     """What a member sends: its start weights minus its end weights, a moving average of its
     gradients, or its gradient.
@@ -122,7 +122,7 @@ class Training(_Table, frozen=True):
     """Keep training while the previous round is agreed, at most one round ahead."""
     local: LocalPatterns | msgspec.UnsetType = msgspec.UNSET
     """Tensors or modules that each member keeps to itself, by name or shell-style pattern, such as
-    ``head`` or ``*.running_*``. Needs ``version = 3``.
+    ``head`` or ``*.running_*``.
     """
 
     @property
@@ -151,8 +151,7 @@ class Outer(_Table, frozen=True):
     nesterov: bool = True
     """Use Nesterov momentum."""
     adaptive: bool | msgspec.UnsetType = msgspec.UNSET
-    """Use less momentum while the members' updates agree, and in the last rounds. Needs
-    ``version = 3``.
+    """Use less momentum while the members' updates agree, and in the last rounds.
     """
     orthogonalize: bool | msgspec.UnsetType = msgspec.UNSET
     """With ``adaptive``, orthogonalize the update of each matrix before it enters the momentum."""
@@ -173,11 +172,11 @@ class Aggregation(_Table, frozen=True):
     """The fewest accepted updates with which a round counts, at most n − f. 0 means n − f."""
     aggregate_bits: Literal[4, 8] | msgspec.UnsetType = msgspec.UNSET
     """Round each round's aggregate to this many bits per value. Members that do not vote are then
-    light members, which download only the aggregate. Needs ``version = 3``.
+    light members, which download only the aggregate.
     """
     member_weights: MemberWeights | msgspec.UnsetType = msgspec.UNSET
     """Each member's weight in the aggregate by name, such as the size of its dataset. An unlisted
-    member gets the smallest. With f > 0, large weights are capped. Needs ``version = 4``.
+    member gets the smallest. With f > 0, large weights are capped.
     """
 
 
@@ -209,7 +208,7 @@ class Task(_Table, frozen=True):
         msgspec.UNSET
     )
     """The name of the file or the parent's round that ``start_root`` was computed from. Every
-    member then starts from those weights, whatever its own model holds. Needs version 3.
+    member then starts from those weights, whatever its own model holds.
     """
     architecture: Annotated[str, msgspec.Meta(max_length=200)] | msgspec.UnsetType = msgspec.UNSET
     """With ``weights``: the size, dtype and layout digest of their model. ``join`` checks it."""
@@ -253,7 +252,7 @@ class Transport(_Table, frozen=True):
 
 
 class Storage(_Table, frozen=True):
-    """Which payloads each member keeps on disk. Needs version 2 or later."""
+    """Which payloads each member keeps on disk."""
 
     archive: bool = False
     """Keep every payload, whatever the budget."""
@@ -262,14 +261,14 @@ class Storage(_Table, frozen=True):
 
 
 class Metrics(_Table, frozen=True):
-    """The members' evaluations of the agreed model. Needs version 4."""
+    """The members' evaluations of the agreed model."""
 
     shared: bool = True
     """Send every member's metrics to all others, signed."""
 
 
 class Parent(_Table, frozen=True):
-    """The run that this one continues, written by ``torchbft continue``. Needs version 4."""
+    """The run that this one continues, written by ``torchbft continue``."""
 
     run_id: Hex32
     """That run's id."""
@@ -280,9 +279,7 @@ class Parent(_Table, frozen=True):
 
 
 class Audit(_Table, frozen=True):
-    """Replays that check the members' training. Needs assigned data and version 2 or later.
-    Without a task, or with overlap, it needs ``version = 3``.
-    """
+    """Replays that check the members' training. Needs assigned data."""
 
     rate: Annotated[float, msgspec.Meta(gt=0.0, le=1.0)]
     """Random replays per update. 1 audits every update."""
@@ -307,14 +304,14 @@ class Audit(_Table, frozen=True):
     generator: GeneratorName | msgspec.UnsetType = msgspec.UNSET
     """The accelerator on which the task draws random numbers, as its type and a digest of its
     output. Every member needs one that matches. Without it, the task may draw only on the CPU.
-    Pinned with the task. Needs ``version = 3``.
+    Pinned with the task.
     """
 
 
 class Gossip(_Table, frozen=True):
     """Average with neighbours in a graph, and use the ledger only to close the run. Each member
     applies ``[outer]`` to its own update, and ``aggregation.codec`` compresses what neighbours
-    exchange. Needs version 2 or later.
+    exchange.
     """
 
     topology: TopologyName = "exponential"
@@ -425,7 +422,7 @@ class RunSpec(_Table, frozen=True):
     metrics: Metrics | msgspec.UnsetType = msgspec.UNSET
     parent: Parent | msgspec.UnsetType = msgspec.UNSET
     serve: bool | msgspec.UnsetType = msgspec.UNSET
-    """The members serve a model, and ignore the training settings. Needs ``version = 4``."""
+    """The members serve a model, and ignore the training settings."""
 
     @property
     def run_id(self) -> bytes:

@@ -8,7 +8,7 @@ import msgspec
 
 
 class Screening(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_only=True):
-    """Drop the updates that raise the members' loss, before the rule runs. Needs version 4."""
+    """Drop the updates that raise the members' loss, before the rule runs."""
 
     batches: Annotated[int, msgspec.Meta(ge=2, le=1024)] = 4
     """Batches in a judge's first measurement. It draws up to eight times as many where a decision

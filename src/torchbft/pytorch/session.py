@@ -304,7 +304,7 @@ class Swarm:
 
     @property
     def round(self) -> int:
-        """The round in progress, from 0. Except in version 1, a void round keeps its number."""
+        """The round in progress, from 0. A void round keeps its number."""
         replayed = self._extensions.position
         if replayed is not None:
             return replayed.inner_step // self.run.training.inner_steps
@@ -653,7 +653,7 @@ class Swarm:
         ranks.
 
         Raises:
-            MisuseError: The run file has version 1, or this member has left.
+            MisuseError: This member has left, or the run's format has no stop votes.
         """
         self._cycle.vote_stop()
 

@@ -89,7 +89,7 @@ class AgreedState:
         credit_digest: The ledger's 32-byte digest of the members' credit.
         initial_values: The values of frozen tensors by name, from the start state. They are not
             part of the root, and are checked against the layout's digests when used.
-        statistics: What a version 3 state records of the last round.
+        statistics: What the state records of the last round.
         mapped: The memory-mapped file that the tensors are views of, if any.
 
     Raises:
@@ -151,7 +151,7 @@ class AgreedState:
             version: The format version. From 2 on, parameters that need no gradient are omitted.
             directory: Where such a state keeps its snapshot of the model, in an anonymous
                 file. Defaults to the temporary directory.
-            local: Patterns of the tensors that a version 3 state leaves out.
+            local: Patterns of the tensors that the state leaves out.
 
         Raises:
             MisuseError: A tensor is lazy, on the meta device, or has an unsupported dtype.

@@ -13,10 +13,7 @@ from torchbft.attacks.protocol.agent import Agent
 from torchbft.primitives.errors import ConfigError
 
 PAGE = Path(__file__).parents[3] / "docs" / "reference" / "attacks.md"
-HEAD = (
-    "| Attack | Kind | Knowledge | Strength | Evidence "
-    "| Named | Suspected | Down-weighted | Bites |"
-)
+HEAD = "| Attack | Kind | Knowledge | Strength | Outcome |"
 STANDARD = {
     *("sign_flip", "gaussian", "alie", "ipm", "label_flip", "nan", "inf", "scaled", "copycat"),
     *("equivocator", "withholder", "bad_opener", "replayer", "straggler", "crasher"),
@@ -58,19 +55,17 @@ def row(attack: type[attacks.Attack]) -> list[str]:
     """Return the cells that the page must have for an attack."""
     knows = attack.most_knowledge if issubclass(attack, attacks.VectorAttack) else attack.knowledge
     expected = attacks.expectation(attack)
-
-    def sure(flag: bool) -> str:
-        return "yes" if flag else "–"
-
+    outcomes = {
+        attack.leaves.value: attack.leaves.value != "nothing",
+        "suspected": expected.suspected,
+        "down-weighted": expected.downweighted,
+        "bites": attack.bites,
+    }
     return [
         {"vector": "gradient", "agent": "protocol"}.get(attack.kind, attack.kind),
         knows.value,
         f"{attack.default_strength:g}",
-        attack.leaves.value,
-        "yes" if expected.named else "no",
-        sure(expected.suspected),
-        sure(expected.downweighted),
-        sure(attack.bites),
+        ", ".join(word for word, holds in outcomes.items() if holds) or "–",
     ]
 
 
@@ -83,7 +78,7 @@ def test_the_comparison_sees_a_changed_cell_and_a_missing_row() -> None:
     expected = {name: row(attack) for name, attack in attacks.known().items()}
     line = next(line for line in text.splitlines() if line.startswith("| `withholder` | protocol"))
     assert table(text.replace(line + "\n", "")) != expected
-    assert table(text.replace(line, line.replace("nothing", "rule"))) != expected
+    assert table(text.replace(line, line.replace("suspected", "rule"))) != expected
 
 
 def test_the_page_describes_every_attack_besides_its_summary_row() -> None:

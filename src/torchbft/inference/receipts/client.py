@@ -47,7 +47,7 @@ def verify_receipt(
     """Check that f + 1 members of a run have signed this answer to this request.
 
     It needs neither the network nor the model, and does not import torch.
-    ``docs/guides/receipts.md`` has an example.
+    ``docs/guides/serving.md`` has an example.
 
     Args:
         run: The server's run file, from a source that you trust.
