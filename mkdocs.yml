@@ -104,16 +104,4 @@ nav:
       - benchmarks/rl.md
       - benchmarks/serving.md
       - benchmarks/aggregation.md
-  - Design decisions:
-      - decisions/0001-embedded-ledger.md
-      - decisions/0002-round-reading.md
-      - decisions/0003-square-roots.md
-      - decisions/0004-epochs.md
-      - decisions/0005-kernels.md
-      - decisions/0006-default-rule.md
-      - decisions/0007-batchnorm-moments.md
-      - decisions/0008-cometbft-verified-offline.md
-      - decisions/0009-generated-messages.md
-      - decisions/0010-payload-encryption.md
-      - decisions/0011-tensor-parallel-checks.md
-      - decisions/0012-outer-optimizer.md
+  - decisions.md

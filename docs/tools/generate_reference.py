@@ -81,11 +81,36 @@ MEMBERS = {
     "torchbft.tensors.state.AgreedState": "initial value state_dict load_into root save load",
 }
 """The members that users call, for each class that also has hooks or internal methods."""
-CREATED_BY_A_FUNCTION = ("torchbft.Swarm",)
-"""Classes whose constructor users do not call."""
+CONSTRUCTOR = ("Args:", "Attributes:", "Raises:")
+OMITTED = {
+    "torchbft.Swarm": (*CONSTRUCTOR, "Example:"),
+    "torchbft.tensors.state.AgreedState": CONSTRUCTOR,
+    "torchbft.rl.Task": ("Attributes:",),
+}
+"""Sections that are left out: constructors that users do not call, and what another page has."""
 
 COMMON_ARGUMENTS = ("`RUN.TOML`", "`DIR`", "`--name`", "`--json`", "`--rpc`", "`--keystore`")
 NEW_RUN_COMMANDS = ("demo", "up", "init")
+GUIDES = {
+    "demo": "tutorials/first-run.md",
+    "invite": "tutorials/multi-machine.md",
+    "join": "tutorials/multi-machine.md",
+    "request": "guides/membership.md#agree-on-the-run-file",
+    "admit": "guides/membership.md#agree-on-the-run-file",
+    "members": "guides/membership.md",
+    "status": "guides/monitoring.md",
+    "dashboard": "guides/monitoring.md#the-dashboard",
+    "report": "guides/monitoring.md#the-three-questions-in-a-report",
+    "keep": "guides/continuing.md#keep-and-export-a-round",
+    "stop": "guides/continuing.md#stop-early",
+    "continue": "guides/continuing.md#continue-in-a-new-run",
+    "export": "guides/finetuning.md#export",
+    "stake": "guides/stake.md#joining-by-stake",
+    "accounts": "guides/stake.md#reading-the-accounts",
+    "serve": "guides/serving.md",
+    "sim": "protocol/threat-model.md#checking-the-guarantees",
+}
+"""The commands whose explanation the reference leaves to a page, and to ``--help``."""
 
 ERROR_AREAS = {
     "Run files and keys": "primitives runfile",
@@ -111,7 +136,8 @@ def markdown(text: str) -> str:
 
 def table(header: Row, rows: Sequence[Row]) -> str:
     """Format a Markdown table."""
-    return "\n".join(f"| {' | '.join(row)} |" for row in [header, ["---"] * len(header), *rows])
+    first, *others = (f"| {' | '.join(row)} |" for row in [header, *rows])
+    return "\n".join([first, "|" + "---|" * len(header), *others])
 
 
 def docstring_blocks(value: object, omit: tuple[str, ...] = ()) -> Iterator[str]:
@@ -161,12 +187,10 @@ def api_entry(module: str, name: str) -> Iterator[str]:
     """Document one function or class, with the class's members."""
     path, value = f"{module}.{name}", getattr(importlib.import_module(module), name)
     yield f"### `{path}`"
-    if path in CREATED_BY_A_FUNCTION:
-        yield from docstring_blocks(value, omit=("Args:", "Raises:"))
-    else:
-        if not inspect.isclass(value) or "__init__" in vars(value):
-            yield signature(name, value)
-        yield from docstring_blocks(value)
+    omitted = OMITTED.get(path, ())
+    if "Args:" not in omitted and (not inspect.isclass(value) or "__init__" in vars(value)):
+        yield signature(name, value)
+    yield from docstring_blocks(value, omitted)
     for member in documented_members(path, value):
         inner = getattr(value, member)
         yield f"#### `{name}.{member}`"
@@ -178,7 +202,7 @@ def api_entry(module: str, name: str) -> Iterator[str]:
 def python_api() -> Iterator[str]:
     """Generate ``python-api.md``."""
     yield "# Python API"
-    yield "The individual aggregation rules are in the [rules reference](rules.md)."
+    yield "Other pages list [the aggregation rules](rules.md) and [an `rl.Task`'s settings](rl.md)."
     for title, modules in API.items():
         yield f"## {title}"
         for module, names in modules.items():
@@ -194,13 +218,15 @@ def commands_of(group: Any, prefix: str = "") -> Iterator[tuple[str, Any]]:
 
 
 def argument_rows(command: Any) -> Iterator[Row]:
-    """Yield the label, the default and the help of each visible argument."""
+    """Yield the label and the meaning of each visible argument."""
     for option in (each for each in command.params if not each.hidden):
         flags = [flag for flag in (*option.opts, *option.secondary_opts) if flag[0] == "-"]
         label = ", ".join(f"`{flag}`" for flag in flags or [option.metavar or option.name.upper()])
         unset = option.default is None or option.default is False or option.default == ""
-        default = "required" if option.required else "" if unset else f"`{option.default}`"
-        yield label.replace("|", "` or `"), default, markdown(option.help or "")
+        default = (
+            "Required." if option.required else "" if unset else f"Default: `{option.default}`."
+        )
+        yield label.replace("|", "` or `"), f"{markdown(option.help or '')} {default}".strip()
 
 
 def cli() -> Iterator[str]:
@@ -214,20 +240,27 @@ def cli() -> Iterator[str]:
         for row in rows[NEW_RUN_COMMANDS[0]]
         if row not in common and all(row in rows[name] for name in NEW_RUN_COMMANDS)
     ]
-    header = ("Argument", "Default", "Meaning")
+    header = ("Argument", "Meaning")
     yield "# Command line"
-    yield "[Troubleshooting](../guides/troubleshooting.md#exit-codes) lists the exit codes."
+    yield (
+        "Every command takes `--json`, and `--help` explains it in full."
+        " [Troubleshooting](../guides/troubleshooting.md#exit-codes) lists the exit codes."
+    )
     yield from ("## Common arguments", table(header, common))
     yield from ("## Settings of a new run", table(header, settings))
     for name, command in commands.items():
         yield f"## `torchbft {name}`"
-        yield from map(markdown, (command.help or "").split("\n\n"))
+        summary, *details = map(markdown, (command.help or "").split("\n\n"))
+        if name in GUIDES:
+            summary += f" See [the guide](../{GUIDES[name]})."
+            details = [each for each in details if each.startswith("Example:")]
+        yield from (summary, *details)
         if name in ALIASES:
             continue
         shared = common + settings if name in NEW_RUN_COMMANDS else common
         if own := [row for row in rows[name] if row not in shared]:
             yield table(header, own)
-        others = [row[0] for row in rows[name] if row in common]
+        others = [row[0] for row in rows[name] if row in common and row[0] != "`--json`"]
         if name in NEW_RUN_COMMANDS:
             others.append("[the settings of a new run](#settings-of-a-new-run)")
         if others:
@@ -362,13 +395,16 @@ def relative_links(text: str, page: Path) -> str:
 
 
 def version_differences() -> Iterator[str]:
-    """Generate a table for each format version, of what it changes."""
+    """Generate what each format version adds and changes."""
     flags = [x for x in vars(formats.Format).values() if isinstance(x, formats.Flag)]
     for version in sorted({flag.since for flag in flags}, reverse=True):
         rows = [row for flag in flags if flag.since == version for row in flag.rows]
-        header = ["", f"Version {version - 1}", f"Version {version}"]
+        header = ["Changed", f"Version {version - 1}", f"Version {version}"]
+        added = "\n".join(f"- {row[0]}" for row in rows if row[1:] == ("no", "yes"))
+        changed = [row for row in rows if row[1:] != ("no", "yes")]
         yield f"### From version {version - 1} to version {version}"
-        yield relative_links(table(header, rows), VERSIONS_PAGE)
+        yield from ("New:", relative_links(added, VERSIONS_PAGE))
+        yield relative_links(table(header, changed), VERSIONS_PAGE)
 
 
 def render_versions_page() -> str:

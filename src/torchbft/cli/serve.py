@@ -105,7 +105,7 @@ def serve(
     """Serve a model over HTTP, computed jointly by several ranks.
 
     With the default --redundancy, answers are correct as long as fewer than a third of the ranks
-    (ranks) are Byzantine, and rank 0, which talks to the clients, is not. A client that sends
+    are Byzantine, and rank 0, which talks to the clients, is not. A client that sends
     "receipt": true need not trust rank 0 either; see torchbft verify-receipt. The routes
     /v1/chat/completions, /v1/completions, /v1/embeddings and /v1/models follow the OpenAI API.
     Without --run or --rank, all ranks run on this machine. torchbft status shows the ranks that

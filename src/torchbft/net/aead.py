@@ -9,7 +9,7 @@
 A record's nonce is its sequence number, so a record that is modified, reordered, dropped or
 replayed fails to decrypt. TLS protects its own records the same way (RFC 8446, sections 5.2 and
 5.3). These records are larger, need a quarter of the CPU time, and can be decrypted on the thread
-that verifies digests. See docs/decisions/0010-payload-encryption.md.
+that verifies digests. See docs/decisions.md.
 
 Keys are ephemeral, so a later theft of an identity key does not expose recorded traffic. Truncation
 needs no protection, because the receiver knows the payload's length.

@@ -5,7 +5,7 @@ Fields of CometBFT's RPC responses that are not covered, such as proposer priori
 omitted.
 
 No bound here may be tighter than what CometBFT can finalize, or one block would stop every chain
-log. ``docs/decisions/0008-cometbft-verified-offline.md`` compares them.
+log. ``docs/decisions.md`` compares them.
 
 Reference: the data structures of the CometBFT v0.40.0 specification, and its protobuf types.
 """
