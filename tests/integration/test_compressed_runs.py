@@ -121,4 +121,4 @@ def test_members_that_save_rarely_replay_after_a_kill_and_keep_screening(tmp_pat
         assert stored_rounds(folder / "checkpoints") == [4, 7]
     verdict = verify(tmp_path / "run")
     assert verdict.ok, verdict.problems
-    assert verdict.summaries["screening"].rounds >= 6
+    assert verdict.summaries["screening"].screened >= 6

@@ -12,6 +12,7 @@ from torchbft.cli.options import DEFAULT_RUN_FILE, Json, MemberName, RunFile
 from torchbft.cli.output import print_result, print_status
 from torchbft.cli.quantities import parse_bytes
 from torchbft.cli.round_choice import parse_metric
+from torchbft.node.replay_log import ReplayLog
 from torchbft.primitives.runspec import RunSpec, load_run
 from torchbft.primitives.site_metrics import is_minimized
 from torchbft.report.formatting import format_bytes
@@ -80,9 +81,10 @@ def keep(
     if changes:
         policy = update_policy(directory, run, **changes)
     stored = _stored(directory, run)
+    newest = max([0, *stored, *ReplayLog(directory).rounds()])
     for number in rounds or ():
-        if number < max(stored, default=0) and number not in stored:
-            print_status(f"warning: round {number} was void, or its checkpoint is already deleted")
+        if number < newest and number not in stored:
+            print_status(f"warning: round {number} has passed, and has no checkpoint to keep")
     data = {"name": me, "policy": policy, "budget_bytes": policy.budget(run), "stored": stored}
     text = f"{_describe(policy, run)}\nstored rounds: {', '.join(map(str, stored)) or 'none'}"
     print_result(data, as_json=as_json, text=text)
@@ -103,6 +105,6 @@ def _describe(policy: KeepPolicy, run: RunSpec) -> str:
         parts.append(f"round {', '.join(map(str, policy.rounds))}")
     if policy.every:
         parts.append(f"one round in {policy.every}")
-    newest = f"keeps the newest {CHECKPOINTS_KEPT} rounds"
+    newest = f"keeps the newest {CHECKPOINTS_KEPT} checkpoints"
     within = f", and within {format_bytes(policy.budget(run))}: {'; '.join(parts)}"
     return newest + (within if parts else "")

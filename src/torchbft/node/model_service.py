@@ -10,7 +10,7 @@ from torchbft.node.context import NodeContext
 from torchbft.node.model_store import AppliedRound, ledger_fields
 from torchbft.node.payload_service import PayloadService
 from torchbft.node.state_sync.service import StateSyncService
-from torchbft.node.telemetry.events import NodeStarted
+from torchbft.node.telemetry.events import NodeStarted, StatusChanged
 from torchbft.primitives.errors import ConfigError
 from torchbft.primitives.ids import PeerId, Round
 from torchbft.protocols.round.roles import interface as rounds
@@ -50,11 +50,15 @@ class ModelService:
     def resume(self) -> None:
         """Load the newest readable checkpoint, if there is one, and replay the rounds since."""
         self._node.emit(NodeStarted(0))
-        self._model.resume(lambda round_: self._node.notice(f"replaying round {round_}"))
+        self._model.resume(self._on_replay)
         for error in self._model.load_errors:
             self._node.notice(
                 f"skipped an unreadable checkpoint or round: {error}", logging.WARNING
             )
+
+    def _on_replay(self, round_: int) -> None:
+        self._node.notice(f"replaying round {round_}")
+        self._node.emit(StatusChanged({"phase": "replay", "round": round_}, urgent=True))
 
     def save_final(self, then: Callable[[], None]) -> None:
         """Make sure that a finished run's model has a checkpoint, and then call back."""

@@ -500,6 +500,8 @@ class ModelStore:
         """Step, and record the round or write its checkpoint."""
         # The state before this round is signed, so no rollback can need an earlier checkpoint.
         self._log.drop(before=self._saved_round)
+        if self._unsaved and self.retention.names(self.current().round - 1):
+            self._save_current()  # a script names a round only once it has seen its model
         every, number = self._save_every, inputs.ledger.round
         is_due = number // every > self._saved_round // every or self.retention.names(inputs.round)
 
@@ -551,10 +553,13 @@ class ModelStore:
 
     def save_final(self) -> None:
         """Give the current state, which is signed, a checkpoint if it has none."""
+        self._save_current()
+        self._log.drop()
+
+    def _save_current(self) -> None:
         if self._unsaved is not None:
             self._current = self._checkpointed(self.saved(), self._unsaved)
             self._unsaved = None
-        self._log.drop()
 
 
 def ledger_fields(

@@ -38,10 +38,18 @@ class FileMap(mmap.mmap):
 
     def __new__(cls, descriptor: int, *, shared: bool = False) -> FileMap:
         access = mmap.ACCESS_WRITE if shared else mmap.ACCESS_COPY
-        self = super().__new__(cls, descriptor, 0, access=access)
-        self.descriptor = os.dup(descriptor)
+        locked = None if shared else _lock_anew(descriptor)
+        own = os.dup(descriptor) if locked is None else locked
+        try:
+            self = super().__new__(cls, own, 0, access=access)
+        except BaseException:
+            os.close(own)
+            raise
+        self.descriptor = own
         self.address = ctypes.addressof(ctypes.c_char.from_buffer(self))
-        self._close_descriptor = weakref.finalize(self, os.close, self.descriptor)
+        locker = None if locked is None else os.getpid()
+        self._close_descriptor = weakref.finalize(self, _release, own, locker)
+        self._close_descriptor.atexit = False  # other exit handlers may still read the mapping
         if not shared:
             with _lock:
                 _private_maps.add(self)
@@ -55,6 +63,22 @@ class FileMap(mmap.mmap):
             _private_maps.discard(self)
         super().close()
         self._close_descriptor()
+
+
+def _lock_anew(descriptor: int) -> int | None:
+    """If a file may be a node's image of a state, open it again with a reader's lock of its own."""
+    with suppress(OSError):  # not Linux
+        if not os.fstat(descriptor).st_nlink:
+            with open_shared(descriptor_path(descriptor)) as file:
+                return os.dup(file.fileno())
+    return None
+
+
+def _release(descriptor: int, locker: int | None) -> None:
+    """Close a mapping's file. A forked DataLoader worker would keep its lock for good."""
+    if locker == os.getpid():
+        fcntl.flock(descriptor, fcntl.LOCK_UN)
+    os.close(descriptor)
 
 
 def map_file(source: int | str | os.PathLike[str]) -> memoryview:

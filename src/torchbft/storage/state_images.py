@@ -2,8 +2,8 @@
 
 An *image* has the bytes of a checkpoint. New memory costs more than the outer step, so the node
 steps into an image whose old state nobody reads any more. Every reader holds a shared ``flock``,
-which lasts as long as any descriptor or mapping that came from it, in whichever process. So a
-trainer that lags, or a script that keeps a state, never sees it change.
+which lasts as long as its descriptor or mapping. So a trainer that lags, or a script that keeps a
+state, never sees it change. A forked process has no lock of its own on what it inherited.
 """
 
 from __future__ import annotations

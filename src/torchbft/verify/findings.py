@@ -280,8 +280,12 @@ class Verdict:
         if last is not None and (model is None or model.round < last.round):
             missing = (
                 f"no valid checkpoint here has the newest signed root, {last.root} of round"
-                f" {last.round}; copy a member's checkpoints directory to check that model"
+                f" {last.round}"
             )
+            if last.round in self.not_replayed:
+                missing += "; copy a member's checkpoints directory to check that model"
+            else:
+                missing += "; torchbft export computes that model from the stored updates"
         if model is None:
             return f"no model was checked: {missing}"
         signed = "signed by a quorum" if model.signed else "not yet signed by a quorum"

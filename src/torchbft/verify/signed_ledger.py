@@ -7,10 +7,12 @@ model that no checkpoint holds. ``verify`` does the full replay.
 from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
+from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 
 from torchbft.primitives.errors import ConfigError, StorageError, TorchbftError
+from torchbft.primitives.filemap import map_file
 from torchbft.primitives.ids import Height, Round
 from torchbft.primitives.printable import shell_path
 from torchbft.primitives.runspec import RunSpec
@@ -20,11 +22,12 @@ from torchbft.protocols.round.ledger.rules import aggregated_updates
 from torchbft.protocols.round.ledger.state import PayloadRef, RoundState
 from torchbft.storage.checkpoints import REPLAY_DIRECTORY, checkpoint_name
 from torchbft.storage.payloads import stored_files
+from torchbft.tensors.advance import step_stream
 from torchbft.tensors.files.state_file import START_FILE
 from torchbft.tensors.pipeline import UpdatePipeline
 from torchbft.tensors.state import AgreedState
 from torchbft.verify.findings import Findings
-from torchbft.verify.replay import ModelReplay, load_chain
+from torchbft.verify.replay import ModelReplay, fields_after, load_chain
 from torchbft.verify.run_directory import member_directories, member_name
 
 
@@ -171,15 +174,44 @@ class SignedLedger:
                 bases = iter([found])
                 break
             pending.append(self.rounds[earlier])
-        if any(item.payload_root not in payloads for one in pending for item in one.updates):
-            return None
+        for one in pending:
+            has_updates = all(item.payload_root in payloads for item in one.updates)
+            if not (has_updates or self._recorded_aggregates(one)):
+                return None
         pipeline = UpdatePipeline.from_run(self.run)
         for folder, base in bases:
             models = ModelReplay(self.run, pipeline, payloads, (), Findings(), base)
-            if all(models.replay_round(x.decided, x.updates, x.root) for x in reversed(pending)):
+            if all(self._repeat(models, one) for one in reversed(pending)):
                 assert models.state is not None, "the last round has its signed root"
                 return folder, models.state
         return None
+
+    def _recorded_aggregates(self, signed: SignedRound) -> list[Path]:
+        """Return the files that a run with light members has recorded in place of the updates."""
+        if not self.run.aggregation.aggregate_bits:
+            return []
+        return [
+            folder / REPLAY_DIRECTORY / str(number) / root.hex()
+            for folder in self._folders
+            for number, root, _ in stored_files(
+                folder / REPLAY_DIRECTORY, str(signed.decided.number)
+            )
+        ]
+
+    def _repeat(self, models: ModelReplay, signed: SignedRound) -> bool:
+        """Advance ``models`` by one round, and return whether that gave its signed root."""
+        before, pipeline = models.state, models.pipeline
+        for path in self._recorded_aggregates(signed):
+            assert before is not None, "the previous round has its signed root"
+            assert pipeline.rounding is not None, "the run has light members"
+            with suppress(TorchbftError, OSError):
+                aggregate = pipeline.rounding.decode(map_file(path), before)
+                ledger = fields_after(self.run, before, signed.decided)
+                after = step_stream(before, aggregate, pipeline.outer, ledger).collect()
+                if after.root() == signed.root:
+                    models.state = after
+                    return True
+        return models.replay_round(signed.decided, signed.updates, signed.root) is not None
 
     def _start_states(self) -> Iterator[tuple[Path, AgreedState]]:
         for folder in self.holders:

@@ -188,6 +188,28 @@ def test_kept_rounds_and_the_final_model_get_a_checkpoint(node):
     assert (rare.checkpoints, rare.replayed, rare.root) == ([2, 4], [], root)
 
 
+def test_a_round_that_is_named_once_it_has_ended_gets_a_checkpoint(node):
+    rare = node(every=100)
+    root = rare.play(0, 1)
+    update_policy(rare.folder, RUN, rounds=[1])
+    last = rare.play(2, 3)
+    assert AgreedState.load(rare.folder / "checkpoints/round-2.safetensors").root() == root
+    rare.restart()
+    assert (rare.checkpoints, rare.root) == ([2], last)
+
+
+def test_a_forked_worker_does_not_hold_an_image(node):
+    rare = node(every=100)
+    rare.play(0)
+    first = rare.model.saved().file.name
+    held = [rare.mapped()]
+    inherited = os.dup(held[0].mapped.obj.descriptor)  # shares the lock, as a fork does
+    held.clear()
+    rare.play(1, 2)
+    os.close(inherited)
+    assert rare.model.saved().file.name == first
+
+
 @pytest.mark.parametrize("seed", range(6))
 def test_any_mix_of_kills_settings_voids_and_lagging_readers_gives_the_same_roots(node, seed):
     draw, run = random.Random(seed), (RUN, LIGHT)[seed % 2]

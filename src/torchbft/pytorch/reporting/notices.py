@@ -48,14 +48,16 @@ _log.addFilter(printable_record)  # the user's handlers get reasons that other m
 
 
 class _NodeStatus(msgspec.Struct):
+    phase: str = ""
+    round: int = 0
     waiting_for: tuple[str, ...] = ()
 
 
-def _awaited(folder: Path) -> tuple[str, ...]:
-    """Return the members that a member's node last reported to wait for."""
+def _node_status(folder: Path) -> _NodeStatus:
+    """Return what a member's node last reported."""
     with suppress(OSError, msgspec.DecodeError):
-        return decode_json((folder / "status.json").read_bytes(), _NodeStatus).waiting_for
-    return ()
+        return decode_json((folder / "status.json").read_bytes(), _NodeStatus)
+    return _NodeStatus()
 
 
 class Notices:
@@ -188,8 +190,14 @@ class Notices:
     def _report_wait(self, folder: Path) -> None:
         self._wait_seconds *= 2
         self._waited = True
-        if self._has_trained or self._peer in {member.name for member in self._run.members}:
-            awaited = ", ".join(name for name in _awaited(folder) if name != self._peer)
+        status = _node_status(folder)
+        if status.phase == "replay":
+            _log.warning(
+                "%s is waiting for its node, which repeats the rounds since its last checkpoint and"
+                " is at round %d", self._peer, status.round,
+            )  # fmt: skip
+        elif self._has_trained or self._peer in {member.name for member in self._run.members}:
+            awaited = ", ".join(name for name in status.waiting_for if name != self._peer)
             _log.warning(
                 "%s is waiting for other members%s; to see who is missing, run torchbft status %s",
                 self._peer, awaited and f" ({awaited})", folder.parent.parent,
