@@ -118,7 +118,7 @@ def test_members_that_save_rarely_replay_after_a_kill_and_keep_screening(tmp_pat
         log = (folder / "trace.jsonl").read_text()
         assert "replaying round 5" in log
         assert "fetching the agreed state" not in log
-        assert stored_rounds(folder / "checkpoints") == [4, 7]
+        assert stored_rounds(folder / "checkpoints") == [4, 6, 7]
     verdict = verify(tmp_path / "run")
     assert verdict.ok, verdict.problems
     assert verdict.summaries["screening"].screened >= 6

@@ -21,6 +21,7 @@ from torchbft.cli.run_summary import (
     signed_settings,
 )
 from torchbft.node.invitations.request import MAX_REQUEST_BYTES, JoinRequest, parse_request
+from torchbft.node.replay_log import ReplayLog
 from torchbft.primitives.console import print_status
 from torchbft.primitives.errors import ConfigError
 from torchbft.primitives.faults import FaultModel
@@ -79,8 +80,8 @@ def admit(
     me, directory = find_member(run_file, name)
     keys = PeerKeys.load(directory)
     requests, copies = _read_files(files or [])
-    has_checkpoints = any((directory / "checkpoints").glob("round-*"))
-    if requests and has_checkpoints and belongs_to_run(directory, run.run_id):
+    has_rounds = any(directory.glob("checkpoints/round-*")) or bool(ReplayLog(directory).rounds())
+    if requests and has_rounds and belongs_to_run(directory, run.run_id):
         raise ConfigError(
             "the run has already started, and changing the run file would create a new run",
             code="run-already-started",
@@ -101,7 +102,7 @@ def admit(
     print_status(format_run(run, previous))
     for warning in run_warnings(run):
         print_status(f"warning: {warning}")
-    if has_checkpoints and not belongs_to_run(directory, run.run_id):
+    if has_rounds and not belongs_to_run(directory, run.run_id):
         _warn_of_new_start(run)
     if unfinished is None:
         run = run.signed(me, keys.identity)

@@ -28,7 +28,12 @@ from torchbft.net.ports import bind_host, check_port, is_loopback
 from torchbft.node.machine_share import MEMORY_SHARE
 from torchbft.primitives.console import report_if_slow
 from torchbft.primitives.errors import ConfigError, CorruptLogError, TorchbftError
-from torchbft.primitives.machine import LocalSettings, available_memory, usable_cores
+from torchbft.primitives.machine import (
+    STATE_IN_MEMORY,
+    LocalSettings,
+    available_memory,
+    usable_cores,
+)
 from torchbft.primitives.runspec import EngineName, Member, RunSpec, load_run
 from torchbft.primitives.topology import are_neighbours
 from torchbft.primitives.user_code import describe_error, user_code_errors
@@ -230,8 +235,21 @@ def _forecast(
     spare = MEMORY_SHARE * (available_memory() - forecast.trainer_memory_bytes)
     of_round = forecast_round(run, forecast, settings, usable_cores(), int(spare))
     time, saving = of_round.describe()
-    results += [CheckResult("round forecast", OK, time), CheckResult("write forecast", OK, saving)]
+    results += [CheckResult("round forecast", OK, time), _check_saving(of_round, saving, forecast)]
     return forecast, of_round, results
+
+
+def _check_saving(of_round: RoundForecast, detail: str, forecast: Forecast) -> CheckResult:
+    memory = (
+        forecast.trainer_memory_bytes + forecast.node_memory_bytes + of_round.state_memory_bytes
+    )
+    if of_round.state_memory_bytes and memory > forecasts.machine_memory():
+        hint = f"this machine has too little memory for that; unset {STATE_IN_MEMORY}"
+        return CheckResult("write forecast", WARN, detail, hint)
+    if of_round.save_every > 1 and not of_round.state_memory_bytes:
+        hint = f"the node still writes a checkpoint in every round; see {STATE_IN_MEMORY}"
+        return CheckResult("write forecast", WARN, detail, hint)
+    return CheckResult("write forecast", OK, detail)
 
 
 def _check_forecast(run: RunSpec, forecast: Forecast, disk: int) -> Iterator[CheckResult]:

@@ -19,6 +19,8 @@ MAX_NODES = 64
 RECOUNT_SECONDS = 2.0
 MEMORY_SHARE = 0.5
 """The agreed states of all nodes may take this much of the memory that is otherwise available."""
+MEMORY_PER_THREAD = 256 << 20
+"""A thread's buffers take about 8 MiB, which should be a small part of the available memory."""
 
 
 class MachineShare:
@@ -33,6 +35,8 @@ class MachineShare:
         self._descriptor = _open_register()
         self._slot = next((slot for slot in range(MAX_NODES) if self._lock(slot)), None)
         self._cores = usable_cores()
+        if memory := available_memory():
+            self._cores = min(self._cores, memory // MEMORY_PER_THREAD)
         self._nodes = 1
         self._counted_at = -RECOUNT_SECONDS
 

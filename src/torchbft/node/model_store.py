@@ -552,7 +552,13 @@ class ModelStore:
         return bool(self._log.rounds())
 
     def save_final(self) -> None:
-        """Give the current state, which is signed, a checkpoint if it has none."""
+        """Give the current state, which is signed, a checkpoint if it has none.
+
+        The state before it gets one too, or ``verify`` could repeat no round after pruning.
+        """
+        before = self._previous.state if self._previous else None
+        if before and before.round and before.round not in self._checkpoints.rounds():
+            self._checkpoints.save(Round(before.round), before.encode_chunks())
         self._save_current()
         self._log.drop()
 

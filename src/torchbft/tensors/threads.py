@@ -95,7 +95,11 @@ class Jobs:
             self._forget_finished()
         if torch.is_inference_mode_enabled():  # or it could not write to the caller's tensors
             job = torch.inference_mode()(job)
-        self._unfinished.append(_pool(self.threads).submit(job, *arguments))
+        try:
+            self._unfinished.append(_pool(self.threads).submit(job, *arguments))
+        except RuntimeError:  # Python closes its pools when the main thread ends
+            self.threads = 1
+            return self.start(job, *arguments)
         return self._unfinished[-1].result
 
     def _forget_finished(self) -> None:

@@ -239,3 +239,16 @@ def test_doctor_forecasts_a_round_with_the_local_settings(
     assert "saving every 7 rounds" in torchbft("doctor", run_file, "--parameters", "1B").out
     monkeypatch.setenv("TORCHBFT_THREADS", "all")
     torchbft("doctor", run_file).assert_error("bad-local-setting", "TORCHBFT_THREADS", "all")
+
+
+@pytest.mark.parametrize(
+    ("place", "every", "size", "status"),
+    [("on", "1", "1M", "ok"), ("on", "1", "9000B", "warn"), ("off", "7", "1M", "warn")],
+)
+def test_doctor_warns_of_local_settings_that_cannot_work(
+    torchbft, run_file, monkeypatch, place, every, size, status
+):
+    monkeypatch.setenv("TORCHBFT_STATE_IN_MEMORY", place)
+    monkeypatch.setenv("TORCHBFT_SAVE_EVERY", every)
+    checks = torchbft("doctor", run_file, "--parameters", size, "--json").data["findings"]
+    assert [x["state"] for x in checks if x["check"] == "write forecast"] == [status]

@@ -551,14 +551,15 @@ def test_admit_checks_an_edited_rule_before_signing(torchbft: Torchbft, members:
     assert "note: " not in torchbft("admit", file).err
 
 
+@pytest.mark.parametrize("saved", ["checkpoints/round-1.safetensors", "replay/0/record"])
 def test_admit_rejects_requests_once_the_run_has_started(
-    torchbft: Torchbft, members: Members
+    torchbft: Torchbft, members: Members, saved: str
 ) -> None:
     (file,) = members(1)
     request = newcomer_request(torchbft, file)
     before = file.read_bytes()
-    checkpoint = file.parent / "peers" / "lab-0" / "checkpoints" / "round-1.safetensors"
-    checkpoint.parent.mkdir()
+    checkpoint = file.parent / "peers" / "lab-0" / saved
+    checkpoint.parent.mkdir(parents=True)
     checkpoint.touch()
     ran = torchbft("admit", file, request)
     ran.assert_error("run-already-started", f"torchbft members {file} admit {request}")

@@ -99,3 +99,10 @@ def test_nodes_on_one_machine_share_it_until_one_is_killed(tmp_path, monkeypatch
         assert share.threads() == 16
         share.settings = LocalSettings(threads=3)
         assert share.threads() == 3
+
+
+def test_a_machine_with_little_memory_gets_few_threads(system, tmp_path, monkeypatch):
+    monkeypatch.setattr(tempfile, "tempdir", str(tmp_path))
+    system({"proc/meminfo": "MemAvailable: 600000 kB\n"})
+    with closing(MachineShare(LocalSettings())) as share:
+        assert share.threads() == 2

@@ -185,7 +185,7 @@ def test_kept_rounds_and_the_final_model_get_a_checkpoint(node):
     assert rare.checkpoints == [2]
     rare.model.save_final()
     rare.restart()
-    assert (rare.checkpoints, rare.replayed, rare.root) == ([2, 4], [], root)
+    assert (rare.checkpoints, rare.replayed, rare.root) == ([2, 3, 4], [], root)
 
 
 def test_a_round_that_is_named_once_it_has_ended_gets_a_checkpoint(node):

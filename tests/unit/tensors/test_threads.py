@@ -1,6 +1,7 @@
 """Jobs on threads: their order, their errors, and how many are unfinished."""
 
 import threading
+from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 import torch
@@ -62,3 +63,10 @@ def test_jobs_can_write_to_the_callers_inference_tensors():
     values = torch.zeros(6)
     for_each(lambda index: values[index].add_(1), range(6), JOB_VALUES)
     assert values.tolist() == [1.0] * 6
+
+
+def test_jobs_run_after_python_has_closed_its_pools(monkeypatch):
+    closed = ThreadPoolExecutor(2)
+    closed.shutdown()
+    monkeypatch.setattr("torchbft.tensors.threads._pool", lambda _: closed)
+    assert [*map_in_order(abs, range(-9, 0), JOB_VALUES)] == [*range(9, 0, -1)]

@@ -167,6 +167,7 @@ class SavedFiles:
             assert self._folder is not None, "this is rank 0"
             entries = entries_of(whole) if entries_of else {k: x.entry() for k, x in whole.items()}
             shutil.rmtree(self._folder / name, ignore_errors=True)  # if another job sharded it
+            shutil.rmtree(self._folder / (name + _DRAFT), ignore_errors=True)  # or was killed then
             write_tensors(self._folder / name, self._kind, header, entries)
 
         is_sharded = not all(shard.split.is_replicated for shard in shards.values())

@@ -264,6 +264,14 @@ def test_only_a_rank_on_another_host_moves_tensors_through_rank_0(
     assert len(by_rank) == 3 * (kind == "columns" and remote is None)
 
 
+def test_one_process_saves_after_a_job_was_killed_while_saving(tmp_path):
+    for name in ("optimizer-0", "optimizer-1"):
+        (tmp_path / f"{name}.safetensors.tmp").mkdir()
+    run = run_of()
+    scripted(run, "plain", SoloNode(run), folder=tmp_path, until=2)
+    assert [path.is_file() for path in tmp_path.glob("optimizer-*")] == [True, True]
+
+
 def test_a_damaged_file_of_one_rank_is_dropped_by_all(tmp_path):
     run = run_of()
 
