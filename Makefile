@@ -3,6 +3,7 @@ PYTHON ?= python3
 VENV := .venv
 BIN := $(VENV)/bin
 READY := $(VENV)/.ready
+DEMO_READY := $(VENV)/.demo-ready
 TOOLS := .tools
 LIBRARIES ?= $(TOOLS)/libraries
 KERNELS := $(wildcard src/torchbft/tensors/kernels/*.[ch])
@@ -26,7 +27,7 @@ unexport PYTHONDONTWRITEBYTECODE  # or each of the tests' many processes compile
 
 .PHONY: demo environments test test-slow test-compute test-gpu test-contract test-oldest oldest-pins lint lint-workflows docs bench libraries minilm attacks cometbft chain contract proto clean
 
-demo: $(READY) ## four members with private data, one of them Byzantine, one model
+demo: $(DEMO_READY) ## four members with private data, one of them Byzantine, one model
 	$(BIN)/torchbft demo --out runs/demo --force --attack turned --peers 4 --byzantine 1 \
 		--alpha 0.5 --rounds 3 --inner-steps 400 --batch-size 16
 
@@ -103,11 +104,20 @@ chain: ## install the pinned anvil, a local EVM chain, into .tools (needs npm)
 contract: $(CONTRACT)/.ready ## compile the smart contract into the artifact that the package ships
 	$(CONTRACT)/bin/python tests/contract/build_artifact.py
 
-$(READY): pyproject.toml constraints.txt $(KERNELS)
+define install
 	test -x $(BIN)/python || $(PYTHON) -m venv $(VENV)
 	test -x $(BIN)/uv || $(BIN)/python -m pip install --quiet --disable-pip-version-check uv==$$(sed -n 's/^uv==//p' constraints.txt)
-	UV_COMPILE_BYTECODE_TIMEOUT=600 $(BIN)/uv pip install --compile-bytecode --python $(BIN)/python -c constraints.txt -e '.[dev]'
-	touch $(READY)
+	UV_COMPILE_BYTECODE_TIMEOUT=600 $(BIN)/uv pip install --compile-bytecode --python $(BIN)/python -c constraints.txt -e '$(1)'
+endef
+
+# The demo needs no extra. Other targets add the dev extra to the same environment.
+$(DEMO_READY): pyproject.toml constraints.txt $(KERNELS)
+	$(call install,.)
+	touch $@
+
+$(READY): pyproject.toml constraints.txt $(KERNELS)
+	$(call install,.[dev])
+	touch $(DEMO_READY) $@
 
 $(OLDEST)/.ready: tests/oldest/pins.txt | $(READY)
 	$(BIN)/uv venv --quiet --allow-existing --python $(BIN)/python $(OLDEST)
