@@ -5,7 +5,6 @@ import re
 import shlex
 import signal
 import subprocess
-import sys
 import time
 from collections.abc import Callable, Iterator
 from contextlib import chdir, suppress
@@ -20,6 +19,7 @@ from torchbft.primitives.runspec import load_run
 from torchbft.report.run_view import load_run_view
 from torchbft.storage.lock import lock_holder
 from torchbft.verify.run import verify
+from warm_python import warm_python
 
 pytestmark = [pytest.mark.slow, pytest.mark.integration, pytest.mark.xdist_group("features")]
 
@@ -85,7 +85,7 @@ class Machines:
     def start(self, name: str, words: list[str]) -> None:
         with (self.root / f"{name}.out").open("w") as out:
             self.processes[name] = process = subprocess.Popen(
-                [sys.executable, "-m", "torchbft.cli.main", *words],
+                [*warm_python(), "-m", "torchbft.cli.main", *words],
                 cwd=self.root / name, stdin=subprocess.PIPE, stdout=out, stderr=out, text=True,
             )  # fmt: skip
         process.stdin.write("y\n")

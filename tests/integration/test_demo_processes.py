@@ -5,13 +5,13 @@ from __future__ import annotations
 import json
 import random
 import subprocess
-import sys
 from pathlib import Path
 from typing import Any
 
 import pytest
 
 from torchbft.verify.run import verify
+from warm_python import warm_python
 
 ROOT = Path(__file__).resolve().parents[2]
 SECONDS = 240
@@ -23,7 +23,7 @@ pytestmark = [pytest.mark.integration, pytest.mark.xdist_group("features")]
 
 def demo(out: Path, *options: str) -> tuple[int, dict[str, Any]]:
     command = [
-        *(sys.executable, "-c", "import sys; from torchbft.cli.main import main; sys.exit(main())"),
+        *(*warm_python(), "-c", "import sys; from torchbft.cli.main import main; sys.exit(main())"),
         *("demo", "--no-references", "--json", "--out", str(out), *options),
     ]
     done = subprocess.run(command, capture_output=True, text=True, timeout=SECONDS, cwd=ROOT)
@@ -122,7 +122,7 @@ def test_verify_locates_any_flipped_byte_in_a_log_or_payload(
 
 @pytest.mark.slow
 def test_killed_peers_return_with_the_same_root_and_sign_nothing_twice() -> None:
-    command = [sys.executable, "benchmarks/kill.py", "--kills", "4", "--peers", "4"]
+    command = [*warm_python(), "benchmarks/kill.py", "--kills", "4", "--peers", "4"]
     command += ["--rounds", "15", "--json"]
     done = subprocess.run(command, capture_output=True, text=True, timeout=SECONDS, cwd=ROOT)
     result = json.loads(done.stdout)

@@ -14,6 +14,7 @@ from torchbft.local.swarm import SwarmPlan, create_local_run
 from torchbft.primitives.runspec import Task, Timing, dump_run
 from torchbft.report.run_view import load_run_view
 from torchbft.verify.run import verify
+from warm_python import warm_python
 
 sys.path.insert(0, str(Path(__file__).parent / "cometbft"))
 
@@ -37,7 +38,7 @@ def train(out: Path, engine: str) -> list[dict]:
     run_file.write_text(dump_run(run))
     pipes = {"stdout": subprocess.PIPE, "stderr": subprocess.PIPE, "text": True}
     members = [
-        subprocess.Popen([sys.executable, SCRIPT, run_file, n], **pipes) for n in local.names
+        subprocess.Popen([*warm_python(), SCRIPT, run_file, n], **pipes) for n in local.names
     ]
     try:
         printed = [member.communicate(timeout=SECONDS) for member in members]

@@ -5,7 +5,6 @@ from __future__ import annotations
 import json
 import re
 import subprocess
-import sys
 from contextlib import ExitStack
 from pathlib import Path
 from subprocess import PIPE
@@ -16,6 +15,7 @@ from ranks import SECONDS, Ranks
 
 from torchbft.cli.main import main
 from torchbft.net.ports import free_ports
+from warm_python import warm_python
 
 SCRIPT = Path(__file__).with_name("framework_member.py")
 EXAMPLE = Path(__file__).parents[2] / "examples" / "accelerate_loop.py"
@@ -49,7 +49,7 @@ def test_members_on_four_frameworks_train_one_model(
     with ExitStack() as stack:
         processes = []
         for framework, name in zip(FRAMEWORKS, names, strict=True):
-            command = [sys.executable, SCRIPT, framework, "run.toml", name]
+            command = [*warm_python(), SCRIPT, framework, "run.toml", name]
             processes.append(subprocess.Popen(command, stdin=PIPE, stdout=PIPE, text=True))
             stack.callback(main, ["leave", "--name", name])
             stack.callback(processes[-1].kill)

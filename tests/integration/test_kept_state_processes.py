@@ -40,11 +40,13 @@ def train(name, crash_round):
     ("names", "options"), [("a", ""), ("abc", "--topology complete")], ids=["ledger", "gossip"]
 )
 def test_a_killed_member_continues_with_its_optimizer_state(names, options, tmp_path, monkeypatch):
+    from warm_python import warm_python  # the members run this file, and would not find it
+
     def cli(line):
         assert main(line.split()) == 0
 
     def start(name, crash_round=-1):
-        command = [sys.executable, __file__, name, str(crash_round)]
+        command = [*warm_python(), __file__, name, str(crash_round)]
         process = stack.enter_context(subprocess.Popen(command, stdout=subprocess.PIPE))
         stack.callback(main, ["leave", "--name", name])
         stack.callback(process.kill)

@@ -14,6 +14,8 @@ from typing import Any
 
 import pytest
 
+from warm_python import warm_python
+
 ROOT = Path(__file__).resolve().parents[2]
 SECONDS = 300.0
 """Time limit of one scenario. It is about twenty times what an idle machine needs."""
@@ -23,7 +25,7 @@ pytestmark = [pytest.mark.slow, pytest.mark.integration, pytest.mark.xdist_group
 
 
 def run_scenario(name: str, out: Path) -> dict[str, Any]:
-    command = [sys.executable, str(ROOT / "tests/integration/fault_scenarios.py"), name, str(out)]
+    command = [*warm_python(), str(ROOT / "tests/integration/fault_scenarios.py"), name, str(out)]
     done = subprocess.run(command, capture_output=True, text=True, timeout=SECONDS, cwd=ROOT)
     assert done.returncode == 0, done.stderr[-3000:]
     return dict(json.loads(done.stdout))

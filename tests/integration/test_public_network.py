@@ -16,6 +16,7 @@ from torchbft.cli.main import main
 from torchbft.net.ports import free_ports
 from torchbft.report.accounts import accounts_view
 from torchbft.report.run_view import load_run_view
+from warm_python import warm_python
 
 SCRIPT = Path(__file__).with_name("public_member.py")
 BENCHMARK = Path(__file__).parents[2] / "benchmarks" / "network.py"
@@ -31,7 +32,7 @@ def test_a_newcomer_with_the_public_token_is_paid(tmp_path, capsys, monkeypatch)
         return json.loads(capsys.readouterr().out)
 
     def start(run_file):
-        members[run_file] = subprocess.Popen([sys.executable, SCRIPT, run_file, tmp_path / "stop"])
+        members[run_file] = subprocess.Popen([*warm_python(), SCRIPT, run_file, tmp_path / "stop"])
 
     def wait_until_paid(name):
         deadline = time.monotonic() + SECONDS

@@ -2,13 +2,13 @@
 
 import json
 import subprocess
-import sys
 
 import pytest
 
 from torchbft.local.demo import run_demo
 from torchbft.local.swarm import SwarmPlan
 from torchbft.verify.run import verify
+from warm_python import warm_python
 
 pytestmark = [pytest.mark.integration, pytest.mark.slow, pytest.mark.xdist_group("swarms")]
 
@@ -33,10 +33,11 @@ def test_a_harmful_update_is_dropped_and_the_verifier_repeats_that(tmp_path, fea
 
     assert sum(each.weights.get(attacker) == 0 for each in verdict.rounds) >= 2
 
-    command = [sys.executable, "-m", "torchbft.cli.main", "status", str(plan.out)]
+    program = [*warm_python(), "-m", "torchbft.cli.main"]
+    command = [*program, "status", str(plan.out)]
     status = json.loads(subprocess.check_output([*command, "--json"]))
     assert status["screening"]["dropped"][attacker] >= 2
     assert "rounds screened" in subprocess.check_output(command, text=True)
     page = tmp_path / "report.html"
-    subprocess.check_call([*command[:3], "report", str(plan.out), "--out", str(page)])
+    subprocess.check_call([*program, "report", str(plan.out), "--out", str(page)])
     assert "rounds screened" in page.read_text()

@@ -2,7 +2,6 @@
 
 import json
 import subprocess
-import sys
 import time
 from contextlib import contextmanager
 from pathlib import Path
@@ -17,9 +16,10 @@ from torchbft.primitives.runspec import Audit, Task, Timing, dump_run, load_run
 from torchbft.report.run_view import load_run_view
 from torchbft.storage.checkpoints import stored_rounds
 from torchbft.verify.run import verify
+from warm_python import warm_python
 
 SCRIPT = Path(__file__).with_name("site_member.py")
-COMMAND = [sys.executable, "-m", "torchbft.cli.main"]
+COMMAND = ["-m", "torchbft.cli.main"]
 SECONDS = 300.0
 PATIENT = Timing(commit_floor=60.0, open_floor=60.0, attest_floor=60.0)
 
@@ -37,9 +37,9 @@ def create(plan, **changes):
 
 @contextmanager
 def running(run_file, commands):
-    """Start a command for each member. Yield a list that then gets what each has printed."""
+    """Start Python for each member. Yield a list that then gets what each has printed."""
     pipes = {"stdout": subprocess.PIPE, "stderr": subprocess.PIPE, "text": True}
-    members = [subprocess.Popen(words, **pipes) for words in commands.values()]
+    members = [subprocess.Popen([*warm_python(), *words], **pipes) for words in commands.values()]
     outputs = []
     try:
         yield outputs
@@ -72,7 +72,7 @@ def first_day(tmp_path_factory):
         member_weights=weights, local=("2.bias",),
     )  # fmt: skip
     run_file, names = create(plan, task=Task())
-    scripts = {name: [sys.executable, SCRIPT, run_file, name] for name in names}
+    scripts = {name: [SCRIPT, run_file, name] for name in names}
     return run_file, scripts, run_all(run_file, scripts)
 
 

@@ -2,7 +2,6 @@
 
 import json
 import subprocess
-import sys
 import time
 from collections.abc import Callable
 from pathlib import Path
@@ -13,6 +12,7 @@ from torchbft.cli.main import main
 from torchbft.net.ports import free_ports
 from torchbft.report.accounts import accounts_view
 from torchbft.report.run_view import load_run_view
+from warm_python import warm_python
 
 SCRIPT = Path(__file__).with_name("staking_member.py")
 SECONDS = 300.0
@@ -22,7 +22,7 @@ pytestmark = [pytest.mark.integration, pytest.mark.slow, pytest.mark.xdist_group
 
 
 def demo(out: Path, *options: str) -> dict:
-    command = [sys.executable, "-m", "torchbft.cli.main", "demo", "--stake", "--json", *options]
+    command = [*warm_python(), "-m", "torchbft.cli.main", "demo", "--stake", "--json", *options]
     command += ["--peers", "4", "--byzantine", "1", "--no-references", "--out", str(out)]
     done = subprocess.run(command, capture_output=True, text=True, timeout=SECONDS, check=False)
     assert done.returncode == 0, done.stderr
@@ -78,7 +78,7 @@ def test_a_plain_loop_joins_by_stake_earns_after_probation_and_leaves(tmp_path, 
     run_file.write_text(text.replace("[stake.balances]", grant))
     printed(capsys, "admit", run_file, "--name", "a")
     application = printed(capsys, "stake", run_file, "apply", "--name", "e")["application"]
-    members = [subprocess.Popen([sys.executable, SCRIPT, run_file, name]) for name in "ae"]
+    members = [subprocess.Popen([*warm_python(), SCRIPT, run_file, name]) for name in "ae"]
 
     def wait_for(condition: Callable[[dict], bool]) -> None:
         deadline = time.monotonic() + SECONDS

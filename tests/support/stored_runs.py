@@ -2,13 +2,13 @@
 
 import json
 import subprocess
-import sys
 
 from torchbft.cli.main import main
 from torchbft.protocols.pbft.messages import decode_finalized
 from torchbft.protocols.peer import create_application
 from torchbft.protocols.round.ledger.messages import parse
 from torchbft.verify.run import verify
+from warm_python import warm_python
 
 MEMBERS = ("m0", "m1", "m2", "m3")
 
@@ -41,7 +41,7 @@ def replay_ledger(run, blocks):
 def resume(directory, *arguments, rounds=8, names=MEMBERS):
     """Run ``python ARGUMENTS NAME`` for each member, check the run, and return their JSON."""
     members = [
-        subprocess.Popen([sys.executable, *arguments, name], cwd=directory, stdout=subprocess.PIPE)
+        subprocess.Popen([*warm_python(), *arguments, name], cwd=directory, stdout=subprocess.PIPE)
         for name in names
     ]
     try:

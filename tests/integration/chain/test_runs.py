@@ -3,7 +3,6 @@
 import json
 import socket
 import subprocess
-import sys
 from pathlib import Path
 
 import pytest
@@ -28,6 +27,7 @@ from torchbft.protocols.round.features.credit.bridge import (
     settlement,
 )
 from torchbft.protocols.round.ledger.changes import Remove
+from warm_python import warm_python
 
 pytestmark = [pytest.mark.slow, pytest.mark.integration, pytest.mark.xdist_group("features")]
 
@@ -49,7 +49,7 @@ def close(contract):
 
 def test_a_real_run_is_anchored_verified_and_paid_out(url, tmp_path, torchbft):
     script = Path(__file__).with_name("real_run.py")
-    subprocess.run([sys.executable, script, tmp_path, url], check=True, timeout=400)
+    subprocess.run([*warm_python(), script, tmp_path, url], check=True, timeout=400)
     run_file = tmp_path / "run.toml"
     run = load_run(run_file)
     contract, names = Contract(Deployment(run), url), [member.name for member in run.members]

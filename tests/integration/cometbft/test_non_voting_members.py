@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import json
 import subprocess
-import sys
 from pathlib import Path
 
 import pytest
@@ -15,6 +14,7 @@ from torchbft.primitives.runspec import load_run
 from torchbft.protocols.cometbft.messages import decode_record
 from torchbft.report.run_view import load_run_view
 from torchbft.storage.wal import read_log
+from warm_python import warm_python
 
 pytestmark = [pytest.mark.integration, pytest.mark.slow, pytest.mark.xdist_group("swarms")]
 
@@ -30,7 +30,7 @@ def test_a_non_voting_member_contributes_and_reaches_the_same_model(
 ) -> None:
     out = tmp_path / "run"
     options = ["--peers", 5, "--voters", 4, "--rounds", ROUNDS, "--inner-steps", 3]
-    command = [sys.executable, "-c", PROGRAM, "up", *options, "--ledger", ledger, "--out", out]
+    command = [*warm_python(), "-c", PROGRAM, "up", *options, "--ledger", ledger, "--out", out]
     done = subprocess.run(
         [*map(str, command), "--json"], capture_output=True, text=True, timeout=SECONDS
     )

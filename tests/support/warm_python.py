@@ -1,0 +1,216 @@
+"""A replacement for ``[sys.executable]`` that saves a process, and its node, the import of torch.
+
+Importing torch takes several times the CPU time that a small run trains for. So a server imports it
+once and forks for each command. The command itself is a small client, which passes on its
+arguments, environment, directory, open files and SIGTERM, and ends as the forked process does. If
+the client dies, that process is killed.
+
+Variables that Python or torch read at start-up keep the server's values. Use ``sys.executable`` in
+a test of those, of imports, GPUs, other signals, process trees or interpreter shutdown.
+"""
+
+import atexit
+import fcntl
+import functools
+import gc
+import importlib
+import itertools
+import json
+import os
+import runpy
+import select
+import signal
+import socket
+import subprocess
+import sys
+import tempfile
+import threading
+from contextlib import suppress
+
+LIBRARIES = ("torch", "torch._dynamo", "sklearn.datasets")
+NODE = [sys.executable, "-P", "-m", "torchbft.node"]
+MAX_JOB_BYTES = 1 << 17
+MAX_FILES = 32
+
+_ENVIRONMENT = dict(os.environ)  # from before any test patches it
+_TURNS = itertools.cycle(range(2))  # two servers, so that a run's members differ in their hash seed
+
+
+def warm_python():
+    """Return the start of a command line. Add a script, ``-m`` or ``-c`` to it."""
+    if sys.platform != "linux":  # elsewhere, a process that has imported torch must not fork
+        return [sys.executable]
+    return _client_command(_start_server(next(_TURNS)))
+
+
+def _client_command(address):
+    return [sys.executable, "-I", "-S", __file__, "run", address]
+
+
+@functools.cache
+def _start_server(number):
+    """Start a server that lives as long as this process, and return its address."""
+    directory = tempfile.TemporaryDirectory(prefix="warm-")
+    address = os.path.join(directory.name, str(number))
+    with socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET) as listener:
+        listener.bind(address)
+        listener.listen()
+        # The streams are pipes, or sys.stdout would assume that a command's stream can seek.
+        server = subprocess.Popen(
+            [sys.executable, "-P", __file__, "serve", str(listener.fileno())],
+            stdin=subprocess.PIPE, stdout=subprocess.PIPE, stderr=subprocess.STDOUT,
+            pass_fds=[listener.fileno()], env=_ENVIRONMENT,
+        )  # fmt: skip
+
+    @atexit.register
+    def stop():
+        with directory, server:
+            server.kill()
+
+    return address
+
+
+def _run_client(address, *arguments):
+    # The listing includes its own descriptor, which is closed by now.
+    listed = os.listdir("/proc/self/fd")
+    files = [int(name) for name in listed if os.path.lexists(f"/proc/self/fd/{name}")]
+    job = {
+        "arguments": arguments,
+        "directory": os.getcwd(),
+        "environment": dict(os.environ),
+        "descriptors": files,
+    }
+    with socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET) as server:
+        server.connect(address)
+        socket.send_fds(server, [json.dumps(job).encode()], files)
+        for file in set(files) - {0, 1, 2}:  # or locks and sockets would outlive the process
+            os.close(file)
+
+        def forward(*_):
+            with suppress(OSError):
+                server.send(b"terminate")
+
+        signal.signal(signal.SIGTERM, forward)
+        code = int(server.recv(MAX_JOB_BYTES))
+    if code < 0:
+        with suppress(OSError):  # SIGKILL has no handler to reset
+            signal.signal(-code, signal.SIG_DFL)
+        signal.raise_signal(-code)
+    sys.exit(code)
+
+
+def _serve(descriptor):
+    gc.disable()
+    for name in LIBRARIES:
+        importlib.import_module(name)
+    gc.freeze()
+    gc.enable()
+    listener = socket.socket(fileno=int(descriptor))
+    _fork_nodes_from(listener.getsockname())
+    signal.signal(signal.SIGCHLD, signal.SIG_IGN)  # reaps the monitors
+    while sys.stdin not in select.select([listener, sys.stdin], [], [])[0]:  # until the tests end
+        with listener.accept()[0] as client:
+            if os.fork() == 0:
+                listener.close()
+                signal.signal(signal.SIGCHLD, signal.SIG_DFL)
+                _monitor(client)
+
+
+def _fork_nodes_from(address):
+    """Make a member that starts its node start a client of this server instead."""
+
+    class Popen(subprocess.Popen):
+        def __init__(self, args, *positional, **options):
+            if isinstance(args, list) and args[: len(NODE)] == NODE:
+                args = [*_client_command(address), *args[1:]]
+            super().__init__(args, *positional, **options)
+
+    subprocess.Popen = Popen
+
+
+def _monitor(client):
+    """Fork the client's process, and send the client its exit code. Never returns."""
+    job, files, _, _ = socket.recv_fds(client, MAX_JOB_BYTES, MAX_FILES)
+    pid = os.fork()
+    if pid == 0:
+        client.close()
+        _enter(json.loads(job), files)
+        os._exit(_interpret())
+    for file in files:
+        os.close(file)
+
+    def follow_client():
+        with suppress(OSError):
+            while client.recv(MAX_JOB_BYTES):
+                os.kill(pid, signal.SIGTERM)
+        with suppress(ProcessLookupError):
+            os.kill(pid, signal.SIGKILL)
+
+    follower = threading.Thread(target=follow_client)
+    follower.start()
+    # Reaping the process now would free its PID, which the follower may still signal.
+    end = os.waitid(os.P_PID, pid, os.WEXITED | os.WNOWAIT)
+    code = end.si_status if end.si_code == os.CLD_EXITED else -end.si_status
+    with suppress(OSError):
+        client.send(b"%d" % code)
+    follower.join()
+    os.waitpid(pid, 0)
+    os._exit(0)
+
+
+def _enter(job, files):
+    """Take over the client's surroundings, and draw new random seeds as a new process would."""
+    # A received file may have the number that another one needs, so move them all out of the way.
+    first_unused = max(job["descriptors"]) + 1
+    copies = [fcntl.fcntl(file, fcntl.F_DUPFD, first_unused) for file in files]
+    for file in files:
+        os.close(file)
+    for descriptor, copy in zip(job["descriptors"], copies, strict=True):
+        os.dup2(copy, descriptor)
+        os.close(copy)
+    os.chdir(job["directory"])
+    os.environ.clear()
+    os.environ.update(job["environment"])
+    sys.argv = job["arguments"]
+    sys.modules["torch"].default_generator.seed()
+    importlib.import_module("numpy.random").seed()
+
+
+def _interpret():
+    """Do what ``python`` does with ``sys.argv``, except for its teardown. Return the exit code."""
+    code = 0
+    try:
+        _run_main()
+    except SystemExit as stop:
+        code = stop.code or 0
+        if not isinstance(code, int):
+            sys.stderr.write(f"{code}\n")
+            code = 1
+    except BaseException:  # noqa: BLE001
+        sys.excepthook(*sys.exc_info())
+        code = 1
+    threading._shutdown()
+    atexit._run_exitfuncs()
+    sys.stdout.flush()
+    sys.stderr.flush()
+    return code
+
+
+def _run_main():
+    if sys.argv[:2] == ["-P", "-m"]:
+        del sys.argv[0]
+        runpy.run_module(sys.argv.pop(1), run_name="__main__", alter_sys=True)
+    elif sys.argv[0] == "-m":
+        sys.path.insert(0, os.getcwd())
+        runpy.run_module(sys.argv.pop(1), run_name="__main__", alter_sys=True)
+    elif sys.argv[0] == "-c":
+        sys.path.insert(0, "")
+        exec(sys.argv.pop(1), {"__name__": "__main__"})
+    else:
+        script = os.path.abspath(sys.argv[0])
+        sys.path.insert(0, os.path.dirname(script))
+        runpy.run_path(script, run_name="__main__")
+
+
+if __name__ == "__main__":
+    {"run": _run_client, "serve": _serve}[sys.argv[1]](*sys.argv[2:])
