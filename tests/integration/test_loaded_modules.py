@@ -36,7 +36,7 @@ class Recorder:
 sys.meta_path.insert(0, Recorder())
 """
 
-pytestmark = [pytest.mark.integration, pytest.mark.xdist_group("swarms")]
+pytestmark = [pytest.mark.integration, pytest.mark.xdist_group("features")]
 
 
 @dataclass

@@ -17,7 +17,7 @@ from torchbft.pytorch.tasks.lora import DEFAULT_TEXT, LoraFineTuning
 EXAMPLE = Path(__file__).parents[3] / "examples" / "finetune_lora.py"
 TIMEOUT = 3000
 
-pytestmark = [pytest.mark.integration, pytest.mark.slow, pytest.mark.xdist_group("swarms")]
+pytestmark = [pytest.mark.integration, pytest.mark.slow, pytest.mark.xdist_group("features")]
 
 
 def python(*arguments):
