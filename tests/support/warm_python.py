@@ -27,7 +27,7 @@ import tempfile
 import threading
 from contextlib import suppress
 
-LIBRARIES = ("torch", "torch._dynamo", "sklearn.datasets")
+LIBRARIES = ("torch", "torch._dynamo", "sklearn.datasets", "jinja2", "networkx")
 NODE = [sys.executable, "-P", "-m", "torchbft.node"]
 MAX_JOB_BYTES = 1 << 17
 MAX_FILES = 32
