@@ -58,7 +58,9 @@ def test_an_honest_script_passes_and_its_replays_leave_no_trace(framework, overl
     assert found[0] == found[1]
 
 
-@pytest.mark.parametrize("framework", ["trainer", "lightning"])
+@pytest.mark.parametrize(
+    "framework", ["trainer", pytest.param("lightning", marks=pytest.mark.slow)]
+)
 def test_a_script_with_other_data_fails(framework, tmp_path):
     run = audited_run()
     cheater = script(framework, run, data=OTHER_DATA)

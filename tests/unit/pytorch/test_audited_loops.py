@@ -111,12 +111,22 @@ class Script:
     [
         ({}, {}),
         ({"codec": "float32", "inner_state": "reset"}, {}),
-        ({"accumulate": 2, "codec": "sparseloco"}, {"void": [1]}),
+        pytest.param(
+            {"accumulate": 2, "codec": "sparseloco"}, {"void": [1]}, marks=pytest.mark.slow
+        ),
         ({"adaptive_steps": True}, {"steps": {1: 1}}),
         ({"contribution": "momentum", "inner_steps": 1}, {}),
         ({"overlap": True}, {"delay": 1}),
-        ({"overlap": True, "inner_state": "reset", "codec": "float32"}, {"delay": 9}),
-        ({"overlap": True, "rounds": 4, "accumulate": 2}, {"delay": 2, "void": [1]}),
+        pytest.param(
+            {"overlap": True, "inner_state": "reset", "codec": "float32"},
+            {"delay": 9},
+            marks=pytest.mark.slow,
+        ),
+        pytest.param(
+            {"overlap": True, "rounds": 4, "accumulate": 2},
+            {"delay": 2, "void": [1]},
+            marks=pytest.mark.slow,
+        ),
     ],
 )
 def test_every_round_and_step_of_an_honest_loop_passes(settings, node, tmp_path):
@@ -125,7 +135,14 @@ def test_every_round_and_step_of_an_honest_loop_passes(settings, node, tmp_path)
 
 
 @pytest.mark.parametrize("overlap", [False, True])
-@pytest.mark.parametrize("change", [{"clip": 0.4}, {"rate": 0.0101}, {"data": Plain().train_set}])
+@pytest.mark.parametrize(
+    "change",
+    [
+        pytest.param({"clip": 0.4}, marks=pytest.mark.slow),
+        {"rate": 0.0101},
+        pytest.param({"data": Plain().train_set}, marks=pytest.mark.slow),
+    ],
+)
 def test_a_loop_that_trains_otherwise_fails(change, overlap, tmp_path):
     run = make_run(overlap=overlap)
     verdicts = cross_audit(Script(run, **change), Script(run), run, tmp_path)

@@ -59,9 +59,9 @@ def train(kind, run, folder, *, audits, dropout=0.0, scale=1.0):
     ("member", "auditor", "settings"),
     [
         ("fsdp", "single", {}),
-        ("single", "fsdp", {"overlap": True}),
-        ("ddp", "tp", {}),
-        ("fsdp", "ddp", {"overlap": True}),
+        pytest.param("single", "fsdp", {"overlap": True}, marks=pytest.mark.slow),
+        pytest.param("ddp", "tp", {}, marks=pytest.mark.slow),
+        pytest.param("fsdp", "ddp", {"overlap": True}, marks=pytest.mark.slow),
     ],
 )
 def test_members_of_any_layout_pass_each_others_audits(member, auditor, settings, tmp_path):
@@ -72,6 +72,7 @@ def test_members_of_any_layout_pass_each_others_audits(member, auditor, settings
     assert all_pass(verdicts) == (auditor != "tp"), "that script does not clip"
 
 
+@pytest.mark.slow
 def test_dropout_replays_with_as_many_ranks_and_leaves_no_trace(tmp_path):
     run = tiny_run("mask", rounds=2, inner_steps=2, inner_state="keep")
     _, root, setup = train("fsdp", run, tmp_path, audits=False, dropout=0.25)
@@ -80,6 +81,7 @@ def test_dropout_replays_with_as_many_ranks_and_leaves_no_trace(tmp_path):
     assert train("single", run, tmp_path, audits=False, dropout=0.25)[2]["step"] != setup["step"]
 
 
+@pytest.mark.slow
 def test_a_sharded_auditor_fails_a_cheater(tmp_path):
     run = tiny_run("mask", rounds=2, inner_steps=2, inner_state="keep")
     train("single", run, tmp_path, audits=False, scale=1.01)

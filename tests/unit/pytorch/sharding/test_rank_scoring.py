@@ -128,7 +128,9 @@ def weights(model):
     return {name: local_values(x).clone() for name, x in named_tensors(model).items()}
 
 
-@pytest.mark.parametrize("kind", RANKS)
+@pytest.mark.parametrize(
+    "kind", [pytest.param(kind, marks=[pytest.mark.slow] * (RANKS[kind] > 2)) for kind in RANKS]
+)
 def test_ranks_get_the_scores_of_one_process_and_train_on_as_before(kind, tmp_path):
     request = write_request(tmp_path, is_harmful=True)
     expected, _ = member("", request)

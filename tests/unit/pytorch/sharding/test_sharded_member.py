@@ -171,9 +171,12 @@ KINDS = {
     **{"fsdp3": slice(1, 2), "hsdp": slice(1, 2), "2d": slice(1, 3)},
 }
 """The cases of each kind of job. Many ranks are slow on few cores."""
+SLOW_KINDS = ("fsdp", "hsdp", "2d")
 
 
-@pytest.mark.parametrize("kind", KINDS)
+@pytest.mark.parametrize(
+    "kind", [pytest.param(kind, marks=[pytest.mark.slow] * (kind in SLOW_KINDS)) for kind in KINDS]
+)
 def test_a_job_sends_the_bytes_of_one_process(kind, tmp_path):
     cases = dict([*CASES.items()][KINDS[kind]])
 
@@ -329,7 +332,14 @@ def trained(kind, *, make=torch.optim.AdamW, prepare=lambda model: None, folder=
     return losses, samples[0], [*swarm.state.layout.specs]
 
 
-@pytest.mark.parametrize(("kind", "shares"), [("hsdp", 4), ("2d", 2), ("tp", 1)])
+@pytest.mark.parametrize(
+    ("kind", "shares"),
+    [
+        pytest.param("hsdp", 4, marks=pytest.mark.slow),
+        pytest.param("2d", 2, marks=pytest.mark.slow),
+        ("tp", 1),
+    ],
+)
 def test_ranks_divide_batches_and_train_as_one_process(kind, shares):
     losses, batch, _ = trained("plain")
     results = run_ranks(RANKS[kind], lambda _: trained(kind))
@@ -390,7 +400,7 @@ def test_the_first_forward_pass_of_a_step_loop_sees_the_agreed_weights():
         torch.testing.assert_close(found, build(seed=7)(TOKENS).detach())
 
 
-@pytest.mark.parametrize("kind", ["plain", "fsdp3", "2d"])
+@pytest.mark.parametrize("kind", ["plain", "fsdp3", pytest.param("2d", marks=pytest.mark.slow)])
 def test_a_model_on_the_meta_device_receives_the_pinned_weights(kind):
     start = initial_state(build(), run_of())
     pin = {"weights": "net", "architecture": describe_architecture(start.layout)}
