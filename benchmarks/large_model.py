@@ -1,6 +1,7 @@
 """CPU time and memory of a round with large models, compared with trusted DiLoCo over gloo.
 
     python benchmarks/large_model.py [--parts processes,stages] [--cases llama25:4:mask] [--json]
+    python benchmarks/large_model.py --parts stages --models llama250
 
 Every member trains with AdamW, keeps its state, and has the settings that ``init`` writes for a
 long run. ``llamaN`` has about N million parameters. CPU time is user plus system time per member
@@ -21,7 +22,6 @@ nanoseconds per parameter. It includes screening, and an attacker who rules out 
 from __future__ import annotations
 
 import argparse
-import gc
 import json
 import os
 import re
@@ -64,7 +64,7 @@ GRID = [
     *(Cell(members, threads) for members in (4, 20, 64) for threads in (1, 2)),
     *(Cell(20, threads, is_forced=True) for threads in (1, 2)),
 ]
-SAVE_EVERY = 2 * len(GRID)
+SAVE_EVERY = len(GRID)
 WARM_UP_ROUNDS = 2
 TIMEOUT_SECONDS = 1800
 
@@ -244,10 +244,11 @@ def measure_stages(model: str) -> dict[str, Any]:
     """Time one member's stages when it saves rarely and in every round, and then gloo."""
     torch.set_num_threads(1)
     is_large = model == "llama250"
-    rarely = stages.measure(model, GRID, 2 if is_large else 6, SAVE_EVERY, [4, 20, 64])
-    always = stages.measure(model, GRID[:1], 2 if is_large else 6, 1, [])
-    gc.collect()
-    gloo = launch("gloo", Case(model, 4, 1, "float32", 5 if is_large else 9))
+    repeats, screened = (1, [4]) if is_large else (6, [4, 20, 64])
+    # First, and with two ranks for the large model, since each needs 28 bytes per parameter.
+    gloo = launch("gloo", Case(model, 2 if is_large else 4, 1, "float32", 5 if is_large else 9))
+    rarely = stages.measure(model, GRID, repeats, SAVE_EVERY, screened)
+    always = stages.measure(model, GRID[:1], repeats, 1, [])
     nanoseconds = gloo["trainer_cpu"] * 1e9 / gloo["parameters"]
     for cell in (*rarely["cells"], *always["cells"]):
         cell["over_gloo"] = round(cell["total"] / nanoseconds, 2)
@@ -289,7 +290,7 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
     parser.add_argument("--parts", default="processes,stages")
     parser.add_argument("--cases", default=CASES, help="for processes")
-    parser.add_argument("--models", default="llama25,llama250", help="for stages")
+    parser.add_argument("--models", default="llama25", help="for stages; llama250 needs 16 GB")
     parser.add_argument("--rounds", type=int, default=9, help="for processes")
     parser.add_argument("--fixed-outer", action="store_true", help="use the baseline's outer step")
     parser.add_argument("--no-gloo", action="store_true", help="skip it, for lack of memory")

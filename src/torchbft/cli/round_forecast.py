@@ -13,11 +13,11 @@ from torchbft.primitives.machine import LocalSettings
 from torchbft.primitives.runspec import RunSpec
 from torchbft.report.formatting import format_bytes
 
-STEP_NS = 10.0
+STEP_NS = 9.0
 """The outer step and the hash of its result."""
-UPDATE_NS = {"mask": 0.4, "sparseloco": 1.5, "other": 10.0}
+UPDATE_NS = {"mask": 0.3, "sparseloco": 7.0, "other": 20.0}
 """Checking and aggregating one update, by codec."""
-SCREENING_NS, SCREENING_NS_PER_UPDATE = 20.0, 8.0
+SCREENING_NS, SCREENING_NS_PER_UPDATE = 25.0, 7.0
 """Preparing the weights that a judge evaluates, on rank 0. The forward passes come on top."""
 LINKS_MBIT = (100, 500, 2000)
 STATE_IMAGES = 2
