@@ -1,6 +1,6 @@
 """Every name, signature, command and option of a release is still there.
 
-``data/surface-COMMIT.json`` maps ``module:name`` to its parameters as (name, kind, required), and
+``data/surface-RELEASE.json`` maps ``module:name`` to its parameters as (name, kind, required), and
 each command to its options.
 """
 

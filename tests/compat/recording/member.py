@@ -10,6 +10,7 @@ import time
 
 import torch
 from torch import nn
+from torch.nn.functional import cross_entropy
 from torch.utils.data import DataLoader, TensorDataset
 
 import torchbft
@@ -43,11 +44,11 @@ class Points(torchbft.Task):
     def loss(self, model, batch, rng):
         pause()
         scale = float(os.environ.get("CHEAT", 1))
-        return scale * nn.functional.cross_entropy(model(batch[0]), batch[1])
+        return scale * cross_entropy(model(batch[0]), batch[1])
 
     def evaluate(self, model):
         x, y = self.train_set.tensors
-        return nn.functional.cross_entropy(model(x), y).item(), None
+        return cross_entropy(model(x), y).item(), None
 
 
 class DropoutPoints(Points):
@@ -87,18 +88,83 @@ def loop(name):
 
     first = {}
     for tokens, labels in swarm.batches(TensorDataset(TOKENS, LABELS)):
-        steps = [int(state["step"]) for state in optimizer.state.values()]
         first = first or {
-            "adam_steps": max(steps, default=0),
+            "adam_steps": adam_steps(optimizer),
             "head": model[3].bias.tolist(),
             "scheduler_steps": [each.last_epoch for each in schedulers],
             "round": swarm.round,
         }
         pause()
         optimizer.zero_grad()
-        nn.functional.cross_entropy(model(tokens), labels).backward()
+        cross_entropy(model(tokens), labels).backward()
         optimizer.step()
     return swarm, first
+
+
+def adam_steps(optimizer):
+    return max((int(state["step"]) for state in optimizer.state.values()), default=0)
+
+
+def site(name):
+    """Judge updates, share metrics, and keep a moving average of the weights."""
+    model = Points().build_model()
+    optimizer = torch.optim.AdamW(model.parameters(), lr=0.01)
+    average = torch.optim.swa_utils.AveragedModel(model)
+    options = {"name": name, "private": True, "keep": {"average": average}}
+    swarm = torchbft.join("run.toml", model, optimizer, **options)
+    restored = {"averaged": int(average.n_averaged)}
+    swarm.score_with(
+        lambda model, batch: cross_entropy(model(batch[0]), batch[1]), Points.train_set
+    )
+    swarm.keep_best("loss")
+    swarm.on_round(lambda _: ({"loss": Points().evaluate(model)[0]}, len(LABELS)))
+    for batch in swarm.batches(Points.train_set):
+        optimizer.zero_grad()
+        Points().loss(model, batch, None).backward()
+        optimizer.step()
+        average.update_parameters(model)
+    return swarm, restored
+
+
+def sharded(name):
+    """Train as an FSDP2 job under torchrun, and otherwise as one process."""
+    model, group = Points().build_model(), None
+    if "RANK" in os.environ:
+        from torch.distributed.fsdp import fully_shard
+
+        torch.distributed.init_process_group("gloo")
+        fully_shard(model, mesh=torch.distributed.init_device_mesh("cpu", (2,)))
+        group = torch.distributed.group.WORLD
+    optimizer = torch.optim.AdamW(model.parameters(), lr=0.01)
+    swarm = torchbft.join("run.toml", model, optimizer, name=name, process_group=group)
+    first = {}
+    for batch in swarm.batches(Points.train_set):
+        first = first or {"adam_steps": adam_steps(optimizer)}
+        optimizer.zero_grad()
+        Points().loss(model, batch, None).backward()
+        optimizer.step()
+    return swarm, first
+
+
+def private(name):
+    """Train with Opacus."""
+    import opacus
+
+    engine, model = opacus.PrivacyEngine(), Points().build_model()
+    model, optimizer, loader = engine.make_private(
+        module=model,
+        optimizer=torch.optim.SGD(model.parameters(), lr=0.1),
+        data_loader=DataLoader(Points.train_set, 8),
+        noise_multiplier=1.0,
+        max_grad_norm=1.0,
+    )
+    swarm = torchbft.join("run.toml", model, optimizer, name=name, private=True)
+    restored = {"accounted_steps": sum(steps for *_, steps in engine.accountant.history)}
+    for batch in swarm.batches(loader):
+        optimizer.zero_grad()
+        Points().loss(model, batch, None).backward()
+        optimizer.step()
+    return swarm, restored
 
 
 def llama():
@@ -164,7 +230,6 @@ def lightning(name):
 
 if __name__ == "__main__":
     torch.manual_seed(0)
-    swarm, extra = {"loop": loop, "trainer": trainer, "lightning": lightning}[sys.argv[1]](
-        sys.argv[2]
-    )
+    scripts = {each.__name__: each for each in (loop, site, sharded, private, trainer, lightning)}
+    swarm, extra = scripts[sys.argv[1]](sys.argv[2])
     print(json.dumps({"status": swarm.over.status, "root": swarm.state.root().hex(), **extra}))

@@ -93,8 +93,8 @@ def has_ended(rounds):
     return lambda: load_run_view(Path()).last_round + 1 >= rounds
 
 
-def interrupt(command, names=MEMBERS):
-    with running(command, names) as processes:
+def interrupt(command, names=MEMBERS, **environment):
+    with running(command, names, **environment) as processes:
         wait_until(has_ended(3), processes)
 
 
@@ -154,6 +154,50 @@ def loop():
             cli("invite late --no-wait --name m0")
             wait_until(has_ended(7), processes)
         wait_until(Path("peers/m0/residual-update.safetensors").exists, [])
+
+
+def finish(command, names=MEMBERS):
+    with running(command, names) as processes:
+        wait_until(lambda: all(each.poll() == 0 for each in processes), processes)
+    for name in names:
+        main(["leave", "run.toml", "--name", name])
+
+
+def sites():
+    """A continued run in which m3 has moved and m2 was replaced, killed between two saves."""
+    weights = "--member-weight m0=100 --member-weight m1=10"
+    found(24380, f"--private --codec mask --light-members --share-metrics {weights}", rounds=2)
+    finish("member.py site")
+    with running(f"{CLI} continue --best --rounds 10 --yes --name", MEMBERS[:1]) as proposer:
+        finish(f"{CLI} continue --from m0 --yes --name", MEMBERS[1:])
+        wait_until(lambda: proposer[0].poll() == 0, proposer)
+    cli("members run.toml move m3 --port 24390 --name m3")
+    shutil.rmtree("peers/m2")
+    Path("successor").mkdir()
+    shutil.copy("run.toml", "successor")
+    cli("members successor/run.toml replace m2 --port 24392")
+    Path("successor/peers/m2").rename("peers/m2")
+    for name in ("m0", "m1", "m3"):
+        cli(f"members run.toml replace successor/m2.request.toml --name {name}")
+    with running("member.py site", TORCHBFT_SAVE_EVERY="4") as processes:
+        wait_until(has_ended(7), processes)
+
+
+def sharded():
+    """Two ranks, each with files of its own."""
+    found(24400, "--samples 256 --codec mask", MEMBERS[:1])
+    torchrun = "-m torch.distributed.run --standalone --nproc_per_node 2"
+    interrupt(f"{torchrun} member.py sharded", MEMBERS[:1])
+
+
+def private():
+    """Killed before its first checkpoint."""
+    found(24410, "--private", MEMBERS[:1])
+    interrupt("member.py private", MEMBERS[:1], TORCHBFT_SAVE_EVERY="8")
+
+
+def serving():
+    cli("init --name m0 --port 24420 --serve")
 
 
 def rollouts():
@@ -236,7 +280,7 @@ def record(make):
     with tempfile.TemporaryDirectory() as directory, chdir(directory):
         shutil.copy(member.__file__, "member.py")
         make()
-        if Path("run.toml").exists():
+        if Path("run.toml").exists() and load_run(Path("run.toml")).serve is not True:
             Path("expected.json").write_text(json.dumps(summarize(Path()), indent=1))
         with tarfile.open(path, "w:xz") as archive:
             omitted = ("node.log", "__pycache__")
@@ -244,6 +288,7 @@ def record(make):
 
 
 if __name__ == "__main__":
-    for make in (public, chain, loop, rollouts, gossip, trainer, lightning, receipts, ledgers):
+    runs = (public, chain, loop, sites, sharded, private, rollouts, gossip, trainer, lightning)
+    for make in (*runs, serving, receipts, ledgers):
         if make.__name__ in (sys.argv[1:] or [make.__name__]):
             record(make)

@@ -1,0 +1,102 @@
+"""What release 0.3.0 stored in format version 4 verifies, exports and resumes.
+
+``recording/record.py`` made the archives, and shows the settings of each.
+"""
+
+import json
+import shutil
+
+import pytest
+
+from stored_runs import MEMBERS, replay_ledger, resume, summarize
+from torchbft.cli.main import main
+from torchbft.primitives import formats
+from torchbft.primitives.runspec import dump_run, load_run, parse_run
+from torchbft.protocols.round.ledger.kinds import all_kinds
+from torchbft.storage.wal import read_log
+from torchbft.verify.run import verify
+
+LEDGERED = (
+    *("public", "chain", "loop", "sites", "sharded", "private"),
+    *("rollouts", "trainer", "lightning"),
+)
+
+
+def starts_nodes(test):
+    return pytest.mark.slow(pytest.mark.integration(pytest.mark.xdist_group("features")(test)))
+
+
+@pytest.mark.parametrize("name", [*LEDGERED, "gossip"])
+def test_a_run_keeps_its_id_and_replays_to_the_same_roots(stored_run, name):
+    directory = stored_run(f"v4-{name}")
+    expected = json.loads((directory / "expected.json").read_text())
+    assert summarize(directory) == expected
+    assert expected["gossip_signatures"] or (expected["ok"] and any(expected["roots"]))
+    run = parse_run(dump_run(load_run(directory / "run.toml")))
+    assert (run.version, run.run_id.hex()) == (4, expected["run_id"])
+
+
+@pytest.mark.parametrize("name", ["public", "sites", "serving"])
+def test_status_reads_a_run(stored_run, capsys, name):
+    assert main(["status", str(stored_run(f"v4-{name}")), "--json"]) == 0
+    assert json.loads(capsys.readouterr().out)
+
+
+def test_a_run_for_serving_keeps_its_signature(stored_run):
+    run = load_run(stored_run("v4-serving") / "run.toml")
+    assert run.serve is True
+    assert run.countersigned_by() == ("m0",)
+
+
+def test_a_continued_run_has_its_parent_and_its_signed_metrics(stored_run):
+    checked = verify(stored_run("v4-sites")).checked
+    assert checked["links to a parent run"] == 1
+    assert checked["signed metrics"] > 0
+
+
+@pytest.mark.parametrize("name", ["private", "sites"], ids=["from updates", "from aggregates"])
+def test_a_round_without_a_checkpoint_is_exported_after_pruning(stored_run, capsys, name):
+    directory = stored_run(f"v4-{name}")
+    last_root = [root for root in summarize(directory)["roots"] if root][-1]
+    for payloads in directory.glob("peers/*/payloads"):
+        shutil.rmtree(payloads)
+    command = ["export", str(directory), "--force", "--json"]
+    assert main(command) == 0
+    assert json.loads(capsys.readouterr().out)["root"] == last_root
+
+    for replay in directory.glob("peers/*/replay"):
+        shutil.rmtree(replay)
+    main(command)
+    assert last_root not in capsys.readouterr().out
+
+
+def test_the_ledgers_replay_and_hold_every_kind_of_statement(stored_run):
+    logs = {path: path.with_suffix(".log") for path in stored_run("v4-ledgers").glob("*.toml")}
+    for directory in map(stored_run, ("v4-public", "v4-chain", "v4-sites")):
+        logs[directory / "run.toml"] = directory / "peers/m0/blocks.log"
+    seen = set()
+    for run, log in logs.items():
+        seen |= replay_ledger(load_run(run), read_log(log, strict=False))
+    accepted = (x for x, kind in all_kinds().items() if formats.of(4).has(kind.needs))
+    tags = {x.__struct_config__.tag for x in accepted}
+    assert tags - seen == {"root"}  # those votes reach the ledger only as a certificate
+
+
+@starts_nodes
+def test_a_continued_run_resumes_between_two_saves(stored_run):
+    results = resume(stored_run("v4-sites"), "member.py", "site", rounds=10)
+    assert all(result["averaged"] > 0 for result in results)
+
+
+@starts_nodes
+def test_one_process_resumes_from_the_files_of_two_ranks(stored_run):
+    directory = stored_run("v4-sharded")
+    assert list(directory.glob("peers/m0/optimizer-*/rank-1.safetensors"))
+    (result,) = resume(directory, "member.py", "sharded", names=MEMBERS[:1])
+    assert result["adam_steps"] > 0
+
+
+@starts_nodes
+def test_a_private_member_resumes_with_its_accountant(stored_run):
+    (result,) = resume(stored_run("v4-private"), "member.py", "private", names=MEMBERS[:1])
+    assert result["accounted_steps"] >= 3 * 4, "every round that was sent"
