@@ -30,7 +30,7 @@ def documented_names():
     pages = [ROOT / "README.md", *(ROOT / "docs").rglob("*.md"), *ROOT.glob("examples/*.py")]
     text = "\n".join(page.read_text(encoding="utf-8") for page in pages)
     for module, names in re.findall(r"from (torchbft[\w.]*) import (\w+(?:, \w+)*)", text):
-        yield from ((module, name) for name in names.split(", "))
+        yield from ((module, x) for x in names.split(", ") if f"{module}.{x}" not in EXPORTING)
     for module in EXPORTING:
         prefix = module.rpartition(".")[2]
         for name in importlib.import_module(module).__all__:
