@@ -21,7 +21,6 @@ from torchbft.cli.run_summary import (
     signed_settings,
 )
 from torchbft.node.invitations.request import MAX_REQUEST_BYTES, JoinRequest, parse_request
-from torchbft.node.replay_log import ReplayLog
 from torchbft.primitives.console import print_status
 from torchbft.primitives.errors import ConfigError
 from torchbft.primitives.faults import FaultModel
@@ -37,6 +36,7 @@ from torchbft.primitives.runspec import (
 from torchbft.primitives.toml import decode_toml
 from torchbft.pytorch.pinning.task import draft_error, refresh_pin
 from torchbft.runfile.runnable import run_warnings
+from torchbft.storage.checkpoints import recorded_rounds
 from torchbft.storage.peer_keys import PeerKeys
 from torchbft.storage.run_archive import belongs_to_run
 
@@ -80,7 +80,7 @@ def admit(
     me, directory = find_member(run_file, name)
     keys = PeerKeys.load(directory)
     requests, copies = _read_files(files or [])
-    has_rounds = any(directory.glob("checkpoints/round-*")) or bool(ReplayLog(directory).rounds())
+    has_rounds = any(directory.glob("checkpoints/round-*")) or bool(recorded_rounds(directory))
     if requests and has_rounds and belongs_to_run(directory, run.run_id):
         raise ConfigError(
             "the run has already started, and changing the run file would create a new run",

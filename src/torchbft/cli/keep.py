@@ -12,12 +12,11 @@ from torchbft.cli.options import DEFAULT_RUN_FILE, Json, MemberName, RunFile
 from torchbft.cli.output import print_result, print_status
 from torchbft.cli.quantities import parse_bytes
 from torchbft.cli.round_choice import parse_metric
-from torchbft.node.replay_log import ReplayLog
 from torchbft.primitives.runspec import RunSpec, load_run
 from torchbft.primitives.site_metrics import is_minimized
 from torchbft.report.formatting import format_bytes
 from torchbft.runfile.runnable import check_trains
-from torchbft.storage.checkpoints import CHECKPOINTS_KEPT, stored_rounds
+from torchbft.storage.checkpoints import CHECKPOINTS_KEPT, recorded_rounds, stored_rounds
 from torchbft.storage.peer_keys import PeerKeys
 from torchbft.storage.retention import KeepPolicy, load_policy, update_policy
 from torchbft.storage.run_archive import belongs_to_run
@@ -81,7 +80,7 @@ def keep(
     if changes:
         policy = update_policy(directory, run, **changes)
     stored = _stored(directory, run)
-    newest = max([0, *stored, *ReplayLog(directory).rounds()])
+    newest = max([0, *stored, *recorded_rounds(directory)])
     for number in rounds or ():
         if number < newest and number not in stored:
             print_status(f"warning: round {number} has passed, and has no checkpoint to keep")

@@ -17,7 +17,7 @@ import msgspec
 from torchbft.primitives.errors import StorageError
 from torchbft.primitives.ids import PeerId
 from torchbft.storage.atomic_file import load_value, save_value
-from torchbft.storage.checkpoints import REPLAY_DIRECTORY
+from torchbft.storage.checkpoints import REPLAY_DIRECTORY, recorded_rounds
 from torchbft.storage.fsync import link_file, storage_error, sync_directory
 from torchbft.tensors.advance import LedgerFields
 
@@ -51,7 +51,7 @@ class ReplayLog:
 
     def rounds(self) -> list[int]:
         """Return the rounds that have a directory, in ascending order."""
-        return sorted(int(x.name) for x in self._folder.glob("*") if x.name.isdecimal())
+        return recorded_rounds(self._folder.parent)
 
     def payload(self, round_: int, root: bytes) -> Path:
         """Return the file of a recorded round's payload."""

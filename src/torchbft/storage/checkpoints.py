@@ -33,6 +33,12 @@ def checkpoint_name(round: Round) -> str:
     return f"round-{round}.safetensors"
 
 
+def recorded_rounds(folder: Path) -> list[int]:
+    """Return the rounds that a member's directory has recorded for a replay, in ascending order."""
+    names = (path.name for path in (folder / REPLAY_DIRECTORY).glob("*"))
+    return sorted(int(name) for name in names if name.isdecimal())
+
+
 def stored_rounds(folder: Path) -> list[Round]:
     """Return the numbers of the checkpoints in a directory, in ascending order."""
     names = (_NAME.fullmatch(path.name) for path in folder.iterdir())

@@ -113,7 +113,6 @@ class StateImages:
 def are_supported() -> bool:
     """Return whether this process can make images that the user's other processes can open."""
     with suppress(OSError):  # it belongs to root if this process has gained privileges
-        return (
-            hasattr(os, "memfd_create") and descriptor_path(0).parent.stat().st_uid == os.geteuid()
-        )
+        has_calls = hasattr(os, "memfd_create") and hasattr(os, "posix_fallocate")
+        return has_calls and descriptor_path(0).parent.stat().st_uid == os.geteuid()
     return False

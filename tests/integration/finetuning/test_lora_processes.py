@@ -61,6 +61,7 @@ def test_the_demo_fine_tunes_distilgpt2_despite_an_attacker(torchbft, peft, tmp_
     text = tmp_path / "text.txt"
     text.write_text(DEFAULT_TEXT.read_text()[:13_000])  # 6 windows to evaluate instead of 24
     options = ("--rounds", 2, "--inner-steps", 2, "--text", text, "--no-references")
+    options += ("--no-screening",)  # judging would take minutes; the local model's test has it
     check_demo(torchbft, peft, tmp_path / "run", DEFAULT_LANGUAGE_MODEL, text, *options)
 
 

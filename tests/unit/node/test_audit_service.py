@@ -28,7 +28,7 @@ def disputing(folder, version, openings):
     assert harness.cluster.run(60.0, lambda: len(roots()) == openings)
     node = Mock(run=run, me="a", folder=folder, state=harness.state)
     node.model.missing_start_root, node.model.current = None, initial_state
-    node.model.saved().state, node.model.saved().file.name = initial_state(), folder / "state"
+    node.model.saved().state, node.model.saved().path = initial_state(), folder / "state"
     (folder / "state").touch()
     return node, roots()
 

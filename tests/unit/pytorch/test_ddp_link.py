@@ -18,7 +18,7 @@ from torch.utils.data import DataLoader, TensorDataset
 
 import torchbft
 from torchbft.primitives.runspec import RunSpec
-from torchbft.pytorch.round import state_files
+from torchbft.pytorch.round import round_files
 from torchbft.pytorch.session import Swarm
 from torchbft.pytorch.sharding.ranks import Ranks
 from torchbft.pytorch.solo import SoloNode, local_run
@@ -186,7 +186,7 @@ def sharded_rank(rank: int, folder: Path, points: TensorDataset, run: RunSpec) -
     """Sharded state is not saved: rank 0's shard must not replace another in a void round."""
     torch.set_num_threads(1)
     dist.init_process_group("gloo", init_method=f"file://{folder}/store", rank=rank, world_size=2)
-    logging.getLogger(state_files.__name__).addHandler(log := logging.handlers.BufferingHandler(9))
+    logging.getLogger(round_files.__name__).addHandler(log := logging.handlers.BufferingHandler(9))
     model = DistributedDataParallel(build(seed=5))
     optimizer = ZeroRedundancyOptimizer(model.parameters(), torch.optim.AdamW, lr=0.1)
     node = SoloNode(run, void={1}) if rank == 0 else None
