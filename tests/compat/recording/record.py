@@ -177,10 +177,12 @@ def sites():
     shutil.copy("run.toml", "successor")
     cli("members successor/run.toml replace m2 --port 24392")
     Path("successor/peers/m2").rename("peers/m2")
-    for name in ("m0", "m1", "m3"):
-        cli(f"members run.toml replace successor/m2.request.toml --name {name}")
-    with running("member.py site", TORCHBFT_SAVE_EVERY="4") as processes:
+    with running("member.py site", TORCHBFT_SAVE_EVERY="4", STEP_SECONDS="0.5") as processes:
+        wait_until(Path("peers/m0/replay").exists, processes)
+        for name in ("m0", "m1", "m3"):
+            cli(f"members run.toml replace successor/m2.request.toml --name {name}")
         wait_until(has_ended(7), processes)
+        assert any(Path("peers/m2").glob("keep-average-*")), "the successor has trained"
 
 
 def sharded():
