@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 
 from torchbft.primitives.ids import PeerId
 from torchbft.primitives.runspec import RunSpec
@@ -38,11 +38,12 @@ def next_state(
     updates: Sequence[tuple[PeerId, Update | PayloadReader]],
     rule: Rule,
     f: int,
+    steps: Mapping[str, int] | None = None,
 ) -> AgreedState:
-    """Return the state after a round with these updates."""
-    steps = state.inner_step + run.training.inner_steps
+    """Return the state after a round with these updates, and each member's steps if they differ."""
+    inner_step = state.inner_step + run.training.inner_steps
     digests = state.membership_digest, state.credit_digest
     weights = run.aggregation.member_weights or {}
-    fields = LedgerFields(state.round + 1, steps, 0, 0, *digests, weights=weights)
+    fields = LedgerFields(state.round + 1, inner_step, 0, 0, *digests, steps or {}, weights)
     outer, rounding = outer_optimizer_for(run), rounding_for(run)
     return advance(state, updates, rule=rule, f=f, outer=outer, ledger=fields, rounding=rounding)[0]

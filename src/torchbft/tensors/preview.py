@@ -30,6 +30,7 @@ from torchbft.tensors.state import AgreedState
 from torchbft.tensors.step.outer_step import history_of
 from torchbft.tensors.step.parameter_step import RoundUpdates
 from torchbft.tensors.step.rare_signals import SomeColumns
+from torchbft.tensors.step.short_updates import step_shares
 
 MAX_DECODED_VALUES = 1 << 25
 """Updates of at most this size in all are decoded once, and larger ones for each mixture."""
@@ -39,7 +40,9 @@ class StepPreview:
     """The possible next weights of one round.
 
     Every update is first scaled to the median norm. So a huge one cannot hide the others, and a
-    tiny one is seen at the size that the default rule gives it.
+    tiny one is seen at the size that the default rule gives it. If the steps differ, each update
+    has the influence that ``short_updates`` gives it: its own share, and its part in the mean that
+    stands in for the missing steps.
 
     Args:
         state: The state that the updates were trained from.
@@ -47,6 +50,7 @@ class StepPreview:
         f: How many of them may be Byzantine.
         outer: The run's outer optimizer.
         inner_steps: The inner steps of a full round.
+        steps: The inner steps of each update, or empty if all took the same number.
 
     Attributes:
         moving: The tensors that the round changes.
@@ -60,6 +64,7 @@ class StepPreview:
         f: int,
         outer: OuterOptimizer,
         inner_steps: int,
+        steps: Sequence[int] = (),
     ) -> None:
         self._state = state
         self._outer = outer
@@ -73,14 +78,21 @@ class StepPreview:
             self._rows_NP = self._rows_NP[:, :]
         norms_N = np.array(row_norms(self._rows_NP))
         typical = statistics.median_low(norms_N)
-        self._scales_N = np.minimum(typical / np.where(norms_N > 0, norms_N, 1.0), MAX_UPSCALING)
+        to_typical_N = typical / np.where(norms_N > 0, norms_N, 1.0)
+        self._scales_N = np.minimum(to_typical_N, MAX_UPSCALING)
+        shares_N = np.array(step_shares(steps or [inner_steps] * len(updates)))
+        missing = 1 - shares_N.mean()
+        own_N = np.where(shares_N < 1, np.minimum(shares_N * to_typical_N, 1.0), self._scales_N)
+        self._factors_N = own_N + missing * self._scales_N
+        self._influence_N = shares_N + missing
         self.excess_N: list[float] = np.maximum(norms_N / (typical or 1.0), 1.0).tolist()
         self._per_gradient, self._per_momentum = _step_factors(outer, state)
 
     def weights(self, mixture_N: Sequence[float]) -> Callable[[str], Tensor]:
         """Return a function from a tensor's name to its flat values after a step on a mixture."""
         state = self._state
-        gradient_P = weighted_sum(self._scales_N * mixture_N, self._rows_NP, exact=False)
+        factors_N = self._factors_N * mixture_N / np.average(self._influence_N, weights=mixture_N)
+        gradient_P = weighted_sum(factors_N, self._rows_NP, exact=False)
         self._updates.rescale_dense_(gradient_P, self._columns, self._outer)
 
         def values(name: str) -> Tensor:

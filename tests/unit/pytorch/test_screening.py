@@ -20,6 +20,7 @@ from torchbft.pytorch.joining.start_state import initial_state
 from torchbft.pytorch.links.jobs import JobRunner, run_to_end
 from torchbft.pytorch.solo import local_run
 from torchbft.tensors.aggregation import Mean
+from torchbft.tensors.aggregation import get as get_rule
 from torchbft.tensors.matrix.idle_rows import with_idle_rows
 from torchbft.tensors.pipeline import UpdatePipeline, outer_optimizer_for
 from torchbft.tensors.preview import StepPreview
@@ -287,3 +288,31 @@ def test_the_preview_is_the_outer_step_of_the_mean(codec):
     expected = next_state(run, state, same, Mean(), 0).value("weight")
     assert expected.any()
     torch.testing.assert_close(preview.weights([0.25] * 4)("weight"), expected)
+
+
+def test_the_preview_completes_short_updates_as_the_aggregation_does():
+    outer = {"learning_rate": 0.7, "momentum": 0.0, "nesterov": False}
+    run, _, state, updates = round_of([1, -1, 1, 1], outer=outer)
+    named, rule = [*updates.items()], get_rule("norm_scaling+mean")
+    steps = dict(zip(updates, (20, 2, 20, 10), strict=True))
+    expected = next_state(run, state, named, rule, 0, steps).value("weight")
+
+    def previewed(counts):
+        preview = StepPreview(state, named, 1, outer_optimizer_for(run), 20, counts)
+        return preview.weights([0.25] * 4)("weight")
+
+    torch.testing.assert_close(previewed([*steps.values()]), expected, rtol=0.02, atol=0)
+    assert not torch.allclose(previewed(()), expected, rtol=0.2)
+
+
+def test_a_slow_members_noise_does_not_shield_an_attacker():
+    """Both updates are mostly noise. The slow member's is worse, but has far less weight."""
+    run, model, state, updates = round_of([1] * 4)
+    codec, random = UpdatePipeline.from_run(run).codec, torch.Generator().manual_seed(9)
+    for name, signal in (("p1", 0.01), ("p2", 0.06)):
+        values_D = 0.2 * torch.randn(4096, generator=random) - signal
+        update = replace(updates[name].update(), parameters_D=values_D)
+        updates[name] = codec.read(codec.encode(update)[0], state.layout)
+    judge = UpdateJudge(run, model, loss, Feed(DATA, 16), state.initial_values)
+    assert dropped(judge.judge(state, updates, 1, b"seed")) == [1]
+    assert dropped(judge.judge(state, updates, 1, b"seed", (20, 1, 20, 20))) == [2]

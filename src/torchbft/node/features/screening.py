@@ -32,6 +32,7 @@ class ScreenRequest(Wire, frozen=True):
     max_dropped: Count
     trained: tuple[Slice, ...]
     seed: bytes
+    steps: tuple[Count, ...] = ()
 
 
 class ScreeningService(FeatureService):
@@ -60,7 +61,13 @@ class ScreeningService(FeatureService):
             done(None)
             return
         request = ScreenRequest(
-            str(base.path), updates, effect.f, effect.max_dropped, effect.trained, effect.seed
+            str(base.path),
+            updates,
+            effect.f,
+            effect.max_dropped,
+            effect.trained,
+            effect.seed,
+            effect.steps,
         )
         self._cancel()
         self._round = effect.round

@@ -44,6 +44,12 @@ class _CompletedRows(RoundRows):
         return block_NB
 
 
+def step_shares(steps: Sequence[int]) -> list[float]:
+    """Return each update's λ, which is at most 1."""
+    typical = sorted(steps)[len(steps) // 2] if steps else 0
+    return [min(count / typical, 1.0) for count in steps]
+
+
 def aggregate_by_steps(
     rule: Rule,
     rows_ND: RowSource,
@@ -67,8 +73,7 @@ def aggregate_by_steps(
     Returns:
         As ``Rule.aggregate``. The weights are those of the members' own updates.
     """
-    typical = sorted(steps)[len(steps) // 2] if steps else 0
-    shares = [min(count / typical, 1.0) for count in steps]
+    shares = step_shares(steps)
     if min(shares, default=1.0) == 1.0 or not rows_ND.shape[1]:
         result_D, state, info = rule.aggregate(rows_ND, f, state, mode="deterministic", out=out_D)
         return result_D, state, apply_weights_(result_D, info, rows_ND, weights, f)

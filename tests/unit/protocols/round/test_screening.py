@@ -12,6 +12,7 @@ from torchbft.protocols.peer import create_peer
 from torchbft.protocols.round.features.credit.scores import encode_scores
 from torchbft.protocols.round.features.screening import ledger
 from torchbft.protocols.round.features.screening.counts import KEPT_ROUNDS
+from torchbft.protocols.round.features.screening.interface import ScreenUpdates
 from torchbft.protocols.round.features.screening.records import ScreenScores, ScreenTimeout
 from torchbft.protocols.round.features.screening.summary import notice, summarize
 from torchbft.protocols.round.ledger.messages import encode_bitmap, sign
@@ -19,7 +20,7 @@ from torchbft.protocols.round.ledger.state import decode_state
 from torchbft.protocols.round.ledger.transition import apply_block
 from torchbft.protocols.round.ledger.validation import tx_error
 from torchbft.protocols.round.roles import state_follower
-from torchbft.protocols.round.roles.interface import Waiting
+from torchbft.protocols.round.roles.interface import Advance, Waiting
 from torchbft.sim.round.features.screening import SimulatedJudges
 from torchbft.sim.round.harness import RoundHarness, SimulatedTrainer, key_of, simulated_run
 
@@ -198,3 +199,25 @@ def test_older_run_files_cannot_have_it():
     with raises(ConfigError, "needs-version-4"):
         run.check()
     replace(run, screening=UNSET).check()
+
+
+@pytest.mark.parametrize("adaptive", [True, False])
+def test_judges_are_told_the_steps_that_the_aggregation_uses(adaptive):
+    run = replace(simulated_run("abcd", rounds=5, version=4), screening=Screening())
+    run = replace(run, training=replace(run.training, adaptive_steps=adaptive))
+    harness = RoundHarness(run, trainer=SimulatedTrainer(seconds=30.0), parts=[SimulatedJudges()])
+    harness.slowness = {"d": 5.0} if adaptive else {}
+    judged, aggregated = {}, {}
+
+    def listen(peer, effect):
+        if isinstance(effect, ScreenUpdates):
+            judged[effect.round] = effect.steps
+        elif isinstance(effect, Advance):
+            steps = dict(effect.steps)
+            aggregated[effect.round] = tuple(steps[x.author] for x in effect.accepted if steps)
+
+    harness.listeners.append(listen)
+    harness.start(*"abcd")
+    assert harness.cluster.run(5000.0, lambda: len(harness.finished) == 4)
+    assert judged.items() <= aggregated.items()
+    assert len(set(judged[4])) == (2 if adaptive else 0)

@@ -53,7 +53,13 @@ class UpdateJudge(LossProbe):
         request = decode(data, ScreenRequest, limit=len(data))
         base, updates = self._ranks.lead(lambda: self._open(request)) or (None, {})
         scores = yield from self._judge(
-            base, updates, request.f, request.max_dropped, request.seed, request.trained
+            base,
+            updates,
+            request.f,
+            request.max_dropped,
+            request.seed,
+            request.trained,
+            request.steps,
         )
         return b"" if scores is None else encode_scores(scores)
 
@@ -63,10 +69,11 @@ class UpdateJudge(LossProbe):
         updates: Mapping[str, PayloadReader],
         f: int,
         seed: bytes,
+        steps: Sequence[int] = (),
     ) -> tuple[int, ...] | None:
         """Return each update's score at once, where f may be dropped. See ``_judge``."""
         with self.lending():
-            return run_to_end(self._judge(base, updates, f, f, seed))
+            return run_to_end(self._judge(base, updates, f, f, seed, steps=steps))
 
     @contextmanager
     def lending(self) -> Iterator[None]:
@@ -85,6 +92,7 @@ class UpdateJudge(LossProbe):
         max_dropped: int,
         seed: bytes,
         trained: Sequence[Slice] = (),
+        steps: Sequence[int] = (),
     ) -> Generator[None, None, tuple[int, ...] | None]:
         """Return each update's score, or None to abstain. This changes torch's global generators.
 
@@ -95,10 +103,11 @@ class UpdateJudge(LossProbe):
             max_dropped: How many of them the ledger may drop.
             seed: Draws the batches.
             trained: The samples that the round assigned.
+            steps: The inner steps of each update, or empty if all took the same number.
         """
         assert self._run.screening is not UNSET, "the run has screening"
         ranks = self._ranks
-        preview = ranks.lead(lambda: self._preview(base, updates, f))
+        preview = ranks.lead(lambda: self._preview(base, updates, f, steps))
         moving = preview.moving.slices if preview else ()
         layout = self._shared_layout(ranks.lead(lambda: self._with_trainable(base, moving)))
         seeds = (sha256("screen/pass", seed, bytes([number])) for number in itertools.count())
@@ -168,9 +177,13 @@ class UpdateJudge(LossProbe):
 
     @standard_tensor_defaults()
     def _preview(
-        self, base: AgreedState | None, updates: Mapping[str, PayloadReader], f: int
+        self,
+        base: AgreedState | None,
+        updates: Mapping[str, PayloadReader],
+        f: int,
+        steps: Sequence[int],
     ) -> StepPreview:
         assert base is not None, "this is rank 0"
         named = [(PeerId(author), update) for author, update in updates.items()]
         outer = outer_optimizer_for(self._run)
-        return StepPreview(base, named, f, outer, self._run.training.inner_steps)
+        return StepPreview(base, named, f, outer, self._run.training.inner_steps, steps)

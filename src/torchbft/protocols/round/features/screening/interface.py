@@ -18,6 +18,7 @@ class ScreenUpdates:
         max_dropped: How many of them the ledger may drop.
         trained: The samples that the round assigned, which the batches should avoid.
         seed: Draws the batches. It is never revealed.
+        steps: The inner steps of each update, or empty if all took the same number.
     """
 
     round: int
@@ -27,6 +28,7 @@ class ScreenUpdates:
     max_dropped: int
     trained: tuple[Slice, ...]
     seed: bytes = field(repr=False)
+    steps: tuple[int, ...] = ()
 
 
 @dataclass(frozen=True, slots=True)

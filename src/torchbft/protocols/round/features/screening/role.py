@@ -17,6 +17,7 @@ from torchbft.protocols.round.features.screening.records import (
     ScreenTimeout,
 )
 from torchbft.protocols.round.ledger.messages import encode_bitmap
+from torchbft.protocols.round.ledger.rules import steps_of
 from torchbft.protocols.round.ledger.state import LedgerState, RoundState
 from torchbft.protocols.round.roles.feature_role import FeatureRole
 from torchbft.protocols.round.roles.interface import GENESIS_ROUND, StateAdvanced
@@ -46,7 +47,7 @@ class ScreeningRole(FeatureRole):
         ctx = self._ctx
         effects: list[Effect] = []
         if ctx.me in screening.judges and ctx.log.get(decided.number, SCORES_SLOT) is None:
-            effects += self._request(screening, decided, applied)
+            effects += self._request(state, screening, decided, applied)
         is_voter = ctx.is_validator(decided)
         has_voted = ctx.log.get(decided.number, TIMEOUT_SLOT) is not None
         if is_voter and not has_voted:
@@ -63,7 +64,11 @@ class ScreeningRole(FeatureRole):
         return self._ctx.log.sign(ScreenScores(*self._ctx.header(event.round), scores))
 
     def _request(
-        self, screening: OpenScreening, decided: RoundState, applied: StateAdvanced | None
+        self,
+        state: LedgerState,
+        screening: OpenScreening,
+        decided: RoundState,
+        applied: StateAdvanced | None,
     ) -> list[Effect]:
         """Ask for the scores, once this peer has the round's start state and its payloads."""
         ctx = self._ctx
@@ -80,6 +85,7 @@ class ScreeningRole(FeatureRole):
             return []
         trained = tuple(part for _, assignment in decided.assignments for part in assignment)
         seed = ctx.derive("screen", number)
+        steps = steps_of(state.genesis, decided)
         return [
             ScreenUpdates(
                 number,
@@ -89,6 +95,7 @@ class ScreeningRole(FeatureRole):
                 screening.max_dropped,
                 trained,
                 seed,
+                tuple(steps[item.author] for item in updates if steps),
             )
         ]
 
