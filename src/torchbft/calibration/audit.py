@@ -7,6 +7,7 @@ it, so a task that trains on one is compared with the CPU, if it can run there.
 
 from __future__ import annotations
 
+import itertools
 import math
 import os
 import sys
@@ -162,17 +163,23 @@ def calibrate_audit(
         raise _no_second_device(device, "that device cannot be hidden from the task")
     honest: dict[str, list[RoundErrors]] = {}
     cheats: dict[str, RoundErrors] = {}
+    widths = available_widths()
+    stages = itertools.count(1)
+
+    def begin(stage: str) -> None:
+        progress(f"stage {next(stages)} of {1 + len(widths) + len(CHEATS)}: {stage}")
+
     with tempfile.TemporaryDirectory() as scratch:
-        progress(f"training {rounds} rounds")
+        begin(f"training {rounds} rounds")
         record_rounds(task, run, folder := Path(scratch) / "honest", rounds)
-        for width in available_widths():
-            progress(f"replaying them with ATEN_CPU_CAPABILITY={width}")
+        for width in widths:
+            begin(f"replaying them with ATEN_CPU_CAPABILITY={width}")
             try:
                 honest |= measure_elsewhere(width, {folder: spec})[str(folder)]
             except ConfigError as error:
                 raise _no_second_device(device, error.what) if device else error from None
         for index, (name, cheat) in enumerate(CHEATS.items()):
-            progress(f"cheating with {name}")
+            begin(f"cheating with {name}")
             record_rounds(task, run, folder := Path(scratch) / str(index), min(rounds, 2), cheat())
             if (errors := _extreme(min, measure_rounds(task, folder))).step:  # it changed something
                 cheats[name] = errors

@@ -110,7 +110,7 @@ def _print_server(run: RunSpec | None, serving: dict[str, Any] | None, *, as_jso
         lines.append(describe_summary(serving))
     else:
         lines.append("no server has logged here; only the operator that serves HTTP keeps a log")
-        lines.append(f"to start this operator: {serve_command()}")
+        lines.append(f"to start this operator, unless it is running: {serve_command()}")
     print_result(data, as_json=as_json, text="\n".join(lines))
 
 

@@ -178,6 +178,7 @@ class TelemetrySubscriber:
         elif event.phase == "rollouts":  # no quorum applies to workers
             whom = f"any of {whom}" + (f" (not connected: {', '.join(away)})" if away else "")
         elif event.phase == "screen":  # every judge is waited for
+            whom += " to judge the last round's updates"
             whom += f" (not connected: {', '.join(away)})" if away else ""
         elif away:
             quorum = current.voting.quorum

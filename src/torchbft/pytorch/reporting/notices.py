@@ -196,6 +196,11 @@ class Notices:
                 "%s is waiting for its node, which repeats the rounds since its last checkpoint and"
                 " is at round %d", self._peer, status.round,
             )  # fmt: skip
+        elif status.phase == "screen":
+            _log.warning(
+                "%s is waiting for the last round's updates to be screened by %s",
+                self._peer, ", ".join(status.waiting_for),
+            )  # fmt: skip
         elif self._has_trained or self._peer in {member.name for member in self._run.members}:
             awaited = ", ".join(name for name in status.waiting_for if name != self._peer)
             _log.warning(
