@@ -4,8 +4,8 @@ The preview takes the run's outer step on a weighted mean. It leaves out the rul
 because a judge varies that, and orthogonalization, which costs more than the measurement itself.
 Nothing here needs to be bitwise reproducible.
 
-Shape suffixes: N updates in order of peer id, S sampled updates, P values that were sent, T values
-of one tensor, B columns of a block.
+Shape suffixes: N updates in order of peer id, S sampled or short updates, P values that were sent,
+T values of one tensor, B columns of a block.
 """
 
 from __future__ import annotations
@@ -13,6 +13,7 @@ from __future__ import annotations
 import math
 import statistics
 from collections.abc import Callable, Sequence
+from functools import cached_property
 
 import numpy as np
 import torch
@@ -22,7 +23,7 @@ from torchbft.primitives.ids import PeerId
 from torchbft.tensors.aggregation import Mean
 from torchbft.tensors.aggregation.preaggregation import MAX_UPSCALING
 from torchbft.tensors.compression.reader import PayloadReader
-from torchbft.tensors.exact import RowSource, row_norms, weighted_sum
+from torchbft.tensors.exact import Array, RowSource, row_norms, weighted_sum
 from torchbft.tensors.exact.scaling import BLOCK_COLUMNS
 from torchbft.tensors.exact.sums import spans
 from torchbft.tensors.outer import AdaptiveOuterSGD, OuterOptimizer
@@ -40,9 +41,8 @@ class StepPreview:
     """The possible next weights of one round.
 
     Every update is first scaled to the median norm. So a huge one cannot hide the others, and a
-    tiny one is seen at the size that the default rule gives it. If the steps differ, each update
-    has the influence that ``short_updates`` gives it: its own share, and its part in the mean that
-    stands in for the missing steps.
+    tiny one is seen at the size that the default rule gives it. An update of fewer steps is
+    completed with the mixture, as in ``short_updates``, and then scaled to the median norm again.
 
     Args:
         state: The state that the updates were trained from.
@@ -78,21 +78,16 @@ class StepPreview:
             self._rows_NP = self._rows_NP[:, :]
         norms_N = np.array(row_norms(self._rows_NP))
         typical = statistics.median_low(norms_N)
-        to_typical_N = typical / np.where(norms_N > 0, norms_N, 1.0)
-        self._scales_N = np.minimum(to_typical_N, MAX_UPSCALING)
-        shares_N = np.array(step_shares(steps or [inner_steps] * len(updates)))
-        missing = 1 - shares_N.mean()
-        own_N = np.where(shares_N < 1, np.minimum(shares_N * to_typical_N, 1.0), self._scales_N)
-        self._factors_N = own_N + missing * self._scales_N
-        self._influence_N = shares_N + missing
+        self._norms_N = norms_N
+        self._scales_N = _scales(typical, norms_N)
+        self._shares_N = np.array(step_shares(steps))
         self.excess_N: list[float] = np.maximum(norms_N / (typical or 1.0), 1.0).tolist()
         self._per_gradient, self._per_momentum = _step_factors(outer, state)
 
     def weights(self, mixture_N: Sequence[float]) -> Callable[[str], Tensor]:
         """Return a function from a tensor's name to its flat values after a step on a mixture."""
         state = self._state
-        factors_N = self._factors_N * mixture_N / np.average(self._influence_N, weights=mixture_N)
-        gradient_P = weighted_sum(factors_N, self._rows_NP, exact=False)
+        gradient_P = weighted_sum(self._factors(np.array(mixture_N)), self._rows_NP, exact=False)
         self._updates.rescale_dense_(gradient_P, self._columns, self._outer)
 
         def values(name: str) -> Tensor:
@@ -120,6 +115,38 @@ class StepPreview:
         norms_N = squares_N.sqrt()
         cosines_NS = products_NS / torch.outer(norms_N, norms_N[[*sample_S]])
         return cosines_NS.nan_to_num().tolist()
+
+    def _factors(self, mixture_N: Array) -> Array:
+        """Return each update's factor in a mixture, after completing the short ones."""
+        centre_N: Array = self._scales_N * mixture_N
+        short_S = np.flatnonzero(self._shares_N < 1)
+        if not len(short_S):
+            return centre_N
+        shares_S = self._shares_N[short_S]
+        limits_S = shares_S * statistics.median_high(self._norms_N)
+        completed_SN = np.outer(1 - shares_S, centre_N)
+        own_S = np.minimum(_scales(limits_S, self._norms_N[short_S]), 1.0)
+        completed_SN[range(len(short_S)), short_S] += own_S
+        squares_S = (completed_SN @ self._gram_NN * completed_SN).sum(1)
+        stretch_S = _scales(statistics.median_low(self._norms_N), np.sqrt(squares_S.clip(0)))
+        full_N = np.where(self._shares_N < 1, 0.0, centre_N)
+        factors_N: Array = full_N + (stretch_S * mixture_N[short_S]) @ completed_SN
+        return factors_N
+
+    @cached_property
+    def _gram_NN(self) -> Array:
+        count, size = self._rows_NP.shape
+        total_NN = torch.zeros(count, count, dtype=torch.float64)
+        for span in spans(size, BLOCK_COLUMNS):
+            block_NB = self._rows_NP[:, span].double()
+            total_NN += block_NB @ block_NB.T
+        return total_NN.numpy()
+
+
+def _scales(target: float | Array, norms: Array) -> Array:
+    """Return the factors that give vectors of these norms the target norm, within a limit."""
+    factors: Array = np.minimum(target / np.where(norms > 0, norms, 1.0), MAX_UPSCALING)
+    return factors
 
 
 def _step_factors(outer: OuterOptimizer, state: AgreedState) -> tuple[float, float]:

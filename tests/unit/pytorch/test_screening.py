@@ -290,19 +290,24 @@ def test_the_preview_is_the_outer_step_of_the_mean(codec):
     torch.testing.assert_close(preview.weights([0.25] * 4)("weight"), expected)
 
 
-def test_the_preview_completes_short_updates_as_the_aggregation_does():
+@pytest.mark.parametrize(("size", "count"), [(1.0, 1), (1.0, 5), (0.05, 19), (100.0, 10)])
+def test_declaring_fewer_steps_hides_no_weight_from_the_judges(size, count):
     outer = {"learning_rate": 0.7, "momentum": 0.0, "nesterov": False}
-    run, _, state, updates = round_of([1, -1, 1, 1], outer=outer)
-    named, rule = [*updates.items()], get_rule("norm_scaling+mean")
-    steps = dict(zip(updates, (20, 2, 20, 10), strict=True))
-    expected = next_state(run, state, named, rule, 0, steps).value("weight")
+    run, _, state, updates = round_of([1] * 4, outer=outer)
+    codec, random = UpdatePipeline.from_run(run).codec, torch.Generator().manual_seed(9)
+    for name, scale in zip(updates, (1.0, size, 1.0, 1.0), strict=True):
+        values_D = scale * torch.nn.functional.normalize(torch.randn(4096, generator=random), dim=0)
+        update = replace(updates[name].update(), parameters_D=values_D)
+        updates[name] = codec.read(codec.encode(update)[0], state.layout)
+    named, steps = [*updates.items()], dict.fromkeys(updates, 20) | {"p1": count}
+    rule = get_rule("norm_scaling+norm_clipping+mean")  # stretches as the default, but keeps all
+    expected = next_state(run, state, named, rule, 1, steps).value("weight")
 
-    def previewed(counts):
+    def error(counts):
         preview = StepPreview(state, named, 1, outer_optimizer_for(run), 20, counts)
-        return preview.weights([0.25] * 4)("weight")
+        return (preview.weights([0.25] * 4)("weight") - expected).norm() / expected.norm()
 
-    torch.testing.assert_close(previewed([*steps.values()]), expected, rtol=0.02, atol=0)
-    assert not torch.allclose(previewed(()), expected, rtol=0.2)
+    assert error([*steps.values()]) < 1e-4 < error(())
 
 
 def test_a_slow_members_noise_does_not_shield_an_attacker():

@@ -7,7 +7,8 @@ stands in for the steps that a member did not take:
 
     u' = a·u + (1 − λ)·c,    λ = steps / median steps,    a = min(1, λ · median norm / ‖u‖)
 
-The member's own update is never stretched, and has at most the share λ of a full one.
+The member's own update enters u' at no more than the share λ of a full one. A rule with
+``norm_scaling`` stretches u' as a whole.
 
 Shape suffixes: N updates, D parameter values, B columns of one block.
 """
