@@ -8,6 +8,9 @@ the parameter of a Dirichlet distribution. f members attack, and lie as judges. 
 one machine and the honest members alone. Quality is the mean of the last four rounds, and then of
 the seeds. Needs Debian's dataset-fashion-mnist, transformers and peft.
 
+A fifth part gives each member's steps, as with adaptive steps: in cnn/4/mask/iid/2:20:20:20, an
+honest member is ten times slower. The attackers come last.
+
 Results are appended to ``--results``, so an interrupted run resumes.
 """
 
@@ -31,18 +34,17 @@ SETTINGS = (
     "cnn/4/dense/iid,cnn/10/dense/iid,cnn/4/dense/0.5,cnn/4/public/0.5,"
     "lora/4/mask/iid,llama/4/dense/iid"
 )
-UNSCREENED_ATTACKS = ("turned", "by_sign")
-"""The other attacks hold back in order to pass the screen, so the rule alone gets only these."""
 MODELS = ("mlp", "cnn", "llama", "lora")
 
 Result = dict[str, Any]
 
 
 def parse_setting(text: str, models: Sequence[str] = MODELS) -> Setting:
-    """Parse MODEL/MEMBERS/CODEC/DATA."""
+    """Parse MODEL/MEMBERS/CODEC/DATA[/STEPS]."""
     try:
-        model, members, codec, data = text.split("/")
-        setting = Setting(model, int(members), codec, None if data == "iid" else float(data))
+        model, members, codec, data, *rest = text.split("/", 4)
+        steps = tuple(int(count) for part in rest for count in part.split(":"))
+        setting = Setting(model, int(members), codec, None if data == "iid" else float(data), steps)
     except ValueError:
         raise SystemExit(f"a setting looks like cnn/4/dense/iid, got {text!r}") from None
     if model not in models or codec not in AGGREGATION or setting.members < 4:
@@ -50,13 +52,14 @@ def parse_setting(text: str, models: Sequence[str] = MODELS) -> Setting:
             f"{text!r} must name one of {', '.join(models)}, at least 4 members, and one of"
             f" {', '.join(AGGREGATION)}"
         )
+    if steps and (len(steps) != setting.members or min(steps) < 1):
+        raise SystemExit(f"{text!r} must give at least 1 step for each member, as in 2:20:20:20")
     return setting
 
 
 def matches(setting: Setting, seed: int, attacks: Sequence[str]) -> Iterator[Match]:
     """Yield the runs of one setting and seed."""
-    unscreened = [attack for attack in UNSCREENED_ATTACKS if attack in attacks]
-    for attack in (ONE_MACHINE, HONEST_ALONE, NO_ATTACK, *unscreened):
+    for attack in (ONE_MACHINE, HONEST_ALONE, NO_ATTACK, *attacks):
         yield Match(setting, seed, attack, screened=False)
     for attack in (NO_ATTACK, *attacks):
         yield Match(setting, seed, attack, screened=True)

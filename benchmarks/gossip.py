@@ -5,10 +5,11 @@
 
 ``accuracy`` trains 16 members in one process, with their local steps batched. Encoding, mixing and
 the closing round's rule are the product's own; the network and the signatures are left out, so the
-dissensus attack is never convicted. The reference takes the same batches in single SGD steps of 16
-times the size. ``slow`` and ``scale`` run the whole protocol in the simulator, in virtual time.
+dissensus attack is never convicted. Attackers of the arena see their honest neighbours' updates.
+The reference takes the same batches in single SGD steps of 16 times the size. ``slow`` and
+``scale`` run the whole protocol in the simulator, in virtual time.
 
-Shape suffixes: N members, B samples, D parameters.
+Shape suffixes: N members, H honest neighbours, B samples, D parameters.
 """
 
 from __future__ import annotations
@@ -26,9 +27,12 @@ from typing import Any
 import numpy as np
 import torch
 from attacks import parse_seeds
+from parts.arena import attackers as arena
+from parts.arena.workloads import Workload
 from simulations.gossip_world import GossipWorld
 from torch import Tensor, nn
 from torch.nn import functional
+from torch.utils.data import TensorDataset
 
 from torchbft import attacks, robust
 from torchbft.attacks.dissensus import Dissensus
@@ -101,10 +105,13 @@ CASES = {
     "ring_dirichlet_0.5": Case("ring", alpha=0.5),
     "compressed": Case(codec=CODEC),
     "compressed_uncompensated": Case(codec=CODEC, compensated=False),
-    **{attack: Case(attack=attack) for attack in ATTACKS},
+    **{attack: Case(attack=attack) for attack in (*ATTACKS, *arena.ATTACKS)},
     "nearest": Case(rule="nearest"),
     "nearest_dirichlet_0.5": Case(alpha=0.5, rule="nearest"),
-    **{f"{attack}_nearest": Case(attack=attack, rule="nearest") for attack in ATTACKS},
+    **{
+        f"{attack}_nearest": Case(attack=attack, rule="nearest")
+        for attack in (*ATTACKS, *arena.ATTACKS)
+    },
     **{f"{attack}_undefended": Case(attack=attack, byzantine=0) for attack in ATTACKS},
 }
 
@@ -127,8 +134,8 @@ class Trainer:
         torch.manual_seed(seed)
         images, labels = problem.train
         sizes = images.shape[1], problem.hidden
-        model = nn.Sequential(nn.Linear(*sizes), nn.ReLU(), nn.Linear(problem.hidden, 10))
-        self.start = AgreedState.initial(model, version=2)
+        self.model = nn.Sequential(nn.Linear(*sizes), nn.ReLU(), nn.Linear(problem.hidden, 10))
+        self.start = AgreedState.initial(self.model, version=2)
         shards = np.array_split(self._random.permutation(len(labels)), MEMBERS)
         self._shards = dirichlet_shards(labels, MEMBERS, alpha, seed=seed) if alpha else shards
 
@@ -164,6 +171,45 @@ class Trainer:
         logits = self._logits(self._tensors(model_D[None]), images[None])[0]
         correct = (logits.argmax(dim=0) == labels) & logits.isfinite().all(dim=0)
         return 100 * float(correct.float().mean())
+
+
+class Attacker:
+    """Forges one member's updates, with an attack of the product or of the arena."""
+
+    def __init__(self, attack: str, problem: Problem, trainer: Trainer) -> None:
+        self._attack = attack
+        self._trainer = trainer
+        self._memory: dict[str, Tensor] = {}
+        self._workload = Workload(
+            lambda: trainer.model,
+            TensorDataset(*problem.train),
+            groups_S=problem.train[1],
+            held_out=problem.test,
+            is_accuracy=True,
+            rounds=problem.rounds,
+            inner_steps=problem.inner_steps,
+            batch_size=BATCH,
+            learning_rate=problem.lr,
+        )
+
+    def forge(self, round: int, model_D: Tensor, own_D: Tensor, seen_HD: Tensor) -> Tensor:
+        """Return an update, given the member's model, its own update and its neighbours'."""
+        if self._attack in ATTACKS:
+            known = attacks.VectorView(own_D, seen_HD, n=MEMBERS, f=F)
+            return attacks.get(self._attack)().forge(known)
+        view = arena.View(
+            self._workload,
+            self._trainer.model,
+            self._trainer.start.layout,
+            round,
+            next_D=model_D - seen_HD.mean(0),
+            step=1.0,
+            honest_HD=seen_HD,
+            own_FD=own_D[None],
+            passes=lambda _: True,  # gossip has no screening
+            memory=self._memory,
+        )
+        return arena.ATTACKS[self._attack](view)[0]
 
 
 def place_attackers(topology: Topology, seed: int) -> frozenset[PeerId]:
@@ -221,16 +267,19 @@ def train_case(problem: Problem, case: Case, seed: int) -> dict[str, float]:
     public = {name: replica.info.initial for name, replica in replicas.items()}
     attackers = place_attackers(topology, seed) if case.attack else frozenset()
     dissensus = Dissensus(None, attackers) if case.attack == "dissensus" else None
+    forgers = {
+        x: Attacker(case.attack, problem, trainer) for x in sorted(attackers) if not dissensus
+    }
 
     def models() -> Tensor:
         return torch.stack([replica.state.parameters_D for replica in replicas.values()])
 
     for number in range(problem.rounds):
         updates = dict(zip(NAMES, models() - trainer.train(models()), strict=True))
-        for name in attackers if dissensus is None else ():
+        for name, forger in forgers.items():
             seen = [updates[other] for other in topology.neighbours[name] if other not in attackers]
-            view = attacks.VectorView(updates[name], torch.stack(seen), n=MEMBERS, f=F)
-            updates[name] = attacks.get(case.attack)().forge(view)
+            model_D = replicas[name].state.parameters_D
+            updates[name] = forger.forge(number, model_D, updates[name], torch.stack(seen))
         for name, update_D in updates.items():
             replicas[name].apply(Update(update_D, start.float_buffers_B, start.int_buffers_I))
         size = consensus_step(replicas, public, topology, number, dissensus)

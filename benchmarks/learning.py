@@ -1,4 +1,4 @@
-"""Measure how much faster a run learns than one machine, with and without attack.
+"""Measure how much faster honest members learn than one machine. ``arena.py`` adds attackers.
 
 The speed-up is the number of steps that one machine needs for the same validation loss, over each
 member's steps. One machine is trained for several lengths, with the schedule stretched to each. Its
@@ -7,15 +7,14 @@ learning rate is tuned first, at the members' number of steps, and all runs use 
 * ``muon``: one machine with Muon for the matrices, since torchbft's outer step orthogonalizes too.
 * ``synchronous``: data parallelism, with the better of that rate and twice that rate.
 * ``diloco``: a plain mean and kept inner state, with the better of two fixed outer settings.
-* ``dense``, ``mask``, ``sparseloco``: torchbft, untuned, with what ``torchbft init`` writes. Under
-  attack, f = (n - 1) // 3 of the n members are Byzantine, and the worst attack is reported.
+* ``dense``, ``mask``, ``sparseloco``: torchbft, untuned, with what ``torchbft init`` writes.
 
-Each figure comes from one seed, and seeds differ by about 0.02 in loss. Everything takes up to 50
+Each figure comes from one seed, and seeds differ by about 0.02 in loss. Everything takes about 20
 minutes on two cores, and ``gpt`` needs Debian's bible-kjv. Finished runs are kept in ``--out``
 under their settings, so an interrupted benchmark resumes. After changing code, pass ``--retrain``.
 
     python benchmarks/learning.py --json
-    python benchmarks/learning.py --models llama --schemes dense mask:parts=2 --attacks none
+    python benchmarks/learning.py --models llama --schemes dense mask:parts=2
 """
 
 from __future__ import annotations
@@ -40,7 +39,7 @@ import msgspec
 import torch
 from parts.learning.models import LEARNING_RATES
 from parts.learning.report import format_loss, format_report, plot_model, plot_speedups
-from parts.learning.runs import NO_ATTACK, Trial, train
+from parts.learning.runs import Trial, train
 from support.host import Host
 
 from torchbft.bench.plots import prepare_plots
@@ -49,7 +48,6 @@ from torchbft.pytorch.solo import local_run
 from torchbft.tensors.pipeline import UpdatePipeline
 
 REFERENCES, SCHEMES = ("muon", "synchronous", "diloco"), ("dense", "mask", "sparseloco")
-ATTACKS = (NO_ATTACK, "alie", "focus")
 STEPS = {"gpt": 800, "llama": 400}
 """The optimizer steps of each member, by model."""
 LENGTHS = (0.5, 1, 1.5, 2, 3, 4, 6)
@@ -65,7 +63,7 @@ Result = dict[str, Any]
 
 @dataclass(frozen=True)
 class Cell:
-    """A row of the report: the best of its variants or, if they are attacks, the worst."""
+    """A row of the report: the best of its variants."""
 
     scheme: str
     variants: dict[str, Trial]
@@ -136,8 +134,8 @@ def plan_cells(scheme: str, base: Trial, args: argparse.Namespace) -> Iterator[C
             yield Cell(scheme, trials)
     else:
         for members, inner_steps in product(args.members, args.inner_steps):
-            for trials in _variants(scheme, replace(base, members=members), inner_steps, args):
-                yield Cell(scheme, trials, inner_steps)
+            trials = _variants(scheme, replace(base, members=members), inner_steps, args.outer)
+            yield Cell(scheme, trials, inner_steps)
 
 
 def run_cells(cells: Sequence[Cell], args: argparse.Namespace) -> list[dict[str, Result]]:
@@ -191,26 +189,19 @@ def equivalent_steps(loss: float | None, alone: Mapping[int, float | None]) -> t
 
 
 def _variants(
-    scheme: str, base: Trial, inner_steps: int, args: argparse.Namespace
-) -> Iterator[dict[str, Trial]]:
-    """Yield the variants of the cell without attack, and then of the one under attack."""
+    scheme: str, base: Trial, inner_steps: int, outer: dict[str, Any]
+) -> dict[str, Trial]:
     training = {"inner_steps": inner_steps, "rounds": base.steps // inner_steps}
     if scheme == "diloco":
         trusted = {"f": 0, "aggregation": {"rule": "mean"}, "training": training}
-        yield {
+        return {
             f"outer rate {rate}, momentum {momentum}": _spell_out(
                 base, trusted | {"outer": {"learning_rate": rate, "momentum": momentum}}, {}
             )
             for rate, momentum in DILOCO_SETTINGS
         }
-        return
     aggregation = {} if scheme == "dense" else {"codec": scheme}
-    trial = _spell_out(base, {"aggregation": aggregation, "training": training}, args.outer)
-    if NO_ATTACK in args.attacks:
-        yield {NO_ATTACK: trial}
-    attacks = [name for name in args.attacks if name != NO_ATTACK]
-    if attacks and base.members > 3:  # fewer members tolerate no fault
-        yield {name: replace(trial, attack=name) for name in attacks}
+    return {"untuned": _spell_out(base, {"aggregation": aggregation, "training": training}, outer)}
 
 
 def _spell_out(base: Trial, given: dict[str, Any], outer: dict[str, Any]) -> Trial:
@@ -223,15 +214,13 @@ def _spell_out(base: Trial, given: dict[str, Any], outer: dict[str, Any]) -> Tri
 
 
 def _row(cell: Cell, results: dict[str, Result], alone: Mapping[int, float | None]) -> Result:
-    is_attacked = any(trial.attack != NO_ATTACK for trial in cell.variants.values())
-    variant = (max if is_attacked else min)(results, key=lambda key: _badness(results[key]))
+    variant = min(results, key=lambda key: _badness(results[key]))
     trial, result = cell.variants[variant], results[variant]
     steps, kind = equivalent_steps(result["loss"], alone)
     return {
         "scheme": cell.scheme,
         "members": trial.members,
         "inner_steps": cell.inner_steps,
-        "attack": trial.attack,
         "speedup": steps / trial.steps,
         "speedup_kind": kind,
         "variant": variant,
@@ -267,7 +256,6 @@ def _parse_arguments(arguments: Sequence[str] | None) -> argparse.Namespace:
     add("--schemes", nargs="*", default=[*REFERENCES, *SCHEMES], help="those above, or any codec")
     add("--members", nargs="+", type=_count, default=[4, 10])
     add("--inner-steps", nargs="+", type=_count, default=[5, 20])
-    add("--attacks", nargs="+", choices=ATTACKS, default=ATTACKS)
     add("--outer", type=json.loads, default={}, help="JSON that overrides torchbft's [outer] keys")
     add("--steps", type=_count, help=f"optimizer steps of each member; default: {STEPS}")
     add("--seed", type=_count, default=1)

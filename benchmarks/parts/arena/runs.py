@@ -55,15 +55,24 @@ HEAD_START = 0.3
 
 @dataclass(frozen=True)
 class Setting:
-    """What all runs that are compared have in common. ``alpha`` is None for IID data."""
+    """What all runs that are compared have in common.
+
+    Attributes:
+        alpha: None for IID data.
+        steps: Each member's inner steps, or empty if all take the workload's.
+    """
 
     model: str
     members: int
     codec: str
     alpha: float | None
+    steps: tuple[int, ...] = ()
 
     def __str__(self) -> str:
-        return f"{self.model}/{self.members}/{self.codec}/{self.alpha or 'iid'}"
+        steps = [":".join(map(str, self.steps))] if self.steps else []
+        return "/".join(
+            [self.model, str(self.members), self.codec, str(self.alpha or "iid"), *steps]
+        )
 
 
 @dataclass(frozen=True)
@@ -116,10 +125,10 @@ class Arena:
         training = {
             name: getattr(workload, name) for name in ("rounds", "inner_steps", "batch_size")
         }
-        self._head_start = 0
+        self._head_start = 0.0
         if setting.codec == "public":
             training["overlap"] = True
-            self._head_start = round(HEAD_START * workload.inner_steps)
+            self._head_start = HEAD_START
         self._run = local_run(
             setting.members,
             seed=match.seed,
@@ -135,6 +144,7 @@ class Arena:
             self._f = 0
         self._honest = len(shards) - (0 if match.attack == NO_ATTACK else self._f)
         self._names = [PeerId(member.name) for member in self._run.members[: len(shards)]]
+        self._steps = dict(zip(self._names, setting.steps, strict=False))
         self._members = [self._new_member(index, data) for index, data in enumerate(shards)]
         self.model = Member(workload, match.seed, 0, shards[0]).model
         self.state = initial_state(self.model, self._run)
@@ -159,15 +169,16 @@ class Arena:
     def play_round(self) -> float:
         """Train, attack, screen and aggregate one round. Return the agreed model's quality."""
         number = self.state.round
-        steps = self._workload.inner_steps - (self._head_start if number else 0)
         updates = []
-        for member, work in zip(self._members, self._rounds, strict=True):
+        for name, member, work in zip(self._names, self._members, self._rounds, strict=True):
+            steps = self._steps.get(name, self._workload.inner_steps)
+            ahead = round(self._head_start * steps)
             work.begin(RoundStart(number, None, self.state))
-            self._train(member, steps)
+            self._train(member, steps - ahead if number else steps)
             updates.append(self._read(work.finish().payload))
             if self._head_start and number + 1 < self._workload.rounds:
                 work.run_ahead()
-                self._train(member, self._head_start)
+                self._train(member, ahead)
         if self._honest < len(updates):
             updates = self._attack(updates)
         dropped = self._screen(updates) if self._match.screened else []
@@ -176,7 +187,9 @@ class Arena:
             for i, pair in enumerate(zip(self._names, updates, strict=True))
             if i not in dropped
         ]
-        self.state = next_state(self._run, self.state, kept, self._pipeline.rule, self._f)
+        self.state = next_state(
+            self._run, self.state, kept, self._pipeline.rule, self._f, self._steps
+        )
         for work in self._rounds:
             work.settle(
                 RoundOutcome(number, accepted=True, void=False, reason="", state=self.state)
@@ -198,8 +211,10 @@ class Arena:
     def _scores(self, judge: int, updates: Sequence[PayloadReader], salt: bytes) -> Sequence[int]:
         seed = sha256("arena/judge", salt, bytes([self._match.seed, self.state.round, judge]))
         named = dict(zip(self._names, updates, strict=True))
+        steps = [*self._steps.values()]
         with torch.random.fork_rng(devices=()):
-            return self._judges[judge].judge(self.state, named, self._f, seed) or [0] * len(named)
+            scores = self._judges[judge].judge(self.state, named, self._f, seed, steps)
+        return scores or [0] * len(named)
 
     def _screen(self, updates: Sequence[PayloadReader]) -> list[int]:
         began = time.process_time()
@@ -230,7 +245,7 @@ class Arena:
             return max(scores[self._honest :]) <= settings_of(self._run).margin
 
         named = [*zip(self._names, honest, strict=False)]
-        after = next_state(self._run, self.state, named, self._pipeline.rule, 0)
+        after = next_state(self._run, self.state, named, self._pipeline.rule, 0, self._steps)
         view = View(
             self._workload,
             self.model,

@@ -5,10 +5,8 @@ from __future__ import annotations
 from pathlib import Path
 from typing import Any
 
-from parts.learning.runs import NO_ATTACK
-
 Row = dict[str, Any]
-"""One scheme with one number of members and of inner steps, with or without attackers."""
+"""One scheme with one number of members and of inner steps."""
 
 LABELS = {
     "alone": "one machine",
@@ -25,7 +23,7 @@ LEGEND = (
     " ~ marks an extrapolation, where it is above that of the shortest."
 )
 MARKS = {"interpolated": "", "lower bound": "≥", "extrapolated": "~", "diverged": ""}
-HEADER = ("Scheme", "Members", "Inner steps", "Attack", "Loss", "Speed-up", "Compression", "Tuned")
+HEADER = ("Scheme", "Members", "Inner steps", "Loss", "Speed-up", "Compression", "Tuned")
 
 
 def format_report(report: dict[str, Any]) -> str:
@@ -52,13 +50,13 @@ def plot_model(name: str, study: dict[str, Any], axis: str, path: Path) -> Path:
         for row in rows:
             if row["members"] not in (1, members) or row["inner_steps"] not in (None, length):
                 continue
-            is_attacked, colour = row["attack"] != NO_ATTACK, f"C{schemes.index(row['scheme'])}"
+            colour = f"C{schemes.index(row['scheme'])}"
             if row["members"] > 1 or axis == "tokens":
                 series = ([point[key] for point in row["curve"]] for key in (axis, "loss"))
-                (line,) = axes.plot(*series, ".--" if is_attacked else ".-", color=colour)
+                (line,) = axes.plot(*series, ".-", color=colour)
             else:  # one machine sends nothing
                 line = axes.axhline(row["loss"] or float("nan"), color=colour, linestyle=":")
-            lines[_label(row) + (", worst attack" if is_attacked else "")] = line
+            lines[_label(row)] = line
         title = f"{name}, {members} members" + (f", {length} inner steps" if length else "")
         axes.set(title=title, xscale="log" if axis == "bytes" else "linear")
         axes.grid(alpha=0.3)
@@ -77,16 +75,15 @@ def plot_speedups(study: dict[str, Any], path: Path) -> Path:
     members = min({row["members"] for row in study["rows"]} - {1}, default=1)
     length = max(row["inner_steps"] or 0 for row in study["rows"])
     labels = {
-        ("alone", False): "One machine, AdamW",
-        ("muon", False): "One machine, Muon",
-        ("diloco", False): f"DiLoCo, {members} trusted machines",
-        ("dense", True): f"torchbft, {(members - 1) // 3} of {members} attacking",
-        ("dense", False): f"torchbft, {members} honest machines",
-        ("synchronous", False): f"Data parallel, {members} trusted machines",
+        "alone": "One machine, AdamW",
+        "muon": "One machine, Muon",
+        "diloco": f"DiLoCo, {members} trusted machines",
+        "dense": f"torchbft, {members} honest machines",
+        "synchronous": f"Data parallel, {members} trusted machines",
     }
     figure, axes = pyplot.subplots(figsize=(7.5, 2.2), layout="constrained")
     for row in sorted(study["rows"], key=lambda row: -row["speedup"]):
-        label = labels.get((row["scheme"], row["attack"] != NO_ATTACK))
+        label = labels.get(row["scheme"])
         if label and row["members"] in (1, members) and row["inner_steps"] in (None, length):
             bar = axes.barh(label, row["speedup"], color="C0" if "torchbft" in label else "0.7")
             axes.bar_label(bar, [f" {MARKS[row['speedup_kind']]}{row['speedup']:.1f}×"])
@@ -122,12 +119,11 @@ def _format_model(name: str, study: dict[str, Any]) -> str:
 
 
 def _format_row(row: Row) -> list[str]:
-    ratio, is_tuned = row["compression_ratio"], row["attack"] == NO_ATTACK and len(row["tried"]) > 1
+    ratio, is_tuned = row["compression_ratio"], len(row["tried"]) > 1
     return [
         _label(row),
         str(row["members"]),
         str(row["inner_steps"] or "–"),
-        row["attack"],
         format_loss(row["loss"]),
         f"{MARKS[row['speedup_kind']]}{row['speedup']:.2f}",
         f"{ratio:.0f}×" if ratio else "–",

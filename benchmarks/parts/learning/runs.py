@@ -1,10 +1,9 @@
 """One training run of the learning benchmark, with all members in this process.
 
-Honest members run the trainer's ``LocalRound``, so encoding and error feedback are the product's.
-Every payload is decoded and applied by ``advance``. Attackers see the round's decoded honest
-updates, know the rule, collude, and must encode their update with the run's codec.
+Members run the trainer's ``LocalRound``, so encoding and error feedback are the product's.
+Every payload is decoded and applied by ``advance``.
 
-Shape suffixes: N honest members, D weights, W windows of text, B batch, T characters of a window.
+Shape suffixes: W windows of text, B batch, T characters of a window.
 """
 
 from __future__ import annotations
@@ -12,27 +11,22 @@ from __future__ import annotations
 import math
 import time
 from collections.abc import Iterator, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from typing import Any
 
 import torch
 from parts.learning.models import load_workload, text_loss
 from torch import nn
 
-from torchbft import attacks
-from torchbft.attacks.gradient.known import StatefulRule
-from torchbft.attacks.gradient.view import VectorAttack, VectorView
 from torchbft.bench.in_process import next_state
 from torchbft.primitives.ids import PeerId
 from torchbft.pytorch.joining.start_state import initial_state
 from torchbft.pytorch.links.base import RoundOutcome, RoundStart
 from torchbft.pytorch.round.local_round import LocalRound
 from torchbft.pytorch.solo import local_run
-from torchbft.tensors.compression.reader import PayloadReader
 from torchbft.tensors.pipeline import UpdatePipeline
 from torchbft.tensors.state import AgreedState
 
-NO_ATTACK = "none"
 BATCH_SIZE, WARMUP_STEPS, BETAS, WEIGHT_DECAY, MAX_GRADIENT_NORM = 8, 40, (0.9, 0.95), 0.01, 1.0
 EVALUATIONS = 8
 
@@ -46,10 +40,9 @@ class Trial:
         learning_rate: The peak rate of the inner optimizer.
         steps: Optimizer steps of each member. The schedule is stretched to this length.
         seed: Seeds the weights and the batches.
-        members: How many machines train, attackers included.
+        members: How many machines train.
         settings: The arguments of ``local_run``. Without them there are no rounds, and each step
             averages the members' gradients.
-        attack: What f of the members do. With ``"none"``, all are honest.
         uses_muon: Train the matrices of the blocks with Muon, and only the rest with AdamW.
     """
 
@@ -59,7 +52,6 @@ class Trial:
     seed: int
     members: int = 1
     settings: dict[str, Any] | None = None
-    attack: str = NO_ATTACK
     uses_muon: bool = False
 
 
@@ -99,15 +91,14 @@ class Cohort:
 
     Attributes:
         state: The agreed state.
-        learners: The honest members' training loops.
+        learners: The members' training loops.
         trainers: Their rounds.
     """
 
     def __init__(self, trial: Trial) -> None:
         self.run = local_run(trial.members, seed=trial.seed, **(trial.settings or {}))
-        self._pipeline, self._attack = UpdatePipeline.from_run(self.run), trial.attack
-        self._attackers = 0 if trial.attack == NO_ATTACK else self.run.contributor_faults.f
-        self.learners = [Learner(trial, [each]) for each in range(trial.members - self._attackers)]
+        self._pipeline = UpdatePipeline.from_run(self.run)
+        self.learners = [Learner(trial, [each]) for each in range(trial.members)]
         self.state = initial_state(self.learners[0].model, self.run)
         self.trainers = [
             LocalRound(each.model, each.optimizers, (), self.run, start=self.state)
@@ -115,7 +106,7 @@ class Cohort:
         ]
 
     def take_steps(self, steps: int) -> None:
-        """Let every honest member take inner steps."""
+        """Let every member take inner steps."""
         for learner, trainer in zip(self.learners, self.trainers, strict=True):
             for _ in range(steps):
                 learner.step()
@@ -129,28 +120,14 @@ class Cohort:
         return [trainer.finish().payload for trainer in self.trainers]
 
     def settle(self, payloads: Sequence[bytes | memoryview]) -> None:
-        """Aggregate the honest payloads with the attackers', and load the new agreed state."""
+        """Aggregate the payloads, and load the new agreed state."""
         before, pipeline = self.state, self._pipeline
         updates = [pipeline.codec.read(each, before.layout) for each in payloads]
-        if self._attackers:
-            forged = self._forge(updates)
-            updates += [pipeline.codec.read(forged, before.layout) for _ in range(self._attackers)]
         peers = [PeerId(member.name) for member in self.run.contributors]
         named, f = list(zip(peers, updates, strict=True)), self.run.contributor_faults.f
         self.state = next_state(self.run, before, named, pipeline.rule, f)
         for trainer in self.trainers:
             trainer.settle(RoundOutcome(before.round, True, False, "", self.state))
-
-    def _forge(self, honest: Sequence[PayloadReader]) -> bytes:
-        """Return the payload that all attackers send."""
-        updates, f, round = [each.update() for each in honest], self._attackers, self.state.round
-        honest_ND = torch.stack([update.parameters_D for update in updates])
-        rule = StatefulRule(self._pipeline.rule, f, dict(self.state.rule_state))
-        view = VectorView(honest_ND[0], honest_ND, n=len(honest) + f, f=f, round=round, rule=rule)
-        attack = attacks.get(self._attack)
-        assert issubclass(attack, VectorAttack)
-        forged = replace(updates[0], parameters_D=attack().forge(view))
-        return self._pipeline.codec.encode(forged, turn=round)[0]
 
 
 def train(trial: Trial) -> dict[str, Any]:

@@ -54,3 +54,16 @@ def test_the_summary_names_the_worst_attack(is_accuracy, worst):
     ]
     summary = arena.summarize(results, is_accuracy=is_accuracy)
     assert summary["worst"]["attack"] == summary["worst_screened"]["attack"] == worst
+
+
+def test_a_setting_can_give_each_member_its_steps():
+    unequal = arena.parse_setting("mlp/4/dense/iid/1:5:5:5")
+    equal = replace(unequal, steps=(5, 5, 5, 5))
+    plain, same, slower = (
+        runs.play(runs.Match(setting, 0, runs.NO_ATTACK, screened=True))["final"]
+        for setting in (SETTING, equal, unequal)
+    )
+    assert plain == same != slower
+    assert str(unequal) == "mlp/4/dense/iid/1:5:5:5"
+    with pytest.raises(SystemExit, match="for each member"):
+        arena.parse_setting("mlp/4/dense/iid/1:5")

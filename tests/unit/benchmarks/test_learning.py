@@ -92,24 +92,21 @@ def test_every_cell_is_reported_and_only_changed_settings_are_trained_again(
     assert learning.main([*arguments, "--json"]) == 0
     report = json.loads(capsys.readouterr().out)
     study = report["models"]["llama"]
-    rows = {(row["scheme"], row["attack"] != "none"): row for row in study["rows"]}
+    rows = {row["scheme"]: row for row in study["rows"]}
     assert study["learning_rate"] == 4e-2
-    assert rows["alone", False]["speedup"] == pytest.approx(1.0)
-    assert rows["diloco", False]["loss"] == min(rows["diloco", False]["tried"].values())
-    for scheme in learning.SCHEMES:
-        attacked = rows[scheme, True]
-        assert list(attacked["tried"]) == ["alie", "focus"]
-        assert attacked["loss"] == max(attacked["tried"].values()) != rows[scheme, False]["loss"]
-    assert rows["sparseloco", False]["compression_ratio"] > 50
+    assert rows["alone"]["speedup"] == pytest.approx(1.0)
+    assert rows["diloco"]["loss"] == min(rows["diloco"]["tried"].values())
+    assert len({rows[scheme]["loss"] for scheme in learning.SCHEMES}) == len(learning.SCHEMES)
+    assert rows["sparseloco"]["compression_ratio"] > 50
     assert all(Path(path).stat().st_size for path in report["plots"])
 
     trained: list[Trial] = []
     monkeypatch.setattr(learning, "train", lambda trial: trained.append(trial) or train(trial))
     monkeypatch.setattr(learning, "plot_model", lambda *given: "")
     assert learning.main(arguments) == 0
-    assert f"{rows['mask', True]['loss']:.3f}" in capsys.readouterr().out
+    assert f"{rows['mask']['loss']:.3f}" in capsys.readouterr().out
     assert not trained
-    arguments += ["--schemes", "diloco", "dense", "--attacks", "none"]
+    arguments += ["--schemes", "diloco", "dense"]
     for option in (["--outer", '{"momentum": 0.123}'], ["--retrain"]):
         assert learning.main([*arguments, *option]) == 0
     assert [trial.settings["outer"]["momentum"] == 0.123 for trial in trained] == [True, False]
