@@ -301,6 +301,14 @@ class Format:
     sketches_blocks = Flag(
         4, ("A carry's sketch has projections of", "each kind of tensor", "each block of values")
     )
+    keeps_small_committees = Flag(
+        4,
+        (
+            "After a conviction, a committee of four leaves panels to",
+            "the jury",
+            "its other members",
+        ),
+    )
     bounds_rare_rows = Flag(
         4,
         (

@@ -286,6 +286,7 @@ class RoundHarness(ClusterObserver):
         self.random = Random(f"peers/{seed}")
         self.listeners: list[Callable[[PeerId, Effect], None]] = []
         self.finished: set[PeerId] = set()
+        self.lost: set[PeerId] = set()
         self.halted: dict[PeerId, str] = {}
         self.proposals: tuple[Proposal, ...] = ()
         """The membership changes that all honest operators vote for."""
@@ -418,6 +419,7 @@ class RoundHarness(ClusterObserver):
         """
         self.cluster.crash(name)
         self.finished.discard(name)
+        self.lost.add(name)
         identity, key = identity_of(f"{name}/successor"), key_of(f"{name}/successor")
         self._rings[name] = KeyRing(key)
         self._secrets[name] = sha256("sim/secret", key.public)

@@ -9,6 +9,7 @@ from msgspec import structs
 from checks import raises
 from torchbft.cli.main import main
 from torchbft.primitives.errors import ConfigError
+from torchbft.primitives.formats import Format
 from torchbft.protocols.round.features.audit import rules as audit
 from torchbft.protocols.round.features.audit import selection
 from torchbft.protocols.round.features.audit.records import AuditSettings
@@ -173,3 +174,17 @@ def test_a_silence_during_the_faults_may_last_until_a_slow_auditor_has_judged_th
     features = "audits,adaptive_steps,overlap,credit,stake,rollouts,light_members,screening"
     result = run(473, 4, 1, parse_features(features))
     assert result.safety_violations + result.liveness_failures == []
+
+
+@pytest.mark.slow
+def test_a_convicted_validator_cannot_hand_a_panel_to_a_light_majority(monkeypatch):
+    assert run(62294, 4, 1, ALL).safety_violations == []
+    monkeypatch.setattr(Format, "keeps_small_committees", property(lambda self: False))
+    assert run(62294, 4, 1, ALL).safety_violations == [
+        "peer-02 failed an audit of its honest round 0"
+    ]
+
+
+@pytest.mark.slow
+def test_a_lost_member_need_not_answer_its_last_audit():
+    assert run(62306, 7, 2, ALL).safety_violations == []

@@ -68,7 +68,7 @@ from torchbft.protocols.round.ledger import events as ev
 from torchbft.protocols.round.ledger.convictions import convict
 from torchbft.protocols.round.ledger.jury import committee_of, judges_of
 from torchbft.protocols.round.ledger.rules import has_light_members
-from torchbft.protocols.round.ledger.state import LedgerState, find_slot, with_extension
+from torchbft.protocols.round.ledger.state import Jury, LedgerState, find_slot, with_extension
 
 MIN_AUDITORS = 3
 """An audit expires once this many auditors, and more than f, have been replaced."""
@@ -233,20 +233,25 @@ def _bisect(state: LedgerState, case: Case, known: Bisection, verdict: AuditVerd
 def _call_panel(state: LedgerState, case: Case, stage: AuditStage, step: int = 0) -> _Step:
     f = judges_of(state, case.round).f
     if committee := _committee(state, case):
-        panel, needed = committee, len(committee) // 2 + 1
+        panel, needed = committee.members, max(len(committee.members) // 2, committee.f) + 1
     else:
         panel, needed = tuple(sorted(candidates(state, case)[: 2 * f + 1])), f + 1
     votes = {"failed_by": (), "passed_by": ()}
     return _move(state, case, stage=stage, step=step, panel=panel, needed=needed, **votes)
 
 
-def _committee(state: LedgerState, case: Case) -> tuple[str, ...]:
-    """Return the committee's members that can judge a case, if most of them must be honest."""
+def _committee(state: LedgerState, case: Case) -> Jury | None:
+    """Return the committee's members that can judge a case, if enough of them are left.
+
+    More than f votes include an honest one. Requiring more than 2f members would let a Byzantine
+    validator hand the case to the jury, by having itself convicted.
+    """
     committee = committee_of(state, state.current, judges_of(state, case.round))
     if committee is None:
-        return ()
+        return None
     able = tuple(sorted(set(candidates(state, case)).intersection(committee.members)))
-    return able if len(able) > 2 * committee.f else ()
+    too_few = committee.f if state.genesis.format.keeps_small_committees else 2 * committee.f
+    return Jury(committee.since, able, committee.f) if len(able) > too_few else None
 
 
 def _accuse(state: LedgerState, case: Case) -> _Step:
