@@ -304,7 +304,7 @@ class Format:
     keeps_small_committees = Flag(
         4,
         (
-            "After a conviction, a committee of four leaves panels to",
+            "If convictions leave at most 2f of a committee, panels are",
             "the jury",
             "its other members",
         ),

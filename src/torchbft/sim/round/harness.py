@@ -286,7 +286,8 @@ class RoundHarness(ClusterObserver):
         self.random = Random(f"peers/{seed}")
         self.listeners: list[Callable[[PeerId, Effect], None]] = []
         self.finished: set[PeerId] = set()
-        self.lost: set[PeerId] = set()
+        self.lost_in: dict[str, int] = {}
+        """The round in which a member lost its keys and data."""
         self.halted: dict[PeerId, str] = {}
         self.proposals: tuple[Proposal, ...] = ()
         """The membership changes that all honest operators vote for."""
@@ -417,9 +418,9 @@ class RoundHarness(ClusterObserver):
 
         The successor is down until it is started.
         """
+        self.lost_in[name] = self.state.current.number
         self.cluster.crash(name)
         self.finished.discard(name)
-        self.lost.add(name)
         identity, key = identity_of(f"{name}/successor"), key_of(f"{name}/successor")
         self._rings[name] = KeyRing(key)
         self._secrets[name] = sha256("sim/secret", key.public)

@@ -188,3 +188,8 @@ def test_a_convicted_validator_cannot_hand_a_panel_to_a_light_majority(monkeypat
 @pytest.mark.slow
 def test_a_lost_member_need_not_answer_its_last_audit():
     assert run(62306, 7, 2, ALL).safety_violations == []
+
+
+@pytest.mark.slow
+def test_an_opening_that_a_partition_delayed_may_be_overdue():
+    assert run(62277, 7, 2, ALL).safety_violations == []

@@ -22,7 +22,7 @@ from torchbft.protocols.round.features.audit.events import (
     AuditOutcome,
     AuditUnanswered,
 )
-from torchbft.protocols.round.features.audit.queries import audits, bisection_of, marks, overdue
+from torchbft.protocols.round.features.audit.queries import audits, bisection_of, marks
 from torchbft.protocols.round.features.audit.records import AuditStage, Case, Claim
 from torchbft.protocols.round.features.audit.role import PATIENCE_ROUNDS
 from torchbft.protocols.round.ledger.events import RoundDecided
@@ -272,8 +272,8 @@ class Audits(JobPart):
                 name, number = event.case.member, event.case.round
                 if self.tricks.get(name, set()) & {"stall", "postpone"} == {"stall"}:
                     self._silent.setdefault(name, now + 1)
-                can_answer = name in self.harness.honest and name not in self.harness.lost
-                if can_answer and self.is_after_healing(number):
+                is_lost = number <= self.harness.lost_in.get(name, -1)
+                if name in self.harness.honest and not is_lost and self.is_after_healing(number):
                     self.violations.append(f"{name} is suspended for its honest round {number}")
         for case in audits(state).cases if self.harness.run.format.has_audit_marks else ():
             tricks = self.tricks.get(case.member, set())
@@ -287,8 +287,12 @@ class Audits(JobPart):
                 self._disputed.setdefault(case.member, now + 2 * window)
             # An answer ends a silence only once it is judged, which can take a whole turn.
             is_recent = not self.is_after_healing(now - PATIENCE_ROUNDS)
-            is_unanswered = case.is_silent or case.member in overdue(state)
-            if is_unanswered and is_recent and not self.is_after_healing(case.round):
+            is_overdue = now > dict(marks(state).deadlines).get(case.number, now)
+            if (
+                (case.is_silent or is_overdue)
+                and is_recent
+                and not self.is_after_healing(case.round)
+            ):
                 self._excused[case.member] = now
             self._check_bisection(state, case, window)
             is_full = case.is_disputed and case.step == exhaustive_step(case.claim.steps)

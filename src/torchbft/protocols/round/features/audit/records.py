@@ -112,7 +112,7 @@ class Case(Wire, frozen=True):
         opening_tx: In the exact tier, the transaction with which it signed its transcript.
         step: The disputed step. 0 is the opening itself, and ``claim.steps + 1`` the encoding.
             Until a bisection reaches the panel, the step whose state the member is asked for.
-        needed: The equal votes of the panel that decide the audit, f + 1.
+        needed: The equal votes of the panel that decide the audit, at least f + 1.
         silent_by: Validators that timed out without the member's answer.
         held_by: Validators that timed out although the member owed them nothing.
         is_silent: Whether a quorum attested the member's silence, and it has not answered since.
