@@ -9,8 +9,8 @@ learning rate is tuned first, at the members' number of steps, and all runs use 
 * ``diloco``: a plain mean and kept inner state, with the better of two fixed outer settings.
 * ``dense``, ``mask``, ``sparseloco``: torchbft, untuned, with what ``torchbft init`` writes.
 
-Each figure comes from one seed, and seeds differ by about 0.02 in loss. Everything takes about 20
-minutes on two cores, and ``gpt`` needs Debian's bible-kjv. Finished runs are kept in ``--out``
+Each figure comes from one seed, and seeds differ by about 0.02 in loss. The model
+``gpt`` needs Debian's bible-kjv. Finished runs are kept in ``--out``
 under their settings, so an interrupted benchmark resumes. After changing code, pass ``--retrain``.
 
     python benchmarks/learning.py --json

@@ -23,7 +23,7 @@ from torchbft.primitives.ids import PeerId
 from torchbft.tensors.aggregation import Mean
 from torchbft.tensors.aggregation.preaggregation import MAX_UPSCALING
 from torchbft.tensors.compression.reader import PayloadReader
-from torchbft.tensors.exact import Array, RowSource, row_norms, weighted_sum
+from torchbft.tensors.exact import Array, RowSource, gram, row_norms, weighted_sum
 from torchbft.tensors.exact.scaling import BLOCK_COLUMNS
 from torchbft.tensors.exact.sums import spans
 from torchbft.tensors.outer import AdaptiveOuterSGD, OuterOptimizer
@@ -135,12 +135,7 @@ class StepPreview:
 
     @cached_property
     def _gram_NN(self) -> Array:
-        count, size = self._rows_NP.shape
-        total_NN = torch.zeros(count, count, dtype=torch.float64)
-        for span in spans(size, BLOCK_COLUMNS):
-            block_NB = self._rows_NP[:, span].double()
-            total_NN += block_NB @ block_NB.T
-        return total_NN.numpy()
+        return gram(self._rows_NP)
 
 
 def _scales(target: float | Array, norms: Array) -> Array:

@@ -121,7 +121,7 @@ def add_gram_(points_TKB: Array, largest_TK: Array, total_TT: Float64s) -> None:
         own_TT += (factor_TB @ factor_TB.t()).numpy()
 
 
-def gram(rows_ND: Tensor) -> Float64s:
+def gram(rows_ND: RowSource) -> Float64s:
     """Return the float64 Gram matrix of the rows, reproducibly.
 
     The rows are quantised in blocks of 4096 columns, and the exact products of the blocks are added
