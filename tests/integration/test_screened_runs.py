@@ -5,8 +5,10 @@ import subprocess
 
 import pytest
 
+from torchbft.local.attackers import choose_attackers
 from torchbft.local.demo import run_demo
 from torchbft.local.swarm import SwarmPlan
+from torchbft.protocols.round.features.pacing.role import Pacer
 from torchbft.verify.run import verify
 from warm_python import warm_python
 
@@ -20,27 +22,34 @@ FEATURES = {
 }
 
 
+def ignore_pacing(monkeypatch, attacker):
+    """The attacker waits for all other updates, so it would be paced down until it did no harm."""
+    step = Pacer.step
+    monkeypatch.setattr(
+        Pacer, "step", lambda self, *rest: [] if self._ctx.me == attacker else step(self, *rest)
+    )
+
+
 @pytest.mark.parametrize("features", FEATURES)
-def test_a_harmful_update_is_dropped_and_the_verifier_repeats_that(tmp_path, features):
+def test_a_harmful_update_is_dropped_and_the_verifier_repeats_that(tmp_path, monkeypatch, features):
     options = {"peers": 4} | FEATURES[features]
     plan = SwarmPlan(tmp_path / "run", rounds=4, inner_steps=5, **options)
+    (attacker,) = choose_attackers(plan.names, 1, plan.seed)
+    if plan.adaptive_steps:
+        ignore_pacing(monkeypatch, attacker)
     result = run_demo(plan, "sign_flip", 1, references=False, quiet=True)
     assert result["honest_roots_equal"]
     verdict = verify(plan.out)
     assert verdict.ok
-    (attacker,) = result["byzantine_peers"]
-    # The attacker waits for the others' updates. With adaptive steps it may then get so few steps
-    # that its update is harmless, and has little weight.
-    least = 1 if plan.adaptive_steps else 2
-    assert verdict.summaries["screening"].dropped[attacker] >= least
-    weights = [each.weights[attacker] for each in verdict.rounds if attacker in each.weights]
-    assert weights.count(0) >= least
-    assert sum(weight < 0.5 / plan.peers for weight in weights) >= min(2, len(weights))
+    assert result["byzantine_peers"] == [attacker]
+    assert verdict.summaries["screening"].dropped[attacker] >= 2
+
+    assert sum(each.weights.get(attacker) == 0 for each in verdict.rounds) >= 2
 
     program = [*warm_python(), "-m", "torchbft.cli.main"]
     command = [*program, "status", str(plan.out)]
     status = json.loads(subprocess.check_output([*command, "--json"]))
-    assert status["screening"]["dropped"][attacker] >= least
+    assert status["screening"]["dropped"][attacker] >= 2
     assert "rounds screened" in subprocess.check_output(command, text=True)
     page = tmp_path / "report.html"
     subprocess.check_call([*program, "report", str(plan.out), "--out", str(page)])

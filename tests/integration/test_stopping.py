@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import os
-import signal
 import subprocess
 import sys
 import time
@@ -21,7 +20,8 @@ from torchbft.storage.lock import MARKER_NAME, lock_holder
 pytestmark = [pytest.mark.slow, pytest.mark.integration, pytest.mark.xdist_group("swarms")]
 
 SECONDS = 300.0
-JOIN = [sys.executable, "-m", "torchbft.cli.main", "join"]
+# Under `python -m`, an interrupt during an import ends with SIGINT even if it is caught.
+JOIN = [str(Path(sys.executable).with_name("torchbft")), "join"]
 TASK = """
 import os, time
 import torch
@@ -67,9 +67,7 @@ def test_leave_stops_a_join_that_is_loading_its_task(folder: Path) -> None:
         try:
             wait_until(lambda: lock_holder(folder, MARKER_NAME))
             assert main(["leave"]) == ExitCode.OK
-            # After an interrupt inside exec(), as when a dataclass is defined, `python -m`
-            # ends with SIGINT although it was caught. A shell shows both as 130.
-            assert process.wait(SECONDS) in (ExitCode.INTERRUPTED, -signal.SIGINT)
+            assert process.wait(SECONDS) == ExitCode.INTERRUPTED
         finally:
             process.kill()
     assert main(["leave"]) == ExitCode.USAGE, "nothing is left to stop"
