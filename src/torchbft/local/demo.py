@@ -21,6 +21,7 @@ from torchbft.local.outcome import PERCENT, References, assess_run, describe_com
 from torchbft.local.presets import preset_of_result, preset_of_run
 from torchbft.local.swarm import LocalRun, SwarmPlan, create_local_run, run_swarm
 from torchbft.primitives.ids import PeerId
+from torchbft.primitives.signals import sigterm_interrupts
 from torchbft.protocols.round.features.credit.rows import AccountRow
 from torchbft.report.accounts import format_accounts
 from torchbft.report.formatting import format_bytes
@@ -31,6 +32,7 @@ TIME_LIMIT_SECONDS = 600.0
 """A demo is stopped after this time, plus the estimated training time of a pretrained model."""
 
 
+@sigterm_interrupts()
 def run_demo(
     plan: SwarmPlan,
     attack: str,

@@ -4,10 +4,8 @@ from __future__ import annotations
 
 import secrets
 import shutil
-import signal
 import socket
 import sys
-import threading
 import time
 from collections.abc import Callable, Collection, Mapping, Sequence
 from contextlib import nullcontext
@@ -23,6 +21,7 @@ from torchbft.primitives.console import print_status, report_if_slow
 from torchbft.primitives.errors import INPUT_ERRORS, ConfigError
 from torchbft.primitives.ids import PeerId
 from torchbft.primitives.runspec import Data, Member, RunSpec, dump_run, load_run, new_member
+from torchbft.primitives.signals import sigterm_interrupts
 from torchbft.primitives.user_code import user_code_errors
 from torchbft.pytorch.pinning.task import pin_task
 from torchbft.report.run_view import read_status
@@ -346,6 +345,7 @@ def run_trainer_of(local: LocalRun, name: PeerId, sock: socket.socket) -> int:
     return 0 if over.status == "finished" else 1
 
 
+@sigterm_interrupts()
 def run_swarm(
     local: LocalRun,
     honest: Sequence[PeerId],
@@ -371,8 +371,6 @@ def run_swarm(
     if not quiet:
         print_status(f"starting {len(local.names)} peers in {local.plan.out / 'peers'}…")
     supervisor = build_supervisor(local)
-    if threading.current_thread() is threading.main_thread():  # SIGTERM must also stop the peers
-        signal.signal(signal.SIGTERM, signal.default_int_handler)
     started, status = time.monotonic(), "stopped"
     supervisor.start()
     with nullcontext() if quiet else LiveView(local.plan.out, local.plan.rounds) as live:
