@@ -13,7 +13,8 @@ from torchbft.primitives.incentives import Credit
 from torchbft.primitives.runspec import Aggregation, Audit, Gossip
 from torchbft.primitives.wire import encode
 from torchbft.protocols.peer import ROUND, PbftPeer, create_application
-from torchbft.protocols.round.features.audit.events import AuditClosed
+from torchbft.protocols.round.features.audit.events import AuditClosed, AuditUnanswered
+from torchbft.protocols.round.features.audit.summary import audit_notice
 from torchbft.protocols.round.features.credit import rating
 from torchbft.protocols.round.features.credit.events import RoundRated
 from torchbft.protocols.round.features.credit.records import CreditStanding, CreditState
@@ -22,6 +23,7 @@ from torchbft.protocols.round.ledger.membership import planned_roster
 from torchbft.protocols.round.ledger.state import with_extension
 from torchbft.protocols.round.roles import interface as io
 from torchbft.protocols.round.roles.aggregates import AggregateOffer
+from torchbft.protocols.round.roles.stall_detector import convictions_error
 from torchbft.runfile.weaknesses import known_weaknesses
 from torchbft.sim.round.adversaries import ByzantineWrapper
 from torchbft.sim.round.features.audit import Audits
@@ -181,25 +183,49 @@ def test_a_convicted_validator_lets_light_members_frame_another_only_in_version_
     assert any("light members" in text for text in known_weaknesses(run)) == (version == 3)
 
 
-@pytest.mark.slow
-def test_admitting_validators_hands_no_audit_and_no_score_to_the_light_members():
-    attackers, audits, scores = "efghi", Audits(), Scores()
-    audits.tricks, scores.colluding = {name: {"accuse"} for name in attackers}, set(attackers)
-    run = simulated_run("ab" + attackers, rounds=5, version=4, validators=2)
+def play_with_new_validators(attackers, *parts):
+    """Admit two validators to two, so that one of the founders could be Byzantine."""
+    run = simulated_run("abefghi", rounds=5, version=4, validators=2)
     tables = {"audit": Audit(rate=1.0, exact=True), "credit": Credit()}
     run = replace(run, aggregation=Aggregation(aggregate_bits=4), **tables)
-    byzantine = as_attackers(attackers)
-    harness = RoundHarness(run, byzantine=byzantine, joiners="xy", parts=[audits, scores])
+    harness = RoundHarness(run, byzantine=as_attackers(attackers), joiners="xy", parts=parts)
     harness.start()
     assert harness.cluster.run(600.0, lambda: harness.state.current.number >= 1)
     harness.propose(*(admission_of(run, name) for name in "xy"))
     assert harness.cluster.run(600.0, lambda: harness.halted or set("ab") <= harness.finished)
     assert len(harness.state.current.validators) == 4
+    return harness
+
+
+@pytest.mark.slow
+def test_admitting_validators_hands_no_audit_and_no_score_to_the_light_members():
+    attackers, audits, scores = "efghi", Audits(), Scores()
+    audits.tricks, scores.colluding = {name: {"accuse"} for name in attackers}, set(attackers)
+    harness = play_with_new_validators(attackers, audits, scores)
     assert harness.violations() == []
-    assert any(
-        x.case.is_disputed for x in events_of(harness, AuditClosed) if x.outcome == "expired"
-    )
+    expired = [x for x in events_of(harness, AuditClosed) if x.outcome == "expired"]
+    assert any(x.case.is_disputed and "too few judges" in audit_notice(x) for x in expired)
     assert set(events_of(harness, RoundRated)[-1].scorers) == set("abxy")
+
+
+@pytest.mark.slow
+def test_a_silent_member_is_suspended_if_no_panel_can_judge_it():
+    audits = Audits(lambda claim: (claim.member, claim.round) == ("a", 0))
+    audits.tricks = {"a": {"stall"}}
+    harness = play_with_new_validators("", audits, Scores())  # the admission needs a's vote
+    unanswered = [x.case for x in events_of(harness, AuditUnanswered)]
+    assert [(x.member, x.round) for x in unanswered if x.is_disputed] == [("a", 0)]
+
+
+def test_the_halt_after_convictions_names_the_bound_that_is_broken():
+    def error(convicted):
+        state = create_application(light_run(10, 1)).state
+        members = (replace(x, convicted=x.name in convicted) for x in state.members)
+        return convictions_error(replace(state, members=tuple(members)))
+
+    assert error("aef") is None
+    assert "more than the validators tolerate" in error("ab")
+    assert "more than f = 3" in error("efgh")
 
 
 @pytest.mark.parametrize(

@@ -231,10 +231,10 @@ def _bisect(state: LedgerState, case: Case, known: Bisection, verdict: AuditVerd
 
 
 def _call_panel(state: LedgerState, case: Case, stage: AuditStage, step: int = 0) -> _Step:
-    f = judges_of(state, case.round).f
-    if _lacks_panel(state, case):
+    f, committee = judges_of(state, case.round).f, _committee(state, case)
+    if _is_too_small(committee):
         return _close(state, case, AuditOutcome.EXPIRED)
-    if committee := _committee(state, case):
+    if committee:
         panel, needed = committee.members, max(len(committee.members) // 2, committee.f) + 1
     else:
         panel, needed = tuple(sorted(candidates(state, case)[: 2 * f + 1])), f + 1
@@ -252,9 +252,8 @@ def _committee(state: LedgerState, case: Case) -> Jury | None:
     return Jury(committee.since, able, committee.f) if is_usable else None
 
 
-def _lacks_panel(state: LedgerState, case: Case) -> bool:
+def _is_too_small(committee: Jury | None) -> bool:
     """Return whether the committee's members that can judge a case might all be Byzantine."""
-    committee = _committee(state, case)
     return committee is not None and len(committee.members) <= committee.f
 
 
@@ -395,7 +394,8 @@ def _tally(state: LedgerState, case: Case, able: set[str]) -> _Step | None:
 def _after_silence(state: LedgerState, case: Case) -> _Step:
     settings = settings_of(state)
     needs_no_opening = settings.exact and not settings.carries
-    can_judge = state.genesis.format.judges_silent_disputes and not _lacks_panel(state, case)
+    lacks_panel = _is_too_small(_committee(state, case))
+    can_judge = state.genesis.format.judges_silent_disputes and not lacks_panel
     if can_judge and case.is_disputed and needs_no_opening:
         bare = replace(case, opening_root=b"", opening_length=0, opening_tx=b"")
         return _call_panel(state, bare, AuditStage.PANEL, case.claim.steps + 1)

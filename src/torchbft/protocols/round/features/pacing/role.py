@@ -50,14 +50,15 @@ class _Attempt:
     """One round of this peer's training.
 
     Attributes:
-        began: When the trainer got the round. If it had to copy the state, that is after ``start``.
+        start: When the round's time began to run.
+        ready_at: When the trainer got the round. That is later if it had to copy the state.
         head_start: The seconds from ``start`` until the agreed model was there. 0 without overlap.
         result: Once it has ended: its steps, its seconds, and how many of those the steps took.
     """
 
     start: float
     steps: int
-    began: float = 0.0
+    ready_at: float = 0.0
     head_start: float | None = None
     result: tuple[int, float, float] | None = None
     is_stopped: bool = False
@@ -129,7 +130,7 @@ class Pacer(FeatureRole):
             if not attempt.steps:
                 continue
             if attempt.head_start is None:
-                attempt.began = now
+                attempt.ready_at = now
                 attempt.head_start = now - attempt.start if self._settings.overlap else 0.0
             self._update_target(state, self._settings, number, attempt.start)
             is_open = (number, RoundPhase.COMMIT) == (state.current.number, state.phase)
@@ -161,7 +162,7 @@ class Pacer(FeatureRole):
             return False
         start, factor = attempt.start, GIVE_UP
         if count < current.m_min:
-            start, factor = attempt.began, GIVE_UP_IF_NEEDED
+            start, factor = attempt.ready_at, GIVE_UP_IF_NEEDED
         allowed = max(factor * self._target, self._target + GRACE_SECONDS)
         return not self._ctx.wait_until(start + allowed, now)
 
