@@ -8,7 +8,6 @@ import os
 import shutil
 import signal
 import subprocess
-import sys
 import time
 from collections.abc import Callable, Iterator
 from pathlib import Path
@@ -22,6 +21,7 @@ from torchbft.primitives import telemetry
 from torchbft.primitives.runspec import load_run
 from torchbft.storage.lock import MARKER_NAME, lock_holder
 from torchbft.verify.run import verify
+from warm_python import warm_python
 
 SECONDS = 180.0
 """Time limit of any wait. On an idle machine, none takes more than ten seconds."""
@@ -86,7 +86,7 @@ class Members:
     def join(self, name: str) -> subprocess.Popen[str]:
         stderr = (self.directory / f"{name}.stderr").open("a")
         process = subprocess.Popen(
-            [sys.executable, "-c", PROGRAM, "join", str(self.run_file(name)), "--json"],
+            [*warm_python(), "-c", PROGRAM, "join", str(self.run_file(name)), "--json"],
             stdout=subprocess.PIPE,
             stderr=stderr,
             text=True,

@@ -4,7 +4,6 @@ import json
 import os
 import signal
 import subprocess
-import sys
 from pathlib import Path
 
 import pytest
@@ -17,6 +16,7 @@ from torchbft.local.swarm import SwarmPlan
 from torchbft.primitives.runspec import Timing, load_run
 from torchbft.pytorch.links.ipc import ProcessLink
 from torchbft.verify.run import verify
+from warm_python import warm_python
 
 pytestmark = [pytest.mark.integration, pytest.mark.slow, pytest.mark.xdist_group("features")]
 
@@ -66,7 +66,7 @@ def test_a_staked_run_learns_suspends_a_cheater_and_survives_a_crash(tmp_path, m
 def test_the_lora_example_trains_a_hugging_face_model_for_two_rounds(tmp_path):
     pytest.importorskip("peft")
     options = ["--peers=2", "--workers=1", "--rounds=2", "--inner-steps=1", "--max-staleness=0"]
-    command = [sys.executable, "-m", "torchbft.cli.main", "up", "--task", f"{EXAMPLE}:Sums"]
+    command = [*warm_python(), "-m", "torchbft.cli.main", "up", "--task", f"{EXAMPLE}:Sums"]
     done = subprocess.run(
         [*command, *options, "--json", "--out", tmp_path / "run"],
         env=os.environ | {"RL_MODEL": str(tiny_models.save("Llama", tmp_path / "model"))},

@@ -13,6 +13,7 @@ from torchbft.net.ports import free_ports
 from torchbft.pytorch.task import evaluate
 from torchbft.pytorch.tasks import DEFAULT_LANGUAGE_MODEL
 from torchbft.pytorch.tasks.lora import DEFAULT_TEXT, LoraFineTuning
+from warm_python import warm_python
 
 EXAMPLE = Path(__file__).parents[3] / "examples" / "finetune_lora.py"
 TIMEOUT = 3000
@@ -21,7 +22,7 @@ pytestmark = [pytest.mark.integration, pytest.mark.slow, pytest.mark.xdist_group
 
 
 def python(*arguments):
-    command = [sys.executable, *map(str, arguments)]
+    command = [*warm_python(), *map(str, arguments)]
     done = subprocess.run(command, capture_output=True, text=True, timeout=TIMEOUT)
     assert done.returncode == 0, done.stdout + done.stderr[-3000:]
     return done.stdout
