@@ -1,7 +1,7 @@
 """Gossip averaging: accuracy, compression, attacks, a slow member, and the rate of consensus.
 
     python benchmarks/gossip.py [--parts accuracy,slow,scale] [--data digits,fashion_mnist]
-                                [--seeds 0-2] [--cases NAME,...] [--json]
+                                [--seeds 0-2] [--cases NAME,...] [--jobs 2] [--json]
 
 ``accuracy`` trains 16 members in one process, with their local steps batched. Encoding, mixing and
 the closing round's rule are the product's own; the network and the signatures are left out, so the
@@ -16,11 +16,13 @@ from __future__ import annotations
 
 import argparse
 import json
+import os
 import statistics
 import sys
-import time
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, replace
+from functools import cache, partial
+from multiprocessing import get_context
 from random import Random
 from typing import Any
 
@@ -70,6 +72,7 @@ class Problem:
     inner_steps: int
 
 
+@cache
 def load_problem(name: str) -> Problem:
     """Return the digits task as it is, or Fashion-MNIST with a model small enough to batch."""
     task: Any = get_task(name)
@@ -301,14 +304,21 @@ def spread(models_ND: Tensor) -> float:
     return float(centred_ND.square().sum(dim=1).mean().sqrt())
 
 
-def measure_accuracy(data: str, cases: Sequence[str], seeds: Sequence[int]) -> Iterator[dict]:
-    """Yield one row per case, with means over the seeds."""
-    problem = load_problem(data)
-    for name in cases:
-        runs = [train_case(problem, CASES[name], seed) for seed in seeds]
-        means = {key: statistics.fmean(run[key] for run in runs) for key in runs[0]}
-        row = {key: float(f"{mean:.4g}") if mean == mean else None for key, mean in means.items()}
-        yield {"data": data, "case": name, **row, "seeds": [round(r["accuracy"], 1) for r in runs]}
+def measure_case(data: str, seeds: Sequence[int], name: str) -> dict[str, Any]:
+    """Return a case's row, with means over the seeds."""
+    runs = [train_case(load_problem(data), CASES[name], seed) for seed in seeds]
+    means = {key: statistics.fmean(run[key] for run in runs) for key in runs[0]}
+    row = {key: float(f"{mean:.4g}") if mean == mean else None for key, mean in means.items()}
+    return {"data": data, "case": name, **row, "seeds": [round(r["accuracy"], 1) for r in runs]}
+
+
+def measure_accuracy(
+    datasets: Sequence[str], cases: Sequence[str], seeds: Sequence[int], jobs: int
+) -> Iterator[dict]:
+    """Yield one row per dataset and case. ``jobs`` cases train at once."""
+    with get_context("spawn").Pool(jobs, torch.set_num_threads, (1,)) as pool:
+        for data in datasets:
+            yield from pool.imap(partial(measure_case, data, seeds), cases)
 
 
 def measure_slow_member(rounds: int = 40) -> Iterator[dict]:
@@ -370,12 +380,13 @@ def main() -> None:
     parser.add_argument("--data", default="digits,fashion_mnist")
     parser.add_argument("--seeds", default="0-2")
     parser.add_argument("--cases", default=",".join(CASES))
+    parser.add_argument("--jobs", type=int, default=2)
     parser.add_argument("--json", action="store_true")
     options = parser.parse_args()
     torch.set_num_threads(1)
     cases, seeds = options.cases.split(","), parse_seeds(options.seeds)
     parts = {
-        "accuracy": (r for d in options.data.split(",") for r in measure_accuracy(d, cases, seeds)),
+        "accuracy": measure_accuracy(options.data.split(","), cases, seeds, options.jobs),
         "slow": measure_slow_member(),
         "scale": (measure_rate(name, n) for name, sizes in SCALES.items() for n in sizes),
     }
@@ -390,7 +401,7 @@ def main() -> None:
             line = "  ".join(f"{key} {value}" for key, value in row.items())
             print(line, file=sys.stderr if options.json else sys.stdout, flush=True)
     if options.json:
-        print(json.dumps(results | {"cpu_seconds": round(time.process_time())}))
+        print(json.dumps(results | {"cpu_seconds": round(sum(os.times()[:4]))}))
 
 
 if __name__ == "__main__":
