@@ -23,7 +23,7 @@ FEATURES = {
 
 
 def ignore_pacing(monkeypatch, attacker):
-    """The attacker waits for all other updates, so it would be paced down until it did no harm."""
+    """Keep the attacker at full steps. It commits last, so pacing would make it harmless."""
     step = Pacer.step
     monkeypatch.setattr(
         Pacer, "step", lambda self, *rest: [] if self._ctx.me == attacker else step(self, *rest)

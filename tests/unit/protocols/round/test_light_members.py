@@ -184,7 +184,7 @@ def test_a_convicted_validator_lets_light_members_frame_another_only_in_version_
 
 
 def play_with_new_validators(attackers, *parts):
-    """Admit two validators to two, so that one of the founders could be Byzantine."""
+    """Grow a run from two validators to four, so that one founder could be Byzantine."""
     run = simulated_run("abefghi", rounds=5, version=4, validators=2)
     tables = {"audit": Audit(rate=1.0, exact=True), "credit": Credit()}
     run = replace(run, aggregation=Aggregation(aggregate_bits=4), **tables)
@@ -212,7 +212,8 @@ def test_admitting_validators_hands_no_audit_and_no_score_to_the_light_members()
 def test_a_silent_member_is_suspended_if_no_panel_can_judge_it():
     audits = Audits(lambda claim: (claim.member, claim.round) == ("a", 0))
     audits.tricks = {"a": {"stall"}}
-    harness = play_with_new_validators("", audits, Scores())  # the admission needs a's vote
+    # Listed as an attacker, "a" would not vote for the new validators.
+    harness = play_with_new_validators("", audits, Scores())
     unanswered = [x.case for x in events_of(harness, AuditUnanswered)]
     assert [(x.member, x.round) for x in unanswered if x.is_disputed] == [("a", 0)]
 

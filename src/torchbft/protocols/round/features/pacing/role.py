@@ -50,8 +50,8 @@ class _Attempt:
     """One round of this peer's training.
 
     Attributes:
-        start: When the round's time began to run.
-        ready_at: When the trainer got the round. That is later if it had to copy the state.
+        start: When the clock for this round started.
+        ready_at: When the trainer could begin: later than ``start`` if it had to copy the state.
         head_start: The seconds from ``start`` until the agreed model was there. 0 without overlap.
         result: Once it has ended: its steps, its seconds, and how many of those the steps took.
     """
