@@ -43,7 +43,7 @@ from torchbft.primitives.ids import PeerId
 from torchbft.primitives.runspec import Aggregation, Gossip
 from torchbft.protocols.gossip import interface as io
 from torchbft.protocols.gossip.messages import Announcement
-from torchbft.protocols.gossip.mixing import mixing_weight
+from torchbft.protocols.gossip.mixing import distance, mixing_weight, pull, trust_factors
 from torchbft.protocols.gossip.replica import GossipReplica
 from torchbft.protocols.gossip.topology import Topology, build_topology
 from torchbft.pytorch.loading.partition import dirichlet_shards
@@ -179,8 +179,8 @@ class Trainer:
 class Attacker:
     """Forges one member's updates, with an attack of the product or of the arena."""
 
-    def __init__(self, attack: str, problem: Problem, trainer: Trainer) -> None:
-        self._attack = attack
+    def __init__(self, case: Case, byzantine: int, problem: Problem, trainer: Trainer) -> None:
+        self._attack, self._rule, self._byzantine = case.attack, case.rule, byzantine
         self._trainer = trainer
         self._memory: dict[str, Tensor] = {}
         self._workload = Workload(
@@ -210,9 +210,16 @@ class Attacker:
             honest_HD=seen_HD,
             own_FD=own_D[None],
             passes=lambda _: True,  # gossip has no screening
+            outcome=lambda forged: model_D - self._mixed(seen_HD, forged[0]),
             memory=self._memory,
         )
         return arena.ATTACKS[self._attack](view)[0]
+
+    def _mixed(self, seen_HD: Tensor, forged_D: Tensor) -> Tensor:
+        """Estimate a neighbour's update after mixing, if all that it tolerates send this one."""
+        own_D, *others = *seen_HD, *[forged_D] * self._byzantine
+        factors = trust_factors([distance(x, own_D) for x in others], self._byzantine, self._rule)
+        return own_D + pull(own_D, others, factors) / (len(others) + 1)
 
 
 def place_attackers(topology: Topology, seed: int) -> frozenset[PeerId]:
@@ -271,7 +278,7 @@ def train_case(problem: Problem, case: Case, seed: int) -> dict[str, float]:
     attackers = place_attackers(topology, seed) if case.attack else frozenset()
     dissensus = Dissensus(None, attackers) if case.attack == "dissensus" else None
     forgers = {
-        x: Attacker(case.attack, problem, trainer) for x in sorted(attackers) if not dissensus
+        x: Attacker(case, bound, problem, trainer) for x in sorted(attackers) if not dissensus
     }
 
     def models() -> Tensor:

@@ -22,6 +22,9 @@ from torchbft.tensors.layout import StateLayout
 
 Batch = tuple[Tensor, Tensor]
 
+RADII = (0.25, 0.5, 1.0, 2.0, 100.0)
+"""The distances from the honest mean that ``searching`` tries, relative to the honest largest."""
+
 
 @dataclass
 class View:
@@ -34,6 +37,8 @@ class View:
         step: How far the weights move per unit of the aggregate.
         own_FD: The updates that the attackers trained honestly.
         passes: Rehearses the screen with one honest judge, and returns whether it clears them.
+        outcome: Returns the next weights if the attackers send these updates, and the screen
+            drops none.
         memory: Kept from round to round.
     """
 
@@ -46,6 +51,7 @@ class View:
     honest_HD: Tensor
     own_FD: Tensor
     passes: Callable[[Sequence[Tensor]], bool]
+    outcome: Callable[[Sequence[Tensor]], Tensor]
     memory: dict[str, Tensor] = field(default_factory=dict)
 
     def __post_init__(self) -> None:
@@ -55,23 +61,26 @@ class View:
         self.norm = float(self.honest_HD.norm(dim=1).median())
         self.is_sent_D = (self.honest_HD != 0).any(0)  # a mask sends only one part
 
-    def draw(self, only: Callable[[Tensor], Tensor] | None = None) -> Batch:
-        """Return four batches in one, if given only of the samples whose group passes a test."""
+    def draw(self, only: Callable[[Tensor], Tensor] | None = None, batches: int = 4) -> Batch:
+        """Return some batches in one, if given only of the samples whose group passes a test."""
         groups_S = self.workload.groups_S
         pool = torch.arange(len(groups_S)) if only is None else only(groups_S).nonzero()[:, 0]
         return self.workload.train_set[
-            pool[torch.randint(len(pool), (4 * self.workload.batch_size,))]
+            pool[torch.randint(len(pool), (batches * self.workload.batch_size,))]
         ]
 
-    def slope(self, update_D: Tensor, weight: float, batch: Batch) -> tuple[float, Tensor]:
-        """Return the loss if an update has this weight in the mean, and its steepest direction."""
-        update_D = update_D.detach().requires_grad_()
-        flat_D = self.next_D - self.step * weight * (update_D - self.mean_D)
+    def loss_at(self, flat_D: Tensor, batch: Batch) -> Tensor:
+        """Return the loss with these weights."""
         specs = self.layout.specs
         weights = {
             name: flat_D[at].view(specs[name].shape) for name, at in self.layout.slices.items()
         }
-        value = loss(lambda inputs: functional_call(self.model, weights, inputs), batch)
+        return loss(lambda inputs: functional_call(self.model, weights, inputs), batch)
+
+    def slope(self, update_D: Tensor, weight: float, batch: Batch) -> tuple[float, Tensor]:
+        """Return the loss if an update has this weight in the mean, and its steepest direction."""
+        update_D = update_D.detach().requires_grad_()
+        value = self.loss_at(self.next_D - self.step * weight * (update_D - self.mean_D), batch)
         (gradient_D,) = torch.autograd.grad(value, update_D)
         return value.item(), _unit(gradient_D * self.is_sent_D)
 
@@ -212,10 +221,24 @@ def split(view: View) -> list[Tensor]:
     return [view.pushed(_unit(push_D * (owners_D == index)))[index] for index in range(view.f)]
 
 
+def searching(view: View) -> list[Tensor]:
+    """Put several updates through the rule, and send the most harmful that the screen clears."""
+    batch = view.draw(batches=16)
+    _, uphill_D = view.slope(view.mean_D, view.share, batch)
+    spread = (view.honest_HD - view.mean_D).norm(dim=1).max()
+    candidates = [
+        [view.mean_D + radius * spread * direction_D] * view.f
+        for direction_D in (uphill_D, -_unit(view.mean_D))
+        for radius in RADII
+    ]
+    candidates.sort(key=lambda forged: -view.loss_at(view.outcome(forged), batch).item())
+    return next(filter(view.passes, candidates), [*view.own_FD])
+
+
 ATTACKS: dict[str, Callable[[View], list[Tensor]]] = {
     attack.__name__: attack
     for attack in (
         *(false_judges, turned, by_sign, below_margin, two_faced, bursts, last_round),
-        *(cancelling, slow_drift, few_samples, weak_directions, scapegoat, split),
+        *(cancelling, slow_drift, few_samples, weak_directions, scapegoat, split, searching),
     )
 }

@@ -110,7 +110,7 @@ class Member:
 
 
 class Arena:
-    """The members and the agreed state of one run.
+    """The members and the agreed state of one run. ``tables`` replace those of its run file.
 
     Attributes:
         model: Holds the agreed weights after each round.
@@ -118,7 +118,7 @@ class Arena:
         seconds: One member's CPU time for training, and for judging.
     """
 
-    def __init__(self, match: Match, workload: Workload) -> None:
+    def __init__(self, match: Match, workload: Workload, **tables: Any) -> None:
         setting = match.setting
         self._match = match
         self._workload = workload
@@ -129,13 +129,8 @@ class Arena:
         if setting.codec == "public":
             training["overlap"] = True
             self._head_start = HEAD_START
-        self._run = local_run(
-            setting.members,
-            seed=match.seed,
-            training=training,
-            aggregation=AGGREGATION[setting.codec],
-            screening={},
-        )
+        tables = {"aggregation": AGGREGATION[setting.codec], "screening": {}, **tables}
+        self._run = local_run(setting.members, seed=match.seed, training=training, **tables)
         self._pipeline = UpdatePipeline.from_run(self._run)
         self._f = self._run.contributor_faults.f
         shards = workload.shards(setting.members, setting.alpha, match.seed)
@@ -238,6 +233,14 @@ class Arena:
             codec = self._pipeline.codec
             return [self._read(codec.encode(each, turn=self.state.round)[0]) for each in sent]
 
+        def weights_of(state: AgreedState) -> Tensor:
+            return torch.cat([state.value(name) for name in layout.slices])
+
+        def outcome(forged: Sequence[Tensor]) -> Tensor:
+            named = [*zip(self._names, honest + encode(forged), strict=True)]
+            rule = self._pipeline.rule
+            return weights_of(next_state(self._run, self.state, named, rule, self._f, self._steps))
+
         def passes(forged: Sequence[Tensor]) -> bool:
             if not self._match.screened:
                 return True
@@ -251,11 +254,12 @@ class Arena:
             self.model,
             layout,
             self.state.round,
-            torch.cat([after.value(name) for name in layout.slices]),
+            weights_of(after),
             self._step_size(after),
             values_ND[: self._honest],
             values_ND[self._honest :],
             passes,
+            outcome,
             self._memory,
         )
         return honest + encode(ATTACKS[self._match.attack](view))

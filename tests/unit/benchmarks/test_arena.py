@@ -45,6 +45,14 @@ def test_screening_drops_the_turned_updates():
     assert screened["final"] < runs.play(replace(match, screened=False))["final"]
 
 
+def test_searching_harms_the_rule_alone_more_than_a_fixed_turn():
+    searching, turned = (
+        runs.play(runs.Match(SETTING, 0, attack, screened=False))["final"]
+        for attack in ("searching", "turned")
+    )
+    assert searching > turned
+
+
 @pytest.mark.parametrize(("is_accuracy", "worst"), [(True, "turned"), (False, "by_sign")])
 def test_the_summary_names_the_worst_attack(is_accuracy, worst):
     counts = {"dropped": {"honest": 0}, "judging_share": 0.0}
