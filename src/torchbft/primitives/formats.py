@@ -309,6 +309,9 @@ class Format:
             "stays. Votes that cause this are invalid",
         ),
     )
+    retries_slashed_removals = Flag(
+        4, ("A slashed validator whose removal is invalid", "stays", "leaves once it is valid")
+    )
     bounds_rare_rows = Flag(
         4,
         (

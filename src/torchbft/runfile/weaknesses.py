@@ -51,6 +51,11 @@ def known_weaknesses(run: RunSpec) -> list[str]:
             stake and stake.on_chain,
             "the contract lets a convicted member report itself, and so recover part of its stake",
         ),
+        (
+            Format.retries_slashed_removals,
+            stake and stake.on_chain,
+            "a validator that the contract slashes keeps its seat if the run cannot spare it then",
+        ),
     )
     found = (what for fix, applies, what in weaknesses if applies and not run.format.has(fix))
     remedy = f"a new run of version {LATEST_VERSION} fixes that"

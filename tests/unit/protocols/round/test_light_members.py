@@ -7,17 +7,26 @@ from msgspec.structs import replace
 
 from checks import raises
 from credit_runs import events_of, in_round, play
+from torchbft.primitives.chain_settings import Chain
 from torchbft.primitives.effects import Received
 from torchbft.primitives.errors import ConfigError
-from torchbft.primitives.incentives import Credit
+from torchbft.primitives.incentives import Credit, Stake
 from torchbft.primitives.runspec import Aggregation, Audit, Gossip
 from torchbft.primitives.wire import encode
 from torchbft.protocols.peer import ROUND, PbftPeer, create_application
 from torchbft.protocols.round.features.audit.events import AuditClosed, AuditUnanswered
 from torchbft.protocols.round.features.audit.summary import audit_notice
 from torchbft.protocols.round.features.credit import rating
-from torchbft.protocols.round.features.credit.events import RoundRated
-from torchbft.protocols.round.features.credit.records import CreditStanding, CreditState
+from torchbft.protocols.round.features.credit.events import RoundRated, Slashed
+from torchbft.protocols.round.features.credit.interface import ChainEventsSeen
+from torchbft.protocols.round.features.credit.records import (
+    ChainEvent,
+    CreditStanding,
+    CreditState,
+    Newcomer,
+)
+from torchbft.protocols.round.features.credit.staking import update_stake
+from torchbft.protocols.round.ledger.changes import Remove
 from torchbft.protocols.round.ledger.jury import committee_error, committee_of, jury_of
 from torchbft.protocols.round.ledger.membership import planned_roster
 from torchbft.protocols.round.ledger.state import with_extension
@@ -252,6 +261,40 @@ def test_a_committee_that_is_too_small_can_be_repaired_step_by_step():
     short = [replace(x, contributor=x.name < "c") for x in members]
     assert committee_error(state, short, short[:-1]) is None
     assert committee_error(state, short[:-1], short) is not None
+
+
+def test_a_validator_on_probation_does_not_count_for_the_committee():
+    run = replace(unequal_run(4, (1, 1, 1, 1)), stake=Stake(admission="stake"))
+    state = create_application(run).state
+    four = state.current.members[:4]
+    five = [*four, replace(state.current.members[4], validator=True, contributor=False)]
+    assert committee_error(state, five, five[1:]) is None
+    new = replace(admission_of(run, "z"), identity=state.members[3].identity)
+    state = update_stake(state, newcomers=(Newcomer(new, 1),))
+    assert "does not train" in committee_error(state, five, five[1:])
+
+
+def test_a_slashed_validator_that_the_committee_needs_leaves_once_it_can():
+    addresses = {name: name.encode() * 20 for name in "abcdefg"}
+    stake = Stake(on_chain=True, addresses={x: "0x" + y.hex() for x, y in addresses.items()})
+    run = simulated_run("abcdefg", rounds=8, version=4, validators=6)
+    members = tuple(replace(x, contributor=x.name not in "ef") for x in run.members)
+    tables = {"aggregation": Aggregation(aggregate_bits=4), "chain": Chain(chain_id=1)}
+    run = replace(run, members=members, stake=stake, **tables)
+    byzantine = {"b": lambda *made: ByzantineWrapper(PbftPeer(*made))}
+    harness = RoundHarness(run, byzantine=byzantine, parts=[Scores()])
+    play(harness, in_round(harness, 0))
+    harness.propose(Remove("a"))
+    play(harness, in_round(harness, 2))
+    deposit = ChainEvent(0, "stake", addresses["b"], stake.minimum)
+    for name in "bcdef":
+        harness.cluster.feed(name, ChainEventsSeen((deposit, ChainEvent(1, "slash", b"b" * 20, 0))))
+    play(harness, in_round(harness, 4))
+    assert [event.name for event in events_of(harness, Slashed)] == ["b"]
+    assert [x.name for x in harness.state.members if x.left] == ["a"]
+    harness.propose(Remove("f"))
+    play(harness, in_round(harness, 7))
+    assert [x.name for x in harness.state.members if x.left] == ["a", "b", "f"]
 
 
 def test_half_of_the_seats_can_neither_frame_a_member_nor_shield_one_nor_decide_its_credit():

@@ -10,7 +10,7 @@ Earlier versions keep no juries, and use the present membership instead.
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Container, Iterable
 from itertools import accumulate
 
 from msgspec.structs import replace
@@ -77,9 +77,11 @@ def _most_faulty(powers: Iterable[int], voting: FaultModel) -> int:
     return sum(total <= voting.f for total in accumulate(sorted(powers)))
 
 
-def _size_and_f(members: Iterable[MemberConfig | RoundMember]) -> tuple[int, int]:
+def _size_and_f(
+    members: Iterable[MemberConfig | RoundMember], uncounted: Container[str] = ()
+) -> tuple[int, int]:
     validators = [x for x in members if x.validator]
-    powers = [x.power for x in validators if x.contributor]
+    powers = [x.power for x in validators if x.contributor and x.name not in uncounted]
     return len(powers), _most_faulty(powers, FaultModel(sum(x.power for x in validators)))
 
 
@@ -97,12 +99,13 @@ def committee_error(
     """
     if not has_light_members(state) or not _keeps_committee(state.genesis):
         return None
-    (old_size, old_f), (size, f) = _size_and_f(before), _size_and_f(after)
+    uncounted = lacking(state, Right.COUNTED)
+    (old_size, old_f), (size, f) = _size_and_f(before, uncounted), _size_and_f(after, uncounted)
     if size > 2 * f or size - 2 * f >= old_size - 2 * old_f:
         return None
     return (
         f"{f} of the committee's {size} members could be Byzantine, so it could not score or judge;"
-        " let more validators train, or give them equal power"
+        " first remove a validator that does not train, or admit one that trains, with more power"
     )
 
 

@@ -97,7 +97,9 @@ def _slash(state: LedgerState, address: bytes) -> Step:
     if account is None:
         return state, []
     state = staking.update_stake(state, funds=accounts.slash(funds, account.identity, (), 0))
-    name = next((x.name for x in state.members if x.identity == account.identity), None)
-    if name is None:
+    member = next((x for x in state.members if x.identity == account.identity), None)
+    if member is None:
         return state, []
-    return staking.remove_member(state, name), [Slashed(name, account.held, ())]
+    if state.genesis.format.retries_slashed_removals and not member.left:
+        state = staking.start_leaving(state, member.name)  # the run may not do without it yet
+    return staking.remove_member(state, member.name), [Slashed(member.name, account.held, ())]
