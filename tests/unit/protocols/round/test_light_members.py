@@ -274,17 +274,43 @@ def test_a_validator_on_probation_does_not_count_for_the_committee():
     assert "does not train" in committee_error(state, five, five[1:])
 
 
+def test_a_validator_on_probation_must_fit_the_committee_afterwards_too():
+    run = replace(unequal_run(4, (3, 3, 3, 3)), stake=Stake(admission="stake"))
+    state = create_application(run).state
+    before = [replace(state.current.members[0], contributor=False), *state.current.members[1:4]]
+    light = replace(state.current.members[4], validator=True, power=1)
+    new = replace(admission_of(run, "z"), identity=state.members[4].identity)
+    state = update_stake(state, newcomers=(Newcomer(new, 1),))
+    assert committee_error(state, before, [*before, light]) is not None
+
+
+def test_the_ledger_accepts_the_remedies_for_a_small_committee():
+    run = unequal_run(4, (1, 1, 1, 1))
+
+    def reasons(*changes):
+        _, refused = planned_roster(replace(create_application(run).state, passed=changes))
+        return "".join(reason for _, reason in refused)
+
+    idle = [replace(admission_of(run, name), contributor=False) for name in "wx"]
+    assert "first remove a validator" in reasons(*idle, Remove("a"), Remove("b"))
+    assert not reasons(*idle, Remove("a"), Remove("w"), Remove("b"))
+    assert "the others' power" in reasons(replace(admission_of(run, "w"), power=6))
+    assert not reasons(admission_of(run, "w"))
+
+
 def test_a_slashed_validator_that_the_committee_needs_leaves_once_it_can():
     addresses = {name: name.encode() * 20 for name in "abcdefg"}
     stake = Stake(on_chain=True, addresses={x: "0x" + y.hex() for x, y in addresses.items()})
     run = simulated_run("abcdefg", rounds=8, version=4, validators=6)
     members = tuple(replace(x, contributor=x.name not in "ef") for x in run.members)
     tables = {"aggregation": Aggregation(aggregate_bits=4), "chain": Chain(chain_id=1)}
-    run = replace(run, members=members, stake=stake, **tables)
+    run = replace(run, members=members, stake=stake, audit=Audit(rate=1.0, exact=True), **tables)
+    audits = Audits()
     byzantine = {"b": lambda *made: ByzantineWrapper(PbftPeer(*made))}
-    harness = RoundHarness(run, byzantine=byzantine, parts=[Scores()])
+    harness = RoundHarness(run, byzantine=byzantine, parts=[audits, Scores()])
     play(harness, in_round(harness, 0))
     harness.propose(Remove("a"))
+    audits.tricks = {"b": {"stall"}}  # an open audit must not keep it in its seat
     play(harness, in_round(harness, 2))
     deposit = ChainEvent(0, "stake", addresses["b"], stake.minimum)
     for name in "bcdef":

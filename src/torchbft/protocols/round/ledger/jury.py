@@ -10,7 +10,7 @@ Earlier versions keep no juries, and use the present membership instead.
 
 from __future__ import annotations
 
-from collections.abc import Container, Iterable
+from collections.abc import Container, Iterable, Sequence
 from itertools import accumulate
 
 from msgspec.structs import replace
@@ -91,7 +91,7 @@ def _keeps_committee(genesis: GenesisConfig) -> bool:
 
 
 def committee_error(
-    state: LedgerState, before: Iterable[RoundMember], after: Iterable[RoundMember]
+    state: LedgerState, before: Sequence[RoundMember], after: Sequence[RoundMember]
 ) -> str | None:
     """Return why a membership change leaves a kept committee too small to decide, or None.
 
@@ -99,14 +99,17 @@ def committee_error(
     """
     if not has_light_members(state) or not _keeps_committee(state.genesis):
         return None
-    uncounted = lacking(state, Right.COUNTED)
-    (old_size, old_f), (size, f) = _size_and_f(before, uncounted), _size_and_f(after, uncounted)
-    if size > 2 * f or size - 2 * f >= old_size - 2 * old_f:
-        return None
-    return (
-        f"{f} of the committee's {size} members could be Byzantine, so it could not score or judge;"
-        " first remove a validator that does not train, or admit one that trains, with more power"
-    )
+    for uncounted in (lacking(state, Right.COUNTED), []):  # now, and after their probation
+        (old_size, old_f), (size, f) = _size_and_f(before, uncounted), _size_and_f(after, uncounted)
+        if size <= 2 * f and size - 2 * f < old_size - 2 * old_f:
+            remedy = "admit only validators that train, and have the others' power"
+            if any(x.validator and not x.contributor for x in before):
+                remedy = "first remove a validator that does not train"
+            return (
+                f"{f} of the committee's {size} members could be Byzantine, so it could not score"
+                f" or judge; {remedy}"
+            )
+    return None
 
 
 def counted(state: LedgerState, names: Iterable[str]) -> set[str]:

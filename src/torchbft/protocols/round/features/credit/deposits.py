@@ -101,5 +101,5 @@ def _slash(state: LedgerState, address: bytes) -> Step:
     if member is None:
         return state, []
     if state.genesis.format.retries_slashed_removals and not member.left:
-        state = staking.start_leaving(state, member.name)  # the run may not do without it yet
+        state = staking.expel(state, member.name)
     return staking.remove_member(state, member.name), [Slashed(member.name, account.held, ())]

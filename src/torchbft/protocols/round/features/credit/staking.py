@@ -81,6 +81,12 @@ def start_leaving(state: LedgerState, name: str) -> LedgerState:
     return update_stake(state, leavers=leavers)
 
 
+def expel(state: LedgerState, name: str) -> LedgerState:
+    """End a member's seat as soon as the run can do without it, whatever audits are open."""
+    others = (leaver for leaver in stake_state(state).leavers if leaver.name != name)
+    return update_stake(state, leavers=(*others, Leaver(name, 0)))
+
+
 def start_unbonding(state: LedgerState, identity: bytes, amount: int) -> LedgerState:
     """Unbond up to ``amount`` of an identity's stake."""
     due = state.current.number + stake_settings(state).unbonding_rounds
