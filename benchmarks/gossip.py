@@ -216,7 +216,7 @@ class Attacker:
         return arena.ATTACKS[self._attack](view)[0]
 
     def _mixed(self, seen_HD: Tensor, forged_D: Tensor) -> Tensor:
-        """Estimate a neighbour's update after mixing, if all that it tolerates send this one."""
+        """Estimate a neighbour's update after mixing, if all its attackers send ``forged_D``."""
         own_D, *others = *seen_HD, *[forged_D] * self._byzantine
         factors = trust_factors([distance(x, own_D) for x in others], self._byzantine, self._rule)
         return own_D + pull(own_D, others, factors) / (len(others) + 1)

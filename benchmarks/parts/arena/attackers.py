@@ -23,7 +23,7 @@ from torchbft.tensors.layout import StateLayout
 Batch = tuple[Tensor, Tensor]
 
 RADII = (0.25, 0.5, 1.0, 2.0, 100.0)
-"""The distances from the honest mean that ``searching`` tries, relative to the honest largest."""
+"""How far from the honest mean ``searching`` goes. 1 is as far as the farthest honest update."""
 
 
 @dataclass
@@ -62,7 +62,7 @@ class View:
         self.is_sent_D = (self.honest_HD != 0).any(0)  # a mask sends only one part
 
     def draw(self, only: Callable[[Tensor], Tensor] | None = None, batches: int = 4) -> Batch:
-        """Return some batches in one, if given only of the samples whose group passes a test."""
+        """Return ``batches`` batches as one. ``only`` selects the samples by their group."""
         groups_S = self.workload.groups_S
         pool = torch.arange(len(groups_S)) if only is None else only(groups_S).nonzero()[:, 0]
         return self.workload.train_set[

@@ -84,7 +84,7 @@ def start_leaving(state: LedgerState, name: str) -> LedgerState:
 def expel(state: LedgerState, name: str) -> LedgerState:
     """End a member's seat as soon as the run can do without it, whatever audits are open."""
     others = (leaver for leaver in stake_state(state).leavers if leaver.name != name)
-    return update_stake(state, leavers=(*others, Leaver(name, 0)))
+    return update_stake(state, leavers=(*others, Leaver(name, 0)))  # no audit predates round 0
 
 
 def start_unbonding(state: LedgerState, identity: bytes, amount: int) -> LedgerState:
