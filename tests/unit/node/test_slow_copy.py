@@ -25,15 +25,19 @@ def test_the_rounds_missed_during_a_copy_are_aggregated_afterwards(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     held: list[Any] = []
-    adopted: list[int] = []
+    adopted: list[tuple[ModelStore, int]] = []
     is_copying, has_arrived = threading.Event(), threading.Event()
     fetch, adopt = DataPlane.fetch, ModelStore.adopt
 
     def slow_fetch(plane: DataPlane, *arguments: Any, transient: bool = False) -> None:
-        if transient and not has_arrived.is_set():
+        if transient and not adopted:
             held.append((plane, *arguments))
         else:
             fetch(plane, *arguments, transient=transient)
+
+    def counted_adopt(store: ModelStore, state: Any) -> None:
+        adopted.append((store, state.round))
+        adopt(store, state)
 
     def payload(name: PeerId, round_: int) -> bytes:
         if round_ == JOINS_AT:
@@ -53,16 +57,20 @@ def test_the_rounds_missed_during_a_copy_are_aggregated_afterwards(
         await swarm.until(lambda: host._model.state_sync._protocol._recent[-1].round == last)
         for arguments in held:
             fetch(*arguments, transient=True)
-        await swarm.until(lambda: bool(adopted) and swarm.root(D) == swarm.root(A))
+        model = host._model._model
+        await swarm.until(lambda: model.current().round == last + 1)
+        # Any member whose ledger lags may copy a state, so count only this one's, and only so far.
+        copies = [round_ for store, round_ in adopted if store is model]
+        assert len(copies) == 1
+        assert copies[0] <= JOINS_AT
+        assert swarm.notices(D).count("is behind") == 1
         has_arrived.set()
         await swarm.finished()
 
     monkeypatch.setattr(service, "RETRY_SECONDS", 0.5)
     monkeypatch.setattr(service, "STALLED_RETRIES", 1000)
     monkeypatch.setattr(DataPlane, "fetch", slow_fetch)
-    monkeypatch.setattr(
-        ModelStore, "adopt", lambda store, state: adopted.append(state.round) or adopt(store, state)
-    )
+    monkeypatch.setattr(ModelStore, "adopt", counted_adopt)
     timing = Timing(commit_floor=0.2, attest_floor=20.0, first_round=1.0)
     swarm = LocalSwarm(tmp_path, rounds=JOINS_AT + COPY_ROUNDS + 2, timing=timing)
     swarm.run = replace(swarm.run, version=2)
@@ -71,7 +79,4 @@ def test_the_rounds_missed_during_a_copy_are_aggregated_afterwards(
     finally:
         is_copying.set()
         has_arrived.set()
-    assert len(adopted) == 1
-    assert adopted[0] <= JOINS_AT
     assert len({swarm.root(name) for name in swarm.names}) == 1
-    assert swarm.notices(D).count("is behind") == 1
