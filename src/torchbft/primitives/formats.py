@@ -312,6 +312,11 @@ class Format:
     retries_slashed_removals = Flag(
         4, ("A slashed validator whose removal is invalid", "stays", "leaves once it is valid")
     )
+    checks_planned_members = Flag(
+        4,
+        ("An applicant seated in the round of a removal", "counts", "does not count"),
+        ("With too few contributors, a change that keeps them", "is invalid", "is valid"),
+    )
     bounds_rare_rows = Flag(
         4,
         (

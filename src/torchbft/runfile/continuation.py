@@ -19,6 +19,7 @@ from torchbft.primitives.runspec import (
     RunSpec,
 )
 from torchbft.primitives.toml import convert, decode_toml
+from torchbft.protocols.round.ledger.membership import planned_roster
 from torchbft.protocols.round.ledger.rules import Right, lacking
 from torchbft.protocols.round.ledger.state import LedgerState
 
@@ -29,13 +30,18 @@ _ADDRESS = re.compile(r"members\.[^.]+\.(host|port|ledger_port)$")
 def final_members(parent: RunSpec, state: LedgerState) -> tuple[Member, ...]:
     """Return a run's members as its ledger has them.
 
-    A contributor that does not count yet is left out, or it would skip its probation.
+    A contributor that does not count yet is left out, or it would skip its probation. So is a
+    member whose removal passed in the last round, such as a validator that the contract slashed.
     """
     founders = {member.name: member for member in parent.members}
     uncounted = lacking(state, Right.COUNTED)
+    planned = planned_roster(state)[0] if parent.format.retries_slashed_removals else state
+    gone = {seat.name for seat in planned.members if seat.left}
     members = []
     for seat in sorted(state.members, key=lambda seat: seat.name):
-        if seat.left or seat.convicted or (seat.name in uncounted and not seat.validator):
+        if seat.left or seat.name in gone:
+            continue
+        if seat.convicted or (seat.name in uncounted and not seat.validator):
             continue
         keys = seat.identity.hex(), seat.voting.hex()
         old = founders.get(seat.name)

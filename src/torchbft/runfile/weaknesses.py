@@ -56,6 +56,12 @@ def known_weaknesses(run: RunSpec) -> list[str]:
             stake and stake.on_chain,
             "a validator that the contract slashes keeps its seat if the run cannot spare it then",
         ),
+        (
+            Format.checks_planned_members,
+            stake and stake.admission == "stake",
+            "an applicant can stand in for a contributor that leaves in the same round, which can"
+            " lower f or stall the run",
+        ),
     )
     found = (what for fix, applies, what in weaknesses if applies and not run.format.has(fix))
     remedy = f"a new run of version {LATEST_VERSION} fixes that"

@@ -296,6 +296,7 @@ def test_the_ledger_accepts_the_remedies_for_a_small_committee():
     assert not reasons(*idle, Remove("a"), Remove("w"), Remove("b"))
     assert "the others' power" in reasons(replace(admission_of(run, "w"), power=6))
     assert not reasons(admission_of(run, "w"))
+    assert "the others' power" in reasons(idle[0], replace(admission_of(run, "z"), power=6))
 
 
 def test_a_slashed_validator_that_the_committee_needs_leaves_once_it_can():

@@ -82,7 +82,8 @@ def _size_and_f(
 ) -> tuple[int, int]:
     validators = [x for x in members if x.validator]
     powers = [x.power for x in validators if x.contributor and x.name not in uncounted]
-    return len(powers), _most_faulty(powers, FaultModel(sum(x.power for x in validators)))
+    voting = FaultModel(max(sum(x.power for x in validators), 1))
+    return len(powers), _most_faulty(powers, voting)
 
 
 def _keeps_committee(genesis: GenesisConfig) -> bool:
@@ -99,16 +100,27 @@ def committee_error(
     """
     if not has_light_members(state) or not _keeps_committee(state.genesis):
         return None
+    if (shortfall := _shortfall(state, before, after)) is None:
+        return None
+    (size, f), idle = shortfall, {x.name for x in before if not x.contributor}
+    old, new = ([x for x in members if x.name not in idle] for members in (before, after))
+    remedy = "admit validators that train and have the others' power"
+    if any(x.validator for x in new) and not _shortfall(state, old, new):
+        remedy = "first remove a validator that does not train"
+    return (
+        f"{f} of the committee's {size} members could be Byzantine, so it could not score"
+        f" or judge; {remedy}"
+    )
+
+
+def _shortfall(
+    state: LedgerState, before: Sequence[RoundMember], after: Sequence[RoundMember]
+) -> tuple[int, int] | None:
+    """Return the committee's size and f after a change, if that leaves it too small and worse."""
     for uncounted in (lacking(state, Right.COUNTED), []):  # now, and after their probation
         (old_size, old_f), (size, f) = _size_and_f(before, uncounted), _size_and_f(after, uncounted)
         if size <= 2 * f and size - 2 * f < old_size - 2 * old_f:
-            remedy = "admit only validators that train, and have the others' power"
-            if any(x.validator and not x.contributor for x in before):
-                remedy = "first remove a validator that does not train"
-            return (
-                f"{f} of the committee's {size} members could be Byzantine, so it could not score"
-                f" or judge; {remedy}"
-            )
+            return size, f
     return None
 
 

@@ -9,7 +9,7 @@ All functions are pure. See ``docs/protocol/round.md``, "Membership changes".
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 
 from msgspec.structs import asdict, replace
@@ -160,15 +160,32 @@ def _try_change(roster: Roster, change: Change, state: LedgerState) -> Roster | 
         return error
     if not any(m.validator and not m.convicted for m in new.members):
         return "no validator would be left"
-    if error := committee_error(state, next_round_members(roster.members), members):
-        return error
-    if genesis.format.keeps_counted_contributors and isinstance(change, Remove):
-        uncounted = lacking(state, Right.COUNTED)
-        if change.name not in uncounted:  # they cannot stand in for the member that leaves
-            contributors -= sum(m.contributor and m.name in uncounted for m in members)
+    if genesis.format.checks_planned_members and roster.members is not state.members:
+        state = replace(state, members=roster.members)  # with the applicants seated in this round
+    before = next_round_members(roster.members)
+    error = committee_error(state, before, members)
+    return error or _contributors_error(state, change, before, members) or new
+
+
+def _contributors_error(
+    state: LedgerState, change: Change, before: Sequence[RoundMember], after: Sequence[RoundMember]
+) -> str:
+    """Return why the aggregation rule cannot run after a change, or an empty string.
+
+    If convictions have already left too few contributors, a change that keeps them all is allowed.
+    """
+    genesis, uncounted = state.genesis, lacking(state, Right.COUNTED)
+    old, new = (sum(m.contributor and m.name not in uncounted for m in x) for x in (before, after))
+    contributors = sum(member.contributor for member in after)
+    loses_counted = isinstance(change, Remove) and change.name not in uncounted
+    if loses_counted and genesis.format.keeps_counted_contributors:
+        contributors = new  # the others cannot stand in for the member that leaves
     if not contributors:
         return "no contributor would be left"
-    return bounds(genesis, contributors).error or new
+    error = bounds(genesis, contributors).error
+    if error and genesis.format.checks_planned_members and new >= old:
+        return "" if bounds(genesis, old).error else error
+    return error
 
 
 def _precondition_error(roster: Roster, change: Change, run_id: bytes) -> str | None:
