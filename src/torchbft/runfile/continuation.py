@@ -19,8 +19,9 @@ from torchbft.primitives.runspec import (
     RunSpec,
 )
 from torchbft.primitives.toml import convert, decode_toml
+from torchbft.protocols.round.ledger.changes import Remove
 from torchbft.protocols.round.ledger.membership import planned_roster
-from torchbft.protocols.round.ledger.rules import Right, lacking
+from torchbft.protocols.round.ledger.rules import Right, lacking, restrictions
 from torchbft.protocols.round.ledger.state import LedgerState
 
 _FIXED = re.compile(r"(version|seed|parent|task|signatures|members|training\.local)(\.|$)")
@@ -31,12 +32,11 @@ def final_members(parent: RunSpec, state: LedgerState) -> tuple[Member, ...]:
     """Return a run's members as its ledger has them.
 
     A contributor that does not count yet is left out, or it would skip its probation. So is a
-    member whose removal passed in the last round, such as a validator that the contract slashed.
+    member that would have left after the last round, such as a slashed validator.
     """
     founders = {member.name: member for member in parent.members}
     uncounted = lacking(state, Right.COUNTED)
-    planned = planned_roster(state)[0] if parent.format.retries_slashed_removals else state
-    gone = {seat.name for seat in planned.members if seat.left}
+    gone = _gone_after(state) if parent.format.retries_slashed_removals else set()
     members = []
     for seat in sorted(state.members, key=lambda seat: seat.name):
         if seat.left or seat.name in gone:
@@ -64,6 +64,14 @@ def final_members(parent: RunSpec, state: LedgerState) -> tuple[Member, ...]:
     return tuple(members)
 
 
+def _gone_after(state: LedgerState) -> set[str]:
+    """Return who is gone once the leavers are. Votes do not count, since admissions do not."""
+    leaving = {one.name for one in restrictions(state) if one.status == "leaving"}
+    removals = tuple(x for x in state.passed if isinstance(x, Remove) and x.name in leaving)
+    roster, _ = planned_roster(replace(state, passed=removals))
+    return {seat.name for seat in roster.members if seat.left}
+
+
 def roster_error(child: RunSpec, members: Sequence[Member]) -> str | None:
     """Return who differs between a run and its parent's ``final_members``, except by address."""
 
@@ -81,8 +89,12 @@ def child_of(parent: RunSpec, members: tuple[Member, ...], number: int, root: by
 
     Every member derives the same one. Its seed is new, so that it does not repeat the data order.
     """
+    stake, names = parent.stake, {member.name for member in members}
+    if stake:
+        stake = replace(stake, addresses={k: v for k, v in stake.addresses.items() if k in names})
     return replace(
         parent,
+        stake=stake,
         version=LATEST_VERSION,
         seed=sha256("run/continued-seed", parent.run_id, root).hex(),
         members=members,

@@ -18,7 +18,7 @@ from torchbft.protocols.round.features.credit.records import ChainEvent
 from torchbft.protocols.round.ledger.changes import Remove
 from torchbft.protocols.round.ledger.jury import jury_of
 from torchbft.protocols.round.ledger.membership import change_error
-from torchbft.runfile.continuation import final_members
+from torchbft.runfile.continuation import child_of, final_members
 from torchbft.sim.round.adversaries import ByzantineWrapper
 from torchbft.sim.round.features.audit import Audits
 from torchbft.sim.round.features.credit import Scores, application_of
@@ -40,16 +40,17 @@ def chain_run(names, validators, idle="", rounds=12, version=4, **tables):
 
 
 class ChainRun:
-    """A simulated run whose members have all deposited their stakes."""
+    """A simulated run whose members have deposited their stakes."""
 
-    def __init__(self, run, byzantine, joiners=""):
+    def __init__(self, run, byzantine, joiners="", unstaked=""):
         self.audits, self._events = Audits(), 0
         builders = dict.fromkeys(byzantine, lambda *made: ByzantineWrapper(PbftPeer(*made)))
         parts = [Scores(), self.audits]
         self.harness = RoundHarness(run, byzantine=builders, joiners=joiners, parts=parts)
         self.play_to(0)
         for member in run.members:
-            self.emit("stake", member.name, run.stake.minimum)
+            if member.name not in unstaked:
+                self.emit("stake", member.name, run.stake.minimum)
 
     def emit(self, kind, name, amount=0, *data):
         event = ChainEvent(self._events, kind, address(name), amount, *data)
@@ -98,13 +99,21 @@ def test_a_validator_slashed_in_the_last_round_does_not_found_the_next_run():
     harness = chain.harness
     play(harness, lambda: set(harness.honest) <= harness.finished)
     assert not harness.state.member("b").left
-    assert [member.name for member in final_members(run, harness.state)] == list("acde")
+    child = child_of(run, final_members(run, harness.state), 4, harness.state.signed.root)
+    assert [member.name for member in child.members] == list(child.stake.addresses) == list("acde")
 
 
-def test_a_slashed_validator_that_still_audits_gets_no_reporters_share():
+def test_a_swap_voted_in_the_last_round_leaves_the_next_run_its_members():
+    run = simulated_run("abcd", rounds=5, version=4)
+    state = replace(create_application(run).state, passed=(admission_of(run, "z"), Remove("d")))
+    assert [member.name for member in final_members(run, state)] == list("abcd")
+
+
+@pytest.mark.parametrize(("unstaked", "seed"), [("", "01"), ("b", "02")])  # b audits h
+def test_a_slashed_validator_that_still_audits_gets_no_reporters_share(unstaked, seed):
     tables = {"aggregation": Aggregation(aggregate_bits=4), "audit": Audit(rate=1.0, exact=True)}
     run = chain_run("abcdefgh", 6, idle="ef", rounds=30, **tables)
-    chain = ChainRun(replace(run, seed="01" * 32), "bh")  # a seed that draws b as the auditor
+    chain = ChainRun(replace(run, seed=seed * 32), "bh", unstaked=unstaked)
     harness = chain.harness
     harness.propose(Remove("a"))
     chain.play_to(3)
