@@ -36,12 +36,10 @@ def final_members(parent: RunSpec, state: LedgerState) -> tuple[Member, ...]:
     """
     founders = {member.name: member for member in parent.members}
     uncounted = lacking(state, Right.COUNTED)
-    gone = _gone_after(state) if parent.format.retries_slashed_removals else set()
+    former = _former_members(parent, state)
     members = []
     for seat in sorted(state.members, key=lambda seat: seat.name):
-        if seat.left or seat.name in gone:
-            continue
-        if seat.convicted or (seat.name in uncounted and not seat.validator):
+        if seat.name in former or seat.convicted or (seat.name in uncounted and not seat.validator):
             continue
         keys = seat.identity.hex(), seat.voting.hex()
         old = founders.get(seat.name)
@@ -64,11 +62,15 @@ def final_members(parent: RunSpec, state: LedgerState) -> tuple[Member, ...]:
     return tuple(members)
 
 
-def _gone_after(state: LedgerState) -> set[str]:
-    """Return who is gone once the leavers are. Votes do not count, since admissions do not."""
+def _former_members(parent: RunSpec, state: LedgerState) -> set[str]:
+    """Return the members that have left, or were leaving and due to be removed after this round.
+
+    Removals by vote are ignored. They may depend on an admission, which a new run does not apply.
+    """
     leaving = {one.name for one in restrictions(state) if one.status == "leaving"}
     removals = tuple(x for x in state.passed if isinstance(x, Remove) and x.name in leaving)
-    roster, _ = planned_roster(replace(state, passed=removals))
+    passed = removals if parent.format.retries_slashed_removals else ()
+    roster, _ = planned_roster(replace(state, passed=passed))
     return {seat.name for seat in roster.members if seat.left}
 
 

@@ -102,7 +102,8 @@ def committee_error(
         return None
     if (shortfall := _shortfall(state, before, after)) is None:
         return None
-    (size, f), idle = shortfall, {x.name for x in before if not x.contributor}
+    size, f = shortfall
+    idle = {x.name for x in before if not x.contributor}  # would the change pass without these?
     old, new = ([x for x in members if x.name not in idle] for members in (before, after))
     remedy = "admit validators that train and have the others' power"
     if any(x.validator for x in new) and not _shortfall(state, old, new):
@@ -116,7 +117,7 @@ def committee_error(
 def _shortfall(
     state: LedgerState, before: Sequence[RoundMember], after: Sequence[RoundMember]
 ) -> tuple[int, int] | None:
-    """Return the committee's size and f after a change, if that leaves it too small and worse."""
+    """Return the committee's new size and f if a change causes or worsens a shortage."""
     for uncounted in (lacking(state, Right.COUNTED), []):  # now, and after their probation
         (old_size, old_f), (size, f) = _size_and_f(before, uncounted), _size_and_f(after, uncounted)
         if size <= 2 * f and size - 2 * f < old_size - 2 * old_f:

@@ -175,16 +175,18 @@ def _contributors_error(
     If convictions have already left too few contributors, a change that keeps them all is allowed.
     """
     genesis, uncounted = state.genesis, lacking(state, Right.COUNTED)
-    old, new = (sum(m.contributor and m.name not in uncounted for m in x) for x in (before, after))
+    counted_before, counted_after = (
+        sum(m.contributor and m.name not in uncounted for m in roster) for roster in (before, after)
+    )
     contributors = sum(member.contributor for member in after)
     loses_counted = isinstance(change, Remove) and change.name not in uncounted
     if loses_counted and genesis.format.keeps_counted_contributors:
-        contributors = new  # the others cannot stand in for the member that leaves
+        contributors = counted_after  # those on probation cannot stand in for it
     if not contributors:
         return "no contributor would be left"
     error = bounds(genesis, contributors).error
-    if error and genesis.format.checks_planned_members and new >= old:
-        return "" if bounds(genesis, old).error else error
+    if error and genesis.format.checks_planned_members and counted_after >= counted_before:
+        return "" if bounds(genesis, counted_before).error else error
     return error
 
 

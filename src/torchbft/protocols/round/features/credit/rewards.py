@@ -132,7 +132,7 @@ def _slash(state: LedgerState, name: str, events: Sequence[ev.Event]) -> Step:
         ):
             reporters.add(event.case.auditor)
     settings, funds = staking.stake_settings(state), stake_state(state).funds
-    if state.genesis.format.retries_slashed_removals:  # they may still have their seats
+    if state.genesis.format.retries_slashed_removals:  # a slashed validator may still audit
         expelled = {x.name for x in state.current.validators} & {*staking.leaver_names(state)}
         reporters -= expelled | {x.name for x in state.members if funds.get(x.identity).slashed}
     paid = {
