@@ -15,7 +15,7 @@ from typing import overload
 from torchbft.primitives.errors import ConfigError
 
 FIRST_VERSION = 1
-LATEST_VERSION = 4
+LATEST_VERSION = 5
 
 Wording = tuple[str, str, str]
 """A row of the manual, in Markdown: the subject, how it was before, and how it is now. A link's
