@@ -403,8 +403,10 @@ def version_differences() -> Iterator[str]:
         added = "\n".join(f"- {row[0]}" for row in rows if row[1:] == ("no", "yes"))
         changed = [row for row in rows if row[1:] != ("no", "yes")]
         yield f"### From version {version - 1} to version {version}"
-        yield from ("New:", relative_links(added, VERSIONS_PAGE))
-        yield relative_links(table(header, changed), VERSIONS_PAGE)
+        if added:
+            yield from ("New:", relative_links(added, VERSIONS_PAGE))
+        if changed:
+            yield relative_links(table(header, changed), VERSIONS_PAGE)
 
 
 def render_versions_page() -> str:

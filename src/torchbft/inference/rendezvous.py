@@ -38,7 +38,7 @@ from torchbft.primitives.digests import sha256
 from torchbft.primitives.errors import ConfigError, DecodeError, HaltError
 from torchbft.primitives.ids import PeerId
 from torchbft.primitives.keys import SigningKey
-from torchbft.primitives.runspec import LATEST_VERSION, RunSpec, new_member
+from torchbft.primitives.runspec import RunSpec, new_member
 from torchbft.primitives.wire import decode, encode
 from torchbft.protocols.allreduce.messages import CallSpec
 from torchbft.protocols.allreduce.state import RankGroup
@@ -57,6 +57,9 @@ RECEIPT = b"R"
 """Precedes a message about a receipt. The others are arrays, which begin with another byte."""
 FRONT = PeerId("server")
 """Rank 0's name in the rendezvous. It sorts last, so the other ranks dial without delay."""
+DERIVED_RUN_VERSION = 4
+"""The version of a run that is derived from a secret. It is fixed, because receipts name the run's
+id, and clients keep its file."""
 
 _log = logging.getLogger(__name__)
 Address = tuple[str, int]
@@ -97,7 +100,7 @@ class RankIdentity:
         named = sorted((seat.member_name(number), key) for number, key in enumerate(keys))
         members = tuple(new_member(n, key, SigningKey.derive(secret, n)) for n, key in named)
         run = RunSpec(
-            name="serve", seed=seat.server_id.hex(), members=members, version=LATEST_VERSION
+            name="serve", seed=seat.server_id.hex(), members=members, version=DERIVED_RUN_VERSION
         )
         for name, key in named:
             run = run.signed(name, key)

@@ -88,7 +88,9 @@ class Format:
             raise ConfigError(what, where="run file", hint=hint, code="needs-version-2")
         if flag.since == 3:
             raise ConfigError(what, where="run file", hint=hint, code="needs-version-3")
-        raise ConfigError(what, where="run file", hint=hint, code="needs-version-4")
+        if flag.since == 4:
+            raise ConfigError(what, where="run file", hint=hint, code="needs-version-4")
+        raise ConfigError(what, where="run file", hint=hint, code="needs-version-5")
 
     # Version 2: tensors and storage
 

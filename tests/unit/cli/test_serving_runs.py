@@ -5,7 +5,7 @@ import pytest
 from checks import raises
 from torchbft.inference.serving_log import ServingLog
 from torchbft.primitives.errors import ConfigError
-from torchbft.primitives.runspec import load_run, parse_run
+from torchbft.primitives.runspec import LATEST_VERSION, load_run, parse_run
 from torchbft.pytorch.links.connect import check_member
 
 
@@ -21,7 +21,7 @@ def run_file(torchbft, tmp_path):
 def test_the_run_is_signed_and_needs_version_4(run_file):
     load_run(run_file).check_signed()
     with raises(ConfigError, "needs-version-4"):
-        parse_run(run_file.read_text().replace("version = 4", "version = 3"))
+        parse_run(run_file.read_text().replace(f"version = {LATEST_VERSION}", "version = 3"))
 
 
 def test_training_options_are_rejected(torchbft, tmp_path):

@@ -33,7 +33,7 @@ def test_only_the_versions_from_the_first_to_the_latest_are_known() -> None:
 
 def test_a_missing_flag_is_reported_with_the_code_of_its_version() -> None:
     formats.of(FIRST_VERSION).require(None, "a setting")
-    for flag in FLAGS.values():
+    for flag in map(Flag, VERSIONS[1:]):
         formats.of(flag.since).require(flag, "a setting")
         with raises(ConfigError, f"needs-version-{flag.since}"):
             formats.of(flag.since - 1).require(flag, "a setting")
