@@ -7,14 +7,22 @@ import json
 import shutil
 
 import pytest
+from msgspec.structs import replace
 
+from checks import raises
 from stored_runs import MEMBERS, replay_ledger, resume, summarize
+from torchbft.cli.continuation.proposal import propose
 from torchbft.cli.main import main
+from torchbft.cli.round_choice import RoundChoice
+from torchbft.inference.rendezvous import RankIdentity
 from torchbft.primitives import formats
+from torchbft.primitives.errors import ConfigError
 from torchbft.primitives.runspec import dump_run, load_run, parse_run
 from torchbft.protocols.round.ledger.kinds import all_kinds
 from torchbft.storage.wal import read_log
+from torchbft.verify.parent import checked_start
 from torchbft.verify.run import verify
+from torchbft.verify.signed_ledger import SignedLedger
 
 LEDGERED = (
     *("public", "chain", "loop", "sites", "sharded", "private"),
@@ -40,6 +48,32 @@ def test_a_run_keeps_its_id_and_replays_to_the_same_roots(stored_run, name):
 def test_status_reads_a_run(stored_run, capsys, name):
     assert main(["status", str(stored_run(f"v4-{name}")), "--json"]) == 0
     assert json.loads(capsys.readouterr().out)
+
+
+@pytest.mark.parametrize(
+    ("name", "has_drops"), [("public", True), ("rollouts", True), ("sites", False)]
+)
+def test_screening_drops_the_updates_that_the_release_dropped(stored_run, name, has_drops):
+    verdict = verify(stored_run(f"v4-{name}"))
+    assert verdict.ok
+    assert verdict.checked["screened rounds"] > 0
+    assert ("m3" in verdict.summaries["screening"].dropped) == has_drops
+
+
+def test_a_run_continues_in_the_latest_version(stored_run):
+    directory = stored_run("v4-sites")
+    ledger = SignedLedger(load_run(directory / "run.toml"), directory)
+    child = propose(ledger, directory, RoundChoice(), [], "").run
+    assert child.format.is_latest
+    assert child.screening
+    assert checked_start(child, ledger, directory).root().hex() == child.task.start_root
+    with raises(ConfigError, "bad-parent"):
+        checked_start(replace(child, version=4), ledger, directory)
+
+
+def test_a_server_derives_the_same_run_from_its_secret():
+    seat = RankIdentity.from_secret(b"s" * 32, 0, 4, ("127.0.0.1", 0))
+    assert seat.run.run_id.hex()[:16] == "a0a80c7187744439"
 
 
 def test_a_run_for_serving_keeps_its_signature(stored_run):
@@ -86,6 +120,17 @@ def test_the_ledgers_replay_and_hold_every_kind_of_statement(stored_run):
 def test_a_continued_run_resumes_between_two_saves(stored_run):
     results = resume(stored_run("v4-sites"), "member.py", "site", rounds=10)
     assert all(result["averaged"] > 0 for result in results)
+
+
+@starts_nodes
+def test_a_run_that_dropped_an_update_resumes_and_keeps_screening(stored_run):
+    directory = stored_run("v4-rollouts")
+    before = verify(directory).summaries["screening"]
+    join = ("-m", "torchbft.cli.main", "join", "run.toml", "--task", "member.py:Echo")
+    resume(directory, *join, "--json", "--name")
+    after = verify(directory).summaries["screening"]
+    assert after.screened > before.screened
+    assert after.dropped["m3"] >= before.dropped["m3"] > 0
 
 
 @starts_nodes

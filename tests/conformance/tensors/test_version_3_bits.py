@@ -1,7 +1,7 @@
-"""Version 3 rounds give the same roots on every CPU path. A difference is a format change.
+"""Rounds of versions 3 and 4 give the same roots on every CPU path. A difference changes a format.
 
 They cover the agreement, orthogonalization, rare rows, followers and spectral norm. Run as a
-script, this file prints the roots, and those of version 4, which are not frozen yet.
+script, this file prints the roots, and those of the latest version, which are not frozen yet.
 """
 
 import json
@@ -19,6 +19,7 @@ from torch import nn
 sys.path.insert(0, str(Path(__file__).parent))
 from tensor_cases import numbers
 
+from torchbft.primitives.formats import LATEST_VERSION
 from torchbft.pytorch.joining.start_state import initial_state
 from torchbft.pytorch.solo import local_run
 from torchbft.tensors.advance import LedgerFields, advance
@@ -30,6 +31,11 @@ ROOTS = {
     "float32": "00839d5ac81f4f2c",
     "mask": "98d0342619659807",
     "sparseloco": "83353e7272914c88",
+}
+VERSION_4_ROOTS = {
+    "float32": "032a14f570762a62",
+    "mask": "8a04ca8ca125ce02",
+    "sparseloco": "0be8369cff405f89",
 }
 
 
@@ -60,6 +66,7 @@ def root_after_two_rounds(codec, version=3):
 @pytest.mark.parametrize("codec", ROOTS)
 def test_the_root_is_the_frozen_one(codec):
     assert root_after_two_rounds(codec) == ROOTS[codec]
+    assert root_after_two_rounds(codec, version=4) == VERSION_4_ROOTS[codec]
 
 
 @pytest.mark.slow
@@ -72,10 +79,13 @@ def test_the_root_is_the_frozen_one(codec):
 )
 def test_other_cpu_paths_give_the_same_roots(variables):
     printed = subprocess.check_output([sys.executable, __file__], env=os.environ | variables)
-    unfrozen = {codec: root_after_two_rounds(codec, version=4) for codec in ROOTS}
-    assert json.loads(printed) == [ROOTS, unfrozen]
+    unfrozen = {codec: root_after_two_rounds(codec, version=LATEST_VERSION) for codec in ROOTS}
+    assert json.loads(printed) == [ROOTS, VERSION_4_ROOTS, unfrozen]
 
 
 if __name__ == "__main__":
     torch.set_num_threads(int(os.environ.get("OMP_NUM_THREADS", "1")))
-    print(json.dumps([{x: root_after_two_rounds(x, version) for x in ROOTS} for version in (3, 4)]))
+    versions = (3, 4, LATEST_VERSION)
+    print(
+        json.dumps([{x: root_after_two_rounds(x, version) for x in ROOTS} for version in versions])
+    )
