@@ -113,7 +113,9 @@ class ModelService:
     def fetch_aggregate(self, effect: rounds.FetchAggregate) -> None:
         """Download a round's aggregate."""
         self._aggregates[effect.round], label = effect, (effect.round, effect.holders[0])
-        self._node.data.fetch(effect.root, effect.length, effect.holders, label, transient=True)
+        self._node.data.fetch(
+            effect.root, effect.length, effect.holders, label, transient=True, decided=True
+        )
 
     def on_stored(self, root: bytes) -> None:
         """Take a completed download if it is an aggregate or an offered state."""

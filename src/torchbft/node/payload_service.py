@@ -37,7 +37,8 @@ class PayloadService:
     def fetch(self, effect: rounds.FetchPayload) -> None:
         """Download a payload that was revealed on the ledger, unless it is already stored."""
         round_, author, root = effect.round, effect.author, effect.payload_root
-        if self._node.state.round_of(round_) is None:
+        known = self._node.state.round_of(round_)
+        if known is None:
             self._missed[round_, author] = PayloadRef(author, root, effect.length, bytes(32))
         if self._store.keep(root, round_):
             self.validate(root)
@@ -45,7 +46,9 @@ class PayloadService:
             self._node.effects.feed(rounds.PayloadRejected(round_, author, root, "oversized"))
         else:
             near = list(filter(self._node.control.endpoint.is_neighbour, effect.holders))
-            self._data.fetch(root, effect.length, near or effect.holders, (round_, author))
+            holders = near or effect.holders
+            is_decided = known is None or bool(known.accepted)
+            self._data.fetch(root, effect.length, holders, (round_, author), decided=is_decided)
 
     def validate(self, root: bytes) -> None:
         """Validate a stored payload, and report the verdict for every member that revealed it."""

@@ -753,6 +753,56 @@ def test_a_trickling_push_does_not_block_a_fetch(
     run(scenario)
 
 
+@pytest.mark.parametrize("has_started", [False, True], ids=["offered", "started"])
+@pytest.mark.parametrize("size", [4 * CHUNK_BYTES, LONG])
+def test_a_decision_ends_the_wait_for_a_stalled_push(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, size: int, has_started: bool
+) -> None:
+    monkeypatch.setattr(source_selection, "TRIAL_SECONDS", 10 * LIMIT)
+    monkeypatch.setattr(fetch, "STALL_SECONDS", 10 * LIMIT)
+
+    async def scenario() -> None:
+        async with swarm(tmp_path, A, B, C) as (a, b, c):
+            data = payload(size)
+            root = c.store.put(data, Round(1))
+            raw = RawLink()
+            await a.endpoint.dial(B, PAYLOADS_CLEAR, raw.factory)
+            raw.write(frame(OFFER, encode(Offer(root, size, 1))))
+            if has_started:
+                raw.write(frame(START, encode(Start(root, size, 0, b"".join(chunk_digests(data))))))
+                raw.write(HEADER.pack(DATA, min(size, SEGMENT_BYTES)) + data[: 2 * CHUNK_BYTES])
+            while not b.plane.receiver.downloads:
+                await asyncio.sleep(0)
+            (stalled,) = b.plane.links.by_peer[A]
+            b.plane.fetch(root, size, [A, C], (Round(1), A))
+            await asyncio.sleep(2 * source_selection.FIRST_TRIAL_SECONDS)
+            assert b.stored.empty()
+
+            b.plane.fetch(root, size, [A, C], (Round(1), A), decided=True)
+            assert await b.stored.get() == (C, root)
+            assert b.store.path(root).read_bytes() == data
+            await asyncio.sleep(fetch.REFUSAL_SECONDS)
+            assert bool(stalled.reason) == has_started, "the rest of a segment is cut off"
+
+    run(scenario)
+
+
+@pytest.mark.parametrize("decided", [False, True])
+def test_an_offer_does_not_take_over_a_decided_download(tmp_path: Path, decided: bool) -> None:
+    async def scenario() -> None:
+        async with swarm(tmp_path, A, B) as (a, b):
+            b.plane.fetch(ROOT, LONG, [], (Round(1), A), decided=decided)
+            download = b.plane.receiver.downloads[ROOT, LONG]
+            raw = RawLink()
+            await a.endpoint.dial(B, PAYLOADS_CLEAR, raw.factory)
+            raw.write(frame(OFFER, encode(Offer(ROOT, LONG, 1))))
+            while not download.pushers:
+                await asyncio.sleep(0)
+            assert download.is_idle == decided
+
+    run(scenario)
+
+
 def test_a_pusher_does_not_preempt_a_fetch(tmp_path: Path) -> None:
     """Otherwise a pusher that was dropped for being slow could take over again and again."""
 

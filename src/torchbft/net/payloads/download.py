@@ -21,7 +21,7 @@ from torchbft.net.aead import TamperedError
 from torchbft.net.messages import Start, Want, chunk_count
 from torchbft.net.payloads.buffer_pool import BufferPool
 from torchbft.net.payloads.connection import TAMPERED, FrameBody, PayloadLink
-from torchbft.net.payloads.source_selection import SourceSelector
+from torchbft.net.payloads.source_selection import DecidedSelector, SourceSelector
 from torchbft.primitives.digests import CHUNK_BYTES, DIGEST_BYTES, chunk_digests, root_of_chunks
 from torchbft.primitives.errors import StorageError
 from torchbft.primitives.ids import PeerId, Round
@@ -98,6 +98,11 @@ class Download:
     def round(self) -> Round:
         """The latest round that needs this payload."""
         return max((label.round for label in self.labels), default=Round(0))
+
+    @property
+    def is_decided(self) -> bool:
+        """Whether the other members go on without waiting for this download."""
+        return isinstance(self.sources, DecidedSelector)
 
     # Attempts
 

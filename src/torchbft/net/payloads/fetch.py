@@ -26,6 +26,9 @@ within some rounds, but a single slow or Byzantine holder cannot pull it down.""
 SLOW_SECONDS = 60.0
 """How long other downloads avoid a holder that was replaced, if they have a choice."""
 
+REFUSAL_SECONDS = 0.05
+"""Time for a refusal to leave before its link is closed. Without it, an author pushes again."""
+
 
 class Fetcher:
     """Drives the attempts of downloads, and tracks the best transfer rate seen."""
@@ -34,16 +37,18 @@ class Fetcher:
         self._store, self._links = store, links
         self._now = asyncio.get_running_loop().time
         self._best_rate, self._window = 0.0, FetchWindow()
+        self._decided_window = FetchWindow()  # which withheld payloads cannot occupy
         self._in_use: Counter[PeerId] = Counter()
         self._slow_until: dict[PeerId, float] = {}
 
     async def run(self, download: Download) -> None:
         """Try holders until the payload is stored, starting with a push that is in progress."""
+        window = self._decided_window if download.is_decided else self._window
         while not await self._supervise(download):
             await download.settled.wait()
             # Anyone can offer a state, so such a download must not keep payloads waiting.
             size = 0 if download.is_transient else download.length - download.offset
-            async with self._window.reserve(size):
+            async with window.reserve(size):
                 peer = download.sources.choose(self._now(), self._preferred())
                 if peer is not None and not self._store.has(download.root):
                     await self._request(download, peer)
@@ -105,13 +110,17 @@ class Fetcher:
         """Measure an attempt for one trial, and end it if another holder should be tried.
 
         Returns:
-            Bytes per second, or 0 if the attempt ended by itself.
+            Bytes per second, or 0 if the attempt ended by itself or waits for its turn.
         """
         sources = download.sources
         started_at, before, read = self._now(), download.progress(), link.bytes_read
         await asyncio.wait({attempt}, timeout=min(sources.trial_seconds(link.peer), STALL_SECONDS))
         if attempt.done() or download.has_all_bytes:
             return 0.0
+        sink = link.sink
+        is_queued = isinstance(sink, Download) and sink is not download and sink.is_decided
+        if is_queued and download.is_decided:
+            return 0.0  # the download ahead of this one measures the holder
         now = self._now()
         rate = (download.progress() - before) / (now - started_at)
         remaining = download.length - download.bytes_received()
@@ -119,6 +128,9 @@ class Fetcher:
             self._slow_until[link.peer] = now + SLOW_SECONDS
             download.end_attempt()
             link.send(Refuse(download.root, "switching to another holder"))
+            if download.is_decided and sink is download:
+                # The rest of the segment would arrive twice, and slow the next holder down.
+                asyncio.get_running_loop().call_later(REFUSAL_SECONDS, link.abort, "replaced")
         is_trickling = link.bytes_read - read < FLOOR_RATE * (now - started_at)
         if is_trickling and not self._links.is_neighbour(link.peer):
             link.abort("too slow")  # its relay may be at fault, and the next link uses another

@@ -30,6 +30,7 @@ from torchbft.net.payloads.link_pool import LinkPool
 from torchbft.net.payloads.push import Pusher
 from torchbft.net.payloads.receive import ROUNDS_BEHIND, PayloadReceiver
 from torchbft.net.payloads.serve import PayloadServer
+from torchbft.net.payloads.source_selection import DecidedSelector
 from torchbft.primitives.errors import StorageError
 from torchbft.primitives.evidence import Fault
 from torchbft.primitives.ids import PeerId, Round
@@ -137,6 +138,7 @@ class DataPlane:
         label: tuple[Round, PeerId],
         *,
         transient: bool = False,
+        decided: bool = False,
     ) -> None:
         """Download a payload from any of its holders, retrying until it is stored or cancelled.
 
@@ -147,6 +149,8 @@ class DataPlane:
             label: The payload's round and author.
             transient: The payload is a copy of the agreed state. It is kept with the round
                 in which it was last requested, because after void rounds its own may be long past.
+            decided: The holders have vouched for the payload, and go on without this peer. A
+                slow sender is replaced much sooner.
         """
         label = PayloadLabel(*label)
         self.advance(label.round)
@@ -159,8 +163,14 @@ class DataPlane:
         download = self.receiver.open(root, length)
         download.is_transient = transient and (download.is_transient or not download.labels)
         download.labels.add(label)
+        if decided and not download.is_decided:
+            download.sources = DecidedSelector(download.sources)
+            if download.fetch_task is not None:
+                download.fetch_task.cancel()  # ends its long wait, but not the transfer
+                download.fetch_task = None
         download.sources.add(peer for peer in holders if peer != self._me)
-        download.sources.add(link.peer for link in download.pushers)
+        if not download.is_decided:  # anyone can offer a root, and would cost a trial
+            download.sources.add(link.peer for link in download.pushers)
         if download.fetch_task is None:
             download.fetch_task = self.links.tasks.spawn(self.fetcher.run(download))
 

@@ -99,6 +99,8 @@ class PayloadReceiver:
         download.labels.add(label)
         download.is_transient = False
         download.pushers.add(link)
+        if download.is_decided:
+            return  # or a replaced sender could take over again between two attempts
         if download.fetch_task is not None:
             download.sources.add([link.peer])
         if download.is_idle:

@@ -10,6 +10,8 @@ as a missing one, yet the connection looks alive. So every holder is measured in
 
 Progress is kept across holders, so a switch costs one round trip. f Byzantine holders cost f
 trials, and honest holders that are all equally slow cost nothing.
+
+That is enough while the round waits for the payload. ``DecidedSelector`` takes over afterwards.
 """
 
 from __future__ import annotations
@@ -54,6 +56,18 @@ MAX_TRIAL_FACTOR = 16
 """Each failure lengthens a holder's trials, up to this factor. That allows progress on a link where
 one 64 KiB chunk takes 48 s.
 """
+
+FIRST_TRIAL_SECONDS = 0.25
+"""The first trial of a decided payload: an eighth of the default ``timing.commit_floor``."""
+
+GROWTH_PER_ATTEMPT, GROWTH_PER_TRIAL = 1.5, 1.1
+"""How those trials lengthen, to outlast a distant holder's latency and a lossy link's pauses."""
+
+FINISHING_TRIALS = 3
+"""A holder of a decided payload may finish if it needs at most this many more trials."""
+
+DECIDED_SWITCH_FACTOR = 1.25
+"""``SWITCH_FACTOR`` for a decided payload. A Byzantine holder can be this much slower unnoticed."""
 
 
 @dataclass(slots=True)
@@ -141,3 +155,76 @@ class SourceSelector:
         backoff = min(MIN_BACKOFF * 2.0 ** min(holder.failures, 16), MAX_BACKOFF)
         holder.rate, holder.failures = 0.0, holder.failures + 1
         holder.not_before = now + backoff * random.uniform(0.75, 1.25)
+
+
+class DecidedSelector(SourceSelector):
+    """Ranks the holders of a payload that a quorum has, so that nobody waits for this peer.
+
+    Trials start short. No rate is fast enough in itself, because an attacker would send just above
+    it. Instead a majority of the holders is measured, which includes an honest one, and the fastest
+    continues.
+
+    Args:
+        earlier: The selector until now. Only its exclusions are kept: a peer that declined before
+            the decision may hold the payload by now.
+    """
+
+    def __init__(self, earlier: SourceSelector) -> None:
+        super().__init__()
+        self._excluded = earlier._excluded
+        self._seconds = FIRST_TRIAL_SECONDS
+        self._is_first_trial = True
+        self._finishing_trials = 0
+
+    def trial_seconds(self, peer: PeerId) -> float:
+        """Return the length of this holder's next trial."""
+        return self._seconds if self._seconds < TRIAL_SECONDS else super().trial_seconds(peer)
+
+    def should_switch(
+        self, peer: PeerId, rate: float, remaining: int, now: float, best: float
+    ) -> bool:
+        """Count a trial, and return whether to replace the current holder."""
+        is_finishing = remaining <= rate * FINISHING_TRIALS * self.trial_seconds(peer)
+        is_first = self._is_first_trial
+        self._is_first_trial = False
+        self._lengthen_trials(GROWTH_PER_TRIAL)
+        others = [self._known[other] for other in self._available(now) if other != peer]
+        if rate < FLOOR_RATE:
+            return bool(others)
+        # The count stops a holder that keeps slowing down, and is always about to finish.
+        if is_finishing and self._finishing_trials < FINISHING_TRIALS:
+            self._finishing_trials += 1
+            return False
+        if is_first:
+            return False  # it included the request's round trip and TCP's slow start
+        measured = self._measured() | {peer}
+        return any(self._expected_rate(x, measured) > DECIDED_SWITCH_FACTOR * rate for x in others)
+
+    def record_attempt(self, peer: PeerId, rate: float, now: float) -> None:
+        """Record an attempt that ended without the payload."""
+        self._is_first_trial = True
+        self._finishing_trials = 0
+        self._lengthen_trials(GROWTH_PER_ATTEMPT)
+        super().record_attempt(peer, rate, now)
+
+    def _lengthen_trials(self, factor: float) -> None:
+        if self._seconds >= TRIAL_SECONDS:
+            return
+        self._seconds *= factor
+        if self._seconds >= TRIAL_SECONDS:
+            # Short trials underrate a distant holder, so a long transfer measures once more.
+            self._known = {peer: _SourceStats() for peer in self._known}
+
+    def _measured(self) -> set[PeerId]:
+        return {peer for peer, holder in self._known.items() if 0 < holder.rate < math.inf}
+
+    def _expected_rate(self, holder: _SourceStats, measured: set[PeerId]) -> float:
+        """Return a holder's rate, or infinity if it is still to be measured."""
+        # One failure may be a short trial's fault.
+        if holder.rate < math.inf and holder.failures != 1:
+            return holder.rate
+        return FLOOR_RATE if 2 * len(measured) > len(self._known) else math.inf
+
+    def _rank(self, peer: PeerId) -> tuple[float, int]:
+        holder = self._known[peer]
+        return self._expected_rate(holder, self._measured()), -holder.failures
