@@ -54,4 +54,6 @@ jobs:
       - run: make demo
       - name: A task with Adam
         run: .venv/bin/torchbft up --task rl --peers 2 --rounds 2
+      - name: Install the test dependencies
+        run: make .venv/.ready
       - run: .venv/bin/python -m pytest -n 2 tests/conformance
