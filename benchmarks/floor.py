@@ -1,11 +1,12 @@
 """The cost of a round's messages without any protocol logic: a lower bound for ``round.py``.
 
-    python benchmarks/floor.py [--rounds 30] [--json]
+    python benchmarks/floor.py [--rounds 30] [--blocks 4] [--json]
 
 Seven processes in a full mesh of asyncio TLS streams send the messages of a seven-member round.
-Each of three blocks has one hop of transactions, one for the proposal and two of votes. There is
-also one hop of 154 kB payloads and one of root signatures. In a hop, each peer signs, syncs and
-broadcasts its statement, and waits until it has verified those of all others.
+A screened round has four blocks, and any other three. Each block has one hop of transactions, one
+for the proposal and two of votes. There is also one hop of 154 kB payloads and one of root
+signatures. In a hop, each peer signs, syncs and broadcasts its statement, and waits until it has
+verified those of all others.
 
 There is no decoding, state, aggregation or training. What remains is Python's event loop, TLS,
 Ed25519 and the disk, with seven processes sharing this machine's cores.
@@ -32,7 +33,7 @@ from torchbft.net.tls import client_context, server_context
 from torchbft.primitives.ids import PeerId
 from torchbft.primitives.keys import SigningKey, verify
 
-PEERS, BLOCKS, WARM_UP = 7, 3, 5
+PEERS, WARM_UP = 7, 5
 STATEMENT_BYTES, PROPOSAL_BYTES, PAYLOAD_BYTES = 250, 2500, 153_552
 NAMES = [PeerId(f"peer-{number}") for number in range(1, PEERS + 1)]
 KEYS = {name: SigningKey.derive(bytes(32), name) for name in NAMES}
@@ -89,11 +90,11 @@ class Mesh:
         if signed:
             assert verify(PUBLIC[NAMES[peer]], PROTOCOL, body[:size], body[size:])
 
-    async def round(self, number: int) -> None:
+    async def round(self, number: int, blocks: int) -> None:
         """Exchange the messages of one round."""
         everybody = range(PEERS)
-        for block in range(BLOCKS):
-            leader = (number * BLOCKS + block) % PEERS
+        for block in range(blocks):
+            leader = (number * blocks + block) % PEERS
             await self.hop(STATEMENT_BYTES, everybody)
             if block == 1:
                 await self.hop(PAYLOAD_BYTES, everybody, signed=False)
@@ -103,14 +104,16 @@ class Mesh:
         await self.hop(STATEMENT_BYTES, everybody)
 
 
-def _peer(me: int, ports: list[int], listening: Any, rounds: int, path: Path, queue: Any) -> None:
+def _peer(
+    me: int, ports: list[int], listening: Any, rounds: int, blocks: int, path: Path, queue: Any
+) -> None:
     async def run() -> None:
         mesh = Mesh(me, path / f"{me}.log")
         await mesh.connect(ports, listening)
         spans = []
         for number in range(rounds):
             began = time.perf_counter()
-            await mesh.round(number)
+            await mesh.round(number, blocks)
             spans.append(1e3 * (time.perf_counter() - began))
         cpu = time.process_time() * 1e3
         queue.put((spans[WARM_UP:], (cpu - started) / rounds))
@@ -121,7 +124,7 @@ def _peer(me: int, ports: list[int], listening: Any, rounds: int, path: Path, qu
     asyncio.run(run())
 
 
-def measure(rounds: int) -> dict[str, Any]:
+def measure(rounds: int, blocks: int) -> dict[str, Any]:
     """Return the median round time and CPU time over rounds and peers, in milliseconds."""
     fork = get_context("fork")
     queue = fork.Queue()
@@ -129,7 +132,7 @@ def measure(rounds: int) -> dict[str, Any]:
     ports = [sock.getsockname()[1] for sock in sockets]
     with scratch_directory() as path:
         peers = [
-            fork.Process(target=_peer, args=(me, ports, sock, rounds, path, queue))
+            fork.Process(target=_peer, args=(me, ports, sock, rounds, blocks, path, queue))
             for me, sock in enumerate(sockets)
         ]
         for peer in peers:
@@ -147,9 +150,15 @@ def main() -> int:
     """Run the benchmark and return the exit code."""
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--rounds", type=int, default=40)
+    parser.add_argument("--blocks", type=int, default=4, help="ledger blocks per round")
     parser.add_argument("--json", action="store_true")
     args, host = parser.parse_args(), Host()
-    report = {"peers": PEERS, **measure(args.rounds), **host.report()}
+    report = {
+        "peers": PEERS,
+        "blocks": args.blocks,
+        **measure(args.rounds, args.blocks),
+        **host.report(),
+    }
     print(json.dumps(report, indent=2) if args.json else report)
     return 0
 

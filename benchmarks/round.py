@@ -8,7 +8,7 @@ Seven peers on loopback train a CNN with 38k parameters at batch size 32, withou
 Agreement time is the time between the starts of two rounds, minus the longest training time (and
 the longest evaluation) of any peer. It is everything that a single trainer would not spend.
 ``ratio_to_floor`` divides it by the cost of the same messages without any protocol logic, which
-``floor.py`` measures in the same run.
+``floor.py`` measures in the same run, with as many blocks as the setting's median round.
 """
 
 from __future__ import annotations
@@ -85,6 +85,7 @@ def figures(peers: list[PeerView]) -> dict[str, Any]:
         "share_of_wall": statistics.median(o / w for o, w in zip(overhead, wall, strict=True)),
         "block_ms_median": 1e3 * statistics.median(blocks),
         "blocks_per_round": statistics.mean(r.blocks for r in ended),
+        "blocks_median": statistics.median_low(r.blocks for r in ended),
         "phase_ms": phases,
         "sent_control_bytes": statistics.median(r.sent_control for r in ended),
         "received_control_bytes": statistics.median(r.received_control for r in ended),
@@ -118,9 +119,11 @@ def main() -> int:
     parser.add_argument("--json", action="store_true")
     args, host = parser.parse_args(), Host()
     settings = [s for s in (*SETTINGS, WITH_WITHHOLDERS) if args.only in ("", s[0])]
-    limit = floor.measure(args.rounds)
     results = [measure(*s, rounds=args.rounds, codec=args.codec) for s in settings]
+    counts = sorted({result["blocks_median"] for result in results})
+    floors = {blocks: floor.measure(args.rounds, blocks) for blocks in counts}
     for result in results:
+        limit = floors[result["blocks_median"]]
         result["ratio_to_floor"] = result["agreement_ms_median"] / limit["round_ms_median"]
     report = {
         **host.report(),
@@ -128,7 +131,7 @@ def main() -> int:
         "peers": PEERS,
         "seed": 0,
         "codec": args.codec,
-        "floor": limit,
+        "floor_by_blocks": floors,
         "results": results,
     }
     print(json.dumps(report, indent=2) if args.json else show(results))
