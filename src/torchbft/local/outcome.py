@@ -21,14 +21,12 @@ from torchbft.report.formatting import format_bytes
 from torchbft.report.gossip import gossip_view
 from torchbft.report.run_view import DOWN_WEIGHT_THRESHOLD, RunView, load_run_view
 from torchbft.report.screening import screening_view
-from torchbft.verify.findings import Verdict
+from torchbft.verify.findings import FORK, Verdict
 
 PERCENT = 100.0
 """Accuracies are reported in percent, and their differences in percentage points."""
 DIVERGED_LOSS = 3.4e38
 """Reported for a loss that is NaN or Inf: JSON has neither, and it must still compare as worse."""
-FORK_MARKER = "both certified"
-"""Appears in the verifier's message when two blocks at one height both have a certificate."""
 
 
 @dataclass(frozen=True)
@@ -217,7 +215,7 @@ def has_safety_violation(verdict: Verdict, view: RunView, honest: Sequence[PeerI
         for number, ended in view.peers[name].rounds.items():
             if ended.root:
                 roots.setdefault(number, set()).add(ended.root)
-    forked = any(FORK_MARKER in problem.what for problem in verdict.problems)
+    forked = any(problem.code == FORK for problem in verdict.problems)
     return forked or any(len(distinct) > 1 for distinct in roots.values())
 
 

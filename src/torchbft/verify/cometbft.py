@@ -46,7 +46,7 @@ from torchbft.protocols.cometbft.messages import (
     decode_record,
 )
 from torchbft.protocols.round.ledger.application import RoundApplication
-from torchbft.verify.findings import Findings
+from torchbft.verify.findings import FORK, Findings
 from torchbft.verify.logs import LogRecord
 
 
@@ -140,6 +140,7 @@ class CometChain:
             place,
             f"block {height} differs from the one in {self.places[height]}, both certified;"
             f" this convicts {', '.join(guilty) or 'nobody, as they are from different rounds'}",
+            code=FORK,
         )
 
     def begin(self, application: RoundApplication) -> None:

@@ -16,6 +16,8 @@ if TYPE_CHECKING:  # the types of the fields that ``Verdict`` has for the built-
     from torchbft.protocols.round.features.credit.rows import AccountsSummary
     from torchbft.verify.features.rollout_summary import VerifiedRollouts
 
+FORK = "fork"
+"""A value of ``Problem.code``."""
 MAX_PROBLEMS_PER_FILE = 5
 """One bad record can invalidate all later ones, so only the first few problems are reported."""
 
@@ -27,10 +29,12 @@ class Problem:
     Attributes:
         where: The file, with the record and byte if known, or the block or round.
         what: What is wrong.
+        code: ``"fork"`` if two blocks at one height both have a certificate. Otherwise None.
     """
 
     where: str
     what: str
+    code: str | None = None
 
 
 @dataclass(frozen=True, slots=True)
@@ -346,9 +350,9 @@ class Findings:
         """Count items that passed their check. ``what`` becomes a key of ``Verdict.checked``."""
         self.checked[what] += number
 
-    def problem(self, where: str, what: str) -> None:
+    def problem(self, where: str, what: str, *, code: str | None = None) -> None:
         """Report a failed check, unless its file already has ``MAX_PROBLEMS_PER_FILE``."""
         file = where.split(", record")[0]
         self._per_file[file] += 1
         if self._per_file[file] <= MAX_PROBLEMS_PER_FILE:
-            self.problems.append(Problem(where, what))
+            self.problems.append(Problem(where, what, code))

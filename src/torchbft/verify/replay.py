@@ -66,6 +66,7 @@ from torchbft.tensors.pipeline import UpdatePipeline
 from torchbft.tensors.state import AgreedState
 from torchbft.verify.feature_log import FeatureLog
 from torchbft.verify.findings import (
+    FORK,
     CheckedModel,
     Findings,
     LedgerFault,
@@ -201,6 +202,7 @@ class PbftChain:
                 place,
                 f"block {height} differs from the one in {self.places[height]}, both certified;"
                 f" this convicts {', '.join(guilty) or 'nobody, for lack of timeout certificates'}",
+                code=FORK,
             )
 
     def begin(self, application: RoundApplication) -> None:

@@ -391,7 +391,7 @@ def test_two_certified_blocks_that_the_verifier_finds_are_reported(forked: bool)
 
 
 def test_other_verifier_problems_are_not_a_fork() -> None:
-    assert not has_safety_violation(verdict("a torn record", "is no record"), view_of({}), HONEST)
+    assert not has_safety_violation(verdict("a torn record", "both certified"), view_of({}), HONEST)
 
 
 def test_accuracy_is_taken_from_the_last_round() -> None:

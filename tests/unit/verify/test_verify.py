@@ -341,6 +341,7 @@ def test_two_certified_blocks_of_one_height_convict_their_signers(copied: Path) 
     rewrite(path, forked)
     verdict = verify(copied)
     assert reports(verdict, "both certified", str(path))
+    assert "fork" in {problem.code for problem in verdict.problems}
     assert len(verdict.convicted) >= 2
     assert set(verdict.convicted) <= {"peer-b", "peer-c", "peer-d"}
 
