@@ -5,7 +5,7 @@
 Interleaves three setups of real processes on loopback: a run on the embedded PBFT ledger, the same
 run on CometBFT, and CometBFT with its built-in key-value application, which runs inside the
 engine's process. ``--delay-ms`` adds that one-way latency to all three (see
-``support/delayed.py``; needs Linux and root), and repeats both runs with one validator down.
+``parts/wan/network.py``; needs Linux and root), and repeats both runs with one validator down.
 
 - ``ms_per_block``: from submitting transactions to an idle chain until their block is committed.
   For torchbft, every member submits its statement of one phase, replayed without training (see
@@ -33,14 +33,14 @@ import statistics
 import sys
 import time
 from collections.abc import Awaitable, Callable, Collection, Iterator, Sequence
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager, nullcontext, suppress
 from dataclasses import asdict, dataclass
 from pathlib import Path
 from typing import Any, get_args
 
 import round as rounds
 from parts.engines.replay import Blocks, blocks_of, cpu_of, replay
-from support.delayed import DelayedNetwork, address, support_error
+from parts.wan.network import Link, WideAreaNetwork, address, support_error
 from support.host import Host
 from support.measuring import scratch_directory
 
@@ -63,15 +63,15 @@ BLOCKS = 40
 """Blocks of the key-value application per repeat."""
 
 
-def hosts(peers: int, net: DelayedNetwork | None) -> list[str]:
+def hosts(peers: int, net: WideAreaNetwork | None) -> list[str]:
     """Return each peer's IP address."""
     return [address(number) if net else "127.0.0.1" for number in range(peers)]
 
 
-def move_to_host(engine: CometBftEngine, net: DelayedNetwork, number: int) -> None:
+def move_to_host(engine: CometBftEngine, net: WideAreaNetwork, number: int) -> None:
     """Make an engine start its process in the namespace of one of the network's hosts."""
     prepare = engine.process._prepare
-    namespace = f"--net=/proc/{os.getpid()}/fd/{net.namespaces[number]}"
+    namespace = f"--net=/proc/{os.getpid()}/fd/{net.namespace(number)}"
 
     async def prepare_in_namespace() -> list[str]:
         return ["/usr/bin/nsenter", namespace, *await prepare()]
@@ -81,7 +81,7 @@ def move_to_host(engine: CometBftEngine, net: DelayedNetwork, number: int) -> No
 
 @contextmanager
 def on_hosts(
-    net: DelayedNetwork | None, names: Sequence[PeerId], missing: Collection[PeerId]
+    net: WideAreaNetwork | None, names: Sequence[PeerId], missing: Collection[PeerId]
 ) -> Iterator[None]:
     """Start the nodes of runs created in this context on the network's hosts.
 
@@ -118,7 +118,7 @@ class Members:
     voting: dict[PeerId, SigningKey]
 
     @classmethod
-    def make(cls, peers: int, net: DelayedNetwork | None = None) -> Members:
+    def make(cls, peers: int, net: WideAreaNetwork | None = None) -> Members:
         """Generate keys and a run file for the given number of peers."""
         names = [PeerId(f"peer-{number}") for number in range(peers)]
         identity = {name: SigningKey.generate() for name in names}
@@ -143,7 +143,7 @@ class Members:
 class KeyValue:
     """One CometBFT process per member, each running the built-in key-value application."""
 
-    def __init__(self, directory: Path, peers: int, net: DelayedNetwork | None = None) -> None:
+    def __init__(self, directory: Path, peers: int, net: WideAreaNetwork | None = None) -> None:
         made = Members.make(peers, net)
         self.engines = [
             CometBftEngine(
@@ -236,7 +236,7 @@ async def _poll(condition: Callable[[], Awaitable[bool]]) -> None:
             await asyncio.sleep(POLL_SECONDS)
 
 
-def key_value(peers: int, net: DelayedNetwork | None) -> dict[str, float]:
+def key_value(peers: int, net: WideAreaNetwork | None) -> dict[str, float]:
     """Measure CometBFT with its built-in key-value application."""
 
     async def run(directory: Path) -> dict[str, float]:
@@ -256,7 +256,7 @@ class MeasuredRun:
 
 
 def measure_run(
-    kind: EngineName, peers: int, count: int, net: DelayedNetwork | None = None, away: int = 0
+    kind: EngineName, peers: int, count: int, net: WideAreaNetwork | None = None, away: int = 0
 ) -> MeasuredRun:
     """Train as ``round.py`` does, and then replay the blocks. The last ``away`` peers stay down."""
     with scratch_directory() as directory:
@@ -302,7 +302,7 @@ def _application_cpu(run: RunSpec, blocks: Blocks) -> float:
     return 1e3 * (time.process_time() - began) / len(blocks)
 
 
-def compare(peers: int, count: int, repeats: int, net: DelayedNetwork | None) -> dict[str, Any]:
+def compare(peers: int, count: int, repeats: int, net: WideAreaNetwork | None) -> dict[str, Any]:
     """Return the medians over the repeats. Each repeat runs every setup once."""
     results: dict[str, list[dict[str, float]]] = {"embedded": [], "cometbft": [], "kvstore": []}
     down: dict[str, list[dict[str, float]]] = {"embedded": [], "cometbft": []}
@@ -360,22 +360,20 @@ def main() -> int:
     parser.add_argument("--delay-ms", type=float, default=0.0)
     parser.add_argument("--json", action="store_true")
     args = parser.parse_args()
-    reason = support_error() if args.delay_ms else ""
+    reason = support_error(nat=False) if args.delay_ms else ""
     if reason:
         parser.error(f"--delay-ms: {reason}")
-    net = DelayedNetwork(args.peers + 1, args.delay_ms / 1e3) if args.delay_ms else None
-    try:
+    link = Link.delay_only(args.delay_ms / 1e3)
+    net = WideAreaNetwork(args.peers + 1, link) if args.delay_ms else None
+    with net or nullcontext():
         if net is not None:
             net.enter(args.peers)  # the client of the key-value engines gets its own host
         report = _report(args, net)
-    finally:
-        if net is not None:
-            net.close()
     print(json.dumps(report, indent=2) if args.json else report)
     return 0
 
 
-def _report(args: argparse.Namespace, net: DelayedNetwork | None) -> dict[str, Any]:
+def _report(args: argparse.Namespace, net: WideAreaNetwork | None) -> dict[str, Any]:
     host = Host()
     return {
         "peers": args.peers,

@@ -5,8 +5,8 @@ between the devices, with a rate limit and a queue in each direction of each lin
 random loss. A host behind NAT is a second namespace, behind a router that masquerades it and drops
 incoming connections.
 
-Requires Linux, root, ``ip`` and ``nft``, but not ``netem``. The namespaces have no names and no
-link to the machine's own network, and they disappear with their last process.
+Requires Linux, root, ``ip`` and for NAT ``nft``, but not ``netem``. The namespaces have no names
+and no link to the machine's own network, and they disappear with their last process.
 """
 
 from __future__ import annotations
@@ -22,6 +22,7 @@ import shutil
 import socket
 import struct
 import subprocess
+import sys
 import time
 from collections.abc import Callable, Collection
 from concurrent.futures import ThreadPoolExecutor
@@ -30,12 +31,14 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import NoReturn, TypeVar
 
-from support.delayed import BATCH, CLONE_NEWNET, DESTINATION, IFF_NO_PI, IFF_TUN, TUNSETIFF
-
-from support import delayed
 from torchbft.net.metering import set_congestion_control
 
-MTU = 1500
+CLONE_NEWNET = 0x40000000
+TUNSETIFF, IFF_TUN, IFF_NO_PI = 0x400454CA, 0x0001, 0x1000
+DESTINATION = slice(16, 20)
+"""The destination address in an IPv4 header."""
+BATCH = 64
+"""Packets read from one device before moving on to the next."""
 ROUTER, HIDDEN = "192.168.1.1", "192.168.1.2"
 FIREWALL = """
 table ip router {
@@ -61,12 +64,19 @@ class Link:
         bits_per_second: The rate of the uplink, and of the downlink.
         loss: The probability that a packet is dropped on its way.
         queue: Seconds of packets that can wait in each direction. Further ones are dropped.
+        mtu: The largest packet, in bytes.
     """
 
     delay: float = 0.05
     bits_per_second: float = 100e6
     loss: float = 0.01
     queue: float = 0.1
+    mtu: int = 1500
+
+    @classmethod
+    def delay_only(cls, seconds: float) -> Link:
+        """Return a link without loss or a rate limit. Large packets keep the forwarding cheap."""
+        return cls(seconds, bits_per_second=float("inf"), loss=0.0, mtu=65_000)
 
 
 def address(number: int, *, is_changed: bool = False) -> str:
@@ -74,12 +84,15 @@ def address(number: int, *, is_changed: bool = False) -> str:
     return f"10.78.{is_changed:d}.{number + 1}"
 
 
-def support_error() -> str:
+def support_error(*, nat: bool = True) -> str:
     """Return why this machine cannot emulate the network, or an empty string."""
-    if reason := delayed.support_error():
-        return reason
-    if missing := [tool for tool in ("ip", "nft") if shutil.which(tool) is None]:
-        return f"NAT needs {' and '.join(missing)}; install iproute2 and nftables"
+    if sys.platform != "linux" or os.geteuid() != 0:
+        return "network namespaces need Linux and root"
+    if not os.path.exists("/dev/net/tun"):
+        return "this kernel has no /dev/net/tun"
+    tools = ("ip", "nft") if nat else ("ip",)
+    if missing := [tool for tool in tools if shutil.which(tool) is None]:
+        return f"the network needs {' and '.join(missing)}; install iproute2 and nftables"
     try:
         os.close(_new_namespace())
     except OSError as error:
@@ -96,7 +109,9 @@ class WideAreaNetwork:
     def __init__(self, hosts: int, link: Link, behind_nat: Collection[int] = ()) -> None:
         self._public = [_new_namespace() for _ in range(hosts)]
         self._hidden = {number: _new_namespace() for number in behind_nat}
-        devices = [_inside(self._public[n], _open_device, address(n)) for n in range(hosts)]
+        devices = [
+            _inside(self._public[n], _open_device, address(n), link.mtu) for n in range(hosts)
+        ]
         for number, hidden in self._hidden.items():
             _inside(self._public[number], _set_up_router, hidden)
             commands = (f"addr add {HIDDEN}/24 dev lan", "link set lan up")
@@ -119,13 +134,17 @@ class WideAreaNetwork:
         for descriptor in (self._alive, *self._public, *self._hidden.values()):
             os.close(descriptor)
 
+    def namespace(self, number: int) -> int:
+        """Return the file descriptor of a host's namespace."""
+        return self._hidden.get(number, self._public[number])
+
     def enter(self, number: int) -> None:
         """Move this thread, and the threads and processes that it starts later, into a host."""
-        _libc("setns", self._hidden.get(number, self._public[number]), CLONE_NEWNET)
+        _libc("setns", self.namespace(number), CLONE_NEWNET)
 
     def socket(self, number: int) -> socket.socket:
         """Return a new TCP socket of a host."""
-        return _inside(self._hidden.get(number, self._public[number]), socket.socket)
+        return _inside(self.namespace(number), socket.socket)
 
     def reset_router(self, number: int, *, is_changed: bool) -> None:
         """Make a router silently forget all connections, and optionally use its other address."""
@@ -186,10 +205,10 @@ def _ip(*commands: str, descriptors: Collection[int] = ()) -> None:
     subprocess.run(["ip", "-batch", "-"], input=script, text=True, check=True, pass_fds=descriptors)
 
 
-def _open_device(own: str) -> int:
+def _open_device(own: str, mtu: int) -> int:
     device = os.open("/dev/net/tun", os.O_RDWR | os.O_NONBLOCK)
     fcntl.ioctl(device, TUNSETIFF, struct.pack("16sH22x", b"wan", IFF_TUN | IFF_NO_PI))
-    _ip("link set lo up", f"addr add {own}/16 dev wan", f"link set wan up mtu {MTU} qlen 10000")
+    _ip("link set lo up", f"addr add {own}/16 dev wan", f"link set wan up mtu {mtu} qlen 10000")
     return device
 
 
@@ -230,7 +249,7 @@ def _forward(devices: list[int], link: Link, closed: int) -> NoReturn:
             for device in ready:
                 with suppress(BlockingIOError):
                     for _ in range(BATCH):
-                        packet = os.read(device, MTU)
+                        packet = os.read(device, link.mtu)
                         to = routes.get(packet[DESTINATION]) if packet[0] >> 4 == 4 else None
                         sent = transmit(uplinks, device, packet, now)
                         if to is not None and sent and chance() >= link.loss:
