@@ -16,7 +16,7 @@ from torchbft import robust
 from torchbft.primitives.errors import DecodeError
 from torchbft.primitives.ids import PeerId
 from torchbft.tensors.advance import LedgerFields, advance
-from torchbft.tensors.compression import get_codec, wire
+from torchbft.tensors.compression import get_codec, mask, wire
 from torchbft.tensors.compression.lowbit import LowBitReader
 from torchbft.tensors.layout import StateLayout
 from torchbft.tensors.outer import OuterSGD
@@ -86,7 +86,7 @@ def read_checked(name: str, payload: bytes) -> LowBitReader | None:
             return None
         update = reader.update()
     assert update_error(update, STATE.layout) is None
-    assert framed(name, reader.encode_section(), update) == payload
+    assert framed(name, encode_section(reader), update) == payload
     return reader
 
 
@@ -105,3 +105,10 @@ def check_influence(name: str, reader: LowBitReader) -> None:
     )
     limit = torch.cat([each.update().parameters_D for each in honest]).norm()
     assert (after.parameters_D - STATE.parameters_D).norm() <= limit
+
+
+def encode_section(reader: LowBitReader) -> bytes:
+    """Return the canonical parameter section of a reader's decoded values."""
+    if isinstance(reader.codec, mask.MaskCodec):
+        return mask._encode_section(reader.part, reader.levels, reader.codec.bits)
+    return reader.codec._section(reader._positions_M, reader.levels, reader.layout, 0)

@@ -15,14 +15,13 @@ from torchbft.primitives.keys import SigningKey
 from torchbft.protocols.pbft.certificates import Validator, ValidatorSet
 from torchbft.protocols.pbft.machine import PbftMachine
 from torchbft.protocols.pbft.messages import Transaction, decode_finalized
-from torchbft.protocols.pbft.state import Finalized, PbftConfig
+from torchbft.protocols.pbft.state import Finalized, PbftAccusation, PbftConfig
 from torchbft.protocols.round.ledger import state as rounds
 from torchbft.sim.pbft.adversaries import ADVERSARIES, PbftAdversaryContext
 from torchbft.sim.pbft.invariants import (
     CertificatesAreValid,
     Checker,
     HeightsInOrder,
-    HonestAreNotAccused,
     OneApplicationState,
     OneBlockPerHeight,
     OneVotePerSlot,
@@ -40,6 +39,22 @@ from torchbft.sim.runtime.network import Network, NetworkConditions
 
 GATE_TXS = 4
 """A leader proposes without waiting once this many transactions are pending."""
+
+
+class HonestAreNotAccused(Checker):
+    """Evidence never names an honest peer. ``accused`` collects everyone that it names."""
+
+    def __init__(self, honest: frozenset[PeerId]) -> None:
+        super().__init__()
+        self._honest = honest
+        self.accused: set[str] = set()
+
+    def on_effect(self, peer: PeerId, effect: Effect) -> None:
+        """Record and check an accusation."""
+        if isinstance(effect, PbftAccusation):
+            self.accused.add(effect.evidence.accused)
+            if effect.evidence.accused in self._honest:
+                self.violations.append(f"{peer} accused {effect.evidence.accused}, which is honest")
 
 
 class PbftCluster(ClusterObserver):

@@ -5,6 +5,7 @@ from __future__ import annotations
 import math
 import random
 import statistics
+from statistics import NormalDist
 
 import pytest
 import torch
@@ -12,7 +13,7 @@ from torch import Tensor
 
 from checks import raises
 from torchbft import attacks
-from torchbft.attacks.gradient.alie import ALittleIsEnough, optimal_z, published_z
+from torchbft.attacks.gradient.alie import ALittleIsEnough, optimal_z
 from torchbft.attacks.gradient.poisoning import LabelFlip
 from torchbft.primitives.errors import PreconditionError
 
@@ -132,6 +133,13 @@ def test_alie_is_mean_minus_z_deviations_per_coordinate() -> None:
         for column in zip(*honest, strict=True)
     ]
     assert forge("alie", view(honest), z=1.25).tolist() == pytest.approx(expected, abs=1e-5)
+
+
+def published_z(n: int, f: int) -> float:
+    """Return the paper's z_max: Φ(z) = (n − f − s)/(n − f) for s = ⌊n/2 + 1⌋ − f supporters."""
+    supporters = n // 2 + 1 - f
+    share = (n - f - supporters) / (n - f)
+    return NormalDist().inv_cdf(share) if 0.0 < share < 1.0 else 0.0
 
 
 @pytest.mark.parametrize(

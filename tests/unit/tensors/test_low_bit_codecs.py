@@ -12,6 +12,7 @@ from torch import nn
 
 from checks import raises
 from kernel_selection import use_kernels
+from lowbit_payloads import encode_section
 from torchbft import robust
 from torchbft.primitives.errors import ConfigError, DecodeError, MisuseError, PreconditionError
 from torchbft.primitives.runspec import NEW_OUTER, Aggregation, Outer
@@ -194,7 +195,7 @@ def test_constant_tensors_of_any_magnitude_give_valid_payloads(name, value):
     reader = codec.read(payload, LAYOUT)
     expected = 0.0 if abs(value) < 2.0**-100 else min(value, 2.0**120)
     assert reader.update().parameters_D[reader.positions()].unique().tolist() == [expected]
-    assert reader.encode_section() == payload[HEADER.size :]
+    assert encode_section(reader) == payload[HEADER.size :]
     assert len(payload) <= codec.max_bytes(LAYOUT)
     assert pending.settled(True).values_D.isfinite().all()
 
@@ -235,7 +236,7 @@ def test_every_changed_bit_is_rejected_or_decodes_to_another_update(name):
         except DecodeError:
             continue
         decoded = reader.update().parameters_D
-        assert reader.encode_section() == changed[HEADER.size :]
+        assert encode_section(reader) == changed[HEADER.size :]
         assert decoded.isfinite().all()
         assert decoded.numpy().tobytes() not in seen
         seen.add(decoded.numpy().tobytes())

@@ -5,8 +5,6 @@ Shapes: N honest peers, D parameters.
 
 from __future__ import annotations
 
-from statistics import NormalDist
-
 from torch import Tensor
 
 from torchbft.attacks.declaration import Knowledge
@@ -19,7 +17,7 @@ class ALittleIsEnough(VectorAttack):
     """Send μ − z·σ, from the coordinate-wise mean and sample deviation of the honest updates.
 
     With knowledge ``history``, μ and σ come from the earlier aggregates. The paper's z
-    (``published_z``) is only 0.25 at n=7, f=2, which does no harm.
+    is only 0.25 at n=7, f=2, which does no harm.
 
     Needs the honest updates. Costs O(ND), plus about 34 calls of the rule on about 4096 coordinates
     for the search. Source: Baruch, Baruch and Goldberg, "A little is enough" (NeurIPS 2019).
@@ -67,13 +65,6 @@ class ALittleIsEnough(VectorAttack):
         if self.optimal and view.rule is not None and len(rows_ND) >= view.n - view.f:
             z = optimal_z(rows_ND, view.f, view.rule, self.search)
         return rows_ND.mean(dim=0) - z * deviation(rows_ND)
-
-
-def published_z(n: int, f: int) -> float:
-    """Return the paper's z_max: Φ(z) = (n − f − s)/(n − f) for s = ⌊n/2 + 1⌋ − f supporters."""
-    supporters = n // 2 + 1 - f
-    share = (n - f - supporters) / (n - f)
-    return NormalDist().inv_cdf(share) if 0.0 < share < 1.0 else 0.0
 
 
 def deviation(rows_ND: Tensor) -> Tensor:

@@ -3,36 +3,10 @@
 from __future__ import annotations
 
 from torchbft.primitives.evidence import Evidence, Fault
-from torchbft.primitives.ids import PeerId
 from torchbft.protocols.allreduce import messages as m
-from torchbft.protocols.allreduce.state import RankGroup
 
 
 def bad_reveal_evidence(commit_tx: bytes, reveal: bytes) -> Evidence:
     """Build evidence from a signed commitment and a signed reveal that does not match it."""
     statement, _, _ = m.parse(reveal)
     return Evidence(Fault.BAD_OPENING, statement.author, statement.call, (commit_tx, reveal))
-
-
-def is_call_fault_proof(evidence: Evidence, group: RankGroup) -> bool:
-    """Return whether the evidence proves equivocation or a bad reveal. Never raises.
-
-    Only items can equivocate. Two different timeout votes prove nothing.
-    """
-    public = group.publics.get(PeerId(evidence.accused))
-    if public is None or len(evidence.statements) != 2:
-        return False
-    if not all(m.is_signed(data, public) for data in evidence.statements):
-        return False
-    first, second = (m.parse(data)[0] for data in evidence.statements)
-    context = (group.id, evidence.accused, evidence.round)
-    if any((s.group, s.author, s.call) != context for s in (first, second)):
-        return False
-    if not isinstance(first, m.CallItem):
-        return False
-    if evidence.fault == Fault.EQUIVOCATION:
-        return isinstance(second, m.CallItem) and first.window == second.window and first != second
-    commit = m.decode_commitment(first.body) if first.window == 0 else None
-    if evidence.fault != Fault.BAD_OPENING or commit is None:
-        return False
-    return isinstance(second, m.CallReveal) and not second.matches(commit.digest)

@@ -111,7 +111,7 @@ class FetchPart:
 
 @dataclass(frozen=True, slots=True)
 class CallAccusation:
-    """Effect: evidence against a member, which ``evidence.is_call_fault_proof`` accepts."""
+    """Effect: evidence against a member, which anyone with the group's keys can verify."""
 
     evidence: Evidence
 

@@ -25,7 +25,6 @@ from torchbft.protocols.pbft.messages import (
     decode_message,
     vote_is_signed,
 )
-from torchbft.protocols.pbft.state import PbftAccusation
 from torchbft.protocols.round.ledger.messages import ParsedTx
 from torchbft.protocols.round.ledger.state import RoundMember
 from torchbft.sim.runtime.validator_history import quorum_power, voting_power
@@ -178,22 +177,6 @@ class OneApplicationState(Checker):
         """Compare the digest with the first one seen at its height."""
         if self._digests.setdefault(height, digest) != digest:
             self.violations.append(f"{peer} has another state after height {height}")
-
-
-class HonestAreNotAccused(Checker):
-    """Evidence never names an honest peer. ``accused`` collects everyone that it names."""
-
-    def __init__(self, honest: frozenset[PeerId]) -> None:
-        super().__init__()
-        self._honest = honest
-        self.accused: set[str] = set()
-
-    def on_effect(self, peer: PeerId, effect: Effect) -> None:
-        """Record and check an accusation."""
-        if isinstance(effect, PbftAccusation):
-            self.accused.add(effect.evidence.accused)
-            if effect.evidence.accused in self._honest:
-                self.violations.append(f"{peer} accused {effect.evidence.accused}, which is honest")
 
 
 def try_decode_message(message: bytes) -> object:

@@ -282,10 +282,6 @@ class LowBitReader(PayloadReader):
     def positions(self) -> Array:
         """Return the ascending positions of the values in the flat parameters."""
 
-    @abstractmethod
-    def encode_section(self) -> bytes:
-        """Return the canonical parameter section of the decoded values."""
-
     @cached_property
     def _scattered(self) -> Scattered:
         return Scattered(self.positions(), self.levels.values(self.levels.scales()))

@@ -204,10 +204,6 @@ class MaskReader(LowBitReader):
         """Return the positions of the payload's part."""
         return self.codec.positions(self.layout, self.part)
 
-    def encode_section(self) -> bytes:
-        """Return the canonical parameter section of the decoded values."""
-        return _encode_section(self.part, self.levels, self.codec.bits)
-
 
 class PartColumns(Columns):
     """The values of one part. Their positions are computed for one span at a time."""

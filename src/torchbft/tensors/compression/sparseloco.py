@@ -193,10 +193,6 @@ class SparseLoCoReader(LowBitReader):
         """Return where each chunk starts in the flat parameters, and then their count."""
         return group_edges(parameter_sizes(self.layout), self.codec.chunk)
 
-    def encode_section(self) -> bytes:
-        """Return the canonical parameter section of the decoded values."""
-        return self.codec._section(self._positions_M, self.levels, self.layout, 0)
-
     def _validate_parameters(self) -> None:
         self.levels.validate()
         is_selected = np.array(parameter_sizes(self.layout), np.int64) > self.codec.dense

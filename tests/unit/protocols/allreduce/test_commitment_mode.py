@@ -9,10 +9,11 @@ from simulations import collective_attacks as attacks
 from simulations.collective_cluster import TIMEOUTS, CollectiveCluster
 from torch import Tensor
 
+from call_evidence import is_call_fault_proof
 from collective_calls import D, added, agree, slow_except, tensors
 from torchbft.primitives.evidence import Fault
 from torchbft.primitives.ids import PeerId
-from torchbft.protocols.allreduce import evidence, state
+from torchbft.protocols.allreduce import state
 from torchbft.protocols.allreduce.availability import (
     ABSENT,
     BAD_REVEAL,
@@ -107,7 +108,7 @@ def test_equivocation_and_bad_reveals_leave_valid_evidence(
     found = [e for name in group.honest for e in group.hosts[name].accused]
     assert {e.accused for e in found} == {group.names[2]}
     assert {e.fault for e in found} <= faults
-    assert all(evidence.is_call_fault_proof(e, group.group) for e in found)
+    assert all(is_call_fault_proof(e, group.group) for e in found)
 
 
 @pytest.mark.parametrize(

@@ -8,6 +8,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 from msgspec.structs import replace
 
+from call_evidence import is_call_fault_proof
 from checks import raises
 from torchbft.primitives.errors import DecodeError, PreconditionError
 from torchbft.primitives.evidence import Evidence, Fault
@@ -90,7 +91,7 @@ def test_two_items_in_one_slot_convict_their_author() -> None:
     assert apply_block(state, twice) == [PeerId("a")]
     found = state.convicted[PeerId("a")]
     assert found.fault == Fault.EQUIVOCATION
-    assert evidence.is_call_fault_proof(found, GROUP)
+    assert is_call_fault_proof(found, GROUP)
     apply_block(state, [commit(name) for name in "bcd"])
     assert state.call(1).excluded[PeerId("a")] == EQUIVOCATED
     assert "convicted" in tx_error(state, item("a", 1, b""))
@@ -158,7 +159,7 @@ def test_attackers_alone_cannot_age_out_calls() -> None:
 
 def test_only_genuine_evidence_verifies() -> None:
     good = evidence.bad_reveal_evidence(commit("a"), reveal("a", salt=b"\1" * 32))
-    assert evidence.is_call_fault_proof(good, GROUP)
+    assert is_call_fault_proof(good, GROUP)
     forged = {
         "a matching reveal": evidence.bad_reveal_evidence(commit("a"), reveal("a")),
         "another call": evidence.bad_reveal_evidence(commit("a"), reveal("a", b"\1" * 32, call=2)),
@@ -179,7 +180,7 @@ def test_only_genuine_evidence_verifies() -> None:
             Fault.EQUIVOCATION, "a", 1, (timeout_vote("a", 0, {0}), timeout_vote("a", 0, {1}))
         ),
     }
-    assert [name for name, one in forged.items() if evidence.is_call_fault_proof(one, GROUP)] == []
+    assert [name for name, one in forged.items() if is_call_fault_proof(one, GROUP)] == []
 
 
 @settings(max_examples=200, deadline=None)

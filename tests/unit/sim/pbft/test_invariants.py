@@ -2,6 +2,7 @@
 
 from msgspec.structs import replace
 
+from pbft_harness import HonestAreNotAccused
 from pbft_scripted import ScriptedValidators
 from torchbft.primitives.ids import Height, PeerId
 from torchbft.primitives.wire import encode
@@ -12,7 +13,6 @@ from torchbft.protocols.round.ledger.state import RoundMember
 from torchbft.sim.pbft.invariants import (
     CertificatesAreValid,
     HeightsInOrder,
-    HonestAreNotAccused,
     OneApplicationState,
     OneBlockPerHeight,
     OneVotePerSlot,
