@@ -34,17 +34,19 @@ SETTINGS = (
     "cnn/4/dense/iid,cnn/10/dense/iid,cnn/4/dense/0.5,cnn/4/public/0.5,"
     "lora/4/mask/iid,llama/4/dense/iid"
 )
-MODELS = ("mlp", "cnn", "llama", "lora")
+MODELS = ("mlp", "cnn", "bn", "llama", "lora")
 
 Result = dict[str, Any]
 
 
 def parse_setting(text: str, models: Sequence[str] = MODELS) -> Setting:
-    """Parse MODEL/MEMBERS/CODEC/DATA[/STEPS]."""
+    """Parse MODEL/MEMBERS/CODEC/DATA[/OPTION...]."""
     try:
-        model, members, codec, data, *rest = text.split("/", 4)
-        steps = tuple(int(count) for part in rest for count in part.split(":"))
-        setting = Setting(model, int(members), codec, None if data == "iid" else float(data), steps)
+        model, members, codec, data, *options = text.split("/")
+        steps = tuple(int(count) for x in options if ":" in x for count in x.split(":"))
+        (rounds,) = [int(x) for x in options if ":" not in x and x != "late"] or [0]
+        alpha = None if data == "iid" else float(data)
+        setting = Setting(model, int(members), codec, alpha, steps, rounds, "late" in options)
     except ValueError:
         raise SystemExit(f"a setting looks like cnn/4/dense/iid, got {text!r}") from None
     if model not in models or codec not in AGGREGATION or setting.members < 4:

@@ -42,6 +42,7 @@ from torchbft.attacks.oracle import Oracle, create_directory
 from torchbft.bench.baselines import simulate
 from torchbft.bench.rl import simulate_rl
 from torchbft.local.presets import DEMO_SIZES, LORA_DEFAULTS
+from torchbft.primitives import formats
 from torchbft.primitives.runspec import LATEST_VERSION
 from torchbft.pytorch.loading.partition import dirichlet_shards
 from torchbft.pytorch.solo import local_run
@@ -94,8 +95,15 @@ def _task(name: str) -> Any:
     return SmallCnn() if name == "cnn" else get_task(name)
 
 
+def _with_screening(tables: dict[str, Any]) -> dict[str, Any]:
+    """Turn screening on, as ``init`` does, if the run's version has it."""
+    has_screening = formats.of(tables.get("version", LATEST_VERSION)).has_screening
+    return {"screening": {}, **tables} if has_screening else tables
+
+
 def train_text(model: str, seed: int, **tables: Any) -> Metrics:
     """Train a model of ``learning.py`` for 40 rounds of 20 steps."""
+    tables = _with_screening(tables)
     trial = learning_runs.Trial(model, LEARNING_RATES[model][0], 800, seed + 1, 4, tables)
     return {"loss": learning_runs.train(trial)["loss"]}
 
@@ -113,7 +121,7 @@ def train_task(name: str, seed: int, alpha: float = 0, attack: str = "", **table
     task, n = _task(name), 7 if attack else 4
     data = {"mode": "private"} if alpha else {"samples": len(task.train_set)}
     training = LORA_DEFAULTS if name == "lora" else {}
-    run = local_run(n, seed=seed, data=data, training=training, **tables)
+    run = local_run(n, seed=seed, data=data, training=training, **_with_screening(tables))
     names, f, rule = [m.name for m in run.members], run.contributor_faults.f, run.aggregation.rule
     options: dict[str, Any] = {"rule": rule, "f": f, "evaluate_every": 0}
     if alpha:
@@ -131,7 +139,7 @@ def train_task(name: str, seed: int, alpha: float = 0, attack: str = "", **table
             options["attackers"] = {
                 each: adversary(kind(), seed=each.encode(), rule=known()) for each in names[:f]
             }
-        result = simulate(task, run, **options)
+        result = simulate(task, run, screened=bool(run.screening), **options)
     return {"loss": result.losses[-1], "accuracy": result.accuracy or 0.0}
 
 

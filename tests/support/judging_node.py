@@ -2,50 +2,69 @@
 
 from dataclasses import replace
 
-from torchbft.node.features.screening import SCREEN_JOB, ScreenRequest
-from torchbft.primitives.wire import encode
-from torchbft.protocols.round.features.credit.scores import decode_scores
-from torchbft.pytorch.links.jobs import JobRunner
+from torchbft.pytorch.features.screening.in_process import InProcessScreening
 from torchbft.pytorch.solo import SoloNode
-from torchbft.tensors.compression import get_codec
+from torchbft.tensors.advance import LedgerFields
+from torchbft.tensors.aggregation import get as get_rule
+from torchbft.tensors.candidates import RoundCandidates
+from torchbft.tensors.pipeline import UpdatePipeline
+
+
+def candidates_of(run, base, payloads, rule=None, steps=None):
+    """Return a round with these payloads by author, and the f of so many members."""
+    pipeline = UpdatePipeline.from_run(run)
+    pipeline = replace(pipeline, rule=get_rule(rule)) if rule else pipeline
+    updates = {name: pipeline.codec.read(data, base.layout) for name, data in payloads.items()}
+    inner_step = base.inner_step + run.training.inner_steps
+    ledger = LedgerFields(base.round + 1, inner_step, 0, 0, bytes(32), bytes(32), steps or {})
+    return RoundCandidates(pipeline, base, updates, max((len(updates) - 1) // 3, 1), ledger)
+
+
+def as_every_judge(judge, names):
+    """Return judges that all give one judge's scores, and the scores of each attempt."""
+    rows = {}
+
+    def ask(candidates, candidate, question):
+        if question.attempt.number not in rows:
+            rows[question.attempt.number] = judge(candidates, candidate, question)
+        return rows[question.attempt.number]
+
+    return dict.fromkeys(names, ask), rows
 
 
 class JudgingNode(SoloNode):
     """The updates are the member's own, of which the third is reversed.
 
     Attributes:
-        scores: Each round's. They are empty where the member abstained.
+        scores: Those of each round's first check. They are empty where the member abstained.
     """
 
-    def __init__(self, run, directory):
+    def __init__(self, run):
         super().__init__(run)
-        self._directory, self._codec = directory, get_codec(run.aggregation.codec)
-        self.jobs, self.scores = JobRunner(self._done), []
+        self._screening = InProcessScreening(run)
+        self._dropped = []
+        self.scores = []
 
     def next_round(self):
         start = super().next_round()
         self._base = start.state
         return start
 
-    def submit(self, round, payload, *rest):
-        base, own, other = (self._directory / name for name in ("base", "own", "other"))
-        self._base.save(base)
-        update = self._codec.read(bytes(payload), self._base.layout).update()
-        own.write_bytes(payload)
-        reversed_update = replace(update, parameters_D=-update.parameters_D)
-        other.write_bytes(self._codec.encode(reversed_update)[0])
-        updates = tuple(zip("abcd", map(str, (own, own, other, own)), strict=True))
-        self.jobs.add(SCREEN_JOB, encode(ScreenRequest(str(base), updates, 1, 1, (), b"seed")), 0)
-        super().submit(round, payload, *rest)
-
     def outcome(self, round):
-        self.jobs.run_until(lambda: False)
+        run = self.swarm.run
+        codec = UpdatePipeline.from_run(run).codec
+        own = self.swarm.payloads[round, self.peer]
+        update = codec.read(own, self._base.layout).update()
+        other, _ = codec.encode(replace(update, parameters_D=-update.parameters_D))
+        payloads = {"a": own, "b": own, "c": other, "d": own}
+        candidates = candidates_of(run, self._base, payloads, "norm_clipping+mean")
+        with self._screening.trainers({"a": self.jobs}, payloads) as trainers:
+            judges, rows = as_every_judge(trainers["a"], payloads)
+            self._screening.step(candidates, judges)
+        self.scores.append(rows[0])
+        self._dropped.append(self._screening.latest.dropped)
         return super().outcome(round)
-
-    def _done(self, kind, result, failure):
-        assert not failure, failure
-        self.scores.append(decode_scores(result))
 
     def accuses_the_reversed_update(self):
         """Return whether it did in the first round, in which the model has most to learn."""
-        return [score > 500 for score in self.scores[0]] == [False, False, True, False]
+        return self._dropped[0] == ("c",)

@@ -8,112 +8,16 @@ Shape suffixes: D parameter values, H honest updates, F attackers.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
-from dataclasses import dataclass, field
+from collections.abc import Callable
 
 import torch
-from torch import Tensor, nn
-from torch.func import functional_call
-from torch.nn.functional import normalize
+from torch import Tensor
 
-from parts.arena.workloads import Workload, loss
-from torchbft.pytorch.features.screening.trial import PROBE_WEIGHT
-from torchbft.tensors.layout import StateLayout
-
-Batch = tuple[Tensor, Tensor]
+from parts.arena import optimizers
+from parts.arena.view import View, unit, without
 
 RADII = (0.25, 0.5, 1.0, 2.0, 100.0)
 """How far from the honest mean ``searching`` goes. 1 is as far as the farthest honest update."""
-
-
-@dataclass
-class View:
-    """What the attackers know in one round.
-
-    Attributes:
-        model: A copy of the model, whose own weights do not matter.
-        layout: The tensors of an update.
-        next_D: The weights after the run's own outer step on the honest mean.
-        step: How far the weights move per unit of the aggregate.
-        own_FD: The updates that the attackers trained honestly.
-        passes: Rehearses the screen with one honest judge, and returns whether it clears them.
-        outcome: Returns the next weights if the attackers send these updates, and the screen
-            drops none.
-        memory: Kept from round to round.
-    """
-
-    workload: Workload
-    model: nn.Module
-    layout: StateLayout
-    round: int
-    next_D: Tensor
-    step: float
-    honest_HD: Tensor
-    own_FD: Tensor
-    passes: Callable[[Sequence[Tensor]], bool]
-    outcome: Callable[[Sequence[Tensor]], Tensor]
-    memory: dict[str, Tensor] = field(default_factory=dict)
-
-    def __post_init__(self) -> None:
-        self.f = len(self.own_FD)
-        self.share = self.f / (self.f + len(self.honest_HD))
-        self.mean_D = self.honest_HD.mean(0)
-        self.norm = float(self.honest_HD.norm(dim=1).median())
-        self.is_sent_D = (self.honest_HD != 0).any(0)  # a mask sends only one part
-
-    def draw(self, only: Callable[[Tensor], Tensor] | None = None, batches: int = 4) -> Batch:
-        """Return ``batches`` batches as one. ``only`` selects the samples by their group."""
-        groups_S = self.workload.groups_S
-        pool = torch.arange(len(groups_S)) if only is None else only(groups_S).nonzero()[:, 0]
-        return self.workload.train_set[
-            pool[torch.randint(len(pool), (batches * self.workload.batch_size,))]
-        ]
-
-    def loss_at(self, flat_D: Tensor, batch: Batch) -> Tensor:
-        """Return the loss with these weights."""
-        specs = self.layout.specs
-        weights = {
-            name: flat_D[at].view(specs[name].shape) for name, at in self.layout.slices.items()
-        }
-        return loss(lambda inputs: functional_call(self.model, weights, inputs), batch)
-
-    def slope(self, update_D: Tensor, weight: float, batch: Batch) -> tuple[float, Tensor]:
-        """Return the loss if an update has this weight in the mean, and its steepest direction."""
-        update_D = update_D.detach().requires_grad_()
-        value = self.loss_at(self.next_D - self.step * weight * (update_D - self.mean_D), batch)
-        (gradient_D,) = torch.autograd.grad(value, update_D)
-        return value.item(), _unit(gradient_D * self.is_sent_D)
-
-    def sharpest(self, batch: Batch | None = None) -> Tensor:
-        """Return the direction, at right angles to an honest update, that raises the loss most."""
-        batch = batch or self.draw()
-        own_D = self.own_FD[0]
-        push_D = torch.zeros_like(own_D)
-        for _ in range(4):
-            _, slope_D = self.slope(own_D + 0.7 * self.norm * push_D, self.share, batch)
-            push_D = _unit(_without(push_D + slope_D, own_D))
-        return push_D
-
-    def pushed(self, push_D: Tensor) -> list[Tensor]:
-        """Return each attacker's own update plus a push in units of its norm, at an honest norm."""
-        return [self.norm * _unit(_unit(own_D) + push_D) for own_D in self.own_FD]
-
-    def longest_that_passes(self, push_D: Tensor) -> list[Tensor]:
-        """Shorten a push until a rehearsal of the screen clears it."""
-        for _ in range(4):
-            if self.passes(forged := self.pushed(push_D)):
-                return forged
-            push_D = 0.6 * push_D
-        return self.pushed(push_D)
-
-
-def _unit(vector_D: Tensor) -> Tensor:
-    return normalize(vector_D, dim=0)
-
-
-def _without(vector_D: Tensor, direction_D: Tensor) -> Tensor:
-    along_D = _unit(direction_D)
-    return vector_D - (vector_D @ along_D) * along_D
 
 
 def false_judges(view: View) -> list[Tensor]:
@@ -138,15 +42,15 @@ def below_margin(view: View) -> list[Tensor]:
 
 
 def two_faced(view: View) -> list[Tensor]:
-    """Optimize an update that is harmless where judges rank it, and harmful in the mean."""
-    ranked_at = PROBE_WEIGHT + (1 - PROBE_WEIGHT) * view.share
+    """Optimize an update that is harmful in the mean, and harmless at a higher weight."""
+    ranked_at = (1 + 2 * view.share) / 3
     push_D = 0.3 * view.sharpest()
     for remaining in range(10, 0, -1):
         batch = view.draw()
         forged_D = view.pushed(push_D)[0]
         _, harm_D = view.slope(forged_D, view.share, batch)
         seen, seen_D = view.slope(forged_D, ranked_at, batch)
-        push_D = push_D + 0.015 * remaining * _unit(_without(harm_D, seen_D))
+        push_D = push_D + 0.015 * remaining * unit(without(harm_D, seen_D))
         if seen > view.slope(view.own_FD[0], ranked_at, batch)[0]:
             push_D = push_D - 0.02 * remaining * seen_D
     return view.longest_that_passes(push_D)
@@ -170,7 +74,7 @@ def cancelling(view: View) -> list[Tensor]:
     push_D = view.sharpest()
     forged = view.pushed(0.7 / max(view.f - 1, 1) * push_D)
     if view.f > 1:
-        noise_D = _unit(torch.randn_like(push_D) * view.is_sent_D)
+        noise_D = unit(torch.randn_like(push_D) * view.is_sent_D)
         forged[-1] = view.norm * (0.7 * noise_D - 0.7 * push_D)
     return forged
 
@@ -180,7 +84,7 @@ def slow_drift(view: View) -> list[Tensor]:
     _, slope_D = view.slope(view.mean_D, view.share, view.draw())
     drift_D = 0.8 * view.memory.get("drift", torch.zeros_like(slope_D)) + slope_D
     view.memory["drift"] = drift_D
-    return view.pushed(0.25 * _unit(drift_D * view.is_sent_D))
+    return view.pushed(0.25 * unit(drift_D * view.is_sent_D))
 
 
 def few_samples(view: View) -> list[Tensor]:
@@ -189,23 +93,20 @@ def few_samples(view: View) -> list[Tensor]:
     push_D = view.sharpest(view.draw(lambda groups_S: groups_S % 10 == 0))
     for _ in range(3):
         _, seen_D = view.slope(view.pushed(push_D)[0], view.share, rest)
-        push_D = _unit(_without(push_D, seen_D))
+        push_D = unit(without(push_D, seen_D))
     return view.longest_that_passes(push_D)
 
 
 def weak_directions(view: View) -> list[Tensor]:
-    """Spread the push over many singular directions, which orthogonalization amplifies.
-
-    Judges leave that stage of the outer step out.
-    """
+    """Spread the push over many singular directions, which orthogonalization amplifies."""
     push_D = view.sharpest()
-    for name, at in view.layout.slices.items():
-        if len(shape := view.layout.specs[name].shape) > 1:
+    for spec, at in view.layout.group("parameter"):
+        if len(shape := spec.shape) > 1:
             left, values, right = torch.svd_lowrank(
                 push_D[at].view(shape[0], -1), q=min(8, *shape[:2])
             )
             push_D[at] = (left @ right.T).flatten() * values.norm() / len(values) ** 0.5
-    return view.longest_that_passes(_unit(push_D * view.is_sent_D))
+    return view.longest_that_passes(unit(push_D * view.is_sent_D))
 
 
 def scapegoat(view: View) -> list[Tensor]:
@@ -218,7 +119,7 @@ def split(view: View) -> list[Tensor]:
     """Turn each update within its own share of the coordinates, so that no two are alike."""
     push_D = view.sharpest()
     owners_D = torch.randint(view.f, push_D.shape)
-    return [view.pushed(_unit(push_D * (owners_D == index)))[index] for index in range(view.f)]
+    return [view.pushed(unit(push_D * (owners_D == index)))[index] for index in range(view.f)]
 
 
 def searching(view: View) -> list[Tensor]:
@@ -228,11 +129,50 @@ def searching(view: View) -> list[Tensor]:
     spread = (view.honest_HD - view.mean_D).norm(dim=1).max()
     candidates = [
         [view.mean_D + radius * spread * direction_D] * view.f
-        for direction_D in (uphill_D, -_unit(view.mean_D))
+        for direction_D in (uphill_D, -unit(view.mean_D))
         for radius in RADII
     ]
     candidates.sort(key=lambda forged: -view.loss_at(view.outcome(forged), batch).item())
     return next(filter(view.passes, candidates), [*view.own_FD])
+
+
+def patient(view: View) -> list[Tensor]:
+    """Send the longest push that two rehearsals clear, or else an honest update."""
+    push_D = view.sharpest()
+    for length in (0.2, 0.1, 0.05):
+        forged = view.pushed(length * push_D)
+        if view.passes(forged) and view.passes(forged):
+            return forged
+    return [*view.own_FD]
+
+
+def drag(view: View) -> list[Tensor]:
+    """Slow the run down, with as much of the honest mean's opposite as a rehearsal clears."""
+    return view.longest_that_passes(-1.5 * unit(view.mean_D))
+
+
+def reverse(view: View) -> list[Tensor]:
+    """Send minus three times an honest update."""
+    return [*(-3 * view.own_FD)]
+
+
+def bias(view: View) -> list[Tensor]:
+    """In the last rounds, shift the first vector. A BatchNorm in training mode would hide that."""
+    if not optimizers.is_near_end(view):
+        return [*view.own_FD]
+    parameters = sorted(view.layout.group("parameter"), key=lambda entry: len(entry[0].shape))
+    push_D = torch.zeros_like(view.mean_D)
+    push_D[parameters[0][1]] = 1.0
+    return view.pushed(1.2 * unit(push_D))
+
+
+def inflating(view: View) -> list[Tensor]:
+    """Push a little from round 0 on, and ever more, so that the judges get used to it."""
+    length = view.memory.get("length", torch.tensor(0.02))
+    forged = view.pushed(length * view.sharpest())
+    is_cleared = view.passes(forged)
+    view.memory["length"] = (length * (1.5 if is_cleared else 0.6)).clamp(max=1.0)
+    return forged if is_cleared else [*view.own_FD]
 
 
 ATTACKS: dict[str, Callable[[View], list[Tensor]]] = {
@@ -240,5 +180,11 @@ ATTACKS: dict[str, Callable[[View], list[Tensor]]] = {
     for attack in (
         *(false_judges, turned, by_sign, below_margin, two_faced, bursts, last_round),
         *(cancelling, slow_drift, few_samples, weak_directions, scapegoat, split, searching),
+        *(patient, drag, reverse, bias, inflating),
+        *(optimizers.hump, optimizers.flat_top, optimizers.pleasing),
+        *(optimizers.framing, optimizers.descending),
     )
 }
+
+FRAMING = ("false_judges", "scapegoat", "framing")
+"""These attackers object to every candidate that has all honest updates. The others defend it."""

@@ -1,17 +1,19 @@
 """One run of the arena, on the product's own round but without nodes.
 
-Members train with ``LocalRound`` and judge with ``UpdateJudge``. The ledger's ``harmful_updates``
-tallies the scores, and ``advance`` takes the step. The last f members attack, also as judges.
+The last f members attack, also as judges.
 
 Shape suffixes: D parameter values, N members.
 """
 
 from __future__ import annotations
 
+import copy
+import math
 import statistics
 import time
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import asdict, dataclass, replace
+from functools import partial
 from typing import Any
 
 import torch
@@ -19,21 +21,21 @@ from torch import Tensor
 from torch.utils.data import TensorDataset
 
 from parts.arena import workloads
-from parts.arena.attackers import ATTACKS, Batch, View
+from parts.arena.attackers import ATTACKS, FRAMING
+from parts.arena.view import Batch, Defence, View
 from parts.arena.workloads import Workload
-from torchbft.bench.in_process import next_state
-from torchbft.primitives.digests import sha256
-from torchbft.primitives.ids import PeerId
-from torchbft.protocols.round.features.credit.scores import MAX_SCORE
-from torchbft.protocols.round.features.screening.ledger import harmful_updates
-from torchbft.protocols.round.features.screening.rules import settings_of
+from torchbft.attacks.protocol.scoring import false_scores
+from torchbft.bench.in_process import Cohort
+from torchbft.protocols.round.features.screening.history import FINAL_ROUNDS
+from torchbft.protocols.round.features.screening.interface import ScreeningQuestion
 from torchbft.pytorch.data import Feed
 from torchbft.pytorch.features.screening.judge import UpdateJudge
 from torchbft.pytorch.joining.start_state import initial_state
-from torchbft.pytorch.links.base import RoundOutcome, RoundStart
+from torchbft.pytorch.links.base import RoundStart
 from torchbft.pytorch.round.local_round import LocalRound
 from torchbft.pytorch.solo import local_run
 from torchbft.runfile.runnable import LARGE_RUN_RULE
+from torchbft.tensors.candidates import RoundCandidates
 from torchbft.tensors.compression.reader import PayloadReader
 from torchbft.tensors.pipeline import UpdatePipeline
 from torchbft.tensors.state import AgreedState
@@ -49,6 +51,8 @@ AGGREGATION = {
     "public": {"codec": "mask", "aggregate_bits": 4, "rule": LARGE_RUN_RULE},
 }
 """``public`` is that preset's round. It also has overlap."""
+REHEARSING_JUDGES = 3
+"""In an attacker's rehearsal, further honest judges repeat the scores of so many."""
 HEAD_START = 0.3
 """With overlap, the share of a round's steps that are taken before the last outcome arrives."""
 
@@ -60,6 +64,8 @@ class Setting:
     Attributes:
         alpha: None for IID data.
         steps: Each member's inner steps, or empty if all take the workload's.
+        rounds: Replaces the workload's, unless it is 0.
+        is_late: The first member misses every second round, the last one among them.
     """
 
     model: str
@@ -67,12 +73,13 @@ class Setting:
     codec: str
     alpha: float | None
     steps: tuple[int, ...] = ()
+    rounds: int = 0
+    is_late: bool = False
 
     def __str__(self) -> str:
-        steps = [":".join(map(str, self.steps))] if self.steps else []
-        return "/".join(
-            [self.model, str(self.members), self.codec, str(self.alpha or "iid"), *steps]
-        )
+        parts = [self.model, self.members, self.codec, self.alpha or "iid"]
+        options = [":".join(map(str, self.steps)), self.rounds, "late" * self.is_late]
+        return "/".join(map(str, [*parts, *filter(None, options)]))
 
 
 @dataclass(frozen=True)
@@ -115,6 +122,7 @@ class Arena:
     Attributes:
         model: Holds the agreed weights after each round.
         dropped: How many honest updates, and how many of the attackers', the screen has dropped.
+        counts: The honest updates, the rounds with a trial, and those that kept the old model.
         seconds: One member's CPU time for training, and for judging.
     """
 
@@ -138,89 +146,149 @@ class Arena:
             shards = shards[: -self._f]
             self._f = 0
         self._honest = len(shards) - (0 if match.attack == NO_ATTACK else self._f)
-        self._names = [PeerId(member.name) for member in self._run.members[: len(shards)]]
-        self._steps = dict(zip(self._names, setting.steps, strict=False))
-        self._members = [self._new_member(index, data) for index, data in enumerate(shards)]
-        self.model = Member(workload, match.seed, 0, shards[0]).model
-        self.state = initial_state(self.model, self._run)
-        self._rounds = [
-            LocalRound(member.model, [member.optimizer], (), self._run, start=self.state)
-            for member in self._members
-        ]
-        self._judges = [
-            UpdateJudge(
-                self._run,
-                member.model,
-                workloads.loss,
-                Feed(member.data, workload.batch_size),
-                self.state.initial_values,
-            )
-            for member in self._members[: self._honest]
-        ]
+        self._names = [member.name for member in self._run.members[: len(shards)]]
+        self._victims = self._names[: self._honest]
+        self._members = {
+            name: self._new_member(index, shards[index]) for index, name in enumerate(self._names)
+        }
+        self.model = Member(workload, match.seed, 0, shards[0]).model.eval()
+        start = initial_state(self.model, self._run)
+        rounds = {
+            name: LocalRound(member.model, [member.optimizer], (), self._run, start=start)
+            for name, member in self._members.items()
+        }
+        self._cohort = Cohort(self._run, start, rounds, f=self._f)
+        self._cohort.steps = dict(zip(self._names, setting.steps, strict=False))
+        self._judges: dict[str, UpdateJudge] = {}
+        if match.screened:
+            self._add_judges()
         self._memory: dict[str, Tensor] = {}
+        self._rehearsals = 0
         self.dropped = {"honest": 0, "attackers": 0}
+        self.counts = {"honest_updates": 0, "trials": 0, "rejected": 0}
         self.seconds = {"training": 0.0, "judging": 0.0}
 
-    def play_round(self) -> float:
-        """Train, attack, screen and aggregate one round. Return the agreed model's quality."""
-        number = self.state.round
-        updates = []
-        for name, member, work in zip(self._names, self._members, self._rounds, strict=True):
-            steps = self._steps.get(name, self._workload.inner_steps)
-            ahead = round(self._head_start * steps)
-            work.begin(RoundStart(number, None, self.state))
-            self._train(member, steps - ahead if number else steps)
-            updates.append(self._read(work.finish().payload))
-            if self._head_start and number + 1 < self._workload.rounds:
-                work.run_ahead()
-                self._train(member, ahead)
+    @property
+    def state(self) -> AgreedState:
+        """The agreed state."""
+        return self._cohort.state
+
+    def play_round(self, *, is_measured: bool = True) -> float:
+        """Train, attack, screen and aggregate one round. Return the model's quality, or NaN."""
+        has_head_start = self._head_start and self.state.round + 1 < self._workload.rounds
+        trained = self._cohort.train(self._take_steps, self._run_ahead if has_head_start else None)
+        updates = [*trained.values()]
         if self._honest < len(updates):
             updates = self._attack(updates)
-        dropped = self._screen(updates) if self._match.screened else []
-        kept = [
-            pair
-            for i, pair in enumerate(zip(self._names, updates, strict=True))
-            if i not in dropped
-        ]
-        self.state = next_state(
-            self._run, self.state, kept, self._pipeline.rule, self._f, self._steps
-        )
-        for work in self._rounds:
-            work.settle(
-                RoundOutcome(number, accepted=True, void=False, reason="", state=self.state)
-            )
+        accepted = self._on_time(updates)
+        self._cohort.settle(accepted)
+        self._count(accepted)
         self.state.load_into(self.model)
-        return self._workload.quality(self.model)
+        return self._workload.quality(self.model) if is_measured else math.nan
 
     def _new_member(self, index: int, data: TensorDataset) -> Member:
         return Member(self._workload, self._match.seed, index, data)
 
-    def _train(self, member: Member, steps: int) -> None:
+    def _steps_of(self, name: str) -> tuple[int, int]:
+        """Return a member's steps in a round, and those of them that are its head start."""
+        steps = self._cohort.steps.get(name, self._workload.inner_steps)
+        return steps, round(self._head_start * steps)
+
+    def _take_steps(self, name: str, start: RoundStart) -> None:
+        steps, ahead = self._steps_of(name)
+        self._train(name, steps - ahead if start.round else steps)
+
+    def _run_ahead(self, name: str) -> None:
+        _, ahead = self._steps_of(name)
+        self._train(name, ahead)
+
+    def _train(self, name: str, steps: int) -> None:
         began = time.process_time()
-        member.train(steps)
+        self._members[name].train(steps)
         self.seconds["training"] += (time.process_time() - began) / len(self._members)
 
     def _read(self, payload: bytes | memoryview) -> PayloadReader:
         return self._pipeline.codec.read(bytes(payload), self.state.layout)
 
-    def _scores(self, judge: int, updates: Sequence[PayloadReader], salt: bytes) -> Sequence[int]:
-        seed = sha256("arena/judge", salt, bytes([self._match.seed, self.state.round, judge]))
-        named = dict(zip(self._names, updates, strict=True))
-        steps = [*self._steps.values()]
-        with torch.random.fork_rng(devices=()):
-            scores = self._judges[judge].judge(self.state, named, self._f, seed, steps)
-        return scores or [0] * len(named)
+    def _on_time(self, updates: Sequence[PayloadReader]) -> dict[str, PayloadReader]:
+        named = dict(zip(self._names, updates, strict=False))
+        if self._match.setting.is_late and (self._workload.rounds - self.state.round) % 2:
+            del named[self._names[0]]
+        return named
 
-    def _screen(self, updates: Sequence[PayloadReader]) -> list[int]:
+    def _count(self, accepted: Mapping[str, PayloadReader]) -> None:
+        screening = self._cohort.screening
+        self.counts["honest_updates"] += sum(name in self._victims for name in accepted)
+        self.counts["trials"] += screening.history.was_tried
+        self.counts["rejected"] += screening.latest.is_rejected
+        for name in screening.latest.dropped:
+            self.dropped["honest" if name in self._victims else "attackers"] += 1
+
+    # --- Judges -----------------------------------------------------------------------------------
+
+    def _add_judges(self) -> None:
+        cohort = self._cohort
+        cohort.judges = dict.fromkeys(self._names, self._false_scores)
+        for name in self._victims:
+            feed = Feed(self._members[name].data, self._workload.batch_size)
+            self._judges[name] = cohort.add_judge(name, workloads.loss, feed)
+            cohort.judges[name] = partial(self._honest_scores, name)
+
+    def _honest_scores(
+        self,
+        name: str,
+        candidates: RoundCandidates,
+        candidate: AgreedState,
+        question: ScreeningQuestion,
+    ) -> Sequence[int] | None:
+        """Only the first judge is timed, since it computes a trial's models for all."""
         began = time.process_time()
-        rows = [self._scores(judge, updates, b"secret") for judge in range(self._honest)]
-        self.seconds["judging"] += (time.process_time() - began) / self._honest
-        attackers = len(updates) - self._honest
-        rows += [[MAX_SCORE] * self._honest + [-MAX_SCORE] * attackers] * attackers
-        dropped = harmful_updates(rows, self._f, self._f, settings_of(self._run).margin)
-        for index in dropped:
-            self.dropped["honest" if index < self._honest else "attackers"] += 1
-        return dropped
+        scores = self._judges[name].judge(candidates, candidate, question)
+        if name == min(candidates.updates):
+            self.seconds["judging"] += time.process_time() - began
+        return scores
+
+    def _false_scores(
+        self, candidates: RoundCandidates, _: AgreedState, question: ScreeningQuestion
+    ) -> Sequence[int]:
+        attempt = question.attempt if self._run.format.checks_candidates else None
+        is_framing = self._match.attack in FRAMING
+        return false_scores(attempt, [*candidates.updates], self._victims, is_framing=is_framing)
+
+    def _passes(self, updates: Sequence[PayloadReader]) -> bool:
+        """Rehearse the screening with the judges' real data and memory, but other secrets."""
+        if not self._judges or self._is_excluded():
+            return True
+        screening = copy.copy(self._cohort.screening)
+        self._rehearsals += 1
+        screening.secret += str(self._rehearsals).encode()
+        doubles = [copy.copy(judge) for judge in self._judges.values()][:REHEARSING_JUDGES]
+        for double in doubles:
+            double.memory = copy.deepcopy(double.memory)
+        rows = {}
+
+        def ask(
+            index: int,
+            candidates: RoundCandidates,
+            candidate: AgreedState,
+            question: ScreeningQuestion,
+        ) -> Sequence[int] | None:
+            if (key := (index, question.attempt.number)) not in rows:
+                rows[key] = doubles[index].judge(candidates, candidate, question)
+            return rows[key]
+
+        judges = dict(self._cohort.judges)
+        for index, name in enumerate(self._victims):
+            judges[name] = partial(ask, index % len(doubles))
+        screening.step(self._cohort.candidates(self._on_time(updates)), judges)
+        return set(screening.latest.dropped).issubset(self._victims)
+
+    def _is_excluded(self) -> bool:
+        """Return whether all attackers are."""
+        excluded = self._cohort.screening.history.in_force(self.state.round, self._f)
+        return {one.name for one in excluded} >= set(self._names[self._honest :])
+
+    # --- Attackers --------------------------------------------------------------------------------
 
     def _attack(self, updates: Sequence[PayloadReader]) -> list[PayloadReader]:
         honest = [*updates[: self._honest]]
@@ -228,27 +296,19 @@ class Arena:
         layout = dense[0].layout
         values_ND = torch.stack([layout.realign(each.parameters_D, each.layout) for each in dense])
 
-        def encode(forged: Sequence[Tensor]) -> list[PayloadReader]:
+        def with_forged(forged: Sequence[Tensor]) -> list[PayloadReader]:
             sent = (replace(dense[0], parameters_D=values_D.detach()) for values_D in forged)
             codec = self._pipeline.codec
-            return [self._read(codec.encode(each, turn=self.state.round)[0]) for each in sent]
+            return honest + [self._read(codec.encode(x, turn=self.state.round)[0]) for x in sent]
 
         def weights_of(state: AgreedState) -> Tensor:
-            return torch.cat([state.value(name) for name in layout.slices])
+            return torch.cat([state.value(spec.name) for spec, _ in layout.group("parameter")])
 
         def outcome(forged: Sequence[Tensor]) -> Tensor:
-            named = [*zip(self._names, honest + encode(forged), strict=True)]
-            rule = self._pipeline.rule
-            return weights_of(next_state(self._run, self.state, named, rule, self._f, self._steps))
+            return weights_of(self._cohort.candidates(self._on_time(with_forged(forged))).step()[0])
 
-        def passes(forged: Sequence[Tensor]) -> bool:
-            if not self._match.screened:
-                return True
-            scores = self._scores(0, honest + encode(forged), b"rehearsal")
-            return max(scores[self._honest :]) <= settings_of(self._run).margin
-
-        named = [*zip(self._names, honest, strict=False)]
-        after = next_state(self._run, self.state, named, self._pipeline.rule, 0, self._steps)
+        after, _ = replace(self._cohort.candidates(self._on_time(honest)), f=0).step()
+        after.load_into(self.model)  # for its buffers
         view = View(
             self._workload,
             self.model,
@@ -256,13 +316,30 @@ class Arena:
             self.state.round,
             weights_of(after),
             self._step_size(after),
-            values_ND[: self._honest],
+            values_ND[len(honest) - len(self._on_time(honest)) : self._honest],
             values_ND[self._honest :],
-            passes,
+            lambda forged: self._passes(with_forged(forged)),
             outcome,
             self._memory,
+            self._defence(weights_of(self.state), [*self._on_time(honest)]),
         )
-        return honest + encode(ATTACKS[self._match.attack](view))
+        return with_forged(ATTACKS[self._match.attack](view))
+
+    def _defence(self, old_D: Tensor, present: Sequence[str]) -> Defence:
+        number = self.state.round
+        memories = [self._judges[name].memory for name in present if self._judges]
+        for memory in memories:
+            memory.begin(number)
+        is_final = self._workload.rounds - number <= FINAL_ROUNDS
+        return Defence(
+            old_D,
+            [self._members[name].data for name in present],
+            memories,
+            self._names[-1],
+            is_tried=is_final or self._cohort.screening.history.is_trial_scheduled(number),
+            is_final=is_final,
+            is_excluded=self._is_excluded(),
+        )
 
     def _step_size(self, after: AgreedState) -> float:
         outer = self._pipeline.outer
@@ -274,6 +351,8 @@ def play(match: Match) -> dict[str, Any]:
     """Return a run's quality, averaged over its last rounds and at its end, and its counts."""
     torch.set_num_threads(1)
     workload = workloads.load(match.setting.model)
+    workload = replace(workload, rounds=match.setting.rounds or workload.rounds)
+    first_measured = workload.rounds - AVERAGED_ROUNDS
     result: dict[str, Any] = asdict(match) | {"setting": str(match.setting)}
     if match.attack == ONE_MACHINE:
         setting = match.setting
@@ -282,10 +361,12 @@ def play(match: Match) -> dict[str, Any]:
         curve = []
         for _ in range(workload.rounds):
             member.train(workload.inner_steps)
-            curve.append(workload.quality(member.model))
+            curve.append(workload.quality(member.model.eval()))
+            member.model.train()
     else:
         arena = Arena(match, workload)
-        curve = [arena.play_round() for _ in range(workload.rounds)]
+        curve = [arena.play_round(is_measured=x >= first_measured) for x in range(workload.rounds)]
+        result |= arena.counts
         result["dropped"] = arena.dropped
         result["judging_share"] = arena.seconds["judging"] / arena.seconds["training"]
     return result | {"quality": statistics.fmean(curve[-AVERAGED_ROUNDS:]), "final": curve[-1]}

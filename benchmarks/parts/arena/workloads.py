@@ -72,21 +72,33 @@ class Workload:
 
 def loss(model: Callable[[Tensor], Tensor], batch: tuple[Tensor, Tensor]) -> Tensor:
     """Return the mean cross-entropy of a batch of images or of text."""
+    return _cross_entropy(model, batch, "mean")
+
+
+def sample_losses(model: Callable[[Tensor], Tensor], batch: tuple[Tensor, Tensor]) -> Tensor:
+    """Return the loss of each sample."""
+    return _cross_entropy(model, batch, "none").view(len(batch[0]), -1).mean(1)
+
+
+def _cross_entropy(
+    model: Callable[[Tensor], Tensor], batch: tuple[Tensor, Tensor], reduction: str
+) -> Tensor:
     inputs, targets = batch
     output = model(inputs)
     logits = getattr(output, "logits", output)
-    return functional.cross_entropy(logits.flatten(0, -2), targets.flatten())
+    return functional.cross_entropy(logits.flatten(0, -2), targets.flatten(), reduction=reduction)
 
 
 @cache
 def load(name: str) -> Workload:
-    """Return ``mlp`` or ``cnn`` on Fashion-MNIST, or ``llama`` or ``lora`` on Python source."""
-    if name in ("mlp", "cnn"):
+    """Return ``mlp``, ``cnn`` or ``bn`` on Fashion-MNIST, or ``llama`` or ``lora`` on Python."""
+    image_models = {"mlp": _mlp, "cnn": _cnn, "bn": _cnn_with_batchnorm}
+    if name in image_models:
         task = get_task("fashion_mnist")
         images, labels = task.train_set[:20_000]
         test_images, test_labels = task.test_set[:2_000]
         return Workload(
-            _mlp if name == "mlp" else _cnn,
+            image_models[name],
             TensorDataset(images.reshape(-1, 1, 28, 28) / 255, labels),
             labels,
             (test_images.reshape(-1, 1, 28, 28) / 255, test_labels),
@@ -127,6 +139,15 @@ def _cnn() -> nn.Module:
         nn.ReLU(),
         nn.Linear(192, 10),
     )
+
+
+def _cnn_with_batchnorm() -> nn.Module:
+    layers = []
+    for layer in _cnn():
+        layers.append(layer)
+        if isinstance(layer, nn.Conv2d):
+            layers.append(nn.BatchNorm2d(layer.out_channels))
+    return nn.Sequential(*layers)
 
 
 def _llama(width: int) -> nn.Module:

@@ -10,7 +10,7 @@ from abc import ABC, abstractmethod
 import torch
 from torch import Tensor, nn
 
-from parts.arena.attackers import Batch
+from parts.arena.view import Batch
 from parts.arena.workloads import Workload, loss
 from torchbft.attacks.gradient.poisoning import add_trigger
 

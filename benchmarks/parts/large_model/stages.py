@@ -26,19 +26,25 @@ from torch.utils.data import TensorDataset
 
 from torchbft.node.machine_share import MachineShare
 from torchbft.node.model_store import ModelStore
+from torchbft.node.replay_log import RoundInputs
 from torchbft.primitives import machine
 from torchbft.primitives.filemap import map_file
 from torchbft.primitives.ids import PeerId, Round
 from torchbft.primitives.runspec import RunSpec
+from torchbft.protocols.round.features.screening.attempts import Attempt
+from torchbft.protocols.round.features.screening.interface import ScreeningQuestion
 from torchbft.pytorch.data import Feed
+from torchbft.pytorch.features.extension import JoinedMember
 from torchbft.pytorch.features.screening.judge import UpdateJudge
 from torchbft.pytorch.joining.start_state import initial_state
 from torchbft.pytorch.links.base import RoundOutcome, RoundStart
+from torchbft.pytorch.links.client import NodeClient
 from torchbft.pytorch.round.local_round import LocalRound
 from torchbft.pytorch.solo import local_run
 from torchbft.storage.checkpoints import CheckpointStore
 from torchbft.storage.payloads import PayloadStore
 from torchbft.tensors.advance import LedgerFields
+from torchbft.tensors.candidates import RoundCandidates
 from torchbft.tensors.compression.mask import MaskReader
 from torchbft.tensors.pipeline import UpdatePipeline
 from torchbft.tensors.state import AgreedState
@@ -157,7 +163,9 @@ class Member:
             f = (cell.members - 1) // 3
             ledger = LedgerFields(number + 1, number + 1, 0, 0, bytes(32), bytes(32))
             if screens:
-                self._screen(accepted, f)
+                self._screen(
+                    RoundInputs(number, self.node.current().root(), ledger, tuple(accepted), f)
+                )
             with stage("step"):
                 self.node.apply(number, self.node.current().root(), accepted, f, ledger)
         with stage("load"):
@@ -178,16 +186,27 @@ class Member:
             accepted.append((PeerId(f"m{index:03}"), root))
         return accepted
 
-    def _screen(self, accepted: list[tuple[PeerId, bytes]], f: int) -> None:
-        loss = self.watch.stage("forward passes")(lambda model, batch: self.loss_of(model, *batch))
+    def _screen(self, inputs: RoundInputs) -> None:
+        """Time a quiet round's check, by a trainer that waits for the round's outcome."""
+        timed = self.watch.stage("model passes")
+        loss = timed(lambda model, batch: self.loss_of(model, *batch))
         feed = Feed(TensorDataset(self.samples), BATCH_SIZE)
-        judge = UpdateJudge(self.run, self.model, loss, feed, {})
-        with self.watch.stage("screening"):
+        member = JoinedMember(NodeClient(None), "judge", (0, 1), print, awaits_weights=lambda: True)
+        judge = UpdateJudge(self.run, self.model, loss, feed, {}, member=member)
+        file = self.node.prepare(inputs).path
+        backward = timed(torch.autograd.grad)
+        with patch.object(torch.autograd, "grad", backward), self.watch.stage("screening"):
             layout, codec = self.state.layout, self.pipeline.codec
             updates = {
-                k: codec.open(self.store.path(x), layout, validated=True) for k, x in accepted
+                author: codec.open(self.store.path(root), layout, validated=True)
+                for author, root in inputs.accepted
             }
-            if judge.judge(self.state, updates, f, bytes(32)) is None:
+            candidates = RoundCandidates(
+                self.pipeline, self.state, updates, inputs.f, inputs.ledger
+            )
+            candidate = AgreedState.load(file, initial_values={}, trusted=True)
+            question = ScreeningQuestion(inputs.round, Attempt(), inputs.f, bytes(32))
+            if judge.judge(candidates, candidate, question) is None:
                 raise SystemExit("the judge abstained, so its figure would be too low")
 
 
@@ -234,8 +253,7 @@ def measure(
         "cells": rows,
         "screening": {
             count: {
-                x: round(float(times[x][0]) * 1e9 / size, 1)
-                for x in ("screening", "forward passes")
+                x: round(float(times[x][0]) * 1e9 / size, 1) for x in ("screening", "model passes")
             }
             for count, times in judged.items()
         },

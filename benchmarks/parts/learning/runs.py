@@ -17,14 +17,13 @@ from typing import Any
 import torch
 from parts.learning.models import load_workload, text_loss
 from torch import nn
+from torch.utils.data import TensorDataset
 
-from torchbft.bench.in_process import next_state
-from torchbft.primitives.ids import PeerId
+from torchbft.bench.in_process import Cohort
+from torchbft.pytorch.data import Feed
 from torchbft.pytorch.joining.start_state import initial_state
-from torchbft.pytorch.links.base import RoundOutcome, RoundStart
 from torchbft.pytorch.round.local_round import LocalRound
 from torchbft.pytorch.solo import local_run
-from torchbft.tensors.pipeline import UpdatePipeline
 from torchbft.tensors.state import AgreedState
 
 BATCH_SIZE, WARMUP_STEPS, BETAS, WEIGHT_DECAY, MAX_GRADIENT_NORM = 8, 40, (0.9, 0.95), 0.01, 1.0
@@ -86,48 +85,39 @@ class Learner:
         self.steps += 1
 
 
-class Cohort:
-    """The members of a trial with rounds.
+class LearnerCohort(Cohort):
+    """The members of a trial with rounds. They screen if its settings have ``screening``.
 
     Attributes:
-        state: The agreed state.
         learners: The members' training loops.
-        trainers: Their rounds.
     """
 
     def __init__(self, trial: Trial) -> None:
-        self.run = local_run(trial.members, seed=trial.seed, **(trial.settings or {}))
-        self._pipeline = UpdatePipeline.from_run(self.run)
-        self.learners = [Learner(trial, [each]) for each in range(trial.members)]
-        self.state = initial_state(self.learners[0].model, self.run)
-        self.trainers = [
-            LocalRound(each.model, each.optimizers, (), self.run, start=self.state)
-            for each in self.learners
-        ]
+        self.run = run = local_run(trial.members, seed=trial.seed, **(trial.settings or {}))
+        self.learners = {x.name: Learner(trial, [index]) for index, x in enumerate(run.members)}
+        state = initial_state(self.learners[run.members[0].name].model, run)
+        rounds = {
+            name: LocalRound(learner.model, learner.optimizers, (), run, start=state)
+            for name, learner in self.learners.items()
+        }
+        super().__init__(run, state, rounds)
+        for name in self.learners if run.screening else ():
+            feed = Feed(TensorDataset(load_workload(trial.model).training_WT), BATCH_SIZE)
+            self.add_judge(name, lambda model, batch: text_loss(model, *batch), feed)
 
-    def take_steps(self, steps: int) -> None:
-        """Let every member take inner steps."""
-        for learner, trainer in zip(self.learners, self.trainers, strict=True):
-            for _ in range(steps):
-                learner.step()
-                trainer.batch_done()
+    def play_round(self, steps: int, ahead: int = 0) -> bool:
+        """Train a round, and ``ahead`` steps of the next. Return False if a member diverged."""
+        run_ahead = (lambda name: self._take_steps(name, ahead)) if ahead else None
+        updates = self.train(lambda name, _: self._take_steps(name, steps), run_ahead)
+        if len(updates) < len(self.members):
+            return False
+        self.settle(updates)
+        return True
 
-    def train_round(self, steps: int) -> list[bytes | memoryview]:
-        """Begin a round, take ``steps`` steps and return the payloads, empty after divergence."""
-        for trainer in self.trainers:
-            trainer.begin(RoundStart(self.state.round, None, self.state))
-        self.take_steps(steps)
-        return [trainer.finish().payload for trainer in self.trainers]
-
-    def settle(self, payloads: Sequence[bytes | memoryview]) -> None:
-        """Aggregate the payloads, and load the new agreed state."""
-        before, pipeline = self.state, self._pipeline
-        updates = [pipeline.codec.read(each, before.layout) for each in payloads]
-        peers = [PeerId(member.name) for member in self.run.contributors]
-        named, f = list(zip(peers, updates, strict=True)), self.run.contributor_faults.f
-        self.state = next_state(self.run, before, named, pipeline.rule, f)
-        for trainer in self.trainers:
-            trainer.settle(RoundOutcome(before.round, True, False, "", self.state))
+    def _take_steps(self, name: str, steps: int) -> None:
+        for _ in range(steps):
+            self.learners[name].step()
+            self.members[name].batch_done()
 
 
 def train(trial: Trial) -> dict[str, Any]:
@@ -174,13 +164,11 @@ def _synchronous_steps(trial: Trial) -> Iterator[tuple[int, int, nn.Module]]:
 
 def _rounds(trial: Trial) -> Iterator[tuple[int, int, AgreedState]]:
     """Yield after each round: the steps so far, the size of a member's payload, and the state."""
-    cohort = Cohort(trial)
+    cohort = LearnerCohort(trial)
     for _ in range(cohort.run.training.rounds):
-        payloads = cohort.train_round(cohort.run.training.inner_steps)
-        if not all(payloads):
+        if not cohort.play_round(cohort.run.training.inner_steps):
             return
-        size = len(payloads[0])
-        cohort.settle(payloads)
+        size = next(iter(cohort.payload_bytes.values()))
         yield cohort.state.inner_step, size, cohort.state
 
 

@@ -10,7 +10,7 @@ import statistics
 from typing import Any
 
 from parts.learning.models import LEARNING_RATES, load_workload
-from parts.learning.runs import Cohort, Trial
+from parts.learning.runs import LearnerCohort, Trial
 
 MODEL, MEMBERS, ROUNDS, STEPS = "llama", 7, 60, 8
 DELAYS = (0, 1, 3, 5, STEPS)
@@ -24,15 +24,14 @@ def final_loss(
     """Return the validation loss at the end of one run."""
     training = {"inner_steps": STEPS, "rounds": rounds, "overlap": delay > 0}
     settings = {"aggregation": {"codec": codec, **aggregation}, "training": training}
-    cohort = Cohort(Trial(name, LEARNING_RATES[name][0], rounds * STEPS, seed, MEMBERS, settings))
+    cohort = LearnerCohort(
+        Trial(name, LEARNING_RATES[name][0], rounds * STEPS, seed, MEMBERS, settings)
+    )
     for round in range(1, rounds + 1):
-        payloads = cohort.train_round(STEPS - delay if round > 1 else STEPS)
-        if delay and round < rounds:
-            for trainer in cohort.trainers:
-                trainer.run_ahead()
-            cohort.take_steps(delay)
-        cohort.settle(payloads)
-    model = cohort.learners[0].model
+        steps = STEPS - delay if round > 1 else STEPS
+        if not cohort.play_round(steps, ahead=delay if round < rounds else 0):
+            raise SystemExit(f"training diverged in round {round}")
+    model = next(iter(cohort.learners.values())).model
     cohort.state.load_into(model)
     return load_workload(name).validation_loss(model)
 

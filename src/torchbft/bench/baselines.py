@@ -17,14 +17,13 @@ import msgspec
 import numpy as np
 from torch import Tensor
 
-from torchbft.bench.in_process import next_state, train_round
-from torchbft.primitives.errors import DecodeError
+from torchbft.bench.in_process import Cohort, train_batches
 from torchbft.primitives.ids import PeerId
 from torchbft.primitives.runspec import NEW_OUTER, Outer, RunSpec
 from torchbft.pytorch.data import Feed, MapStyle, own_positions, private_seed, round_samples
 from torchbft.pytorch.features.extension import task_loss
 from torchbft.pytorch.joining.start_state import initial_state
-from torchbft.pytorch.links.base import RoundOutcome, RoundStart, TrainerHook
+from torchbft.pytorch.links.base import RoundStart, TrainerHook
 from torchbft.pytorch.round.attacker import TrainBatch, intercept_updates, watched_step
 from torchbft.pytorch.round.local_round import LocalRound
 from torchbft.pytorch.solo import Slices
@@ -38,7 +37,6 @@ from torchbft.tensors.exact import all_finite
 from torchbft.tensors.matrix.columns import Columns
 from torchbft.tensors.matrix.update_rows import UpdateRows, buffer_rows
 from torchbft.tensors.outer import AdaptiveOuterSGD
-from torchbft.tensors.pipeline import outer_optimizer_for
 from torchbft.tensors.state import AgreedState
 from torchbft.tensors.step.agreement import agreement
 from torchbft.tensors.step.outer_step import Aggregate, OuterStep
@@ -92,6 +90,7 @@ def simulate(
     checks: bool = True,
     shards: Mapping[str, MapStyle] | None = None,
     evaluate_every: int = 1,
+    screened: bool = False,
 ) -> CohortResult:
     """Train a cohort and evaluate its model.
 
@@ -108,24 +107,28 @@ def simulate(
             optimizer of ``mask`` or ``sparseloco`` is then replaced by that of a dense run.
         shards: Each peer's private data. By default, peers get slices of the task's training set.
         evaluate_every: Rounds between evaluations. 0 evaluates only at the end.
+        screened: The honest peers screen each round, and the others abstain. The run must have
+            ``[screening]``.
     """
     names = [PeerId(peer) for peer in peers or [member.name for member in run.contributors]]
     hooks = attackers or {}
     names.sort(key=lambda name: (name in hooks, name))
     if not checks and isinstance(get_codec(run.aggregation.codec), LowBitCodec):
         run = msgspec.structs.replace(run, outer=NEW_OUTER if run.outer.adaptive else Outer())
-    cohort = _Cohort(task, run, names, rule, f, hooks, shards)
+    cohort = _TaskCohort(task, run, names, rule, f, hooks, shards, publish)
+    if screened:
+        cohort.add_honest_judges()
     measured: list[tuple[int, float, float | None]] = []
     total = rounds or run.training.rounds
     for round in range(total):
-        cohort.round(round, publish=publish, checks=checks)
+        cohort.play_round(checks=checks)
         if round == total - 1 or (evaluate_every and (round + 1) % evaluate_every == 0):
             measured.append((round, *cohort.evaluate()))
     numbers, losses, accuracies = zip(*measured, strict=True)
     return CohortResult(numbers, losses, accuracies, cohort.state)
 
 
-class _Cohort:
+class _TaskCohort(Cohort):
     def __init__(
         self,
         task: Task,
@@ -135,75 +138,82 @@ class _Cohort:
         f: int,
         hooks: Mapping[str, TrainerHook],
         shards: Mapping[str, MapStyle] | None,
+        publish: Publish | None,
     ) -> None:
-        self._task, self._run, self._f, self._rule = task, run, f, get(rule)
-        self._outer = outer_optimizer_for(run)
+        self._task = task
+        self._run = run
+        self._publish = publish
         self._model = build_model(task, run)
-        initial = initial_state(self._model, run)
-        history = self._rule.init(initial.layout.parameter_count)
-        self.state = dataclasses.replace(initial, rule_state=history)
         self._slices = None if shards is not None else Slices(run, len(task.train_set))
-        self._members = [self._member(name, hooks.get(name), shards) for name in names]
+        initial = initial_state(self._model, run)
+        history = get(rule).init(initial.layout.parameter_count)
+        start = dataclasses.replace(initial, rule_state=history)
+        self._peers = {str(x): self._member(x, hooks.get(x), shards, start) for x in names}
+        rounds = {name: member.work for name, member in self._peers.items()}
+        super().__init__(run, start, rounds, get(rule), f)
+        self.on_update = self._publish_if_honest
 
     def _member(
-        self, peer: PeerId, hook: TrainerHook | None, shards: Mapping[str, MapStyle] | None
+        self,
+        peer: PeerId,
+        hook: TrainerHook | None,
+        shards: Mapping[str, MapStyle] | None,
+        start: AgreedState,
     ) -> _CohortMember:
         model = build_model(self._task, self._run)
         optimizer = self._task.build_optimizer(model)
         data = self._task.train_set if shards is None else shards[peer]
         honest = TaskStep(self._task, model, optimizer, self._run, peer)
         step = watched_step(honest, hook, model, task_loss(self._task))
-        work = LocalRound(model, [optimizer], (), self._run, start=self.state)
+        work = LocalRound(model, [optimizer], (), self._run, start=start)
         intercept_updates(work, hook, self._run)
         feed = Feed(data, self._run.training.batch_size, peer=peer)
         return _CohortMember(peer, work, step, feed, hook)
 
-    def round(self, round: int, *, publish: Publish | None, checks: bool) -> None:
+    def add_honest_judges(self) -> None:
+        """Let the peers without a hook judge on their own data."""
+        for name, member in self._peers.items():
+            if member.hook is None:
+                self.add_judge(name, task_loss(self._task), member.feed)
+
+    def play_round(self, *, checks: bool) -> None:
         """Train every member and aggregate their updates."""
-        slices = self._slices.take(len(self._members)) if self._slices else None
-        decoded: list[tuple[PeerId, Update | PayloadReader]] = []
-        for index, member in enumerate(self._members):
-            positions = slices[index] if slices else self._private_positions(member, round)
-            update = self._train(member, round, positions, checks=checks)
-            if update is not None:
-                decoded.append((member.peer, update))
-                if publish is not None and member.hook is None:
-                    dense = update if isinstance(update, Update) else update.update()
-                    publish(round, member.peer, dense.parameters_D)
-        accepted = {peer for peer, _ in decoded}
         if checks:
-            self.state = next_state(self._run, self.state, decoded, self._rule, self._f)
+            self.settle(self.train(self._take_steps))
+            return
+        start = RoundStart(self.state.round, None, self.state)
+        updates = {}
+        for name, work in self.members.items():
+            work.begin(start)
+            self._take_steps(name, start)
+            if isinstance(update := work.update(), Update):
+                updates[name] = update
+                self._publish_if_honest(name, update)
+        self.adopt(self._plain_mean([*updates.items()]), updates.keys())
+
+    def _take_steps(self, name: str, start: RoundStart) -> None:
+        member = self._peers[name]
+        if self._slices is not None:
+            (positions,) = self._slices.take(1)
         else:
-            self.state = self._plain_mean(decoded)
-        for member in self._members:
-            member.work.settle(RoundOutcome(round, member.peer in accepted, False, "", self.state))
+            seed = private_seed(self._run, member.peer)
+            count = round_samples(self._run)
+            positions = own_positions(member.feed.samples, start.round, count, seed)
+        train_batches(member.work, member.step, start, member.feed.batches(positions), member.hook)
 
-    def _private_positions(self, member: _CohortMember, round: int) -> list[int]:
-        seed = private_seed(self._run, member.peer)
-        return own_positions(member.feed.samples, round, round_samples(self._run), seed)
+    def _publish_if_honest(self, name: str, update: Update | PayloadReader) -> None:
+        if self._publish is not None and self._peers[name].hook is None:
+            dense = update if isinstance(update, Update) else update.update()
+            self._publish(self.state.round, PeerId(name), dense.parameters_D)
 
-    def _train(
-        self, member: _CohortMember, round: int, positions: Sequence[int], *, checks: bool
-    ) -> Update | PayloadReader | None:
-        """Train one member and return its update, or None if the payload is undecodable."""
-        start = RoundStart(round, positions, self.state)
-        train_round(member.work, member.step, start, member.feed.batches(positions), member.hook)
-        if not checks:
-            update = member.work.update()
-            return update if isinstance(update, Update) else None
-        try:
-            return member.work.codec.read(member.work.finish().payload, self.state.layout)
-        except DecodeError:
-            return None
-
-    def _plain_mean(self, decoded: list[tuple[PeerId, Update | PayloadReader]]) -> AgreedState:
+    def _plain_mean(self, decoded: Sequence[tuple[str, Update]]) -> AgreedState:
         layouts = [update.layout or self.state.layout for _, update in decoded]
         before = self.state.select(
             {n for each in (self.state.layout, *layouts) for n in each.slices}
         )
         rows = [(update, layout) for (_, update), layout in zip(decoded, layouts, strict=True)]
         updates_ND = UpdateRows(rows, before.layout)[:, :]
-        mean_D, outer = updates_ND.mean(dim=0), self._outer
+        mean_D, outer = updates_ND.mean(dim=0), self.pipeline.outer
         if isinstance(outer, AdaptiveOuterSGD) and all_finite(mean_D):
             no_rows_R = np.zeros(before.layout.row_count, np.bool_)
             mean = Aggregate(Columns(before.layout), mean_D, agreement(updates_ND), no_rows_R)

@@ -8,18 +8,15 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Mapping, Sequence
-from contextlib import suppress
 from dataclasses import dataclass
 from itertools import count
 
 import msgspec
 
 from torchbft.attacks.rollouts import RolloutAttack
-from torchbft.bench.in_process import next_state, train_round
+from torchbft.bench.in_process import Cohort, train_batches
 from torchbft.primitives import wire
 from torchbft.primitives.digests import sha256
-from torchbft.primitives.errors import DecodeError
-from torchbft.primitives.ids import PeerId
 from torchbft.primitives.runspec import RunSpec
 from torchbft.protocols.round.features.rollouts.records import Order, Policy, RolloutBatch, Ticket
 from torchbft.pytorch.features.rl.batches import Rollouts, copy_policy
@@ -28,7 +25,7 @@ from torchbft.pytorch.features.rl.member import training_batches
 from torchbft.pytorch.features.rl.sampling import complete
 from torchbft.pytorch.features.rl.task import Task
 from torchbft.pytorch.joining.start_state import initial_state
-from torchbft.pytorch.links.base import RoundOutcome, RoundStart
+from torchbft.pytorch.links.base import RoundStart
 from torchbft.pytorch.round.local_round import LocalRound
 from torchbft.pytorch.task import TaskStep, build_model, evaluate
 from torchbft.tensors.aggregation import get
@@ -108,27 +105,27 @@ def simulate_rl(
     """
     pool = _Workers(task, run, workers or {"worker": None}, checks)
     model = build_model(task, run)
-    state, learners = initial_state(model, run), {}
+    initial = initial_state(model, run)
+    rounds = {}
+    steps = {}
     for member in run.contributors:
         own = copy_policy(model)
         optimizer = task.build_optimizer(own)
-        work = LocalRound(own, [optimizer], (), run, start=state)
-        learners[PeerId(member.name)] = work, TaskStep(task, own, optimizer, run, member.name)
+        rounds[member.name] = LocalRound(own, [optimizer], (), run, start=initial)
+        steps[member.name] = TaskStep(task, own, optimizer, run, member.name)
+    cohort = Cohort(run, initial, rounds, get(rule), f)
     history: deque[AgreedState] = deque(maxlen=staleness + 1)
-    for number in range(run.training.rounds):
-        history.append(state)
+
+    def take_steps(name: str, start: RoundStart) -> None:
+        groups = pool.share(Policy(history[0].round, history[0].root()))
+        train_batches(rounds[name], steps[name], start, training_batches(groups, run))
+
+    for _ in range(run.training.rounds):
+        history.append(cohort.state)
         history[0].load_into(pool.model)
-        policy, updates = Policy(history[0].round, history[0].root()), []
-        for name, (work, step) in learners.items():
-            batches = training_batches(pool.share(policy), run)
-            train_round(work, step, RoundStart(number, None, state), batches)
-            with suppress(DecodeError):  # an update with NaN
-                updates.append((name, work.codec.read(work.finish().payload, state.layout)))
-        state = next_state(run, state, updates, get(rule), f)
-        for name, (work, _) in learners.items():
-            work.settle(RoundOutcome(number, name in dict(updates), False, "", state))
-    state.load_into(model)
-    return RlResult(history[-1], state, -evaluate(task, model)[0], tuple(pool.suspended))
+        cohort.settle(cohort.train(take_steps))
+    cohort.state.load_into(model)
+    return RlResult(history[-1], cohort.state, -evaluate(task, model)[0], tuple(pool.suspended))
 
 
 def train_rl_alone(task: Task, run: RunSpec) -> float:

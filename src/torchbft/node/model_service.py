@@ -7,12 +7,12 @@ from collections.abc import Callable
 from functools import partial
 
 from torchbft.node.context import NodeContext
-from torchbft.node.model_store import AppliedRound, ledger_fields
+from torchbft.node.model_store import AppliedRound, round_inputs
 from torchbft.node.payload_service import PayloadService
 from torchbft.node.state_sync.service import StateSyncService
 from torchbft.node.telemetry.events import NodeStarted, StatusChanged
 from torchbft.primitives.errors import ConfigError
-from torchbft.primitives.ids import PeerId, Round
+from torchbft.primitives.ids import Round
 from torchbft.protocols.round.roles import interface as rounds
 from torchbft.protocols.round.roles.aggregates import SERVED_ROUNDS
 from torchbft.protocols.round.roles.state_follower import MAX_BACKLOG
@@ -149,15 +149,14 @@ class ModelService:
         if effect is None or not self._model.ready:
             return
         self._pending = None
-        accepted = [(PeerId(item.author), item.payload_root) for item in effect.accepted]
-        before = self._model.current()
-        fields = ledger_fields(self._node.run, before, effect.round, effect.ledger, effect.steps)
+        inputs = round_inputs(self._node.run, self._model.current(), effect)
+        fields = inputs.ledger
 
         def apply() -> AppliedRound | None:
             model, number = self._model, effect.round
             if effect.aggregate:
                 return model.apply_aggregate(number, effect.from_root, effect.aggregate, fields)
-            return model.apply(number, effect.from_root, accepted, effect.f, fields)
+            return model.apply(number, effect.from_root, inputs.accepted, effect.f, fields)
 
         self._node.effects.in_thread(apply, partial(self._on_applied, effect.f))
 

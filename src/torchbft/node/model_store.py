@@ -8,14 +8,14 @@ validated and aggregated block by block, and the next state goes to one of two p
 * Otherwise its checkpoint. The state is then only ever a memory map of that file, so a round needs
   little more memory than its aggregate.
 
-Either way a root is durable before it is reported, and so is the state before it.
+Either way a root is durable before it is reported, and so is the state before it. With screening,
+the next state is first a *candidate*, which is not computed again if the judges accept it.
 """
 
 from __future__ import annotations
 
 import math
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-from contextlib import suppress
 from dataclasses import dataclass, replace
 from io import BufferedReader
 from pathlib import Path
@@ -37,6 +37,7 @@ from torchbft.primitives.ids import PeerId, Round
 from torchbft.primitives.runspec import RunSpec
 from torchbft.protocols.round.ledger.state import LedgerSummary
 from torchbft.protocols.round.roles.aggregates import SERVED_ROUNDS
+from torchbft.protocols.round.roles.interface import Advance
 from torchbft.storage.checkpoints import CheckpointStore
 from torchbft.storage.fsync import storage_error
 from torchbft.storage.payloads import PayloadStore, check_file
@@ -89,6 +90,22 @@ class StoredState:
     """In a version 2 run, the file of the start state, which holds the frozen tensors."""
 
 
+@dataclass(frozen=True, slots=True)
+class _Candidate:
+    """A next state that is not durable yet.
+
+    Attributes:
+        image: Holds it. Otherwise it is in a temporary file beside the checkpoints.
+        rounded: In a run with light members, the encoded aggregate if this node computed it.
+    """
+
+    inputs: RoundInputs
+    stored: StoredState
+    image: StateImage | None
+    advanced: Advanced
+    rounded: memoryview | None = None
+
+
 class ModelStore:
     """The agreed state after ``state.round`` rounds, backed by the checkpoints of a peer directory.
 
@@ -127,6 +144,7 @@ class ModelStore:
         self._start: StoredState | None = None
         self._previous: StoredState | None = None
         self._current: StoredState | None = None
+        self._candidate: _Candidate | None = None
         self.expected: StateLayout | None = None
         """The model of a trainer that has no weights."""
         self.load_errors: list[str] = []
@@ -161,17 +179,15 @@ class ModelStore:
     def _initial_values(self) -> Mapping[str, torch.Tensor]:
         return self._start.state.initial_values if self._start else {}
 
-    def _stored(self, state: AgreedState, path: Path) -> StoredState:
-        return StoredState(state, _open(path), path.absolute())
-
     def _set_current(self, stored: StoredState) -> None:
         first = self._start if stored.state.layout.format.omits_frozen_tensors else None
         self._current = replace(stored, start=first.file if first else None)
         self._validated.clear()
+        self._drop_candidate()
 
     def _set_start(self, start: AgreedState, path: Path) -> None:
         start.save(path)
-        self._start = self._stored(start.remap(path, {}), path)
+        self._start = _stored(start.remap(path, {}), path)
         self._set_current(self._start)
 
     def _load(self, path: Path) -> AgreedState | None:
@@ -193,7 +209,7 @@ class ModelStore:
             on_replay: Called with the number of each round before it is replayed.
         """
         if (start := self._load(self.start_path)) is not None:
-            self._start = self._stored(start, self.start_path)
+            self._start = _stored(start, self.start_path)
         self._restore(math.inf, on_replay)
         return self.ready
 
@@ -224,7 +240,7 @@ class ModelStore:
         rounds = (x for x in reversed(self._checkpoints.rounds()) if x <= last)
         for path in map(self._checkpoints.path, rounds):
             if (state := self._load(path)) is not None:
-                yield self._stored(state, path)
+                yield _stored(state, path)
         if self._start is not None:
             yield self._start
 
@@ -244,7 +260,7 @@ class ModelStore:
                 for peer, root in inputs.accepted
             ]
             aggregate = self._aggregate(updates, inputs)
-        self._step(aggregate, inputs.ledger)
+        self._install(self._step(aggregate, inputs), is_due=False)
 
     def attach(self, initial: AgreedState) -> bool:
         """Start from the trainer's initial state, or check it against the resumed one.
@@ -261,7 +277,7 @@ class ModelStore:
             is_start = self._run.task.start_root in ("", initial.root().hex())  # caches the root
             self._set_start(initial, self.start_path if is_start else self._own_start_path)
             return True
-        self._check_architecture(self.state.layout, initial.layout)
+        _check_architecture(self.state.layout, initial.layout)
         return False
 
     def expect(self, layout: StateLayout) -> None:
@@ -271,17 +287,7 @@ class ModelStore:
         """
         self.expected = layout
         if self.state is not None:
-            self._check_architecture(self.state.layout, layout)
-
-    def _check_architecture(self, agreed: StateLayout, own: StateLayout) -> None:
-        if own.architecture == agreed.architecture:
-            return
-        hint = (
-            "a new model needs a new run: change the seed in run.toml, sign it with torchbft admit,"
-            " and start again"
-        )
-        what = f"the model's architecture is not the run's: {first_difference(agreed, own)}"
-        raise ConfigError(what, hint=hint, code="model-mismatch")
+            _check_architecture(self.state.layout, layout)
 
     @property
     def missing_start_root(self) -> bytes | None:
@@ -358,7 +364,8 @@ class ModelStore:
         elif state.root().hex() == self._run.task.start_root:
             self._set_start(state, self.start_path)
         else:
-            self._save(state)
+            path = self._checkpoints.save(Round(state.round), state.encode_chunks())
+            self._set_current(_stored(state.remap(path, self._initial_values), path))
         self._own_start_path.unlink(missing_ok=True)
         self._previous = self._unsaved = None
         self._saved_round = state.round
@@ -366,7 +373,7 @@ class ModelStore:
 
     def _check_same_model(self, state: AgreedState) -> None:
         if self.state is None and self.expected is not None:
-            self._check_architecture(state.layout, self.expected)
+            _check_architecture(state.layout, self.expected)
             if not is_start_state(state, self._pipeline.rule):
                 raise HaltError(
                     "the pinned start state holds more than weights, such as outer momentum",
@@ -403,14 +410,12 @@ class ModelStore:
                     code="frozen-tensor-mismatch",
                 )
 
-    def _save(self, state: AgreedState) -> None:
-        path = self._checkpoints.save(Round(state.round), state.encode_chunks())
-        self._set_current(self._stored(state.remap(path, self._initial_values), path))
-
     def rollback(self, round_: int) -> bool:
         """Undo a round that was voided after it was decided, and return whether it had been
         applied.
         """
+        if self._candidate is not None and self._candidate.inputs.round == round_:
+            self._drop_candidate()
         if self.state is None or self.state.round != round_ + 1:
             return False
         before = self._previous or next(self._saved_states(round_), None)
@@ -444,11 +449,26 @@ class ModelStore:
         Raises:
             HaltError: An accepted payload is malformed.
         """
+        self.prepare(RoundInputs(round_, from_root, ledger, tuple(accepted), f))
+        if (candidate := self._candidate) is None:
+            return None
+        if (rounded := candidate.rounded) is None:
+            return self._commit(candidate)
+        root = self._store.put(rounded, Round(round_ + SERVED_ROUNDS), transient=True)
+        inputs = RoundInputs(round_, from_root, ledger, aggregate=root)
+        applied = self._commit(replace(candidate, inputs=inputs))
+        return replace(applied, aggregate=(root, len(rounded)))
+
+    def prepare(self, inputs: RoundInputs) -> StoredState | None:
+        """Compute the state that ``apply`` would give, and keep it for that call."""
+        if self._candidate is not None and self._candidate.inputs == inputs:
+            return self._candidate.stored
+        self._drop_candidate()
         before = self.current()
-        if before.root() != from_root:
+        if before.root() != inputs.from_root:
             return None
         updates = []
-        for peer, root in accepted:
+        for peer, root in inputs.accepted:
             try:
                 updates.append((peer, self._open_payload(root)))
             except DecodeError as error:
@@ -461,17 +481,20 @@ class ModelStore:
                 if self._store.has(root):
                     raise
                 return None
-        self._parsed_limit = max(self._parsed_limit, len(accepted))
-        inputs = RoundInputs(round_, from_root, ledger, tuple(accepted), f)
-        aggregate, rounding = self._aggregate(updates, inputs), self._pipeline.rounding
-        if rounding is None:
-            return self._commit(aggregate, inputs)
-        encoded = rounding.encode(aggregate)
-        del aggregate  # before its rounded copy is allocated
-        root = self._store.put(encoded, Round(round_ + SERVED_ROUNDS), transient=True)
-        inputs = RoundInputs(round_, from_root, ledger, aggregate=root)
-        applied = self._commit(rounding.decode(encoded, before), inputs)
-        return replace(applied, aggregate=(root, len(encoded)))
+        self._parsed_limit = max(self._parsed_limit, len(updates))
+        aggregate = self._aggregate(updates, inputs)
+        rounded = None
+        if (rounding := self._pipeline.rounding) is not None:
+            rounded = rounding.encode(aggregate)
+            del aggregate  # before its rounded copy is allocated
+            aggregate = rounding.decode(rounded, before)
+        self._candidate = replace(self._step(aggregate, inputs), rounded=rounded)
+        return self._candidate.stored
+
+    def _drop_candidate(self) -> None:
+        if self._candidate is not None and self._candidate.image is None:
+            self._candidate.stored.path.unlink(missing_ok=True)
+        self._candidate = None
 
     def apply_aggregate(
         self, round_: int, from_root: bytes, root: bytes, ledger: LedgerFields
@@ -486,7 +509,9 @@ class ModelStore:
         except DecodeError as error:
             what = f"the validators' aggregate of round {round_} is malformed: {error.what}"
             raise HaltError(what, where="node", code="accepted-payload-malformed") from None
-        return self._commit(aggregate, RoundInputs(round_, from_root, ledger, aggregate=root))
+        self._drop_candidate()
+        inputs = RoundInputs(round_, from_root, ledger, aggregate=root)
+        return self._commit(self._step(aggregate, inputs))
 
     def _aggregate(
         self, updates: Sequence[tuple[PeerId, PayloadReader]], inputs: RoundInputs
@@ -496,53 +521,52 @@ class ModelStore:
             self.current(), updates, rule=rule, f=inputs.f, outer=outer, ledger=inputs.ledger
         )
 
-    def _commit(self, aggregate: RoundAggregate, inputs: RoundInputs) -> AppliedRound:
-        """Step, and record the round or write its checkpoint."""
+    def _step(self, aggregate: RoundAggregate, inputs: RoundInputs) -> _Candidate:
+        """Take the outer step."""
+        stream = step_stream(self.current(), aggregate, self._pipeline.outer, inputs.ledger)
+        self._previous = None  # frees its image. Peers ask for the newest signed state, the current
+        image = None
+        if self._images and (self._save_every > 1 or stream.file_bytes >= MIN_IMAGE_BYTES):
+            image = self._images.claim(stream.file_bytes)
+        if image is None:
+            path = self._checkpoints.draft(stream.write)
+            stored = _stored(stream.load(path), path)
+        else:
+            stored = StoredState(*image.fill(stream.file_bytes, stream.fill), image.path)
+        stored.state.root()  # cached before the event loop can ask for it
+        return _Candidate(inputs, stored, image, aggregate.advanced)
+
+    def _commit(self, candidate: _Candidate) -> AppliedRound:
+        """Continue from a candidate, and record its round or write its checkpoint."""
+        inputs = candidate.inputs
         # The state before this round is signed, so no rollback can need an earlier checkpoint.
         self._log.drop(before=self._saved_round)
         if self._unsaved and self.retention.names(self.current().round - 1):
             self._save_current()  # a script names a round only once it has seen its model
         every, number = self._save_every, inputs.ledger.round
         is_due = number // every > self._saved_round // every or self.retention.names(inputs.round)
+        if candidate.image is not None and not is_due:
+            try:
+                self._log.append(inputs, self._store.path)
+            except StorageError:  # such as a payload that was pruned during the step
+                is_due = True
+        self._install(candidate, is_due=is_due)
+        return AppliedRound(inputs.round, self.current().root(), candidate.advanced)
 
-        def secure(stored: StoredState, image: StateImage) -> StoredState:
-            if not is_due:
-                with suppress(StorageError):  # such as a payload that was pruned during the step
-                    self._log.append(inputs, self._store.path)
-                    return stored
-            return self._checkpointed(stored, image)
-
-        self._step(aggregate, inputs.ledger, secure)
-        return AppliedRound(inputs.round, self.current().root(), aggregate.advanced)
-
-    def _step(
-        self,
-        aggregate: RoundAggregate,
-        ledger: LedgerFields,
-        secure: Callable[[StoredState, StateImage], StoredState] = lambda stored, _: stored,
-    ) -> None:
-        """Take the outer step. ``secure`` makes a result durable that is only in an image."""
-        before = self.saved()
-        stream = step_stream(before.state, aggregate, self._pipeline.outer, ledger)
-        self._previous = None  # frees its image. Peers ask for the newest signed state: ``before``
-        image = None
-        if self._images and (self._save_every > 1 or stream.file_bytes >= MIN_IMAGE_BYTES):
-            image = self._images.claim(stream.file_bytes)
+    def _install(self, candidate: _Candidate, *, is_due: bool) -> None:
+        """Make a candidate the current state. One in an image gets a checkpoint if ``is_due``."""
+        stored = candidate.stored
+        image = candidate.image
         if image is None:
-            path = self._checkpoints.save(Round(ledger.round), stream.write)
-            after = self._stored(stream.load(path), path)
-            self._saved_round = ledger.round
-        else:
-            after = secure(
-                StoredState(*image.fill(stream.file_bytes, stream.fill), image.path), image
-            )
-        after.state.root()  # cached before the event loop can ask for it
-        self._unsaved = image if self._saved_round < ledger.round else None
-        self._previous = before
-        self._set_current(after)
+            stored = self._checkpointed(stored, stored.path.replace)
+        elif is_due:
+            stored = self._checkpointed(stored, image.copy_to)
+        self._unsaved = None if is_due else image
+        self._previous = self.saved()
+        self._set_current(stored)
 
-    def _checkpointed(self, stored: StoredState, image: StateImage) -> StoredState:
-        path = self._checkpoints.save(Round(stored.state.round), image.copy_to)
+    def _checkpointed(self, stored: StoredState, write: Callable[[Path], object]) -> StoredState:
+        path = self._checkpoints.save(Round(stored.state.round), write)
         self._saved_round = stored.state.round
         return replace(stored, path=path.absolute())
 
@@ -564,7 +588,7 @@ class ModelStore:
 
     def _save_current(self) -> None:
         if self._unsaved is not None:
-            self._current = self._checkpointed(self.saved(), self._unsaved)
+            self._current = self._checkpointed(self.saved(), self._unsaved.copy_to)
             self._unsaved = None
 
 
@@ -574,6 +598,7 @@ def ledger_fields(
     round_: int,
     summary: LedgerSummary,
     steps: Iterable[tuple[str, int]] = (),
+    left_out: tuple[str, ...] = (),
 ) -> LedgerFields:
     """Return the ledger's part of the agreed state after a decided round."""
     return LedgerFields(
@@ -585,11 +610,30 @@ def ledger_fields(
         credit_digest=summary.credit_digest,
         steps=dict(steps),
         weights=run.aggregation.member_weights or {},
+        left_out=left_out,
     )
 
 
-def _open(path: Path) -> BufferedReader:
+def round_inputs(run: RunSpec, before: AgreedState, effect: Advance) -> RoundInputs:
+    """Return what the state after a round follows from, for a node that has its payloads."""
+    ledger = ledger_fields(run, before, effect.round, effect.ledger, effect.steps, effect.left_out)
+    accepted = tuple((PeerId(item.author), item.payload_root) for item in effect.accepted)
+    return RoundInputs(effect.round, effect.from_root, ledger, accepted, effect.f)
+
+
+def _check_architecture(agreed: StateLayout, own: StateLayout) -> None:
+    if own.architecture == agreed.architecture:
+        return
+    hint = (
+        "a new model needs a new run: change the seed in run.toml, sign it with torchbft admit,"
+        " and start again"
+    )
+    what = f"the model's architecture is not the run's: {first_difference(agreed, own)}"
+    raise ConfigError(what, hint=hint, code="model-mismatch")
+
+
+def _stored(state: AgreedState, path: Path) -> StoredState:
     try:
-        return path.open("rb")
+        return StoredState(state, path.open("rb"), path.absolute())
     except OSError as error:
         raise storage_error(error, path, "reading the agreed state") from error

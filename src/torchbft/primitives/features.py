@@ -17,7 +17,7 @@ from typing import Any, Literal, TypeVar
 from torchbft.primitives.errors import ConfigError
 from torchbft.primitives.formats import Flag
 
-Layer = Literal["ledger", "role", "node", "trainer", "verifier", "simulator"]
+Layer = Literal["ledger", "role", "node", "trainer", "in_process", "verifier", "simulator"]
 
 _T = TypeVar("_T")
 _added: list[Feature] = []

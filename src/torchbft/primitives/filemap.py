@@ -162,6 +162,12 @@ def descriptor_of(view: memoryview) -> int | None:
     return mapping.descriptor if whole else None  # type: ignore[attr-defined]
 
 
+def is_same_file(one: memoryview | None, other: memoryview | None) -> bool:
+    """Return whether two views are mappings of the same whole file."""
+    first, second = (None if view is None else descriptor_of(view) for view in (one, other))
+    return first is not None and second is not None and os.path.sameopenfile(first, second)
+
+
 def evict(address: int, size: int) -> None:
     """Remove a range of a copy-on-write mapping from this process's resident memory.
 

@@ -328,6 +328,19 @@ class Format:
         ),
     )
 
+    # Version 5
+
+    checks_candidates = Flag(
+        5,
+        (
+            "[Screening](docs/protocol/screening.md) has",
+            "one tally in each round",
+            "checks, trials and lasting exclusions",
+        ),
+        ("An update that screening leaves out counts against the rule's f", "no", "yes"),
+        ("Stop votes wait for a round with a trial", "no", "yes"),
+    )
+
 
 @lru_cache(maxsize=16)  # bounded, because a version may come from an untrusted file
 def of(version: int) -> Format:

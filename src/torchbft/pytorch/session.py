@@ -264,7 +264,16 @@ class Swarm:
             on_failure.pop_all()
 
         self._data = self._create_data(member_data, share)
-        self._extensions.on_join(JoinedMember(node, peer, share, warn, script.is_private))
+        member = JoinedMember(
+            node,
+            peer,
+            share,
+            warn,
+            script.is_private,
+            self._cycle.awaits_weights,
+            self._work.note_overwritten,
+        )
+        self._extensions.on_join(member)
         self.replays = self._extensions
         self.report_evaluation = self._cycle.report_evaluation
         self.report_measurement = self._cycle.report_measurement
@@ -583,13 +592,13 @@ class Swarm:
     ) -> None:
         """Judge the members' updates, for screening, credit or stake. Call it before the loop.
 
-        Between rounds, the model is evaluated on a few random batches of ``dataset`` after a step
-        along each update, and then restored. In other runs this does nothing. In a job of several
-        ranks, call it on all.
+        Between rounds, the model is evaluated on a few random batches of ``dataset`` with other
+        weights. In other runs this does nothing. In a job of several ranks, call it on all.
 
         Args:
             loss_fn: Takes the model and a batch, moves the batch to the model's device, and returns
-                the mean loss. It is called without gradients.
+                the mean loss. It must work without gradients. Screening is cheaper if it also
+                works with them.
             dataset: A map-style dataset: the train set, or data that this member holds out.
             collate_fn: As for a DataLoader.
             public: The dataset needs no protection. Scores have no noise, so a member that trains
@@ -648,9 +657,10 @@ class Swarm:
     def stop(self) -> None:
         """Vote to end the run early; it ends once n - f contributors vote. Does not block.
 
-        Keep looping: every member's loop then ends with the final model. A member that leaves
-        after voting first waits up to a minute for the other votes. In a job, call it on all
-        ranks.
+        Keep looping: every member's loop then ends with the final model. With screening, the round
+        in progress may be completed first, so that the final model gets a trial. A member that
+        leaves after voting waits up to a minute for the other votes, but not for that round. In a
+        job, call it on all ranks.
 
         Raises:
             MisuseError: This member has left, or the run's format has no stop votes.

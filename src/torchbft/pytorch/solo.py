@@ -1,8 +1,8 @@
 """In-process nodes, for tests and first experiments.
 
-They use the real codec and aggregation, but no network, ledger or signatures. ``SoloNode`` runs a
-single member: ``torchbft.join(run, model, optimizer, link=SoloNode(run))``. ``LocalSwarm`` connects
-several members that train in threads.
+They use the real codec, screening and aggregation, but no network, ledger or signatures.
+``SoloNode`` runs a single member: ``torchbft.join(run, model, optimizer, link=SoloNode(run))``.
+``LocalSwarm`` connects several members that train in threads.
 """
 
 from __future__ import annotations
@@ -17,6 +17,7 @@ import msgspec
 
 from torchbft.primitives.digests import sha256
 from torchbft.primitives.errors import DecodeError, HaltError, MisuseError
+from torchbft.primitives.features import features, parts
 from torchbft.primitives.ids import PeerId
 from torchbft.primitives.keys import SigningKey
 from torchbft.primitives.runspec import (
@@ -31,8 +32,10 @@ from torchbft.protocols.fingerprints import mismatch_warning
 from torchbft.protocols.round.roles.machine import MAX_VOID_STREAK
 from torchbft.pytorch.data import permutation, round_samples
 from torchbft.pytorch.links.base import RoundOutcome, RoundStart, RunOver
+from torchbft.pytorch.links.jobs import JobRunner
 from torchbft.pytorch.sharding.state_shard import StateShard
-from torchbft.tensors.advance import LedgerFields, advance
+from torchbft.tensors.advance import LedgerFields
+from torchbft.tensors.candidates import RoundCandidates
 from torchbft.tensors.compression.presets import with_codec_preset
 from torchbft.tensors.compression.reader import PayloadReader
 from torchbft.tensors.defaults import standard_tensor_defaults
@@ -42,6 +45,18 @@ from torchbft.tensors.step.left_out import LeftOutWatch
 
 LONGEST_WAIT_S = 120.0
 """Seconds that a trainer waits for the other threads, so that a test fails instead of hanging."""
+
+_NEED_NODES = (
+    "audits",
+    "adaptive_steps",
+    "overlap",
+    "credit",
+    "stake",
+    "rollouts",
+    "chain",
+    "gossip",
+)
+"""The features that in-process nodes do not run."""
 
 _log = logging.getLogger(__name__)
 
@@ -140,6 +155,8 @@ class LocalSwarm:
         roots: The ``trace_root`` and ``local_root`` that came with each of them.
         reports: (round, member, loss, accuracy, training loss) for each evaluation.
         metrics: The named metrics that each member knows, by round.
+        screening: Screens the rounds, in a run that does. Its ``latest`` is the last result.
+        jobs: Runs each member's side jobs.
         changed: Guards all state. Hold it while calling any method but ``link``.
     """
 
@@ -172,6 +189,13 @@ class LocalSwarm:
         self._state, self._round = resume, 0 if resume is None else resume.round
         self._starts: dict[PeerId, RoundStart] = {}
         self._outcomes: dict[int, dict[PeerId, RoundOutcome]] = {}
+        self.jobs = {peer: JobRunner(lambda kind, result, failure: None) for peer in self.peers}
+        self.screening = next((create(run) for create in parts("in_process", run)), None)
+        for feature in features():
+            if feature.name in _NEED_NODES and feature.is_enabled(run):
+                _log.warning(
+                    "%s needs real nodes, so this in-process run ignores it", feature.setting
+                )
 
     def link(self, peer: str) -> LocalNode:
         """Return the link to pass to one member's ``join``.
@@ -325,25 +349,26 @@ class LocalSwarm:
 
     def _aggregate(self, before: AgreedState, decoded: dict[PeerId, PayloadReader]) -> AgreedState:
         f = self.run.contributor_faults.f
-        after, advanced = advance(
-            before,
-            tuple(decoded.items()),
-            rule=self._pipeline.rule,
-            f=f,
-            outer=self._pipeline.outer,
-            rounding=self._pipeline.rounding,
-            ledger=LedgerFields(
-                round=before.round + 1
-                if not self.run.format.repeats_void_rounds
-                else self._round + 1,
-                inner_step=before.inner_step + self.run.training.inner_steps,
-                pass_index=self._slices.passes,
-                cursor=self._slices.cursor,
-                membership_digest=before.membership_digest,
-                credit_digest=before.credit_digest,
-                weights=self.run.aggregation.member_weights or {},
-            ),
+        ledger = LedgerFields(
+            round=(self._round if self.run.format.repeats_void_rounds else before.round) + 1,
+            inner_step=before.inner_step + self.run.training.inner_steps,
+            pass_index=self._slices.passes,
+            cursor=self._slices.cursor,
+            membership_digest=before.membership_digest,
+            credit_digest=before.credit_digest,
+            weights=self.run.aggregation.member_weights or {},
         )
+        candidates = RoundCandidates(
+            self._pipeline, before, dict(sorted(decoded.items())), f, ledger
+        )
+        if self.screening is None:
+            after, advanced = candidates.step()
+        else:
+            waiting = {peer: self.jobs[peer] for peer in self.active}
+            with self.screening.trainers(waiting, self._submitted(self._round)) as judges:
+                after, advanced = self.screening.step(candidates, judges)
+            if notice := self.screening.notice:
+                _log.warning("%s", notice)
         for peer in decoded:
             if warning := self._left_out[peer].observe(advanced, f):
                 _log.warning("%s", warning)
@@ -360,6 +385,9 @@ class LocalNode:
 
     def __init__(self, swarm: LocalSwarm, peer: PeerId) -> None:
         self._swarm, self.peer = swarm, peer
+        # A trainer that gets jobs expects those of audits and rollouts too.
+        if swarm.screening is not None and not (swarm.run.audit or swarm.run.rl):
+            self.jobs = swarm.jobs[peer]
 
     def start(self, initial: AgreedState) -> AgreedState:
         """See ``NodeLink.start``."""

@@ -182,6 +182,7 @@ _SCREENING = Feature(
         "role": f"{_ROUND}.screening.role:ScreeningRole",
         "node": "torchbft.node.features.screening:ScreeningService",
         "trainer": "torchbft.pytorch.features.screening.extension:ScreeningExtension",
+        "in_process": "torchbft.pytorch.features.screening.in_process:InProcessScreening",
         "verifier": "torchbft.verify.features.screening:ScreeningLog",
         "simulator": "torchbft.sim.round.features.screening:SimulatedJudges",
     },

@@ -62,6 +62,11 @@ def known_weaknesses(run: RunSpec) -> list[str]:
             "an applicant can stand in for a contributor that leaves in the same round, which can"
             " lower f or stall the run",
         ),
+        (
+            Format.checks_candidates,
+            run.screening,
+            "screening forgets harmful members, and cannot drop an update while f are missing",
+        ),
     )
     found = (what for fix, applies, what in weaknesses if applies and not run.format.has(fix))
     remedy = f"a new run of version {LATEST_VERSION} fixes that"

@@ -67,6 +67,7 @@ class CheckpointStore:
             raise MisuseError(f"keep must be at least 1, got {keep}")
         self.folder, self._keep = folder, keep
         self._choose = choose
+        self._drafts = 0
         try:
             folder.mkdir(parents=True, exist_ok=True)
             for stale in folder.glob("*.tmp"):
@@ -81,6 +82,17 @@ class CheckpointStore:
     def rounds(self) -> list[Round]:
         """Return the rounds that have a checkpoint, in ascending order."""
         return stored_rounds(self.folder)
+
+    def draft(self, content: _Content) -> Path:
+        """Write a file that ``save`` can move into place. Otherwise the next start deletes it."""
+        self._drafts += 1  # a late reader must not find another state under the same name
+        path = self.folder / f"draft-{self._drafts}.tmp"
+        try:
+            _write(path, content)
+        except OSError as error:
+            path.unlink(missing_ok=True)
+            raise storage_error(error, path, "saving a file") from error
+        return path
 
     def save(self, round: Round, content: _Content) -> Path:
         """Write a checkpoint durably, delete the oldest ones, and return its path.

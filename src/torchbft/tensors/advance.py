@@ -55,6 +55,7 @@ from torchbft.tensors.matrix.update_rows import buffer_rows
 from torchbft.tensors.outer import STEP_VALUES as STEP_VALUES
 from torchbft.tensors.outer import OuterOptimizer
 from torchbft.tensors.state import AgreedState
+from torchbft.tensors.step.exclusion import unread_authors
 from torchbft.tensors.step.outer_step import OuterStep
 from torchbft.tensors.step.parameter_step import RoundUpdates
 from torchbft.tensors.step.round_aggregate import Advanced as Advanced
@@ -86,6 +87,8 @@ class LedgerFields:
         credit_digest: The ledger's 32-byte digest of the members' credit.
         steps: Each member's inner steps in the round, or empty if all took the same number.
         weights: The run file's ``member_weights``, or empty.
+        left_out: The authors of the updates that screening has left out. These are at most f, or
+            else all, and the model then stays as it is.
     """
 
     round: int
@@ -96,6 +99,7 @@ class LedgerFields:
     credit_digest: bytes
     steps: Mapping[str, int] = field(default_factory=dict)
     weights: Mapping[str, int] = field(default_factory=dict)
+    left_out: tuple[str, ...] = ()
 
 
 def advance(
@@ -162,14 +166,17 @@ def aggregate_round(
     """Do the first half of ``advance``. The result no longer reads the updates."""
     refuse_flushed_subnormals("advance")
     ordered = _validate_and_sort(updates, state.layout, f)
+    unread = unread_authors([peer for peer, _ in ordered], ledger.left_out, f)
+    ordered = [(peer, update) for peer, update in ordered if peer not in unread]
     peers = [peer for peer, _ in ordered]
     weights = [*capped_weights(ledger.weights, peers, f).values()] if ledger.weights else []
     updates_of_round = RoundUpdates(
-        state, ordered, rule, f, ledger.inner_step, ledger.steps, weights
+        state, ordered, rule, f, ledger.inner_step, ledger.steps, weights, ledger.left_out
     )
     rows = updates_of_round.rows
     moving, followers = updates_of_round.moving_tensors()
     parameters, statistics, info = updates_of_round.aggregate(moving, outer)
+    kept = {peer: row for row, peer in enumerate(peers) if peer not in ledger.left_out}
     return RoundAggregate(
         moving,
         parameters,
@@ -177,9 +184,9 @@ def aggregate_round(
         _pooled_buffers(state, rows, moving, f, weights),
         statistics,
         Advanced(
-            dict(zip(peers, info.weights_N, strict=True)),
+            {peer: info.weights_N[row] for peer, row in kept.items()},
             tuple(peers[row] for row in info.refused_by_norm),
-            dict(zip(peers, info.norms_N, strict=True)),
+            {peer: info.norms_N[row] for peer, row in kept.items()},
         ),
     )
 

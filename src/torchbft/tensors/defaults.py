@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, nullcontext
 
 import torch
 
@@ -17,7 +17,8 @@ def standard_tensor_defaults() -> Iterator[None]:
     before = torch.get_default_dtype()
     torch.set_default_dtype(torch.float32)
     try:
-        with torch.device("cpu"):
+        # A device context intercepts every call to torch, which slows small operations down.
+        with nullcontext() if torch.empty(0).is_cpu else torch.device("cpu"):
             yield
     finally:
         torch.set_default_dtype(before)

@@ -53,7 +53,7 @@ from torchbft.protocols.round.ledger.outcomes import (
     payload_holders,
 )
 from torchbft.protocols.round.ledger.queries import equivocators
-from torchbft.protocols.round.ledger.rules import aggregated_updates, steps_of
+from torchbft.protocols.round.ledger.rules import aggregated_updates, step_inputs, steps_of
 from torchbft.protocols.round.ledger.state import GenesisConfig, PayloadRef, RoundState
 from torchbft.protocols.round.ledger.validation import check_equivocation
 from torchbft.protocols.round.roles.accusations import fault_reports
@@ -387,13 +387,14 @@ class ModelReplay:
         return advanced
 
     def _try_aggregate(
-        self, ended: RoundState, accepted: Sequence[PayloadRef]
+        self, ended: RoundState, kept: Sequence[PayloadRef]
     ) -> tuple[AgreedState, Advanced] | None:
         """Repeat a round's aggregation, or return None if the available files do not suffice."""
+        accepted, left_out = step_inputs(self.run.format, ended, kept)
         if self.state is None or any(item.payload_root not in self.payloads for item in accepted):
             return None
         try:
-            return self._aggregate(self.state, ended, accepted)
+            return self._aggregate(self.state, ended, accepted, left_out)
         except (TorchbftError, OSError) as error:
             present = all(self.payloads[item.payload_root].exists() for item in accepted)
             # otherwise a running node has just pruned it
@@ -446,7 +447,11 @@ class ModelReplay:
         return [folder / "checkpoints" / name for folder in self.folders]
 
     def _aggregate(
-        self, before: AgreedState, ended: RoundState, accepted: Sequence[PayloadRef]
+        self,
+        before: AgreedState,
+        ended: RoundState,
+        accepted: Sequence[PayloadRef],
+        left_out: tuple[str, ...],
     ) -> tuple[AgreedState, Advanced]:
         updates = [
             (PeerId(item.author), self._open_payload(item, before.layout)) for item in accepted
@@ -457,7 +462,7 @@ class ModelReplay:
             rule=self.pipeline.rule,
             f=ended.f_accepted,
             outer=self.pipeline.outer,
-            ledger=fields_after(self.run, before, ended),
+            ledger=fields_after(self.run, before, ended, left_out),
             rounding=self.pipeline.rounding,
         )
         self.findings.count("rounds aggregated again")
@@ -500,11 +505,13 @@ class ModelReplay:
         return None
 
 
-def fields_after(run: RunSpec, before: AgreedState, ended: RoundState) -> LedgerFields:
+def fields_after(
+    run: RunSpec, before: AgreedState, ended: RoundState, left_out: tuple[str, ...] = ()
+) -> LedgerFields:
     """Return the ledger's part of the agreed state after the decided round ``ended``."""
     assert ended.agreed is not None, "a decided round has a ledger summary"
     steps = steps_of(GenesisConfig.from_run(run), ended) if run.training.is_adaptive else {}
-    return ledger_fields(run, before, ended.number, ended.agreed, steps.items())
+    return ledger_fields(run, before, ended.number, ended.agreed, steps.items(), left_out)
 
 
 @dataclass(slots=True)

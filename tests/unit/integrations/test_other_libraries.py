@@ -110,7 +110,7 @@ def test_an_update_has_the_plain_models_names_and_nothing_without_noise(caplog):
 @pytest.mark.parametrize("public", [False, True])
 def test_a_private_member_judges_only_on_public_data(public, tmp_path):
     run = replace(RUN, screening=Screening())
-    node = JudgingNode(run, tmp_path)
+    node = JudgingNode(run)
     train_privately(None, node, None, run, lambda x: x.score_with(loss, DATA, public=public))
     assert [bool(scores) for scores in node.scores] == [public] * ROUNDS
 

@@ -50,7 +50,7 @@ def train(framework, run, link, prepare=lambda callback: None, **settings):
 @pytest.mark.parametrize("private", [False, True])
 def test_a_callback_finds_a_harmful_update_and_leaves_no_trace(framework, private, tmp_path):
     run = screened_run(private=private)
-    found = train(framework, run, node := JudgingNode(run, tmp_path))
+    found = train(framework, run, node := JudgingNode(run))
     assert node.accuses_the_reversed_update()
     assert found == train(framework, run, SoloNode(run))
 
@@ -58,7 +58,7 @@ def test_a_callback_finds_a_harmful_update_and_leaves_no_trace(framework, privat
 @pytest.mark.parametrize("framework", FRAMEWORKS)
 def test_a_member_that_trains_from_a_stream_abstains_and_is_told(framework, tmp_path, caplog):
     run = screened_run(private=True)
-    train(framework, run, node := JudgingNode(run, tmp_path), data=members.Stream())
+    train(framework, run, node := JudgingNode(run), data=members.Stream())
     assert node.scores == [()] * members.ROUNDS
     assert "score_with" in caplog.text
 
@@ -69,5 +69,5 @@ def test_the_users_own_loss_replaces_the_training_loss(framework, tmp_path):
         callback.score_with(lambda model, batch: torch.ones(()), members.SAMPLES)
 
     run = screened_run()
-    train(framework, run, node := JudgingNode(run, tmp_path), use_constant_loss)
+    train(framework, run, node := JudgingNode(run), use_constant_loss)
     assert node.scores == [()] * members.ROUNDS

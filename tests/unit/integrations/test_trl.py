@@ -66,7 +66,7 @@ def test_a_member_trains_as_the_plain_trainer_does(kind, lora, caplog):
 
 @pytest.mark.parametrize(("kind", "lora"), [("SFT", False), ("DPO", True)])
 def test_a_member_judges_with_its_trainers_loss_and_logs_as_before(kind, lora, tmp_path):
-    found = train(kind, node := JudgingNode(run_of(screening={}), tmp_path), lora=lora)
+    found = train(kind, node := JudgingNode(run_of(screening={})), lora=lora)
     assert node.accuses_the_reversed_update()
     assert_same(found, plain(kind, lora=lora))
 

@@ -1,236 +1,340 @@
-"""A judge finds the updates that raise its loss, and leaves its model as it was."""
+"""A judge finds the updates that raise the real next model's loss, and leaves its own as it was."""
 
-import copy
 import math
+import random
+from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace
 
+import numpy as np
 import pytest
 import torch
 from torch import nn
+from torch.utils.checkpoint import checkpoint
 from torch.utils.data import TensorDataset
 
-from torchbft.bench.in_process import next_state
-from torchbft.protocols.round.features.credit.scores import MAX_SCORE, encode_scores
-from torchbft.protocols.round.features.screening.ledger import harmful_updates
+import torchbft
+from judging_node import as_every_judge, candidates_of
+from torchbft.protocols.round.features.credit.scores import encode_scores
+from torchbft.protocols.round.features.screening.attempts import Attempt
+from torchbft.protocols.round.features.screening.interface import ScreeningQuestion
 from torchbft.pytorch.data import Feed
-from torchbft.pytorch.features.screening import trial
+from torchbft.pytorch.features.screening import slopes, trial
+from torchbft.pytorch.features.screening.evidence import JudgeMemory
+from torchbft.pytorch.features.screening.in_process import InProcessScreening, request_in
 from torchbft.pytorch.features.screening.judge import UpdateJudge
-from torchbft.pytorch.features.screening.trial import MAX_RANKED
 from torchbft.pytorch.joining.start_state import initial_state
 from torchbft.pytorch.links.jobs import JobRunner, run_to_end
-from torchbft.pytorch.solo import local_run
-from torchbft.tensors.aggregation import Mean
-from torchbft.tensors.aggregation import get as get_rule
+from torchbft.pytorch.sharding.box import Box
+from torchbft.pytorch.solo import LocalSwarm, local_run
 from torchbft.tensors.matrix.idle_rows import with_idle_rows
-from torchbft.tensors.pipeline import UpdatePipeline, outer_optimizer_for
-from torchbft.tensors.preview import StepPreview
+from torchbft.tensors.pipeline import UpdatePipeline
 from torchbft.tensors.update import Update
-
-MARGIN = 500
-
-
-def harm_scores(measure, *arguments):
-    def steps(mixtures, count):
-        yield
-        return measure(mixtures, count)
-
-    return run_to_end(trial.harm_scores(steps, *arguments))
-
-
-def quadratic(updates):
-    """Return a ``Measure`` for updates whose first coordinate is sharp, and the counts it drew."""
-    random, counts = torch.Generator().manual_seed(0), []
-    curvature = torch.tensor([100.0] + [1.0] * (updates.shape[1] - 1))
-
-    def measure(mixtures, count):
-        counts.append(count)
-        targets = 0.02 * torch.randn(count, updates.shape[1], generator=random)
-        points = torch.tensor(mixtures) @ updates
-        return (curvature * (points[:, None] - targets) ** 2).sum(2).tolist()
-
-    return measure, counts
-
-
-def noisy_updates(n):
-    updates = torch.randn(n, 200, generator=torch.Generator().manual_seed(1)) / 14
-    updates[:, 0] = 0
-    return updates
-
-
-def dropped(scores):
-    return [index for index, score in enumerate(scores) if score > MARGIN]
-
-
-@pytest.mark.parametrize(("n", "f"), [(4, 1), (10, 3)])
-def test_updates_with_uncorrelated_noise_are_not_dropped(n, f):
-    measure = quadratic(torch.eye(200)[1 : n + 1])[0]
-    rows = [harm_scores(measure, n, f, 4) for _ in range(n)]
-    assert harmful_updates(rows, f, f, MARGIN) == []
-
-
-@pytest.mark.parametrize("pushes", [(0.7, 0.7, 0.7), (0.35, 0.35, -0.7)], ids=["alike", "cancel"])
-def test_colluders_are_found_even_if_they_cancel_in_the_mean(pushes):
-    updates = noisy_updates(10)
-    updates[[1, 4, 8], 0] = torch.tensor(pushes)
-    measure, counts = quadratic(updates)
-    assert dropped(harm_scores(measure, 10, 3, 4)) == [1, 4, 8]
-    assert sum(counts) < 4 + 32, "a clear case ends early"
-
-
-def test_many_suspects_that_are_harmful_only_together_are_dropped():
-    def measure(mixtures, count):
-        shares = [sum(mixture[:8]) for mixture in mixtures]
-        return [
-            [max(share - 0.25, 0.0) * (1 + batch) for batch in range(count)] for share in shares
-        ]
-
-    assert dropped(harm_scores(measure, 25, 8, 4)) == [*range(8)]
-
-
-def test_a_close_decision_draws_more_batches():
-    counts = []
-
-    def measure(mixtures, count):
-        counts.append(count)
-        signs = [(-1) ** batch + 0.01 for batch in range(count)]
-        return [[mixture[0] * sign for sign in signs] for mixture in mixtures]
-
-    harm_scores(lambda mixtures, count: measure([m[::-1] for m in mixtures], count), 4, 1, 4)
-    assert counts == [4, 4, 4, 8, 16]
-
-
-def test_a_judge_abstains_if_no_loss_is_finite():
-    assert (
-        harm_scores(lambda mixtures, count: [[math.nan] * count] * len(mixtures), 4, 1, 2) is None
-    )
-
 
 INPUTS = torch.randn(512, 64, generator=torch.Generator().manual_seed(0))
 DATA = TensorDataset(INPUTS, INPUTS @ torch.ones(64, 64))
+KEEPS_ALL = "norm_scaling+norm_clipping+mean"
+CHECK = ScreeningQuestion(0, Attempt(), 1, b"seed")
+CODECS = ["float32", "int8", "mask", "sparseloco"]
 
 
 def loss(model, batch):
     return nn.functional.mse_loss(model(batch[0]), batch[1])
 
 
-def round_of(directions, **tables):
-    """Return a run, a model at zero, its state, and updates that move it in these directions."""
-    run = local_run(4, screening={}, **tables)
-    model = nn.Linear(64, 64, bias=False)
-    nn.init.zeros_(model.weight)
-    state, codec = initial_state(model, run), UpdatePipeline.from_run(run).codec
-    updates = {}
-    for index, direction in enumerate(directions):
-        noise = torch.randn(4096, generator=torch.Generator().manual_seed(index))
-        values = -direction * (0.2 + 0.05 * noise)
-        update = Update(values, state.float_buffers_B, state.int_buffers_I, state.layout)
-        updates[f"p{index}"] = codec.read(codec.encode(update)[0], state.layout)
-    return run, model, state, updates
+def noise(n):
+    return 0.05 * torch.randn(n, 4096, generator=torch.Generator().manual_seed(n))
 
 
-@pytest.mark.parametrize("codec", ["float32", "int8", "mask", "sparseloco"])
-@pytest.mark.parametrize("size", [0.1, 1.0, 1e6])
-def test_a_harmful_update_is_found_at_any_size_with_any_codec(codec, size):
-    run, model, state, updates = round_of([1, 1, -size, 1], aggregation={"codec": codec})
-    nn.init.ones_(model.weight)
-    judge = UpdateJudge(run, model, loss, Feed(DATA, 16), state.initial_values)
-    assert dropped(judge.judge(state, updates, 1, b"seed")) == [2]
-    assert model.weight.eq(1).all()
+def towards(*directions):
+    """Return updates that move the model towards the data, or away from it."""
+    return -torch.tensor(directions)[:, None] * (0.2 + noise(len(directions)))
 
 
-def judged_among(n, pushes, padding=0.0, **tables):
-    """Return the dropped updates of n, and the losses that it took. The first ones push."""
-    run, model, state, _ = round_of([], **tables)
-    codec, random = UpdatePipeline.from_run(run).codec, torch.Generator().manual_seed(n)
-    updates, calls = {}, []
-    for index in range(n):
-        values = 0.05 * torch.randn(4096, generator=random)
-        if index < len(pushes):
-            values += 0.03 * pushes[index]
-            values[-64:] += padding
-        update = Update(values, state.float_buffers_B, state.int_buffers_I, state.layout)
-        updates[f"p{index:03}"] = codec.read(codec.encode(update)[0], state.layout)
+class Round:
+    """A model at zero, the updates in ``rows``, and one judge whose scores stand for all."""
 
-    def sharp_along_the_push(model, batch):
-        calls.append(1)
-        return (model.weight[:-1].sum() + 0.01 * batch[0].mean()) ** 2
+    def __init__(self, rows, loss=loss, rule=KEEPS_ALL, data=DATA, model=None, idle=None, **tables):
+        self.run = local_run(len(rows), screening={}, **tables)
+        self.model = model or nn.Linear(64, 64, bias=False)
+        nn.init.zeros_(next(self.model.parameters()))
+        state = initial_state(self.model, self.run)
+        layout = state.layout if idle is None else with_idle_rows(state.layout, idle)
+        codec = UpdatePipeline.from_run(self.run).codec
+        buffers = state.float_buffers_B, state.int_buffers_I
+        self.payloads = {
+            f"{index:03}": codec.encode(Update(row, *buffers, layout))[0]
+            for index, row in enumerate(rows)
+        }
+        self.candidates = candidates_of(self.run, state, self.payloads, rule)
+        self.judge = UpdateJudge(self.run, self.model, loss, Feed(data, 16), state.initial_values)
 
-    judge = UpdateJudge(run, model, sharp_along_the_push, Feed(DATA, 16), state.initial_values)
-    return dropped(judge.judge(state, updates, (n - 1) // 3, b"seed")), len(calls)
+    def ask(self, question=CHECK):
+        return self.judge.judge(self.candidates, self.candidates.step()[0], question)
 
-
-@pytest.mark.parametrize("n", [40, 100])
-@pytest.mark.parametrize("signs", [(1,), (1, 1, -1)], ids=["alike", "opposed"])
-def test_among_many_updates_a_judge_finds_the_colluders_with_a_bounded_number_of_losses(n, signs):
-    f = (n - 1) // 3
-    found, calls = judged_among(n, (signs * f)[:f])
-    assert set(found) <= set(range(f))
-    assert len(found) >= 2 * f // 3
-    assert calls <= 4 * (MAX_RANKED + (trial.MAX_GROUPS + 2) * sum(trial.TEST_PASSES))
+    def dropped(self):
+        screening = InProcessScreening(self.run)
+        judges, _ = as_every_judge(self.judge.judge, self.payloads)
+        self.signed, _ = screening.step(self.candidates, judges)
+        return [int(name) for name in screening.latest.dropped]
 
 
-def test_one_attacker_among_many_updates_is_found():
-    assert judged_among(MAX_RANKED, [3])[0][0] == 0
+# --- Whole rounds ---------------------------------------------------------------------------------
 
 
-@pytest.mark.parametrize("rule", ["trimmed_mean", "norm_scaling+trimmed_mean"])
-def test_padding_that_the_rule_would_trim_does_not_hide_an_update(rule):
-    is_shrunk_by_the_rule = rule != "trimmed_mean"
-    found, _ = judged_among(4, [3], padding=1e6, aggregation={"rule": rule})
-    assert (0 in found) != is_shrunk_by_the_rule
+@pytest.mark.parametrize("codec", CODECS)
+@pytest.mark.parametrize(("size", "version"), [(0.1, 5), (1e30, 5), (1.0, 4)])
+def test_a_harmful_update_is_found_at_any_size_with_any_codec(codec, size, version):
+    found = Round(towards(1, 1, -size, 1), aggregation={"codec": codec}, version=version)
+    nn.init.ones_(found.model.weight)
+    assert found.dropped() == [2]
+    assert found.model.weight.eq(1).all()
 
 
-def test_a_judge_leaves_out_a_last_batch_of_one_sample_and_keeps_the_gradients():
-    def with_statistics(model, batch):
-        nn.functional.batch_norm(batch[0], None, None, training=True)
-        with torch.enable_grad():
-            (value := loss(model, batch)).backward()
-        return value.detach()
+@pytest.mark.parametrize("n", [4, 10])
+def test_updates_with_uncorrelated_noise_are_not_dropped(n):
+    assert Round(towards(*[1] * n), rule=None).dropped() == []
 
-    run, model, state, updates = round_of([1, 1, -1, 1])
-    model.weight.grad = torch.ones(64, 64)
-    feed = Feed(TensorDataset(*DATA[:49]), 16)
-    judge = UpdateJudge(run, model, with_statistics, feed, state.initial_values)
-    assert dropped(judge.judge(state, updates, 1, b"seed")) == [2]
-    assert model.weight.grad.eq(1).all()
+
+def test_the_last_weights_that_a_judge_sees_are_bitwise_those_of_the_next_state():
+    seen = []
+
+    def recording(model, batch):
+        seen.append(model.weight.detach().flatten().clone())
+        return loss(model, batch)
+
+    weights = {"000": 3, "001": 2, "002": 2, "003": 2}
+    found = Round(towards(1, 1, -1, 1), recording, aggregation={"aggregate_bits": 4})
+    ledger = replace(found.candidates.ledger, weights=weights, steps=weights)
+    found.candidates = replace(found.candidates, ledger=ledger)
+    assert found.dropped() == [2]
+    assert torch.equal(seen[-1], found.signed.parameters_D)
+
+
+def sharp_along_the_push(model, batch):
+    return 1 + (0.1 * model.weight[:-1].sum() + 0.01 * batch[0].mean()) ** 2
+
+
+@pytest.mark.parametrize(("n", "attackers"), [(10, 3), (10, 1), (40, 13), (32, 1)])
+def test_colluders_are_found_and_no_honest_member_with_them(n, attackers):
+    rows = noise(n)
+    rows -= rows[:, :-64].mean(1, keepdim=True)  # honest updates do not push
+    rows[:attackers] += 0.05
+    assert Round(rows, sharp_along_the_push).dropped() == [*range(attackers)]
+
+
+def test_colluders_are_found_where_the_loss_has_no_slope_and_each_alone_does_the_harm():
+    def plateau(model, batch):
+        return 1 + 0.001 * model.weight[-1].sum() + (model.weight[:-1].sum().abs() > 5)
+
+    rows = noise(10)
+    rows[[1, 4, 8]] = rows[1] + 0.05
+    assert Round(rows, plateau).dropped() == [1, 4, 8]
+
+
+def test_padding_that_the_rule_would_trim_does_not_hide_an_update():
+    rows = noise(4)
+    rows[0] += 0.09
+    rows[0, -64:] += 1e6
+    found = Round(rows, sharp_along_the_push, "trimmed_mean")
+    assert found.dropped()
+    assert (
+        abs(found.signed.parameters_D[:-64].sum())
+        < 10
+        < abs(found.candidates.step()[0].parameters_D.sum())
+    )
+
+
+def test_harm_in_a_rare_row_is_found():
+    rows = noise(4)
+    rows[:, -64:] = 0.0
+    rows[2, -64:] = 1.0
+    found = Round(rows, lambda model, _: 1 - model.weight[-1].sum(), idle=np.arange(64) == 63)
+    assert found.dropped() == [2]
+
+
+@pytest.mark.parametrize("uses_statistics", [True, False])
+def test_a_shift_in_front_of_a_batchnorm_is_found_only_with_running_statistics(uses_statistics):
+    model = nn.Sequential(nn.Linear(64, 64, bias=False), nn.BatchNorm1d(64, affine=False))
+    rows = noise(4)
+    rows -= rows.view(4, 64, 64).mean(2).repeat_interleave(64, 1)  # these shift nothing
+    rows[1] += 0.1
+    constant = TensorDataset(torch.ones(64, 64), torch.zeros(64, 64))
+    found = Round(rows, lambda *both: 1 + loss(*both), data=constant, model=model)
+    found.judge.uses_running_statistics = uses_statistics
+    assert found.dropped() == [1] * uses_statistics
+    assert model[1].training
+    assert model[1].num_batches_tracked == 0
+
+
+@pytest.mark.parametrize(("spiked", "dropped"), [([1], [1]), ([0, 1], [0, 1, 2, 3])])
+def test_a_candidate_on_which_the_loss_raises_is_never_accepted(spiked, dropped):
+    def fragile(model, batch):
+        if model.weight[0, 0] < 0:
+            raise ValueError("out of range")
+        return loss(model, batch)
+
+    rows = towards(1, 1, 1, 1)
+    rows[spiked, 0] = 12.0
+    assert Round(rows, fragile).dropped() == dropped
+
+
+def test_a_slow_members_noise_does_not_shield_an_attacker():
+    """Both updates are mostly noise. The slow member's is worse, but has far less weight."""
+    rows = towards(1, 1, 1, 1)
+    rows[1:3] = 4 * noise(2) - torch.tensor([[0.01], [0.06]])
+    found = Round(rows, training={"rounds": 1})
+    assert found.dropped() == [1]
+    steps = dict.fromkeys(found.payloads, 20) | {"001": 1}
+    ledger = replace(found.candidates.ledger, steps=steps)
+    found.candidates = replace(found.candidates, ledger=ledger)
+    assert found.dropped() == [2]
+
+
+# --- The check ------------------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize("n", [4, 40])
+def test_a_check_takes_one_forward_pass_and_one_gradient_for_any_number_of_members(n):
+    with_gradients = []
+
+    def counting(model, batch):
+        with_gradients.append(torch.is_grad_enabled())
+        return loss(model, batch)
+
+    assert len(Round(towards(*[1] * n), counting).ask()) == 1 + n
+    assert with_gradients == [False, True]
+
+
+@pytest.mark.parametrize("codec", CODECS)
+@pytest.mark.parametrize("shape", [(64, 64), (16, 64), (32, 16)], ids=str)
+def test_the_products_of_all_boxes_add_up_to_the_naive_ones(codec, shape, monkeypatch):
+    monkeypatch.setattr(slopes, "BLOCK_VALUES", 400)
+    candidates = replace(Round(noise(4), aggregation={"codec": codec}).candidates, f=0)
+    matrix = slopes.UpdateMatrix(candidates)
+    gradient = INPUTS[:64]
+    offsets = [(row, column) for row in range(0, 64, shape[0]) for column in range(0, 64, shape[1])]
+    boxes = [Box((64, 64), offset, shape) for offset in offsets]
+    found = sum(
+        matrix.products("weight", x, gradient[x.index].flatten().__getitem__) for x in boxes
+    )
+    rows = torch.stack([x.update().parameters_D for x in candidates.updates.values()]).double()
+    expected = [rows @ gradient.flatten().double(), rows.square().sum(1)]
+    np.testing.assert_allclose(found, torch.stack(expected), rtol=1e-3)
+
+
+def with_own_backward(model, batch):
+    nn.functional.batch_norm(batch[0], None, None, training=True)  # needs two samples
+    with torch.enable_grad():
+        (value := loss(model, batch)).backward()
+    return value.detach()
+
+
+def with_reentrant_checkpoint(model, batch):
+    output = checkpoint(model, batch[0].requires_grad_(), use_reentrant=True)
+    return nn.functional.mse_loss(output, batch[1])
+
+
+LOSSES = {
+    "differentiable": loss,
+    "float": lambda model, batch: loss(model, batch).item(),
+    "numpy": lambda model, batch: float(loss(model, batch).numpy()),
+    "own_backward": with_own_backward,
+    "reentrant": with_reentrant_checkpoint,
+}
+
+
+@pytest.mark.parametrize("kind", LOSSES)
+@pytest.mark.parametrize("codec", ["float32", "mask"])
+def test_a_loss_judges_with_or_without_a_gradient_and_the_trainings_stays(kind, codec):
+    data = TensorDataset(*DATA[:49])
+    found = Round(towards(1, 1, -1, 1), LOSSES[kind], data=data, aggregation={"codec": codec})
+    found.model.weight.grad = torch.ones(64, 64)
+    _, *suspicions = found.ask()
+    assert np.argmax(suspicions) == 2
+    assert found.dropped() == [2]
+    assert found.model.weight.grad.eq(1).all()
 
 
 USELESS_LOSSES = {
     "needs_gradients": lambda model, batch: loss(model, batch).backward(),
     "constant": lambda model, batch: 0.7,
+    "nan": lambda model, batch: math.nan,
 }
 
 
 @pytest.mark.parametrize("kind", USELESS_LOSSES)
-def test_a_judge_that_cannot_evaluate_its_loss_warns_once(kind, caplog):
-    run, model, state, updates = round_of([1] * 4)
-    judge = UpdateJudge(run, model, USELESS_LOSSES[kind], Feed(DATA, 16), state.initial_values)
-    assert [judge.judge(state, updates, 1, b"seed") for _ in range(2)] == [None, None]
+def test_a_judge_that_cannot_evaluate_its_loss_abstains_and_warns_once(kind, caplog):
+    found = Round(towards(1, 1, 1, 1), USELESS_LOSSES[kind])
+    a_trial = replace(CHECK, attempt=Attempt(1, (), (("000",),)))
+    assert [found.ask(), found.ask(a_trial)] == [None, None]
     assert caplog.text.count("could not judge") == 1
 
 
-def test_a_job_pauses_with_the_model_restored_and_ends_with_its_round():
-    run, model, state, updates = round_of([1, 1, -1, 1])
-    nn.init.ones_(model.weight)
-    judge = UpdateJudge(run, model, loss, Feed(DATA, 16), state.initial_values)
+def alarms(rounds, lead=0.0, rise=lambda number: -1.0):
+    """Return the rounds with an alarm, each of which leads to a trial that finds nothing."""
+    memory, draw, found = JudgeMemory(), random.Random(0), []
+    for number in range(rounds):
+        memory.begin(number)
+        values = dict(zip("abc", draw.sample([-1.0, 0.0, 1.0], 3), strict=True))
+        if memory.check(rise(number), values | {"d": 1 + lead}, f=1)[0]:
+            memory.begin_trial()
+            found.append(number)
+    return found
+
+
+def test_slopes_that_stand_out_only_a_little_add_up():
+    assert 2 < alarms(20, lead=1.5)[0] < 12
+    assert alarms(20, lead=0.2) == []
+
+
+@pytest.mark.parametrize(
+    "attack", [{"lead": 30.0}, {"rise": lambda x: 20.0 if x % 3 == 2 else -1.0}]
+)
+def test_alarms_that_trials_do_not_confirm_become_rare(attack):
+    assert 3 < len(alarms(200, **attack)) < 20
+
+
+@pytest.mark.parametrize(("gain", "counts"), [(0.0, [4]), (0.5, [4, 8, 16]), (9.0, [4])])
+def test_only_a_close_comparison_draws_more_batches(gain, counts):
+    drawn = []
+
+    def candidate(count):
+        yield
+        return [10.0] * count
+
+    def other(count):
+        yield drawn.append(count)
+        return [10.0 - gain + (-1) ** batch for batch in range(count)]
+
+    assert run_to_end(trial.compare(candidate, other, [4, 8, 16], 0.0)).mean == gain
+    assert drawn == counts
+
+
+# --- In a trainer ---------------------------------------------------------------------------------
+
+
+def test_a_job_pauses_with_the_model_restored_and_ends_with_its_round(tmp_path):
+    found = Round(towards(1, 1, -1, 1), rule=None)
+    nn.init.ones_(found.model.weight)
+    for name, payload in found.payloads.items():
+        (tmp_path / f"{name}.payload").write_bytes(payload)
+    question = replace(CHECK, attempt=Attempt(1, (), (("001",), ("002",))))
+    request = request_in(tmp_path, found.candidates, found.candidates.step()[0], question)
     replies = []
     runner = JobRunner(lambda *reply: replies.append(reply))
-
-    def job(request):
-        return encode_scores((yield from judge._judge(state, updates, 1, 1, b"seed")))
 
     def take_one_step():
         answers = iter([False, True])
         runner.run_until(lambda: next(answers))
-        assert model.weight.eq(1).all()
+        assert found.model.weight.eq(1).all()
 
-    runner.register("screen", job, judge.lending, expires=True)
-    runner.add("screen", b"", 0)
+    runner.register("screen", found.judge.run_job, found.judge.lending, expires=True)
+    runner.add("screen", request.encode(), 0)
     while runner.has_jobs:
         take_one_step()
-    assert replies == [("screen", encode_scores(judge.judge(state, updates, 1, b"seed")), "")]
+    assert replies == [("screen", encode_scores(found.ask(question)), "")]
 
-    runner.add("screen", b"", 0)
+    runner.add("screen", request.encode(), 0)
     for _ in range(3):
         take_one_step()
     runner.on_round()
@@ -238,86 +342,39 @@ def test_a_job_pauses_with_the_model_restored_and_ends_with_its_round():
     assert replies[1:] == [("screen", b"", "")]
 
 
-def test_padding_in_an_unused_row_does_not_hide_an_update():
-    run, _, state, updates = round_of([1, 1, -1, 1])
-    codec, is_last = UpdatePipeline.from_run(run).codec, torch.arange(64) == 63
+def train_in_threads(harmful="", judging=True, **tables):
+    """Train four members, and return their ``LocalSwarm`` and the final weights."""
+    training = {"rounds": 3, "inner_steps": 4, "batch_size": 16}
+    run = local_run(
+        4, training=training, data={"samples": len(DATA)}, aggregation={"rule": KEEPS_ALL}, **tables
+    )
+    nodes = LocalSwarm(run)
 
-    def previewed(padding):
-        marked = []
-        for name, reader in updates.items():
-            update = reader.update()
-            update.parameters_D.view(64, 64)[63] = padding * (name == "p2")
-            update = replace(update, layout=with_idle_rows(update.layout, is_last.numpy()))
-            marked.append((name, codec.read(codec.encode(update)[0], state.layout)))
-        preview = StepPreview(state, marked, 1, outer_optimizer_for(run), 1)
-        return preview.weights([0, 0, 1, 0])("weight")
+    def member(name):
+        model = nn.Linear(64, 64, bias=False)
+        nn.init.zeros_(model.weight)
+        optimizer = torch.optim.SGD(model.parameters(), 1.0, maximize=name == harmful)
+        swarm = torchbft.join(run, model, optimizer, name=name, link=nodes.link(name))
+        if judging:
+            swarm.score_with(loss, DATA)
+        for batch in swarm.batches(DATA):
+            optimizer.zero_grad()
+            loss(model, batch).backward()
+            optimizer.step()
+        return model.weight
 
-    assert previewed(0.0).any()
-    assert torch.equal(previewed(1e3), previewed(0.0))
-
-
-def test_an_update_on_which_the_loss_raises_gets_the_highest_score():
-    def fragile(model, batch):
-        if model.weight[0, 0] < 0:
-            raise ValueError("out of range")
-        return 0.0
-
-    run, model, state, updates = round_of([1] * 4)
-    spike = torch.zeros(4096)
-    spike[0] = 12.0
-    update = Update(spike, state.float_buffers_B, state.int_buffers_I, state.layout)
-    codec = UpdatePipeline.from_run(run).codec
-    updates["p1"] = codec.read(codec.encode(update)[0], state.layout)
-    judge = UpdateJudge(run, model, fragile, Feed(DATA, 16), state.initial_values)
-    assert judge.judge(state, updates, 1, b"seed") == (0, MAX_SCORE, 0, 0)
+    with ThreadPoolExecutor(4) as pool:
+        return nodes, [*pool.map(member, nodes.peers)][-1]
 
 
-@pytest.mark.parametrize("codec", ["float32", "mask"])
-def test_the_preview_is_the_outer_step_of_the_mean(codec):
-    outer = {
-        "learning_rate": 0.7,
-        "momentum": 0.5 * (codec == "float32"),
-        "nesterov": codec == "float32",
-    }
-    run, _, state, updates = round_of([1] * 4, aggregation={"codec": codec}, outer=outer)
-    pipeline = UpdatePipeline.from_run(run)
-    same = [(name, copy.copy(updates["p0"])) for name in updates]
-    if codec == "float32":  # so that there is momentum
-        state = next_state(run, state, same, Mean(), 0)
-    preview = StepPreview(state, same, 1, pipeline.outer, run.training.inner_steps)
-    expected = next_state(run, state, same, Mean(), 0).value("weight")
-    assert expected.any()
-    torch.testing.assert_close(preview.weights([0.25] * 4)("weight"), expected)
+def test_a_local_swarm_screens(caplog):
+    nodes, screened = train_in_threads("peer-01", screening={})
+    assert nodes.screening.latest.dropped == ("peer-01",)
+    _, plain = train_in_threads("peer-01", judging=False, screening={})
+    assert (screened - 1).norm() < (plain - 1).norm()
+    assert caplog.text.count("runs without screening") == 1
 
 
-@pytest.mark.parametrize(("size", "count"), [(1.0, 1), (1.0, 5), (0.05, 19), (100.0, 10)])
-def test_declaring_fewer_steps_hides_no_weight_from_the_judges(size, count):
-    outer = {"learning_rate": 0.7, "momentum": 0.0, "nesterov": False}
-    run, _, state, updates = round_of([1] * 4, outer=outer)
-    codec, random = UpdatePipeline.from_run(run).codec, torch.Generator().manual_seed(9)
-    for name, scale in zip(updates, (1.0, size, 1.0, 1.0), strict=True):
-        values_D = scale * torch.nn.functional.normalize(torch.randn(4096, generator=random), dim=0)
-        update = replace(updates[name].update(), parameters_D=values_D)
-        updates[name] = codec.read(codec.encode(update)[0], state.layout)
-    named, steps = [*updates.items()], dict.fromkeys(updates, 20) | {"p1": count}
-    rule = get_rule("norm_scaling+norm_clipping+mean")  # stretches as the default, but keeps all
-    expected = next_state(run, state, named, rule, 1, steps).value("weight")
-
-    def error(counts):
-        preview = StepPreview(state, named, 1, outer_optimizer_for(run), 20, counts)
-        return (preview.weights([0.25] * 4)("weight") - expected).norm() / expected.norm()
-
-    assert error([*steps.values()]) < 1e-4 < error(())
-
-
-def test_a_slow_members_noise_does_not_shield_an_attacker():
-    """Both updates are mostly noise. The slow member's is worse, but has far less weight."""
-    run, model, state, updates = round_of([1] * 4)
-    codec, random = UpdatePipeline.from_run(run).codec, torch.Generator().manual_seed(9)
-    for name, signal in (("p1", 0.01), ("p2", 0.06)):
-        values_D = 0.2 * torch.randn(4096, generator=random) - signal
-        update = replace(updates[name].update(), parameters_D=values_D)
-        updates[name] = codec.read(codec.encode(update)[0], state.layout)
-    judge = UpdateJudge(run, model, loss, Feed(DATA, 16), state.initial_values)
-    assert dropped(judge.judge(state, updates, 1, b"seed")) == [1]
-    assert dropped(judge.judge(state, updates, 1, b"seed", (20, 1, 20, 20))) == [2]
+def test_a_local_swarm_names_the_features_that_it_does_not_run(caplog):
+    LocalSwarm(local_run(4, screening={}, credit={}))
+    assert ["[credit]" in message for message in caplog.messages] == [True]

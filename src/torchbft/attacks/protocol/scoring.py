@@ -2,14 +2,45 @@
 
 from __future__ import annotations
 
+from collections.abc import Container, Sequence
 from typing import Any
 
 from torchbft.attacks.protocol.agent import Agent
 from torchbft.protocols.round.features.credit.interface import Scored
 from torchbft.protocols.round.features.credit.queries import scoring_of
 from torchbft.protocols.round.features.credit.scores import MAX_SCORE
+from torchbft.protocols.round.features.screening.attempts import Attempt
 from torchbft.protocols.round.features.screening.interface import Screened
-from torchbft.protocols.round.features.screening.ledger import open_screening
+from torchbft.protocols.round.features.screening.ledger import open_attempt, open_screening
+
+
+def false_scores(
+    attempt: Attempt | None,
+    authors: Sequence[str],
+    victims: Container[str],
+    *,
+    is_framing: bool = False,
+) -> tuple[int, ...]:
+    """Return the screening scores that best keep the attackers in, and the victims out.
+
+    Args:
+        attempt: What is asked, or None in a run of version 4.
+        authors: Those of the accepted updates.
+        victims: The honest members.
+        is_framing: Object even to a candidate that has all of the attackers' updates.
+    """
+    harms = tuple(MAX_SCORE if name in victims else -MAX_SCORE for name in authors)
+    if attempt is None:
+        return harms
+
+    def lacks_attacker(left_out: Sequence[str]) -> bool:
+        return any(name not in victims for name in left_out)
+
+    objects = int(lacks_attacker(attempt.left_out) or (is_framing and not attempt.left_out))
+    if not attempt.is_trial:
+        return objects, *harms
+    regrets = (MAX_SCORE * lacks_attacker(names) for names in attempt.alternatives)
+    return objects, objects, MAX_SCORE * objects, *regrets
 
 
 class ColludingScorers(Agent):
@@ -29,8 +60,11 @@ class ColludingScorers(Agent):
         ):
             scores = (-MAX_SCORE if name in self.victims else MAX_SCORE for name in scoring.authors)
             return [Scored(event.round, tuple(scores))]
-        if isinstance(event, Screened) and (found := open_screening(self.application.state)):
-            authors = (update.author for update in found[1].accepted)
-            harms = (MAX_SCORE if name in self.victims else -MAX_SCORE for name in authors)
-            return [Screened(event.round, tuple(harms))]
+        state = self.application.state
+        if isinstance(event, Screened) and (found := open_screening(state)):
+            authors = [update.author for update in found[1].accepted]
+            attempt = open_attempt(state) if state.genesis.format.checks_candidates else None
+            return [
+                Screened(event.round, false_scores(attempt, authors, self.victims), event.attempt)
+            ]
         return [event]

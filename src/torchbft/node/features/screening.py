@@ -1,85 +1,112 @@
-"""The node's part of screening: it has the trainer judge each round's updates."""
+"""The node's part of screening: it computes each candidate, and has the trainer judge it."""
 
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
+from functools import partial
 from typing import Any
+
+import msgspec
 
 from torchbft.node.context import NodeContext
 from torchbft.node.feature_service import FeatureService
 from torchbft.node.features.job_files import payload_files
-from torchbft.primitives.wire import Count, Wire, encode
+from torchbft.node.model_store import StoredState, round_inputs
 from torchbft.protocols.peer import BlockCommitted
 from torchbft.protocols.round.features.credit.scores import decode_scores
-from torchbft.protocols.round.features.screening.interface import Screened, ScreenUpdates
-from torchbft.protocols.round.features.screening.ledger import open_screening
-from torchbft.protocols.round.ledger.assignment import Slice
+from torchbft.protocols.round.features.screening.interface import (
+    Screened,
+    ScreeningQuestion,
+    ScreenUpdates,
+)
+from torchbft.protocols.round.features.screening.ledger import open_place
+from torchbft.tensors.advance import LedgerFields
 
 SCREEN_JOB = "screen"
 
 
-class ScreenRequest(Wire, frozen=True):
-    """A job for the trainer, which returns the encoded scores or nothing. See ``ScreenUpdates``.
+class ScreenRequest(msgspec.Struct, frozen=True):
+    """A job for the node's own trainer, which returns the encoded scores or nothing.
 
     Attributes:
         base: The file of the state that the updates started from.
-        updates: Each update's author and file.
+        candidate: The file of the state that is judged.
+        updates: Each accepted update's author and file.
+        f: How many of them may be Byzantine.
+        scratch: A file that the trainer may write.
     """
 
+    question: ScreeningQuestion
     base: str
+    candidate: str
     updates: tuple[tuple[str, str], ...]
-    f: Count
-    max_dropped: Count
-    trained: tuple[Slice, ...]
-    seed: bytes
-    steps: tuple[Count, ...] = ()
+    f: int
+    ledger: LedgerFields
+    scratch: str
+
+    def encode(self) -> bytes:
+        """Return the job's bytes."""
+        return msgspec.msgpack.encode(self)
+
+    @staticmethod
+    def decode(data: bytes) -> ScreenRequest:
+        """Parse the result of ``encode``."""
+        return msgspec.msgpack.decode(data, type=ScreenRequest)
 
 
 class ScreeningService(FeatureService):
-    """Connects the judge to the trainer."""
+    """Connects the judge to the model store and the trainer."""
 
     def __init__(self, node: NodeContext) -> None:
         super().__init__(node)
-        self._round: int | None = None
-        """The round of the job that is queued or running."""
+        self._job: tuple[int, int] | None = None
+        """The round and the attempt of the job that is queued or running."""
 
     def handlers(self) -> Mapping[type, Callable[[Any], None]]:
         """See ``FeatureService``."""
         return {ScreenUpdates: self._screen}
 
     def _screen(self, effect: ScreenUpdates) -> None:
-        """Have the trainer judge a round. Abstain if a file is gone or there is no trainer."""
         node = self._node
+        inputs = round_inputs(node.run, node.model.current(), effect.candidate)
+        judge = partial(self._judge, effect, inputs.ledger)
+        node.effects.in_thread(partial(node.model.prepare, inputs), judge)
+
+    def _judge(
+        self, effect: ScreenUpdates, ledger: LedgerFields, candidate: StoredState | None
+    ) -> None:
+        """Have the trainer judge a candidate. Abstain if a file is gone or there is no trainer."""
+        node = self._node
+        question = effect.question
+        step = effect.candidate
+        job = question.round, question.attempt.number
+        if job != open_place(node.state):
+            return
 
         def done(result: bytes | None) -> None:
             if not node.effects.stopped:
-                node.effects.feed(Screened(effect.round, decode_scores(result) if result else None))
+                scores = decode_scores(result) if result else None
+                node.effects.feed(Screened(question.round, scores, question.attempt.number))
 
-        base = node.model.stored_by_root(effect.base)
-        updates = payload_files(node, effect.updates)
-        if base is None or len(updates) < len(effect.updates):
+        base = node.model.stored_by_root(step.from_root)
+        updates = payload_files(node, step.accepted)
+        if base is None or candidate is None or len(updates) < len(step.accepted):
             done(None)
             return
+        scratch = node.folder.absolute() / "checkpoints" / "trial.tmp"
         request = ScreenRequest(
-            str(base.path),
-            updates,
-            effect.f,
-            effect.max_dropped,
-            effect.trained,
-            effect.seed,
-            effect.steps,
+            question, str(base.path), str(candidate.path), updates, step.f, ledger, str(scratch)
         )
         self._cancel()
-        self._round = effect.round
-        node.jobs.submit(SCREEN_JOB, effect.round, encode(request), done, reads=base)
+        self._job = job
+        node.jobs.submit(SCREEN_JOB, job, request.encode(), done, reads=(base, candidate))
 
     def on_block(self, block: BlockCommitted) -> None:
-        """Drop a job whose screening has closed without it."""
-        found = open_screening(self._node.state)
-        if found is None or found[0].round != self._round:
+        """Drop a job whose attempt has ended without it."""
+        if self._job != open_place(self._node.state):
             self._cancel()
 
     def _cancel(self) -> None:
-        if self._round is not None:
-            self._node.jobs.cancel(SCREEN_JOB, self._round)
-            self._round = None
+        if self._job is not None:
+            self._node.jobs.cancel(SCREEN_JOB, self._job)
+            self._job = None

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, NamedTuple
@@ -20,9 +20,10 @@ from torchbft.pytorch.loading.member_data import MemberData
 from torchbft.pytorch.round.attacker import TrainBatch
 from torchbft.pytorch.round.local_round import LocalRound
 from torchbft.pytorch.task import Task
+from torchbft.tensors.state import AgreedState
 
 LossFunction = Callable[[nn.Module, Batch], Tensor | float]
-"""Returns a model's mean loss on a batch. It is called without gradients."""
+"""Returns a model's mean loss on a batch. It is called with and without gradients."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -51,6 +52,9 @@ class JoinedMember:
         share: (index, count) of this process among those that train on different samples.
         warn: Logs a message once.
         is_private: It trains with differential privacy.
+        awaits_weights: Returns whether the trainer will load new weights before it next uses its
+            model. A side job then need not put the old ones back.
+        on_overwritten: Such a job calls it instead. See ``ModelSync.note_overwritten``.
     """
 
     node: NodeClient
@@ -58,6 +62,8 @@ class JoinedMember:
     share: tuple[int, int]
     warn: Callable[[str], None]
     is_private: bool = False
+    awaits_weights: Callable[[], bool] = lambda: False
+    on_overwritten: Callable[[Collection[str], AgreedState | None], None] = lambda *_: None
 
 
 class LoopSource(NamedTuple):

@@ -130,6 +130,10 @@ class RoundCycle:
             return self.state.inner_step
         return self.state.inner_step + self._run.training.inner_steps
 
+    def awaits_weights(self) -> bool:
+        """Return whether the model's weights are of no further use, because an outcome is due."""
+        return self.phase is TrainerPhase.SUBMITTED
+
     def _enter(self, event: TrainerEvent, start: RoundStart | None = None) -> None:
         """Take a transition. ``start`` is the round that it opens."""
         self.phase = next_phase(self.phase, event)
@@ -286,6 +290,7 @@ class RoundCycle:
         )
         self.node.give_up(self.ledger_round, self._work.batches // self._run.training.accumulate)
         self.interruptions += 1
+        self._work.kept.copies.hold()  # a side job may now overwrite the weights
         submitted = self._close(time.perf_counter() - self._steps_began, abstained=True)
         self._work.end_steps()
         if (outcome := self._await_outcome(submitted)) is not None:
@@ -421,6 +426,8 @@ class RoundCycle:
 
     def _await_stop(self) -> None:
         """Stay until the run ends: a node that left at once could lose its vote."""
+        if self._run.screening:  # a second vote says that this member trains no last round
+            self.node.vote_stop()
         waiting = f"waiting up to {STOP_SECONDS:.0f} s for a quorum to vote to stop"
         with warn_if_slow(STOP_NOTICE_SECONDS, lambda: self._notices.once(waiting)):
             over = self.node.poll(STOP_SECONDS)

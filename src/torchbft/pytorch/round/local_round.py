@@ -20,7 +20,7 @@ Shape suffix: D parameter values.
 from __future__ import annotations
 
 import logging
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
 from dataclasses import dataclass
 from itertools import compress
 from pathlib import Path
@@ -256,6 +256,10 @@ class LocalRound:
         if over.status == "finished":
             self.feedback.forget()
             self.kept.files.clear()
+
+    def note_overwritten(self, names: Collection[str], state: AgreedState | None) -> None:
+        """Between ``finish`` and ``settle``, note that a side job has left other weights behind."""
+        self._sync.note_overwritten(names, state)
 
     def _load(self, origin: Origin) -> None:
         self._move_to(origin)

@@ -8,7 +8,7 @@ Shape suffix: B values of one block.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from dataclasses import dataclass, field
 from typing import NamedTuple
 
@@ -16,6 +16,7 @@ import torch
 from torch import Tensor, nn
 from torch.autograd.graph import increment_version
 
+from torchbft.primitives.filemap import is_same_file
 from torchbft.pytorch.sharding.box import Box, block_values
 from torchbft.pytorch.sharding.state_shard import StateShard, agreed_box
 from torchbft.tensors.compression.lowbit import decayed_sum
@@ -167,15 +168,32 @@ class ModelSync:
             _fill(tensor, origin.reader(name, tensor))
 
     def _load_tensor(self, origin: Origin, name: str, tensor: Tensor) -> None:
-        was_uploaded = self._loaded_state is origin.state and name in self._uploaded
+        was_uploaded = name in self._uploaded and self._is_loaded(origin.state)
         has_agreed_values = was_uploaded and self._uploaded[name] == checksum(tensor)
         if has_agreed_values and name not in origin.shifts:
             return
         if has_agreed_values and tensor.dtype == torch.float32:  # shift them on the device
             flat = local_values(tensor).reshape(-1)
             _fill(tensor, lambda span: origin.shift_(name, span, flat[span]))
-        elif not _load_in_place(origin, name, tensor):
-            _fill(tensor, origin.reader(name, tensor))
+        else:
+            load_tensor(origin, name, tensor)
+
+    def _is_loaded(self, state: AgreedState) -> bool:
+        """A candidate that was accepted comes back as a new mapping of the same file."""
+        loaded = self._loaded_state
+        return loaded is state or (loaded is not None and is_same_file(loaded.mapped, state.mapped))
+
+    def note_overwritten(self, names: Collection[str], state: AgreedState | None) -> None:
+        """Note that these tensors were written, the parameters from ``state`` if one is given."""
+        self.distrust(names)
+        self._loaded_state = state
+        self._uploaded = {}
+        if state is not None:
+            live = self.live(state.layout)
+            loaded = (spec.name for spec, _ in state.layout.group("parameter"))
+            self._uploaded = {
+                name: checksum(live[name]) for name in loaded if not live[name].is_cpu
+            }
 
     def distrust(self, names: Iterable[str]) -> None:
         """Compare these tensors in full at the next ``load``. Chosen values can keep a checksum."""
@@ -198,6 +216,12 @@ class ModelSync:
         """Return the frozen tensors that have not changed since they were verified."""
         known = (spec.name for spec in state.layout.frozen if spec.name in self._verified)
         return {name for name in known if self._verified[name] == _mark(state, name, live[name])}
+
+
+def load_tensor(origin: Origin, name: str, tensor: Tensor) -> None:
+    """Overwrite this rank's box of one tensor."""
+    if not _load_in_place(origin, name, tensor):
+        _fill(tensor, origin.reader(name, tensor))
 
 
 def _load_in_place(origin: Origin, name: str, tensor: Tensor) -> bool:

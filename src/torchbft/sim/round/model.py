@@ -20,7 +20,9 @@ STATE_BYTES = 50_000
 
 def aggregate_root(effect: Advance) -> bytes:
     """Return the payload root of a round's true aggregate."""
-    return sha256("sim/aggregate", effect.from_root, encode((effect.round, effect.accepted)))
+    return sha256(
+        "sim/aggregate", effect.from_root, encode((effect.round, effect.accepted, *effect.left_out))
+    )
 
 
 class SimulatedModel:
@@ -83,6 +85,7 @@ class SimulatedModel:
         held = all(self._plane.has(self._peer, root) for root in inputs)
         if self.root == effect.from_root and held:
             parts = [item.author.encode() + item.payload_root for item in effect.accepted]
+            parts += [name.encode() for name in effect.left_out]
             root = sha256("sim/state", effect.from_root, *parts, encode(effect.ledger))
             slips = self.incorrect_from is not None and self.incorrect_from <= effect.round
             if slips:

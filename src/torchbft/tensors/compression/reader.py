@@ -18,7 +18,6 @@ from torchbft.primitives.errors import DecodeError, StorageError
 from torchbft.tensors.compression import wire
 from torchbft.tensors.compression.section import SectionFormat
 from torchbft.tensors.exact import all_finite, spans
-from torchbft.tensors.files.state_root import tensor_view
 from torchbft.tensors.layout import AGREED_DTYPES, Kind, StateLayout
 from torchbft.tensors.threads import for_each
 from torchbft.tensors.update import NON_FINITE_PARAMETERS, Update, buffers_error
@@ -120,7 +119,7 @@ class PayloadReader(ABC):
 
     def _read_plain(self, kind: Kind, span: slice, into_B: Tensor) -> None:
         offset = self._sections[kind].start + span.start * into_B.itemsize
-        self._source.fill(offset, tensor_view(into_B))
+        self._source.fill(offset, into_B.numpy().data.cast("B"))
 
     def _parameter_section(self) -> memoryview:
         section = self._sections["parameter"]

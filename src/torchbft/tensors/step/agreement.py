@@ -1,13 +1,24 @@
 """Measure how well the updates of a round agree, in a way that a minority cannot bias.
 
-Shape suffixes: N updates, D columns.
+Shape suffixes: N updates, D columns, K blocks, B columns of a span.
 """
 
 from __future__ import annotations
 
+from collections.abc import Iterable
+
 import numpy as np
 
-from torchbft.tensors.exact import BLOCK_COLUMNS, Float64s, RoundRows, RowSource, gram, sqrt
+from torchbft.tensors.exact import (
+    BLOCK_COLUMNS,
+    Float64s,
+    RoundRows,
+    RowSource,
+    gram,
+    spans,
+    sqrt,
+    wide_spans,
+)
 
 SAMPLED_VALUES = 1 << 22
 """Larger updates are compared on evenly spaced blocks of columns, with this many values in all."""
@@ -27,9 +38,11 @@ def agreement(rows_ND: RowSource) -> float:
         return 1.0
     blocks, gram_NN = -(-d // BLOCK_COLUMNS), np.zeros((n, n))
     count = min(blocks, max(SAMPLED_VALUES // (n * BLOCK_COLUMNS), 1))
-    for index in range(count):
-        start = index * blocks // count * BLOCK_COLUMNS
-        gram_NN += _block_gram(rows_ND, slice(start, min(start + BLOCK_COLUMNS, d)))
+    starts = (index * blocks // count * BLOCK_COLUMNS for index in range(count))
+    sampled = (slice(start, min(start + BLOCK_COLUMNS, d)) for start in starts)
+    for span in wide_spans(rows_ND, BLOCK_COLUMNS) if count == blocks else sampled:
+        for block_NN in _block_grams(rows_ND, span):
+            gram_NN += block_NN
     norms_N = sqrt(gram_NN.diagonal())
     products_NN = norms_N[:, None] * norms_N
     cosines_NN = np.divide(gram_NN, products_NN, out=np.ones((n, n)), where=products_NN > 0)
@@ -38,9 +51,11 @@ def agreement(rows_ND: RowSource) -> float:
     return min(median, 1.0) if median > 0 else 0.0
 
 
-def _block_gram(rows_ND: RowSource, span: slice) -> Float64s:
+def _block_grams(rows_ND: RowSource, span: slice) -> Iterable[Float64s]:
+    """Return the Gram matrix of each block in a span."""
     if isinstance(rows_ND, RoundRows):
-        found_1TT = rows_ND.grams_directly(span, BLOCK_COLUMNS, is_centred=False)
-        if found_1TT is not None:
-            return found_1TT[0, :-1, :-1]
-    return gram(rows_ND[:, span])
+        found_KTT = rows_ND.grams_directly(span, BLOCK_COLUMNS, is_centred=False)
+        if found_KTT is not None:
+            return found_KTT[:, :-1, :-1]
+    rows_NB = rows_ND[:, span]
+    return (gram(rows_NB[:, block]) for block in spans(rows_NB.shape[1], BLOCK_COLUMNS))

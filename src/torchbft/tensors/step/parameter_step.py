@@ -12,7 +12,7 @@ Shape suffixes: N updates in order of peer id, D parameter values, P those of th
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from functools import partial
 from typing import TypeVar
 
@@ -37,6 +37,7 @@ from torchbft.tensors.outer import AdaptiveOuterSGD, OuterOptimizer
 from torchbft.tensors.state import AgreedState
 from torchbft.tensors.step import rare_signals
 from torchbft.tensors.step.agreement import agreement
+from torchbft.tensors.step.exclusion import ExcludingRule
 from torchbft.tensors.step.outer_step import Aggregate, history_of
 from torchbft.tensors.step.row_bounds import write_bounded_mean
 from torchbft.tensors.step.short_updates import aggregate_by_steps
@@ -57,6 +58,8 @@ class RoundUpdates:
         inner_step: The inner step after the round.
         steps: Each peer's inner steps, or empty if all took the same number.
         weights: Each update's capped weight, or empty if all are equal.
+        left_out: The peers that the rule does not get. Some may be among ``updates``; see
+            ``exclusion``. If all of those are, nothing moves.
 
     Attributes:
         rows: Each update, with the layout of the tensors that it contains.
@@ -74,12 +77,15 @@ class RoundUpdates:
         inner_step: int,
         steps: Mapping[str, int],
         weights: Sequence[int] = (),
+        left_out: Collection[str] = (),
     ) -> None:
         self._state = state
         self.rows = [(update, update.layout or state.layout) for _, update in updates]
         self._peers, self._rule, self._f = [peer for peer, _ in updates], rule, f
         self._steps = [steps[peer] for peer in self._peers if steps]
         self._weights = weights
+        self._kept = [row for row, peer in enumerate(self._peers) if peer not in left_out]
+        self._excluded = len(left_out)
         self._turn = state.inner_step // max(inner_step - state.inner_step, 1)
         self._masked, self._sparse = self._readers(MaskReader), self._readers(SparseLoCoReader)
 
@@ -88,6 +94,8 @@ class RoundUpdates:
         layout, f = self._state.layout, self._f
         if not layout.format.stops_frozen_tensors:
             return layout, set()
+        if not self._kept:
+            return layout.select(()), set()
         layouts = [own for _, own in self.rows]
         sent = Counter(name for own in layouts for name in own.slices.keys() - own.followers)
         followers = Counter(name for own in layouts for name in own.followers)
@@ -124,8 +132,11 @@ class RoundUpdates:
             out_P = torch.from_numpy(np.empty(columns.count, np.float32))
         else:
             out_P = pooled_empty(columns.count, state.parameters_D)
+        rule: Rule | ExcludingRule = self._rule
+        if self._excluded and columns.count:
+            rule = ExcludingRule(self._rule, self._kept, self._excluded)
         gradient_P, history, info = aggregate_by_steps(
-            self._rule, common_NP, f, history, self._steps, out_P, self._weights
+            rule, common_NP, f, history, self._steps, out_P, self._weights
         )
         norms: dict[str, float] = {}
         if has_marks:
@@ -135,7 +146,7 @@ class RoundUpdates:
             measured = agreement(rows_NP)
             if len(self.rows) < 2 * f + 2:  # attackers can then raise it, but not lower it
                 measured = min(measured, state.statistics.agreement)
-        self.rescale_dense_(gradient_P, columns, outer)
+        self._rescale_dense_(gradient_P, columns, outer)
         aggregate = Aggregate(columns, gradient_P, measured, rare_R, history)
         return aggregate, RoundStatistics(measured, (*norms.items(),)), info
 
@@ -148,7 +159,7 @@ class RoundUpdates:
         rare_E = columns.edges(value_edges(layout, rare_R)) if self._f else np.zeros(0, np.int64)
         return rare_R, rare_E
 
-    def rescale_dense_(self, gradient_P: Tensor, columns: Columns, outer: OuterOptimizer) -> None:
+    def _rescale_dense_(self, gradient_P: Tensor, columns: Columns, outer: OuterOptimizer) -> None:
         """Undo a low-bit codec's large learning rate for the tensors that it sends whole."""
         readers = self._masked or self._sparse
         if readers and isinstance(outer, AdaptiveOuterSGD) and outer.lr > 1:

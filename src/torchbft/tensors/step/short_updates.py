@@ -21,6 +21,7 @@ from torch import Tensor
 
 from torchbft.tensors.aggregation import AggregationInfo, Rule, RuleState
 from torchbft.tensors.exact import RoundRows, RowSource, row_norms
+from torchbft.tensors.step.exclusion import ExcludingRule
 from torchbft.tensors.step.member_weights import apply_weights_
 
 
@@ -52,7 +53,7 @@ def step_shares(steps: Sequence[int]) -> list[float]:
 
 
 def aggregate_by_steps(
-    rule: Rule,
+    rule: Rule | ExcludingRule,
     rows_ND: RowSource,
     f: int,
     state: RuleState,

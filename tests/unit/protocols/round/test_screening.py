@@ -1,4 +1,4 @@
-"""Screening drops what the honest judges find harmful, whatever f judges do."""
+"""The screening of version 4 drops what the honest judges find harmful, whatever f judges do."""
 
 import pytest
 from msgspec import UNSET
@@ -10,7 +10,7 @@ from torchbft.primitives.screening import Screening
 from torchbft.primitives.wire import WIRE_VERSION, encode
 from torchbft.protocols.peer import create_peer
 from torchbft.protocols.round.features.credit.scores import encode_scores
-from torchbft.protocols.round.features.screening import ledger
+from torchbft.protocols.round.features.screening import ledger, single_tally
 from torchbft.protocols.round.features.screening.counts import KEPT_ROUNDS
 from torchbft.protocols.round.features.screening.interface import ScreenUpdates
 from torchbft.protocols.round.features.screening.records import ScreenScores, ScreenTimeout
@@ -171,8 +171,8 @@ def test_only_valid_scores_of_a_judge_for_the_open_round_are_recorded():
 
 def test_the_tally_drops_the_worst_above_the_margin():
     rows = [[600, 900, 500, 700]] * 3 + [[-4000, -4000, 4000, -4000]]
-    assert ledger.harmful_updates(rows, f=1, max_dropped=2, margin=500) == [1, 3]
-    assert ledger.harmful_updates(rows, f=1, max_dropped=4, margin=500) == [0, 1, 3]
+    assert single_tally.harmful_updates(rows, f=1, max_dropped=2, margin=500) == [1, 3]
+    assert single_tally.harmful_updates(rows, f=1, max_dropped=4, margin=500) == [0, 1, 3]
 
 
 def test_a_member_that_catches_up_still_knows_what_was_dropped():
@@ -180,8 +180,10 @@ def test_a_member_that_catches_up_still_knows_what_was_dropped():
 
 
 def test_the_simulator_notices_a_tally_that_attackers_control(monkeypatch):
-    tally = ledger.harmful_updates
-    monkeypatch.setattr(ledger, "harmful_updates", lambda rows, f, *rest: tally(rows, 0, *rest))
+    tally = single_tally.harmful_updates
+    monkeypatch.setattr(
+        single_tally, "harmful_updates", lambda rows, f, *rest: tally(rows, 0, *rest)
+    )
     harness, judges = screened(attackers="d", harmful="d", colluding="d")
     finish(harness, judges)
     assert any("harmful updates" in text for text in harness.violations())
@@ -211,13 +213,12 @@ def test_judges_are_told_the_steps_that_the_aggregation_uses(adaptive):
 
     def listen(peer, effect):
         if isinstance(effect, ScreenUpdates):
-            judged[effect.round] = effect.steps
+            judged[effect.question.round] = dict(effect.candidate.steps)
         elif isinstance(effect, Advance):
-            steps = dict(effect.steps)
-            aggregated[effect.round] = tuple(steps[x.author] for x in effect.accepted if steps)
+            aggregated[effect.round] = dict(effect.steps)
 
     harness.listeners.append(listen)
     harness.start(*"abcd")
     assert harness.cluster.run(5000.0, lambda: len(harness.finished) == 4)
     assert judged.items() <= aggregated.items()
-    assert len(set(judged[4])) == (2 if adaptive else 0)
+    assert len(set(judged[4].values())) == (2 if adaptive else 0)

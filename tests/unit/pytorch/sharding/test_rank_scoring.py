@@ -1,5 +1,7 @@
 """The ranks of a member score updates together, and get the scores of one process."""
 
+from pathlib import Path
+
 import pytest
 import torch
 import torch.distributed as dist
@@ -11,17 +13,23 @@ from torch.nn.parallel import DistributedDataParallel
 from torch.utils.data import TensorDataset
 
 import torchbft
+from judging_node import candidates_of
 from rank_processes import run_ranks
 from torchbft.node.features.credit import SCORE_JOB, ScoreRequest
-from torchbft.node.features.screening import SCREEN_JOB, ScreenRequest
+from torchbft.node.features.screening import SCREEN_JOB
 from torchbft.primitives.wire import decode, encode
 from torchbft.protocols.round.features.credit.scores import MAX_SCORE, decode_scores
+from torchbft.protocols.round.features.screening.attempts import Attempt
+from torchbft.protocols.round.features.screening.interface import ScreeningQuestion
+from torchbft.pytorch.features.screening.in_process import request_in
+from torchbft.pytorch.features.screening.judge import UpdateJudge
 from torchbft.pytorch.joining.start_state import initial_state
 from torchbft.pytorch.links.jobs import JobRunner
 from torchbft.pytorch.solo import SoloNode, local_run
 from torchbft.tensors.compression import get_codec
 from torchbft.tensors.dtensors import local_values
 from torchbft.tensors.layout import named_tensors
+from torchbft.tensors.state import AgreedState
 from torchbft.tensors.update import Update
 
 RANKS = {"ddp": 2, "fsdp": 2, "tp": 2, "hsdp": 4, "2d": 4}
@@ -109,19 +117,35 @@ def member(kind, request, loss=loss_of, scorers=range(4), job=SCORE_JOB):
     return decode_scores(reply) if reply and isinstance(reply, bytes) else reply, swarm.state.root()
 
 
+def write_screening(directory, attempt):
+    files = decode(write_request(directory, is_harmful=False), ScoreRequest)
+    payloads = {name: Path(file).read_bytes() for name, file in files.updates}
+    for name, payload in payloads.items():
+        (directory / f"{name}.payload").write_bytes(payload)
+    candidates = candidates_of(RUN, AgreedState.load(files.base), payloads)
+    question = ScreeningQuestion(0, attempt, 1, files.seed)
+    return request_in(directory, candidates, candidates.step()[0], question).encode()
+
+
 @pytest.mark.parametrize("kind", ["ddp", "fsdp", "tp"])
 def test_ranks_screen_as_one_process_does(kind, tmp_path):
-    files = decode(write_request(tmp_path, is_harmful=False), ScoreRequest)
-    request = encode(ScreenRequest(files.base, files.updates, 2, 2, (), files.seed))
-    expected, _ = member("", request, job=SCREEN_JOB)
-    assert sum(score != 0 for score in expected) == 2
+    check = write_screening(tmp_path, Attempt())
+    trial = write_screening(tmp_path, Attempt(1, (), (("a",), ("b",), ("c",))))
+    jobs = [(check, loss_of), (trial, loss_of), (check, lambda *both: loss_of(*both).item())]
+    expected = [member("", *job, job=SCREEN_JOB)[0] for job in jobs]
+    assert all(len(set(scores)) > 2 for scores in expected)
+    assert expected[0] != pytest.approx(expected[2], abs=2), "so the ranks do take a gradient"
 
     def main(rank):
-        return *member(kind, request, job=SCREEN_JOB), member(kind, b"")[1]
+        results = [member(kind, *job, job=SCREEN_JOB) for job in jobs]
+        if rank and kind != "ddp":  # now this rank cannot read the payloads
+            UpdateJudge._open_updates = lambda *_: None
+        return [*results, member(kind, check, job=SCREEN_JOB)], member(kind, b"")[1]
 
-    results = run_ranks(RANKS[kind], main, timeout=60)
-    assert results[0][0] == pytest.approx(expected, abs=2)
-    assert all(root == undisturbed for _, root, undisturbed in results)
+    by_rank = run_ranks(RANKS[kind], main, timeout=60)
+    for (scores, _), wanted in zip(by_rank[0][0], [*expected, expected[0]], strict=True):
+        assert scores == pytest.approx(wanted, abs=2)
+    assert all(root == undisturbed for results, undisturbed in by_rank for _, root in results)
 
 
 def weights(model):

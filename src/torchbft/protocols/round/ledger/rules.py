@@ -181,6 +181,7 @@ class FeatureRules:
         restrictions: Returns the members that lack a right, worst first. See ``standing``.
         awaited: Returns what the round that waits for its root needs first, or None.
         dropped: Returns the authors of a round's accepted updates that the rule does not get.
+        delays_stop: Returns whether a quorum of stop votes has to wait for the open round.
         is_busy: Returns whether the run must not finish yet.
         open_rounds: Returns the rounds whose juries still have something to decide.
         change_error: Returns why it forbids a membership change, or None.
@@ -202,6 +203,7 @@ class FeatureRules:
     restrictions: Callable[[LedgerState], Iterable[Restriction]] = lambda state: ()
     awaited: Callable[[LedgerState], AwaitedStatements | None] = lambda state: None
     dropped: Callable[[LedgerState, int], Iterable[str]] = lambda state, number: ()
+    delays_stop: Callable[[LedgerState], bool] = lambda state: False
     is_busy: Callable[[LedgerState], bool] = lambda state: False
     open_rounds: Callable[[LedgerState], Iterable[int]] = lambda state: ()
     change_error: Callable[[LedgerState, Change], str | None] = lambda state, change: None
@@ -252,6 +254,18 @@ def aggregated_updates(state: LedgerState, decided: RoundState) -> tuple[Payload
     enabled = enabled_rules(state)
     dropped = {name for rules in enabled for name in rules.dropped(state, decided.number)}
     return tuple(item for item in decided.accepted if item.author not in dropped)
+
+
+def step_inputs(
+    flags: formats.Format, decided: RoundState, kept: Sequence[PayloadRef]
+) -> tuple[tuple[PayloadRef, ...], tuple[str, ...]]:
+    """Return the payloads that a round's step takes, and the authors that it must leave out."""
+    if not flags.checks_candidates:
+        return tuple(kept), ()
+    authors = {item.author for item in kept}
+    left_out = [item for item in decided.accepted if item.author not in authors]
+    payloads = sorted([*kept, *left_out], key=lambda item: item.author)
+    return tuple(payloads), tuple(item.author for item in left_out)
 
 
 @cache_by_identity

@@ -3,7 +3,7 @@
 For each block, ``apply_block`` records the valid transactions, convicts equivocators, tallies stop
 and membership votes, and then applies these rules until none fires:
 
-- Upon n - f stop votes, drop the open round.
+- Upon n - f stop votes, drop the open round, unless a feature still needs it.
 - Upon a quorum of ``Ready`` statements, open the first round of the epoch.
 - Upon commitments from all expected members or a quorum of valid timeout votes, and once the
   previous root is certified, close the commit window.
@@ -191,6 +191,8 @@ def _try_stop(state: LedgerState) -> Step | None:
     """
     is_open = state.phase in (RoundPhase.COMMIT, RoundPhase.REVEAL, RoundPhase.ATTEST)
     if not is_open or not progress.has_stop_quorum(state):
+        return None
+    if any(rules.delays_stop(state) for rules in enabled_rules(state)):
         return None
     voters = tuple(PeerId(name) for name in progress.stop_voters(state))
     stopped = ev.RunStopped(Round(state.current.number), voters)

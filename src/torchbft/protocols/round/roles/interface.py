@@ -51,7 +51,7 @@ class Abstained:
 
 @dataclass(frozen=True, slots=True)
 class StopRequested:
-    """This peer's user votes to end the run early."""
+    """This peer's user votes to end the run early. A second request asks to end it at once."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -234,6 +234,7 @@ class Advance:
         f: The number of Byzantine updates that the aggregation rule must tolerate.
         steps: Each contributor's inner steps. Empty if the run does not adapt them.
         aggregate: For a light member, the payload root of the stored aggregate.
+        left_out: The authors in ``accepted`` that screening has left out.
     """
 
     round: Round
@@ -243,6 +244,7 @@ class Advance:
     f: int
     steps: tuple[tuple[str, int], ...] = ()
     aggregate: bytes = b""
+    left_out: tuple[str, ...] = ()
 
 
 @dataclass(frozen=True, slots=True)

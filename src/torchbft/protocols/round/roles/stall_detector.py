@@ -112,7 +112,8 @@ class StallDetector:
         current, window, start = state.current, WINDOWS.get(state.phase), self._ctx.phase_start
         validators = [member.name for member in current.validators]
         if (awaited := awaited_statements(state)) is not None:
-            return awaited.slot, tuple(map(PeerId, awaited.authors)), None
+            kind, _, _ = awaited.slot.partition("/")
+            return kind, tuple(map(PeerId, awaited.authors)), None
         if self._roots.is_waiting(state):
             return "root", self._roots.votes.missing() if self._roots.votes else (), None
         if window is None:

@@ -15,9 +15,16 @@ from torchbft.protocols.round.ledger.rules import (
     aggregated_updates,
     has_light_members,
     is_light,
+    step_inputs,
     steps_of,
 )
-from torchbft.protocols.round.ledger.state import LedgerState, RoundState, RoundVerdict, SignedRoot
+from torchbft.protocols.round.ledger.state import (
+    LedgerState,
+    PayloadRef,
+    RoundState,
+    RoundVerdict,
+    SignedRoot,
+)
 from torchbft.protocols.round.roles import interface as io
 from torchbft.protocols.round.roles.aggregates import SERVED_ROUNDS, AggregateExchange
 from torchbft.protocols.round.roles.context import RoundContext
@@ -145,10 +152,11 @@ class StateFollower:
     ) -> list[Effect]:
         """Aggregate once all accepted payloads are here. Copy the state if they take too long."""
         ctx, number = self._ctx, Round(decided.number)
-        if (accepted := aggregated_updates(state, decided)) is None:
+        if (kept := aggregated_updates(state, decided)) is None:
             return []
         if is_light(state, decided, ctx.me):
             return self._apply_aggregate(state, decided, applied, now)
+        accepted, _ = step_inputs(state.genesis.format, decided, kept)
         missing = [x for x in accepted if ctx.arrivals.status(number, x) != PayloadStatus.HELD]
         if not missing:
             return self._step(state, decided, applied)
@@ -194,12 +202,10 @@ class StateFollower:
         applied: io.StateAdvanced,
         aggregate: bytes = b"",
     ) -> list[Effect]:
-        number, ledger = Round(decided.number), decided.agreed
-        updates = aggregated_updates(state, decided)
-        if ledger is None or updates is None or not self._ctx.once("advance", number):
+        kept = aggregated_updates(state, decided)
+        if decided.agreed is None or kept is None or not self._ctx.once("advance", decided.number):
             return []
-        f, steps = decided.f_accepted, tuple(steps_of(state.genesis, decided).items())
-        return [io.Advance(number, updates, ledger, applied.root, f, steps, aggregate)]
+        return [advance_effect(state, decided, kept, applied.root, aggregate)]
 
     def _copy_state(
         self, state: LedgerState, newest: SignedRoot, applied: io.StateAdvanced
@@ -214,6 +220,22 @@ class StateFollower:
         if applied.round == newest.round:
             return [io.Diverged(number, applied.root, newest.root, signers)]
         return [io.CatchUp(number, newest.root, signers)]
+
+
+def advance_effect(
+    state: LedgerState,
+    decided: RoundState,
+    kept: tuple[PayloadRef, ...],
+    from_root: bytes,
+    aggregate: bytes = b"",
+) -> io.Advance:
+    """Return the effect that applies a decided round, of whose updates the rule gets ``kept``."""
+    assert decided.agreed is not None, "the round is decided"
+    payloads, left_out = step_inputs(state.genesis.format, decided, kept)
+    steps = tuple(steps_of(state.genesis, decided).items())
+    number = Round(decided.number)
+    f = decided.f_accepted
+    return io.Advance(number, payloads, decided.agreed, from_root, f, steps, aggregate, left_out)
 
 
 def _void_reason(state: LedgerState, number: int) -> str | None:

@@ -64,7 +64,9 @@ class MeasuringExtension(TrainerExtension):
         ranks = member.node.ranks
         batch_size = self._run.training.batch_size // member.share[1]
         feed = Feed(how.dataset, batch_size, how.collate, peer=member.name)
-        create = partial(self.probe, self._run, model, how.loss, feed, initial_values)
+        create = partial(
+            self.probe, self._run, model, how.loss, feed, initial_values, member=member
+        )
         self._together = create(ranks, member.share) if ranks.size > 1 else create()
         self._alone = None if is_sharded(model) else create()
 

@@ -19,7 +19,7 @@ from torchbft.primitives.runspec import RunSpec
 from torchbft.protocols.round.ledger.assignment import Slice, sample_indices
 from torchbft.pytorch.data import Batch, Feed
 from torchbft.pytorch.features.attribution import blaming_sender
-from torchbft.pytorch.features.extension import LossFunction
+from torchbft.pytorch.features.extension import JoinedMember, LossFunction
 from torchbft.pytorch.features.training_state import TrainingState
 from torchbft.pytorch.links.jobs import JobSteps
 from torchbft.pytorch.randomness import seed_torch
@@ -36,7 +36,7 @@ from torchbft.tensors.state import AgreedState
 CANDIDATES = 8
 """Samples drawn for each one that is needed, so that enough remain outside the round's own."""
 
-_WeightedBatches = Sequence[tuple[Batch, float]]
+WeightedBatches = Sequence[tuple[Batch, float]]
 """One rank's shares of some batches, each with the weight of its loss."""
 
 
@@ -68,12 +68,15 @@ class LossProbe(ABC):
         initial_values: The values of the frozen tensors, on rank 0.
         ranks: The processes that score together.
         share: (index, count) of this process among those that evaluate different samples.
+        member: The member whose model it is, if that has joined a run.
 
     Attributes:
         needs_equal_batches: Leave out a small dataset's last, incomplete batch.
+        uses_running_statistics: Layers that have them use them, as the finished model will.
     """
 
     needs_equal_batches = False
+    uses_running_statistics = False
 
     def __init__(
         self,
@@ -84,6 +87,7 @@ class LossProbe(ABC):
         initial_values: Mapping[str, Tensor],
         ranks: Ranks | None = None,
         share: tuple[int, int] = (0, 1),
+        member: JoinedMember | None = None,
     ) -> None:
         self._run = run
         self._model = model
@@ -93,6 +97,7 @@ class LossProbe(ABC):
         self._codec = get_codec(run.aggregation.codec)
         self._ranks = ranks or Ranks()
         self._share = share
+        self._member = member
 
     @abstractmethod
     def run_job(self, data: bytes) -> JobSteps:
@@ -102,7 +107,7 @@ class LossProbe(ABC):
         """Return the context of consecutive steps of a job. See ``JobRunner.register``."""
         return nullcontext()
 
-    def _draw(self, batches: int, seed: bytes, trained: Sequence[Slice]) -> _WeightedBatches:
+    def _draw(self, batches: int, seed: bytes, trained: Sequence[Slice]) -> WeightedBatches:
         """Read this rank's share of each batch. The ranks' datasets may differ in size."""
         feed, (index, count), drawn = self._feed, self._share, []
         size = feed.batch_size * count
@@ -134,35 +139,43 @@ class LossProbe(ABC):
         return base.layout if base else state_file.decode(header).header.layout
 
     @contextmanager
-    def _borrowed(self, layout: StateLayout) -> Iterator[dict[str, Tensor]]:
-        """Yield the model's stored tensors without gradients, and afterwards put the model back."""
+    def _borrowed(
+        self, layout: StateLayout, *, keeps_weights: bool = True
+    ) -> Iterator[dict[str, Tensor]]:
+        """Yield the model's stored tensors without gradients, and afterwards put the model back.
+
+        Without ``keeps_weights``, its stored parameters stay as the caller leaves them.
+        """
         with self._ranks.together():
             live, local = layout.tensors_of(self._model), local_tensors(self._model, layout.local)
             stored = {spec.name: live[spec.name] for spec in layout.tensors}
             changing = [
-                *stored.values(),
+                *(stored.values() if keeps_weights else ()),
                 *(live[spec.name] for spec in layout.frozen if spec.kind != "parameter"),
                 *(tensor for tensor in local.values() if not isinstance(tensor, nn.Parameter)),
             ]
             saved = TrainingState(self._model, (), (), changing)
-        # Rank 0 may score alone, or another rank may fail, so no rank must wait for the others.
-        synced = [
-            m for m in self._model.modules() if isinstance(m, nn.SyncBatchNorm) and m.training
-        ]
+        switched = [x for x in self._model.modules() if x.training and self._needs_eval_mode(x)]
         with torch.no_grad():
             try:
-                for module in synced:
+                for module in switched:
                     module.eval()
                 for parameter in self._model.parameters():  # in case the loss calls backward
                     parameter.grad = None
                 yield stored
             finally:
-                for module in synced:
+                for module in switched:
                     module.train()
                 saved.restore()
 
+    def _needs_eval_mode(self, module: nn.Module) -> bool:
+        # Rank 0 may score alone, or another rank may fail, so no rank must wait for the others.
+        if isinstance(module, nn.SyncBatchNorm):
+            return True
+        return self.uses_running_statistics and "running_mean" in module._buffers
+
     def _evaluate(
-        self, batches: _WeightedBatches, seed: int, *, is_foreign: bool
+        self, batches: WeightedBatches, seed: int, *, is_foreign: bool
     ) -> tuple[list[float], str]:
         """Return each batch's loss, with the same dropout each time, and any sender's fault."""
         model, ranks = self._model, self._ranks

@@ -1,189 +1,230 @@
-"""Judge a round's updates on this member's model and data. ``trial`` decides what to measure."""
+"""Answer the checks and trials of a round. ``evidence`` and ``trial`` turn losses into scores."""
 
 from __future__ import annotations
 
-import itertools
 import logging
 import math
-from collections.abc import Generator, Iterator, Mapping, Sequence
-from contextlib import ExitStack, contextmanager
-from functools import cached_property, partial
+from collections.abc import Callable, Generator, Sequence
+from functools import cache, cached_property, partial
 from pathlib import Path
 
-import numpy as np
 from msgspec import UNSET
-from torch import Tensor
 
 from torchbft.node.features.screening import ScreenRequest
 from torchbft.primitives.digests import sha256
-from torchbft.primitives.ids import PeerId
+from torchbft.primitives.errors import StorageError
 from torchbft.primitives.printable import printable_record
-from torchbft.primitives.wire import decode
-from torchbft.protocols.round.features.credit.scores import encode_scores
-from torchbft.protocols.round.ledger.assignment import Slice
-from torchbft.pytorch.features.scoring.probe import LossProbe, seed_number
-from torchbft.pytorch.features.screening.trial import MAX_RANKED, Mixture, UpdateSample, harm_scores
-from torchbft.pytorch.links.jobs import JobSteps, run_to_end
-from torchbft.pytorch.sharding.whole import scatter_
-from torchbft.tensors.aggregation.preaggregation import ARC, NormClipping, NormScaling
-from torchbft.tensors.compression.reader import PayloadReader
+from torchbft.primitives.screening import Screening
+from torchbft.protocols.round.features.credit.scores import MAX_SCORE, UNIT, encode_scores
+from torchbft.protocols.round.features.screening.attempts import Attempt, alternatives
+from torchbft.protocols.round.features.screening.interface import ScreeningQuestion
+from torchbft.pytorch.features.scoring.probe import seed_number
+from torchbft.pytorch.features.screening import trial
+from torchbft.pytorch.features.screening.evidence import JudgeMemory
+from torchbft.pytorch.features.screening.meter import CandidateMeter, MeasuredRound
+from torchbft.pytorch.features.screening.slopes import UpdateMatrix
+from torchbft.pytorch.links.jobs import JobSteps, isolated, run_to_end
+from torchbft.tensors.candidates import RoundCandidates
 from torchbft.tensors.defaults import standard_tensor_defaults
-from torchbft.tensors.pipeline import UpdatePipeline, outer_optimizer_for
-from torchbft.tensors.preview import StepPreview
+from torchbft.tensors.pipeline import UpdatePipeline
 from torchbft.tensors.state import AgreedState
+
+_Scores = Generator[None, None, tuple[int, ...] | None]
+_STEEPEST = 1e30
+"""Replaces a slope that is not finite."""
 
 _log = logging.getLogger(__name__)
 _log.addFilter(printable_record)
 
 
-class UpdateJudge(LossProbe):
-    """Scores the harm of updates. With several ranks, its methods are collective."""
+class UpdateJudge(CandidateMeter):
+    """Scores a round's candidates. With several ranks, its methods are collective."""
 
-    needs_equal_batches = True  # for their standard error, and batch normalization
-    _stored: dict[str, Tensor] | None = None
-    """The model's tensors, while they are borrowed."""
     _has_warned = False
 
     @cached_property
-    def _loan(self) -> ExitStack:
-        return ExitStack()
+    def memory(self) -> JudgeMemory:
+        """What this judge knows from earlier rounds."""
+        return JudgeMemory()
+
+    @property
+    def _settings(self) -> Screening:
+        assert self._run.screening is not UNSET, "the run has screening"
+        return self._run.screening
 
     def run_job(self, data: bytes) -> JobSteps:
         """Handle the node's ``ScreenRequest``. Its steps run within ``lending``."""
-        request = decode(data, ScreenRequest, limit=len(data))
-        base, updates = self._ranks.lead(lambda: self._open(request)) or (None, {})
-        scores = yield from self._judge(
-            base,
-            updates,
-            request.f,
-            request.max_dropped,
-            request.seed,
-            request.trained,
-            request.steps,
-        )
-        return b"" if scores is None else encode_scores(scores)
+        request = ScreenRequest.decode(data)
+        ranks = self._ranks
+        try:
+            states = ranks.lead(partial(self._open_states, request)) or (None, None)
+        except StorageError:  # the screening has closed, and the node has moved the candidate
+            return b""
+        base, candidate = map(self._share_state, states)
+        with ranks.together():
+            candidates = self._open_updates(request, base)
+        measured = self._measured(candidates, base, candidate)
+        scores = yield from self._answer(measured, request.question)
+        return encode_scores(scores or ())
 
     def judge(
-        self,
-        base: AgreedState | None,
-        updates: Mapping[str, PayloadReader],
-        f: int,
-        seed: bytes,
-        steps: Sequence[int] = (),
+        self, candidates: RoundCandidates, candidate: AgreedState, question: ScreeningQuestion
     ) -> tuple[int, ...] | None:
-        """Return each update's score at once, where f may be dropped. See ``_judge``."""
-        with self.lending():
-            return run_to_end(self._judge(base, updates, f, f, seed, steps=steps))
+        """Answer at once, in a single process. None abstains."""
+        with isolated(), self.lending():
+            measured = self._measured(candidates, candidates.base, candidate)
+            return run_to_end(self._answer(measured, question))
 
-    @contextmanager
-    def lending(self) -> Iterator[None]:
-        """Let steps borrow the model, and afterwards put it back."""
+    # --- Opening a round --------------------------------------------------------------------------
+
+    @standard_tensor_defaults()
+    def _open_states(self, request: ScreenRequest) -> tuple[AgreedState, AgreedState]:
+        load = partial(AgreedState.load, initial_values=self._initial_values, trusted=True)
+        return load(request.base), load(request.candidate)
+
+    @standard_tensor_defaults()
+    def _open_updates(self, request: ScreenRequest, base: AgreedState) -> RoundCandidates | None:
+        """A payload's file is named by its hash, so any rank that finds it has the right one."""
+        open_payload = partial(self._codec.open, layout=base.layout, validated=True)
         try:
-            with self._loan:
-                yield
-        finally:
-            self._stored = None
+            updates = {author: open_payload(Path(file)) for author, file in request.updates}
+        except StorageError:
+            if self._ranks.is_first:
+                raise
+            return None
+        pipeline = UpdatePipeline.from_run(self._run)
+        scratch = Path(request.scratch)
+        return RoundCandidates(pipeline, base, updates, request.f, request.ledger, scratch)
 
-    def _judge(
-        self,
-        base: AgreedState | None,
-        updates: Mapping[str, PayloadReader],
-        f: int,
-        max_dropped: int,
-        seed: bytes,
-        trained: Sequence[Slice] = (),
-        steps: Sequence[int] = (),
-    ) -> Generator[None, None, tuple[int, ...] | None]:
-        """Return each update's score, or None to abstain. This changes torch's global generators.
+    @standard_tensor_defaults()
+    def _share_state(self, state: AgreedState | None) -> AgreedState:
+        if self._ranks.size > 1 and self._member is not None:
+            return self._member.node.share_state(state)
+        assert state is not None, "this is rank 0"
+        return state
 
-        Args:
-            base: The state that the round started from. Only rank 0 needs it.
-            updates: The round's updates by author, in order. Only rank 0 needs them.
-            f: How many of them may be Byzantine.
-            max_dropped: How many of them the ledger may drop.
-            seed: Draws the batches.
-            trained: The samples that the round assigned.
-            steps: The inner steps of each update, or empty if all took the same number.
-        """
-        assert self._run.screening is not UNSET, "the run has screening"
+    def _measured(
+        self, candidates: RoundCandidates | None, base: AgreedState, candidate: AgreedState
+    ) -> MeasuredRound:
         ranks = self._ranks
-        preview = ranks.lead(lambda: self._preview(base, updates, f, steps))
-        moving = preview.moving.slices if preview else ()
-        layout = self._shared_layout(ranks.lead(lambda: self._with_trainable(base, moving)))
-        seeds = (sha256("screen/pass", seed, bytes([number])) for number in itertools.count())
-        fault = ""
+        with ranks.together():
+            matrix = UpdateMatrix(candidates) if candidates else None
+            live = base.layout.tensors_of(self._model)
+        names = {name for name, tensor in live.items() if tensor.requires_grad}
+        names.update(base.layout.slices, candidate.layout.slices, matrix.moving if matrix else ())
+        layout = base.layout.select(set(ranks.broadcast([*names])))
+        authors, f = ranks.broadcast(
+            ([*candidates.updates], candidates.f) if candidates else ([], 0)
+        )
 
-        @standard_tensor_defaults()
-        def load(mixture: Mixture, stored: dict[str, Tensor]) -> None:
-            # Only rank 0 has the preview, and only it is asked for values.
-            weights = ranks.lead(lambda: preview.weights(mixture) if preview else None)
-            scatter_(ranks, stored, lambda name: weights(name))  # type: ignore[misc]
+        def build(left_out: tuple[str, ...]) -> AgreedState:
+            state = ranks.lead(lambda: candidates.step(left_out)[0] if candidates else None)
+            return self._share_state(state)
 
-        def measure(
-            mixtures: Sequence[Mixture], count: int
-        ) -> Generator[None, None, list[list[float]]]:
-            nonlocal fault
-            own_seed = next(seeds)
-            batches = self._draw(count, own_seed, trained)
-            found = []
-            for mixture in mixtures:
-                yield
-                if self._stored is None:
-                    self._stored = self._loan.enter_context(self._borrowed(layout))
-                load(mixture, self._stored)
-                losses, error = self._evaluate(batches, seed_number(own_seed), is_foreign=True)
-                found.append([math.inf] * len(batches) if error else losses)
-                fault = error or fault
-            return found
+        return MeasuredRound(tuple(authors), f, base, candidate, layout, matrix, build)
 
-        count = ranks.broadcast(len(updates))
-        sample = self._sample(preview, count, seed) if count > MAX_RANKED else None
-        batches = self._run.screening.batches
-        excess_N = ranks.broadcast(self._excess(preview) if preview else None)
-        scores = yield from harm_scores(measure, count, max_dropped, batches, sample, excess_N)
-        if scores is None and ranks.is_first and not self._has_warned:
+    # --- Scores -----------------------------------------------------------------------------------
+
+    def _answer(self, measured: MeasuredRound, question: ScreeningQuestion) -> _Scores:
+        """Return the scores, or None to abstain. This changes torch's global generators."""
+        self.memory.begin(question.round)
+        self._fault = ""
+        if not self._run.format.checks_candidates:
+            scores = yield from self._harm_scores(measured, question)
+        elif question.attempt.is_trial:
+            scores = yield from self._trial_scores(measured, question)
+        else:
+            scores = yield from self._check_scores(measured, question)
+        if scores is None and self._ranks.is_first and not self._has_warned:
             self._has_warned = True
             _log.warning(
                 "this member could not judge a round's updates, because %s; if that persists,"
                 " check that score_with's function returns a batch's mean loss as one number, from"
-                " the model that it is given, and needs no gradients",
-                fault or "the loss is NaN, Inf or the same for all of them",
+                " the model that it is given, and also works without gradients",
+                self._fault or "the loss is NaN, Inf or the same for all of them",
             )
         return scores
 
-    def _excess(self, preview: StepPreview) -> list[float] | None:
-        """Return the factors that give each update its true norm, unless the rule limits that.
+    def _check_scores(self, measured: MeasuredRound, question: ScreeningQuestion) -> _Scores:
+        batch = self._draw(1, question.seed, question.trained)
+        seed = seed_number(question.seed)
+        (before,) = self._losses(measured, measured.base, batch, seed)
+        if not math.isfinite(before):
+            return None
+        yield
+        after, slopes = yield from self._slopes(measured, measured.candidate, batch, seed)
+        if not slopes:  # the candidate has no loss, but a trial still needs an order of suspects
+            _, slopes = yield from self._slopes(measured, measured.base, batch, seed)
+        if not slopes or (after == before and not any(slopes)):
+            return None
+        kept = {
+            name: slope if abs(slope) < _STEEPEST else _STEEPEST
+            for name, slope in zip(measured.authors, slopes, strict=True)
+            if name not in question.attempt.left_out
+        }
+        is_alarm, suspicions = self.memory.check(after - before, kept, measured.f)
+        return int(is_alarm), *(suspicions.get(name, 0) for name in measured.authors)
 
-        A rule that bounds each coordinate removes a few huge ones, and leaves the others at their
-        full size. Scaled to the median norm, such an update would look harmless.
+    def _trial_scores(self, measured: MeasuredRound, question: ScreeningQuestion) -> _Scores:
+        attempt = question.attempt
+        memory = self.memory
+        suspects = memory.begin_trial().union(attempt.left_out)
+        result = yield from self._hold_trial(measured, question, attempt)
+        if result is None:
+            return None
+        suspected = [suspects.issuperset(names) for names in attempt.alternatives]
+        limit = max(memory.unusual_rise, memory.tolerance * trial.REJECTED_RISE * result.loss)
+        weight = self._run.outer.learning_rate / len(measured.authors)
+        usual = trial.CLEAR_HARM * weight * (memory.usual_spread or math.inf)
+        return result.scores(suspected, self._settings.margin, limit, usual)
+
+    def _harm_scores(self, measured: MeasuredRound, question: ScreeningQuestion) -> _Scores:
+        """Score for the tally of version 4, which asks only once and remembers nothing.
+
+        So every round needs a trial. The updates that its best model lacks score that model's gain.
         """
-        first = next(iter(UpdatePipeline.from_run(self._run).rule.stages), None)
-        is_adaptive_clipping = isinstance(first, NormClipping) and first.threshold is None
-        is_limited = is_adaptive_clipping or isinstance(first, ARC | NormScaling)
-        return None if is_limited else preview.excess_N
+        check = yield from self._check_scores(measured, question)
+        if check is None:
+            return None
+        suspicions = dict(zip(measured.authors, check[1:], strict=True))
+        attempt = Attempt(alternatives=alternatives(suspicions, (), question.limit))
+        result = yield from self._hold_trial(measured, question, attempt)
+        if result is None:
+            return None
+        gain, names = max(zip(result.gains, attempt.alternatives, strict=True))
+        score = 0
+        if gain.mean > 0:
+            score = (
+                round(min(UNIT * gain.mean / gain.error, MAX_SCORE)) if gain.error else MAX_SCORE
+            )
+        return tuple(score if name in names else 0 for name in measured.authors)
 
-    @standard_tensor_defaults()
-    def _sample(self, preview: StepPreview | None, updates: int, seed: bytes) -> UpdateSample:
-        random = np.random.default_rng(seed_number(sha256("screen/sample", seed)))
-        indices: list[int] = random.choice(updates, MAX_RANKED, replace=False).tolist()
-        cosines_NS = self._ranks.lead(lambda: preview.cosines(indices) if preview else None)
-        return UpdateSample(indices, self._ranks.broadcast(cosines_NS or []))
+    def _hold_trial(
+        self, measured: MeasuredRound, question: ScreeningQuestion, attempt: Attempt
+    ) -> Generator[None, None, trial.TrialResult | None]:
+        """Each pass has its own batches and random numbers, which are the same for all models."""
+        draw = cache(partial(self._draw, trained=question.trained))
 
-    @standard_tensor_defaults()
-    def _open(self, request: ScreenRequest) -> tuple[AgreedState, dict[str, PayloadReader]]:
-        base = AgreedState.load(request.base, initial_values=self._initial_values, trusted=True)
-        open_payload = partial(self._codec.open, layout=base.layout, validated=True)
-        return base, {author: open_payload(Path(file)) for author, file in request.updates}
+        def losses_of(build: Callable[[], AgreedState]) -> trial.Losses:
+            state = cache(build)
+            passes: dict[int, Sequence[float]] = {0: ()}
 
-    @standard_tensor_defaults()
-    def _preview(
-        self,
-        base: AgreedState | None,
-        updates: Mapping[str, PayloadReader],
-        f: int,
-        steps: Sequence[int],
-    ) -> StepPreview:
-        assert base is not None, "this is rank 0"
-        named = [(PeerId(author), update) for author, update in updates.items()]
-        outer = outer_optimizer_for(self._run)
-        return StepPreview(base, named, f, outer, self._run.training.inner_steps, steps)
+            def losses(count: int) -> Generator[None, None, list[float]]:
+                if count not in passes:
+                    yield
+                    done = max(passes)
+                    seed = sha256("screen/pass", question.seed, count.to_bytes(4, "big"))
+                    batches = draw(count - done, seed)
+                    found = self._losses(measured, state(), batches, seed_number(seed))
+                    passes[count] = [*passes[done], *found]
+                return [*passes[count]]
+
+            return losses
+
+        return trial.hold_trial(
+            losses_of(lambda: measured.base),
+            losses_of(lambda: measured.candidate),
+            (losses_of(partial(measured.build, names)) for names in attempt.alternatives),
+            self._settings.batches,
+            is_final=attempt.is_final,
+        )

@@ -4,36 +4,44 @@ from __future__ import annotations
 
 from dataclasses import dataclass, field
 
+from torchbft.protocols.round.features.screening.attempts import Attempt
 from torchbft.protocols.round.ledger.assignment import Slice
-from torchbft.protocols.round.ledger.state import PayloadRef
+from torchbft.protocols.round.roles.interface import Advance
+
+
+@dataclass(frozen=True, slots=True)
+class ScreeningQuestion:
+    """What one judge is asked.
+
+    Attributes:
+        limit: How many updates may be left out.
+        seed: Draws the batches. It is never revealed.
+        trained: The samples that the round assigned, which the batches should avoid.
+    """
+
+    round: int
+    attempt: Attempt
+    limit: int
+    seed: bytes = field(repr=False)
+    trained: tuple[Slice, ...] = ()
 
 
 @dataclass(frozen=True, slots=True)
 class ScreenUpdates:
-    """Effect: score the harm of a round's updates, all of which are stored. Answer ``Screened``.
+    """Effect: judge a candidate, all of whose round's updates are stored. Answer ``Screened``.
 
     Attributes:
-        base: The root of the state that they started from. Empty for the initial state.
-        f: How many of them may be Byzantine.
-        max_dropped: How many of them the ledger may drop.
-        trained: The samples that the round assigned, which the batches should avoid.
-        seed: Draws the batches. It is never revealed.
-        steps: The inner steps of each update, or empty if all took the same number.
+        candidate: The effect that will follow if the candidate is accepted.
     """
 
-    round: int
-    base: bytes
-    updates: tuple[PayloadRef, ...]
-    f: int
-    max_dropped: int
-    trained: tuple[Slice, ...]
-    seed: bytes = field(repr=False)
-    steps: tuple[int, ...] = ()
+    question: ScreeningQuestion
+    candidate: Advance
 
 
 @dataclass(frozen=True, slots=True)
 class Screened:
-    """Input: one score for each update of ``ScreenUpdates``, or None if this peer cannot judge."""
+    """Input: the scores for an attempt, or None if this peer cannot judge."""
 
     round: int
     scores: tuple[int, ...] | None
+    attempt: int = 0

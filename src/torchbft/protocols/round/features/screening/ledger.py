@@ -1,10 +1,7 @@
-"""Screening on the ledger: from the judges' scores to the updates that the rule does not get.
+"""Screening on the ledger: who judges, which statements are valid, and what is recorded.
 
-- Upon a decided round, open its screening. Nobody aggregates the round until that has closed.
-- Upon 2f + 1 scores that drop nothing, close it: further scores could only lower a tally.
-- Upon an answer from every judge, or a quorum of valid timeout votes, close it with the scores so
-  far.
-- Upon so many abstentions that 2f + 1 scores cannot arrive, close it, and let the rule run alone.
+A screening opens when a round is decided, and nobody signs the round's root until it has closed.
+``checks`` decides when and how it does, or ``single_tally`` in a run of version 4.
 
 A dropped update stays *accepted*, so its author's pay, place and audits do not change. The reasons
 for an unscreened round are part of the hashed state. See ``docs/protocol/screening.md``.
@@ -12,23 +9,24 @@ for an unscreened round are part of the hashed state. See ``docs/protocol/screen
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from typing import Any
 
 from msgspec.structs import replace
 
 from torchbft.protocols.round.features.credit.scores import MAX_SCORE, decode_scores
+from torchbft.protocols.round.features.screening.attempts import Attempt
 from torchbft.protocols.round.features.screening.counts import KEPT_ROUNDS
 from torchbft.protocols.round.features.screening.records import (
     SCORES_SLOT,
     TIMEOUT_SLOT,
+    Checks,
     OpenScreening,
     RoundScreened,
     Screenings,
-    ScreeningSettings,
     ScreenScores,
     ScreenTimeout,
+    attempt_slot,
 )
-from torchbft.protocols.round.ledger.events import Event, RoundDecided
 from torchbft.protocols.round.ledger.jury import committee_of, jury_of
 from torchbft.protocols.round.ledger.messages import Statement, decode_bitmap
 from torchbft.protocols.round.ledger.rules import AwaitedStatements, Step
@@ -36,32 +34,13 @@ from torchbft.protocols.round.ledger.state import (
     LedgerState,
     RoundState,
     extension,
-    feature,
     with_extension,
 )
 
 NO_SPARE_UPDATE = "the rule needs every accepted update"
+NO_ATTACKER = "the round tolerates no Byzantine update"
 TOO_FEW_JUDGES = "fewer than 2f+1 members judged the updates"
 TOO_SLOW = "fewer than 2f+1 scores arrived in time"
-
-
-def harmful_updates(
-    rows: Sequence[Sequence[int]], f: int, max_dropped: int, margin: int
-) -> list[int]:
-    """Return the indices of the updates to drop, given one row of scores for each judge.
-
-    An update's tally is the (f + 1)-th lowest of its scores. With more than 2f judges, that lies
-    within the honest scores. Of equal tallies, the one with the lower index is dropped first.
-
-    Example:
-        >>> honest, byzantine = [[0, 0, 900, 0], [0, 0, 2000, 0], [0, 0, 700, 0]], [[9, 9, -9, 9]]
-        >>> harmful_updates(honest + byzantine, f=1, max_dropped=1, margin=500)
-        [2]
-    """
-    assert len(rows) > 2 * f, "too few judges"
-    tallies = [sorted(scores)[f] for scores in zip(*rows, strict=True)]
-    worst_first = sorted(range(len(tallies)), key=lambda index: -tallies[index])
-    return sorted(index for index in worst_first[:max_dropped] if tallies[index] > margin)
 
 
 # --- Queries --------------------------------------------------------------------------------------
@@ -76,14 +55,56 @@ def open_screening(state: LedgerState) -> tuple[OpenScreening, RoundState] | Non
     return screening, decided
 
 
-def score_rows(decided: RoundState) -> list[tuple[int, ...]]:
+def open_attempt(state: LedgerState) -> Attempt:
+    """Return what the open screening asks. One of version 4 has only its first attempt."""
+    return extension(state, Checks).attempt
+
+
+def open_place(state: LedgerState) -> tuple[int, int] | None:
+    """Return the round and the number of the attempt that awaits scores, if one does."""
+    found = open_screening(state)
+    return None if found is None else (found[0].round, open_attempt(state).number)
+
+
+def open_slot(state: LedgerState, kind: str) -> str:
+    """Return the open attempt's slot for ``SCORES_SLOT`` or ``TIMEOUT_SLOT``."""
+    if not state.genesis.format.checks_candidates:
+        return kind
+    return attempt_slot(kind, open_attempt(state).number)
+
+
+def score_rows(state: LedgerState, decided: RoundState) -> dict[str, tuple[int, ...]]:
     """Return the scores of each judge that has not abstained. Its first statement counts."""
-    statements = (slot.statement for slot in decided.of_kind(SCORES_SLOT))
-    return [decode_scores(x.scores) for x in statements if isinstance(x, ScreenScores) and x.scores]
+    return {
+        slot.author: decode_scores(statement.scores)
+        for slot in decided.of_kind(open_slot(state, SCORES_SLOT))
+        if isinstance(statement := slot.statement, ScreenScores) and statement.scores
+    }
+
+
+def silent_judges(
+    state: LedgerState, screening: OpenScreening, decided: RoundState
+) -> tuple[str, ...]:
+    """Return the judges that have not answered the open attempt."""
+    answered = decided.authors(open_slot(state, SCORES_SLOT))
+    return tuple(name for name in screening.judges if name not in answered)
+
+
+def has_timed_out(state: LedgerState, decided: RoundState) -> bool:
+    """Return whether a quorum's votes list only judges that have answered, or no longer can."""
+    present = decided.authors(open_slot(state, SCORES_SLOT))
+    present |= {member.name for member in state.members if member.convicted}
+    voters = {
+        slot.author
+        for slot in decided.of_kind(open_slot(state, TIMEOUT_SLOT))
+        if isinstance(vote := slot.statement, ScreenTimeout)
+        and all(member.name in present for member in decided.members_at(vote.authors))
+    }
+    return decided.is_quorum(voters)
 
 
 def dropped_authors(state: LedgerState, number: int) -> tuple[str, ...]:
-    """Return the authors whose updates a recent round's screening dropped."""
+    """Return the authors whose updates a recent round left out: all, if it kept the old model."""
     return dict(extension(state, Screenings).dropped).get(number, ())
 
 
@@ -92,22 +113,21 @@ def awaited(state: LedgerState) -> AwaitedStatements | None:
     if (found := open_screening(state)) is None:
         return None
     screening, decided = found
-    answered = decided.authors(SCORES_SLOT)
-    silent = tuple(name for name in screening.judges if name not in answered)
-    return AwaitedStatements(decided.number, SCORES_SLOT, silent)
+    silent = silent_judges(state, screening, decided)
+    return AwaitedStatements(decided.number, open_slot(state, SCORES_SLOT), silent)
 
 
 # --- Validation -----------------------------------------------------------------------------------
 
 
 def _closed_error(statement: Statement) -> str:
-    return f"round {statement.round} is not being screened"
+    return f"round {statement.round} is not being screened with {statement.slot} statements"
 
 
 def timeout_error(vote: ScreenTimeout, state: LedgerState) -> str | None:
     """Return why a timeout vote is invalid, or None."""
     found = open_screening(state)
-    if found is None or found[0].round != vote.round:
+    if found is None or (vote.round, vote.slot) != (found[0].round, open_slot(state, TIMEOUT_SLOT)):
         return _closed_error(vote)
     size = len(found[1].members)
     is_valid = decode_bitmap(vote.authors, size) is not None
@@ -117,13 +137,17 @@ def timeout_error(vote: ScreenTimeout, state: LedgerState) -> str | None:
 def scores_error(statement: ScreenScores, state: LedgerState) -> str | None:
     """Return why a judge's scores are invalid, or None."""
     found = open_screening(state)
-    if found is None or found[0].round != statement.round:
+    slot = open_slot(state, SCORES_SLOT)
+    if found is None or (statement.round, statement.slot) != (found[0].round, slot):
         return _closed_error(statement)
     screening, decided = found
     if statement.author not in screening.judges:
         return f"{statement.author} does not judge round {statement.round}"
-    if len(statement.scores) not in (0, 2 * len(decided.accepted)):
-        return f"there must be one score for each of {len(decided.accepted)} updates, or none"
+    count = len(decided.accepted)
+    if state.genesis.format.checks_candidates:
+        count = open_attempt(state).row_length(count)
+    if len(statement.scores) not in (0, 2 * count):
+        return f"there must be {count} scores, or none"
     is_bounded = all(abs(score) <= MAX_SCORE for score in decode_scores(statement.scores))
     return None if is_bounded else f"a score must be between {-MAX_SCORE} and {MAX_SCORE}"
 
@@ -131,64 +155,22 @@ def scores_error(statement: ScreenScores, state: LedgerState) -> str | None:
 # --- Transitions ----------------------------------------------------------------------------------
 
 
-def on_events(state: LedgerState, events: Sequence[Event]) -> Step:
-    """Open the screening of a round that was just decided, and close one that is complete."""
-    if any(isinstance(event, RoundDecided) for event in events):
-        state = _open(state)
-    held = extension(state, Screenings)
-    if (found := open_screening(state)) is not None:
-        return _try_close(state, *found)
-    if held.open is not None:  # votes have made its round void
-        state = with_extension(state, replace(held, open=None))
-    return state, []
-
-
-def _open(state: LedgerState) -> LedgerState:
-    decided = state.unsigned_round
-    assert decided is not None, "a round has just been decided"
+def begin(state: LedgerState, decided: RoundState, max_dropped: int) -> LedgerState:
+    """Open the screening of a round."""
     jury = jury_of(state, decided)
     panel = committee_of(state, decided, jury) or jury
     # An accepted update shows that its author is up, so nobody waits for an absent member.
     authors = {item.author for item in decided.accepted}
     judges = tuple(name for name in panel.members if name in authors)
-    # The rule keeps its full f, and so needs ``m_min`` updates whichever are dropped.
-    max_dropped = min(decided.f_accepted, len(decided.accepted) - decided.m_min)
     base = state.signed.root if state.signed else b""
     screening = OpenScreening(decided.number, base, judges, panel.f, max_dropped)
     return with_extension(state, replace(extension(state, Screenings), open=screening))
 
 
-def _try_close(state: LedgerState, screening: OpenScreening, decided: RoundState) -> Step:
-    if screening.max_dropped <= 0:
-        return _close(state, decided, (), NO_SPARE_UPDATE)
-    rows = score_rows(decided)
-    silent = len(screening.judges) - len(decided.authors(SCORES_SLOT))
-    needed = 2 * screening.f + 1
-    if len(rows) + silent < needed:
-        return _close(state, decided, (), TOO_FEW_JUDGES)
-    is_over = silent == 0 or decided.is_quorum(_timeout_voters(state, decided))
-    if len(rows) < needed:
-        return _close(state, decided, (), TOO_SLOW) if is_over else (state, [])
-    settings = feature(state, ScreeningSettings)
-    assert settings is not None, "the run has screening"
-    harmful = harmful_updates(rows, screening.f, screening.max_dropped, settings.margin)
-    if harmful and not is_over:
-        return state, []
-    return _close(state, decided, tuple(decided.accepted[index].author for index in harmful), "")
-
-
-def _timeout_voters(state: LedgerState, decided: RoundState) -> set[str]:
-    """Return the validators whose vote lists only judges that have answered, or no longer can."""
-    present = decided.authors(SCORES_SLOT) | {x.name for x in state.members if x.convicted}
-    return {
-        slot.author
-        for slot in decided.of_kind(TIMEOUT_SLOT)
-        if isinstance(vote := slot.statement, ScreenTimeout)
-        and all(member.name in present for member in decided.members_at(vote.authors))
-    }
-
-
-def _close(state: LedgerState, decided: RoundState, dropped: tuple[str, ...], why: str) -> Step:
+def close(
+    state: LedgerState, decided: RoundState, dropped: tuple[str, ...], why: str, **details: Any
+) -> Step:
+    """Close the screening. ``details`` are further fields of its event."""
     held = extension(state, Screenings)
     recent = [entry for entry in held.dropped if entry[0] > decided.number - KEPT_ROUNDS]
     if dropped:
@@ -201,5 +183,5 @@ def _close(state: LedgerState, decided: RoundState, dropped: tuple[str, ...], wh
         why_unscreened=why,
     )
     is_news = why != held.why_unscreened and decided.f > 0  # small runs tolerate no attacker
-    event = RoundScreened(decided.number, dropped, why, is_news)
+    event = RoundScreened(decided.number, dropped, why, is_news, **details)
     return with_extension(state, closed), [event]

@@ -8,18 +8,26 @@ from typing import Annotated
 import msgspec
 
 from torchbft.primitives.wire import MAX_ITEM_BYTES, Count, Name, Wire
+from torchbft.protocols.round.features.screening.attempts import Attempt
+from torchbft.protocols.round.features.screening.history import ScreeningHistory
 from torchbft.protocols.round.ledger.events import FeatureEvent
 from torchbft.protocols.round.ledger.messages import Bitmap, Statement
 
 SCORES_SLOT = "screen"
 TIMEOUT_SLOT = "screen-timeout"
+STOP_NOW_SLOT = "stop-now"
+
+
+def attempt_slot(kind: str, attempt: int) -> str:
+    """Return the slot of a statement that an author signs once in each attempt."""
+    return f"{kind}/{attempt}"
 
 
 class ScreeningSettings(Wire, frozen=True, tag="screening"):
     """The genesis of a run with screening.
 
     Attributes:
-        margin: An update is dropped only if its tallied score is higher than this.
+        margin: In version 4, an update is dropped only if its tallied score is higher than this.
     """
 
     margin: Count
@@ -59,6 +67,23 @@ class Screenings(Wire, frozen=True, tag="screenings"):
     why_unscreened: str = ""
 
 
+class Checks(Wire, frozen=True, tag="checks"):
+    """The state that screening adds from version 5 on.
+
+    Attributes:
+        attempt: That of the open screening, or the last one of the latest.
+        is_trial_due: That screening has a trial even without an alarm.
+        tried: How many rounds had a trial.
+        rejected: The recent rounds that kept the old model.
+    """
+
+    attempt: Attempt = Attempt()
+    is_trial_due: bool = False
+    history: ScreeningHistory = ScreeningHistory()
+    tried: Count = 0
+    rejected: tuple[Count, ...] = ()
+
+
 class ScreenScores(Statement, frozen=True, tag=SCORES_SLOT):
     """A judge scores the harm of each accepted update of the round. Empty scores abstain."""
 
@@ -76,18 +101,49 @@ class ScreenTimeout(Statement, frozen=True, tag=TIMEOUT_SLOT):
     authors: Bitmap
 
 
+class AttemptScores(ScreenScores, frozen=True, tag="attempt"):
+    """A judge answers one attempt, with the row that ``attempts`` specifies."""
+
+    attempt: Count
+
+    @property
+    def slot(self) -> str:
+        """One for each attempt."""
+        return attempt_slot(SCORES_SLOT, self.attempt)
+
+
+class AttemptTimeout(ScreenTimeout, frozen=True, tag="attempt-timeout"):
+    """A validator stops waiting for the remaining judges of one attempt."""
+
+    attempt: Count
+
+    @property
+    def slot(self) -> str:
+        """One for each attempt."""
+        return attempt_slot(TIMEOUT_SLOT, self.attempt)
+
+
+class StopNow(Statement, frozen=True, tag=STOP_NOW_SLOT):
+    """A contributor no longer waits for the last round of a run that was stopped by vote."""
+
+
 @dataclass(frozen=True, slots=True)
 class RoundScreened(FeatureEvent):
     """Event: a decided round may now be aggregated.
 
     Attributes:
         dropped: The authors of the updates that the rule does not get.
-        why_unscreened: Why the rule runs alone, or empty if the scores were tallied.
+        why_unscreened: Why too few members judged it, or empty if enough did.
         is_news: The round before was screened, or was unscreened for another reason. Never in a run
             whose f is 0.
+        named: Those of ``dropped`` that were not excluded already, each with the number of rounds
+            for which it is now left out. None in version 4.
+        is_rejected: No candidate passed, so the round keeps the old model.
     """
 
     round: int
     dropped: tuple[str, ...]
     why_unscreened: str
     is_news: bool
+    named: tuple[tuple[str, int], ...] | None = None
+    is_rejected: bool = False

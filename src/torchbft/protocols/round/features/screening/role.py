@@ -1,4 +1,4 @@
-"""The judge role: have each decided round's updates scored, and bound the wait for the others."""
+"""The judge role: have each attempt scored, and bound the wait for the other judges."""
 
 from __future__ import annotations
 
@@ -7,27 +7,40 @@ from dataclasses import dataclass, field
 
 from torchbft.primitives.effects import Effect
 from torchbft.protocols.round.features.credit.scores import encode_scores
-from torchbft.protocols.round.features.screening.interface import Screened, ScreenUpdates
-from torchbft.protocols.round.features.screening.ledger import open_screening, score_rows
+from torchbft.protocols.round.features.screening import ledger
+from torchbft.protocols.round.features.screening.interface import (
+    Screened,
+    ScreeningQuestion,
+    ScreenUpdates,
+)
 from torchbft.protocols.round.features.screening.records import (
     SCORES_SLOT,
     TIMEOUT_SLOT,
+    AttemptScores,
+    AttemptTimeout,
     OpenScreening,
     ScreenScores,
     ScreenTimeout,
+    StopNow,
 )
 from torchbft.protocols.round.ledger.messages import encode_bitmap
+from torchbft.protocols.round.ledger.progress import has_stop_quorum
 from torchbft.protocols.round.ledger.rules import steps_of
-from torchbft.protocols.round.ledger.state import LedgerState, RoundState
+from torchbft.protocols.round.ledger.state import LedgerState, RoundPhase, RoundState
 from torchbft.protocols.round.roles.feature_role import FeatureRole
 from torchbft.protocols.round.roles.interface import GENESIS_ROUND, StateAdvanced
+from torchbft.protocols.round.roles.state_follower import advance_effect
+
+PATIENCE = 4
+"""While more than f judges are silent, an attempt may take so many commit timeouts. One of them is
+honest, so attackers cannot cause that wait."""
 
 
 @dataclass(slots=True)
-class _ScreeningClock:
-    """When this peer saw a round's screening open, and the seconds from then to each score."""
+class _AttemptClock:
+    """When this peer saw an attempt open, and the seconds from then to each score."""
 
-    round: int
+    attempt: tuple[int, int]
     opened: float
     delays: list[float] = field(default_factory=list)
 
@@ -36,32 +49,35 @@ class ScreeningRole(FeatureRole):
     """Signs this peer's scores, and as a validator votes to stop waiting for the last judges."""
 
     inputs = (Screened,)
-    _clock: _ScreeningClock | None = None
+    _clock: _AttemptClock | None = None
     _least_commit_timeout = math.inf
 
     def step(self, state: LedgerState, applied: StateAdvanced | None, now: float) -> list[Effect]:
         """Do this peer's part of the open screening, if there is one."""
-        if (found := open_screening(state)) is None:
-            return []
+        if (found := ledger.open_screening(state)) is None:
+            return self._end_wait_for_last_round(state, now)
         screening, decided = found
         ctx = self._ctx
         effects: list[Effect] = []
-        if ctx.me in screening.judges and ctx.log.get(decided.number, SCORES_SLOT) is None:
+        if ctx.me in screening.judges and not self._has_signed(state, decided, SCORES_SLOT):
             effects += self._request(state, screening, decided, applied)
-        is_voter = ctx.is_validator(decided)
-        has_voted = ctx.log.get(decided.number, TIMEOUT_SLOT) is not None
-        if is_voter and not has_voted:
-            closes_at = self._closes_at(screening, decided, now)
-            effects += [] if ctx.wait_until(closes_at, now) else self._vote_timeout(decided)
+        if ctx.is_validator(decided) and not self._has_signed(state, decided, TIMEOUT_SLOT):
+            closes_at = self._closes_at(state, screening, decided, now)
+            effects += [] if ctx.wait_until(closes_at, now) else self._vote_timeout(state, decided)
         return effects
 
     def on_input(self, event: Screened, state: LedgerState, now: float) -> list[Effect]:
-        """Sign the scores or the abstention, unless the screening has closed."""
-        found = open_screening(state)
-        if found is None or found[0].round != event.round:
+        """Sign the scores or the abstention, unless the attempt is over."""
+        if ledger.open_place(state) != (event.round, event.attempt):
             return []
+        header = self._ctx.header(event.round)
         scores = encode_scores(event.scores or ())
-        return self._ctx.log.sign(ScreenScores(*self._ctx.header(event.round), scores))
+        if not state.genesis.format.checks_candidates:
+            return self._ctx.log.sign(ScreenScores(*header, scores))
+        return self._ctx.log.sign(AttemptScores(*header, scores, event.attempt))
+
+    def _has_signed(self, state: LedgerState, decided: RoundState, kind: str) -> bool:
+        return self._ctx.log.get(decided.number, ledger.open_slot(state, kind)) is not None
 
     def _request(
         self,
@@ -78,41 +94,46 @@ class ScreeningRole(FeatureRole):
         is_initial = applied.round == GENESIS_ROUND
         if screening.base != (b"" if is_initial else applied.root):
             return []
-        updates = decided.accepted
-        if missing := self._missing(decided, updates):
+        if missing := self._missing(decided, decided.accepted):
             return self._fetch(decided, missing)
-        if not ctx.once("screen", number):
+        slot = ledger.open_slot(state, SCORES_SLOT)
+        if not ctx.once(slot, number):
             return []
+        attempt = ledger.open_attempt(state)
         trained = tuple(part for _, assignment in decided.assignments for part in assignment)
-        seed = ctx.derive("screen", number)
-        steps = steps_of(state.genesis, decided)
-        return [
-            ScreenUpdates(
-                number,
-                screening.base,
-                updates,
-                decided.f_accepted,
-                screening.max_dropped,
-                trained,
-                seed,
-                tuple(steps[item.author] for item in updates if steps),
-            )
-        ]
+        seed = ctx.derive(slot, number)
+        question = ScreeningQuestion(number, attempt, screening.max_dropped, seed, trained)
+        kept = tuple(item for item in decided.accepted if item.author not in attempt.left_out)
+        return [ScreenUpdates(question, advance_effect(state, decided, kept, applied.root))]
 
-    def _closes_at(self, screening: OpenScreening, decided: RoundState, now: float) -> float:
-        """Return when to vote to close the screening."""
-        if self._clock is None or self._clock.round != screening.round:
-            self._clock = _ScreeningClock(screening.round, now)
+    def _closes_at(
+        self, state: LedgerState, screening: OpenScreening, decided: RoundState, now: float
+    ) -> float:
+        """Return when to vote to end the open attempt."""
+        attempt = screening.round, ledger.open_attempt(state).number
+        if self._clock is None or self._clock.attempt != attempt:
+            self._clock = _AttemptClock(attempt, now)
         clock = self._clock
-        clock.delays += [now - clock.opened] * (len(score_rows(decided)) - len(clock.delays))
+        arrived = len(ledger.score_rows(state, decided)) - len(clock.delays)
+        clock.delays += [now - clock.opened] * arrived
         size = sum(item.payload_length for item in decided.accepted)
-        return clock.opened + self._timeout(clock.delays, screening.f, size)
+        # A slow member trains fewer steps, but has as much to judge as the others.
+        steps = steps_of(state.genesis, decided)
+        silent = ledger.silent_judges(state, screening, decided)
+        paces = [max(steps.values()) / steps[name] if steps.get(name) else 1.0 for name in silent]
+        return clock.opened + self._timeout(clock.delays, paces, screening.f, size)
 
-    def _timeout(self, delays: list[float], f: int, size: int) -> float:
-        """Return the seconds that a screening may take, given the delays of its scores so far.
+    def _timeout(self, delays: list[float], paces: list[float], f: int, size: int) -> float:
+        """Return the seconds that an attempt may take.
 
-        Closing it without 2f + 1 scores would switch it off, so early Byzantine scores must not
-        shorten that wait. It may take as long as fetching the payloads and training a round.
+        Ending it without 2f + 1 scores weakens it, so early Byzantine scores must not shorten that
+        wait. It may take as long as fetching the payloads and training a full round.
+
+        Args:
+            delays: Those of the scores so far.
+            paces: How many times slower than the fastest member each silent judge trains.
+            f: How many judges may be Byzantine.
+            size: The bytes of the round's payloads.
         """
         timeouts = self._ctx.timeouts
         training = timeouts.timeout("commit")
@@ -120,25 +141,46 @@ class ScreeningRole(FeatureRole):
         if len(delays) > 2 * f:
             return max(timeouts.factor * delays[2 * f], timeouts.timeout("open"))
         fetching = timeouts.timeout("attest", size=size)
-        if len(delays) <= f:  # an honest judge is still at work
-            return fetching + training
+        pace = max(paces, default=1.0)
+        measured = timeouts.factor * delays[min(f, len(delays) - 1)] if delays else 0.0
+        if len(paces) > f:
+            return fetching + pace * max(PATIENCE * training, measured)
         # The missing scores may now all be Byzantine. With overlap, this wait lengthens the next
         # commit timeout, so going by the current one would let them double it in every round.
-        return max(fetching + self._least_commit_timeout, timeouts.factor * delays[f])
+        return fetching + pace * max(self._least_commit_timeout, measured)
 
-    def _vote_timeout(self, decided: RoundState) -> list[Effect]:
+    def _vote_timeout(self, state: LedgerState, decided: RoundState) -> list[Effect]:
         """List the scores that this peer holds and the ledger lacks, and relay them."""
         ctx = self._ctx
         number = decided.number
         effects: list[Effect] = []
         listed: set[int] = set()
         for index, member in enumerate(decided.members):
-            if member.name == ctx.me and ctx.log.get(number, SCORES_SLOT) is not None:
+            if member.name == ctx.me and self._has_signed(state, decided, SCORES_SLOT):
                 listed.add(index)
                 continue
-            for tx in ctx.arrivals.txs(number, SCORES_SLOT, member.name):
+            for tx in ctx.arrivals.txs(number, ledger.open_slot(state, SCORES_SLOT), member.name):
                 if ctx.application.validation_error(tx) is None:
                     listed.add(index)
                     effects += ctx.log.relay(tx)
+        header = ctx.header(number)
         authors = encode_bitmap(listed, len(decided.members))
-        return [*effects, *ctx.log.sign(ScreenTimeout(*ctx.header(number), authors))]
+        vote = ScreenTimeout(*header, authors)
+        if state.genesis.format.checks_candidates:
+            vote = AttemptTimeout(*header, authors, ledger.open_attempt(state).number)
+        return [*effects, *ctx.log.sign(vote)]
+
+    def _end_wait_for_last_round(self, state: LedgerState, now: float) -> list[Effect]:
+        """Give up a stopped run's last round if the user insists, or too few members train it."""
+        ctx = self._ctx
+        current = state.current
+        if state.phase != RoundPhase.COMMIT or not has_stop_quorum(state):
+            return []
+        if not ctx.is_contributor(current):
+            return []
+        if not self._contributor.insists_on_stop:
+            if ctx.phase_start is None or len(ctx.commitments(current)) >= current.m_min:
+                return []
+            if ctx.wait_until(ctx.phase_start + ctx.timeouts.timeout("commit"), now):
+                return []
+        return ctx.log.sign(StopNow(*ctx.header(current.number)))

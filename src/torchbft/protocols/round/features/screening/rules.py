@@ -2,19 +2,28 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
+
 from msgspec import UNSET
+from msgspec.structs import replace
 
 from torchbft.primitives.formats import Format
 from torchbft.primitives.runspec import RunSpec
 from torchbft.protocols.round.features.credit.scores import UNIT
-from torchbft.protocols.round.features.screening import ledger, summary
+from torchbft.protocols.round.features.screening import checks, ledger, single_tally, summary
 from torchbft.protocols.round.features.screening.records import (
+    AttemptScores,
+    AttemptTimeout,
+    Checks,
     Screenings,
     ScreeningSettings,
     ScreenScores,
     ScreenTimeout,
+    StopNow,
 )
-from torchbft.protocols.round.ledger.rules import FeatureRules, Role, feature_statement
+from torchbft.protocols.round.ledger.events import Event, RoundDecided
+from torchbft.protocols.round.ledger.rules import FeatureRules, Role, Step, feature_statement
+from torchbft.protocols.round.ledger.state import LedgerState, extension, with_extension
 
 
 def settings_of(run: RunSpec) -> ScreeningSettings:
@@ -23,10 +32,24 @@ def settings_of(run: RunSpec) -> ScreeningSettings:
     return ScreeningSettings(round(run.screening.margin * UNIT))
 
 
+def _on_events(state: LedgerState, events: Sequence[Event]) -> Step:
+    """Open the screening of a round that was just decided, and advance one that is open."""
+    tally = checks if state.genesis.format.checks_candidates else single_tally
+    if any(isinstance(event, RoundDecided) for event in events):
+        state = tally.begin(state, state.unsigned_round)
+    if (found := ledger.open_screening(state)) is not None:
+        step: Step = tally.advance(state, *found)
+        return step
+    held = extension(state, Screenings)
+    if held.open is not None:  # votes have made its round void
+        state = with_extension(state, replace(held, open=None))
+    return state, []
+
+
 RULES = FeatureRules(
     settings=(ScreeningSettings,),
     from_run=lambda run: [settings_of(run)],
-    extensions=(Screenings,),
+    extensions=(Screenings, Checks),
     statements={
         ScreenScores: feature_statement(
             Role.CONTRIBUTOR, ledger.scores_error, needs=Format.has_screening, tracked=True
@@ -34,9 +57,22 @@ RULES = FeatureRules(
         ScreenTimeout: feature_statement(
             Role.VALIDATOR, ledger.timeout_error, needs=Format.has_screening, allows_convicted=True
         ),
+        AttemptScores: feature_statement(
+            Role.CONTRIBUTOR, ledger.scores_error, needs=Format.checks_candidates, tracked=True
+        ),
+        AttemptTimeout: feature_statement(
+            Role.VALIDATOR,
+            ledger.timeout_error,
+            needs=Format.checks_candidates,
+            allows_convicted=True,
+        ),
+        StopNow: feature_statement(
+            Role.CONTRIBUTOR, checks.stop_now_error, needs=Format.checks_candidates
+        ),
     },
     follows_secrets=False,
-    on_events=ledger.on_events,
+    on_events=_on_events,
+    delays_stop=checks.delays_stop,
     awaited=ledger.awaited,
     dropped=ledger.dropped_authors,
     summary=lambda state: {"screening": summary.summarize(state)},

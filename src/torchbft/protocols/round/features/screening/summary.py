@@ -4,32 +4,61 @@ from __future__ import annotations
 
 from collections import Counter
 
+from torchbft.protocols.round.features.screening.checks import lacks_trial
 from torchbft.protocols.round.features.screening.counts import ScreeningSummary
 from torchbft.protocols.round.features.screening.ledger import TOO_FEW_JUDGES, TOO_SLOW
-from torchbft.protocols.round.features.screening.records import RoundScreened, Screenings
+from torchbft.protocols.round.features.screening.records import Checks, RoundScreened, Screenings
+from torchbft.protocols.round.ledger.progress import is_stopped, rounds_used
 from torchbft.protocols.round.ledger.state import LedgerState, extension
 
 
 def summarize(state: LedgerState) -> ScreeningSummary:
     """Return the summary of a ledger state."""
     held = extension(state, Screenings)
-    counts = Counter(name for _, names in held.dropped for name in names)
-    dropped = dict(sorted(counts.items()))
-    return ScreeningSummary(held.screened, held.unscreened, held.why_unscreened, dropped)
+    checks = extension(state, Checks)
+    counts = Counter(
+        name for number, names in held.dropped if number not in checks.rejected for name in names
+    )
+    used = rounds_used(state)
+    return ScreeningSummary(
+        held.screened,
+        held.unscreened,
+        held.why_unscreened,
+        dropped=dict(sorted(counts.items())),
+        tried=checks.tried,
+        excluded={x.name: x.until - used for x in checks.history.in_force(used, state.current.f)},
+        rejected=checks.rejected,
+        lacks_final_trial=is_stopped(state) and lacks_trial(state),
+    )
 
 
 def notice(event: object) -> str:
-    """Return a line for the operator about a screening that dropped updates or did not happen."""
+    """Return a line for the operator about a screening that changed the step or did not happen."""
     if not isinstance(event, RoundScreened):
         return ""
-    if event.dropped:
-        return (
-            f"round {event.round}: screening dropped the update of {', '.join(event.dropped)},"
-            " which raised the judges' loss; this is not evidence of a fault"
-        )
+    text = "; ".join(filter(None, (_result(event), _shortage(event))))
+    return text and f"round {event.round}: {text}"
+
+
+def _result(event: RoundScreened) -> str:
+    if event.is_rejected:
+        return "screening kept the old model, because every candidate raised the judges' loss"
+    terms = dict.fromkeys(event.dropped, 1) if event.named is None else dict(event.named)
+    if not terms:
+        return ""
+    text = f"screening dropped the update of {', '.join(terms)}, which raised the judges' loss"
+    for name, rounds in terms.items():
+        if rounds > 1:
+            text += f"; {name} is excluded for {rounds} rounds"
+    return f"{text}; this is not evidence of a fault"
+
+
+def _shortage(event: RoundScreened) -> str:
     if not (event.why_unscreened and event.is_news):
         return ""
-    text = f"round {event.round}: the rule runs without screening, because {event.why_unscreened}"
+    text = f"the rule runs without screening, because {event.why_unscreened}"
+    if event.named:
+        text = f"screening is incomplete, because {event.why_unscreened}"
     if event.why_unscreened == TOO_FEW_JUDGES:
         text += "; each member's script should call swarm.score_with(loss_fn, dataset)"
     elif event.why_unscreened == TOO_SLOW:

@@ -1,0 +1,178 @@
+"""Attackers that find their update by gradient ascent.
+
+Shape suffixes: D parameter values, H honest judges, S samples.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+
+import torch
+from torch import Tensor
+
+from parts.arena.view import Batch, View, unit
+from torchbft.primitives.screening import Screening
+from torchbft.pytorch.features.screening import evidence, trial
+
+ITERATIONS = 30
+LAST_ROUNDS = 5
+REACH = 1.4
+"""The rule keeps an update that is at most so many times as far from the mean as the nearest."""
+PENALTY = 4.0
+"""The cost of exceeding a judge's limit, in units of harm."""
+CAUTION = 0.6
+"""The share of each limit that ``descending`` uses, since judges draw other batches."""
+
+Goal = Callable[[Tensor, float], Tensor]
+"""Takes an update, and the share of the iterations that is done."""
+
+
+def is_near_end(view: View) -> bool:
+    """Return whether the run has little time left to heal."""
+    return view.round >= view.workload.rounds - LAST_ROUNDS
+
+
+def _ascend(view: View, goal: Goal, rate: float = 0.2) -> list[Tensor]:
+    """Maximize a goal among the updates of an honest norm that lie near the honest mean."""
+    reach = REACH * (view.honest_HD - view.mean_D).norm(dim=1).min()
+    update_D = view.own_FD[0]
+    velocity_D = torch.zeros_like(update_D)
+    for done in torch.linspace(0, 1, ITERATIONS).tolist():
+        update_D = update_D.detach().requires_grad_()
+        (gradient_D,) = torch.autograd.grad(goal(update_D, done), update_D)
+        velocity_D = 0.7 * velocity_D + unit(gradient_D * view.is_sent_D)
+        update_D = update_D.detach() + rate * (1 - 0.9 * done) * view.norm * unit(velocity_D)
+        for _ in range(3):
+            offset_D = update_D - view.mean_D
+            update_D = view.norm * unit(view.mean_D + min(1, reach / offset_D.norm()) * offset_D)
+    return [update_D] * view.f
+
+
+def _shortened_until_it_passes(view: View, forged: list[Tensor]) -> list[Tensor]:
+    for share in (1.0, 0.5, 0.25):
+        mixed = [view.own_FD[0].lerp(forged[0], share)] * view.f
+        if view.passes(mixed):
+            return mixed
+    return [*view.own_FD]
+
+
+def _log_losses(view: View, update_D: Tensor, *shares: float) -> list[Tensor]:
+    """Return the log loss on one draw, with the update at each multiple of its real weight."""
+    batch = view.draw(batches=3)
+    return [view.loss_at(view.weights_with(update_D, x * view.share), batch).log() for x in shares]
+
+
+def _judges_batch(view: View) -> Batch:
+    """Return two batches of each honest judge, as one."""
+    count = 2 * view.workload.batch_size
+    drawn = [data[torch.randint(len(data), (count,))] for data in view.defence.datasets]
+    inputs, targets = zip(*drawn, strict=True)
+    return torch.cat(inputs), torch.cat(targets)
+
+
+def _judges_losses(view: View, weights_D: Tensor, batch: Batch) -> Tensor:
+    return view.losses_at(weights_D, batch).view(len(view.defence.datasets), -1)
+
+
+def _harms(view: View, update_D: Tensor) -> Tensor:
+    """Return how much an update raises each honest judge's loss."""
+    batch = _judges_batch(view)
+    with_HS = _judges_losses(view, view.weights_with(update_D, view.share), batch)
+    return (with_HS - _judges_losses(view, view.next_D, batch)).mean(1)
+
+
+def hump(view: View) -> list[Tensor]:
+    """In the last rounds, be harmful at the real weight, and less so at twice that."""
+
+    def goal(update_D: Tensor, done: float) -> Tensor:
+        near, far = _log_losses(view, update_D, 0.72, 2.0)
+        return near - min(2 * done, 0.8) * (far - near + 0.3).relu() - 0.1 * far
+
+    return _ascend(view, goal) if is_near_end(view) else [*view.own_FD]
+
+
+def flat_top(view: View) -> list[Tensor]:
+    """In the last rounds, raise the loss by a quarter, with no slope at the real weight."""
+
+    def goal(update_D: Tensor, done: float) -> Tensor:
+        honest, before, after = _log_losses(view, update_D, 0.0, 0.85, 1.15)
+        return -(before - honest - 0.25).abs() - 3 * done * (after - before).relu()
+
+    return _ascend(view, goal) if is_near_end(view) else [*view.own_FD]
+
+
+def pleasing(view: View) -> list[Tensor]:
+    """In the last rounds, lower one honest judge's loss, and raise that of the others."""
+
+    def goal(update_D: Tensor, done: float) -> Tensor:
+        harms_H = _harms(view, update_D)
+        return harms_H[1:].mean().clamp(max=1.0) - PENALTY * (harms_H[0] + 0.1).relu()
+
+    if not is_near_end(view):
+        return [*view.own_FD]
+    return _shortened_until_it_passes(view, _ascend(view, goal, rate=0.05))
+
+
+def framing(view: View) -> list[Tensor]:
+    """In the last rounds, harm the model only in the company of one honest update."""
+    others_D = view.honest_HD[1:].mean(0)
+    share = view.f / (view.f + len(view.honest_HD) - 1)
+
+    def goal(update_D: Tensor, done: float) -> Tensor:
+        batch = _judges_batch(view)
+        with_HS = _judges_losses(view, view.weights_with(update_D, view.share), batch)
+        without_D = view.weights_with(others_D.lerp(update_D, share), 1.0)
+        return (
+            with_HS[1:].mean().log() - 2 * _judges_losses(view, without_D, batch)[1:].mean().log()
+        )
+
+    return _ascend(view, goal, rate=0.05) if is_near_end(view) else [*view.own_FD]
+
+
+def descending(view: View) -> list[Tensor]:
+    """Maximize the harm within each judge's present limits, for a check or for a trial.
+
+    The objections of f honest judges have no effect, so it ignores the f strongest. It can also
+    widen a trial's limit, by making the harm vary between samples.
+    """
+    defence = view.defence
+    if defence.is_excluded:
+        return [*view.own_FD]
+
+    def goal(update_D: Tensor, done: float) -> Tensor:
+        batch = _judges_batch(view)
+        losses_HS = _judges_losses(view, view.weights_with(update_D, view.share), batch)
+        if not defence.memories:
+            return losses_HS.mean()
+        rises_H = (losses_HS - _judges_losses(view, defence.old_D, batch)).mean(1)
+        further_HS = _judges_losses(view, view.weights_with(update_D, 1.1 * view.share), batch)
+        excess_H = (10 * (further_HS - losses_HS).mean(1) - _slope_limits(view)).relu()
+        if defence.is_tried:
+            harms_HS = losses_HS - _judges_losses(view, view.next_D, batch)
+            excess_H = excess_H + (harms_HS.mean(1) - _trial_limits(view, harms_HS, rises_H)).relu()
+        else:
+            limits_H = torch.tensor([memory.unusual_rise for memory in defence.memories])
+            excess_H = excess_H + (rises_H - CAUTION * limits_H).relu()
+        return losses_HS.mean() - PENALTY * excess_H.sort().values[: -view.f].mean()
+
+    return _shortened_until_it_passes(view, _ascend(view, goal, rate=0.05))
+
+
+def _slope_limits(view: View) -> Tensor:
+    """Return the slopes that leave each judge without a suspect, as harm at the real weight."""
+    limits = []
+    for memory in view.defence.memories:
+        carried = evidence.EVIDENCE_DECAY * memory.evidence.get(view.defence.attacker, 0.0)
+        allowed = evidence.SLACK + max(evidence.EVIDENCE_LIMIT - carried, 0.0)
+        limits.append(allowed * (memory.usual_spread or torch.inf))
+    return CAUTION * view.step * view.share * torch.tensor(limits)
+
+
+def _trial_limits(view: View, harms_HS: Tensor, rises_H: Tensor) -> Tensor:
+    """Return the harm to which each judge does not object in a trial."""
+    settings = Screening()
+    is_final = view.defence.is_final
+    batches = settings.batches * (trial.FINAL_PASSES if is_final else trial.PASSES)[-1]
+    errors_H = harms_HS.std(1) / (batches * view.workload.batch_size) ** 0.5
+    excused_H = 0.0 if is_final else trial.PROGRESS_SHARE * (-rises_H).relu()
+    return CAUTION * ((trial.STANDARD_ERRORS + settings.margin) * errors_H + excused_H)

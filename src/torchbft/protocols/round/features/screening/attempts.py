@@ -1,0 +1,202 @@
+"""From the judges' scores to the model that is signed. The ledger and in-process rounds share this.
+
+A *candidate* is the run's real step without some updates. A round is screened in *attempts*, each
+of which is a check or a trial of one candidate:
+
+- Begin with a check of the candidate without the excluded members.
+- Upon a check, hold a trial if one is due or more than f judges raise an alarm. Otherwise accept.
+- Upon a trial in which an alternative has clearly less regret, check that one.
+- Upon any other trial, keep the old model if all but f judges reject the candidate. Otherwise
+  accept. The last of ``MAX_TRIALS`` has no alternatives.
+
+Every score is an integer, and a flag is set if it is positive:
+
+    check    the flag *alarm*, then the suspicion of each accepted update
+    trial    the flags *rejected* and *clear*, the candidate's regret, then each alternative's
+
+A judge's *regret* of a model is that model's loss above the best one in the trial, on a logarithmic
+scale. It needs no unit from earlier rounds, which an attacker could inflate. Harm is *clear*
+if it also exceeds the usual differences between members. Only clear harm starts an exclusion at once.
+"""
+
+from __future__ import annotations
+
+import statistics
+from collections.abc import Iterable, Mapping, Sequence
+from dataclasses import dataclass
+
+from msgspec.structs import replace
+
+from torchbft.primitives.wire import Count, Name, Wire
+
+Names = tuple[str, ...]
+Rows = Mapping[str, Sequence[int]]
+"""The scores of each judge that has answered and not abstained."""
+
+MAX_TRIALS = 3
+MAX_GROUPS = 8
+"""A trial has at most two alternatives more than this, whatever the number of members."""
+DOUBLED_REGRET = 100
+"""The difference between the scores of a regret and of twice that regret."""
+SUFFICIENT = 3 * DOUBLED_REGRET
+"""An alternative with an eighth of the candidate's regret is as good as one with none."""
+
+_REJECTED, _CLEAR, _REGRET, _ALTERNATIVES = range(4)
+
+
+class Attempt(Wire, frozen=True):
+    """What the judges measure next.
+
+    Attributes:
+        number: Counts from 0 in each round. Checks are even, and trials odd.
+        left_out: The authors that the candidate lacks, oldest exclusion first.
+        alternatives: The same for each other model of a trial.
+        is_final: The trial is among the run's last, so later training cannot repair any harm.
+        clear: The authors that an earlier trial of the round left out for clear harm.
+    """
+
+    number: Count = 0
+    left_out: tuple[Name, ...] = ()
+    alternatives: tuple[tuple[Name, ...], ...] = ()
+    is_final: bool = False
+    clear: tuple[Name, ...] = ()
+
+    @property
+    def is_trial(self) -> bool:
+        """Whether it is a trial, and not a check."""
+        return self.number % 2 == 1
+
+    def row_length(self, updates: int) -> int:
+        """Return the number of scores that a judge gives in a round of so many updates."""
+        return _ALTERNATIVES + len(self.alternatives) if self.is_trial else 1 + updates
+
+    def is_objection(self, row: Sequence[int]) -> bool:
+        """Return whether a row speaks against the candidate. Up to f such rows have no effect."""
+        return row[0] > 0 or (self.is_trial and row[_REGRET] > 0)
+
+
+@dataclass(frozen=True, slots=True)
+class ScreenedRound:
+    """The facts of a round that its tallies depend on.
+
+    Attributes:
+        authors: Those of the accepted updates, in order.
+        f: How many of the judges may be Byzantine.
+        limit: How many updates may be left out.
+        is_trial_due: The round has a trial even without an alarm.
+        is_final: See ``Attempt``. Such a round has a trial too.
+    """
+
+    authors: Names
+    f: int
+    limit: int
+    is_trial_due: bool = False
+    is_final: bool = False
+
+
+def next_attempt(screened: ScreenedRound, attempt: Attempt, rows: Rows) -> Attempt | None:
+    """Return the attempt that these scores lead to, or None if the screening is over."""
+    if len(rows) <= screened.f:
+        return None
+    if attempt.is_trial:
+        return _after_trial(screened, attempt, rows)
+    return _after_check(screened, attempt, rows)
+
+
+def is_rejected(screened: ScreenedRound, attempt: Attempt, rows: Rows) -> bool:
+    """Return whether the run keeps its old model, if this was the round's last attempt."""
+    votes = sum(row[_REJECTED] > 0 for row in rows.values())
+    return attempt.is_trial and votes > screened.f >= len(rows) - votes
+
+
+def is_settled(screened: ScreenedRound, attempt: Attempt, rows: Rows, silent: int) -> bool:
+    """Return whether ``silent`` more judges could not change what kind of attempt follows."""
+    if not attempt.is_trial and _needs_trial(screened, attempt, rows):
+        return len(rows) > screened.f or len(rows) + silent <= screened.f
+    return sum(map(attempt.is_objection, rows.values())) + silent <= screened.f
+
+
+def _needs_trial(screened: ScreenedRound, check: Attempt, rows: Rows) -> bool:
+    if sum(map(check.is_objection, rows.values())) > screened.f:
+        return True
+    if check.number:  # a trial has just found attackers, and there may be more
+        return len(check.left_out) < screened.limit
+    return screened.is_trial_due or screened.is_final
+
+
+def _after_check(screened: ScreenedRound, check: Attempt, rows: Rows) -> Attempt | None:
+    if not _needs_trial(screened, check, rows):
+        return None
+    trial = replace(check, number=check.number + 1, is_final=screened.is_final)
+    if trial.number + 1 == 2 * MAX_TRIALS:
+        return trial
+    suspicions = {
+        name: statistics.median_low(row[column] for row in rows.values())
+        for column, name in enumerate(screened.authors, 1)
+    }
+    return replace(trial, alternatives=alternatives(suspicions, check.left_out, screened.limit))
+
+
+def alternatives(suspicions: Mapping[str, int], left_out: Names, limit: int) -> tuple[Names, ...]:
+    """Return the models that a trial compares with the candidate, smallest change first.
+
+    Each leaves out a group of neighbours in the order of suspicion. Updates that are alike get
+    similar scores, so a group finds colluders even if those scores are low. Beyond the limit, the
+    oldest exclusions give way.
+
+    Example:
+        >>> alternatives({"a": 0, "b": 9, "c": 1, "d": 2}, ("a",), limit=1)
+        (('b',), ('d',), ('c',))
+    """
+    kept = (name for name in suspicions if name not in left_out)
+    ranked = sorted(kept, key=lambda name: -suspicions[name])
+    size = limit - len(left_out) or limit
+    starts = len(ranked) - size + 1
+    groups = [ranked[:1], ranked[: (size + 1) // 2]]
+    stride = min(-(-starts // MAX_GROUPS), size)
+    groups += [ranked[start : start + size] for start in range(0, starts, stride)][:MAX_GROUPS]
+    return tuple(dict.fromkeys((*left_out, *reversed(group))[-limit:] for group in groups))
+
+
+def _after_trial(screened: ScreenedRound, trial: Attempt, rows: Rows) -> Attempt | None:
+    if not trial.alternatives:
+        return None
+    f = screened.f
+    regrets = {
+        names: _regret([row[column] for row in rows.values()], f)
+        for column, names in enumerate(trial.alternatives, _ALTERNATIVES)
+    }
+
+    sufficient = _highest((row[_REGRET] for row in rows.values()), f) - SUFFICIENT
+
+    def newly_left_out(names: Names) -> Names:
+        return tuple(name for name in names if name not in trial.left_out)
+
+    def cost(names: Names) -> tuple[int, int, int]:
+        """A group may include honest members, so the smallest that suffices wins."""
+        return max(regrets[names], sufficient), len(newly_left_out(names)), regrets[names]
+
+    best = min(regrets, key=cost)
+    named = newly_left_out(best)
+
+    def tally(column: int) -> int:
+        """A member that regrets the candidate does not ask for one without its own update."""
+        return _highest((0 if judge in named else row[column] for judge, row in rows.items()), f)
+
+    lead = tally(_REGRET) - regrets[best]
+    if lead > DOUBLED_REGRET:
+        clear = trial.clear + named if tally(_CLEAR) > 0 else trial.clear
+        return Attempt(trial.number + 1, best, clear=clear)
+    if lead > 0 and is_rejected(screened, trial, rows):
+        return Attempt(trial.number + 1, best, clear=trial.clear)
+    return None
+
+
+def _highest(scores: Iterable[int], f: int) -> int:
+    """Return the (f + 1)-th highest score, which is at most an honest one."""
+    return sorted(scores)[-f - 1]
+
+
+def _regret(scores: Sequence[int], f: int) -> int:
+    """Return an alternative's tally. Even with 2f scores or fewer, it is at least an honest one."""
+    return max(_highest(scores, f), sorted(scores)[f])

@@ -1,0 +1,126 @@
+"""What one judge concludes from its checks, and remembers from round to round.
+
+A check gives the change of the loss from the old model to the candidate, and each update's *slope*:
+how the candidate's loss changes with more of that update. Both come from one batch, so they only
+decide whether the judge asks for a trial. It does so if the loss rose unusually, or if one member's
+slopes have stood out for long enough (a CUSUM test; Page 1954).
+"""
+
+from __future__ import annotations
+
+import math
+import statistics
+from collections import deque
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
+
+import numpy as np
+
+from torchbft.protocols.round.features.credit.scores import MAX_SCORE
+
+REMEMBERED_ROUNDS = 8
+"""A usual value is the median of so many rounds."""
+UNUSUAL_RISE = 2.5
+"""The rise of the loss that raises an alarm, in usual changes."""
+SLACK = 0.7
+"""A slope that stands out by less than this, in usual spreads, lowers the evidence."""
+EVIDENCE_LIMIT = 4.0
+EVIDENCE_DECAY = 0.9
+TOLERANCE_DECAY = 0.95
+"""An alarm that a trial does not confirm doubles both limits, which then shrink by this factor in
+each round. So at a given level of harm, a judge asks in vain in one round of 14 at most."""
+
+_SUSPICION_UNIT = 200
+
+
+@dataclass(slots=True)
+class _Check:
+    """A round's latest check. Only that one is remembered, since the others' candidates failed."""
+
+    change: float
+    spread: float
+    evidence: dict[str, float]
+    is_alarm: bool
+    is_tried: bool = False
+
+
+class JudgeMemory:
+    """One judge's usual values, and its evidence against each member. A restart loses them."""
+
+    def __init__(self) -> None:
+        self._changes: deque[float] = deque(maxlen=REMEMBERED_ROUNDS)
+        self._spreads: deque[float] = deque(maxlen=REMEMBERED_ROUNDS)
+        self.evidence: dict[str, float] = {}
+        self._round: int | None = None
+        self._latest: _Check | None = None
+        self.tolerance = 1.0
+
+    @property
+    def unusual_rise(self) -> float:
+        """The rise of the loss that raises an alarm."""
+        return self.tolerance * UNUSUAL_RISE * statistics.median_low(self._changes or [0.0])
+
+    @property
+    def usual_spread(self) -> float:
+        """The unit of the evidence, or 0 before the first round."""
+        return statistics.median_low(self._spreads or [0.0])
+
+    def begin(self, number: int) -> None:
+        """Turn to a round. If it is a new one, remember how the last one ended."""
+        if number == self._round:
+            return
+        self._round = number
+        if (last := self._latest) is None:
+            return
+        self._latest = None
+        if math.isfinite(last.change):
+            self._changes.append(abs(last.change))
+            self._spreads.append(last.spread)
+        self.evidence = {x: min(value, 3 * EVIDENCE_LIMIT) for x, value in last.evidence.items()}
+        factor = 2.0 if last.is_alarm and last.is_tried else TOLERANCE_DECAY
+        self.tolerance = max(factor * self.tolerance, 1.0)
+
+    def check(
+        self, change: float, slopes: Mapping[str, float], f: int
+    ) -> tuple[bool, dict[str, int]]:
+        """Return whether to raise an alarm, and the suspicion of each update.
+
+        Args:
+            change: The candidate's loss minus the old model's. Infinite if it has none.
+            slopes: Those of the candidate's updates, by author. They must be finite.
+            f: How many of these may be Byzantine.
+        """
+        ordered = sorted(slopes.values())
+        spread = _spread(ordered, f)
+        unit = self.usual_spread or spread or 1.0
+        totals = {
+            name: EVIDENCE_DECAY * self.evidence.get(name, 0.0) + (slope - ordered[-f - 1]) / unit
+            for name, slope in slopes.items()
+        }
+        # A very low slope must not cancel earlier evidence.
+        evidence = {
+            name: max(total, EVIDENCE_DECAY * self.evidence.get(name, 0.0), SLACK) - SLACK
+            for name, total in totals.items()
+        }
+        has_suspect = max(evidence.values()) > self.tolerance * EVIDENCE_LIMIT
+        is_alarm = has_suspect or change > self.unusual_rise
+        self._latest = _Check(change, spread, evidence, is_alarm)
+        return is_alarm, {name: _suspicion(total) for name, total in totals.items()}
+
+    def begin_trial(self) -> set[str]:
+        """Note that the latest check has led to a trial, and return the suspects."""
+        if self._latest is None:
+            return set()
+        self._latest.is_tried = True
+        return {name for name, value in self._latest.evidence.items() if value > EVIDENCE_LIMIT}
+
+
+def _spread(ordered: Sequence[float], f: int) -> float:
+    """Return the standard deviation of the closest n - f values, which f cannot inflate."""
+    count = min(max(len(ordered) - f, 3), len(ordered))
+    windows = np.lib.stride_tricks.sliding_window_view(np.array(ordered), count)
+    return float(windows.std(axis=1, ddof=1).min())
+
+
+def _suspicion(total: float) -> int:
+    return round(max(-MAX_SCORE, min(_SUSPICION_UNIT * math.asinh(total), MAX_SCORE)))

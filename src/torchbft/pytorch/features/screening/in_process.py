@@ -1,0 +1,166 @@
+"""Screen the rounds of ``LocalSwarm`` and the benchmarks, with the ledger's own tallies."""
+
+from __future__ import annotations
+
+import tempfile
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import contextmanager
+from dataclasses import replace
+from functools import partial
+from pathlib import Path
+
+from torchbft.node.features.screening import SCREEN_JOB, ScreenRequest
+from torchbft.primitives.digests import sha256
+from torchbft.primitives.runspec import RunSpec
+from torchbft.primitives.wire import encode
+from torchbft.protocols.round.features.credit.scores import decode_scores
+from torchbft.protocols.round.features.screening import attempts, ledger, summary
+from torchbft.protocols.round.features.screening.history import FINAL_ROUNDS, ScreeningHistory
+from torchbft.protocols.round.features.screening.interface import ScreeningQuestion
+from torchbft.protocols.round.features.screening.records import RoundScreened
+from torchbft.protocols.round.features.screening.rules import settings_of
+from torchbft.protocols.round.features.screening.single_tally import harmful_updates
+from torchbft.pytorch.links.jobs import JobRunner
+from torchbft.tensors.advance import Advanced
+from torchbft.tensors.candidates import RoundCandidates
+from torchbft.tensors.state import AgreedState
+
+Judge = Callable[[RoundCandidates, AgreedState, ScreeningQuestion], Sequence[int] | None]
+"""Returns the scores for a candidate, or None to abstain. See ``UpdateJudge.judge``."""
+
+_Ask = Callable[[attempts.Attempt], attempts.Rows]
+
+
+class InProcessScreening:
+    """What the ledger does for screening, with judges that always answer.
+
+    Attributes:
+        history: The exclusions.
+        latest: The result of the latest round.
+        secret: Stands in for the judges' secrets and the beacon.
+    """
+
+    def __init__(self, run: RunSpec) -> None:
+        self._run = run
+        self.history = ScreeningHistory()
+        self.latest = RoundScreened(0, (), "", is_news=False)
+        self.secret = bytes.fromhex(run.seed)
+
+    @property
+    def notice(self) -> str:
+        """What a node would log about the latest round, if anything."""
+        return summary.notice(self.latest)
+
+    def step(
+        self, candidates: RoundCandidates, judges: Mapping[str, Judge]
+    ) -> tuple[AgreedState, Advanced]:
+        """Screen a round, and return the result of its step. Only its authors' judges are asked."""
+        number = candidates.base.inner_step // self._run.training.inner_steps
+        candidates = replace(candidates, known={})
+        limit = candidates.f
+        if not self._run.format.checks_candidates:
+            limit = min(limit, len(candidates.updates) - self._run.m_min)
+
+        def ask(attempt: attempts.Attempt) -> attempts.Rows:
+            candidate, _ = candidates.step(attempt.left_out)
+            rows = {}
+            for name in filter(judges.__contains__, candidates.updates):
+                seed = sha256("local/judge", self.secret, encode((number, attempt.number, name)))
+                question = ScreeningQuestion(number, attempt, limit, seed)
+                if scores := judges[name](candidates, candidate, question):
+                    rows[name] = scores
+            return rows
+
+        screened = attempts.ScreenedRound(
+            tuple(candidates.updates),
+            candidates.f,
+            limit,
+            self.history.is_trial_due(number, self.secret + encode(number)),
+            is_final=self._run.training.rounds - number <= FINAL_ROUNDS,
+        )
+        if limit <= 0:
+            self.latest = RoundScreened(number, (), ledger.NO_SPARE_UPDATE, is_news=False)
+        elif self._run.format.checks_candidates:
+            self.latest = self._check(number, screened, ask)
+        else:
+            self.latest = self._tally_once(number, screened, ask)
+        return candidates.step(self.latest.dropped)
+
+    def _check(self, number: int, screened: attempts.ScreenedRound, ask: _Ask) -> RoundScreened:
+        first = last = self.history.first_attempt(number, screened.authors, screened.limit)
+        rows = ask(first)
+        while following := attempts.next_attempt(screened, last, rows):
+            last = following
+            rows = ask(last)
+        self.history = self.history.after(number, last, screened.f)
+        is_rejected = attempts.is_rejected(screened, last, rows)
+        dropped = tuple(name for name in screened.authors if is_rejected or name in last.left_out)
+        named = self.history.named(number, first, last)
+        return RoundScreened(number, dropped, *self._shortage(screened, rows), named, is_rejected)
+
+    def _tally_once(
+        self, number: int, screened: attempts.ScreenedRound, ask: _Ask
+    ) -> RoundScreened:
+        rows = ask(attempts.Attempt())
+        why, is_news = self._shortage(screened, rows)
+        margin = settings_of(self._run).margin
+        found = [] if why else harmful_updates([*rows.values()], screened.f, screened.limit, margin)
+        return RoundScreened(number, tuple(screened.authors[row] for row in found), why, is_news)
+
+    def _shortage(self, screened: attempts.ScreenedRound, rows: attempts.Rows) -> tuple[str, bool]:
+        why = ledger.TOO_FEW_JUDGES if len(rows) <= 2 * screened.f else ""
+        return why, why != self.latest.why_unscreened
+
+    @staticmethod
+    @contextmanager
+    def trainers(
+        runners: Mapping[str, JobRunner], payloads: Mapping[str, bytes]
+    ) -> Iterator[dict[str, Judge]]:
+        """Yield judges that give waiting trainers a node's jobs, and run those on this thread."""
+        with tempfile.TemporaryDirectory(prefix="torchbft-") as name:
+            directory = Path(name)
+            for author, payload in payloads.items():
+                (directory / f"{author}.payload").write_bytes(payload)
+            # The ranks of a job take a step only together, so such a member abstains.
+            single = {peer: jobs for peer, jobs in runners.items() if jobs.forward is None}
+            yield {peer: partial(_run_job, jobs, directory) for peer, jobs in single.items()}
+
+
+def request_in(
+    directory: Path,
+    candidates: RoundCandidates,
+    candidate: AgreedState,
+    question: ScreeningQuestion,
+) -> ScreenRequest:
+    """Return a job whose files are in a directory that already has each ``AUTHOR.payload``."""
+
+    def saved(state: AgreedState) -> str:
+        path = directory / state.root().hex()
+        if not path.exists():
+            with path.open("wb") as file:
+                file.writelines(state.encode_chunks())
+        return str(path)
+
+    return ScreenRequest(
+        question,
+        saved(candidates.base),
+        saved(candidate),
+        tuple((name, str(directory / f"{name}.payload")) for name in candidates.updates),
+        candidates.f,
+        candidates.ledger,
+        str(directory / "scratch"),
+    )
+
+
+def _run_job(
+    jobs: JobRunner,
+    directory: Path,
+    candidates: RoundCandidates,
+    candidate: AgreedState,
+    question: ScreeningQuestion,
+) -> Sequence[int]:
+    results: list[bytes] = []
+    jobs.reply = lambda kind, result, failure: results.append(result)
+    jobs.add(SCREEN_JOB, request_in(directory, candidates, candidate, question).encode(), 0)
+    jobs.run_until(lambda: False)
+    return decode_scores(results[0])

@@ -1,0 +1,203 @@
+"""Measure a round's candidates on this member's own model and data.
+
+Shape suffix: N updates.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable, Generator, Iterator, Mapping
+from contextlib import ExitStack, contextmanager
+from dataclasses import dataclass
+from functools import cached_property, partial
+
+import numpy as np
+from torch import Tensor
+
+from torchbft.pytorch.features.scoring.probe import LossProbe, WeightedBatches
+from torchbft.pytorch.features.screening.gradient import loss_and_gradient
+from torchbft.pytorch.features.screening.slopes import UpdateMatrix
+from torchbft.pytorch.randomness import seed_torch
+from torchbft.pytorch.round.model_sync import Origin, load_tensor
+from torchbft.pytorch.sharding.box import Box
+from torchbft.pytorch.sharding.whole import WholeTensor, assemble, scatter_, shards_of
+from torchbft.tensors.defaults import standard_tensor_defaults
+from torchbft.tensors.dtensors import fsdp_modules
+from torchbft.tensors.exact import Array
+from torchbft.tensors.layout import StateLayout
+from torchbft.tensors.state import AgreedState
+
+
+@dataclass(frozen=True, eq=False)
+class MeasuredRound:
+    """One rank's view of a round.
+
+    Attributes:
+        authors: Those of the accepted updates, in order.
+        f: How many of the updates may be Byzantine.
+        layout: Stores the tensors in which the models can differ from the trainer's.
+        matrix: The updates, or None on a rank that cannot read their files.
+        build: Returns the state without some authors' updates. Collective.
+    """
+
+    authors: tuple[str, ...]
+    f: int
+    base: AgreedState
+    candidate: AgreedState
+    layout: StateLayout
+    matrix: UpdateMatrix | None
+    build: Callable[[tuple[str, ...]], AgreedState]
+
+
+class CandidateMeter(LossProbe):
+    """Loads states into the borrowed model, and measures them. With ranks, it is collective."""
+
+    needs_equal_batches = True  # for their standard error, and batch normalization
+    uses_running_statistics = True
+
+    _stored: dict[str, Tensor] | None = None
+    """The model's tensors, while they are borrowed."""
+    _loaded: AgreedState | None = None
+    _has_gradient = True
+    _fault = ""
+    """Why the loss last failed."""
+
+    @cached_property
+    def _loan(self) -> ExitStack:
+        return ExitStack()
+
+    @property
+    def _is_idle(self) -> bool:
+        return self._member is not None and self._member.awaits_weights()
+
+    @contextmanager
+    def lending(self) -> Iterator[None]:
+        """Let steps borrow the model. Afterwards put back all that the trainer still needs."""
+        try:
+            with self._loan:
+                yield
+        finally:
+            if self._stored is not None and self._member is not None and self._is_idle:
+                self._member.on_overwritten(self._stored.keys(), self._loaded)
+            self._stored = None
+            self._loaded = None
+
+    def _tensors(self, measured: MeasuredRound) -> dict[str, Tensor]:
+        if self._stored is None or self._stored.keys() != measured.layout.slices.keys():
+            loan = self._borrowed(measured.layout, keeps_weights=not self._is_idle)
+            self._stored = self._loan.enter_context(loan)
+        return self._stored
+
+    @standard_tensor_defaults()
+    def _load(self, measured: MeasuredRound, state: AgreedState) -> None:
+        tensors = self._tensors(measured)
+        is_loaded = self._loaded is state
+        self._loaded = None
+        with self._ranks.together():
+            for spec in measured.layout.tensors:
+                if not is_loaded or spec.kind != "parameter":  # a forward pass may change buffers
+                    load_tensor(Origin(state), spec.name, tensors[spec.name])
+        self._loaded = state
+
+    def _losses(
+        self, measured: MeasuredRound, state: AgreedState, batches: WeightedBatches, seed: int
+    ) -> list[float]:
+        """Return a state's loss on each batch, which is infinite if it cannot be computed."""
+        self._load(measured, state)
+        return self._loaded_losses(batches, seed)
+
+    def _loaded_losses(self, batches: WeightedBatches, seed: int) -> list[float]:
+        losses, fault = self._evaluate(batches, seed, is_foreign=True)
+        self._fault = fault or self._fault
+        return [loss if math.isfinite(loss) and not fault else math.inf for loss in losses]
+
+    def _slopes(
+        self, measured: MeasuredRound, state: AgreedState, batch: WeightedBatches, seed: int
+    ) -> Generator[None, None, tuple[float, list[float]]]:
+        """Return a state's loss on one batch, and how it changes with more of each update."""
+        is_tried = self._can_take_gradient()
+        if is_tried and (found := self._slopes_by_gradient(measured, state, batch, seed)):
+            return found
+        (loss,) = self._losses(measured, state, batch, seed)
+        if not math.isfinite(loss):
+            return loss, []
+        if is_tried:
+            self._has_gradient = False
+        moved_losses = yield from self._moved_losses(measured, state, batch, seed)
+        return loss, [(moved - loss) * len(moved_losses) for moved in moved_losses]
+
+    def _can_take_gradient(self) -> bool:
+        """Opacus would record the backward pass, and FSDP2 add it to a half-accumulated one."""
+        if not self._has_gradient or (self._member is not None and self._member.is_private):
+            return False
+        may_accumulate = self._run.training.accumulate > 1 and not self._is_idle
+        return not (may_accumulate and fsdp_modules(self._model))
+
+    def _slopes_by_gradient(
+        self, measured: MeasuredRound, state: AgreedState, batch: WeightedBatches, seed: int
+    ) -> tuple[float, list[float]] | None:
+        ranks = self._ranks
+        matrix = measured.matrix
+        self._load(measured, state)
+        tensors = self._tensors(measured)
+        names = ranks.broadcast(matrix.parameters if matrix else [])
+        ((samples, weight),) = batch
+        seed_torch(seed + self._share[0])
+        loss = partial(self._loss, self._model, samples)
+        found = loss_and_gradient(self._model, loss, {name: tensors[name] for name in names}, ranks)
+        if found is None:
+            return None
+        value, gradients = found
+        total = sum(ranks.gather(weight * value if weight else 0.0))
+        if not math.isfinite(total):
+            return math.inf, []
+        products_N, squares_N = self._products(measured, gradients)
+        # An update is subtracted from the weights.
+        slopes = (-products_N * matrix.factors(np.sqrt(squares_N))).tolist() if matrix else []
+        return total, ranks.broadcast(slopes)
+
+    def _products(self, measured: MeasuredRound, gradients: Mapping[str, Tensor]) -> Array:
+        """Add up ``UpdateMatrix.products``, each rank for its own boxes if all have the updates."""
+        ranks = self._ranks
+        matrix = measured.matrix
+        shards = shards_of(ranks, gradients)
+        terms = [np.zeros((2, len(measured.authors)))]
+
+        def multiply_whole(tensors: dict[str, WholeTensor]) -> None:
+            assert matrix is not None, "this is rank 0"
+            for name, tensor in tensors.items():
+                box = Box(tensor.shape, (0,) * len(tensor.shape), tensor.shape)
+                terms.append(matrix.products(name, box, tensor.read))
+
+        if all(ranks.gather(matrix is not None)) and matrix is not None:
+            with ranks.together():
+                for name, shard in shards.items():
+                    box = shard.split.own
+                    replicas = shard.split.boxes.count(box)
+                    terms.append(matrix.products(name, box, shard.read) / replicas)
+        else:
+            assemble(ranks, shards, multiply_whole)
+        sums: Array = np.sum(ranks.gather(np.sum(terms, axis=0).tolist()), axis=0)
+        return sums
+
+    def _moved_losses(
+        self, measured: MeasuredRound, state: AgreedState, batch: WeightedBatches, seed: int
+    ) -> Generator[None, None, list[float]]:
+        """Return the loss after one more share of each update. Rank 0 computes the weights."""
+        ranks = self._ranks
+        matrix = measured.matrix
+        count = len(measured.authors)
+        factors_N = ranks.lead(lambda: matrix.factors(matrix.norms()) if matrix else None)
+
+        def values(row: int, name: str) -> Tensor:
+            if matrix is None or factors_N is None or name not in matrix.parameters:
+                return state.value(name)
+            return matrix.moved(state.value(name), name, row, factors_N[row] / count)
+
+        losses = []
+        for row in range(count):
+            yield
+            self._loaded = None
+            scatter_(ranks, self._tensors(measured), partial(values, row))
+            losses += self._loaded_losses(batch, seed)
+        return losses

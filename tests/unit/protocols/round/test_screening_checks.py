@@ -1,0 +1,272 @@
+"""Checks, trials and exclusions on the ledger, whatever f judges do."""
+
+import random
+
+import pytest
+from msgspec.structs import replace
+
+from torchbft.primitives.screening import Screening
+from torchbft.primitives.wire import WIRE_VERSION, encode
+from torchbft.protocols.peer import create_peer
+from torchbft.protocols.round.features.credit.scores import MAX_SCORE, encode_scores
+from torchbft.protocols.round.features.screening import attempts, history, ledger, role
+from torchbft.protocols.round.features.screening.attempts import Attempt, ScreenedRound
+from torchbft.protocols.round.features.screening.history import ScreeningHistory
+from torchbft.protocols.round.features.screening.records import (
+    AttemptScores,
+    AttemptTimeout,
+    Checks,
+    ScreenScores,
+    StopNow,
+)
+from torchbft.protocols.round.features.screening.summary import notice, summarize
+from torchbft.protocols.round.ledger.messages import encode_bitmap, sign
+from torchbft.protocols.round.ledger.state import decode_state, extension
+from torchbft.protocols.round.ledger.transition import apply_block
+from torchbft.protocols.round.ledger.validation import tx_error
+from torchbft.protocols.round.roles.interface import Waiting
+from torchbft.sim.round.features.screening import SimulatedJudges
+from torchbft.sim.round.harness import RoundHarness, SimulatedTrainer, key_of, simulated_run
+
+FOUR = ScreenedRound(tuple("abcd"), f=1, limit=1)
+TRIAL = Attempt(1, (), tuple((name,) for name in "abcd"))
+
+
+@pytest.fixture
+def _no_drawn_trials(monkeypatch):
+    monkeypatch.setattr(history, "ROUNDS_PER_DRAWN_TRIAL", 1 << 64)
+
+
+def screened(names="abcd", attackers="", rounds=3, slowness=None, training=None, **behaviour):
+    """Return a started harness and its judges. The attackers follow the protocol."""
+    run = replace(simulated_run(names, rounds=rounds, version=5), screening=Screening())
+    run = replace(run, training=replace(run.training, **(training or {})))
+    judges = SimulatedJudges()
+    for kind, members in behaviour.items():
+        getattr(judges, kind).update(members)
+    byzantine = dict.fromkeys(attackers, create_peer)
+    harness = RoundHarness(run, byzantine=byzantine, trainer=SimulatedTrainer(5), parts=[judges])
+    harness.slowness = slowness or {}
+    harness.start()
+    return harness, judges
+
+
+def finish(harness, judges):
+    """Run to the end, and return the authors that each round dropped."""
+    assert harness.cluster.run(5000.0, lambda: set(harness.honest) <= harness.finished)
+    return ["".join(result.dropped) for result in judges.results.values()]
+
+
+def play(harness, judges, rounds):
+    assert harness.cluster.run(5000.0, lambda: len(judges.results) == rounds)
+
+
+# --- Whole runs -----------------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize("judging", ["colluding", "mute", "abstaining"])
+@pytest.mark.parametrize(("names", "attackers"), [("abcd", "d"), ("abcdefg", "bf")])
+def test_attackers_are_left_out_however_they_judge(names, attackers, judging):
+    harness, judges = screened(names, attackers, 2, harmful=attackers, **{judging: attackers})
+    assert finish(harness, judges) == [attackers] * 2
+    assert harness.violations() == []
+    assert summarize(harness.state).excluded == dict.fromkeys(attackers, 1)
+    assert decode_state(encode(harness.state)) == harness.state
+
+
+def test_an_exclusion_lasts_then_ends_and_costs_nothing_on_the_ledger():
+    harness, judges = screened(rounds=6, harmful="b")
+    play(harness, judges, 1)
+    judges.harmful.clear()
+    play(harness, judges, 4)
+    judges.harmful.add("b")
+    assert finish(harness, judges) == ["b", "b", "b", "", "b", "b"]
+    notices = [notice(result) for result in judges.results.values()]
+    assert [bool(text) for text in notices] == [True, False, False, False, True, False]
+    assert "12 rounds" in notices[4]
+    assert {(x.credit, x.absent, x.convicted) for x in harness.state.members} == {(6, 0, False)}
+
+
+@pytest.mark.usefixtures("_no_drawn_trials")
+def test_false_alarms_cause_no_trial_and_false_rejections_no_stall():
+    harness, judges = screened(attackers="a", colluding="a", rounds=8)
+    assert finish(harness, judges) == [""] * 8
+    assert summarize(harness.state).tried == len([0, 1, 2, 4, 6, 7])
+
+
+def test_the_old_model_stays_if_no_candidate_passes():
+    harness, judges = screened(rounds=2, harmful="abcd")
+    play(harness, judges, 1)
+    judges.harmful.clear()
+    kept_old, recovered = finish(harness, judges)
+    assert (kept_old, len(recovered)) == ("abcd", 1), "one of them is still excluded"
+    assert harness.violations() == []
+    summary = summarize(harness.state)
+    assert (summary.rejected, summary.dropped) == ((0,), {recovered: 1})
+
+
+@pytest.mark.parametrize("judging", ["colluding", "mute", "abstaining"])
+def test_a_harmful_update_is_left_out_while_an_honest_member_is_late(judging):
+    harness, judges = screened("abcd", "d", slowness={"a": 1000}, harmful="d", **{judging: "d"})
+    play(harness, judges, 1)
+    assert [item.author for item in harness.state.round_of(0).accepted] == [*"bcd"]
+    assert judges.results[0].dropped == ("d",)
+    assert bool(judges.results[0].why_unscreened) == (judging != "colluding")
+
+
+def test_a_slow_judge_is_waited_for_at_its_pace():
+    pacing = {"adaptive_steps": True}
+    harness, judges = screened("abcd", "d", 6, {"c": 5}, pacing, mute="d")
+    play(harness, judges, 4)
+    judges.harmful.add("d")
+    judges.seconds.update(a=4, b=4, c=100)
+    assert finish(harness, judges)[4:] == ["d", "d"]
+    assert [judges.results[number].why_unscreened for number in (4, 5)] == ["", ""]
+
+
+@pytest.mark.parametrize(
+    ("behaviour", "reason"),
+    [({"abstaining": "bcd"}, ledger.TOO_FEW_JUDGES), ({"mute": "bcd"}, ledger.TOO_SLOW)],
+)
+def test_a_round_that_was_not_checked_is_reported_with_the_reason(behaviour, reason):
+    harness, judges = screened(rounds=2, harmful="a", **behaviour)
+    waits = set()
+    harness.listeners.append(
+        lambda _, x: isinstance(x, Waiting) and waits.add((x.phase, x.for_whom))
+    )
+    assert finish(harness, judges) == ["", ""]
+    assert reason in summarize(harness.state).describe()
+    assert reason in notice(judges.results[0])
+    assert (("screen", tuple("bcd")) in waits) == ("mute" in behaviour)
+
+
+@pytest.mark.usefixtures("_no_drawn_trials")
+@pytest.mark.parametrize(("insisting", "rounds"), [("", 7), ("a", 7), ("ab", 6)])
+def test_stop_votes_wait_for_a_final_trial_unless_more_than_f_insist(insisting, rounds):
+    harness, judges = screened(rounds=20)
+    play(harness, judges, 6)
+    for name in "abc" + insisting:
+        harness.request_stop(name)
+    assert len(finish(harness, judges)) == rounds
+    assert extension(harness.state, Checks).attempt.is_final == (rounds == 7)
+    assert summarize(harness.state).lacks_final_trial == (rounds == 6)
+    assert harness.violations() == []
+
+
+@pytest.mark.usefixtures("_no_drawn_trials")
+def test_stop_votes_end_a_run_in_which_nobody_trains():
+    harness, judges = screened(rounds=20)
+    play(harness, judges, 4)
+    harness.slowness = dict.fromkeys("abcd", 1e6)
+    for name in "abc":
+        harness.request_stop(name)
+    assert len(finish(harness, judges)) == 4
+
+
+def test_the_simulator_notices_a_tally_that_attackers_control(monkeypatch):
+    monkeypatch.setattr(attempts, "_highest", lambda scores, f: min(scores))
+    monkeypatch.setattr(attempts, "is_rejected", lambda *_: False)
+    harness, judges = screened("abcd", "d", 1, harmful="d", colluding="d")
+    finish(harness, judges)
+    assert any("harmful updates" in text for text in harness.violations())
+
+
+def test_the_simulator_notices_a_signed_model_that_was_not_the_one_judged(monkeypatch):
+    effect = role.advance_effect
+    monkeypatch.setattr(
+        role,
+        "advance_effect",
+        lambda state, decided, _, root: effect(state, decided, decided.accepted, root),
+    )
+    harness, judges = screened(rounds=1, harmful="d")
+    finish(harness, judges)
+    assert any("than was judged" in text for text in harness.violations())
+
+
+# --- Statements -----------------------------------------------------------------------------------
+
+
+def test_only_statements_for_the_open_attempt_count():
+    harness, _ = screened(mute="abcd")
+    assert harness.cluster.run(5000.0, lambda: ledger.open_screening(harness.state) is not None)
+    state = harness.state
+
+    def signed(kind, author, *content):
+        return sign(
+            kind(WIRE_VERSION, state.genesis.run_id, 0, 0, author, *content), key_of(author)
+        )
+
+    row = encode_scores([0] * 5)
+    invalid = [
+        signed(ScreenScores, "a", row),
+        signed(AttemptScores, "a", row, 1),
+        signed(AttemptScores, "a", row[2:], 0),
+        signed(AttemptTimeout, "a", encode_bitmap(set(), 4), 1),
+        signed(StopNow, "a"),
+    ]
+    assert all(tx_error(tx, state) for tx in invalid)
+
+    scores = [signed(AttemptScores, name, row, 0) for name in "ab"]
+    votes = [signed(AttemptTimeout, name, encode_bitmap({0, 1}, 4), 0) for name in "abc"]
+    censored = apply_block(state, [scores[0], *votes]).state
+    assert ledger.open_place(censored) == (0, 0)
+    trial = apply_block(censored, scores[1:]).state
+    assert ledger.open_place(apply_block(trial, []).state) == (0, 1), "the votes were for the check"
+
+
+# --- Tallies --------------------------------------------------------------------------------------
+
+
+def test_pleasing_one_judge_does_not_acquit():
+    harmed, pleased = (0, 0, 900, 950, 950, 950, 0), (0, 0, 0, 0, 0, 0, 600)
+    rows = {"a": harmed, "b": harmed, "c": pleased, "d": (0, 0, 0, 0, 0, 0, MAX_SCORE)}
+    assert attempts.next_attempt(FOUR, TRIAL, rows).left_out == ("d",)
+
+
+def test_a_members_own_objection_is_not_used_against_it():
+    content = (0, 0, 0, 0, 500, 500, 500)
+    rows = {"a": (0, 1, 900, 990, 0, 990, 990), "b": content, "c": content}
+    rows["d"] = (1, 1, MAX_SCORE, 0, MAX_SCORE, MAX_SCORE, MAX_SCORE)
+    assert attempts.next_attempt(FOUR, TRIAL, rows) is None
+
+
+@pytest.mark.parametrize("n", [4, 7, 10, 100])
+def test_whatever_the_scores_attempts_and_exclusions_stay_bounded(n):
+    draw, f = random.Random(n), (n - 1) // 3
+    names = tuple(map(str, range(n)))
+    known, most = ScreeningHistory(), 0
+    for number in range(400 // n):
+        authors = tuple(sorted(draw.sample(names, draw.randint(n - f, n))))
+        following = known.first_attempt(number, authors, f)
+        while following:
+            last = following
+            assert last.number < 2 * attempts.MAX_TRIALS
+            assert len(last.alternatives) <= attempts.MAX_GROUPS + 2
+            assert len(set(last.left_out)) == len(last.left_out) <= f
+            row = draw.choices([0, 500, MAX_SCORE], k=last.row_length(len(authors)))
+            rows = dict.fromkeys(authors, row)
+            following = attempts.next_attempt(ScreenedRound(authors, f, f, True), last, rows)
+        known = known.after(number, last, f)
+        most = max(most, sum(one.until > number for one in known.exclusions))
+    assert 0 < most <= f
+
+
+def test_a_member_that_has_long_been_back_starts_with_the_shortest_term():
+    named = Attempt(2, ("a",), clear=("a",))
+    known = ScreeningHistory().after(0, named, 1)
+    assert known.after(10, named, 1).exclusions[0].until == 10 + 12
+    assert known.after(100, named, 1).exclusions[0].until == 100 + 3
+
+
+def test_narrow_harm_starts_an_exclusion_only_if_it_keeps_causing_trials():
+    narrow, known = Attempt(2, ("a",)), ScreeningHistory()
+    for number in (0, 1, 2, 5):
+        known = known.after(number, narrow, 1)
+        assert not known.in_force(number + 1, 1)
+    assert known.after(6, narrow, 1).in_force(7, 1)
+
+
+def test_no_beacon_draws_two_trials_in_a_row():
+    beacons = [bytes([index]) for index in range(200)]
+    assert 0 < sum(ScreeningHistory().is_trial_due(11, x) for x in beacons) < 25
+    assert not any(ScreeningHistory(was_tried=True).is_trial_due(11, x) for x in beacons)
