@@ -26,6 +26,7 @@ from torchbft.protocols.gossip import interface as io
 from torchbft.protocols.gossip.machine import GossipMachine
 from torchbft.protocols.gossip.messages import CLOSING, LOG
 from torchbft.protocols.gossip.replica import FLOAT32, GossipReplica
+from torchbft.protocols.gossip.screen import Losses, Measurement, Measuring, NeighbourScreen, resume
 from torchbft.protocols.gossip.topology import build_topology
 from torchbft.sim.runtime.cluster import Cluster, Records
 from torchbft.sim.runtime.faults import HEALTHY
@@ -55,9 +56,11 @@ class GossipWorld:
         codec: The codec's name.
         seed: Determines the keys, the network and a random graph.
         votes: Start on a quorum of votes. Flooding them costs each edge one message per member.
+        loss: Takes a member and parameters. If it is given, the run has screening.
 
     Attributes:
         seconds: How long each member's local steps take.
+        measuring_seconds: How long each member's trainer takes for one batch of one model.
         machines: Replacements for ``GossipMachine``, by member.
         starts: Each member's initial state.
         effects: Each member's reports: rounds, faults, waits and the end of gossip.
@@ -75,6 +78,7 @@ class GossipWorld:
         codec: str = "float32",
         seed: int = 0,
         votes: bool = True,
+        loss: Callable[[PeerId, Tensor], float] | None = None,
     ) -> None:
         self.names = [PeerId(f"m{index:04d}") for index in range(members)]
         self.keys = {
@@ -91,15 +95,21 @@ class GossipWorld:
             quorum=quorum,
             m_min=quorum,
             powers=dict.fromkeys(self.names if votes else (), 1),
+            screening_batches=2 if loss else 0,
         )
         model = torch.nn.ParameterList([torch.zeros(size)])
         self.starts = dict.fromkeys(self.names, AgreedState.initial(model, version=2))
         self.seconds = dict.fromkeys(self.names, 0.1)
+        self.measuring_seconds = dict.fromkeys(self.names, 0.001)
         self.machines: dict[PeerId, Callable[..., GossipMachine]] = {}
         self.replicas: dict[PeerId, GossipReplica] = {}
         self.effects: Mapping[PeerId, list[Effect]] = defaultdict(list)
         self.sent: Counter[PeerId] = Counter()
         self._train, self._codec = train, get_codec(codec)
+        self._loss = loss
+        self._screens: dict[PeerId, NeighbourScreen] = {}
+        self._mixing: dict[PeerId, tuple[io.MixModels, Measuring[io.Mixed]]] = {}
+        self._not_checking: set[PeerId] = set()
         self._saved: dict[PeerId, AgreedState] = {}
         self._served: dict[PeerId, dict[int, Mapping[bytes, bytes]]] = {}
         self._wanted: set[tuple[PeerId, str, int]] = set()
@@ -137,6 +147,9 @@ class GossipWorld:
         saved, self._served[name] = self._saved.get(name), {}
         replica = GossipReplica(self.config, self.starts[name], self._codec, OuterSGD(1.0), saved)
         self.replicas[name], build = replica, self.machines.get(name, GossipMachine)
+        self._screens[name] = NeighbourScreen(self.config, replica, self.keys[name].public)
+        self._mixing.pop(name, None)
+        self._not_checking.discard(name)
         number = saved.round if saved else 0
         return build(self.config, name, self.keys[name], replica.info, records.get(LOG, ()), number)
 
@@ -152,10 +165,11 @@ class GossipWorld:
             case io.PublishModel():
                 return [(0.0, replica.publish(effect))]
             case io.MixModels():
-                mixed = replica.mix(effect)
-                if effect.next_round is not None:
-                    self._saved[name] = replace(replica.state, round=effect.next_round)
-                return [(0.0, mixed)]
+                self._mixing[name] = effect, self._screens[name].mix(effect)
+                self._resume_mix(name, None)
+            case io.StopChecking():
+                self._not_checking.add(name)
+                self._resume_mix(name, "closing")
             case io.ServeModel():
                 self._served[name][effect.step] = effect.payloads
             case io.ReleaseModel() if effect.author == name:
@@ -170,6 +184,23 @@ class GossipWorld:
                 if isinstance(effect, io.GossipOver) and self.config.quorum:
                     self._show_closing(name)
         return []
+
+    def _resume_mix(self, name: PeerId, losses: Losses | None) -> None:
+        if name not in self._mixing:
+            return
+        effect, steps = self._mixing[name]
+        found = resume(steps, losses)
+        if not isinstance(found, Measurement):
+            del self._mixing[name]
+            if effect.next_round is not None:
+                self._saved[name] = replace(self.replicas[name].state, round=effect.next_round)
+            self.cluster.feed(name, found)
+        elif name in self._not_checking:
+            self._resume_mix(name, "closing")
+        else:
+            rows = [[self._loss(name, x.parameters_D)] * found.batches for x in found.models]
+            seconds = self.measuring_seconds[name] * found.batches * len(rows)
+            self.cluster.call_later(name, seconds, lambda: self._resume_mix(name, rows))
 
     def _show_closing(self, name: PeerId) -> None:
         network = self.cluster.network

@@ -62,7 +62,8 @@ def messages(world, sender):
 @given(data=st.data(), is_neighbour=st.booleans(), staleness=st.sampled_from([0, 2]))
 def test_no_message_makes_a_member_raise_or_stall(data, is_neighbour, staleness):
     gossip = Gossip(topology="torus", byzantine=1, staleness=staleness)
-    world = counting_world(gossip, 6, rounds=3, codec="int8")
+    loss = data.draw(st.sampled_from([None, lambda _, x_D: float(x_D.sum())]))
+    world = counting_world(gossip, 6, rounds=3, codec="int8", loss=loss)
     sender, *honest = world.names
     near = world.config.topology.neighbours[sender]
     target = next(name for name in honest if (name in near) == is_neighbour)

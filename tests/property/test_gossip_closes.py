@@ -24,7 +24,8 @@ def draw_world(random):
     settings = {"topology": kind or "edges", "edges": edges, "staleness": random.choice((0, 0, 4))}
     seed = random.randrange(1000)
     bound = random.randint(0, build_topology(Gossip(**settings), names, seed).tolerance)
-    world = counting_world(Gossip(**settings, byzantine=bound), n, rounds=6, seed=seed)
+    loss = (lambda _, __: random.random()) if seed % 2 else None  # excludes at random
+    world = counting_world(Gossip(**settings, byzantine=bound), n, rounds=6, seed=seed, loss=loss)
     world.config = replace(world.config, timing=Timing(first_round=4.0))
     world.cluster.network.conditions = replace(HEALTHY, loss=random.choice((0.0, 0.1)))
     world.seconds = {name: random.choice((0.1, 0.5, 3.0)) for name in names}

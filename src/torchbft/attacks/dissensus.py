@@ -91,7 +91,7 @@ class _DissensusMachine(GossipMachine):
     def _awaited(self, now: float) -> list[PeerId]:
         return [name for name in super()._awaited(now) if name not in self.attack.attackers]
 
-    def _mix(self, next_round: int | None, *, catch_up: bool) -> list[Effect]:
+    def _mix(self, next_round: int | None, now: float, *, catch_up: bool) -> list[Effect]:
         seen = {
             name: neighbour.base.values
             for name, neighbour in self.neighbours.items()
@@ -106,5 +106,5 @@ class _DissensusMachine(GossipMachine):
             payloads |= published.payloads
             claim = m.Announcement(self._config.run_id, self._me, self.step, published.model, None)
             sends += self._send(m.sign_statement(claim, self._key), [target])
-        effects = super()._mix(next_round, catch_up=catch_up)
+        effects = super()._mix(next_round, now, catch_up=catch_up)
         return [io.ServeModel(self.step, payloads), *sends, *effects]

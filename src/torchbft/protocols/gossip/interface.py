@@ -36,6 +36,7 @@ class GossipConfig:
             and hears only from its neighbours.
         m_min: How many members the closing round needs, by default n − f.
         powers: The voting power of each validator of the closing round.
+        screening_batches: ``screening.batches``, or 0 in a run without screening.
     """
 
     run_id: bytes
@@ -48,6 +49,7 @@ class GossipConfig:
     timing: Timing = field(default_factory=Timing)
     m_min: int = 0
     powers: Mapping[PeerId, int] = field(default_factory=dict)
+    screening_batches: int = 0
 
     @staticmethod
     def from_run(run: RunSpec) -> GossipConfig:
@@ -63,6 +65,7 @@ class GossipConfig:
             run.timing,
             run.m_min,
             {PeerId(member.name): member.power for member in run.validators},
+            run.screening.batches if run.screening else 0,
         )
 
 
@@ -134,11 +137,20 @@ class FetchFailed:
 
 @dataclass(frozen=True, slots=True)
 class Mixed:
-    """The result of ``MixModels``: each neighbour's distance, weight and trust factor."""
+    """The result of ``MixModels``: each neighbour's distance, weight and trust factor.
+
+    Attributes:
+        excluded: The neighbours whose models screening left out.
+        had_trial: Screening measured the mix without each neighbour.
+        unchecked: Why a run with screening could not check the step, if so.
+    """
 
     distances: Mapping[PeerId, float]
     weights: Mapping[PeerId, float]
     factors: Mapping[PeerId, float]
+    excluded: tuple[PeerId, ...] = ()
+    had_trial: bool = False
+    unchecked: str = ""
 
 
 # Effects
@@ -203,6 +215,11 @@ class MixModels:
     models: Mapping[PeerId, tuple[float, PublicModel]]
     catch_up: bool
     next_round: int | None
+
+
+@dataclass(frozen=True, slots=True)
+class StopChecking:
+    """The closing round has begun. From now on, answer ``MixModels`` without the trainer."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -61,7 +61,7 @@ OTHER_MODEL = "other-model"
 
 
 class GossipPhase(StrEnum):
-    """What a member is doing. In ``BUSY`` its host is encoding or mixing."""
+    """What a member is doing. In ``BUSY`` its host is encoding, mixing or checking."""
 
     READY = "ready"
     TRAIN = "train"
@@ -121,6 +121,9 @@ class GossipMachine:
         self._since = self._heartbeat_at = self._notice_after = 0.0
         self._patience = 2 * config.timing.first_round
         """The timeout of a step. It falls by at most half per round."""
+        self._trial_seconds = 0.0
+        """How long the latest step with a trial took. A neighbour may be that much later."""
+        self._is_checking = bool(config.screening_batches)
         self._has_signed = self._has_trained = False
         for record in map(m.decode_record, records):
             self._replay(record)
@@ -174,7 +177,7 @@ class GossipMachine:
                 effects = self._on_message(event.sender, event.message, now)
             case io.LocalStepsDone() if (self.phase, event.round) == ("train", self.round):
                 timing = self._config.timing
-                measured = timing.factor * (now - self._since)
+                measured = timing.factor * (now - self._since + self._trial_seconds)
                 self._patience = max(timing.commit_floor, measured, self._patience / 2)
                 self.phase, self._has_trained = GossipPhase.BUSY, True
                 effects = [io.PublishModel(self.step, event.update)]
@@ -189,6 +192,9 @@ class GossipMachine:
                 effects = self._vote("stop")
         if now >= self._heartbeat_at:
             effects += self._heartbeat(now)
+        if self._is_checking and self._is_closing():  # a slow trainer must not delay following
+            self._is_checking = False
+            effects.append(io.StopChecking())
         return effects + self._fetch() + self._advance(now)
 
     # Sending
@@ -369,7 +375,7 @@ class GossipMachine:
             is_outrun = self._leading_round() >= config.rounds
             if is_stopped or is_outrun or self.round >= config.rounds or self._is_closing():
                 self._has_trained = False
-                return self._mix(config.rounds, catch_up=is_outrun and not is_stopped)
+                return self._mix(config.rounds, now, catch_up=is_outrun and not is_stopped)
         if phase == GossipPhase.READY:
             ready = self._votes["ready"].keys() | {k for k, n in self._others.items() if n.is_done}
             if self._has_signed or len(ready) >= config.quorum:
@@ -378,7 +384,7 @@ class GossipMachine:
             return self._notice((n for n in config.keys if n not in ready), now)
         if phase == GossipPhase.WAIT:
             if is_stopped or self._is_closing():
-                return self._mix(config.rounds, catch_up=False)
+                return self._mix(config.rounds, now, catch_up=False)
             return self._try_mix(now)
         return self._drain(now) if phase == GossipPhase.DRAIN else []
 
@@ -452,13 +458,14 @@ class GossipMachine:
                 effects.append(self._fault(name, Fault.LATE, "its model is late and is left out"))
         leading = self._leading_round()
         if leading - self.round > max(self._staleness // 4, 1):
-            return effects + self._mix(leading, catch_up=True)
+            return effects + self._mix(leading, now, catch_up=True)
         ends_round = (self.step + 1) % self._steps == 0
-        return effects + self._mix(self.round + 1 if ends_round else None, catch_up=False)
+        return effects + self._mix(self.round + 1 if ends_round else None, now, catch_up=False)
 
-    def _mix(self, next_round: int | None, *, catch_up: bool) -> list[Effect]:
+    def _mix(self, next_round: int | None, now: float, *, catch_up: bool) -> list[Effect]:
         """Mix the usable models, after logging their announcements."""
-        self.phase, self._next_round = GossipPhase.BUSY, next_round
+        self._enter(GossipPhase.BUSY, now)
+        self._next_round = next_round
         effects: list[Effect] = []
         models = {}
         for name, neighbour in self.neighbours.items():
@@ -473,6 +480,8 @@ class GossipMachine:
         return [*effects, io.MixModels(models, catch_up, next_round)]
 
     def _on_mixed(self, mixed: io.Mixed, now: float) -> list[Effect]:
+        if mixed.had_trial:
+            self._trial_seconds = now - self._since
         if self._next_round is None:
             self.step += 1
             return [io.PublishModel(self.step, None)]

@@ -6,7 +6,7 @@ Shape suffixes: D parameter values, B float buffer values, N neighbours.
 from __future__ import annotations
 
 import math
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
 
 import torch
 from torch import Tensor
@@ -39,7 +39,9 @@ def distance(a_D: Tensor, b_D: Tensor) -> float:
     return norm if math.isfinite(norm) else math.inf
 
 
-def trust_factors(distances: Sequence[float], byzantine: int, rule: str) -> list[float]:
+def trust_factors(
+    distances: Sequence[float], byzantine: int, rule: str, excluded: Collection[int] = ()
+) -> list[float]:
     """Return the factor in [0, 1] by which each neighbour's pull is scaled.
 
     Both rules limit the ``byzantine`` farthest neighbours, so that no Byzantine one pulls farther
@@ -51,6 +53,8 @@ def trust_factors(distances: Sequence[float], byzantine: int, rule: str) -> list
         rule: ``"clip"`` shortens their pull to the distance of the next farthest (clipped gossip:
             He, Karimireddy and Jaggi 2022, with the radius taken from the ranks of the distances).
             ``"nearest"`` drops them (nearest-neighbour averaging: Farhadkhani et al. 2023).
+        excluded: The indices of at most ``byzantine`` neighbours that get no weight. ``"nearest"``
+            drops that many fewer. They may be honest, so the others are clipped as before.
 
     Example:
         >>> trust_factors([1.0, 2.0, 8.0], 1, "clip"), trust_factors([1.0, 2.0, 8.0], 1, "nearest")
@@ -60,9 +64,17 @@ def trust_factors(distances: Sequence[float], byzantine: int, rule: str) -> list
     kept = [
         i for i in nearest_first[: max(len(distances) - byzantine, 0)] if distances[i] < math.inf
     ]
-    radius = distances[kept[-1]] if kept and rule == "clip" else 0.0
-    clipped = (radius / far if far else 0.0 for far in distances)
-    return [1.0 if index in kept else factor for index, factor in enumerate(clipped)]
+    radius = distances[kept[-1]] if kept else 0.0
+    mixed = [index for index in nearest_first if index not in excluded]
+    if rule == "nearest":
+        mixed = mixed[: len(kept)]
+    factors = [0.0] * len(distances)
+    for index in mixed:
+        if index in kept:
+            factors[index] = 1.0
+        elif distances[index]:
+            factors[index] = radius / distances[index]
+    return factors
 
 
 def pull(own_D: Tensor, others: Sequence[Tensor], weights: Sequence[float]) -> Tensor:

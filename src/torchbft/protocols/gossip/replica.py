@@ -10,6 +10,7 @@ Shape suffixes: D parameter values.
 
 from __future__ import annotations
 
+from collections.abc import Collection
 from contextlib import suppress
 from dataclasses import replace
 
@@ -17,6 +18,7 @@ from torch import Tensor
 
 from torchbft.primitives.digests import payload_root, sha256
 from torchbft.primitives.errors import DecodeError, HaltError
+from torchbft.primitives.ids import PeerId
 from torchbft.primitives.wire import encode
 from torchbft.protocols.gossip import interface as io
 from torchbft.protocols.gossip import mixing
@@ -139,26 +141,39 @@ class GossipReplica:
             return io.ModelFetched(request, None, "its delta does not give the announced model")
         return io.ModelFetched(request, io.PublicModel(root, values))
 
-    def mix(self, effect: io.MixModels) -> io.Mixed:
+    def mix(self, effect: io.MixModels, excluded: Collection[PeerId] = ()) -> io.Mixed:
         """Take one robust consensus step. Integer buffers stay as they are."""
+        self.state, mixed = self.candidate(effect, excluded)
+        if effect.catch_up:
+            self._sends_whole = True  # the deltas would take many rounds to cover the jump
+        return mixed
+
+    def candidate(
+        self, effect: io.MixModels, excluded: Collection[PeerId]
+    ) -> tuple[AgreedState, io.Mixed]:
+        """Return the state and the result that ``mix`` would give, and change nothing."""
         state, byzantine = self.state, self._config.byzantine
         own_D = state.parameters_D if effect.catch_up else self._public.values.parameters_D
         others = [model.values for _, model in effect.models.values()]
         rows = [other.parameters_D for other in others]
         distances = [mixing.distance(row_D, own_D) for row_D in rows]
-        factors = mixing.trust_factors(distances, byzantine, self._config.settings.rule)
+        left_out = {index: name for index, name in enumerate(effect.models) if name in excluded}
+        factors = mixing.trust_factors(distances, byzantine, self._config.settings.rule, left_out)
         weights = [weight for weight, _ in effect.models.values()]
         if effect.catch_up:
             weights = [1 / max(sum(map(bool, factors)), 1)] * len(weights)
-            self._sends_whole = True  # the deltas would take many rounds to cover the jump
         weights = [weight * factor for weight, factor in zip(weights, factors, strict=True)]
         buffers = [other.float_buffers_B for other in others]
         mixed_D = mixing.pull(own_D, rows, weights).add_(state.parameters_D)
         mixed_B = mixing.mix_buffers(state.float_buffers_B, buffers, weights, byzantine)
         if all_finite(mixed_D) and all_finite(mixed_B):
-            self.state = replace(state, parameters_D=mixed_D, float_buffers_B=mixed_B)
-        columns = distances, weights, factors
-        return io.Mixed(*(dict(zip(effect.models, each, strict=True)) for each in columns))
+            state = replace(state, parameters_D=mixed_D, float_buffers_B=mixed_B)
+        return state, io.Mixed(
+            dict(zip(effect.models, distances, strict=True)),
+            dict(zip(effect.models, weights, strict=True)),
+            dict(zip(effect.models, factors, strict=True)),
+            tuple(left_out.values()),
+        )
 
     def closing_update(self, start: AgreedState) -> bytes:
         """Return the payload for the closing round: the agreed ``start`` minus this model."""
