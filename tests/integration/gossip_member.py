@@ -19,6 +19,10 @@ def train(run, name, sock, train_set, out):
     model[0].requires_grad_(False)
     optimizer = torch.optim.SGD([p for p in model.parameters() if p.requires_grad], lr=0.3)
     swarm = torchbft.join(run, model, optimizer, link=ProcessLink(IpcEndpoint(sock)), name=name)
+    if name != "peer-4":
+        swarm.score_with(
+            lambda m, batch: nn.functional.cross_entropy(m(batch[0]), batch[1]), train_set
+        )
     rounds = []
 
     @swarm.on_round

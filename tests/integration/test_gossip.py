@@ -15,6 +15,7 @@ from torchbft.local.outcome import assess_run
 from torchbft.local.supervisor import Supervisor
 from torchbft.local.swarm import SwarmPlan, create_local_run, preload, run_swarm, wait_for_peers
 from torchbft.node.gossip.host import STARVED
+from torchbft.node.gossip.losses import CANDIDATES_FOLDER, NO_LOSS
 from torchbft.node.launch import run_node
 from torchbft.primitives.runspec import Gossip, Task, Timing, dump_run
 from torchbft.protocols.gossip.topology import topology_of
@@ -95,6 +96,27 @@ def test_a_compressed_run_survives_an_attacker_and_a_crash(tmp_path, capsys):
     assert ["gossip.log" in problem.where for problem in verify(out).problems] == [True]
 
 
+def test_a_harmful_member_is_left_out_of_the_mixes_and_the_closing_round_is_screened(
+    tmp_path, capsys
+):
+    out, attacker = tmp_path / "run", "peer-2"
+    local = create(SwarmPlan(out=out, peers=4, rounds=6, gossip=Gossip(topology="complete")))
+    install_attack(local, "sign_flip", [attacker], None)
+    honest = local.without([attacker])
+    status, _ = run_swarm(local, honest, seconds=SECONDS, quiet=True)
+    verdict, view = verify(out), load_run_view(out)
+    assert (status, verdict.problems) == ("finished", ())
+    for name in honest:
+        records = view.peers[name].gossip.values()
+        assert [record.unchecked for record in records] == [""] * 6
+        assert (attacker,) in [record.excluded for record in records]
+        assert not (local.peer_directory(name) / CANDIDATES_FOLDER).exists()
+    assert verdict.summaries["screening"].screened == 1
+    assert assess_run(local, {}, [attacker], status, None, verdict)["accuracy"] > 90
+    assert main(["status", str(out)]) == 0
+    assert "24 of 24" in capsys.readouterr().out
+
+
 def test_members_that_a_crashed_hub_left_without_neighbours_sign_one_root(tmp_path):
     hub, edges = "peer-1", (("peer-1", "peer-2"), ("peer-1", "peer-3"), ("peer-1", "peer-4"))
     gossip = Gossip(topology="edges", edges=(*edges, ("peer-3", "peer-4")))
@@ -116,10 +138,15 @@ def test_members_that_a_crashed_hub_left_without_neighbours_sign_one_root(tmp_pa
 
 
 @pytest.mark.parametrize(
-    ("engine", "staleness"), [("embedded", 4), pytest.param("cometbft", 0, marks=needs_cometbft)]
+    ("engine", "topology", "staleness"),
+    [
+        ("embedded", "ring", 4),
+        ("embedded", "complete", 0),
+        pytest.param("cometbft", "ring", 0, marks=needs_cometbft),
+    ],
 )
-def test_a_plain_loop_abstains_and_stops_by_vote(tmp_path, engine, staleness):
-    gossip = Gossip(topology="ring", staleness=staleness)
+def test_a_plain_loop_abstains_and_stops_by_vote(tmp_path, engine, topology, staleness):
+    gossip = Gossip(topology=topology, staleness=staleness)
     plan = SwarmPlan(tmp_path / "run", peers=4, rounds=5000, kind=engine, gossip=gossip)
     local = create(plan, task=Task())
     preload(local)
@@ -143,3 +170,6 @@ def test_a_plain_loop_abstains_and_stops_by_vote(tmp_path, engine, staleness):
     assert [result["end"] for result in results] == [end] * 4
     assert all(len(result["rounds"]) < 1000 for result in results)
     assert load_run_view(plan.out).peers["peer-1"].last_evaluation.accuracy > 0.8
+    if topology == "complete":  # a ring tolerates no attacker, so it checks nothing
+        peers = load_run_view(plan.out).peers
+        assert [peers[name].gossip[0].unchecked for name in local.names] == ["", "", "", NO_LOSS]

@@ -15,7 +15,7 @@ from torchbft.cli.options import CODECS, RULES, STAGES, check_choice
 from torchbft.primitives.errors import ConfigError
 from torchbft.primitives.rl import MAX_STALENESS, Rl
 from torchbft.primitives.runspec import Audit, Gossip, MemberWeights, TopologyName
-from torchbft.runfile.new_run import RunSettings
+from torchbft.runfile.new_run import NEW_GOSSIP_RULE, RunSettings
 from torchbft.runfile.runnable import LARGE_RUN_RULE
 
 TOPOLOGIES = tuple(name for name in get_args(TopologyName) if name != "edges")
@@ -90,8 +90,7 @@ class RunOptions:
         bool | None,
         typer.Option(
             "--screening/--no-screening",
-            help="Drop the updates that raise the members' loss. Default: on, except with"
-            " --topology.",
+            help="Drop the updates that raise the members' loss. Default: on.",
             show_default=False,
         ),
     ] = None
@@ -166,7 +165,8 @@ class RunOptions:
             raise ConfigError(what, code="conflicting-options", where="--audit-rate", hint=hint)
         if self.topology:
             check_choice("--topology", self.topology, TOPOLOGIES)
-            settings["gossip"] = msgspec.convert({"topology": self.topology}, Gossip)
+            table = {"topology": self.topology, "rule": NEW_GOSSIP_RULE}
+            settings["gossip"] = msgspec.convert(table, Gossip)
         if self.max_staleness is not None:  # otherwise, pinning a task adds a default table
             settings["rl"] = Rl(max_staleness=self.max_staleness)
         return settings

@@ -21,7 +21,7 @@ from torchbft.primitives.runspec import RunSpec, load_run
 from torchbft.report.accusations import has_claim_of_proof, ledger_accusations, unverified_reports
 from torchbft.report.audits import audit_view
 from torchbft.report.consensus_stats import consensus_stats
-from torchbft.report.gossip import gossip_view
+from torchbft.report.gossip import describe_checks, gossip_view
 from torchbft.report.metrics import latest_metrics
 from torchbft.report.run_view import LEDGER, UNSIGNED, PeerView, RunView, load_run_view
 from torchbft.report.screening import screening_view
@@ -79,6 +79,8 @@ def status(
         )
         if audits := audit_view(view, verdict).summary:
             print_result(None, as_json=False, text=f"audits: {audits.describe()}")
+        if checks := describe_checks(view):
+            print_result(None, as_json=False, text=f"gossip: {checks}")
         if screening := screening_view(view, verdict):
             print_result(None, as_json=False, text=f"screening: {screening.describe()}")
         for line in describe_standings(standings_view(view, verdict)):

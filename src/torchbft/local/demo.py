@@ -192,6 +192,8 @@ def _screening_rows(result: Mapping[str, Any]) -> list[tuple[str, str]]:
     if result["liars"]:
         byzantine = f"{counts['byzantine_dropped']} of {counts['byzantine_updates']}"
         text = f"{byzantine} Byzantine and {text}"
+    if gossip := result.get("gossip"):
+        return [("screening:", gossip["screening"]), ("", f"the closing round dropped {text}")]
     if counts["rounds"] < result["rounds_counted"] + result["rounds_void"]:
         text += f" in the last {counts['rounds']} rounds"
     return [("screening:", f"dropped {text}")]

@@ -327,6 +327,7 @@ class Format:
             "also row by row",
         ),
     )
+    screens_gossip = _addition(5, "[Screening in gossip runs](docs/protocol/gossip.md#screening)")
 
     # Version 5
 

@@ -336,7 +336,9 @@ class Gossip(_Table, frozen=True):
     graph and ``f`` allow.
     """
     rule: Literal["clip", "nearest"] = "clip"
-    """Whether the ``byzantine`` farthest neighbours of a step are clipped or dropped."""
+    """Whether the ``byzantine`` farthest neighbours of a step are clipped or dropped. ``init``
+    writes ``nearest``.
+    """
 
 
 class Member(_Table, frozen=True):

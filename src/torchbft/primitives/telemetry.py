@@ -156,6 +156,10 @@ class Gossiped(Record, frozen=True, tag="gossip"):
     """Model bytes fetched from each neighbour since the previous record."""
     sketch: tuple[float, ...] = ()
     """A count sketch of the model after the round, from which reports estimate distances."""
+    excluded: tuple[str, ...] = ()
+    """The neighbours that screening left out of the round's last consensus step."""
+    unchecked: str = ""
+    """Why screening could not check one of the round's steps, if so."""
 
 
 class Evaluated(Record, frozen=True, tag="eval"):

@@ -10,6 +10,7 @@ from contextlib import suppress
 from dataclasses import dataclass
 
 from torchbft.primitives.errors import TorchbftError
+from torchbft.primitives.printable import printable
 from torchbft.primitives.telemetry import Gossiped
 from torchbft.report.chart import MAX_PLOTTED
 from torchbft.report.run_view import RunView, median
@@ -48,6 +49,7 @@ class GossipView:
         seconds: The median time from the end of a member's local steps to its mixed model.
         train_seconds: The median time of those local steps.
         sent_bytes: The median bytes that a member sent per round, control messages included.
+        screening: One line on the members' checks of their mixed models, or empty without any.
     """
 
     topology: str
@@ -66,6 +68,7 @@ class GossipView:
     seconds: float | None
     train_seconds: float | None
     sent_bytes: float | None
+    screening: str
 
 
 def gossip_view(view: RunView, without: Collection[str] = ()) -> GossipView | None:
@@ -127,7 +130,25 @@ def gossip_view(view: RunView, without: Collection[str] = ()) -> GossipView | No
         seconds=median(ended.consensus_seconds for ended in costs),
         train_seconds=median(ended.train_seconds for ended in costs),
         sent_bytes=median(ended.sent_control + ended.sent_payload for ended in costs),
+        screening=describe_checks(view, without),
     )
+
+
+def describe_checks(view: RunView, without: Collection[str] = ()) -> str:
+    """Return one line on the screening of gossip rounds, or nothing if there was none."""
+    peers = (peer for name, peer in view.peers.items() if name not in without)
+    records = [record for peer in peers for record in peer.gossip.values()]
+    if not (records and view.spec and view.spec.screening):
+        return ""
+    reasons = Counter(record.unchecked for record in records if record.unchecked)
+    excluded = Counter(name for record in records for name in record.excluded)
+    line = f"members checked {len(records) - reasons.total()} of {len(records)} mixed models"
+    if reasons:
+        line += f" ({reasons.most_common(1)[0][0]})"
+    if excluded:
+        counts = ", ".join(f"{name} ({count})" for name, count in excluded.most_common(3))
+        line += f"; left out most often: {counts}"
+    return printable(line)
 
 
 def gossip_line(view: RunView) -> str:

@@ -174,9 +174,6 @@ _SCREENING = Feature(
     "[screening] (--screening)",
     lambda run: run.screening is not UNSET,
     needs=Format.has_screening,
-    conflicts=(
-        Conflict("gossip", "members share no set of updates to judge", code="gossip-unsupported"),
-    ),
     parts={
         "ledger": f"{_ROUND}.screening.rules:RULES",
         "role": f"{_ROUND}.screening.role:ScreeningRole",
@@ -241,6 +238,13 @@ _GOSSIP = Feature(
             is_inherent=False,
         ),
     ),
+)
+_GOSSIP_SCREENING = Feature(
+    "gossip_screening",
+    "[screening] in a gossip run",
+    lambda run: run.is_gossip and run.screening is not UNSET,
+    needs=Format.screens_gossip,
+    parts={"trainer": "torchbft.pytorch.features.screening.gossip:GossipScreeningExtension"},
 )
 
 
@@ -312,6 +316,6 @@ _SETTINGS = (
 
 BUILT_IN = (
     *(_AUDITS, _ADAPTIVE_STEPS, _OVERLAP, _CREDIT, _STAKE, _ROLLOUTS, _LIGHT_MEMBERS),
-    *(_SCREENING, _METRICS, _CHAIN, _GOSSIP),
+    *(_SCREENING, _METRICS, _CHAIN, _GOSSIP, _GOSSIP_SCREENING),
     *_SETTINGS,
 )

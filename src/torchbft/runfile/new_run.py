@@ -16,6 +16,8 @@ from torchbft.primitives.runspec import Audit, Data, EngineName, Gossip, Member,
 from torchbft.primitives.screening import Screening
 
 DEFAULT_RULE, DEFAULT_CODEC = "norm_scaling+min_covariance", "float32"
+NEW_GOSSIP_RULE = "nearest"
+"""It resists attacks better than ``clip``; see ``benchmarks/gossip.py``."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -24,8 +26,7 @@ class RunSettings:
 
     Attributes:
         kind: The consensus engine.
-        screening: Add a ``[screening]`` table with its defaults. None adds it unless this is a
-            gossip run.
+        screening: Add a ``[screening]`` table with its defaults. None adds it too.
         credit: Add a ``[credit]`` table with its defaults.
         stake: Add ``[credit]`` and ``[stake]``.
         public: Also admit anyone, on a grant if it has no stake.
@@ -65,7 +66,6 @@ class RunSettings:
         bits: Literal[4, 8] | UnsetType = UNSET
         if self.light_members:  # a mask's values are all of one size, and have only a bit or two
             bits = 4 if self.codec.partition(":")[0] == "mask" else 8
-        is_screened = self.gossip is None if self.screening is None else self.screening
         run = RunSpec(
             name=name,
             seed=seed.hex(),
@@ -95,7 +95,7 @@ class RunSettings:
             storage=runspec.Storage(),
             audit=self.audit,
             rl=self.rl,
-            screening=Screening() if is_screened else UNSET,
+            screening=UNSET if self.screening is False else Screening(),
             metrics=runspec.Metrics() if self.share_metrics else UNSET,
             **default_tables(credit=self.credit, stake=self.stake, public=self.public),
         )

@@ -6,6 +6,7 @@ the initial model minus the member's own, so the aggregate is a robust mean of t
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import dataclass
 
@@ -31,7 +32,11 @@ class ClosingResult:
 
 
 def contribute(
-    link: ipc.IpcEndpoint, start: AgreedState, replica: GossipReplica, from_round: int = 0
+    link: ipc.IpcEndpoint,
+    start: AgreedState,
+    replica: GossipReplica,
+    relay_job: Callable[[str, bytes], object],
+    from_round: int = 0,
 ) -> ClosingResult:
     """Submit a member's model, again after a void round, and block until the run has ended.
 
@@ -39,6 +44,7 @@ def contribute(
         link: The trainer's end of the socket to the node.
         start: The state before the first gossip round.
         replica: The member's model.
+        relay_job: Passes the kind and request of a side job on to the real trainer.
         from_round: Abstain in earlier rounds. A starved member does so once: its model would spoil
             the mean, but after f crashes the round is void without it.
     """
@@ -47,7 +53,9 @@ def contribute(
         link.send(ipc.TrainerHello(start.root()), start.mapped or start.encode())
         while (delivery := link.receive()) is not None:
             message = delivery.message
-            if delivery.blobs and (data := delivery.view()).nbytes:
+            if isinstance(message, ipc.StartJob):
+                relay_job(message.kind, delivery.take())
+            elif delivery.blobs and (data := delivery.view()).nbytes:
                 state = AgreedState.decode(data, initial_values=start.initial_values, trusted=True)
             match message:
                 case ipc.OpenRound() if message.round < from_round:

@@ -9,12 +9,14 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import os
 import signal
 import socket
 import time
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import AsyncExitStack, suppress
 from dataclasses import replace
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -29,7 +31,9 @@ from torchbft.node.admin import ADMIN_SIGNAL, pop_stop_request
 from torchbft.node.consensus.choice import consensus_class
 from torchbft.node.exits import EXIT_FAILED, EXIT_FINISHED, EXIT_HALTED, log_error
 from torchbft.node.gossip.closing import contribute
+from torchbft.node.gossip.losses import FAILED, TrainerLosses
 from torchbft.node.gossip.trace import GossipTrace, sketch
+from torchbft.node.jobs import JobQueue
 from torchbft.node.model_store import StoredState
 from torchbft.node.shell import NodeShell
 from torchbft.node.trainer_port import TrainerPort, TrainingAssignment
@@ -50,6 +54,7 @@ from torchbft.protocols.gossip import interface as io
 from torchbft.protocols.gossip.machine import GossipMachine
 from torchbft.protocols.gossip.messages import LOG
 from torchbft.protocols.gossip.replica import GossipReplica
+from torchbft.protocols.gossip.screen import Losses, Measurement, NeighbourScreen, resume
 from torchbft.protocols.round.ledger.messages import derive_secret
 from torchbft.protocols.round.ledger.progress import STOPPED_EARLY
 from torchbft.protocols.round.roles.results import RoundResult
@@ -118,6 +123,8 @@ class GossipHost:
         self._warnings: list[str] = []
         self._closing_link: ipc.IpcEndpoint | None = None
         self._has_trainer, self._is_closed = True, False
+        self._jobs = JobQueue(link, lambda: self._stored.state.round)
+        self._losses = TrainerLosses(folder, self._jobs, self._effects)
         peers = tuple(member.name for member in run.members)
         self._port = TrainerPort(
             link, peers, lambda: self._stored, lambda _: self._result, self._take_warnings
@@ -136,9 +143,11 @@ class GossipHost:
                 return EXIT_FINISHED
             machine, log = self._open_storage(hello)
             control = await self._connect(stack)
+            stack.callback(self._losses.remove_files)
             stack.callback(self._effects.stop)
             self._loop.add_signal_handler(signal.SIGTERM, self._stop, "received SIGTERM")
             self._port.begin()
+            self._jobs.open()
             self._effects.start(machine, control, self._handlers(), {LOG: log})
             self._loop.add_signal_handler(ADMIN_SIGNAL, self._read_stop_request)
             self._read_stop_request()
@@ -159,6 +168,7 @@ class GossipHost:
         codec, outer = get_codec(run.aggregation.codec), outer_optimizer_for(run)
         is_pinned = bool(run.task.start_root)
         self._replica = GossipReplica(self._config, start, codec, outer, saved, is_pinned=is_pinned)
+        self._screen = NeighbourScreen(self._config, self._replica, os.urandom(32))
         self._stored = self._save(saved or self._replica.state)
         recorder.run_started(run, start.layout.parameter_count)
         recorder.update_status(force=True, phase="ready", round=self._stored.state.round)
@@ -230,6 +240,7 @@ class GossipHost:
             io.ReleaseModel: lambda e: self._plane.forget(self._slot(e.author, e.step)),
             io.FetchModel: self._fetch,
             io.MixModels: self._mix,
+            io.StopChecking: lambda _: self._losses.stop("the closing round has begun"),
             io.RoundMixed: self._on_round_mixed,
             io.NeighbourFault: self._on_fault,
             io.GossipWaiting: self._trace.waiting,
@@ -279,21 +290,31 @@ class GossipHost:
         )
 
     def _mix(self, effect: io.MixModels) -> None:
-        def work() -> tuple[io.Mixed, StoredState | None]:
-            mixed = self._replica.mix(effect)
+        """Take a consensus step on the worker thread, which is free while the trainer measures."""
+        steps = self._screen.mix(effect)
+
+        def advance(losses: Losses | None) -> None:
+            self._effects.in_thread(lambda: resume(steps, losses), advanced)
+
+        def advanced(found: Measurement | io.Mixed) -> None:
+            if isinstance(found, Measurement):
+                self._losses.measure(found, advance)
+            else:
+                self._warnings += self._trace.screened(found)
+                self._effects.in_thread(save, partial(saved, found))
+
+        def save() -> StoredState:
             if effect.next_round is None:
-                return mixed, None
+                return self._stored
             self._trace.sketch = sketch(self._replica.state.parameters_D, self._run.run_id)
             # The last round lasts until the closing round has ended.
-            return mixed, self._save(
-                self._at_round(min(effect.next_round, self._config.rounds - 1))
-            )
+            return self._save(self._at_round(min(effect.next_round, self._config.rounds - 1)))
 
-        def done(result: tuple[io.Mixed, StoredState | None]) -> None:
-            self._stored = result[1] or self._stored
-            self._effects.feed(result[0])
+        def saved(mixed: io.Mixed, stored: StoredState) -> None:
+            self._stored = stored
+            self._effects.feed(mixed)
 
-        self._effects.in_thread(work, done)
+        advance(None)
 
     def _on_round_mixed(self, effect: io.RoundMixed) -> None:
         members = tuple(sorted((self._me, *effect.mixed.weights)))
@@ -316,10 +337,13 @@ class GossipHost:
         elif delivery is None:
             self._has_trainer = False
             self._port.disconnected()
+            self._jobs.close()
             self._lock.allow_takeover()
             self._release_closing_node()
         elif isinstance(delivery.message, ipc.NamedMetrics):
             append_record(self._folder, delivery.message.as_report(self._me))
+        elif isinstance(delivery.message, ipc.JobDone):
+            self._jobs.on_done(delivery.message, delivery.take())
         elif not self._outcome.done():
             self._on_trainer_message(delivery)
         elif isinstance(delivery.message, ipc.Evaluation | ipc.Leave):
@@ -392,7 +416,8 @@ class GossipHost:
         last = self._config.rounds - 1
         if (train_loss := self._trace.recorder.train_loss(last)) is not None:
             self._forward(ipc.Evaluation(last, None, None, train_loss, 0.0))
-        result = await asyncio.to_thread(contribute, link, self._start, self._replica, first)
+        relay = partial(self._loop.call_soon_threadsafe, self._relay_job)
+        result = await asyncio.to_thread(contribute, link, self._start, self._replica, relay, first)
         end = result.end or ipc.EndRun("halted", "the closing round failed; see node.log", "")
         status, reason = end.status, "; ".join(filter(None, (end.reason, end.hint)))
         if status == "finished":
@@ -407,13 +432,21 @@ class GossipHost:
         self._is_closed = True
         self._release_closing_node()
 
-    def _forward(self, message: ipc.IpcMessage) -> None:
+    def _relay_job(self, kind: str, request: bytes) -> None:
+        """Have the trainer run a side job of the closing round, such as judging the models."""
+
+        def done(result: bytes | None) -> None:
+            self._forward(ipc.JobDone(kind, FAILED if result is None else ""), result or b"")
+
+        self._jobs.submit(kind, None, request, done)
+
+    def _forward(self, message: ipc.IpcMessage, *blobs: bytes) -> None:
         """Pass a message on to the node of the closing round."""
         if isinstance(message, ipc.Evaluation) and self._is_closed:
             message = msgspec.structs.replace(message, round=max(self._stored.state.round - 1, 0))
         with suppress(HaltError):
             if self._closing_link is not None:
-                self._closing_link.send(message)
+                self._closing_link.send(message, *blobs)
 
     def _release_closing_node(self) -> None:
         """Let that node see that it has no trainer any more, so that a new one can take over."""

@@ -56,6 +56,10 @@ class GossipTrace:
         self._train_seconds = self._trained_at = 0.0
         self._traffic = (Traffic(), Traffic())
         self._warned: set[tuple[PeerId, str]] = set()
+        self._excluded: tuple[PeerId, ...] = ()
+        self._unchecked = ""
+        """Why a step since the last round's end was not checked."""
+        self._reasons_logged: set[str] = set()
 
     def phase(self, phase: str, round_: int) -> None:
         """Record the start of a phase."""
@@ -81,6 +85,21 @@ class GossipTrace:
             self.recorder.notice(f"{effect.peer}: {effect.reason}", logging.WARNING)
         return is_new
 
+    def screened(self, mixed: io.Mixed) -> list[str]:
+        """Log a step's new exclusions. Return a warning if it is unchecked for a new reason."""
+        for name in sorted({*mixed.excluded} - {*self._excluded}):
+            self.recorder.notice(
+                f"leaving {name} out for now: the mix is better without it", logging.INFO
+            )
+        self._excluded = mixed.excluded
+        self._unchecked = mixed.unchecked or self._unchecked
+        if not mixed.unchecked or mixed.unchecked in self._reasons_logged:
+            return []
+        self._reasons_logged.add(mixed.unchecked)
+        warning = f"a mixed model was not checked: {mixed.unchecked}"
+        self.recorder.notice(warning, logging.WARNING)
+        return [warning]
+
     def round_mixed(self, effect: io.RoundMixed, *, is_last: bool) -> None:
         """Record a round. The closing round writes the ``RoundEnded`` record of the last one."""
         mixed, seconds = effect.mixed, time.monotonic() - self._trained_at
@@ -94,8 +113,11 @@ class GossipTrace:
                 factors={str(name): factor for name, factor in mixed.factors.items()},
                 received=dict(received),
                 sketch=self.sketch,
+                excluded=mixed.excluded,
+                unchecked=self._unchecked,
             )
         )
+        self._unchecked = ""
         control, data = self._meter.total(Plane.CONTROL), self._meter.total(Plane.PAYLOAD)
         (control_before, data_before), self._traffic = self._traffic, (control, data)
         if not is_last:
