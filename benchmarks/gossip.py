@@ -6,6 +6,8 @@
 ``accuracy`` trains 16 members in one process, with their local steps batched. Encoding, mixing and
 the closing round's rule are the product's own; the network and the signatures are left out, so the
 dissensus attack is never convicted. Attackers of the arena see their honest neighbours' updates.
+A case is named ATTACK_DEFENCE_DATA, as in ``climbing_screened_dirichlet_0.5``. Members that screen
+use the product's check, which the attackers rehearse. The closing round is not screened here.
 The reference takes the same batches in single SGD steps of 16 times the size. ``slow`` and
 ``scale`` run the whole protocol in the simulator, in virtual time.
 
@@ -15,11 +17,13 @@ Shape suffixes: N members, H honest neighbours, B samples, D parameters.
 from __future__ import annotations
 
 import argparse
+import copy
 import json
 import os
 import statistics
 import sys
-from collections.abc import Iterator, Sequence
+from collections import Counter
+from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, replace
 from functools import cache, partial
 from multiprocessing import get_context
@@ -41,10 +45,12 @@ from torchbft.attacks.dissensus import Dissensus
 from torchbft.primitives.faults import FaultModel
 from torchbft.primitives.ids import PeerId
 from torchbft.primitives.runspec import Aggregation, Gossip
+from torchbft.primitives.screening import Screening
 from torchbft.protocols.gossip import interface as io
 from torchbft.protocols.gossip.messages import Announcement
 from torchbft.protocols.gossip.mixing import distance, mixing_weight, pull, trust_factors
 from torchbft.protocols.gossip.replica import GossipReplica
+from torchbft.protocols.gossip.screen import Losses, Measurement, NeighbourScreen, complete
 from torchbft.protocols.gossip.topology import Topology, build_topology
 from torchbft.pytorch.loading.partition import dirichlet_shards
 from torchbft.pytorch.tasks import get_task
@@ -96,9 +102,26 @@ class Case:
     attack: str = ""
     byzantine: int = -1
     rule: str = Gossip().rule
+    screened: bool = False
 
 
 ATTACKS = ("sign_flip", "ipm", "alie", "dissensus")
+TARGETED_ATTACKS = ("dissensus", "climbing", "patient", "ambush", "queued")
+"""These send each victim another model. ``climbing`` maximizes the loss of its mix, as far as a
+rehearsal of its check allows. ``patient`` rehearses a trial. ``ambush`` waits, and does not hold
+back. ``queued`` keeps so far away that ``nearest`` mixes one attacker, and the others are next."""
+AMBUSH_ROUNDS = 3
+ARENA_ATTACKS = (
+    *("false_judges", "turned", "by_sign", "below_margin", "two_faced", "bursts", "last_round"),
+    *("cancelling", "slow_drift", "few_samples", "weak_directions", "scapegoat", "split"),
+    "searching",
+)
+DEFENCES = {
+    "": Case(),
+    "nearest": Case(rule="nearest"),
+    "screened_clip": Case(screened=True),
+    "screened": Case(rule="nearest", screened=True),
+}
 CASES = {
     "centralized": Case(topology=""),
     "exponential": Case(),
@@ -108,15 +131,21 @@ CASES = {
     "ring_dirichlet_0.5": Case("ring", alpha=0.5),
     "compressed": Case(codec=CODEC),
     "compressed_uncompensated": Case(codec=CODEC, compensated=False),
-    **{attack: Case(attack=attack) for attack in (*ATTACKS, *arena.ATTACKS)},
-    "nearest": Case(rule="nearest"),
-    "nearest_dirichlet_0.5": Case(alpha=0.5, rule="nearest"),
     **{
-        f"{attack}_nearest": Case(attack=attack, rule="nearest")
-        for attack in (*ATTACKS, *arena.ATTACKS)
+        "_".join(filter(None, (attack, defence, data))): replace(case, attack=attack, alpha=alpha)
+        for attack in ("", *ATTACKS, *TARGETED_ATTACKS, *ARENA_ATTACKS)
+        for defence, case in DEFENCES.items()
+        for data, alpha in (("", 0.0), ("dirichlet_0.5", 0.5))
+        if attack or defence
     },
     **{f"{attack}_undefended": Case(attack=attack, byzantine=0) for attack in ATTACKS},
 }
+DEFAULT_CASES = [
+    name
+    for name, case in CASES.items()
+    if not (case.screened or (case.attack and case.alpha) or case.attack in TARGETED_ATTACKS[1:])
+]
+"""The others are slow, and run only if they are named."""
 
 
 class UncompensatedReplica(GossipReplica):
@@ -168,6 +197,33 @@ class Trainer:
                 tensor.data.sub_(gradient, alpha=problem.lr)
         return torch.cat([each.detach().flatten(1) for each in tensors], dim=1)
 
+    def losses(self, models_ND: Tensor, rows: np.ndarray) -> Tensor:
+        """Return each model's loss on each batch of these training samples."""
+        images, labels = (x.index_select(0, torch.from_numpy(rows)) for x in self._problem.train)
+        count = len(models_ND)
+        losses_NB = functional.cross_entropy(
+            self._logits(self._tensors(models_ND), images.expand(count, -1, -1)),
+            labels.expand(count, -1),
+            label_smoothing=self._problem.smoothing,
+            reduction="none",
+        )
+        return losses_NB.view(count, -1, BATCH).mean(dim=2)
+
+    def measure(self, name: PeerId, asked: Measurement) -> Losses:
+        """Answer a member's screen from that member's own data."""
+        random = np.random.default_rng(int.from_bytes(asked.seed))
+        shard = self._shards[NAMES.index(name)]
+        batches = max(min(asked.batches, len(shard) // BATCH), 1)  # as a trainer draws them
+        rows = random.choice(shard, batches * BATCH, replace=len(shard) < BATCH)
+        return self.losses(torch.stack([x.parameters_D for x in asked.models]), rows).tolist()
+
+    def uphill(self, model_D: Tensor) -> Tensor:
+        """Return the unit direction in which the loss on all members' data rises fastest."""
+        model_D = model_D.clone().requires_grad_()
+        rows = torch.randint(len(self._problem.train[1]), (4 * BATCH,)).numpy()
+        (gradient_D,) = torch.autograd.grad(self.losses(model_D[None], rows).sum(), model_D)
+        return functional.normalize(gradient_D, dim=0)
+
     def accuracy(self, model_D: Tensor) -> float:
         """Return the held-out accuracy in percent, or 0 for a model that is not finite."""
         images, labels = self._problem.test
@@ -195,8 +251,18 @@ class Attacker:
             learning_rate=problem.lr,
         )
 
-    def forge(self, round: int, model_D: Tensor, own_D: Tensor, seen_HD: Tensor) -> Tensor:
-        """Return an update, given the member's model, its own update and its neighbours'."""
+    def forge(
+        self,
+        round: int,
+        model_D: Tensor,
+        own_D: Tensor,
+        seen_HD: Tensor,
+        passes: Callable[[Tensor], bool],
+    ) -> Tensor:
+        """Return an update, given the member's model, its own update and its neighbours'.
+
+        ``passes`` rehearses a neighbour's check of a model.
+        """
         if self._attack in ATTACKS:
             known = attacks.VectorView(own_D, seen_HD, n=MEMBERS, f=F)
             return attacks.get(self._attack)().forge(known)
@@ -209,7 +275,7 @@ class Attacker:
             step=1.0,
             honest_HD=seen_HD,
             own_FD=own_D[None],
-            passes=lambda _: True,  # gossip has no screening
+            passes=lambda forged: passes(model_D - forged[0].detach()),
             outcome=lambda forged: model_D - self._mixed(seen_HD, forged[0]),
             memory=self._memory,
         )
@@ -232,31 +298,136 @@ def place_attackers(topology: Topology, seed: int) -> frozenset[PeerId]:
             return chosen
 
 
-def consensus_step(
-    replicas: dict[PeerId, GossipReplica],
-    public: dict[PeerId, io.PublicModel],
-    topology: Topology,
-    step: int,
-    dissensus: Dissensus | None,
-) -> int:
-    """Exchange and mix all models, and return the bytes of one member's message."""
-    for name, replica in replicas.items():
-        sent = replica.publish(io.PublishModel(step, None))
-        root, base = (sent.delta.root, public[name]) if sent.delta else (sent.model, None)
-        claim, payload = Announcement(bytes(32), name, step, sent.model, None), sent.payloads[root]
+class Members:
+    """All members of one run, with the attackers among them.
+
+    Attributes:
+        counts: Sums over the honest members' steps.
+        message_bytes: The size of the latest message.
+    """
+
+    def __init__(self, problem: Problem, case: Case, trainer: Trainer, seed: int) -> None:
+        self._case = case
+        self._trainer = trainer
+        self._rounds = problem.rounds
+        self._round = 0
+        settings = Gossip(topology=case.topology, weight=mixing_weight(case.codec), rule=case.rule)
+        self._graph = graph = build_topology(settings, NAMES)
+        bound = graph.tolerance if case.byzantine < 0 else case.byzantine
+        config = io.GossipConfig(bytes(32), settings, graph, {}, bound, problem.rounds, 0)
+        if case.screened:
+            config = replace(config, screening_batches=Screening().batches)
+        kind = GossipReplica if case.compensated else UncompensatedReplica
+        codec = get_codec(case.codec)
+        self._replicas = {x: kind(config, trainer.start, codec, OuterSGD(1.0)) for x in NAMES}
+        self._public = {name: replica.info.initial for name, replica in self._replicas.items()}
+        self.attackers = place_attackers(graph, seed) if case.attack else frozenset()
+        self._screens = {
+            name: NeighbourScreen(config, replica, f"{seed}/{name}".encode())
+            for name, replica in self._replicas.items()
+            if name not in self.attackers
+        }
+        self._forgers = {
+            name: Attacker(case, bound, problem, trainer)
+            for name in sorted(self.attackers)
+            if case.attack not in TARGETED_ATTACKS
+        }
+        self.counts: Counter[str] = Counter()
+        self.message_bytes = 0
+
+    def models(self) -> Tensor:
+        """Return all members' parameters (N, D)."""
+        return torch.stack([replica.state.parameters_D for replica in self._replicas.values()])
+
+    def play_round(self) -> None:
+        """Train, attack and mix. The attackers wait for the honest members' models."""
+        updates = dict(zip(NAMES, self.models() - self._trainer.train(self.models()), strict=True))
+        for name in NAMES:
+            if name not in self._forgers:
+                self._publish(name, updates[name])
+        for name, forger in self._forgers.items():
+            honest = self._honest_neighbours(name)
+            seen_HD = torch.stack([updates[other] for other in honest])
+            model_D = self._replicas[name].state.parameters_D
+            passes = partial(self._passes, honest[self._round % len(honest)])
+            self._publish(name, forger.forge(self._round, model_D, updates[name], seen_HD, passes))
+        for name in self.attackers:
+            self._replicas[name].mix(self._step(name))
+        for name, screen in self._screens.items():
+            step = self._step(name, self._targeted(name))
+            mixed = complete(screen.mix(step), partial(self._measure, name))
+            self.counts["steps"] += 1
+            self.counts["honest_models"] += len(self._honest_neighbours(name))
+            self.counts["honest_excluded"] += len({*mixed.excluded} - self.attackers)
+        self._round += 1
+
+    def _honest_neighbours(self, name: PeerId) -> list[PeerId]:
+        return [other for other in self._graph.neighbours[name] if other not in self.attackers]
+
+    def _publish(self, name: PeerId, update_D: Tensor) -> None:
+        replica, start = self._replicas[name], self._trainer.start
+        replica.apply(Update(update_D, start.float_buffers_B, start.int_buffers_I))
+        sent = replica.publish(io.PublishModel(self._round, None))
+        root, base = (sent.delta.root, self._public[name]) if sent.delta else (sent.model, None)
+        claim = Announcement(bytes(32), name, self._round, sent.model, None)
+        payload = sent.payloads[root]
         fetched = replica.receive(io.FetchModel(claim, root, len(payload), base), payload)
-        public[name] = fetched.model or public[name]
-    known = {name: model.values.parameters_D for name, model in public.items()}
-    for name, replica in replicas.items():
-        seen = {other: public[other] for other in topology.neighbours[name]}
-        if dissensus and name not in dissensus.attackers and dissensus.attackers & seen.keys():
-            forged = replace(
-                public[name].values, parameters_D=dissensus.forge(topology, name, known)
-            )
-            seen |= dict.fromkeys(dissensus.attackers & seen.keys(), io.PublicModel(b"", forged))
-        models = {other: (topology.weight(name, other), model) for other, model in seen.items()}
-        replica.mix(io.MixModels(models, False, None))
-    return len(payload)
+        self._public[name] = fetched.model or self._public[name]
+        self.message_bytes = len(payload)
+
+    def _step(self, name: PeerId, forged_D: Tensor | None = None) -> io.MixModels:
+        """Return a member's consensus step, in which all attackers may send ``forged_D``."""
+        seen = dict(self._public)
+        if forged_D is not None:
+            forged = io.PublicModel(b"", replace(seen[name].values, parameters_D=forged_D))
+            seen |= dict.fromkeys(self.attackers, forged)
+        models = {x: (self._graph.weight(name, x), seen[x]) for x in self._graph.neighbours[name]}
+        return io.MixModels(models, False, self._round + 1)
+
+    def _measure(self, name: PeerId, asked: Measurement) -> Losses:
+        losses = self._trainer.measure(name, asked)
+        self.counts["forward_passes"] += sum(map(len, losses))
+        return losses
+
+    def _passes(self, victim: PeerId, forged_D: Tensor) -> bool:
+        """Rehearse a member's check, with its data and its memory but without its secret."""
+        if not self._case.screened:
+            return True
+        real = self._screens[victim]
+        screen = copy.copy(real)
+        vars(screen).update({key: copy.copy(value) for key, value in vars(real).items()})
+        screen._secret = torch.rand(4).numpy().tobytes()
+        step = self._step(victim, forged_D)
+        if self._case.attack == "patient":
+            step = replace(step, next_round=self._rounds)  # the last round always has a trial
+        complete(screen.mix(step), partial(self._trainer.measure, victim))
+        return all(screen._next_terms.get(x) == real._next_terms.get(x) for x in self.attackers)
+
+    def _targeted(self, victim: PeerId) -> Tensor | None:
+        """Return the model that the attackers make for this member alone, if they do."""
+        attack = self._case.attack
+        near = self.attackers.intersection(self._graph.neighbours[victim])
+        is_lurking = attack == "ambush" and self._round < self._rounds - AMBUSH_ROUNDS
+        if attack not in TARGETED_ATTACKS or not near or is_lurking:
+            return None
+        known = {name: model.values.parameters_D for name, model in self._public.items()}
+        if attack == "dissensus":
+            return Dissensus(None, self.attackers).forge(self._graph, victim, known)
+        # Climb the loss of the victim's real mix, as far away as neither rule limits a model.
+        own_D = known[victim]
+        distances = sorted(distance(known[x], own_D) for x in self._honest_neighbours(victim))
+        bound = self._graph.tolerance
+        radius = 0.99 * distances[bound if attack == "queued" else -bound]
+        push_D = torch.zeros_like(own_D)
+        for _ in range(3):
+            state, _ = self._replicas[victim].candidate(self._step(victim, own_D + push_D), ())
+            push_D += radius * self._trainer.uphill(state.parameters_D)
+            push_D = radius * functional.normalize(push_D, dim=0)
+        if attack in ("ambush", "queued"):
+            return own_D + push_D
+        mean_D = torch.stack([known[x] for x in self._honest_neighbours(victim)]).mean(dim=0)
+        tried = (mean_D.lerp(own_D + push_D, share) for share in (1.0, 0.4, 0.15))
+        return next(filter(partial(self._passes, victim), tried), None)
 
 
 def train_case(problem: Problem, case: Case, seed: int) -> dict[str, float]:
@@ -268,40 +439,21 @@ def train_case(problem: Problem, case: Case, seed: int) -> dict[str, float]:
         for _ in range(problem.rounds):
             model_1D = trainer.train(model_1D)
         return {"accuracy": trainer.accuracy(model_1D[0])}
-    settings = Gossip(topology=case.topology, weight=mixing_weight(case.codec), rule=case.rule)
-    topology = build_topology(settings, NAMES)
-    bound = topology.tolerance if case.byzantine < 0 else case.byzantine
-    config = io.GossipConfig(bytes(32), settings, topology, {}, bound, problem.rounds, 0)
-    kind = GossipReplica if case.compensated else UncompensatedReplica
-    replicas = {name: kind(config, start, get_codec(case.codec), OuterSGD(1.0)) for name in NAMES}
-    public = {name: replica.info.initial for name, replica in replicas.items()}
-    attackers = place_attackers(topology, seed) if case.attack else frozenset()
-    dissensus = Dissensus(None, attackers) if case.attack == "dissensus" else None
-    forgers = {
-        x: Attacker(case, bound, problem, trainer) for x in sorted(attackers) if not dissensus
-    }
-
-    def models() -> Tensor:
-        return torch.stack([replica.state.parameters_D for replica in replicas.values()])
-
-    for number in range(problem.rounds):
-        updates = dict(zip(NAMES, models() - trainer.train(models()), strict=True))
-        for name, forger in forgers.items():
-            seen = [updates[other] for other in topology.neighbours[name] if other not in attackers]
-            model_D = replicas[name].state.parameters_D
-            updates[name] = forger.forge(number, model_D, updates[name], torch.stack(seen))
-        for name, update_D in updates.items():
-            replicas[name].apply(Update(update_D, start.float_buffers_B, start.int_buffers_I))
-        size = consensus_step(replicas, public, topology, number, dissensus)
-    changes_ND = (start.parameters_D - models()).nan_to_num(0.0, 0.0, 0.0)
+    members = Members(problem, case, trainer, seed)
+    for _ in range(problem.rounds):
+        members.play_round()
+    changes_ND = (start.parameters_D - members.models()).nan_to_num(0.0, 0.0, 0.0)
     closed_D = (
         robust.get(Aggregation().rule)(changes_ND, f=F) if case.byzantine else changes_ND.mean(0)
     )
-    honest_ND = models()[[name not in attackers for name in NAMES]]
+    honest_ND = members.models()[[name not in members.attackers for name in NAMES]]
+    counts = members.counts
     return {
         "accuracy": trainer.accuracy(start.parameters_D - closed_D),
         "consensus_distance": spread(honest_ND),
-        "compression": 4 * len(closed_D) / size,
+        "compression": 4 * len(closed_D) / members.message_bytes,
+        "honest_excluded_percent": 100 * counts["honest_excluded"] / counts["honest_models"],
+        "forward_passes_per_step": counts["forward_passes"] / counts["steps"],
     }
 
 
@@ -386,7 +538,7 @@ def main() -> None:
     parser.add_argument("--parts", default="accuracy,slow,scale")
     parser.add_argument("--data", default="digits,fashion_mnist")
     parser.add_argument("--seeds", default="0-2")
-    parser.add_argument("--cases", default=",".join(CASES))
+    parser.add_argument("--cases", default=",".join(DEFAULT_CASES))
     parser.add_argument("--jobs", type=int, default=2)
     parser.add_argument("--json", action="store_true")
     options = parser.parse_args()
