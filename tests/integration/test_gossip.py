@@ -111,7 +111,8 @@ def test_a_harmful_member_is_left_out_of_the_mixes_and_the_closing_round_is_scre
         assert [record.unchecked for record in records] == [""] * 6
         assert (attacker,) in [record.excluded for record in records]
         assert not (local.peer_directory(name) / CANDIDATES_FOLDER).exists()
-    assert verdict.summaries["screening"].screened == 1
+    closing = verdict.summaries["screening"]
+    assert (closing.screened, closing.tried, closing.rejected) == (1, 1, ())
     assert assess_run(local, {}, [attacker], status, None, verdict)["accuracy"] > 90
     assert main(["status", str(out)]) == 0
     assert "24 of 24" in capsys.readouterr().out

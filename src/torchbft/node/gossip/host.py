@@ -416,7 +416,7 @@ class GossipHost:
         last = self._config.rounds - 1
         if (train_loss := self._trace.recorder.train_loss(last)) is not None:
             self._forward(ipc.Evaluation(last, None, None, train_loss, 0.0))
-        relay = partial(self._loop.call_soon_threadsafe, self._relay_job)
+        relay = self._relay_job
         result = await asyncio.to_thread(contribute, link, self._start, self._replica, relay, first)
         end = result.end or ipc.EndRun("halted", "the closing round failed; see node.log", "")
         status, reason = end.status, "; ".join(filter(None, (end.reason, end.hint)))
@@ -433,12 +433,12 @@ class GossipHost:
         self._release_closing_node()
 
     def _relay_job(self, kind: str, request: bytes) -> None:
-        """Have the trainer run a side job of the closing round, such as judging the models."""
+        """Have the trainer run a side job of the closing round. Any thread may call this."""
 
         def done(result: bytes | None) -> None:
             self._forward(ipc.JobDone(kind, FAILED if result is None else ""), result or b"")
 
-        self._jobs.submit(kind, None, request, done)
+        self._loop.call_soon_threadsafe(self._jobs.submit, kind, None, request, done)
 
     def _forward(self, message: ipc.IpcMessage, *blobs: bytes) -> None:
         """Pass a message on to the node of the closing round."""

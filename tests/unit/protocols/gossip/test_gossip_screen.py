@@ -23,10 +23,15 @@ from torchbft.protocols.gossip.replica import FLOAT32, GossipReplica
 from torchbft.protocols.gossip.topology import build_topology
 from torchbft.pytorch.data import Feed
 from torchbft.pytorch.features.screening.gossip import MixProbe
+from torchbft.pytorch.features.screening.in_process import InProcessScreening
+from torchbft.pytorch.features.screening.judge import UpdateJudge
 from torchbft.pytorch.joining.start_state import initial_state
 from torchbft.pytorch.links.jobs import run_to_end
 from torchbft.pytorch.solo import local_run
+from torchbft.tensors.advance import LedgerFields
+from torchbft.tensors.candidates import RoundCandidates
 from torchbft.tensors.outer import OuterSGD
+from torchbft.tensors.pipeline import UpdatePipeline
 from torchbft.tensors.state import AgreedState
 
 HONEST = {"a": (0.0, 1.0), "b": (0.0, -1.1), "c": (0.0, 1.2), "d": (0.0, -2.0)}
@@ -174,6 +179,28 @@ def test_a_member_whose_trainer_hangs_in_a_check_follows_to_the_closing_round():
     assert len(closers(world)) == 4
     first = [world.reports(name, io.RoundMixed)[0].mixed for name in world.names]
     assert [bool(mixed.unchecked) for mixed in first] == [True, False, False, False]
+
+
+@pytest.mark.parametrize("judges", [3, 0], ids=["screened", "control"])
+def test_the_closing_round_leaves_out_a_near_but_harmful_model(judges):
+    def loss(model, _):
+        return 100 * model[0][0].square() + (model[0][1] - 5).square()
+
+    run = local_run(4, gossip={}, screening={}, training={"rounds": 1})
+    model = nn.ParameterList([torch.zeros(3)])
+    start = initial_state(model, run)
+    replica = GossipReplica(io.GossipConfig.from_run(run), start, FLOAT32, OuterSGD(1.0))
+    models_ND = torch.tensor([[0, 5, -1], [0, 5, 0], [0, 5, 1], [0.5, 5, 0.5]])
+    updates = {}
+    for member, model_D in zip(run.members, models_ND, strict=True):
+        replica.state = replace(start, parameters_D=model_D)
+        updates[member.name] = FLOAT32.read(replica.closing_update(start), start.layout)
+    ledger = LedgerFields(1, run.training.inner_steps, 0, 0, bytes(32), bytes(32))
+    candidates = RoundCandidates(UpdatePipeline.from_run(run), start, updates, 1, ledger)
+    feed = Feed(TensorDataset(torch.zeros(8)), 4)
+    panel = {name: UpdateJudge(run, model, loss, feed, {}).judge for name in [*updates][:judges]}
+    state, _ = InProcessScreening(run).step(candidates, panel)
+    assert (loss([state.parameters_D], None) < 0.1) == bool(judges)
 
 
 def trainer_losses(folder, submit):
