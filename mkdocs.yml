@@ -34,6 +34,7 @@ nav:
       - guides/integrations.md
       - guides/sharded-training.md
       - guides/finetuning.md
+      - guides/screening.md
       - guides/choosing-a-rule.md
       - guides/backdoors.md
       - guides/compression.md

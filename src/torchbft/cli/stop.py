@@ -21,8 +21,8 @@ def stop(
 ) -> None:
     """Vote to finish the run early.
 
-    The run ends once n - f contributors have voted. Every member ends with the last agreed model.
-    With screening, the round in progress is completed first if that model has had no trial, unless
+    The run ends once n - f contributors have voted. The round in progress is dropped, and every
+    member ends with the last agreed model. With screening, that model gets a trial first, unless
     f + 1 members repeat this command. Keep your script running until then. A vote cannot be
     withdrawn. To stop only your own node, use torchbft leave.
 

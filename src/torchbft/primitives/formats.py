@@ -339,7 +339,7 @@ class Format:
             "checks, trials and lasting exclusions",
         ),
         ("An update that screening leaves out counts against the rule's f", "no", "yes"),
-        ("Stop votes wait for a round with a trial", "no", "yes"),
+        ("Stop votes wait for a trial of the last model", "no", "yes"),
     )
 
 

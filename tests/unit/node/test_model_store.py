@@ -11,6 +11,7 @@ import torch
 
 from checks import raises
 from torchbft.node.model_store import START
+from torchbft.node.replay_log import RoundInputs
 from torchbft.primitives.errors import HaltError, MisuseError, StorageError
 from torchbft.primitives.ids import PeerId, Round
 from torchbft.tensors.state import AgreedState
@@ -116,6 +117,25 @@ def test_a_round_is_applied_only_to_the_state_that_it_starts_from(started: Any) 
     stale = started.model_store.apply(0, start, accepted, 1, started.fields(0))
     assert stale is None  # that state has been replaced
     assert started.model_store.current().root() == first
+
+
+@pytest.mark.parametrize("is_accepted", [True, False])
+def test_a_candidate_is_not_durable_and_is_used_only_for_its_own_inputs(
+    started: Any, is_accepted: bool
+) -> None:
+    store = started.model_store
+    start = store.current()
+    accepted = tuple((name, started.payload(0.5)) for name in NAMES)
+    fields = started.fields(0)
+    candidate = store.prepare(RoundInputs(0, start.root(), fields, accepted, 1))
+    assert AgreedState.load(candidate.path).root() == candidate.state.root() != start.root()
+    assert store.current() is start
+    assert not any(started.folder.glob("checkpoints/round-*"))
+
+    other = dataclasses.replace(fields, left_out=NAMES[:1])
+    store.apply(0, start.root(), accepted, 1, fields if is_accepted else other)
+    assert (store.current() is candidate.state) == is_accepted
+    assert [path.name for path in started.folder.glob("checkpoints/*")] == ["round-1.safetensors"]
 
 
 def test_two_peers_compute_the_same_root(peer: Any, initial: AgreedState) -> None:

@@ -283,7 +283,7 @@ def alarms(rounds, lead=0.0, rise=lambda number: -1.0):
 
 
 def test_slopes_that_stand_out_only_a_little_add_up():
-    assert 2 < alarms(20, lead=1.5)[0] < 12
+    assert 2 < alarms(20, lead=2.3)[0] < 12
     assert alarms(20, lead=0.2) == []
 
 

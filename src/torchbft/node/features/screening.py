@@ -19,7 +19,7 @@ from torchbft.protocols.round.features.screening.interface import (
     ScreeningQuestion,
     ScreenUpdates,
 )
-from torchbft.protocols.round.features.screening.ledger import open_place
+from torchbft.protocols.round.features.screening.ledger import is_reviewing, open_place
 from torchbft.tensors.advance import LedgerFields
 
 SCREEN_JOB = "screen"
@@ -68,9 +68,12 @@ class ScreeningService(FeatureService):
 
     def _screen(self, effect: ScreenUpdates) -> None:
         node = self._node
-        inputs = round_inputs(node.run, node.model.current(), effect.candidate)
+        model = node.model
+        base = model.by_root(effect.candidate.from_root) or model.current()
+        inputs = round_inputs(node.run, base, effect.candidate)
         judge = partial(self._judge, effect, inputs.ledger)
-        node.effects.in_thread(partial(node.model.prepare, inputs), judge)
+        compute = model.saved if is_reviewing(node.state) else partial(model.prepare, inputs)
+        node.effects.in_thread(compute, judge)
 
     def _judge(
         self, effect: ScreenUpdates, ledger: LedgerFields, candidate: StoredState | None

@@ -426,7 +426,7 @@ class RoundCycle:
 
     def _await_stop(self) -> None:
         """Stay until the run ends: a node that left at once could lose its vote."""
-        if self._run.screening:  # a second vote says that this member trains no last round
+        if self._run.screening:  # a second vote says that this member judges no more
             self.node.vote_stop()
         waiting = f"waiting up to {STOP_SECONDS:.0f} s for a quorum to vote to stop"
         with warn_if_slow(STOP_NOTICE_SECONDS, lambda: self._notices.once(waiting)):

@@ -141,26 +141,36 @@ def test_a_round_that_was_not_checked_is_reported_with_the_reason(behaviour, rea
 
 
 @pytest.mark.usefixtures("_no_drawn_trials")
-@pytest.mark.parametrize(("insisting", "rounds"), [("", 7), ("a", 7), ("ab", 6)])
-def test_stop_votes_wait_for_a_final_trial_unless_more_than_f_insist(insisting, rounds):
+@pytest.mark.parametrize(
+    ("harmful", "insisting", "more", "is_confirmed"),
+    [("", "", [], True), ("d", "a", ["d"], True), ("d", "ab", [], False)],
+)
+def test_a_stopped_runs_model_is_tried_and_repaired_unless_more_than_f_insist(
+    harmful, insisting, more, is_confirmed
+):
     harness, judges = screened(rounds=20)
-    play(harness, judges, 6)
+    play(harness, judges, 4)
+    judges.harmful.update(harmful)  # as if the check had missed it
+    judges.seconds = dict.fromkeys("abcd", 8.0)  # the next round's training ends first
     for name in "abc" + insisting:
         harness.request_stop(name)
-    assert len(finish(harness, judges)) == rounds
-    assert extension(harness.state, Checks).attempt.is_final == (rounds == 7)
-    assert summarize(harness.state).lacks_final_trial == (rounds == 6)
+    assert finish(harness, judges)[4:] == more
+    assert extension(harness.state, Checks).attempt.is_final
+    assert summarize(harness.state).lacks_final_trial != is_confirmed
     assert harness.violations() == []
 
 
 @pytest.mark.usefixtures("_no_drawn_trials")
-def test_stop_votes_end_a_run_in_which_nobody_trains():
+@pytest.mark.parametrize("behaviour", ["mute", "harmful"])
+def test_stop_votes_end_a_run_in_which_nobody_trains_or_judges(behaviour):
     harness, judges = screened(rounds=20)
     play(harness, judges, 4)
     harness.slowness = dict.fromkeys("abcd", 1e6)
+    getattr(judges, behaviour).update("abcd")
     for name in "abc":
         harness.request_stop(name)
     assert len(finish(harness, judges)) == 4
+    assert summarize(harness.state).lacks_final_trial
 
 
 def test_the_simulator_notices_a_tally_that_attackers_control(monkeypatch):
@@ -230,12 +240,12 @@ def test_a_members_own_objection_is_not_used_against_it():
     assert attempts.next_attempt(FOUR, TRIAL, rows) is None
 
 
-@pytest.mark.parametrize("n", [4, 7, 10, 100])
+@pytest.mark.parametrize("n", [4, 7, 10, 40])
 def test_whatever_the_scores_attempts_and_exclusions_stay_bounded(n):
     draw, f = random.Random(n), (n - 1) // 3
     names = tuple(map(str, range(n)))
     known, most = ScreeningHistory(), 0
-    for number in range(400 // n):
+    for number in range(60):
         authors = tuple(sorted(draw.sample(names, draw.randint(n - f, n))))
         following = known.first_attempt(number, authors, f)
         while following:

@@ -159,7 +159,7 @@ class Restriction:
 
 @dataclass(frozen=True, slots=True)
 class AwaitedStatements:
-    """The statements without which a decided round may not be aggregated."""
+    """The statements without which a round may not be aggregated or, if it is open, go on."""
 
     round: int
     slot: str
@@ -179,9 +179,9 @@ class FeatureRules:
         on_events: Runs after a block's statements and after each phase rule, with the events since
             its last call, including those of the features before it.
         restrictions: Returns the members that lack a right, worst first. See ``standing``.
-        awaited: Returns what the round that waits for its root needs first, or None.
+        awaited: Returns what the open round, or the one that waits for its root, needs first.
         dropped: Returns the authors of a round's accepted updates that the rule does not get.
-        delays_stop: Returns whether a quorum of stop votes has to wait for the open round.
+        delays_stop: Returns whether a quorum of stop votes has to wait.
         is_busy: Returns whether the run must not finish yet.
         open_rounds: Returns the rounds whose juries still have something to decide.
         change_error: Returns why it forbids a membership change, or None.

@@ -3,7 +3,7 @@
 For each block, ``apply_block`` records the valid transactions, convicts equivocators, tallies stop
 and membership votes, and then applies these rules until none fires:
 
-- Upon n - f stop votes, drop the open round, unless a feature still needs it.
+- Upon n - f stop votes, drop the open round, unless a feature delays that.
 - Upon a quorum of ``Ready`` statements, open the first round of the epoch.
 - Upon commitments from all expected members or a quorum of valid timeout votes, and once the
   previous root is certified, close the commit window.
@@ -56,6 +56,7 @@ from torchbft.protocols.round.ledger.rules import (
     EvidenceChecks,
     Right,
     Step,
+    awaited_statements,
     enabled_rules,
     lacking,
     restrictions,
@@ -121,7 +122,7 @@ def apply_block(
         state, emitted = _run_features(state, events[seen:])
         events += emitted
         seen = len(events)
-        step = _try_stop(state) or _PHASE_RULES[RoundPhase(state.phase)](state)
+        step = _try_stop(state) or _try_phase_rule(state)
     return AppliedBlock(state, tuple(results), tuple(events))
 
 
@@ -182,6 +183,13 @@ def _run_features(state: LedgerState, events: Sequence[ev.Event]) -> Step:
 
 
 # --- Phase rules: each returns None if it does not fire -------------------------------------------
+
+
+def _try_phase_rule(state: LedgerState) -> Step | None:
+    awaited = awaited_statements(state)
+    if awaited is not None and awaited.round == state.current.number:
+        return None
+    return _PHASE_RULES[RoundPhase(state.phase)](state)
 
 
 def _try_stop(state: LedgerState) -> Step | None:

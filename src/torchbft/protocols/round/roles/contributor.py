@@ -22,7 +22,7 @@ class Contributor:
     Attributes:
         wants_stop: Whether to vote to end the run. The first signed vote makes this survive a
             restart.
-        insists_on_stop: The user has asked again, and so does not wait for a last round.
+        insists_on_stop: The user has asked again, and so waits for no feature.
     """
 
     def __init__(self, ctx: RoundContext) -> None:

@@ -47,6 +47,7 @@ class AdaptiveTimeouts:
 
     def __init__(self, timing: Timing) -> None:
         self.factor = timing.factor
+        self.first_round = timing.first_round
         self.grace_floor = timing.open_floor
         self._floors = {
             "commit": timing.commit_floor,

@@ -22,7 +22,7 @@ REMEMBERED_ROUNDS = 8
 """A usual value is the median of so many rounds."""
 UNUSUAL_RISE = 2.5
 """The rise of the loss that raises an alarm, in usual changes."""
-SLACK = 0.7
+SLACK = 1.5
 """A slope that stands out by less than this, in usual spreads, lowers the evidence."""
 EVIDENCE_LIMIT = 4.0
 EVIDENCE_DECAY = 0.9
@@ -92,7 +92,8 @@ class JudgeMemory:
         """
         ordered = sorted(slopes.values())
         spread = _spread(ordered, f)
-        unit = self.usual_spread or spread or 1.0
+        # If n - f slopes are equal, any other stands out.
+        unit = self.usual_spread or spread or (ordered[-1] - ordered[0]) / 100 or 1.0
         totals = {
             name: EVIDENCE_DECAY * self.evidence.get(name, 0.0) + (slope - ordered[-f - 1]) / unit
             for name, slope in slopes.items()

@@ -31,7 +31,7 @@ STANDARD_ERRORS = 1.5
 PROGRESS_SHARE = 0.5
 REJECTED_RISE = 0.1
 """A judge rejects no candidate that raises the loss by a smaller share than this."""
-CLEAR_HARM = 1.2
+CLEAR_HARM = 2.4
 """Harm is clear above so many usual spreads of the slopes, at one update's weight."""
 SMALLEST_REGRET = 2.0**-11
 """The share of the loss that gets the score 0."""

@@ -16,7 +16,8 @@ Every score is an integer, and a flag is set if it is positive:
 
 A judge's *regret* of a model is that model's loss above the best one in the trial, on a logarithmic
 scale. It needs no unit from earlier rounds, which an attacker could inflate. Harm is *clear*
-if it also exceeds the usual differences between members. Only clear harm starts an exclusion at once.
+if it also exceeds the usual differences between members. Only clear harm starts an exclusion at
+once.
 """
 
 from __future__ import annotations
@@ -184,10 +185,11 @@ def _after_trial(screened: ScreenedRound, trial: Attempt, rows: Rows) -> Attempt
         return _highest((0 if judge in named else row[column] for judge, row in rows.items()), f)
 
     lead = tally(_REGRET) - regrets[best]
-    if lead > DOUBLED_REGRET:
-        clear = trial.clear + named if tally(_CLEAR) > 0 else trial.clear
-        return Attempt(trial.number + 1, best, clear=clear)
-    if lead > 0 and is_rejected(screened, trial, rows):
+    if lead > DOUBLED_REGRET and tally(_CLEAR) > 0:
+        return Attempt(trial.number + 1, best, clear=trial.clear + named)
+    # Lesser harm brings no excluded member back, which could otherwise frame its way in.
+    is_narrow_win = lead > DOUBLED_REGRET and set(trial.left_out) <= set(best)
+    if is_narrow_win or (lead > 0 and is_rejected(screened, trial, rows)):
         return Attempt(trial.number + 1, best, clear=trial.clear)
     return None
 

@@ -19,7 +19,7 @@ class ScreeningSummary(msgspec.Struct, frozen=True):
         tried: The rounds that had a trial.
         excluded: For how many more rounds each excluded member is left out.
         rejected: The recent rounds in which no candidate passed, so that the old model stayed.
-        lacks_final_trial: Votes stopped the run, and its last round had only a check.
+        lacks_final_trial: Votes stopped the run, and its last model has passed no trial.
     """
 
     screened: int = 0
@@ -43,7 +43,7 @@ class ScreeningSummary(msgspec.Struct, frozen=True):
         if self.rejected:
             text += f"; the old model was kept in round {', '.join(map(str, self.rejected))}"
         if self.lacks_final_trial:
-            text += "; the run stopped before its last model had a trial"
+            text += "; the run stopped before its last model had passed a trial"
         if self.why_unscreened:
             text += f"; the last round was not screened, because {self.why_unscreened}"
         return text

@@ -31,7 +31,8 @@ class ScreenUpdates:
     """Effect: judge a candidate, all of whose round's updates are stored. Answer ``Screened``.
 
     Attributes:
-        candidate: The effect that will follow if the candidate is accepted.
+        candidate: The effect that will follow if the candidate is accepted. In a review, it has
+            been executed.
     """
 
     question: ScreeningQuestion

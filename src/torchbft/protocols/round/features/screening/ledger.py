@@ -29,10 +29,12 @@ from torchbft.protocols.round.features.screening.records import (
 )
 from torchbft.protocols.round.ledger.jury import committee_of, jury_of
 from torchbft.protocols.round.ledger.messages import Statement, decode_bitmap
+from torchbft.protocols.round.ledger.progress import has_stop_quorum
 from torchbft.protocols.round.ledger.rules import AwaitedStatements, Step
 from torchbft.protocols.round.ledger.state import (
     LedgerState,
     RoundState,
+    RoundVerdict,
     extension,
     with_extension,
 )
@@ -49,10 +51,18 @@ TOO_SLOW = "fewer than 2f+1 scores arrived in time"
 def open_screening(state: LedgerState) -> tuple[OpenScreening, RoundState] | None:
     """Return the open screening and its round, if there is one."""
     screening = extension(state, Screenings).open
-    decided = state.unsigned_round
-    if screening is None or decided is None or decided.number != screening.round:
+    decided = state.round_of(screening.round) if screening else None
+    if screening is None or decided is None:
         return None
-    return screening, decided
+    is_open = decided.awaits_root
+    if extension(state, Checks).is_review:
+        is_open = decided.verdict == RoundVerdict.DECIDED and has_stop_quorum(state)
+    return (screening, decided) if is_open else None
+
+
+def is_reviewing(state: LedgerState) -> bool:
+    """Return whether the open screening is a ``review``, of a step that has been taken."""
+    return extension(state, Checks).is_review and open_screening(state) is not None
 
 
 def open_attempt(state: LedgerState) -> Attempt:
@@ -114,7 +124,8 @@ def awaited(state: LedgerState) -> AwaitedStatements | None:
         return None
     screening, decided = found
     silent = silent_judges(state, screening, decided)
-    return AwaitedStatements(decided.number, open_slot(state, SCORES_SLOT), silent)
+    held_up = state.current if is_reviewing(state) else decided
+    return AwaitedStatements(held_up.number, open_slot(state, SCORES_SLOT), silent)
 
 
 # --- Validation -----------------------------------------------------------------------------------

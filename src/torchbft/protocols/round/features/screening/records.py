@@ -75,6 +75,9 @@ class Checks(Wire, frozen=True, tag="checks"):
         is_trial_due: That screening has a trial even without an alarm.
         tried: How many rounds had a trial.
         rejected: The recent rounds that kept the old model.
+        untried: The latest screening, if it ended without a trial.
+        is_review: It has been opened again; see ``review``.
+        needs_repair: That review found harm.
     """
 
     attempt: Attempt = Attempt()
@@ -82,6 +85,9 @@ class Checks(Wire, frozen=True, tag="checks"):
     history: ScreeningHistory = ScreeningHistory()
     tried: Count = 0
     rejected: tuple[Count, ...] = ()
+    untried: OpenScreening | None = None
+    is_review: bool = False
+    needs_repair: bool = False
 
 
 class ScreenScores(Statement, frozen=True, tag=SCORES_SLOT):
@@ -124,7 +130,7 @@ class AttemptTimeout(ScreenTimeout, frozen=True, tag="attempt-timeout"):
 
 
 class StopNow(Statement, frozen=True, tag=STOP_NOW_SLOT):
-    """A contributor no longer waits for the last round of a run that was stopped by vote."""
+    """A contributor of a run that was stopped by vote does not wait for the ``review``."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -147,3 +153,12 @@ class RoundScreened(FeatureEvent):
     is_news: bool
     named: tuple[tuple[str, int], ...] | None = None
     is_rejected: bool = False
+
+
+@dataclass(frozen=True, slots=True)
+class ModelReviewed(FeatureEvent):
+    """Event: the review of the model after a round has ended, and has excluded ``named``."""
+
+    round: int
+    is_harmed: bool
+    named: tuple[str, ...]

@@ -23,10 +23,11 @@ from torchbft.protocols.round.features.screening.records import (
     ScreenTimeout,
     StopNow,
 )
+from torchbft.protocols.round.features.screening.review import delays_stop
 from torchbft.protocols.round.ledger.messages import encode_bitmap
 from torchbft.protocols.round.ledger.progress import has_stop_quorum
 from torchbft.protocols.round.ledger.rules import steps_of
-from torchbft.protocols.round.ledger.state import LedgerState, RoundPhase, RoundState
+from torchbft.protocols.round.ledger.state import LedgerState, RoundState
 from torchbft.protocols.round.roles.feature_role import FeatureRole
 from torchbft.protocols.round.roles.interface import GENESIS_ROUND, StateAdvanced
 from torchbft.protocols.round.roles.state_follower import advance_effect
@@ -51,14 +52,15 @@ class ScreeningRole(FeatureRole):
     inputs = (Screened,)
     _clock: _AttemptClock | None = None
     _least_commit_timeout = math.inf
+    _repair_began = math.inf
 
     def step(self, state: LedgerState, applied: StateAdvanced | None, now: float) -> list[Effect]:
         """Do this peer's part of the open screening, if there is one."""
+        effects = self._vote_stop_now(state, now)
         if (found := ledger.open_screening(state)) is None:
-            return self._end_wait_for_last_round(state, now)
+            return effects
         screening, decided = found
         ctx = self._ctx
-        effects: list[Effect] = []
         if ctx.me in screening.judges and not self._has_signed(state, decided, SCORES_SLOT):
             effects += self._request(state, screening, decided, applied)
         if ctx.is_validator(decided) and not self._has_signed(state, decided, TIMEOUT_SLOT):
@@ -86,13 +88,14 @@ class ScreeningRole(FeatureRole):
         decided: RoundState,
         applied: StateAdvanced | None,
     ) -> list[Effect]:
-        """Ask for the scores, once this peer has the round's start state and its payloads."""
+        """Ask for the scores, once this peer has the round's states and its payloads."""
         ctx = self._ctx
         number = decided.number
         if applied is None:
             return []
         is_initial = applied.round == GENESIS_ROUND
-        if screening.base != (b"" if is_initial else applied.root):
+        has_base = screening.base == (b"" if is_initial else applied.root)
+        if not (applied.round == number if ledger.is_reviewing(state) else has_base):
             return []
         if missing := self._missing(decided, decided.accepted):
             return self._fetch(decided, missing)
@@ -104,7 +107,8 @@ class ScreeningRole(FeatureRole):
         seed = ctx.derive(slot, number)
         question = ScreeningQuestion(number, attempt, screening.max_dropped, seed, trained)
         kept = tuple(item for item in decided.accepted if item.author not in attempt.left_out)
-        return [ScreenUpdates(question, advance_effect(state, decided, kept, applied.root))]
+        candidate = advance_effect(state, decided, kept, screening.base or applied.root)
+        return [ScreenUpdates(question, candidate)]
 
     def _closes_at(
         self, state: LedgerState, screening: OpenScreening, decided: RoundState, now: float
@@ -144,6 +148,9 @@ class ScreeningRole(FeatureRole):
         pace = max(paces, default=1.0)
         measured = timeouts.factor * delays[min(f, len(delays) - 1)] if delays else 0.0
         if len(paces) > f:
+            if self._ctx.application.state.genesis.rounds == 1:
+                # The closing round of a gossip run has no training to go by.
+                measured = max(measured, timeouts.first_round)
             return fetching + pace * max(PATIENCE * training, measured)
         # The missing scores may now all be Byzantine. With overlap, this wait lengthens the next
         # commit timeout, so going by the current one would let them double it in every round.
@@ -170,17 +177,16 @@ class ScreeningRole(FeatureRole):
             vote = AttemptTimeout(*header, authors, ledger.open_attempt(state).number)
         return [*effects, *ctx.log.sign(vote)]
 
-    def _end_wait_for_last_round(self, state: LedgerState, now: float) -> list[Effect]:
-        """Give up a stopped run's last round if the user insists, or too few members train it."""
+    def _vote_stop_now(self, state: LedgerState, now: float) -> list[Effect]:
+        """End a stopped run at once if the user insists, or if too few train its repair round."""
         ctx = self._ctx
         current = state.current
-        if state.phase != RoundPhase.COMMIT or not has_stop_quorum(state):
-            return []
-        if not ctx.is_contributor(current):
+        if not (has_stop_quorum(state) and delays_stop(state) and ctx.is_contributor(current)):
             return []
         if not self._contributor.insists_on_stop:
-            if ctx.phase_start is None or len(ctx.commitments(current)) >= current.m_min:
+            if ledger.is_reviewing(state) or len(ctx.commitments(current)) >= current.m_min:
                 return []
-            if ctx.wait_until(ctx.phase_start + ctx.timeouts.timeout("commit"), now):
+            self._repair_began = min(self._repair_began, now)
+            if ctx.wait_until(self._repair_began + ctx.timeouts.timeout("commit"), now):
                 return []
         return ctx.log.sign(StopNow(*ctx.header(current.number)))

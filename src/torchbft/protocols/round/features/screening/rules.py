@@ -10,7 +10,13 @@ from msgspec.structs import replace
 from torchbft.primitives.formats import Format
 from torchbft.primitives.runspec import RunSpec
 from torchbft.protocols.round.features.credit.scores import UNIT
-from torchbft.protocols.round.features.screening import checks, ledger, single_tally, summary
+from torchbft.protocols.round.features.screening import (
+    checks,
+    ledger,
+    review,
+    single_tally,
+    summary,
+)
 from torchbft.protocols.round.features.screening.records import (
     AttemptScores,
     AttemptTimeout,
@@ -37,11 +43,12 @@ def _on_events(state: LedgerState, events: Sequence[Event]) -> Step:
     tally = checks if state.genesis.format.checks_candidates else single_tally
     if any(isinstance(event, RoundDecided) for event in events):
         state = tally.begin(state, state.unsigned_round)
+    state = review.begin_if_due(state)
     if (found := ledger.open_screening(state)) is not None:
-        step: Step = tally.advance(state, *found)
+        step: Step = (review if ledger.is_reviewing(state) else tally).advance(state, *found)
         return step
     held = extension(state, Screenings)
-    if held.open is not None:  # votes have made its round void
+    if held.open is not None:  # votes have made its round void, or have cut its review short
         state = with_extension(state, replace(held, open=None))
     return state, []
 
@@ -67,12 +74,12 @@ RULES = FeatureRules(
             allows_convicted=True,
         ),
         StopNow: feature_statement(
-            Role.CONTRIBUTOR, checks.stop_now_error, needs=Format.checks_candidates
+            Role.CONTRIBUTOR, review.stop_now_error, needs=Format.checks_candidates
         ),
     },
     follows_secrets=False,
     on_events=_on_events,
-    delays_stop=checks.delays_stop,
+    delays_stop=review.delays_stop,
     awaited=ledger.awaited,
     dropped=ledger.dropped_authors,
     summary=lambda state: {"screening": summary.summarize(state)},

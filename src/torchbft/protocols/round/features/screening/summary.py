@@ -4,11 +4,16 @@ from __future__ import annotations
 
 from collections import Counter
 
-from torchbft.protocols.round.features.screening.checks import lacks_trial
 from torchbft.protocols.round.features.screening.counts import ScreeningSummary
 from torchbft.protocols.round.features.screening.ledger import TOO_FEW_JUDGES, TOO_SLOW
-from torchbft.protocols.round.features.screening.records import Checks, RoundScreened, Screenings
-from torchbft.protocols.round.ledger.progress import is_stopped, rounds_used
+from torchbft.protocols.round.features.screening.records import (
+    Checks,
+    ModelReviewed,
+    RoundScreened,
+    Screenings,
+)
+from torchbft.protocols.round.features.screening.review import is_unconfirmed
+from torchbft.protocols.round.ledger.progress import rounds_used
 from torchbft.protocols.round.ledger.state import LedgerState, extension
 
 
@@ -28,12 +33,16 @@ def summarize(state: LedgerState) -> ScreeningSummary:
         tried=checks.tried,
         excluded={x.name: x.until - used for x in checks.history.in_force(used, state.current.f)},
         rejected=checks.rejected,
-        lacks_final_trial=is_stopped(state) and lacks_trial(state),
+        lacks_final_trial=is_unconfirmed(state),
     )
 
 
 def notice(event: object) -> str:
     """Return a line for the operator about a screening that changed the step or did not happen."""
+    if isinstance(event, ModelReviewed) and event.is_harmed:
+        without = f", without {', '.join(event.named)}" if event.named else ""
+        text = f"the model failed its last trial, so one more round follows{without}"
+        return f"round {event.round}: {text}"
     if not isinstance(event, RoundScreened):
         return ""
     text = "; ".join(filter(None, (_result(event), _shortage(event))))
