@@ -3,13 +3,16 @@
     python benchmarks/arena.py --json
     python benchmarks/arena.py --settings cnn/4/dense/iid,lora/10/mask/0.5 --seeds 0
 
-A setting is MODEL/MEMBERS/CODEC/DATA: mlp, cnn, llama or lora; dense, mask or public; and iid or
-the parameter of a Dirichlet distribution. f members attack, and lie as judges. The references are
-one machine and the honest members alone. Quality is the mean of the last four rounds, and then of
-the seeds. Needs Debian's dataset-fashion-mnist, transformers and peft.
+A setting is MODEL/MEMBERS/CODEC/DATA: mlp, cnn, bn, llama or lora; dense, mask or public; and iid
+or the parameter of a Dirichlet distribution. f members attack, and send false scores. The
+references are one machine and the honest members alone. Quality is the mean of the last four
+rounds, and ``final`` that of the last model. Both are averaged over the seeds. Needs Debian's
+dataset-fashion-mnist, transformers and peft.
 
-A fifth part gives each member's steps, as with adaptive steps: in cnn/4/mask/iid/2:20:20:20, an
-honest member is ten times slower. The attackers come last.
+Further parts are options. A number sets the rounds. With ``late``, an honest member misses every
+second round. 2:20:20:20 gives each member's steps, as with adaptive steps; the attackers come last.
+
+Screening's limits were chosen on seeds 0 to 3, so the default seeds are others.
 
 Results are appended to ``--results``, so an interrupted run resumes.
 """
@@ -32,9 +35,12 @@ from parts.arena.runs import AGGREGATION, HONEST_ALONE, NO_ATTACK, ONE_MACHINE, 
 
 SETTINGS = (
     "cnn/4/dense/iid,cnn/10/dense/iid,cnn/4/dense/0.5,cnn/4/public/0.5,"
+    "cnn/7/dense/0.1,bn/4/dense/iid,cnn/4/dense/iid/late,cnn/4/dense/iid/60,"
     "lora/4/mask/iid,llama/4/dense/iid"
 )
 MODELS = ("mlp", "cnn", "bn", "llama", "lora")
+AGAINST_THE_RULE = ("turned", "by_sign", "searching")
+"""These attacks also run without screening. The others hold back to get past it."""
 
 Result = dict[str, Any]
 
@@ -61,7 +67,8 @@ def parse_setting(text: str, models: Sequence[str] = MODELS) -> Setting:
 
 def matches(setting: Setting, seed: int, attacks: Sequence[str]) -> Iterator[Match]:
     """Yield the runs of one setting and seed."""
-    for attack in (ONE_MACHINE, HONEST_ALONE, NO_ATTACK, *attacks):
+    against_rule = [attack for attack in attacks if attack in AGAINST_THE_RULE]
+    for attack in (ONE_MACHINE, HONEST_ALONE, NO_ATTACK, *against_rule):
         yield Match(setting, seed, attack, screened=False)
     for attack in (NO_ATTACK, *attacks):
         yield Match(setting, seed, attack, screened=True)
@@ -106,6 +113,7 @@ def summarize(results: Sequence[Result], *, is_accuracy: bool) -> Result:
         "measure": "accuracy" if is_accuracy else "loss",
         ONE_MACHINE: mean(ONE_MACHINE, False),
         HONEST_ALONE: mean(HONEST_ALONE, False),
+        "one_machine_final": mean(ONE_MACHINE, False, "final"),
         "honest_alone_final": mean(HONEST_ALONE, False, "final"),
         "no_attack": mean(NO_ATTACK, False),
         "no_attack_screened": mean(NO_ATTACK, True),
@@ -113,6 +121,8 @@ def summarize(results: Sequence[Result], *, is_accuracy: bool) -> Result:
         "worst_screened": worst(True, "quality"),
         "worst_screened_final": worst(True, "final"),
         "screened": {a: mean(a, True) for a, screened in runs if screened and a in ATTACKS},
+        "screened_final": {a: mean(a, True, "final") for a, s in runs if s and a in ATTACKS},
+        "honest_updates_per_run": mean(NO_ATTACK, True, "honest_updates"),
         "honest_drops_per_run": statistics.fmean(run["dropped"]["honest"] for run in honest_runs),
         "judging_share": mean(NO_ATTACK, True, "judging_share"),
     }
@@ -124,6 +134,9 @@ def describe(name: str, summary: Result) -> str:
     parts = [f"{key} {summary[key]:.3f}" for key in references]
     attacked = {key: summary[key] for key in ("worst", "worst_screened") if summary[key]}
     parts += [f"{key} {one['quality']:.3f} ({one['attack']})" for key, one in attacked.items()]
+    if last := summary["worst_screened_final"]:
+        alone = f"honest_alone {summary['honest_alone_final']:.3f}"
+        parts.append(f"final model: {alone}, worst_screened {last['final']:.3f} ({last['attack']})")
     return f"{name}, {summary['measure']}: {', '.join(parts)}"
 
 
@@ -133,8 +146,8 @@ def main() -> None:
         description=__doc__, formatter_class=argparse.RawTextHelpFormatter
     )
     parser.add_argument("--settings", default=SETTINGS)
-    parser.add_argument("--attacks", nargs="+", choices=ATTACKS, default=[*ATTACKS])
-    parser.add_argument("--seeds", nargs="+", type=int, default=[0, 1, 2])
+    parser.add_argument("--attacks", nargs="*", choices=ATTACKS, default=[*ATTACKS])
+    parser.add_argument("--seeds", nargs="+", type=int, default=[10, 11, 12])
     parser.add_argument("--jobs", type=int, default=2)
     parser.add_argument("--results", type=Path, default=Path("runs/arena/results.jsonl"))
     parser.add_argument("--json", action="store_true")

@@ -7,12 +7,15 @@ import torch
 
 import torchbft
 from device_tasks import CPU, DATA, Classify, Wide, loss_of, small_model, small_run, wide_model
+from judging_node import JudgingNode
 from paced_link import ScriptedNode
 from torchbft.pytorch.joining.start_state import initial_state
 from torchbft.pytorch.links.jobs import JobRunner
+from torchbft.pytorch.round.model_sync import ModelSync
 from torchbft.pytorch.solo import SoloNode
 from torchbft.pytorch.task import build_model, dry_run
 from torchbft.pytorch.train import train_with
+from torchbft.tensors.state import AgreedState
 
 pytestmark = pytest.mark.gpu
 
@@ -174,6 +177,36 @@ def test_the_scripts_generator_is_left_as_it_was(device, action, is_kept):
     torch.manual_seed(1)
     action(device)
     assert torch.equal(torch.rand(8, device=device), expected) == is_kept
+
+
+@pytest.mark.parametrize("signed", ["candidate", "other"])
+def test_a_candidate_that_a_judge_has_loaded_is_not_copied_again(device, probes, signed, tmp_path):
+    for name in ("candidate", "other"):
+        AgreedState.initial(wide_model(1024)).save(tmp_path / name)
+    judged, outcome = (AgreedState.load(tmp_path / x, trusted=True) for x in ("candidate", signed))
+    model = wide_model(1024).to(device)
+    sync = ModelSync(model)
+    judged.load_into(model)
+    sync.note_overwritten(judged.layout.slices, judged)
+    with probes.counting() as traffic:
+        sync.load(outcome)
+    assert (traffic.to_device < 1024) == (signed == "candidate")
+    assert torch.equal(model[1].weight.cpu(), outcome.state_dict()["1.weight"])
+
+
+def test_a_judge_on_the_device_finds_a_harmful_update(device):
+    run = small_run(tables={"screening": {}}, inner_steps=8)
+    torch.manual_seed(0)
+    model = wide_model(8).to(device)
+    optimizer = torch.optim.SGD(model.parameters(), lr=0.05)
+    swarm = torchbft.join(run, model, optimizer, link=(node := JudgingNode(run)))
+    swarm.score_with(loss_of, DATA)
+    for batch in swarm.batches(DATA):
+        optimizer.zero_grad()
+        loss_of(model, batch).backward()
+        optimizer.step()
+    assert node.accuses_the_reversed_update(), node.scores
+    assert torch.equal(model[1].weight.cpu(), swarm.state.state_dict()["1.weight"])
 
 
 def test_a_task_without_audits_copies_nothing_between_steps(device, probes):

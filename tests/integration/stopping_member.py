@@ -21,6 +21,8 @@ def main(run_file: str, name: str) -> None:
     model = torch.nn.Linear(64, 10)
     optimizer = torch.optim.SGD(model.parameters(), lr=0.5)
     swarm = torchbft.join(run_file, model, optimizer, name=name)
+    train_set = get_task("digits").train_set
+    swarm.score_with(lambda model, batch: cross_entropy(model(batch[0]), batch[1]), train_set)
     roots = {}
 
     @swarm.on_round
@@ -29,7 +31,7 @@ def main(run_file: str, name: str) -> None:
         if number == LAST_ROUND and name != NON_VOTER:
             swarm.stop()
 
-    for x, y in swarm.batches(get_task("digits").train_set):
+    for x, y in swarm.batches(train_set):
         scale = float("inf") if swarm.ledger_round in BAD_SAMPLES.get(name, ()) else 1.0
         optimizer.zero_grad()
         cross_entropy(model(x * scale), y).backward()

@@ -5,6 +5,7 @@ import subprocess
 
 import pytest
 
+from judging_node import KEEPS_ALL
 from torchbft.local.attackers import choose_attackers
 from torchbft.local.demo import run_demo
 from torchbft.local.swarm import SwarmPlan
@@ -32,12 +33,12 @@ def ignore_pacing(monkeypatch, attacker):
 
 @pytest.mark.parametrize("features", FEATURES)
 def test_a_harmful_update_is_dropped_and_the_verifier_repeats_that(tmp_path, monkeypatch, features):
-    options = {"peers": 4} | FEATURES[features]
+    options = {"peers": 4, "rule": KEEPS_ALL} | FEATURES[features]
     plan = SwarmPlan(tmp_path / "run", rounds=4, inner_steps=5, **options)
     (attacker,) = choose_attackers(plan.names, 1, plan.seed)
     if plan.adaptive_steps:
         ignore_pacing(monkeypatch, attacker)
-    result = run_demo(plan, "turned", 1, references=False, quiet=True)
+    result = run_demo(plan, "sign_flip", 1, references=False, quiet=True)
     assert result["honest_roots_equal"]
     verdict = verify(plan.out)
     assert verdict.ok

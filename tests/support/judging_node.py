@@ -9,6 +9,9 @@ from torchbft.tensors.aggregation import get as get_rule
 from torchbft.tensors.candidates import RoundCandidates
 from torchbft.tensors.pipeline import UpdatePipeline
 
+KEEPS_ALL = "norm_scaling+norm_clipping+mean"
+"""A rule that gives even a crude attack its full weight, so that there is harm to find."""
+
 
 def candidates_of(run, base, payloads, rule=None, steps=None):
     """Return a round with these payloads by author, and the f of so many members."""
@@ -57,7 +60,7 @@ class JudgingNode(SoloNode):
         update = codec.read(own, self._base.layout).update()
         other, _ = codec.encode(replace(update, parameters_D=-update.parameters_D))
         payloads = {"a": own, "b": own, "c": other, "d": own}
-        candidates = candidates_of(run, self._base, payloads, "norm_clipping+mean")
+        candidates = candidates_of(run, self._base, payloads, KEEPS_ALL)
         with self._screening.trainers({"a": self.jobs}, payloads) as trainers:
             judges, rows = as_every_judge(trainers["a"], payloads)
             self._screening.step(candidates, judges)

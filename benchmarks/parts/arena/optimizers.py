@@ -151,7 +151,8 @@ def descending(view: View) -> list[Tensor]:
             harms_HS = losses_HS - _judges_losses(view, view.next_D, batch)
             excess_H = excess_H + (harms_HS.mean(1) - _trial_limits(view, harms_HS, rises_H)).relu()
         else:
-            limits_H = torch.tensor([memory.unusual_rise for memory in defence.memories])
+            judges = zip(defence.memories, (losses_HS.mean(1) - rises_H).tolist(), strict=True)
+            limits_H = torch.tensor([memory.alarming_rise(loss) for memory, loss in judges])
             excess_H = excess_H + (rises_H - CAUTION * limits_H).relu()
         return losses_HS.mean() - PENALTY * excess_H.sort().values[: -view.f].mean()
 

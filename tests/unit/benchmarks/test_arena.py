@@ -38,8 +38,8 @@ def test_every_attack_changes_the_run_or_its_judges(attack):
     assert (attacked["final"] == honest["final"]) == (attack == "false_judges")
 
 
-def test_screening_drops_the_turned_updates():
-    match = runs.Match(SETTING, 0, "turned", screened=True)
+def test_screening_drops_updates_that_get_past_the_rule():
+    match = runs.Match(SETTING, 0, "flat_top", screened=True)
     screened = runs.play(match)
     assert screened["dropped"]["attackers"] > screened["dropped"]["honest"]
     assert screened["final"] < runs.play(replace(match, screened=False))["final"]
@@ -55,7 +55,7 @@ def test_searching_harms_the_rule_alone_more_than_a_fixed_turn():
 
 @pytest.mark.parametrize(("is_accuracy", "worst"), [(True, "turned"), (False, "by_sign")])
 def test_the_summary_names_the_worst_attack(is_accuracy, worst):
-    counts = {"dropped": {"honest": 0}, "judging_share": 0.0}
+    counts = {"dropped": {"honest": 0}, "judging_share": 0.0, "honest_updates": 1}
     results = [
         vars(match) | counts | dict.fromkeys(("quality", "final"), len(match.attack))
         for match in arena.matches(SETTING, 0, ["turned", "by_sign"])
@@ -75,3 +75,9 @@ def test_a_setting_can_give_each_member_its_steps():
     assert str(unequal) == "mlp/4/dense/iid/1:5:5:5"
     with pytest.raises(SystemExit, match="for each member"):
         arena.parse_setting("mlp/4/dense/iid/1:5")
+
+
+def test_a_setting_can_set_the_rounds_and_make_a_member_late():
+    setting = arena.parse_setting("mlp/4/dense/iid/4/late")
+    assert str(setting) == "mlp/4/dense/iid/4/late"
+    assert runs.play(runs.Match(setting, 0, "descending", screened=True))["honest_updates"] == 10

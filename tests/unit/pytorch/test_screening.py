@@ -13,7 +13,7 @@ from torch.utils.checkpoint import checkpoint
 from torch.utils.data import TensorDataset
 
 import torchbft
-from judging_node import as_every_judge, candidates_of
+from judging_node import KEEPS_ALL, as_every_judge, candidates_of
 from torchbft.protocols.round.features.credit.scores import encode_scores
 from torchbft.protocols.round.features.screening.attempts import Attempt
 from torchbft.protocols.round.features.screening.interface import ScreeningQuestion
@@ -32,7 +32,6 @@ from torchbft.tensors.update import Update
 
 INPUTS = torch.randn(512, 64, generator=torch.Generator().manual_seed(0))
 DATA = TensorDataset(INPUTS, INPUTS @ torch.ones(64, 64))
-KEEPS_ALL = "norm_scaling+norm_clipping+mean"
 CHECK = ScreeningQuestion(0, Attempt(), 1, b"seed")
 CODECS = ["float32", "int8", "mask", "sparseloco"]
 
@@ -276,8 +275,8 @@ def alarms(rounds, lead=0.0, rise=lambda number: -1.0):
     for number in range(rounds):
         memory.begin(number)
         values = dict(zip("abc", draw.sample([-1.0, 0.0, 1.0], 3), strict=True))
-        if memory.check(rise(number), values | {"d": 1 + lead}, f=1)[0]:
-            memory.begin_trial()
+        if memory.check(10.0, 10.0 + rise(number), values | {"d": 1 + lead}, f=1)[0]:
+            memory.note_trial(is_rejected=False)
             found.append(number)
     return found
 
@@ -292,6 +291,21 @@ def test_slopes_that_stand_out_only_a_little_add_up():
 )
 def test_alarms_that_trials_do_not_confirm_become_rare(attack):
     assert 3 < len(alarms(200, **attack)) < 20
+
+
+@pytest.mark.parametrize(("after", "lead", "is_rejected"), [(9.0, 0, True), (0.99, 1e6, False)])
+def test_neither_rejections_nor_harmless_suspects_dull_the_alarm(after, lead, is_rejected):
+    memory = JudgeMemory()
+    for number in range(8):
+        memory.begin(number)
+        assert memory.check(1.0, after, {"a": -1, "b": 0, "c": 1, "d": lead}, f=1)[0]
+        memory.note_trial(is_rejected=is_rejected)
+    assert memory.alarming_rise(1.0) < 0.1
+    assert (memory.rejected_rise(1.0) > 8) == is_rejected, "a run is not stalled for good"
+
+
+def test_great_harm_on_a_few_batches_does_not_hide_the_harm_on_all():
+    assert trial.Gain.of([0.5] * 14 + [30.0] * 2).at_least(2) == 0.5
 
 
 @pytest.mark.parametrize(("gain", "counts"), [(0.0, [4]), (0.5, [4, 8, 16]), (9.0, [4])])

@@ -63,6 +63,7 @@ def test_without_any_update_the_model_stays_and_the_round_counts(codec, rounding
         second = candidates.RoundCandidates(**vars(first) | {"base": before})
         after, _ = second.step("abcd")
         torch.testing.assert_close(after.state_dict(), before.state_dict(), rtol=0, atol=0)
+        assert after.statistics == before.statistics
         assert not after.outer_momentum_D.any()
         assert after.inner_step == first.ledger.inner_step
 

@@ -39,8 +39,8 @@ def false_scores(
     objects = int(lacks_attacker(attempt.left_out) or (is_framing and not attempt.left_out))
     if not attempt.is_trial:
         return objects, *harms
-    regrets = (MAX_SCORE * lacks_attacker(names) for names in attempt.alternatives)
-    return objects, objects, MAX_SCORE * objects, *regrets
+    regrets = [MAX_SCORE * lacks_attacker(names) for names in attempt.alternatives]
+    return objects, objects, MAX_SCORE * objects, *regrets, *regrets  # which also reject
 
 
 class ColludingScorers(Agent):

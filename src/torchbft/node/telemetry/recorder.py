@@ -272,7 +272,7 @@ class TelemetryRecorder:
         (control_before, data_before), self._traffic_before = self._traffic_before, (control, data)
         accepted = stats.accepted or tuple(i.author for i in (ledger.accepted if ledger else ()))
         weights = stats.advanced.weights if stats.advanced else {}
-        if weights:  # an accepted update that the rule did not get has no weight
+        if stats.advanced:  # an accepted update that the rule did not get has no weight
             weights = {PeerId(name): 0.0 for name in accepted} | dict(weights)
         self.write(
             telemetry.RoundEnded(

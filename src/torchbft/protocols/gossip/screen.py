@@ -68,6 +68,10 @@ class _NotMeasuredError(Exception):
     """Ends a check, with the reason."""
 
 
+class _BrokenMixError(Exception):
+    """Ends a check in which only the unmixed model has a finite loss."""
+
+
 class NeighbourScreen:
     """Takes a replica's consensus steps, with a check. It does no I/O.
 
@@ -102,6 +106,9 @@ class NeighbourScreen:
             had_trial = yield from self._check(effect)
         except _NotMeasuredError as error:
             unchecked = str(error)
+        except _BrokenMixError:
+            had_trial = True
+            effect = replace(effect, models={}, catch_up=False)
         mixed = self._replica.mix(effect, self._excluded)
         self._previous = self._replica.state
         self._step += 1
@@ -147,8 +154,9 @@ class NeighbourScreen:
         suspects = _with_weight(mixed)
         if not suspects:
             return ()
+        Random(self._secret + str(self._step).encode()).shuffle(suspects)  # varies any ties
         models = (self._without(effect, [name])[0] for name in suspects)
-        losses_MB = yield from self._measure(models, batches)
+        losses_MB = yield from self._measure(models, batches, may_all_fail=True)
         worst_first = [suspects[index] for index in losses_MB.mean(axis=1).argsort()]
         groups = self._groups(worst_first, mixed)
         models = (self._without(effect, group)[0] for group in ([], *groups))
@@ -158,6 +166,8 @@ class NeighbourScreen:
         for group, losses_B in zip(groups, alternatives, strict=True):
             if _is_above(target_B, losses_B):
                 return group
+        if candidate_B.max() == WORST_LOSS > unmixed_B.max():
+            raise _BrokenMixError
         return ()
 
     def _groups(self, worst_first: list[PeerId], mixed: io.Mixed) -> list[list[PeerId]]:
@@ -197,13 +207,13 @@ class NeighbourScreen:
             self._excluded[name] = self._step + term
 
     def _measure(
-        self, models: Iterable[AgreedState], batches: int
+        self, models: Iterable[AgreedState], batches: int, *, may_all_fail: bool = False
     ) -> Measuring[NDArray[np.float64]]:
         losses = yield Measurement(models, batches, self._draw_seed())
         if isinstance(losses, str):
             raise _NotMeasuredError(losses)
         is_finite_MB = np.isfinite(losses)
-        if not is_finite_MB.any():
+        if not (may_all_fail or is_finite_MB.any()):
             raise _NotMeasuredError("the loss is NaN or Inf for every model")
         return np.where(is_finite_MB, losses, WORST_LOSS)
 

@@ -43,6 +43,8 @@ class DiscardWarnings:
 
     def check(self, sent: StateLayout, before: AgreedState, agreed: AgreedState) -> None:
         """Compare the tensors of an accepted update with the states around its round."""
+        if self._run.screening and agreed.statistics == before.statistics:
+            return  # screening has kept the old model
         self._warn_of_unused(sent, before, agreed)
         lost = [spec for spec in sent.tensors if spec.name not in agreed.layout.slices]
         f, norms = self._run.contributor_faults.f, [norm for _, norm in agreed.statistics.norms]

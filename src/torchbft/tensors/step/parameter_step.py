@@ -144,11 +144,12 @@ class RoundUpdates:
         measured = 1.0
         if isinstance(outer, AdaptiveOuterSGD):
             measured = agreement(rows_NP)
-            if len(self.rows) < 2 * f + 2:  # attackers can then raise it, but not lower it
+            if len(self._kept) < 2 * (f - self._excluded) + 2:  # attackers can then raise it
                 measured = min(measured, state.statistics.agreement)
         self._rescale_dense_(gradient_P, columns, outer)
         aggregate = Aggregate(columns, gradient_P, measured, rare_R, history)
-        return aggregate, RoundStatistics(measured, (*norms.items(),)), info
+        statistics = RoundStatistics(measured, (*norms.items(),))
+        return aggregate, statistics if self._kept else state.statistics, info
 
     def rare(self, columns: Columns) -> tuple[Array, Array]:
         """Return the rare rows, and the edges of the columns that therefore bypass the rule."""

@@ -239,3 +239,11 @@ def test_each_measurement_is_answered_once_if_the_trainer_fails_hangs_or_decline
     losses.stop("closing")
     jobs.pop()(None)
     assert answers[3:] == ["closing"]
+
+
+@pytest.mark.parametrize("rule", ["clip", "nearest"])
+def test_two_neighbours_that_each_break_the_loss_never_reach_the_model(rule):
+    member = Member(byzantine=2, rule=rule, loss=lambda harm: math.nan if harm else 1.0)
+    for _ in range(4):
+        assert not member.mix(x=HARMFUL, y=HARMFUL).unchecked
+        assert member.harm == 0

@@ -227,17 +227,45 @@ def test_only_statements_for_the_open_attempt_count():
 # --- Tallies --------------------------------------------------------------------------------------
 
 
-def test_pleasing_one_judge_does_not_acquit():
-    harmed, pleased = (0, 0, 900, 950, 950, 950, 0), (0, 0, 0, 0, 0, 0, 600)
-    rows = {"a": harmed, "b": harmed, "c": pleased, "d": (0, 0, 0, 0, 0, 0, MAX_SCORE)}
+def trial_row(regret, alternatives, rejected=(0, 0, 0, 0, 0)):
+    """``rejected`` has the candidate's flag, and then each alternative's."""
+    return rejected[0], 0, regret, *alternatives, *rejected[1:]
+
+
+@pytest.mark.parametrize(("pleasure", "rejected"), [(600, (0,) * 5), (1000, (1, 1, 1, 1, 0))])
+@pytest.mark.parametrize("lie", [0, 1])
+def test_pleasing_one_judge_does_not_acquit(pleasure, rejected, lie):
+    harmed = trial_row(900, (950, 950, 950, 0), rejected)
+    rows = {"a": harmed, "b": harmed, "c": trial_row(0, (0, 0, 0, pleasure))}
+    rows["d"] = trial_row(0, (0, 0, 0, MAX_SCORE), (lie, 0, 0, 0, 1))
     assert attempts.next_attempt(FOUR, TRIAL, rows).left_out == ("d",)
 
 
 def test_a_members_own_objection_is_not_used_against_it():
-    content = (0, 0, 0, 0, 500, 500, 500)
-    rows = {"a": (0, 1, 900, 990, 0, 990, 990), "b": content, "c": content}
-    rows["d"] = (1, 1, MAX_SCORE, 0, MAX_SCORE, MAX_SCORE, MAX_SCORE)
+    content = trial_row(0, (0, 500, 500, 500))
+    rows = {"a": trial_row(900, (990, 0, 990, 990)), "b": content, "c": content}
+    rows["d"] = trial_row(MAX_SCORE, (0, MAX_SCORE, MAX_SCORE, MAX_SCORE))
     assert attempts.next_attempt(FOUR, TRIAL, rows) is None
+
+
+def test_two_attackers_that_are_not_neighbours_in_the_ranking_cannot_stall_a_run():
+    harness, judges = screened("abcdefg", "bf", rounds=3, harmful="bf", colluding="bf")
+    row = judges._row
+    judges._row = lambda attempt, authors, _: row(attempt, authors, range(7, 0, -1))
+    assert finish(harness, judges)[1:] == ["bf", "bf"]
+
+
+def test_an_exclusion_holds_when_an_accomplices_proven_fault_lowers_f():
+    known = ScreeningHistory().after(0, Attempt(2, ("f", "b"), clear=("f", "b")), 2)
+    assert known.first_attempt(1, "acdefg", limit=1).left_out == ("f",)
+
+
+def test_a_trial_that_nobody_answers_does_not_count():
+    harness, judges = screened(rounds=1)
+    scores = judges.scores
+    judges.scores = lambda peer, x: None if x.question.attempt.is_trial else scores(peer, x)
+    finish(harness, judges)
+    assert (summarize(harness.state).tried, summarize(harness.state).unscreened) == (0, 1)
 
 
 @pytest.mark.parametrize("n", [4, 7, 10, 40])

@@ -22,13 +22,13 @@ class Contributor:
     Attributes:
         wants_stop: Whether to vote to end the run. The first signed vote makes this survive a
             restart.
-        insists_on_stop: The user has asked again, and so waits for no feature.
+        stop_requests: How often the user has asked for that since this process started.
     """
 
     def __init__(self, ctx: RoundContext) -> None:
         self._ctx = ctx
         self._skipped: int | None = None
-        self.insists_on_stop = False
+        self.stop_requests = 0
         self.wants_stop = any(isinstance(own, m.StopVote) for own in ctx.log.statements())
 
     def resume(self, state: LedgerState, now: float) -> list[Effect]:

@@ -150,7 +150,7 @@ class RoundMachine:
             case io.Abstained():
                 return self._contributor.on_abstained(event, state, now)
             case io.StopRequested():
-                self._contributor.insists_on_stop = self._contributor.wants_stop
+                self._contributor.stop_requests += 1
                 self._contributor.wants_stop = True
             case io.ConnectionsChanged():
                 self._voter.connected = event.peers

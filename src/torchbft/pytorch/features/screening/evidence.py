@@ -27,8 +27,12 @@ SLACK = 1.5
 EVIDENCE_LIMIT = 4.0
 EVIDENCE_DECAY = 0.9
 TOLERANCE_DECAY = 0.95
-"""An alarm that a trial does not confirm doubles both limits, which then shrink by this factor in
-each round. So at a given level of harm, a judge asks in vain in one round of 14 at most."""
+"""An alarm that a trial does not confirm doubles its limit, which then shrinks by this factor in
+each round. So a given level of harm causes such an alarm in one round of 14 at most."""
+REJECTED_RISE = (0.1, 0.5)
+"""A judge rejects an unusual rise. That limit stays between these shares of the loss, but doubles
+with each round whose last candidate it rejects. Otherwise training that has to pass through a
+higher loss would never begin."""
 
 _SUSPICION_UNIT = 200
 
@@ -40,8 +44,10 @@ class _Check:
     change: float
     spread: float
     evidence: dict[str, float]
-    is_alarm: bool
+    has_risen: bool
+    has_suspect: bool
     is_tried: bool = False
+    is_rejected: bool = False
 
 
 class JudgeMemory:
@@ -53,12 +59,22 @@ class JudgeMemory:
         self.evidence: dict[str, float] = {}
         self._round: int | None = None
         self._latest: _Check | None = None
-        self.tolerance = 1.0
+        self._rise_tolerance = 1.0
+        self._evidence_tolerance = 1.0
+        self._rejection_tolerance = 1.0
 
     @property
-    def unusual_rise(self) -> float:
-        """The rise of the loss that raises an alarm."""
-        return self.tolerance * UNUSUAL_RISE * statistics.median_low(self._changes or [0.0])
+    def _unusual_rise(self) -> float:
+        return UNUSUAL_RISE * statistics.median_low(self._changes or [0.0])
+
+    def alarming_rise(self, loss: float) -> float:
+        """Return the rise from this loss that raises an alarm. Early progress must not hide one."""
+        return self._rise_tolerance * min(self._unusual_rise, abs(loss))
+
+    def rejected_rise(self, loss: float) -> float:
+        """Return the rise from this loss above which a trial rejects a model."""
+        least, most = (share * abs(loss) for share in REJECTED_RISE)
+        return self._rejection_tolerance * min(max(self._unusual_rise, least), most)
 
     @property
     def usual_spread(self) -> float:
@@ -73,20 +89,25 @@ class JudgeMemory:
         if (last := self._latest) is None:
             return
         self._latest = None
-        if math.isfinite(last.change):
+        if math.isfinite(last.change) and not last.is_rejected:
             self._changes.append(abs(last.change))
             self._spreads.append(last.spread)
         self.evidence = {x: min(value, 3 * EVIDENCE_LIMIT) for x, value in last.evidence.items()}
-        factor = 2.0 if last.is_alarm and last.is_tried else TOLERANCE_DECAY
-        self.tolerance = max(factor * self.tolerance, 1.0)
+        in_vain = last.is_tried and not last.is_rejected
+        self._rise_tolerance = _next_tolerance(self._rise_tolerance, in_vain and last.has_risen)
+        self._evidence_tolerance = _next_tolerance(
+            self._evidence_tolerance, in_vain and last.has_suspect
+        )
+        self._rejection_tolerance = _next_tolerance(self._rejection_tolerance, last.is_rejected)
 
     def check(
-        self, change: float, slopes: Mapping[str, float], f: int
+        self, before: float, after: float, slopes: Mapping[str, float], f: int
     ) -> tuple[bool, dict[str, int]]:
         """Return whether to raise an alarm, and the suspicion of each update.
 
         Args:
-            change: The candidate's loss minus the old model's. Infinite if it has none.
+            before: The old model's loss.
+            after: The candidate's, which is infinite if it has none.
             slopes: Those of the candidate's updates, by author. They must be finite.
             f: How many of these may be Byzantine.
         """
@@ -103,17 +124,25 @@ class JudgeMemory:
             name: max(total, EVIDENCE_DECAY * self.evidence.get(name, 0.0), SLACK) - SLACK
             for name, total in totals.items()
         }
-        has_suspect = max(evidence.values()) > self.tolerance * EVIDENCE_LIMIT
-        is_alarm = has_suspect or change > self.unusual_rise
-        self._latest = _Check(change, spread, evidence, is_alarm)
-        return is_alarm, {name: _suspicion(total) for name, total in totals.items()}
+        has_suspect = max(evidence.values()) > self._evidence_tolerance * EVIDENCE_LIMIT
+        has_risen = after - before > self.alarming_rise(before)
+        self._latest = _Check(after - before, spread, evidence, has_risen, has_suspect)
+        return has_risen or has_suspect, {name: _suspicion(total) for name, total in totals.items()}
 
-    def begin_trial(self) -> set[str]:
-        """Note that the latest check has led to a trial, and return the suspects."""
-        if self._latest is None:
-            return set()
-        self._latest.is_tried = True
-        return {name for name, value in self._latest.evidence.items() if value > EVIDENCE_LIMIT}
+    def suspects(self) -> set[str]:
+        """Return the members against which the latest check has enough evidence."""
+        evidence = self._latest.evidence if self._latest else {}
+        return {name for name, value in evidence.items() if value > EVIDENCE_LIMIT}
+
+    def note_trial(self, *, is_rejected: bool) -> None:
+        """Note that the latest check has led to a trial, and this judge's verdict in it."""
+        if self._latest is not None:
+            self._latest.is_tried = True
+            self._latest.is_rejected = is_rejected
+
+
+def _next_tolerance(tolerance: float, doubles: bool) -> float:
+    return 2 * tolerance if doubles else max(TOLERANCE_DECAY * tolerance, 1.0)
 
 
 def _spread(ordered: Sequence[float], f: int) -> float:

@@ -39,7 +39,7 @@ def loss_and_gradient(
     if all(ranks.gather(is_differentiable)):
         try:
             gradients = _backward(model, value, trained)
-        except RuntimeError:  # reentrant checkpoints, for example, allow no autograd.grad
+        except Exception:  # noqa: BLE001  (reentrant checkpoints, for one, allow no autograd.grad)
             _log.debug("the loss has no gradient", exc_info=True)
     reshard(model)
     if not all(ranks.gather(gradients is not None)) or gradients is None:

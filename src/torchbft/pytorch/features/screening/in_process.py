@@ -77,6 +77,7 @@ class InProcessScreening:
             limit,
             self.history.is_trial_due(number, self.secret + encode(number)),
             is_final=self._run.training.rounds - number <= FINAL_ROUNDS,
+            number=number,
         )
         if limit <= 0:
             self.latest = RoundScreened(number, (), ledger.NO_SPARE_UPDATE, is_news=False)

@@ -162,21 +162,23 @@ class UpdateJudge(CandidateMeter):
             for name, slope in zip(measured.authors, slopes, strict=True)
             if name not in question.attempt.left_out
         }
-        is_alarm, suspicions = self.memory.check(after - before, kept, measured.f)
+        is_alarm, suspicions = self.memory.check(before, after, kept, measured.f)
         return int(is_alarm), *(suspicions.get(name, 0) for name in measured.authors)
 
     def _trial_scores(self, measured: MeasuredRound, question: ScreeningQuestion) -> _Scores:
         attempt = question.attempt
         memory = self.memory
-        suspects = memory.begin_trial().union(attempt.left_out)
+        suspects = memory.suspects().union(attempt.left_out)
         result = yield from self._hold_trial(measured, question, attempt)
         if result is None:
             return None
         suspected = [suspects.issuperset(names) for names in attempt.alternatives]
-        limit = max(memory.unusual_rise, memory.tolerance * trial.REJECTED_RISE * result.loss)
+        limit = memory.rejected_rise(result.loss)
         weight = self._run.outer.learning_rate / len(measured.authors)
         usual = trial.CLEAR_HARM * weight * (memory.usual_spread or math.inf)
-        return result.scores(suspected, self._settings.margin, limit, usual)
+        scores = result.scores(suspected, self._settings.margin, limit, usual)
+        memory.note_trial(is_rejected=bool(scores[0]))
+        return scores
 
     def _harm_scores(self, measured: MeasuredRound, question: ScreeningQuestion) -> _Scores:
         """Score for the tally of version 4, which asks only once and remembers nothing.

@@ -15,6 +15,7 @@ from typing import NamedTuple
 
 from torchbft.protocols.round.features.credit.scores import MAX_SCORE
 from torchbft.protocols.round.features.screening.attempts import DOUBLED_REGRET
+from torchbft.pytorch.features.screening.evidence import REJECTED_RISE
 
 Losses = Callable[[int], Generator[None, None, list[float]]]
 """Returns one model's losses on the trial's first so many batches. It yields wherever the work may
@@ -29,8 +30,8 @@ CLEARLY_HARMFUL = 5.0
 STANDARD_ERRORS = 1.5
 """A gain counts as far as it exceeds so many standard errors, plus ``screening.margin``."""
 PROGRESS_SHARE = 0.5
-REJECTED_RISE = 0.1
-"""A judge rejects no candidate that raises the loss by a smaller share than this."""
+WINSORIZED_FROM = 8
+"""Fewer batches are too few to estimate an error without their highest quarter."""
 CLEAR_HARM = 2.4
 """Harm is clear above so many usual spreads of the slopes, at one update's weight."""
 SMALLEST_REGRET = 2.0**-11
@@ -38,14 +39,35 @@ SMALLEST_REGRET = 2.0**-11
 
 
 class Gain(NamedTuple):
-    """How much lower a model's mean loss is than the candidate's, and the standard error."""
+    """How much lower a model's mean loss is than the candidate's, and the standard error.
+
+    Attributes:
+        winsorized: The same with the highest quarter of the batches capped. Without it, great harm
+            on a few batches would widen the error enough to hide the harm on all others.
+    """
 
     mean: float
     error: float
+    winsorized: tuple[float, float] = (-math.inf, 0.0)
+
+    @staticmethod
+    def of(gains: Sequence[float]) -> Gain:
+        """Summarize the gains on some batches."""
+        if len(gains) < WINSORIZED_FROM:
+            return Gain(*_mean_and_error(gains))
+        cap = sorted(gains)[-(len(gains) // 4) - 1]
+        return Gain(*_mean_and_error(gains), _mean_and_error([min(x, cap) for x in gains]))
 
     def at_least(self, standard_errors: float) -> float:
         """Return a lower confidence bound."""
-        return self.mean - standard_errors * self.error
+        estimates = (self.mean, self.error), self.winsorized
+        return max(mean - standard_errors * error for mean, error in estimates)
+
+
+def _mean_and_error(values: Sequence[float]) -> tuple[float, float]:
+    # A dataset of one batch is measured whole.
+    error = statistics.stdev(values) / math.sqrt(len(values)) if len(values) > 1 else 0.0
+    return statistics.fmean(values), error
 
 
 def compare(
@@ -64,10 +86,7 @@ def compare(
         if not all(map(math.isfinite, own)):
             return Gain(-math.inf, 0.0)
         reference = yield from candidate(count)
-        gains = [before - after for before, after in zip(reference, own, strict=True)]
-        # A dataset of one batch is measured whole.
-        error = statistics.stdev(gains) / math.sqrt(len(gains)) if len(gains) > 1 else 0.0
-        gain = Gain(statistics.fmean(gains), error)
+        gain = Gain.of([before - after for before, after in zip(reference, own, strict=True)])
         if not gain.at_least(CLEARLY_HARMFUL) <= allowed < gain.at_least(HARMLESS):
             break
     return gain
@@ -109,7 +128,7 @@ class TrialResult(NamedTuple):
         Args:
             suspected: Whether each alternative leaves out only suspects, besides the excluded.
             margin: ``screening.margin``.
-            limit: The rise of the loss above which the candidate is rejected.
+            limit: The rise of the loss above which a model is rejected.
             usual: The regret that differences between honest members can explain.
         """
         errors = STANDARD_ERRORS + margin
@@ -121,8 +140,9 @@ class TrialResult(NamedTuple):
         best = max([0.0, *(gain.mean for gain in self.gains)])
         is_rejected = self.has_failed or self.rise.at_least(errors) > limit
         others = (regret_score(best - gain.mean, self.loss) for gain in self.gains)
+        rejections = (int(self.rise.mean - gain.mean > limit) for gain in self.gains)
         is_clear = own > usual or max(compress(regrets, suspected), default=0.0) > 0
-        return int(is_rejected), int(is_clear), regret_score(own, self.loss), *others
+        return int(is_rejected), int(is_clear), regret_score(own, self.loss), *others, *rejections
 
 
 def hold_trial(
@@ -147,7 +167,7 @@ def hold_trial(
         has_failed = has_failed or not all(map(math.isfinite, found))
         return [value if math.isfinite(value) else 2 * loss + 1 for value in found]
 
-    rise = yield from compare(finite_candidate, old, counts, REJECTED_RISE * loss)
+    rise = yield from compare(finite_candidate, old, counts, min(REJECTED_RISE) * loss)
     if math.isinf(rise.mean):
         return None
     allowed = 0.0 if is_final else PROGRESS_SHARE * max(-rise.mean, 0.0)

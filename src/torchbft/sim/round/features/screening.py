@@ -119,8 +119,8 @@ class SimulatedJudges(JobPart):
         counts = [len(harmful.difference(x)) for x in (attempt.left_out, *attempt.alternatives)]
         excesses = [count - min(counts) for count in counts]
         regrets = (round(DOUBLED_REGRET * (8 + math.log2(x))) if x else 0 for x in excesses)
-        flag = int(counts[0] > 0)
-        return (flag, flag, *regrets) if attempt.is_trial else (flag, *harms)
+        flag, *rejections = (int(count > 0) for count in counts)
+        return (flag, flag, *regrets, *rejections) if attempt.is_trial else (flag, *harms)
 
     def on_block(self, events: Sequence[object], state: LedgerState) -> None:
         """Check each screening that closes."""

@@ -5,14 +5,16 @@ of which is a check or a trial of one candidate:
 
 - Begin with a check of the candidate without the excluded members.
 - Upon a check, hold a trial if one is due or more than f judges raise an alarm. Otherwise accept.
-- Upon a trial in which an alternative has clearly less regret, check that one.
+- Upon a trial in which an alternative has clearly less regret, or avoids more than f judges'
+  rejection, check that one.
 - Upon any other trial, keep the old model if all but f judges reject the candidate. Otherwise
   accept. The last of ``MAX_TRIALS`` has no alternatives.
 
 Every score is an integer, and a flag is set if it is positive:
 
     check    the flag *alarm*, then the suspicion of each accepted update
-    trial    the flags *rejected* and *clear*, the candidate's regret, then each alternative's
+    trial    the flags *rejected* and *clear*, the candidate's regret, each alternative's regret,
+             then the flag *rejected* for each alternative
 
 A judge's *regret* of a model is that model's loss above the best one in the trial, on a logarithmic
 scale. It needs no unit from earlier rounds, which an attacker could inflate. Harm is *clear*
@@ -50,10 +52,11 @@ class Attempt(Wire, frozen=True):
 
     Attributes:
         number: Counts from 0 in each round. Checks are even, and trials odd.
-        left_out: The authors that the candidate lacks, oldest exclusion first.
+        left_out: The authors that the candidate lacks.
         alternatives: The same for each other model of a trial.
         is_final: The trial is among the run's last, so later training cannot repair any harm.
         clear: The authors that an earlier trial of the round left out for clear harm.
+        was_rejected: The last trial rejected its candidate without a remedy, so another follows.
     """
 
     number: Count = 0
@@ -61,6 +64,7 @@ class Attempt(Wire, frozen=True):
     alternatives: tuple[tuple[Name, ...], ...] = ()
     is_final: bool = False
     clear: tuple[Name, ...] = ()
+    was_rejected: bool = False
 
     @property
     def is_trial(self) -> bool:
@@ -69,7 +73,7 @@ class Attempt(Wire, frozen=True):
 
     def row_length(self, updates: int) -> int:
         """Return the number of scores that a judge gives in a round of so many updates."""
-        return _ALTERNATIVES + len(self.alternatives) if self.is_trial else 1 + updates
+        return _ALTERNATIVES + 2 * len(self.alternatives) if self.is_trial else 1 + updates
 
     def is_objection(self, row: Sequence[int]) -> bool:
         """Return whether a row speaks against the candidate. Up to f such rows have no effect."""
@@ -86,6 +90,7 @@ class ScreenedRound:
         limit: How many updates may be left out.
         is_trial_due: The round has a trial even without an alarm.
         is_final: See ``Attempt``. Such a round has a trial too.
+        number: The round's, which varies the alternatives.
     """
 
     authors: Names
@@ -93,6 +98,7 @@ class ScreenedRound:
     limit: int
     is_trial_due: bool = False
     is_final: bool = False
+    number: int = 0
 
 
 def next_attempt(screened: ScreenedRound, attempt: Attempt, rows: Rows) -> Attempt | None:
@@ -121,7 +127,7 @@ def _needs_trial(screened: ScreenedRound, check: Attempt, rows: Rows) -> bool:
     if sum(map(check.is_objection, rows.values())) > screened.f:
         return True
     if check.number:  # a trial has just found attackers, and there may be more
-        return len(check.left_out) < screened.limit
+        return check.was_rejected or len(check.left_out) < screened.limit
     return screened.is_trial_due or screened.is_final
 
 
@@ -134,29 +140,33 @@ def _after_check(screened: ScreenedRound, check: Attempt, rows: Rows) -> Attempt
     suspicions = {
         name: statistics.median_low(row[column] for row in rows.values())
         for column, name in enumerate(screened.authors, 1)
+        if name not in check.left_out
     }
-    return replace(trial, alternatives=alternatives(suspicions, check.left_out, screened.limit))
+    # With every place taken, the trials offer each place in turn to another member, and then all.
+    turn = ((MAX_TRIALS - 1) * screened.number + trial.number // 2) % (screened.limit + 1)
+    staying = check.left_out
+    if len(staying) == screened.limit:
+        staying = staying[:turn] + staying[turn + 1 :] if turn < screened.limit else ()
+    return replace(trial, alternatives=alternatives(suspicions, staying, screened.limit))
 
 
-def alternatives(suspicions: Mapping[str, int], left_out: Names, limit: int) -> tuple[Names, ...]:
+def alternatives(suspicions: Mapping[str, int], staying: Names, limit: int) -> tuple[Names, ...]:
     """Return the models that a trial compares with the candidate, smallest change first.
 
-    Each leaves out a group of neighbours in the order of suspicion. Updates that are alike get
-    similar scores, so a group finds colluders even if those scores are low. Beyond the limit, the
-    oldest exclusions give way.
+    Each leaves out ``staying``, and a group of neighbours in the order of suspicion. Updates that
+    are alike get similar scores, so a group finds colluders even if those scores are low.
 
     Example:
-        >>> alternatives({"a": 0, "b": 9, "c": 1, "d": 2}, ("a",), limit=1)
-        (('b',), ('d',), ('c',))
+        >>> alternatives({"b": 9, "c": 1, "d": 2}, ("a",), limit=2)
+        (('a', 'b'), ('a', 'd'), ('a', 'c'))
     """
-    kept = (name for name in suspicions if name not in left_out)
-    ranked = sorted(kept, key=lambda name: -suspicions[name])
-    size = limit - len(left_out) or limit
+    ranked = sorted(suspicions, key=lambda name: -suspicions[name])
+    size = limit - len(staying)
     starts = len(ranked) - size + 1
     groups = [ranked[:1], ranked[: (size + 1) // 2]]
     stride = min(-(-starts // MAX_GROUPS), size)
     groups += [ranked[start : start + size] for start in range(0, starts, stride)][:MAX_GROUPS]
-    return tuple(dict.fromkeys((*left_out, *reversed(group))[-limit:] for group in groups))
+    return tuple(dict.fromkeys((*staying, *group) for group in groups))
 
 
 def _after_trial(screened: ScreenedRound, trial: Attempt, rows: Rows) -> Attempt | None:
@@ -164,7 +174,7 @@ def _after_trial(screened: ScreenedRound, trial: Attempt, rows: Rows) -> Attempt
         return None
     f = screened.f
     regrets = {
-        names: _regret([row[column] for row in rows.values()], f)
+        names: _alternative_tally([row[column] for row in rows.values()], f)
         for column, names in enumerate(trial.alternatives, _ALTERNATIVES)
     }
 
@@ -177,7 +187,13 @@ def _after_trial(screened: ScreenedRound, trial: Attempt, rows: Rows) -> Attempt
         """A group may include honest members, so the smallest that suffices wins."""
         return max(regrets[names], sufficient), len(newly_left_out(names)), regrets[names]
 
-    best = min(regrets, key=cost)
+    # An attacker can make one honest judge regret its absence, but not reject the model without it.
+    acceptable = [
+        names
+        for column, names in enumerate(regrets, _ALTERNATIVES + len(regrets))
+        if _alternative_tally([row[column] for row in rows.values()], f) <= 0
+    ]
+    best = min(acceptable or regrets, key=cost)
     named = newly_left_out(best)
 
     def tally(column: int) -> int:
@@ -185,12 +201,19 @@ def _after_trial(screened: ScreenedRound, trial: Attempt, rows: Rows) -> Attempt
         return _highest((0 if judge in named else row[column] for judge, row in rows.items()), f)
 
     lead = tally(_REGRET) - regrets[best]
-    if lead > DOUBLED_REGRET and tally(_CLEAR) > 0:
+    has_won = lead > DOUBLED_REGRET or (best in acceptable and tally(_REJECTED) > 0)
+    if has_won and tally(_CLEAR) > 0:
         return Attempt(trial.number + 1, best, clear=trial.clear + named)
     # Lesser harm brings no excluded member back, which could otherwise frame its way in.
-    is_narrow_win = lead > DOUBLED_REGRET and set(trial.left_out) <= set(best)
-    if is_narrow_win or (lead > 0 and is_rejected(screened, trial, rows)):
+    is_narrow_win = has_won and set(trial.left_out) <= set(best)
+    if is_narrow_win:
         return Attempt(trial.number + 1, best, clear=trial.clear)
+    if not is_rejected(screened, trial, rows):
+        return None
+    if has_won or lead > 0:
+        return Attempt(trial.number + 1, best, clear=trial.clear, was_rejected=True)
+    if screened.limit > 1:  # the next trial has other groups
+        return Attempt(trial.number + 1, trial.left_out, clear=trial.clear, was_rejected=True)
     return None
 
 
@@ -199,6 +222,6 @@ def _highest(scores: Iterable[int], f: int) -> int:
     return sorted(scores)[-f - 1]
 
 
-def _regret(scores: Sequence[int], f: int) -> int:
+def _alternative_tally(scores: Sequence[int], f: int) -> int:
     """Return an alternative's tally. Even with 2f scores or fewer, it is at least an honest one."""
     return max(_highest(scores, f), sorted(scores)[f])

@@ -72,7 +72,9 @@ def screened_round(
     is_final = is_near_end or progress.is_stopped(state) or progress.has_stop_quorum(state)
     is_due = extension(state, Checks).is_trial_due
     limit = screening.max_dropped
-    return attempts.ScreenedRound(_authors(decided), screening.f, limit, is_due, is_final)
+    return attempts.ScreenedRound(
+        _authors(decided), screening.f, limit, is_due, is_final, counted_round(state)
+    )
 
 
 def final_answers(
@@ -100,7 +102,9 @@ def _close(state: LedgerState, decided: RoundState, why: str, is_rejected: bool 
     rejected = [x for x in checks.rejected if x > decided.number - KEPT_ROUNDS]
     if is_rejected:
         rejected.append(decided.number)
-    untried = None if history.was_tried else extension(state, Screenings).open
+    if why and last.number == 1:  # too few judges answered the round's only trial
+        history = replace(history, was_tried=False)
+    untried = None if last.number else extension(state, Screenings).open
     tried = checks.tried + history.was_tried
     checks = replace(
         checks, history=history, tried=tried, rejected=tuple(rejected), untried=untried

@@ -41,7 +41,7 @@ class ScreeningSummary(msgspec.Struct, frozen=True):
         for name, rounds in self.excluded.items():
             text += f"; {name} is excluded for {rounds} more round{'s' * (rounds > 1)}"
         if self.rejected:
-            text += f"; the old model was kept in round {', '.join(map(str, self.rejected))}"
+            text += f"; rounds that kept the old model: {', '.join(map(str, self.rejected))}"
         if self.lacks_final_trial:
             text += "; the run stopped before its last model had passed a trial"
         if self.why_unscreened:

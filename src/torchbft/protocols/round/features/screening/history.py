@@ -52,8 +52,8 @@ class ScreeningHistory(Wire, frozen=True):
 
     def first_attempt(self, number: int, authors: Collection[str], limit: int) -> Attempt:
         """Return the check with which a round begins."""
-        excluded = (one.name for one in self.in_force(number, limit))
-        return Attempt(left_out=tuple(name for name in excluded if name in authors))
+        present = ScreeningHistory(tuple(one for one in self.exclusions if one.name in authors))
+        return Attempt(left_out=tuple(one.name for one in present.in_force(number, limit)))
 
     def is_trial_scheduled(self, number: int) -> bool:
         """Return whether this is round 0, 1, 2, 4, 8... or one in which an exclusion ends."""
@@ -92,7 +92,9 @@ class ScreeningHistory(Wire, frozen=True):
                 known[name] = Exclusion(name, number + term, count + 1)
             elif is_unscheduled:
                 known[name] = Exclusion(name, number, 0)
-        newest = ScreeningHistory(tuple(known.values())).in_force(number, f)
+        # Beyond f, the members that this round did without are the last to come back.
+        ordered = sorted(known.values(), key=lambda one: one.name in last.left_out)
+        newest = ScreeningHistory(tuple(ordered)).in_force(number, f)
         exclusions = tuple(
             one if one in newest else replace(one, until=min(one.until, number))
             for one in known.values()

@@ -183,7 +183,7 @@ class ScreeningRole(FeatureRole):
         current = state.current
         if not (has_stop_quorum(state) and delays_stop(state) and ctx.is_contributor(current)):
             return []
-        if not self._contributor.insists_on_stop:
+        if self._contributor.stop_requests < 2:
             if ledger.is_reviewing(state) or len(ctx.commitments(current)) >= current.m_min:
                 return []
             self._repair_began = min(self._repair_began, now)
