@@ -264,16 +264,8 @@ class Swarm:
             on_failure.pop_all()
 
         self._data = self._create_data(member_data, share)
-        member = JoinedMember(
-            node,
-            peer,
-            share,
-            warn,
-            script.is_private,
-            self._cycle.awaits_weights,
-            self._work.note_overwritten,
-        )
-        self._extensions.on_join(member)
+        weights = self._cycle.awaits_weights, self._work.note_overwritten
+        self._extensions.on_join(JoinedMember(node, peer, share, warn, script.is_private, *weights))
         self.replays = self._extensions
         self.report_evaluation = self._cycle.report_evaluation
         self.report_measurement = self._cycle.report_measurement

@@ -60,8 +60,8 @@ class ColludingScorers(Agent):
         ):
             scores = (-MAX_SCORE if name in self.victims else MAX_SCORE for name in scoring.authors)
             return [Scored(event.round, tuple(scores))]
-        state = self.application.state
-        if isinstance(event, Screened) and (found := open_screening(state)):
+        if isinstance(event, Screened) and (found := open_screening(self.application.state)):
+            state = self.application.state
             authors = [update.author for update in found[1].accepted]
             attempt = open_attempt(state) if state.genesis.format.checks_candidates else None
             return [

@@ -1,6 +1,6 @@
 """Measure how well the updates of a round agree, in a way that a minority cannot bias.
 
-Shape suffixes: N updates, D columns, K blocks, B columns of a span.
+Shape suffixes: N updates, D columns, B columns of a span.
 """
 
 from __future__ import annotations
@@ -19,6 +19,7 @@ from torchbft.tensors.exact import (
     sqrt,
     wide_spans,
 )
+from torchbft.tensors.matrix.update_rows import UpdateRows
 
 SAMPLED_VALUES = 1 << 22
 """Larger updates are compared on evenly spaced blocks of columns, with this many values in all."""
@@ -52,10 +53,17 @@ def agreement(rows_ND: RowSource) -> float:
 
 
 def _block_grams(rows_ND: RowSource, span: slice) -> Iterable[Float64s]:
-    """Return the Gram matrix of each block in a span."""
+    """Return the Gram matrix of each block in a span. Dense updates are read once for all."""
+    blocks = spans(span.stop - span.start, BLOCK_COLUMNS)
+    if isinstance(rows_ND, UpdateRows):
+        rows_NB = rows_ND[:, span]
+        return (gram(rows_NB[:, block]) for block in blocks)
+    return (_block_gram(rows_ND, slice(span.start + x.start, span.start + x.stop)) for x in blocks)
+
+
+def _block_gram(rows_ND: RowSource, span: slice) -> Float64s:
     if isinstance(rows_ND, RoundRows):
-        found_KTT = rows_ND.grams_directly(span, BLOCK_COLUMNS, is_centred=False)
-        if found_KTT is not None:
-            return found_KTT[:, :-1, :-1]
-    rows_NB = rows_ND[:, span]
-    return (gram(rows_NB[:, block]) for block in spans(rows_NB.shape[1], BLOCK_COLUMNS))
+        found_1TT = rows_ND.grams_directly(span, BLOCK_COLUMNS, is_centred=False)
+        if found_1TT is not None:
+            return found_1TT[0, :-1, :-1]
+    return gram(rows_ND[:, span])

@@ -79,7 +79,8 @@ def test_newcomers_and_the_last_round_are_all_audited_and_honest_members_pass(co
 
 
 def test_a_cheater_is_suspended_and_returns_by_passing_audits():
-    harness = start(rounds=17, cheats=cheating("b", until=1), byzantine="b", window=2)
+    # The draws follow the run id. With these, the dispute ends early enough for the probation.
+    harness = start(rounds=17, cheats=cheating("b", until=1), byzantine="b", window=2, version=4)
     state = finish(harness)
     (failure,) = harness.closed(Outcome.FAILED)
     assert (failure.case.member, len(failure.case.panel), failure.case.needed) == ("b", 3, 2)

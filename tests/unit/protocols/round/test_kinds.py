@@ -16,6 +16,7 @@ from torchbft.protocols.round.ledger.validation import tx_error
 def test_every_statement_has_a_row() -> None:
     rows = set(all_kinds())
     declared = m.Statement.__subclasses__()
+    declared += [child for kind in declared for child in kind.__subclasses__()]
     assert rows == {kind for kind in declared if kind.__module__.startswith("torchbft.")}
 
 

@@ -24,6 +24,8 @@ from torchbft.sim.round.features.credit import funds_violations
 from torchbft.sim.round.harness import RoundHarness, simulated_run
 
 ALL = parse_features("all")
+FOUND_IN = 4
+"""The version is part of the run id, so a seed gives its scenario only in the same version."""
 
 
 def sim(capsys, *options):
@@ -72,7 +74,7 @@ def test_a_cheater_that_keeps_counting_is_a_violation(monkeypatch):
     mutant = replace(audit.RULES, restrictions=lambda state: ())
     monkeypatch.setattr(rules, "all_rules", lambda: (mutant,))
     part = Audits(lambda claim: claim.member == "d")
-    harness = RoundHarness(audited_run("abcd", rounds=10, rate=1.0), parts=[part])
+    harness = RoundHarness(audited_run("abcd", rounds=10, version=FOUND_IN, rate=1.0), parts=[part])
     harness.start()
     assert harness.cluster.run(600.0, lambda: 9 in harness.sets.decided)
     assert any("d was caught, but counts" in text for text in part.violations)
@@ -118,7 +120,7 @@ def test_it_finds_planted_bugs_in_draws_pay_and_admission(plant, seed, fault, mo
     """After a change to what a seed draws, look for new seeds with the bug planted."""
 
     def violations():
-        return run(seed, 4, 1, ["audits", "stake"]).safety_violations
+        return run(seed, 4, 1, ["audits", "stake"], FOUND_IN).safety_violations
 
     assert violations() == []
     plant(monkeypatch)
@@ -127,7 +129,7 @@ def test_it_finds_planted_bugs_in_draws_pay_and_admission(plant, seed, fault, mo
 
 @pytest.mark.slow
 def test_a_byzantine_majority_of_light_members_controls_no_score_or_verdict():
-    result = run(6, 4, 1, ["audits", "credit", "stake", "light_members"])
+    result = run(6, 4, 1, ["audits", "credit", "stake", "light_members"], FOUND_IN)
     assert sum("light majority" in text for text in result.parameters.attackers) > 4
     assert result.safety_violations + result.liveness_failures == []
 
@@ -173,22 +175,22 @@ def test_moves_and_replacements_are_drawn_from_version_4_on():
 
 def test_a_silence_during_the_faults_may_last_until_a_slow_auditor_has_judged_the_answer():
     features = "audits,adaptive_steps,overlap,credit,stake,rollouts,light_members,screening"
-    result = run(473, 4, 1, parse_features(features))
+    result = run(473, 4, 1, parse_features(features), FOUND_IN)
     assert result.safety_violations + result.liveness_failures == []
 
 
 @pytest.mark.slow
 def test_a_convicted_validator_cannot_hand_a_panel_to_a_light_majority(monkeypatch):
-    assert run(62294, 4, 1, ALL).safety_violations == []
+    assert run(62294, 4, 1, ALL, FOUND_IN).safety_violations == []
     monkeypatch.setattr(Format, "keeps_small_committees", property(lambda self: False))
-    assert run(62294, 4, 1, ALL).safety_violations == [
+    assert run(62294, 4, 1, ALL, FOUND_IN).safety_violations == [
         "peer-02 failed an audit of its honest round 0"
     ]
 
 
 @pytest.mark.slow
 def test_a_run_goes_on_soon_after_abstentions_and_a_needed_members_late_start():
-    assert run(62289, 7, 2, ALL).liveness_failures == []
+    assert run(62289, 7, 2, ALL, FOUND_IN).liveness_failures == []
 
 
 @pytest.mark.slow
@@ -206,9 +208,9 @@ def test_neither_a_loss_nor_the_faults_excuse_an_honest_members_silence_for_good
 
 @pytest.mark.slow
 def test_a_lost_member_need_not_answer_its_last_audit():
-    assert run(62306, 7, 2, ALL).safety_violations == []
+    assert run(62306, 7, 2, ALL, FOUND_IN).safety_violations == []
 
 
 @pytest.mark.slow
 def test_an_opening_that_a_partition_delayed_may_be_overdue():
-    assert run(62277, 7, 2, ALL).safety_violations == []
+    assert run(62277, 7, 2, ALL, FOUND_IN).safety_violations == []
