@@ -56,7 +56,7 @@ _NEED_NODES = (
     "chain",
     "gossip",
 )
-"""The features that in-process nodes do not run."""
+"""The features that in-process nodes do not run. They take several members."""
 
 _log = logging.getLogger(__name__)
 
@@ -191,7 +191,7 @@ class LocalSwarm:
         self._outcomes: dict[int, dict[PeerId, RoundOutcome]] = {}
         self.jobs = {peer: JobRunner(lambda kind, result, failure: None) for peer in self.peers}
         self.screening = next((create(run) for create in parts("in_process", run)), None)
-        for feature in features():
+        for feature in features() if len(self.peers) > 1 else ():
             if feature.name in _NEED_NODES and feature.is_enabled(run):
                 _log.warning(
                     "%s needs real nodes, so this in-process run ignores it", feature.setting

@@ -181,9 +181,9 @@ def test_a_silence_during_the_faults_may_last_until_a_slow_auditor_has_judged_th
 
 @pytest.mark.slow
 def test_a_convicted_validator_cannot_hand_a_panel_to_a_light_majority(monkeypatch):
-    assert run(62294, 4, 1, ALL, FOUND_IN).safety_violations == []
+    assert run(62294, 4, 1, ALL, version=5).safety_violations == []
     monkeypatch.setattr(Format, "keeps_small_committees", property(lambda self: False))
-    assert run(62294, 4, 1, ALL, FOUND_IN).safety_violations == [
+    assert run(62294, 4, 1, ALL, version=5).safety_violations == [
         "peer-02 failed an audit of its honest round 0"
     ]
 
