@@ -29,11 +29,11 @@ def test_the_rounds_missed_during_a_copy_are_aggregated_afterwards(
     is_copying, has_arrived = threading.Event(), threading.Event()
     fetch, adopt = DataPlane.fetch, ModelStore.adopt
 
-    def slow_fetch(plane: DataPlane, *arguments: Any, transient: bool = False) -> None:
-        if transient and not adopted:
+    def slow_fetch(plane: DataPlane, *arguments: Any, **options: bool) -> None:
+        if options.get("transient") and not adopted:
             held.append((plane, *arguments))
         else:
-            fetch(plane, *arguments, transient=transient)
+            fetch(plane, *arguments, **options)
 
     def counted_adopt(store: ModelStore, state: Any) -> None:
         adopted.append((store, state.round))
