@@ -17,8 +17,8 @@ STEP_NS = 9.0
 """The outer step and the hash of its result."""
 UPDATE_NS = {"mask": 0.3, "sparseloco": 7.0, "other": 20.0}
 """Checking and aggregating one update, by codec."""
-SCREENING_NS, SCREENING_NS_PER_UPDATE = 25.0, 7.0
-"""Preparing the weights that a judge evaluates, on rank 0. The forward passes come on top."""
+SCREENING_NS, SCREENING_NS_PER_UPDATE = 8.0, 0.95
+"""A judge's check, without the passes through the model. Trials come on top."""
 LINKS_MBIT = (100, 500, 2000)
 STATE_IMAGES = 2
 OPTIMIZER_T = 2.0
@@ -53,7 +53,7 @@ class RoundForecast:
         time = f"the exchange takes {links}; then the node takes {node} on {threads}"
         if self.screening_cpu_seconds:
             cpu = _seconds(self.screening_cpu_seconds)
-            time += f"; screening adds {cpu} of CPU time in the trainer, and its forward passes"
+            time += f"; screening adds {cpu} of CPU time in the trainer, plus model passes"
         place = "on the disk"
         if self.state_memory_bytes:
             place = f"in {format_bytes(self.state_memory_bytes)} of shared memory"
