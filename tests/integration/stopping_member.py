@@ -13,6 +13,8 @@ BAD_SAMPLES = {"peer-3": {1, 2}, "peer-4": {2}}
 """Rounds with an infinite input: one abstention in round 1, and too many in round 2."""
 LAST_ROUND = 3
 NON_VOTER = "peer-1"
+LEAVERS = ("peer-3", "peer-4")
+"""They leave after their vote, as early stopping does. The last trial needs one of them."""
 
 
 def main(run_file: str, name: str) -> None:
@@ -32,6 +34,8 @@ def main(run_file: str, name: str) -> None:
             swarm.stop()
 
     for x, y in swarm.batches(train_set):
+        if LAST_ROUND in roots and name in LEAVERS:
+            break
         scale = float("inf") if swarm.ledger_round in BAD_SAMPLES.get(name, ()) else 1.0
         optimizer.zero_grad()
         cross_entropy(model(x * scale), y).backward()

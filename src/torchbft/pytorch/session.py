@@ -650,8 +650,9 @@ class Swarm:
         """Vote to end the run early; it ends once n - f contributors vote. Does not block.
 
         Keep looping: every member's loop then ends with the final model. With screening, that model
-        gets a trial first. A member that leaves after voting takes no part in it, and waits up to a
-        minute for the other votes. In a job, call it on all ranks.
+        gets a trial first. A member that leaves after voting waits up to a minute for the other
+        votes and judges in that trial, but trains no round of repair. In a job, call it on all
+        ranks.
 
         Raises:
             MisuseError: This member has left, or the run's format has no stop votes.

@@ -177,6 +177,10 @@ class LocalSwarm:
         self.active = set(self.peers)
         self.abstentions: dict[tuple[int, PeerId], str] = {}
         self.stop_votes: set[PeerId] = set()
+        self._leaving: set[PeerId] = set()
+        self._untried: RoundCandidates | None = None
+        """The latest round, if screening has only checked it."""
+        self._needs_repair = False
         self._data_digests: dict[str, bytes] = {}
         self._void_streak = 0
         self._last_accepted: dict[PeerId, int] = {}
@@ -239,8 +243,10 @@ class LocalSwarm:
             finished = {
                 name for number, name in (*self.payloads, *self.abstentions) if number == round
             }
-            if round == self._round and self.active <= finished and not self._is_stopped():
-                self._close()
+            if round == self._round and self.active <= finished | self._leaving_after_stop():
+                self._review_if_due()
+                if not self._is_stopped():
+                    self._close()
             return round in self._outcomes or self._is_stopped()
 
         self._wait(is_over)
@@ -254,8 +260,42 @@ class LocalSwarm:
                 if warning := mismatch_warning("data", name, self._data_digests):
                     _log.warning("%s", warning)
 
-    def _is_stopped(self) -> bool:
+    def polled(self, peer: PeerId, timeout: float) -> RunOver | None:
+        """Implement ``ControlLink.poll``. Only a member that is leaving polls with a timeout."""
+        if timeout:
+            self._leaving.add(peer)
+            self.changed.notify_all()
+        if self.active <= self._leaving_after_stop():
+            self._review_if_due()
+            self._needs_repair = False  # nobody is left to train it
+        return self.changed.wait_for(lambda: self.over(peer), timeout)
+
+    def _has_stop_quorum(self) -> bool:
         return len(self.stop_votes) >= self.run.contributor_faults.quorum
+
+    def _leaving_after_stop(self) -> set[PeerId]:
+        return self._leaving if self._has_stop_quorum() else set()
+
+    def _is_stopped(self) -> bool:
+        return self._has_stop_quorum() and self._untried is None and not self._needs_repair
+
+    @standard_tensor_defaults()
+    def _review_if_due(self) -> None:
+        """After the stop votes, try the last model. It borrows models, so no member may train."""
+        if self.screening is None or self._untried is None or not self._has_stop_quorum():
+            return
+        with self._judges(self._round - 1) as judges:
+            notice = self.screening.review(self._untried, judges)
+        self._untried = None
+        self._needs_repair = bool(notice)
+        if notice:
+            _log.warning("%s", notice)
+
+    def _judges(self, round: int) -> Any:
+        """Return a context that yields the members' judges."""
+        assert self.screening is not None, "the run has screening"
+        waiting = {peer: self.jobs[peer] for peer in self.active}
+        return self.screening.trainers(waiting, self._submitted(round))
 
     def _finished(self) -> RunOver:
         state = self._agreed()
@@ -331,6 +371,8 @@ class LocalSwarm:
                 reasons[peer] = f"malformed: {error}"
         void = number in self._void or len(decoded) < self.run.m_min
         self._void_streak = self._void_streak + 1 if void else 0
+        self._untried = None
+        self._needs_repair = False
         if not void:
             self._state = self._aggregate(before, decoded)
             self._last_accepted |= dict.fromkeys(decoded, number)
@@ -364,9 +406,11 @@ class LocalSwarm:
         if self.screening is None:
             after, advanced = candidates.step()
         else:
-            waiting = {peer: self.jobs[peer] for peer in self.active}
-            with self.screening.trainers(waiting, self._submitted(self._round)) as judges:
-                after, advanced = self.screening.step(candidates, judges)
+            is_last = self._has_stop_quorum()
+            with self._judges(self._round) as judges:
+                after, advanced = self.screening.step(candidates, judges, is_last=is_last)
+            if self.screening.is_untried:
+                self._untried = candidates
             if notice := self.screening.notice:
                 _log.warning("%s", notice)
         for peer in decoded:
@@ -461,7 +505,7 @@ class LocalNode:
     def poll(self, timeout: float = 0.0) -> RunOver | None:
         """See ``ControlLink.poll``."""
         with self._swarm.changed:
-            return self._swarm.changed.wait_for(lambda: self._swarm.over(self.peer), timeout)
+            return self._swarm.polled(self.peer, timeout)
 
     def announce_data(self, digest: bytes) -> None:
         """See ``ControlLink.announce_data``."""

@@ -389,6 +389,41 @@ def test_a_local_swarm_screens(caplog):
     assert caplog.text.count("runs without screening") == 1
 
 
+@pytest.mark.parametrize(
+    ("is_harmed", "leaves", "rounds"), [(False, False, 4), (True, False, 5), (True, True, 4)]
+)
+def test_a_local_swarm_that_is_stopped_tries_its_last_model(
+    is_harmed, leaves, rounds, monkeypatch, caplog
+):
+    monkeypatch.setattr(Attempt, "is_objection", lambda *_: False)  # the harm passes its check
+    training = {"rounds": 20, "inner_steps": 4, "batch_size": 16}
+    tables = {"data": {"samples": len(DATA)}, "aggregation": {"rule": KEEPS_ALL}, "screening": {}}
+    run = local_run(4, training=training, **tables)
+    nodes = LocalSwarm(run)
+
+    def member(name):
+        model = nn.Linear(64, 64, bias=False)
+        nn.init.zeros_(model.weight)
+        optimizer = torch.optim.SGD(model.parameters(), 0.3)
+        swarm = torchbft.join(run, model, optimizer, name=name, link=nodes.link(name))
+        swarm.score_with(loss, DATA)
+        swarm.on_round(lambda number: swarm.stop() if number == 3 else None)
+        for batch in swarm.batches(DATA):
+            if leaves and swarm.round == 4:
+                break
+            sign = -1 if is_harmed and name == "peer-01" and swarm.round >= 3 else 1
+            optimizer.zero_grad()
+            (sign * loss(model, batch)).backward()
+            optimizer.step()
+        assert torch.equal(model.weight.flatten(), swarm.state.parameters_D)
+        return swarm.over.reason, swarm.state.round
+
+    with ThreadPoolExecutor(4) as pool:
+        assert {*pool.map(member, nodes.peers)} == {("stopped early by vote", rounds)}
+    assert nodes.screening.history.was_tried
+    assert ("failed its last trial" in caplog.text) == is_harmed
+
+
 def test_a_local_swarm_names_the_features_that_it_does_not_run(caplog):
     LocalSwarm(local_run(4, screening={}, credit={}))
     assert ["[credit]" in message for message in caplog.messages] == [True]

@@ -163,20 +163,24 @@ class ProcessLink:
 
     def poll(self, timeout: float = 0.0) -> RunOver | None:
         """See ``ControlLink.poll``."""
-        self.jobs.run_share()
+        self.jobs.run_share(lambda: not timeout and self.signals()[0])
         deadline = time.monotonic() + timeout
         while self._ended is None and not self._left:
-            if not self._endpoint.has_message(deadline - time.monotonic()):
-                break
-            self._read()
             if self._unread and _ends_run(self._unread[-1]):
-                while self._unread:  # the final state may have come with an earlier message
-                    delivery = self._unread.popleft()
-                    if delivery is None or _ends_run(delivery):
-                        self._over(delivery)
-                    else:
-                        self._state = _read_state(delivery, self._last_state())
+                self._take_end()
+            elif self._endpoint.has_message(deadline - time.monotonic()):
+                self._read()
+            else:
+                break
         return self._ended
+
+    def _take_end(self) -> None:
+        while self._unread:  # the final state may have come with an earlier message
+            delivery = self._unread.popleft()
+            if delivery is None or _ends_run(delivery):
+                self._over(delivery)
+            else:
+                self._state = _read_state(delivery, self._last_state())
 
     def leave(self) -> None:
         """Ask the node to shut down, and close the socket."""

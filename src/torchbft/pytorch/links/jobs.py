@@ -145,13 +145,25 @@ class JobRunner:
                 while self._run_kind(is_interrupted):
                     pass
 
-    def run_share(self) -> None:
-        """Between two batches, give overdue jobs their share of the time, by rank 0's clock."""
+    def _finish_expiring(self, is_moot: Callable[[], bool]) -> None:
+        """Such a job compares measurements, so no training must change the state between them."""
+
+        def is_done() -> bool:
+            return not any(self._handlers[job.kind].expires for job in self._jobs) or is_moot()
+
+        self.run_until(is_done)
+
+    def run_share(self, has_outcome: Callable[[], bool] = lambda: False) -> None:
+        """Between two batches, give overdue jobs their share of the time, by rank 0's clock.
+
+        A job that expires runs to its end, or until ``has_outcome()`` says that it is too late.
+        """
         if self.is_paused:
             return
-        began = time.monotonic()
+        trained = time.monotonic() - self._paused_at
+        self._finish_expiring(has_outcome)
         if any(job.age >= OVERDUE_ROUNDS for job in self._jobs):
-            until = began + self._credit + TRAINING_SHARE * (began - self._paused_at)
+            until = time.monotonic() + self._credit + TRAINING_SHARE * trained
             self.run_until(lambda: self._ranks.broadcast(time.monotonic() >= until))
             self._credit = min(until - time.monotonic(), 0.0)
         self._paused_at = time.monotonic()

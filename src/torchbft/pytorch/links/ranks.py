@@ -96,13 +96,13 @@ class RankClient(NodeClient):
         return Signals(*self._share(lambda: tuple(own_signals())))
 
     def poll(self, timeout: float = 0.0) -> RunOver | None:
-        """See ``ControlLink.poll``. Without a timeout, run overdue jobs and return None.
+        """See ``ControlLink.poll``. Without a timeout, only run overdue jobs.
 
         A broadcast after every step would cost more than learning of the run's end at the next
         exchange.
         """
+        self.jobs.run_share(lambda: not timeout and self.signals().has_outcome)
         if not timeout:
-            self.jobs.run_share()
             return None
         own_poll = super().poll
         over = self._wait(lambda _: own_poll(timeout))

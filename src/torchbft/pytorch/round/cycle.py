@@ -7,6 +7,7 @@ Both kinds of training loop in ``session.py`` drive this one cycle. It knows not
 from __future__ import annotations
 
 import dataclasses
+import math
 import time
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager, nullcontext
@@ -34,6 +35,11 @@ STOP_SECONDS = 60.0
 
 STOP_NOTICE_SECONDS = 2.0
 """That wait is reported once it lasts this long."""
+
+REVIEW_SHARE = 0.75
+"""The part of that wait in which screening may still try and repair the last model."""
+
+_POLL_SECONDS = 0.1
 
 
 @dataclasses.dataclass(frozen=True)
@@ -425,12 +431,14 @@ class RoundCycle:
             self._holds_link = False
 
     def _await_stop(self) -> None:
-        """Stay until the run ends: a node that left at once could lose its vote."""
-        if self._run.screening:  # a second vote says that this member judges no more
-            self.node.vote_stop()
+        """Stay until the run ends: the node's vote could be lost, and the model needs judges."""
+        self.node.jobs.is_paused = False
         waiting = f"waiting up to {STOP_SECONDS:.0f} s for a quorum to vote to stop"
         with warn_if_slow(STOP_NOTICE_SECONDS, lambda: self._notices.once(waiting)):
-            over = self.node.poll(STOP_SECONDS)
+            over = self._judge_until_over(REVIEW_SHARE * STOP_SECONDS)
+            if over is None and self._run.screening:
+                self.node.vote_stop()  # a second vote asks to end without the review or its repair
+            over = over or self._judge_until_over((1 - REVIEW_SHARE) * STOP_SECONDS)
         if over is not None:
             self._end(over)
             return
@@ -438,6 +446,13 @@ class RoundCycle:
             "too few members voted to stop, so the run continues without this member;"
             f" the model holds the agreed weights after {self._completed_rounds()} rounds"
         )
+
+    def _judge_until_over(self, seconds: float) -> RunOver | None:
+        """Wait for the run's end. The time of this member's own judging does not count."""
+        for _ in range(math.ceil(seconds / _POLL_SECONDS)):
+            if (over := self.node.poll(_POLL_SECONDS)) is not None:
+                return over
+        return None
 
     def _end(self, over: RunOver) -> None:
         self._enter(TrainerEvent.END)

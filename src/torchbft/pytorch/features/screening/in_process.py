@@ -17,7 +17,7 @@ from torchbft.protocols.round.features.credit.scores import decode_scores
 from torchbft.protocols.round.features.screening import attempts, ledger, summary
 from torchbft.protocols.round.features.screening.history import FINAL_ROUNDS, ScreeningHistory
 from torchbft.protocols.round.features.screening.interface import ScreeningQuestion
-from torchbft.protocols.round.features.screening.records import RoundScreened
+from torchbft.protocols.round.features.screening.records import ModelReviewed, RoundScreened
 from torchbft.protocols.round.features.screening.rules import settings_of
 from torchbft.protocols.round.features.screening.single_tally import harmful_updates
 from torchbft.pytorch.links.jobs import JobRunner
@@ -45,14 +45,20 @@ class InProcessScreening:
         self.history = ScreeningHistory()
         self.latest = RoundScreened(0, (), "", is_news=False)
         self.secret = bytes.fromhex(run.seed)
+        self._untried: tuple[attempts.ScreenedRound, attempts.Attempt, attempts.Rows] | None = None
 
     @property
     def notice(self) -> str:
         """What a node would log about the latest round, if anything."""
         return summary.notice(self.latest)
 
+    @property
+    def is_untried(self) -> bool:
+        """Whether the latest round has had a check, but no trial."""
+        return self._untried is not None
+
     def step(
-        self, candidates: RoundCandidates, judges: Mapping[str, Judge]
+        self, candidates: RoundCandidates, judges: Mapping[str, Judge], *, is_last: bool = False
     ) -> tuple[AgreedState, Advanced]:
         """Screen a round, and return the result of its step. Only its authors' judges are asked."""
         number = candidates.base.inner_step // self._run.training.inner_steps
@@ -60,23 +66,13 @@ class InProcessScreening:
         limit = candidates.f
         if not self._run.format.checks_candidates:
             limit = min(limit, len(candidates.updates) - self._run.m_min)
-
-        def ask(attempt: attempts.Attempt) -> attempts.Rows:
-            candidate, _ = candidates.step(attempt.left_out)
-            rows = {}
-            for name in filter(judges.__contains__, candidates.updates):
-                seed = sha256("local/judge", self.secret, encode((number, attempt.number, name)))
-                question = ScreeningQuestion(number, attempt, limit, seed)
-                if scores := judges[name](candidates, candidate, question):
-                    rows[name] = scores
-            return rows
-
+        ask = partial(self._ask, candidates, judges, number, limit)
         screened = attempts.ScreenedRound(
             tuple(candidates.updates),
             candidates.f,
             limit,
             self.history.is_trial_due(number, self.secret + encode(number)),
-            is_final=self._run.training.rounds - number <= FINAL_ROUNDS,
+            is_final=is_last or self._run.training.rounds - number <= FINAL_ROUNDS,
             number=number,
         )
         if limit <= 0:
@@ -87,6 +83,40 @@ class InProcessScreening:
             self.latest = self._tally_once(number, screened, ask)
         return candidates.step(self.latest.dropped)
 
+    def review(self, candidates: RoundCandidates, judges: Mapping[str, Judge]) -> str:
+        """Hold a final trial of the latest round's model, which ``is_untried``.
+
+        Returns:
+            What a node would log if that model needs a round of repair, or else nothing.
+        """
+        assert self._untried is not None, "the model has had no trial"
+        screened, check, rows = self._untried
+        self._untried = None
+        screened = replace(screened, is_final=True)
+        trial = attempts.next_attempt(screened, check, rows)
+        assert trial is not None, "more than f judges have checked it"
+        rows = self._ask(candidates, judges, screened.number, screened.limit, trial)
+        last, is_harmed = attempts.review_result(screened, trial, rows)
+        self.history = self.history.after(screened.number, last, screened.f)
+        return summary.notice(ModelReviewed(screened.number, is_harmed, last.clear))
+
+    def _ask(
+        self,
+        candidates: RoundCandidates,
+        judges: Mapping[str, Judge],
+        number: int,
+        limit: int,
+        attempt: attempts.Attempt,
+    ) -> attempts.Rows:
+        candidate, _ = candidates.step(attempt.left_out)
+        rows = {}
+        for name in filter(judges.__contains__, candidates.updates):
+            seed = sha256("local/judge", self.secret, encode((number, attempt.number, name)))
+            question = ScreeningQuestion(number, attempt, limit, seed)
+            if scores := judges[name](candidates, candidate, question):
+                rows[name] = scores
+        return rows
+
     def _check(self, number: int, screened: attempts.ScreenedRound, ask: _Ask) -> RoundScreened:
         first = last = self.history.first_attempt(number, screened.authors, screened.limit)
         rows = ask(first)
@@ -94,6 +124,8 @@ class InProcessScreening:
             last = following
             rows = ask(last)
         self.history = self.history.after(number, last, screened.f)
+        is_only_checked = not last.number and len(rows) > screened.f
+        self._untried = (screened, last, rows) if is_only_checked else None
         is_rejected = attempts.is_rejected(screened, last, rows)
         dropped = tuple(name for name in screened.authors if is_rejected or name in last.left_out)
         named = self.history.named(number, first, last)

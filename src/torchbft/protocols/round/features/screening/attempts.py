@@ -116,6 +116,13 @@ def is_rejected(screened: ScreenedRound, attempt: Attempt, rows: Rows) -> bool:
     return attempt.is_trial and votes > screened.f >= len(rows) - votes
 
 
+def review_result(screened: ScreenedRound, trial: Attempt, rows: Rows) -> tuple[Attempt, bool]:
+    """Return the attempt that the history takes from a review, and whether the model is harmed."""
+    following = next_attempt(screened, trial, rows)
+    last = following if following and following.clear else trial
+    return last, bool(last.clear) or is_rejected(screened, trial, rows)
+
+
 def is_settled(screened: ScreenedRound, attempt: Attempt, rows: Rows, silent: int) -> bool:
     """Return whether ``silent`` more judges could not change what kind of attempt follows."""
     if not attempt.is_trial and _needs_trial(screened, attempt, rows):

@@ -53,9 +53,7 @@ def advance(state: LedgerState, screening: OpenScreening, decided: RoundState) -
     rows, why = answers
     held = extension(state, Checks)
     screened = checks.screened_round(state, screening, decided)
-    following = attempts.next_attempt(screened, held.attempt, rows)
-    last = following if following and following.clear else held.attempt
-    is_harmed = bool(last.clear) or attempts.is_rejected(screened, held.attempt, rows)
+    last, is_harmed = attempts.review_result(screened, held.attempt, rows)
     if is_harmed or not why:
         history = held.history.after(checks.counted_round(state), last, decided.f)
         held = replace(held, history=history, tried=held.tried + 1, needs_repair=is_harmed)

@@ -41,8 +41,8 @@ def notice(event: object) -> str:
     """Return a line for the operator about a screening that changed the step or did not happen."""
     if isinstance(event, ModelReviewed) and event.is_harmed:
         without = f", without {', '.join(event.named)}" if event.named else ""
-        text = f"the model failed its last trial, so one more round follows{without}"
-        return f"round {event.round}: {text}"
+        text = "the model failed its last trial, so the members that stay train one more round"
+        return f"round {event.round}: {text}{without}"
     if not isinstance(event, RoundScreened):
         return ""
     text = "; ".join(filter(None, (_result(event), _shortage(event))))
