@@ -35,6 +35,7 @@ nav:
       - guides/sharded-training.md
       - guides/finetuning.md
       - guides/screening.md
+      - guides/judging.md
       - guides/choosing-a-rule.md
       - guides/backdoors.md
       - guides/compression.md

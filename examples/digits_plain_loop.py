@@ -29,7 +29,7 @@ if run is None:
     link = SoloNode(run, samples=len(train_set))
 
 swarm = torchbft.join(run, model, optimizer, scheduler, link=link, name=name)
-swarm.score_with(lambda model, batch: cross_entropy(model(batch[0]), batch[1]), train_set)
+swarm.score_with(lambda model, batch: cross_entropy(model(batch[0]), batch[1]))
 
 
 @swarm.on_round

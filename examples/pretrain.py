@@ -14,7 +14,6 @@ import argparse
 import os
 import sys
 from collections.abc import Callable, Iterator, Sequence
-from itertools import islice
 from pathlib import Path
 from typing import Any
 
@@ -33,7 +32,6 @@ from torchbft.pytorch.solo import SoloNode, local_run
 from torchbft.pytorch.textfile import MAX_TEXT_BYTES, read_text
 
 SMALL = {"hidden_size": 128, "intermediate_size": 384, "num_hidden_layers": 2, "vocab_size": 256}
-JUDGED_WINDOWS = 4096
 Encode = Callable[[str], Sequence[int]]
 
 
@@ -160,10 +158,7 @@ def train(args: argparse.Namespace, device: torch.device) -> int:
     def loss_of(model: Any, tokens: torch.Tensor) -> Any:
         return model(tokens.to(device), labels=tokens.to(device), use_cache=False).loss
 
-    if isinstance(data, Windows):
-        swarm.score_with(loss_of, data)
-    elif run.screening:  # a judge draws samples at random, which a stream does not allow
-        swarm.score_with(loss_of, list(islice(data, JUDGED_WINDOWS)))
+    swarm.score_with(loss_of)
     accumulate = run.training.accumulate
     for tokens in swarm.batches(data):
         loss = loss_of(model, tokens)

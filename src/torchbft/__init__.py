@@ -17,6 +17,7 @@ __all__ = [
     "Task",
     "__version__",
     "all_reduce",
+    "is_judging",
     "join",
     "parallelize",
     "rl",
@@ -38,6 +39,7 @@ if TYPE_CHECKING:
     from torchbft.inference.tensor_parallel.module import parallelize
     from torchbft.primitives.errors import ReceiptError
     from torchbft.pytorch.joining.start_state import save_weights
+    from torchbft.pytorch.judging import is_judging
     from torchbft.pytorch.links.base import RunOver
     from torchbft.pytorch.session import Swarm, join
     from torchbft.pytorch.task import Task
@@ -45,6 +47,7 @@ if TYPE_CHECKING:
 
 _LAZY = {
     "all_reduce": "distributed.process_group",
+    "is_judging": "pytorch.judging",
     "join": "pytorch.session",
     "parallelize": "inference.tensor_parallel.module",
     "ReceiptError": "primitives.errors",

@@ -16,6 +16,7 @@ import torchbft
 import torchbft.rl
 from checks import raises
 from device_tasks import CPU, DATA, Classify, loss_of, small_run
+from judging_node import JudgingNode
 from torchbft.bench.audit_trials import SoloMember
 from torchbft.calibration import device as trial
 from torchbft.calibration.audit import calibrate_audit
@@ -30,7 +31,7 @@ from torchbft.pytorch.joining.inventory import ModelInventory
 from torchbft.pytorch.joining.start_state import materialize_
 from torchbft.pytorch.randomness import RoundRandomness
 from torchbft.pytorch.session import Swarm
-from torchbft.pytorch.solo import SoloNode
+from torchbft.pytorch.solo import SoloNode, local_run
 from torchbft.pytorch.tasks.rl import Characters
 
 CUDA = torch.device("cuda", 0)
@@ -303,3 +304,44 @@ def test_each_check_finds_a_broken_kernel(check, monkeypatch):
     monkeypatch.setattr(stand_in_kernels, "run_on_cpu", broken)
     with pytest.raises(trial.DeviceError):
         trial.DeviceTrial().checks()[check]()
+
+
+def judge_reversed_update(folder, loss):
+    """Train a probability upwards from 0.01. With the reversed update, it gets less far."""
+    run = local_run(
+        training={"rounds": 1, "inner_steps": 1}, data={"mode": "private"}, screening={}
+    )
+    model = nn.Linear(1, 1, bias=False, device=CUDA)
+    nn.init.constant_(model.weight, 0.01)
+    optimizer = torch.optim.SGD(model.parameters(), 0.8)
+    node = JudgingNode(run)
+    swarm = Swarm(run, node, model, [optimizer], private=True, residual_folder=folder)
+    swarm.score_with(loss)
+    with suppress(RuntimeError):
+        for batch in swarm.batches(torch.ones(64, 1)):
+            (-model(batch.to(CUDA)).mean()).backward()
+            optimizer.step()
+    has_tripped = bool(stand_in_kernels.status.value)
+    stand_in_kernels.status.value = 0  # as a restart does
+    return node, has_tripped
+
+
+def test_a_candidate_that_trips_an_assertion_is_rejected_and_does_not_trip_another(tmp_path):
+    def loss(model, batch):
+        output = model(batch)  # the loop moves the batch, so the judge has to
+        is_halfway = (output - 0.4).abs() < 0.25
+        return nn.functional.binary_cross_entropy(output - is_halfway.float(), batch)
+
+    node, has_tripped = judge_reversed_update(tmp_path, loss)
+    assert (has_tripped, node.dropped, node.causes) == (True, [tuple("abcd")], ["device"])
+    node, has_tripped = judge_reversed_update(tmp_path, loss)
+    assert (has_tripped, node.dropped, node.causes) == (False, [("c",)], [])
+
+
+def test_a_judge_rests_after_a_second_assertion_from_an_unknown_kernel(tmp_path):
+    def loss(model, batch):
+        value = -model(batch).mean().item()
+        stand_in_kernels.status.value = stand_in_kernels.ERROR_ASSERT * (-0.6 < value < -0.2)
+        return value
+
+    assert [judge_reversed_update(tmp_path, loss)[1] for _ in range(3)] == [True, True, False]

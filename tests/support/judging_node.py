@@ -2,6 +2,9 @@
 
 from dataclasses import replace
 
+from torch import Tensor
+from torch.utils._pytree import tree_map_only
+
 from torchbft.pytorch.features.screening.in_process import InProcessScreening
 from torchbft.pytorch.solo import SoloNode
 from torchbft.tensors.advance import LedgerFields
@@ -40,13 +43,22 @@ class JudgingNode(SoloNode):
 
     Attributes:
         scores: Those of each round's first check. They are empty where the member abstained.
+        causes: What it has reported to the other members.
     """
 
     def __init__(self, run):
         super().__init__(run)
         self._screening = InProcessScreening(run)
-        self._dropped = []
+        self.dropped = []
         self.scores = []
+        self.causes = []
+
+    def poll(self, timeout=0.0):
+        self.jobs.run_share()
+        return super().poll(timeout)
+
+    def announce_judging(self, cause):
+        self.causes.append(cause)
 
     def next_round(self):
         start = super().next_round()
@@ -65,9 +77,33 @@ class JudgingNode(SoloNode):
             judges, rows = as_every_judge(trainers["a"], payloads)
             self._screening.step(candidates, judges)
         self.scores.append(rows[0])
-        self._dropped.append(self._screening.latest.dropped)
+        self.dropped.append(self._screening.latest.dropped)
         return super().outcome(round)
 
     def accuses_the_reversed_update(self):
         """Return whether it did in the first round, in which the model has most to learn."""
-        return self._dropped[0] == ("c",)
+        return self.dropped[0] == ("c",)
+
+
+class MovingAverage:
+    """Averages a model's weights through ``data``, which autograd's version counters miss."""
+
+    def __init__(self, model):
+        self.shadows = [parameter.detach().clone() for parameter in model.parameters()]
+        self.updates = 0
+
+    def update(self, model):
+        self.updates += 1
+        for shadow, parameter in zip(self.shadows, model.parameters(), strict=True):
+            shadow.data.lerp_(parameter.data, 0.1)
+
+    def state_dict(self):
+        return dict(vars(self))
+
+    def load_state_dict(self, state):
+        vars(self).update(state)
+
+
+def exactly(*stateful):
+    """Return the objects' states in a form that compares bitwise."""
+    return tuple(tree_map_only(Tensor, Tensor.tolist, each.state_dict()) for each in stateful)

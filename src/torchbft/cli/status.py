@@ -17,14 +17,16 @@ from torchbft.inference.serving_log import describe_summary, read_summary
 from torchbft.node.invitations.records import describe_open_invitations
 from torchbft.primitives.errors import TorchbftError
 from torchbft.primitives.faults import FaultModel
+from torchbft.primitives.printable import printable
 from torchbft.primitives.runspec import RunSpec, load_run
+from torchbft.protocols.abstentions import describe_abstention
 from torchbft.report.accusations import has_claim_of_proof, ledger_accusations, unverified_reports
 from torchbft.report.audits import audit_view
 from torchbft.report.consensus_stats import consensus_stats
 from torchbft.report.gossip import describe_checks, gossip_view
 from torchbft.report.metrics import latest_metrics
 from torchbft.report.run_view import LEDGER, UNSIGNED, PeerView, RunView, load_run_view
-from torchbft.report.screening import screening_view
+from torchbft.report.screening import abstentions, screening_view
 from torchbft.report.standings import describe_standings, standings_view
 from torchbft.runfile.runnable import serve_command
 from torchbft.verify.findings import Verdict
@@ -65,7 +67,7 @@ def status(
     if view.spec_problem:
         print_status(f"warning: {view.spec_problem}")
     if as_json:
-        data = status_data(view, now, _check_claims(view))
+        data = status_data(view, now, _check_claims(view)) | {"abstaining": abstentions(view)}
         print_result(data | ({"serving": serving} if serving else {}), as_json=True)
     elif watch:
         print_status(f"note: progress is {UNSIGNED_NOTE}")
@@ -83,6 +85,8 @@ def status(
             print_result(None, as_json=False, text=f"gossip: {checks}")
         if screening := screening_view(view, verdict):
             print_result(None, as_json=False, text=f"screening: {screening.describe()}")
+        for name, cause in abstentions(view).items():
+            print_result(None, as_json=False, text=printable(describe_abstention(name, cause)))
         for line in describe_standings(standings_view(view, verdict)):
             print_result(None, as_json=False, text=line)
         for line in () if view.end else describe_open_invitations(run_dir, now):

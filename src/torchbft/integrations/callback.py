@@ -24,6 +24,7 @@ from torchbft.primitives.site_metrics import validation_metric
 from torchbft.pytorch.data import MapStyle
 from torchbft.pytorch.features.extension import LossFunction
 from torchbft.pytorch.features.loop_step import LoopStep
+from torchbft.pytorch.loading.loader_parts import loader_batch_size
 from torchbft.pytorch.round.evaluation import Measured
 from torchbft.pytorch.round.measurement import Measurement, numbers_in
 from torchbft.pytorch.round.script.visible import with_loss_parameters
@@ -73,14 +74,16 @@ def check_checkpoint(setting: str, *, is_own: bool) -> None:
 
 
 def _judge_with_training_loss(swarm: Swarm, step: LoopStep) -> None:
+    swarm.observed.why_no_loss = step.why_no_loss
     if (loss := step.loss) is None:
         return
+    swarm.observed.objects += step.owners
 
     def quiet_loss(model: nn.Module, batch: Any) -> Any:
         with step.quiet():
             return loss(batch)
 
-    swarm.score_with(quiet_loss, step.dataset, collate_fn=step.collate)
+    swarm.score_with(quiet_loss)
 
 
 class BaseSwarmCallback:
@@ -135,9 +138,10 @@ class BaseSwarmCallback:
     def score_with(
         self,
         loss_fn: LossFunction,
-        dataset: MapStyle,
+        dataset: MapStyle | None = None,
         *,
         collate_fn: Callable[[list[Any]], Any] | None = None,
+        batch_size: int | None = None,
         public: bool = False,
     ) -> None:
         """Judge the updates, for screening or credit. May be called before training starts.
@@ -146,12 +150,13 @@ class BaseSwarmCallback:
 
         Args:
             loss_fn: As for ``Swarm.score_with``.
-            dataset: As for ``Swarm.score_with``.
-            collate_fn: As for a DataLoader.
+            dataset: A map-style dataset. By default, the framework's training data.
+            collate_fn: As for a DataLoader. By default, the framework's.
+            batch_size: As for ``Swarm.score_with``.
             public: As for ``Swarm.score_with``.
         """
         self._scoring = lambda swarm: swarm.score_with(
-            loss_fn, dataset, collate_fn=collate_fn, public=public
+            loss_fn, dataset, collate_fn=collate_fn, batch_size=batch_size, public=public
         )
         if self.swarm is not None:
             self._scoring(self.swarm)
@@ -201,7 +206,7 @@ class BaseSwarmCallback:
         ranks = self._share[1]
         if not self._private:
             loaders.check_assignable(loader)
-        training, size = self.run.training, loaders.loader_batch_size(loader)
+        training, size = self.run.training, loader_batch_size(loader)
         self._loader, self._batch_size, self._accumulate = loader, size or 0, accumulate
         wanted = training.batch_size * training.accumulate
         if self.run.audit and accumulate != training.accumulate:  # each batch has its own seed
@@ -244,7 +249,7 @@ class BaseSwarmCallback:
             swarm.on_round(function, public=public)
         if self._scoring is not None:
             self._scoring(swarm)
-        elif self.run.screening and loaders.batches_samples(self._loader):
+        elif self.run.screening:
             _judge_with_training_loss(swarm, step(swarm, self._loader))
         self._read_state(swarm)
         if swarm.replays.is_audited:
@@ -308,6 +313,7 @@ class BaseSwarmCallback:
         can_end_early = training.is_adaptive or training.is_overlapped
         batches = self._loader if stream is None else islice(stream, self._round_length)
         for count, batch in enumerate(batches, 1):
+            swarm.observed.note_batch(batch, swarm.ledger_round)
             self._before_batch(count - 1)
             yield batch
             if can_end_early and count % self._accumulate == 0 and not swarm.batch_index:

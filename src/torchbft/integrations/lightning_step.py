@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 import copy
+import math
 from collections import OrderedDict
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager
+from dataclasses import replace
 from typing import Any
 
 from lightning.pytorch.loggers.logger import DummyLogger
@@ -13,6 +15,7 @@ from lightning.pytorch.loggers.logger import DummyLogger
 from torchbft.integrations.patching import replacing
 from torchbft.pytorch.data import Batch
 from torchbft.pytorch.features.loop_step import LoopStep, source_of
+from torchbft.pytorch.loading.loader_parts import dataset_and_collate
 from torchbft.pytorch.session import Swarm
 
 
@@ -51,10 +54,11 @@ def lightning_step(trainer: Any, swarm: Swarm, loader: Any) -> LoopStep:
                 manual.run(arguments)
 
     def loss(batch: Batch) -> Any:
-        # A step may change its batch in place. Index 0 often triggers extra logging.
-        arguments = step_arguments(copy.deepcopy(batch), 1)
+        arguments = step_arguments(batch, 1)  # index 0 often triggers extra logging
         with trainer.precision_plugin.train_step_context():
             output = module.training_step(*arguments.values())
+        if output is None:  # the step skips this batch
+            return math.nan
         return output["loss"] if isinstance(output, Mapping) else output
 
     @contextmanager
@@ -74,5 +78,7 @@ def lightning_step(trainer: Any, swarm: Swarm, loader: Any) -> LoopStep:
 
     settings = (trainer.gradient_clip_val, trainer.gradient_clip_algorithm, trainer.precision)
     source = repr([source_of(type(module).training_step), *map(str, settings)])
-    own_loss = loss if module.automatic_optimization else None  # a manual step also trains
-    return LoopStep(take, loader.dataset, loader.collate_fn, source, quiet=quiet, loss=own_loss)
+    step = LoopStep(take, *dataset_and_collate(loader), source, quiet=quiet)
+    if module.automatic_optimization:
+        return replace(step, loss=loss)
+    return replace(step, why_no_loss="with manual optimization, training_step also trains")

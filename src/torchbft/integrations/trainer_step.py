@@ -5,16 +5,20 @@ from __future__ import annotations
 import copy
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager, nullcontext
+from dataclasses import replace
 from typing import Any
 
 from torchbft.integrations.patching import replacing
 from torchbft.pytorch.data import Batch
 from torchbft.pytorch.features.loop_step import LoopStep, source_of
+from torchbft.pytorch.loading.loader_parts import dataset_and_collate
 from torchbft.pytorch.session import Swarm
 
 _SETTINGS = ("max_grad_norm", "label_smoothing_factor", "bf16", "neftune_noise_alpha")
 _STATISTICS = ("_metrics", "_stored_metrics", "_total_train_tokens")
 """What TRL's trainers add to while they compute a loss."""
+_GENERATING = ("reward_funcs", "generation_config")
+"""Only TRL's online trainers have one of these."""
 
 
 def follow_run(state: Any, swarm: Swarm) -> None:
@@ -47,8 +51,10 @@ def trainer_step(trainer: Any, swarm: Swarm, loader: Any) -> LoopStep:
         trainer.optimizer.step()
 
     def loss(batch: Batch) -> Any:
+        _, items = trainer.get_batch_samples(iter([batch]), 1, args.device)
+        inputs = trainer._prepare_inputs(batch)
         with trainer.compute_loss_context_manager():
-            return trainer.compute_loss(trainer.model, trainer._prepare_inputs(copy.copy(batch)))
+            return trainer.compute_loss(trainer.model, inputs, num_items_in_batch=items).mean()
 
     @contextmanager
     def quiet() -> Iterator[None]:
@@ -66,4 +72,8 @@ def trainer_step(trainer: Any, swarm: Swarm, loader: Any) -> LoopStep:
         source_of(x) for x in own if not getattr(x, "__module__", "").startswith("transformers")
     ]
     source = repr([*code, *(getattr(args, name) for name in _SETTINGS)])
-    return LoopStep(take, loader.dataset, loader.collate_fn, source, quiet=quiet, loss=loss)
+    step = LoopStep(take, *dataset_and_collate(loader), source, quiet=quiet)
+    if vars(trainer).keys().isdisjoint(_GENERATING):
+        return replace(step, loss=loss, owners=[trainer])
+    why = f"{type(trainer).__name__} trains on what it generates, whose loss ranks no models"
+    return replace(step, why_no_loss=why)

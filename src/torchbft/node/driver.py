@@ -31,6 +31,7 @@ from torchbft.net.control import ControlChannel
 from torchbft.net.effect_loop import EffectLoop
 from torchbft.net.endpoint import Endpoint
 from torchbft.net.payloads.plane import DataPlane
+from torchbft.node.abstentions import Abstentions
 from torchbft.node.admin import ADMIN_SIGNAL, pop_stop_request, pop_void_request
 from torchbft.node.consensus.choice import consensus_class
 from torchbft.node.consensus.service import ConsensusSetup
@@ -186,14 +187,26 @@ class PeerHost:
         self._model = ModelService(node, self._payloads)
         stack.callback(self._model.state_sync.close)
         self._fingerprints = Fingerprints(node)
+        self._abstentions = Abstentions(node)
         self._lifecycle = NodeLifecycle(node, self._link, self._new_warnings)
         stack.callback(self._lifecycle.shutdown.close)
         self._trainer = TrainerSession(
-            node, self._model, self._lifecycle, self._fingerprints, lock, self._secret
+            node,
+            self._model,
+            self._lifecycle,
+            self._fingerprints,
+            self._abstentions,
+            lock,
+            self._secret,
         )
 
     def _new_warnings(self) -> list[str]:
-        return [*self._fingerprints.new_warnings(), *self._model.new_warnings()]
+        return [
+            *self._fingerprints.new_warnings(),
+            *self._abstentions.new_warnings(),
+            *self._model.new_warnings(),
+            *(warning for service in self._features for warning in service.new_warnings()),
+        ]
 
     def _handlers(self) -> dict[type, Callable[[Any], None]]:
         emit = self._node.emit
@@ -271,6 +284,7 @@ class PeerHost:
             return
         elif kind == FINGERPRINT:
             self._fingerprints.on_message(sender, message[1:])
+            self._abstentions.on_message(sender, message[1:])
         elif message == FINISHED:
             self._lifecycle.shutdown.on_finished(sender)
         elif self._run.is_gossip and kind == GOSSIP:
@@ -288,6 +302,7 @@ class PeerHost:
         if connected:
             self._lifecycle.shutdown.on_connected(peer)
             self._fingerprints.on_connected(peer)
+            self._abstentions.on_connected(peer)
             for service in self._features:
                 service.on_connected(peer)
         present = tuple(sorted(self._node.control.connected()))

@@ -30,6 +30,10 @@ class FeatureService:
     def on_block(self, block: BlockCommitted) -> None:
         """Take note of a committed block."""
 
+    def new_warnings(self) -> list[str]:
+        """Return what the trainer's script has not been warned of yet."""
+        return []
+
     def on_training(self) -> None:
         """Take note that the trainer is about to get a round."""
 

@@ -37,6 +37,7 @@ from torchbft.primitives.errors import (
 )
 from torchbft.primitives.filemap import FileMap, anonymous_file, descriptor_of, map_file
 from torchbft.primitives.site_metrics import MetricValues, SiteReport
+from torchbft.protocols.abstentions import AbstentionCause
 from torchbft.protocols.fingerprints import STEP_BYTES, SUBJECTS, Subject
 
 MAX_HEADER_BYTES = 64 * 1024
@@ -94,6 +95,12 @@ class TrainerSetup(wire.Wire, frozen=True, tag="setup"):
     """Trainer to node, before its first step: what an audited plain loop must share with others."""
 
     prints: SetupPrints
+
+
+class JudgeStatus(wire.Wire, frozen=True, tag="judging"):
+    """Trainer to node, and on to the other nodes: why it judges no updates, or None if it does."""
+
+    cause: AbstentionCause | None
 
 
 class TrainerWarning(wire.Wire, frozen=True, tag="notice"):
@@ -215,6 +222,7 @@ IpcMessage = (
     | VoteStop
     | DataDigest
     | TrainerSetup
+    | JudgeStatus
     | Evaluation
     | NamedMetrics
     | Leave

@@ -7,6 +7,7 @@ from dataclasses import replace
 from functools import partial
 
 from torchbft.node import ipc
+from torchbft.node.abstentions import Abstentions
 from torchbft.node.context import NodeContext
 from torchbft.node.fingerprints import Fingerprints
 from torchbft.node.lifecycle import NodeLifecycle
@@ -38,11 +39,13 @@ class TrainerSession:
         model: ModelService,
         lifecycle: NodeLifecycle,
         fingerprints: Fingerprints,
+        abstentions: Abstentions,
         lock: DirectoryLock,
         secret: bytes,
     ) -> None:
         self._node, self._model, self._lifecycle = node, model, lifecycle
         self._fingerprints, self._lock, self._secret = fingerprints, lock, secret
+        self._abstentions = abstentions
         self._port = lifecycle.trainer
 
     def listen(self) -> None:
@@ -100,6 +103,8 @@ class TrainerSession:
                 self._fingerprints.announce("data", message.digest)
             case ipc.TrainerSetup():
                 self._fingerprints.announce_setup(message.prints)
+            case ipc.JudgeStatus():
+                self._abstentions.announce(message)
             case ipc.Evaluation():
                 node.emit(message)
             case ipc.NamedMetrics() if message.is_public and node.run.shares_metrics:

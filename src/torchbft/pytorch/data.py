@@ -33,6 +33,31 @@ def is_map_style(source: object) -> bool:
     return hasattr(source, "__len__") and getter not in (None, Dataset.__getitem__)
 
 
+def check_indexable(train_set: MapStyle, peer: str) -> None:
+    """Raise what ``Feed`` raises for a member's dataset."""
+    if not is_map_style(train_set):
+        raise MisuseError(
+            f"{type(train_set).__name__} is not map-style: it needs __len__ and __getitem__",
+            where="train_set",
+            hint=(
+                "pass loader.dataset: the run chooses the indices, so the loader's sampler"
+                " cannot apply"
+                if isinstance(train_set, DataLoader)
+                else "pass a map-style dataset (for Hugging Face datasets, streaming=False)"
+            )
+            + ". Your own sampler or stream needs private data (torchbft init --private):"
+            " pass it to swarm.batches, or loop over it and call swarm.step()",
+            code="dataset-not-map-style",
+        )
+    if len(train_set) == 0:
+        raise ConfigError(
+            f"no data: the train set{f' of {peer}' if peer else ''} has 0 samples",
+            where="train_set",
+            hint="check the path or the shard",
+            code="empty-dataset",
+        )
+
+
 class Feed:
     """Reads batches of a map-style dataset by index.
 
@@ -55,29 +80,14 @@ class Feed:
         *,
         peer: str = "",
     ) -> None:
-        if not is_map_style(train_set):
-            raise MisuseError(
-                f"{type(train_set).__name__} is not map-style: it needs __len__ and __getitem__",
-                where="train_set",
-                hint=(
-                    "pass loader.dataset: the run chooses the indices, so the loader's sampler"
-                    " cannot apply"
-                    if isinstance(train_set, DataLoader)
-                    else "pass a map-style dataset (for Hugging Face datasets, streaming=False)"
-                )
-                + ". Your own sampler or stream needs private data (torchbft init --private):"
-                " pass it to swarm.batches, or loop over it and call swarm.step()",
-                code="dataset-not-map-style",
-            )
-        if len(train_set) == 0:
-            raise ConfigError(
-                f"no data: the train set{f' of {peer}' if peer else ''} has 0 samples",
-                where="train_set",
-                hint="check the path or the shard",
-                code="empty-dataset",
-            )
+        check_indexable(train_set, peer)
         self._set, self.samples = _flatten_subset(train_set), len(train_set)
         self.batch_size, self._collate = batch_size, collate
+
+    @property
+    def parts(self) -> tuple[object, ...]:
+        """The user's objects that reading a batch calls."""
+        return self._set, self._collate
 
     def batches(self, positions: Sequence[int], workers: int = 0) -> Iterator[Batch]:
         """Return the samples at ``positions`` in batches. The last batch may be smaller.

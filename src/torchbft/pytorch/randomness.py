@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 import random
-from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from collections.abc import Callable, Collection, Iterable, Iterator
+from contextlib import ExitStack, contextmanager
 from functools import partial
 from types import ModuleType
 from typing import Any
@@ -18,6 +18,8 @@ from torchbft.pytorch.devices import compute_devices
 
 _MT_WORDS, _MT_OFFSET = 624, 24
 """Size and byte offset of the Mersenne Twister's words in ``torch.get_rng_state()``."""
+
+OwnGenerator = random.Random | np.random.RandomState | np.random.Generator | torch.Generator
 
 GeneratorStates = dict[str, Callable[[], Any]]
 """For each generator, a function that restores its saved state."""
@@ -96,6 +98,34 @@ def seed_torch(seed: int) -> None:
     torch.default_generator.manual_seed(seed)
     for backend in _active_backends().values():
         getattr(backend, "manual_seed_all", backend.manual_seed)(seed)
+
+
+def reseed(generators: Iterable[OwnGenerator], seed: int) -> None:
+    """Give each of a script's own generators another seed, derived from one."""
+    seeds = np.random.default_rng(seed)
+    for each in generators:
+        if isinstance(each, random.Random | np.random.RandomState):
+            each.seed(int(seeds.integers(2**32)))
+        elif isinstance(each, torch.Generator):
+            each.manual_seed(int(seeds.integers(2**63)))
+        else:
+            each.bit_generator.state = type(each.bit_generator)(seeds.integers(2**63)).state
+
+
+@contextmanager
+def seeding(seed: int, generators: Collection[OwnGenerator]) -> Iterator[None]:
+    """Seed the global generators, and for the duration of the block a script's own."""
+    with ExitStack() as stack:
+        for each in generators:
+            if isinstance(each, random.Random):
+                stack.callback(each.setstate, each.getstate())
+            elif isinstance(each, np.random.Generator):
+                stack.callback(setattr, each.bit_generator, "state", each.bit_generator.state)
+            else:
+                stack.callback(each.set_state, each.get_state())  # type: ignore[arg-type]
+        reseed(generators, seed)
+        seed_all(seed)
+        yield
 
 
 def seed_all(seed: int) -> None:

@@ -46,7 +46,9 @@ from torchbft.pytorch.features.extension import (
     TrainerExtensions,
 )
 from torchbft.pytorch.features.loop_step import LoopStep, TrainStep
+from torchbft.pytorch.features.observed_loop import DataChoice, ObservedLoop
 from torchbft.pytorch.joining.offer import check_run, offer_model
+from torchbft.pytorch.judging import is_judging
 from torchbft.pytorch.links import connect
 from torchbft.pytorch.links.base import NodeLink, RunOver, TrainerHook
 from torchbft.pytorch.links.client import NodeClient
@@ -122,6 +124,7 @@ class Swarm:
         peer: The member's name.
         private: Whether the member trains on its own data.
         replays: Where an integration describes its framework's step.
+        observed: Where it describes the framework's data, for judging.
         report_evaluation: Takes the loss and accuracy that a framework found for the agreed model.
         report_measurement: Takes all metrics that a framework found for it.
         holding_link: A context in which the link outlasts the run, for a last evaluation.
@@ -263,23 +266,35 @@ class Swarm:
             self._opener.cycle = self._cycle
             on_failure.pop_all()
 
-        self._data = self._create_data(member_data, share)
-        weights = self._cycle.awaits_weights, self._work.note_overwritten
-        self._extensions.on_join(JoinedMember(node, peer, share, warn, script.is_private, *weights))
+        self.observed = ObservedLoop(run, model, share[1], keep or {})
+        self._attach_extensions(member_data, share)
         self.replays = self._extensions
         self.report_evaluation = self._cycle.report_evaluation
         self.report_measurement = self._cycle.report_measurement
         self.holding_link = self._cycle.holding_link
         atexit.register(self.leave)
 
-    def _create_data(
-        self, default: Callable[..., MemberData], share: tuple[int, int]
-    ) -> MemberData:
-        create = self._extensions.data_factory() or default
-        data = create(self.run, self._cycle, self._notices, peer=self.peer, share=share)
-        data.read_seed = self._extensions.read_seed if self._extensions.is_audited else None
-        data.ranks = self.ranks
-        return data
+    def _attach_extensions(
+        self, member_data: Callable[..., MemberData], share: tuple[int, int]
+    ) -> None:
+        cycle = self._cycle
+        create = self._extensions.data_factory() or member_data
+        self._data = create(self.run, cycle, self._notices, peer=self.peer, share=share)
+        self._data.read_seed = self._extensions.read_seed if self._extensions.is_audited else None
+        self._data.ranks = self.ranks
+        member = JoinedMember(
+            cycle.node,
+            self.peer,
+            share,
+            self._notices.once,
+            cycle.script.is_private,
+            cycle.awaits_weights,
+            self._work.note_overwritten,
+            self.observed,
+            self.folder,
+            lambda: cycle.round,
+        )
+        self._extensions.on_join(member)
 
     def _connect(
         self,
@@ -383,6 +398,7 @@ class Swarm:
         with self._leaving_on_error():
             self.see_script()
             read = self._data.reader(train_set, batch_size, options)
+            self.observed.note_source(train_set, options)
         guard = PrefetchGuard(self.run.training.accumulate, self._thread, self._notices.once)
         rounds = self._rounds(read, guard, LoopSource(train_set, collate_fn))
         return GuardedBatches(rounds, guard, self._cycle.suspend)
@@ -490,6 +506,7 @@ class Swarm:
         self._set_loop_style("step")
         with self._leaving_on_error():
             feed = self._data.feed(dataset)
+        self.observed.note_dataset(DataChoice(dataset))
         self._sampler = RoundBatchSampler(
             self._cycle,
             feed.batch_size,
@@ -577,31 +594,41 @@ class Swarm:
     def score_with(
         self,
         loss_fn: LossFunction,
-        dataset: MapStyle,
+        dataset: MapStyle | None = None,
         *,
         collate_fn: Callable[[list[Any]], Batch] | None = None,
+        batch_size: int | None = None,
         public: bool = False,
     ) -> None:
         """Judge the members' updates, for screening, credit or stake. Call it before the loop.
 
-        Between rounds, the model is evaluated on a few random batches of ``dataset`` with other
-        weights. In other runs this does nothing. In a job of several ranks, call it on all.
+        Between rounds, the model is evaluated on a few random batches with other weights, and then
+        put back. A self-test after the first batch warns if that cannot work. In other runs this
+        does nothing. In a job of several ranks, call it on all. See ``docs/guides/judging.md``.
 
         Args:
-            loss_fn: Takes the model and a batch, moves the batch to the model's device, and returns
-                the mean loss. It must work without gradients. Screening is cheaper if it also
-                works with them.
-            dataset: A map-style dataset: the train set, or data that this member holds out.
-            collate_fn: As for a DataLoader.
-            public: The dataset needs no protection. Scores have no noise, so a member that trains
+            loss_fn: Takes the model and a batch, and returns the mean loss.
+            dataset: A map-style dataset, such as data that this member holds out. By default, what
+                ``batches`` or ``batch_sampler`` gets.
+            collate_fn: As for a DataLoader. By default, that of ``batches``.
+            batch_size: The samples in each of this process's batches. By default, training's.
+            public: ``dataset`` needs no protection. Scores have no noise, so a member that trains
                 with differential privacy judges only if this is set.
 
         Raises:
-            MisuseError: ``loss_fn`` is not callable, or the dataset is not map-style.
+            MisuseError: ``loss_fn`` is not callable, the dataset is not map-style, ``batch_size``
+                is invalid, or ``public`` comes without a dataset.
             ConfigError: The dataset is empty.
         """
         with self._leaving_on_error():
-            how = LossMeasure(loss_fn, dataset, collate_fn)
+            how = LossMeasure(loss_fn, dataset, collate_fn, batch_size)
+            if public and dataset is None:
+                raise MisuseError(
+                    "public=True needs a dataset, or it would expose the training data",
+                    where="swarm.score_with",
+                    hint="pass data that needs no protection",
+                    code="public-without-dataset",
+                )
             if public or not self._cycle.script.is_private:
                 self._extensions.use_loss(self.model, how, self.state.initial_values)
 
@@ -643,7 +670,7 @@ class Swarm:
             loss = loss.item()
         if isinstance(loss, Tensor):
             loss = loss.detach().clone()  # a CUDA graph reuses the memory of its outputs
-        if not self.is_replaying:
+        if not (self.is_replaying or is_judging()):
             self._cycle.losses.append(loss)
 
     def stop(self) -> None:
@@ -744,6 +771,7 @@ class Swarm:
                 self._extensions.start(source)
             while self._open():
                 for batch in read():
+                    self.observed.note_batch(batch, cycle.ledger_round)
                     hooks.observer = guard
                     cycle.script.before_batch(cycle.state.inner_step)
                     self._extensions.before_batch(self.batch_index, batch)

@@ -171,12 +171,11 @@ def train_with(
         swarm.on_round(measure)
         swarm.on_finish(measure)
         data = task.train_set if train_set is None else train_set
-        how = LossMeasure(task_loss(task), data) if is_map_style(data) else None
+        how = LossMeasure(task_loss(task), data if is_map_style(data) else None)
         for extension in extensions:
             step = extension.wrap_step(step)
             how = extension.loss_measure() or how
-        if how is not None:
-            swarm.score_with(how.loss, how.dataset)
+        swarm.score_with(how.loss, how.dataset)
         for batch in swarm.batches(data):
             loss = step(
                 batch, round=swarm.ledger_round, index=swarm.batch_index, base=swarm.inner_step

@@ -42,6 +42,7 @@ from torchbft.primitives.telemetry import (
     TraceRecord,
     VoteCount,
 )
+from torchbft.protocols.abstentions import AbstentionCause
 from torchbft.protocols.round.features.credit.rows import AccountsSummary
 from torchbft.protocols.round.features.screening.counts import ScreeningSummary
 from torchbft.storage.metrics_file import MetricsReader
@@ -92,6 +93,7 @@ class PeerStatus(msgspec.Struct, frozen=True):
     audits: AuditSummary | None = None
     accounts: AccountsSummary | None = None
     screening: ScreeningSummary | None = None
+    abstaining: dict[str, AbstentionCause] = {}
     standings: dict[str, MemberStanding] = {}
     threshold: Threshold | None = None
     validators: tuple[str, ...] = ()

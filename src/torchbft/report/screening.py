@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
+from torchbft.protocols.abstentions import AbstentionCause
 from torchbft.protocols.round.features.screening.counts import ScreeningSummary
 from torchbft.report.run_view import RunView
 
@@ -20,3 +21,9 @@ def screening_view(view: RunView, verdict: Verdict | None = None) -> ScreeningSu
     found = [status.screening for status in statuses if status.screening]
     found.sort(key=lambda summary: (summary.screened + summary.unscreened, summary.screened))
     return found[len(found) // 2] if found else None
+
+
+def abstentions(view: RunView) -> dict[str, AbstentionCause]:
+    """Return why members judge no updates, by their own reports to the local nodes."""
+    statuses = (peer.status for peer in view.peers.values() if peer.status)
+    return dict(sorted(entry for status in statuses for entry in status.abstaining.items()))

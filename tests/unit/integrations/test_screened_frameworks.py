@@ -6,7 +6,7 @@ import torchmetrics
 from msgspec.structs import replace
 
 import framework_members as members
-from judging_node import JudgingNode
+from judging_node import JudgingNode, MovingAverage, exactly
 from torchbft.primitives.screening import Screening
 from torchbft.pytorch.solo import SoloNode
 
@@ -17,8 +17,10 @@ class Counting(members.Module):
     def __init__(self, member):
         super().__init__(member)
         self.outputs, self.mean = [], torchmetrics.MeanMetric()
+        self.average = MovingAverage(self)
 
     def training_step(self, batch, index):
+        self.average.update(self)
         loss = self.model(**batch).loss
         self.log("loss", loss, on_epoch=True)
         self.outputs.append(float(loss.detach()))
@@ -37,12 +39,13 @@ def train(framework, run, link, prepare=lambda callback: None, **settings):
         trainer = members.hf_trainer(member, logging_steps=1)
         prepare(member.callback)
         trainer.train()
-        logs = trainer.state.log_history[:-1]
+        logs = trainer.state.log_history[:-1], exactly(trainer.optimizer)
     else:
         trainer = members.lightning_trainer(member)
         prepare(member.callback)
         trainer.fit(module := Counting(member))
         logs = module.outputs, module.mean.compute(), trainer.callback_metrics, trainer.global_step
+        logs += exactly(module.average, *trainer.optimizers)
     return member.callback.swarm.state.root(), logs
 
 
@@ -56,11 +59,98 @@ def test_a_callback_finds_a_harmful_update_and_leaves_no_trace(framework, privat
 
 
 @pytest.mark.parametrize("framework", FRAMEWORKS)
-def test_a_member_that_trains_from_a_stream_abstains_and_is_told(framework, tmp_path, caplog):
+def test_a_member_that_trains_from_a_stream_judges_on_its_batches(framework, tmp_path):
     run = screened_run(private=True)
-    train(framework, run, node := JudgingNode(run), data=members.Stream())
-    assert node.scores == [()] * members.ROUNDS
-    assert "score_with" in caplog.text
+    found = train(framework, run, node := JudgingNode(run), data=members.Stream())
+    assert node.accuses_the_reversed_update()
+    assert found == train(framework, run, SoloNode(run), data=members.Stream())
+
+
+@pytest.mark.parametrize("framework", FRAMEWORKS)
+@pytest.mark.parametrize("private", [False, True])
+def test_a_judges_batches_are_no_larger_than_the_frameworks(framework, private, tmp_path):
+    sizes = set()
+    model = members.tiny_gpt2()
+    model.lm_head.register_forward_pre_hook(lambda _, inputs: sizes.add(len(inputs[0])))
+    run = screened_run(private=private)
+    train(framework, run, node := JudgingNode(run), model=model, batch_size=2, accumulate=2)
+    assert all(node.scores)
+    assert sizes == {2}
+
+
+def trl_trainer(kind, link, run, rewards=None):
+    import datasets
+    import tokenizers
+    import transformers
+    import trl
+
+    words = tokenizers.Tokenizer(tokenizers.models.WordLevel({str(x): x for x in range(50)}, "1"))
+    words.pre_tokenizer = tokenizers.pre_tokenizers.Whitespace()
+    tokenizer = transformers.PreTrainedTokenizerFast(
+        tokenizer_object=words, eos_token="0", pad_token="0"
+    )
+    numbers = range(2, 22)
+    rows, settings, parts = {
+        "SFT": ([{"text": f"{x} 30 31 "} for x in numbers], {}, {}),
+        "DPO": (
+            [{"prompt": f"{x} ", "chosen": "31 ", "rejected": "32 "} for x in numbers],
+            {},
+            {"ref_model": members.tiny_gpt2()},
+        ),
+        "GRPO": (
+            [{"prompt": f"{x} "} for x in numbers],
+            {"num_generations": 2, "max_completion_length": 2},
+            {"reward_funcs": rewards},
+        ),
+    }[kind]
+    arguments = getattr(trl, f"{kind}Config")(
+        "out",
+        per_device_train_batch_size=members.BATCH,
+        learning_rate=1e-2,
+        logging_steps=3,
+        save_strategy="no",
+        use_cpu=True,
+        bf16=False,
+        disable_tqdm=True,
+        **settings,
+    )
+    return getattr(trl, f"{kind}Trainer")(
+        members.tiny_gpt2(),
+        args=arguments,
+        train_dataset=datasets.Dataset.from_list(rows),
+        processing_class=tokenizer,
+        callbacks=[members.huggingface.SwarmCallback(run, link=link)],
+        **parts,
+    )
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("kind", ["SFT", "DPO"])
+def test_judging_leaves_no_trace_in_trl(kind, tmp_path):
+    def result(link):
+        trainer = trl_trainer(kind, link, run)
+        trainer.train()
+        states = exactly(trainer.model, trainer.optimizer)
+        return states, trainer.state.log_history[:-1]
+
+    run = screened_run(private=True)
+    assert result(node := JudgingNode(run)) == result(SoloNode(run))
+    assert node.accuses_the_reversed_update()
+
+
+@pytest.mark.slow
+def test_a_trainer_that_generates_abstains_and_calls_no_reward_to_judge(tmp_path, caplog):
+    calls = []
+
+    def rewards(completions, **_):
+        calls.append(completions)
+        return [float(len(text)) for text in completions]
+
+    run = screened_run(private=True)
+    trl_trainer("GRPO", node := JudgingNode(run), run, rewards).train()
+    assert len(calls) == members.ROUNDS * members.STEPS
+    assert not any(node.scores)
+    assert "GRPOTrainer" in caplog.text
 
 
 @pytest.mark.parametrize("framework", FRAMEWORKS)

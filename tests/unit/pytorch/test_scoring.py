@@ -15,8 +15,8 @@ from torchbft.primitives.errors import MisuseError
 from torchbft.protocols.round.features.credit.scores import MAX_SCORE
 from torchbft.protocols.round.ledger.assignment import Slice, sample_indices
 from torchbft.pytorch.data import Feed
+from torchbft.pytorch.features.scoring.batches import draw_positions
 from torchbft.pytorch.features.scoring.novelty import SKETCH_VALUES, novel_parts
-from torchbft.pytorch.features.scoring.probe import draw_positions
 from torchbft.pytorch.features.scoring.scorer import UpdateScorer
 from torchbft.pytorch.joining.start_state import initial_state
 from torchbft.pytorch.solo import SoloNode, local_run

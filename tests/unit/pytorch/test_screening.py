@@ -159,7 +159,7 @@ def test_a_shift_in_front_of_a_batchnorm_is_found_only_with_running_statistics(u
     rows[1] += 0.1
     constant = TensorDataset(torch.ones(64, 64), torch.zeros(64, 64))
     found = Round(rows, lambda *both: 1 + loss(*both), data=constant, model=model)
-    found.judge.uses_running_statistics = uses_statistics
+    found.judge._call.uses_running_statistics = uses_statistics
     assert found.dropped() == [1] * uses_statistics
     assert model[1].training
     assert model[1].num_batches_tracked == 0
@@ -262,11 +262,26 @@ USELESS_LOSSES = {
 
 
 @pytest.mark.parametrize("kind", USELESS_LOSSES)
-def test_a_judge_that_cannot_evaluate_its_loss_abstains_and_warns_once(kind, caplog):
+def test_a_judge_that_cannot_evaluate_its_loss_abstains(kind):
     found = Round(towards(1, 1, 1, 1), USELESS_LOSSES[kind])
     a_trial = replace(CHECK, attempt=Attempt(1, (), (("000",),)))
     assert [found.ask(), found.ask(a_trial)] == [None, None]
-    assert caplog.text.count("could not judge") == 1
+    assert found.judge.inability.cause == ("raises" if kind == "needs_gradients" else "no-signal")
+
+
+def nan_without_labels(model, batch):
+    return loss(model, batch) * (math.nan if batch[0][0, 0] > 0 else 1)
+
+
+def raises_without_labels(model, batch):
+    return loss(model, batch) * int(nan_without_labels(model, batch).detach() * 0 + 1)
+
+
+@pytest.mark.parametrize("partial_loss", [nan_without_labels, raises_without_labels])
+@pytest.mark.parametrize("seed", range(4))
+def test_batches_without_a_loss_at_the_old_weights_are_skipped(partial_loss, seed):
+    assert Round(towards(1, 1, -1, 1), partial_loss, seed=seed).dropped() == [2]
+    assert Round(towards(1, 1, 1, 1), partial_loss, seed=seed).dropped() == []
 
 
 def alarms(rounds, lead=0.0, rise=lambda number: -1.0):

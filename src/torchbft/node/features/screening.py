@@ -20,6 +20,8 @@ from torchbft.protocols.round.features.screening.interface import (
     ScreenUpdates,
 )
 from torchbft.protocols.round.features.screening.ledger import is_reviewing, open_place
+from torchbft.protocols.round.features.screening.records import ModelReviewed
+from torchbft.protocols.round.features.screening.summary import notice
 from torchbft.tensors.advance import LedgerFields
 
 SCREEN_JOB = "screen"
@@ -61,6 +63,7 @@ class ScreeningService(FeatureService):
         super().__init__(node)
         self._job: tuple[int, int] | None = None
         """The round and the attempt of the job that is queued or running."""
+        self._warnings: list[str] = []
 
     def handlers(self) -> Mapping[type, Callable[[Any], None]]:
         """See ``FeatureService``."""
@@ -105,9 +108,17 @@ class ScreeningService(FeatureService):
         node.jobs.submit(SCREEN_JOB, job, request.encode(), done, reads=(base, candidate))
 
     def on_block(self, block: BlockCommitted) -> None:
-        """Drop a job whose attempt has ended without it."""
+        """Drop a job whose attempt has ended without it, and note a failed review."""
+        reviews = (event for event in block.events if isinstance(event, ModelReviewed))
+        self._warnings += filter(None, map(notice, reviews))
         if self._job != open_place(self._node.state):
             self._cancel()
+
+    def new_warnings(self) -> list[str]:
+        """See ``FeatureService``."""
+        warnings = self._warnings
+        self._warnings = []
+        return warnings
 
     def _cancel(self) -> None:
         if self._job is not None:

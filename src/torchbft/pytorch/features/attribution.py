@@ -57,14 +57,14 @@ def blaming_sender(what: str, *, code: str, is_foreign: bool = True) -> Iterator
     except DecodeError:
         raise
     except Exception as error:
-        if _has_tripped_assertion():
+        if has_tripped_assertion():
             _log.error("another member's data has disabled the GPU; start this process again")
         elif is_local(error):
             raise
         raise DecodeError(f"{what}: {error!r:.200}", code=code) from None
 
 
-def _has_tripped_assertion() -> bool:
+def has_tripped_assertion() -> bool:
     """Ask the device, since the first call to fail may be cuBLAS's or cuDNN's, with their codes."""
     try:
         raise_device_errors()

@@ -14,6 +14,7 @@ from torchbft.primitives.errors import MisuseError
 from torchbft.primitives.runspec import RunSpec
 from torchbft.pytorch.data import Batch, MapStyle
 from torchbft.pytorch.features.loop_step import LoopStep, ReplayPosition
+from torchbft.pytorch.features.observed_loop import ObservedLoop
 from torchbft.pytorch.links.base import RunOver, TrainerHook
 from torchbft.pytorch.links.client import NodeClient
 from torchbft.pytorch.loading.member_data import MemberData
@@ -55,6 +56,9 @@ class JoinedMember:
         awaits_weights: Returns whether the trainer will load new weights before it next uses its
             model. A side job then need not put the old ones back.
         on_overwritten: Such a job calls it instead. See ``ModelSync.note_overwritten``.
+        loop: How it trains.
+        folder: Its directory, on rank 0.
+        current_round: Returns the round in progress.
     """
 
     node: NodeClient
@@ -64,6 +68,9 @@ class JoinedMember:
     is_private: bool = False
     awaits_weights: Callable[[], bool] = lambda: False
     on_overwritten: Callable[[Collection[str], AgreedState | None], None] = lambda *_: None
+    loop: ObservedLoop | None = None
+    folder: Path | None = None
+    current_round: Callable[[], int] = int
 
 
 class LoopSource(NamedTuple):
@@ -78,8 +85,9 @@ class LossMeasure:
     """How to measure a model on this member's data. See ``Swarm.score_with``."""
 
     loss: LossFunction
-    dataset: MapStyle
+    dataset: MapStyle | None = None
     collate: Callable[[list[Any]], Batch] | None = None
+    batch_size: int | None = None
 
     def __post_init__(self) -> None:
         if not callable(self.loss) or isinstance(self.loss, nn.Module):
@@ -89,6 +97,14 @@ class LossMeasure:
                 where="swarm.score_with",
                 hint="pass, for example, lambda model, batch: criterion(model(batch[0]), batch[1])",
                 code="bad-loss-function",
+            )
+        size = self.batch_size
+        if size is not None and not (isinstance(size, int) and size >= 1):
+            raise MisuseError(
+                f"batch_size must be an integer of at least 1, got {size!r}",
+                where="swarm.score_with",
+                hint="omit it to judge in batches of training's size",
+                code="bad-judging-batch-size",
             )
 
 

@@ -37,6 +37,8 @@ class LoopStep:
         function: The script's step function, if it has one.
         quiet: Returns a context in which a framework records and logs nothing.
         loss: Returns a batch's training loss without a step, if the framework can.
+        why_no_loss: Why it cannot.
+        owners: The framework's objects whose state that function may change.
     """
 
     take: Callable[[Sequence[Batch], Callable[[int], None]], None]
@@ -46,6 +48,8 @@ class LoopStep:
     function: TrainStep | None = None
     quiet: Callable[[], AbstractContextManager[object]] = nullcontext
     loss: Callable[[Batch], Any] | None = None
+    why_no_loss: str = ""
+    owners: Sequence[object] = ()
 
     @staticmethod
     def of(

@@ -11,6 +11,7 @@ from collections.abc import Callable, Mapping
 from typing import NamedTuple
 
 from torchbft.primitives.site_metrics import RoundMetrics
+from torchbft.protocols.abstentions import AbstentionCause
 from torchbft.pytorch.links.base import (
     ControlLink,
     NodeLink,
@@ -58,6 +59,7 @@ class NodeClient:
         self._report_metrics = getattr(link, "report_metrics", None)
         self._known_metrics = getattr(link, "known_metrics", None)
         self._announce_setup = getattr(link, "announce_setup", None)
+        self._announce_judging = getattr(link, "announce_judging", None)
         self._await_reply = getattr(link, "await_reply", None)
         if isinstance(link, JobLink):
             self.jobs: JobRunner = link.jobs
@@ -158,6 +160,11 @@ class NodeClient:
         """See ``ProcessLink.announce_setup``."""
         if self._announce_setup is not None:
             self._announce_setup(fingerprints)
+
+    def announce_judging(self, cause: AbstentionCause | None) -> None:
+        """See ``ProcessLink.announce_judging``."""
+        if self._announce_judging is not None:
+            self._announce_judging(cause)
 
     def share_state(self, state: AgreedState | None) -> AgreedState:
         """Return each rank's form of any state that rank 0 passes. The other ranks pass None."""

@@ -21,6 +21,7 @@ from torchbft.primitives.errors import (
 )
 from torchbft.primitives.ids import PeerId
 from torchbft.primitives.printable import printable_record
+from torchbft.protocols.abstentions import AbstentionCause
 from torchbft.pytorch.links.base import RoundOutcome, RoundPlan, RoundStart, RunOver
 from torchbft.pytorch.links.jobs import JobRunner
 from torchbft.pytorch.sharding.state_shard import StateShard, encode_header
@@ -160,6 +161,10 @@ class ProcessLink:
         update raises ``ConfigError``. See ``protocols.fingerprints``.
         """
         self._send(ipc.TrainerSetup(cast(ipc.SetupPrints, tuple(fingerprints.items()))))
+
+    def announce_judging(self, cause: AbstentionCause | None) -> None:
+        """Let the other members know why this one judges no updates, or that it does again."""
+        self._send(ipc.JudgeStatus(cause))
 
     def poll(self, timeout: float = 0.0) -> RunOver | None:
         """See ``ControlLink.poll``."""

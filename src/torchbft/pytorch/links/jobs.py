@@ -88,6 +88,7 @@ class JobRunner:
         self.is_paused = False
         self.forward: Callable[[str, bytes, int], None] | None = None
         self._handlers: dict[str, _JobKind] = {}
+        self._preparations: list[Callable[[], None]] = []
         self._jobs: deque[_RunningJob] = deque()
         self._credit, self._paused_at = 0.0, time.monotonic()
 
@@ -117,6 +118,10 @@ class JobRunner:
             expires: Such a job ends with an empty result when the next round opens.
         """
         self._handlers[kind] = _JobKind(handler, around, is_urgent, expires)
+
+    def after_next_batch(self, prepare: Callable[[], None]) -> None:
+        """Have the next ``run_share`` call a function, within ``isolated``."""
+        self._preparations.append(prepare)
 
     def add(self, kind: str, request: bytes, age: int) -> None:
         """Accept a job that the node queued ``age`` rounds ago."""
@@ -161,6 +166,9 @@ class JobRunner:
         if self.is_paused:
             return
         trained = time.monotonic() - self._paused_at
+        while self._preparations:
+            with isolated():
+                self._preparations.pop(0)()
         self._finish_expiring(has_outcome)
         if any(job.age >= OVERDUE_ROUNDS for job in self._jobs):
             until = time.monotonic() + self._credit + TRAINING_SHARE * trained

@@ -15,6 +15,7 @@ from torch.utils.data._utils.worker import _generate_state
 
 from torchbft.pytorch.data import Batch
 from torchbft.pytorch.loading.seeded import SeededDataset, seeded_indices
+from torchbft.pytorch.randomness import OwnGenerator, reseed
 
 MAX_DEPTH = 8
 MAX_ITEMS = 64
@@ -103,14 +104,7 @@ def seed_own_generators(worker: int) -> None:
     """In a worker, reseed the dataset's own generators, of which every worker has a copy."""
     info = get_worker_info()
     assert info is not None, "this is a worker"
-    seeds = np.random.default_rng(info.seed)
-    for part in _parts(info.dataset):
-        if isinstance(part, random.Random | np.random.RandomState):
-            part.seed(int(seeds.integers(2**32)))
-        elif isinstance(part, torch.Generator):
-            part.manual_seed(int(seeds.integers(2**63)))
-        elif isinstance(part, np.random.Generator):
-            part.bit_generator.state = type(part.bit_generator)(seeds.integers(2**63)).state
+    reseed((part for part in _parts(info.dataset) if isinstance(part, OwnGenerator)), info.seed)
 
 
 def _setting(part: object) -> object:

@@ -52,6 +52,8 @@ class ActivityHooks:
         self, model: nn.Module, optimizers: Sequence[Optimizer], observer: TrainingObserver
     ) -> None:
         self.observer = observer
+        self.latest_module: nn.Module | None = None
+        """The outermost module of the latest forward pass."""
         self._outermost: nn.Module | None = None
         self._saw_forward = False
         self._saw_backward = False
@@ -110,6 +112,7 @@ class ActivityHooks:
         self._saw_forward = True
         self.observer.before_forward(inputs)
         self._outermost = module
+        self.latest_module = module
 
     def _exit(self, module: nn.Module, *_: object) -> None:
         if module is self._outermost:

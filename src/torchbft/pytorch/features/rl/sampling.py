@@ -24,7 +24,7 @@ from torch import Tensor, nn
 
 from torchbft.primitives.errors import ConfigError
 from torchbft.pytorch.features.attribution import is_local
-from torchbft.pytorch.features.rl.checked_indices import checking_indices
+from torchbft.pytorch.features.checked_indices import checking_indices
 from torchbft.pytorch.features.rl.model_settings import logits_processors
 from torchbft.tensors.exact import Array
 from torchbft.tensors.gumbel import NoisyLogits

@@ -2,24 +2,35 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
-from contextlib import AbstractContextManager, nullcontext
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import contextmanager, nullcontext
 from functools import partial
 from typing import ClassVar
 
 from torch import Tensor, nn
 
 from torchbft.node.features.credit import SCORE_JOB
-from torchbft.pytorch.data import Feed
-from torchbft.pytorch.features.extension import JoinedMember, LossMeasure, TrainerExtension
+from torchbft.primitives.errors import StorageError
+from torchbft.primitives.printable import printable
+from torchbft.protocols.abstentions import AbstentionCause
+from torchbft.pytorch.data import check_indexable
+from torchbft.pytorch.features.extension import (
+    JoinedMember,
+    LoopSource,
+    LossMeasure,
+    TrainerExtension,
+)
+from torchbft.pytorch.features.observed_loop import DataChoice
 from torchbft.pytorch.features.scoring.probe import LossProbe
 from torchbft.pytorch.features.scoring.scorer import UpdateScorer
+from torchbft.pytorch.features.scoring.self_test import Inability
 from torchbft.pytorch.links.jobs import JobSteps, run_to_end
 from torchbft.pytorch.sharding.job_checks import is_sharded
+from torchbft.pytorch.sharding.ranks import Ranks
 
 
 class MeasuringExtension(TrainerExtension):
-    """Answers jobs that measure losses: by declining them, until ``use_loss`` has been called.
+    """Answers jobs that measure losses: by declining them, until a loss passes the self-test.
 
     Attributes:
         job_kind: The kind of those jobs.
@@ -35,14 +46,21 @@ class MeasuringExtension(TrainerExtension):
     consequence: ClassVar[str]
     holds_up_round: ClassVar[bool] = False
 
-    _together: LossProbe | None = None
-    """The probe of all ranks."""
-    _alone: LossProbe | None = None
-    """That of rank 0 alone, unless the model is sharded."""
+    _create: Callable[..., LossProbe] | None = None
+    _is_sharded = False
+    _probe: LossProbe | None = None
+    """It has passed the self-test."""
+    _is_alone = False
+    """Only rank 0 has a loss, and measures without the others."""
+    _cause: AbstentionCause | None = None
 
     def on_join(self, member: JoinedMember) -> None:
         """Register the job, on every rank."""
+        assert member.loop is not None, "a session observes its loop"
         self._member = member
+        self._loop = member.loop
+        if self._expects_jobs():  # by then, training has shown how it calls the model
+            member.node.jobs.after_next_batch(self._prepare)
         # With overlap the trainer may never wait, and scores are due within two rounds.
         is_urgent = self.holds_up_round or self._run.training.is_overlapped
         member.node.jobs.register(
@@ -53,47 +71,105 @@ class MeasuringExtension(TrainerExtension):
             expires=self.holds_up_round,
         )
 
-    def _lending(self) -> AbstractContextManager[object]:
-        return self._together.lending() if self._together else nullcontext()
+    def _expects_jobs(self) -> bool:
+        return True
+
+    @contextmanager
+    def _lending(self) -> Iterator[None]:
+        self._prepare()
+        with self._probe.lending() if self._probe else nullcontext():
+            yield
 
     def use_loss(
         self, model: nn.Module, how: LossMeasure, initial_values: Mapping[str, Tensor]
     ) -> None:
         """Score from now on. Not collective, because a DDP script may call it on rank 0 only."""
-        member = self._member
-        ranks = member.node.ranks
-        batch_size = self._run.training.batch_size // member.share[1]
-        feed = Feed(how.dataset, batch_size, how.collate, peer=member.name)
-        create = partial(
-            self.probe, self._run, model, how.loss, feed, initial_values, member=member
+        if how.dataset is not None:
+            check_indexable(how.dataset, self._member.name)
+        self._loop.choose(DataChoice(how.dataset, how.collate, how.batch_size))
+        self._is_sharded = is_sharded(model)
+        self._probe = None
+        self._create = partial(
+            self.probe, self._run, model, how.loss, initial_values=initial_values
         )
-        self._together = create(ranks, member.share) if ranks.size > 1 else create()
-        self._alone = None if is_sharded(model) else create()
+
+    def start(self, source: LoopSource | None = None) -> None:
+        """Observe the loop's first forward pass."""
+        if self._create is not None:
+            self._loop.watch()
+
+    def close(self) -> None:
+        """Stop observing."""
+        self._loop.close()
+
+    def _prepare(self) -> None:
+        """Run the self-test, unless it has passed. Collective."""
+        ranks = self._member.node.ranks
+        self._is_alone = not all(ranks.gather(self._create is not None))
+        if self._is_alone:
+            if not ranks.is_first:
+                return
+            ranks = Ranks()
+        if not all(ranks.gather(self._probe is not None)):
+            self._probe = None
+            self._report(self._self_test(ranks))
+
+    def _self_test(self, ranks: Ranks) -> Inability | None:
+        if self._create is None or (self._is_alone and self._is_sharded):
+            return self._missing_loss()
+        feeds = self._loop.feeds()
+        if len(set(ranks.gather(str([*map(type, feeds)])))) > 1:
+            return Inability("no-data", "its ranks read their data in different ways")
+        if not feeds:
+            return Inability("no-data", "the loop reads its own DataLoader")
+        share = self._member.share if ranks.size > 1 else (0, 1)
+        probe = self._create(feeds[0], ranks=ranks, share=share, member=self._member)
+        if probe.faults.must_rest:
+            return Inability("device", "repeatedly, so it rests for some rounds")
+        if (inability := probe.test(feeds)) is None:
+            self._probe = probe
+        return inability
+
+    def _missing_loss(self) -> Inability:
+        if self._member.is_private:
+            remedy = "it can judge on other data with score_with(..., public=True)"
+            return Inability("private", f"scores would reveal its data without noise, but {remedy}")
+        why = self._loop.why_no_loss
+        if self._create is not None:
+            why = "its model is sharded, and some rank has no loss function"
+        where = " on every rank" if self._member.node.ranks.size > 1 else ""
+        remedy = (
+            f"call swarm.score_with(loss_fn){where} before the loop, or the callback's score_with"
+        )
+        return Inability("no-loss", f"{why}, so {remedy}" if why else remedy)
+
+    def _report(self, inability: Inability | None) -> None:
+        """Let the script and the other members know of a change."""
+        cause = inability.cause if inability else None
+        if cause == self._cause:
+            return
+        self._cause = cause
+        self._member.node.announce_judging(cause)
+        if inability is not None:
+            text = f"{self.without_loss}, because {inability.describe()}. {self.consequence}"
+            self._member.warn(printable(text))
 
     def _run_job(self, request: bytes) -> JobSteps:
-        ranks = self._member.node.ranks
-        if all(ranks.gather(self._together is not None)) and self._together:
-            return (yield from self._together.run_job(request))
-        if not ranks.is_first:
+        if (probe := self._probe) is None:
             return b""
-        if self._alone:  # in one step, which is all that the other ranks take
-            with self._alone.lending():
-                return run_to_end(self._alone.run_job(request))
-        if self._member.is_private:
-            self._member.warn(
-                f"{self.without_loss}, because scores would reveal its data without noise; it can"
-                f" judge on other data with score_with(..., public=True). {self.consequence}"
-            )
-            return b""
-        cause = ""
-        if self._together:
-            cause = "its model is sharded, and some rank has no loss function; "
-        where = " on every rank" if ranks.size > 1 else ""
-        self._member.warn(
-            f"{self.without_loss}; {cause}call swarm.score_with(loss_fn, dataset){where} before the"
-            f" loop, or the callback's score_with. {self.consequence}"
-        )
-        return b""
+        probe.inability = None
+        steps = probe.run_job(request)
+        try:
+            # The other ranks take only one step.
+            result = run_to_end(steps) if self._is_alone else (yield from steps)
+        except StorageError:  # the node's files say nothing about the loss
+            raise
+        except Exception as error:
+            has_tripped = probe.faults.record_if_tripped()
+            self._report(Inability("device") if has_tripped else Inability.of(error))
+            raise
+        self._report(probe.inability)
+        return result
 
 
 class ScoringExtension(MeasuringExtension):

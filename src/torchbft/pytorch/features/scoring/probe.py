@@ -6,24 +6,29 @@ rank then evaluates its share of each batch.
 
 from __future__ import annotations
 
+import math
 from abc import ABC, abstractmethod
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, contextmanager, nullcontext
+from dataclasses import replace
 
-import numpy as np
 import torch
 from torch import Tensor, nn
 
-from torchbft.primitives.errors import DecodeError
+from torchbft.primitives.digests import sha256
 from torchbft.primitives.runspec import RunSpec
-from torchbft.protocols.round.ledger.assignment import Slice, sample_indices
-from torchbft.pytorch.data import Batch, Feed
-from torchbft.pytorch.features.attribution import blaming_sender
+from torchbft.protocols.round.ledger.assignment import Slice
+from torchbft.pytorch.data import Feed
+from torchbft.pytorch.features.attribution import has_tripped_assertion
 from torchbft.pytorch.features.extension import JoinedMember, LossFunction
-from torchbft.pytorch.features.training_state import TrainingState
+from torchbft.pytorch.features.observed_loop import ObservedLoop
+from torchbft.pytorch.features.scoring.batches import BatchSource, DrawnBatch
+from torchbft.pytorch.features.scoring.device_faults import DeviceFaults
+from torchbft.pytorch.features.scoring.loss_call import LossCall
+from torchbft.pytorch.features.scoring.self_test import TRIES, Inability, run_self_test
+from torchbft.pytorch.features.training_state import SavedValues
 from torchbft.pytorch.links.jobs import JobSteps
-from torchbft.pytorch.randomness import seed_torch
-from torchbft.pytorch.sharding.lockstep import aborting_together
+from torchbft.pytorch.loading.recent_batches import RecentBatches
 from torchbft.pytorch.sharding.ranks import Ranks
 from torchbft.pytorch.sharding.state_shard import encode_header
 from torchbft.tensors.compression import get_codec
@@ -32,29 +37,6 @@ from torchbft.tensors.dtensors import reshard
 from torchbft.tensors.files import state_file
 from torchbft.tensors.layout import StateLayout, local_tensors
 from torchbft.tensors.state import AgreedState
-
-CANDIDATES = 8
-"""Samples drawn for each one that is needed, so that enough remain outside the round's own."""
-
-WeightedBatches = Sequence[tuple[Batch, float]]
-"""One rank's shares of some batches, each with the weight of its loss."""
-
-
-def draw_positions(samples: int, count: int, seed: bytes, trained: Sequence[Slice]) -> list[int]:
-    """Draw ``count`` dataset indices, where possible outside those that the round trained on."""
-    random = np.random.default_rng(int.from_bytes(seed, "big"))
-    drawn = random.choice(samples, min(CANDIDATES * count, samples), replace=False)
-    trained = [part for part in trained if part.samples]
-    if trained and all(part.count < samples for part in trained):
-        is_trained = np.isin(drawn, np.concatenate([sample_indices(part) for part in trained]))
-        drawn = drawn[np.argsort(is_trained, kind="stable")]
-    positions: list[int] = drawn[:count].tolist()
-    return positions
-
-
-def seed_number(seed: bytes) -> int:
-    """Return a seed for torch's generators."""
-    return int.from_bytes(seed[:8], "big") >> 1
 
 
 class LossProbe(ABC):
@@ -73,6 +55,8 @@ class LossProbe(ABC):
     Attributes:
         needs_equal_batches: Leave out a small dataset's last, incomplete batch.
         uses_running_statistics: Layers that have them use them, as the finished model will.
+        faults: The assertions that judging has tripped on the device.
+        inability: Why a job has given no result. The caller resets it.
     """
 
     needs_equal_batches = False
@@ -83,7 +67,7 @@ class LossProbe(ABC):
         run: RunSpec,
         model: nn.Module,
         loss: LossFunction,
-        feed: Feed,
+        feed: Feed | RecentBatches,
         initial_values: Mapping[str, Tensor],
         ranks: Ranks | None = None,
         share: tuple[int, int] = (0, 1),
@@ -91,13 +75,27 @@ class LossProbe(ABC):
     ) -> None:
         self._run = run
         self._model = model
-        self._loss = loss
-        self._feed = feed
         self._initial_values = initial_values
         self._codec = get_codec(run.aggregation.codec)
         self._ranks = ranks or Ranks()
-        self._share = share
         self._member = member
+        self._source = BatchSource(feed, self._ranks, share, self.needs_equal_batches)
+        loop = (member and member.loop) or ObservedLoop(run, model, share[1], {})
+        self._call = LossCall(model, loss, self._ranks, loop, self.uses_running_statistics)
+        place = (member.folder, member.current_round) if member else ()
+        self.faults = DeviceFaults(self._ranks, *place)
+        self._call.checks_operands = self.faults.has_any
+        self.inability: Inability | None = None
+
+    def test(self, feeds: Sequence[Feed | RecentBatches]) -> Inability | None:
+        """Choose the first feed with which the loss works, or return why there is none."""
+        sources = [replace(self._source, feed=feed) for feed in feeds]
+        is_private = self._member is not None and self._member.is_private
+        found = run_self_test(self._call, sources, allows_gradients=not is_private)
+        if isinstance(found, Inability):
+            return found
+        self._source = found
+        return None
 
     @abstractmethod
     def run_job(self, data: bytes) -> JobSteps:
@@ -107,23 +105,31 @@ class LossProbe(ABC):
         """Return the context of consecutive steps of a job. See ``JobRunner.register``."""
         return nullcontext()
 
-    def _draw(self, batches: int, seed: bytes, trained: Sequence[Slice]) -> WeightedBatches:
-        """Read this rank's share of each batch. The ranks' datasets may differ in size."""
-        feed, (index, count), drawn = self._feed, self._share, []
-        size = feed.batch_size * count
-        total = min(batches * size, *self._ranks.gather(feed.samples))
-        if self.needs_equal_batches and total > size:
-            total -= total % size
-        with self._ranks.together():
-            seed_torch(seed_number(seed) + index)  # datasets may augment at random
-            positions = draw_positions(feed.samples, total, seed, trained)
-            for start in range(0, total, size):
-                whole = positions[start : start + size]
-                own = whole[index::count]
-                weight = len(own) / len(whole) * count / self._ranks.size
-                # A rank without samples must still take part in the model's collectives.
-                drawn.append((next(feed.batches(own or whole[:1])), weight))
-        return drawn
+    def _scaled(self, batches: int) -> int:
+        """Return how many of this member's batches hold as much as so many of the run's."""
+        size = self._source.feed.batch_size * self._source.share[1]
+        return batches * max(self._run.training.batch_size // size, 1)
+
+    def _draw_usable(
+        self, count: int, seed: bytes, trained: Sequence[Slice] = ()
+    ) -> tuple[list[DrawnBatch], list[float]]:
+        """Return batches on which the loaded weights have a finite loss, and those losses."""
+        usable: list[DrawnBatch] = []
+        losses: list[float] = []
+        for _ in range(TRIES):
+            drawn = self._source.draw(count, seed, trained)
+            found = self._call.losses(drawn)
+            usable += (x for x, loss in zip(drawn, found, strict=True) if math.isfinite(loss))
+            losses += filter(math.isfinite, found)
+            count = found.count(math.inf)
+            if not count:
+                break
+            seed = sha256("judge/again", seed)
+        return usable, losses
+
+    def _note_useless_loss(self) -> None:
+        fault = self._call.fault
+        self.inability = Inability("raises" if fault else "no-signal", fault)
 
     @standard_tensor_defaults()
     def _with_trainable(self, base: AgreedState | None, more: Iterable[str] = ()) -> AgreedState:
@@ -142,62 +148,22 @@ class LossProbe(ABC):
     def _borrowed(
         self, layout: StateLayout, *, keeps_weights: bool = True
     ) -> Iterator[dict[str, Tensor]]:
-        """Yield the model's stored tensors without gradients, and afterwards put the model back.
+        """Yield the model's stored tensors, and afterwards put their values back.
 
         Without ``keeps_weights``, its stored parameters stay as the caller leaves them.
         """
         with self._ranks.together():
-            live, local = layout.tensors_of(self._model), local_tensors(self._model, layout.local)
+            reshard(self._model)
+            live = layout.tensors_of(self._model)
             stored = {spec.name: live[spec.name] for spec in layout.tensors}
-            changing = [
-                *(stored.values() if keeps_weights else ()),
-                *(live[spec.name] for spec in layout.frozen if spec.kind != "parameter"),
-                *(tensor for tensor in local.values() if not isinstance(tensor, nn.Parameter)),
-            ]
-            saved = TrainingState(self._model, (), (), changing)
-        switched = [x for x in self._model.modules() if x.training and self._needs_eval_mode(x)]
+            needed = (spec for spec in layout.tensors if keeps_weights or spec.kind != "parameter")
+            saved = SavedValues(stored[spec.name] for spec in needed)
+            followers = (tensor for tensor in stored.values() if not tensor.requires_grad)
+            self._call.watched = [*followers, *local_tensors(self._model, layout.local).values()]
         with torch.no_grad():
             try:
-                for module in switched:
-                    module.eval()
-                for parameter in self._model.parameters():  # in case the loss calls backward
-                    parameter.grad = None
                 yield stored
             finally:
-                for module in switched:
-                    module.train()
-                saved.restore()
-
-    def _needs_eval_mode(self, module: nn.Module) -> bool:
-        # Rank 0 may score alone, or another rank may fail, so no rank must wait for the others.
-        if isinstance(module, nn.SyncBatchNorm):
-            return True
-        return self.uses_running_statistics and "running_mean" in module._buffers
-
-    def _evaluate(
-        self, batches: WeightedBatches, seed: int, *, is_foreign: bool
-    ) -> tuple[list[float], str]:
-        """Return each batch's loss, with the same dropout each time, and any sender's fault."""
-        model, ranks = self._model, self._ranks
-        own = [0.0] * len(batches)
-        fault = ""
-        what = "the loss cannot be evaluated"
-        seed_torch(seed + self._share[0])
-        with ranks.together():
-            try:
-                with (
-                    aborting_together(model, ranks),
-                    blaming_sender(what, code="update-not-scorable", is_foreign=is_foreign),
-                ):
-                    for index, (batch, weight) in enumerate(batches):
-                        value = float(self._loss(model, batch))
-                        own[index] = weight * value if weight else 0.0
-            except DecodeError as error:
-                if not is_foreign:
-                    raise
-                fault = error.what
-            finally:
-                reshard(model)
-        by_rank, faults = zip(*ranks.gather((own, fault)), strict=True)
-        losses = [sum(shares) for shares in zip(*by_rank, strict=True)]
-        return losses, next(filter(None, faults), "")
+                if not has_tripped_assertion():
+                    reshard(self._model)
+                    saved.restore()

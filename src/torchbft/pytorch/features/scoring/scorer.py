@@ -26,8 +26,9 @@ from torchbft.primitives.runspec import RunSpec
 from torchbft.primitives.wire import decode
 from torchbft.protocols.round.features.credit.scores import encode_scores, normalize_gains
 from torchbft.protocols.round.ledger.assignment import Slice
+from torchbft.pytorch.features.scoring.batches import seed_number
 from torchbft.pytorch.features.scoring.novelty import NovelPart, novel_parts
-from torchbft.pytorch.features.scoring.probe import LossProbe, seed_number
+from torchbft.pytorch.features.scoring.probe import LossProbe
 from torchbft.pytorch.links.jobs import JobSteps
 from torchbft.pytorch.sharding.whole import scatter_
 from torchbft.tensors.compression.reader import PayloadReader
@@ -78,9 +79,9 @@ class UpdateScorer(LossProbe):
     ) -> tuple[int, ...] | None:
         """Return each update's score, or None if the loss does not respond to most of them.
 
-        An update on which the loss raises gets the lowest score. An error at ``base``, or a local
-        one, is raised instead. This changes the state of torch's global generators. Only rank
-        0 needs the first three arguments, and only it gets the scores.
+        An update on which the loss raises gets the lowest score. A batch that has no finite loss at
+        ``base`` is replaced, and a local error is raised. This changes the global generators. Only
+        rank 0 needs the first three arguments, and only it gets the scores.
 
         Args:
             base: The state that the round started from.
@@ -92,27 +93,36 @@ class UpdateScorer(LossProbe):
         """
         ranks, number = self._ranks, seed_number(seed)
         authors = ranks.broadcast([*updates])
-        batches = self._draw(scoring_batches(self._run, len(authors)), seed, trained)
+        count = self._scaled(scoring_batches(self._run, len(authors)))
         base = ranks.lead(lambda: self._with_trainable(base))
         parts = ranks.lead(
             lambda: self._novel_parts(cast(AgreedState, base), updates, previous, number)
         )
         layout = self._shared_layout(base)
-        gains: list[float] = []
+        gains = [0.0] * len(authors)
         with self._borrowed(layout) as stored:
             scatter_(ranks, stored, partial(self._stepped, base, None))
-            before, _ = self._evaluate(batches, number, is_foreign=False)
-            for author in authors:
+            batches, before = self._draw_usable(count, seed, trained)
+            if not batches:
+                self._note_useless_loss()
+                return None
+            for index, author in enumerate(authors):
                 part = ranks.lead(lambda: next(parts or iter(()))) or NovelPart(None, 1)
                 if ranks.broadcast(part.values_D is None):
-                    gains.append(0.0)
                     continue
                 scatter_(ranks, stored, partial(self._stepped, base, part.values_D))
-                after, fault = self._evaluate(batches, number, is_foreign=True)
-                if fault and ranks.is_first:
-                    _log.warning("the update of %s gets the lowest score: %s", author, fault)
-                gain = -math.inf if fault else sum(before) - sum(after)
-                gains.append(gain / part.copies if gain > 0 else gain)
+                try:
+                    gain = sum(before) - sum(self._call.losses(batches))
+                except Exception:
+                    if not self.faults.record_if_tripped():
+                        raise
+                    gains[index] = -math.inf
+                    break  # the device measures no more, so the rest count as neutral
+                if self._call.fault and ranks.is_first:
+                    _log.warning(
+                        "the update of %s gets the lowest score: %s", author, self._call.fault
+                    )
+                gains[index] = gain / part.copies if gain > 0 else gain
         typical = [gain for name, gain in zip(authors, gains, strict=True) if name in reference]
         return normalize_gains(gains, typical) if ranks.is_first else None
 

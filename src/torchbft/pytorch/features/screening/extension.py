@@ -15,3 +15,6 @@ class ScreeningExtension(MeasuringExtension):
     without_loss = "this run screens updates, but this member judges none"
     consequence = "With fewer than 2f+1 judges, the aggregation rule runs alone"
     holds_up_round = True
+
+    def _expects_jobs(self) -> bool:
+        return self._run.contributor_faults.f > 0

@@ -24,8 +24,7 @@ def loss_and_gradient(
 ) -> tuple[float, dict[str, Tensor]] | None:
     """Return this rank's loss and gradients, or None if some rank gets none. Collective.
 
-    The model must be borrowed, so that its parameters have no gradients yet. Each result is laid
-    out like its parameter.
+    The parameters must have no gradients yet. Each result is laid out like its parameter.
     """
     trained = {name: tensor for name, tensor in parameters.items() if tensor.requires_grad}
     value: Tensor | float = 0.0

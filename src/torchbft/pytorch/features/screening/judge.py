@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-import logging
 import math
 from collections.abc import Callable, Generator, Sequence
 from functools import cache, cached_property, partial
+from itertools import pairwise
 from pathlib import Path
 
 from msgspec import UNSET
@@ -13,12 +13,11 @@ from msgspec import UNSET
 from torchbft.node.features.screening import ScreenRequest
 from torchbft.primitives.digests import sha256
 from torchbft.primitives.errors import StorageError
-from torchbft.primitives.printable import printable_record
 from torchbft.primitives.screening import Screening
 from torchbft.protocols.round.features.credit.scores import MAX_SCORE, UNIT, encode_scores
 from torchbft.protocols.round.features.screening.attempts import Attempt, alternatives
 from torchbft.protocols.round.features.screening.interface import ScreeningQuestion
-from torchbft.pytorch.features.scoring.probe import seed_number
+from torchbft.pytorch.features.scoring.self_test import Inability
 from torchbft.pytorch.features.screening import trial
 from torchbft.pytorch.features.screening.evidence import JudgeMemory
 from torchbft.pytorch.features.screening.meter import CandidateMeter, MeasuredRound
@@ -33,14 +32,12 @@ _Scores = Generator[None, None, tuple[int, ...] | None]
 _STEEPEST = 1e30
 """Replaces a slope that is not finite."""
 
-_log = logging.getLogger(__name__)
-_log.addFilter(printable_record)
-
 
 class UpdateJudge(CandidateMeter):
     """Scores a round's candidates. With several ranks, its methods are collective."""
 
-    _has_warned = False
+    _fatal: tuple[int, tuple[str, ...]] | None = None
+    """The round and the left-out authors of a candidate that has disabled the device."""
 
     @cached_property
     def memory(self) -> JudgeMemory:
@@ -126,35 +123,44 @@ class UpdateJudge(CandidateMeter):
     # --- Scores -----------------------------------------------------------------------------------
 
     def _answer(self, measured: MeasuredRound, question: ScreeningQuestion) -> _Scores:
-        """Return the scores, or None to abstain. This changes torch's global generators."""
+        """Return the scores, or None to abstain. This changes the global generators."""
+        candidate = question.round, question.attempt.left_out
+        if self._fatal != candidate:
+            try:
+                return (yield from self._measure(measured, question))
+            except Exception:
+                was_loaded = all(self._ranks.gather(self._loaded is measured.candidate))
+                can_object = was_loaded and self._run.format.checks_candidates
+                if not (can_object and self.faults.record_if_tripped()):
+                    raise
+        # Nothing more can be measured, so this judge asks for a trial, and rejects all its models.
+        self._fatal = candidate
+        self.inability = Inability("device")
+        return (MAX_SCORE,) * question.attempt.row_length(len(measured.authors))
+
+    def _measure(self, measured: MeasuredRound, question: ScreeningQuestion) -> _Scores:
         self.memory.begin(question.round)
-        self._fault = ""
         if not self._run.format.checks_candidates:
             scores = yield from self._harm_scores(measured, question)
         elif question.attempt.is_trial:
             scores = yield from self._trial_scores(measured, question)
         else:
             scores = yield from self._check_scores(measured, question)
-        if scores is None and self._ranks.is_first and not self._has_warned:
-            self._has_warned = True
-            _log.warning(
-                "this member could not judge a round's updates, because %s; if that persists,"
-                " check that score_with's function returns a batch's mean loss as one number, from"
-                " the model that it is given, and also works without gradients",
-                self._fault or "the loss is NaN, Inf or the same for all of them",
-            )
+        if scores is None:
+            self._note_useless_loss()
         return scores
 
     def _check_scores(self, measured: MeasuredRound, question: ScreeningQuestion) -> _Scores:
-        batch = self._draw(1, question.seed, question.trained)
-        seed = seed_number(question.seed)
-        (before,) = self._losses(measured, measured.base, batch, seed)
-        if not math.isfinite(before):
+        self._load(measured, measured.base)
+        batches, losses = self._draw_usable(1, question.seed, question.trained)
+        if not batches:
             return None
+        (batch,) = batches
+        (before,) = losses
         yield
-        after, slopes = yield from self._slopes(measured, measured.candidate, batch, seed)
+        after, slopes = yield from self._slopes(measured, measured.candidate, batch)
         if not slopes:  # the candidate has no loss, but a trial still needs an order of suspects
-            _, slopes = yield from self._slopes(measured, measured.base, batch, seed)
+            _, slopes = yield from self._slopes(measured, measured.base, batch)
         if not slopes or (after == before and not any(slopes)):
             return None
         kept = {
@@ -205,20 +211,21 @@ class UpdateJudge(CandidateMeter):
         self, measured: MeasuredRound, question: ScreeningQuestion, attempt: Attempt
     ) -> Generator[None, None, trial.TrialResult | None]:
         """Each pass has its own batches and random numbers, which are the same for all models."""
-        draw = cache(partial(self._draw, trained=question.trained))
+        draw = cache(partial(self._source.draw, trained=question.trained))
+        multiples = trial.FINAL_PASSES if attempt.is_final else trial.PASSES
+        counts = [multiple * self._scaled(self._settings.batches) for multiple in multiples]
 
         def losses_of(build: Callable[[], AgreedState]) -> trial.Losses:
             state = cache(build)
             passes: dict[int, Sequence[float]] = {0: ()}
 
             def losses(count: int) -> Generator[None, None, list[float]]:
-                if count not in passes:
-                    yield
-                    done = max(passes)
-                    seed = sha256("screen/pass", question.seed, count.to_bytes(4, "big"))
-                    batches = draw(count - done, seed)
-                    found = self._losses(measured, state(), batches, seed_number(seed))
-                    passes[count] = [*passes[done], *found]
+                for done, end in pairwise([0, *counts[: counts.index(count) + 1]]):
+                    if end not in passes:
+                        yield
+                        seed = sha256("screen/pass", question.seed, end.to_bytes(4, "big"))
+                        found = self._losses(measured, state(), draw(end - done, seed))
+                        passes[end] = [*passes[done], *found]
                 return [*passes[count]]
 
             return losses
@@ -227,6 +234,6 @@ class UpdateJudge(CandidateMeter):
             losses_of(lambda: measured.base),
             losses_of(lambda: measured.candidate),
             (losses_of(partial(measured.build, names)) for names in attempt.alternatives),
-            self._settings.batches,
+            counts,
             is_final=attempt.is_final,
         )

@@ -6,7 +6,7 @@ Shape suffix: N updates.
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Generator, Iterator, Mapping
+from collections.abc import Callable, Generator, Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass
 from functools import cached_property, partial
@@ -14,11 +14,12 @@ from functools import cached_property, partial
 import numpy as np
 from torch import Tensor
 
-from torchbft.pytorch.features.scoring.probe import LossProbe, WeightedBatches
+from torchbft.pytorch.features.attribution import has_tripped_assertion
+from torchbft.pytorch.features.scoring.batches import DrawnBatch
+from torchbft.pytorch.features.scoring.probe import LossProbe
 from torchbft.pytorch.features.screening.gradient import loss_and_gradient
 from torchbft.pytorch.features.screening.slopes import UpdateMatrix
-from torchbft.pytorch.randomness import seed_torch
-from torchbft.pytorch.round.model_sync import Origin, load_tensor
+from torchbft.pytorch.round.model_sync import Origin, checksum, load_tensor
 from torchbft.pytorch.sharding.box import Box
 from torchbft.pytorch.sharding.whole import WholeTensor, assemble, scatter_, shards_of
 from torchbft.tensors.defaults import standard_tensor_defaults
@@ -58,9 +59,8 @@ class CandidateMeter(LossProbe):
     _stored: dict[str, Tensor] | None = None
     """The model's tensors, while they are borrowed."""
     _loaded: AgreedState | None = None
+    _loaded_checksums: Sequence[int] = ()
     _has_gradient = True
-    _fault = ""
-    """Why the loss last failed."""
 
     @cached_property
     def _loan(self) -> ExitStack:
@@ -76,6 +76,7 @@ class CandidateMeter(LossProbe):
         try:
             with self._loan:
                 yield
+                self._forget_if_changed()
         finally:
             if self._stored is not None and self._member is not None and self._is_idle:
                 self._member.on_overwritten(self._stored.keys(), self._loaded)
@@ -91,39 +92,47 @@ class CandidateMeter(LossProbe):
     @standard_tensor_defaults()
     def _load(self, measured: MeasuredRound, state: AgreedState) -> None:
         tensors = self._tensors(measured)
-        is_loaded = self._loaded is state
-        self._loaded = None
         with self._ranks.together():
-            for spec in measured.layout.tensors:
-                if not is_loaded or spec.kind != "parameter":  # a forward pass may change buffers
-                    load_tensor(Origin(state), spec.name, tensors[spec.name])
-        self._loaded = state
+            if self._loaded is state:
+                self._forget_if_changed()
+            if self._loaded is state:
+                return
+            self._loaded = None
+            for name, tensor in tensors.items():
+                load_tensor(Origin(state), name, tensor)
+            self._loaded_checksums = self._checksums()
+            self._loaded = state
+
+    def _forget_if_changed(self) -> None:
+        """A loss may clamp or normalize trained weights in place."""
+        if self._loaded and (
+            has_tripped_assertion() or self._checksums() != self._loaded_checksums
+        ):
+            self._loaded = None
+
+    def _checksums(self) -> list[int]:
+        return [checksum(x) for x in (self._stored or {}).values() if x.requires_grad]
 
     def _losses(
-        self, measured: MeasuredRound, state: AgreedState, batches: WeightedBatches, seed: int
+        self, measured: MeasuredRound, state: AgreedState, batches: Sequence[DrawnBatch]
     ) -> list[float]:
         """Return a state's loss on each batch, which is infinite if it cannot be computed."""
         self._load(measured, state)
-        return self._loaded_losses(batches, seed)
-
-    def _loaded_losses(self, batches: WeightedBatches, seed: int) -> list[float]:
-        losses, fault = self._evaluate(batches, seed, is_foreign=True)
-        self._fault = fault or self._fault
-        return [loss if math.isfinite(loss) and not fault else math.inf for loss in losses]
+        return self._call.losses(batches)
 
     def _slopes(
-        self, measured: MeasuredRound, state: AgreedState, batch: WeightedBatches, seed: int
+        self, measured: MeasuredRound, state: AgreedState, batch: DrawnBatch
     ) -> Generator[None, None, tuple[float, list[float]]]:
         """Return a state's loss on one batch, and how it changes with more of each update."""
         is_tried = self._can_take_gradient()
-        if is_tried and (found := self._slopes_by_gradient(measured, state, batch, seed)):
+        if is_tried and (found := self._slopes_by_gradient(measured, state, batch)):
             return found
-        (loss,) = self._losses(measured, state, batch, seed)
+        (loss,) = self._losses(measured, state, [batch])
         if not math.isfinite(loss):
             return loss, []
         if is_tried:
             self._has_gradient = False
-        moved_losses = yield from self._moved_losses(measured, state, batch, seed)
+        moved_losses = yield from self._moved_losses(measured, state, batch)
         return loss, [(moved - loss) * len(moved_losses) for moved in moved_losses]
 
     def _can_take_gradient(self) -> bool:
@@ -134,21 +143,20 @@ class CandidateMeter(LossProbe):
         return not (may_accumulate and fsdp_modules(self._model))
 
     def _slopes_by_gradient(
-        self, measured: MeasuredRound, state: AgreedState, batch: WeightedBatches, seed: int
+        self, measured: MeasuredRound, state: AgreedState, batch: DrawnBatch
     ) -> tuple[float, list[float]] | None:
         ranks = self._ranks
         matrix = measured.matrix
         self._load(measured, state)
         tensors = self._tensors(measured)
         names = ranks.broadcast(matrix.parameters if matrix else [])
-        ((samples, weight),) = batch
-        seed_torch(seed + self._share[0])
-        loss = partial(self._loss, self._model, samples)
-        found = loss_and_gradient(self._model, loss, {name: tensors[name] for name in names}, ranks)
+        parameters = {name: tensors[name] for name in names}
+        with self._call.prepared(self._call.save(), batch) as loss:
+            found = loss_and_gradient(self._model, loss, parameters, ranks)
         if found is None:
             return None
         value, gradients = found
-        total = sum(ranks.gather(weight * value if weight else 0.0))
+        total = sum(ranks.gather(batch.weight * value if batch.weight else 0.0))
         if not math.isfinite(total):
             return math.inf, []
         products_N, squares_N = self._products(measured, gradients)
@@ -181,7 +189,7 @@ class CandidateMeter(LossProbe):
         return sums
 
     def _moved_losses(
-        self, measured: MeasuredRound, state: AgreedState, batch: WeightedBatches, seed: int
+        self, measured: MeasuredRound, state: AgreedState, batch: DrawnBatch
     ) -> Generator[None, None, list[float]]:
         """Return the loss after one more share of each update. Rank 0 computes the weights."""
         ranks = self._ranks
@@ -199,5 +207,5 @@ class CandidateMeter(LossProbe):
             yield
             self._loaded = None
             scatter_(ranks, self._tensors(measured), partial(values, row))
-            losses += self._loaded_losses(batch, seed)
+            losses += self._call.losses([batch])
         return losses

@@ -10,6 +10,7 @@ from __future__ import annotations
 import math
 import statistics
 from collections.abc import Callable, Generator, Iterable, Sequence
+from functools import partial
 from itertools import compress
 from typing import NamedTuple
 
@@ -24,6 +25,8 @@ pause. A loss that cannot be computed is infinite."""
 PASSES = (1, 2, 4)
 FINAL_PASSES = (2, 4, 8)
 """The batches after each pass of a comparison, in multiples of ``screening.batches``."""
+MIN_BATCHES = 2
+"""A first pass with fewer usable batches has no standard error, so it is merged with the next."""
 HARMLESS = 0.5
 CLEARLY_HARMFUL = 5.0
 """Gains, in standard errors, beyond which a comparison takes no further pass."""
@@ -76,17 +79,18 @@ def compare(
     """Measure a model's gain, on more batches for as long as it may or may not exceed ``allowed``.
 
     Args:
-        candidate: The candidate's losses, which must be finite.
+        candidate: The candidate's losses, which must not be infinite. NaN skips a batch.
         other: The other model's.
         counts: The batches after each pass.
         allowed: The gain that makes no difference.
     """
     for count in counts:
         own = yield from other(count)
-        if not all(map(math.isfinite, own)):
+        if math.inf in own:
             return Gain(-math.inf, 0.0)
         reference = yield from candidate(count)
-        gain = Gain.of([before - after for before, after in zip(reference, own, strict=True)])
+        gains = (before - after for before, after in zip(reference, own, strict=True))
+        gain = Gain.of([*filter(math.isfinite, gains)])
         if not gain.at_least(CLEARLY_HARMFUL) <= allowed < gain.at_least(HARMLESS):
             break
     return gain
@@ -145,35 +149,52 @@ class TrialResult(NamedTuple):
         return int(is_rejected), int(is_clear), regret_score(own, self.loss), *others, *rejections
 
 
+def _skipping(old: Losses, model: Losses, count: int) -> Generator[None, None, list[float]]:
+    """Return a model's losses, with NaN where neither it nor the old model has a finite one."""
+    found = yield from model(count)
+    if math.inf not in found:
+        return found
+    pairs = zip(found, (yield from old(count)), strict=True)
+    return [math.nan if loss == before == math.inf else loss for loss, before in pairs]
+
+
 def hold_trial(
     old: Losses,
     candidate: Losses,
     alternatives: Iterable[Losses],
-    batches: int,
+    counts: Sequence[int],
     *,
     is_final: bool,
 ) -> Generator[None, None, TrialResult | None]:
-    """Measure the models in turn. Return None if the loss is constant, or the old one's is NaN."""
-    counts = [multiple * batches for multiple in (FINAL_PASSES if is_final else PASSES)]
-    loss = statistics.fmean(map(abs, (yield from old(counts[0]))))
-    if not math.isfinite(loss):
+    """Measure the models in turn. Return None if the loss is constant, or the old one has none.
+
+    ``counts`` is as for ``compare``. Batches without a finite loss at the old model are skipped.
+    """
+    skipping = partial(_skipping, old)
+    candidate = partial(skipping, candidate)
+    old = partial(skipping, old)
+    for _ in counts:
+        first = [*filter(math.isfinite, (yield from old(counts[0])))]
+        if len(first) >= min(MIN_BATCHES, counts[0]):
+            break
+        counts = counts[1:] or counts
+    if not first:
         return None
+    loss = statistics.fmean(map(abs, first))
     has_failed = False
 
     def finite_candidate(count: int) -> Generator[None, None, list[float]]:
         """Where the candidate fails, a high loss stands in, so that the others still compare."""
         nonlocal has_failed
         found = yield from candidate(count)
-        has_failed = has_failed or not all(map(math.isfinite, found))
-        return [value if math.isfinite(value) else 2 * loss + 1 for value in found]
+        has_failed = has_failed or math.inf in found
+        return [2 * loss + 1 if value == math.inf else value for value in found]
 
     rise = yield from compare(finite_candidate, old, counts, min(REJECTED_RISE) * loss)
-    if math.isinf(rise.mean):
-        return None
     allowed = 0.0 if is_final else PROGRESS_SHARE * max(-rise.mean, 0.0)
     gains = []
     for alternative in alternatives:
-        gain = yield from compare(finite_candidate, alternative, counts, allowed)
+        gain = yield from compare(finite_candidate, partial(skipping, alternative), counts, allowed)
         gains.append(gain)
     if not any(gain.mean for gain in (rise, *gains)):
         return None

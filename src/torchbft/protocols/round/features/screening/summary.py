@@ -69,7 +69,9 @@ def _shortage(event: RoundScreened) -> str:
     if event.named:
         text = f"screening is incomplete, because {event.why_unscreened}"
     if event.why_unscreened == TOO_FEW_JUDGES:
-        text += "; each member's script should call swarm.score_with(loss_fn, dataset)"
+        text += (
+            "; each script should call swarm.score_with, and torchbft status shows who cannot judge"
+        )
     elif event.why_unscreened == TOO_SLOW:
         text += (
             "; check that every member's script calls swarm.score_with, and if judging is slow,"

@@ -1,4 +1,4 @@
-"""Check a forward pass's indices on the host, before an accelerator's kernel sees them.
+"""Check indices and probabilities on the host, before an accelerator's kernel sees them.
 
 On the CPU, an index that is out of range raises ``IndexError``. On CUDA it trips an assertion that
 makes the device unusable for the rest of the process, and MPS may not notice it.
@@ -15,7 +15,10 @@ import torch
 from torch import Tensor
 from torch.utils._python_dispatch import TorchDispatchMode
 
-_ALONG_A_DIMENSION = ("index_select", "gather", "scatter", "scatter_", "index_copy_", "index_add_")
+_ALONG_A_DIMENSION = (
+    *("index_select", "gather", "scatter", "scatter_add", "scatter_reduce"),
+    *("index_copy", "index_add"),
+)
 _ADVANCED = ("index", "index_put", "index_put_", "_index_put_impl_")
 
 
@@ -29,7 +32,7 @@ class _Lookup(NamedTuple):
 
 @contextmanager
 def checking_indices() -> Iterator[None]:
-    """Within this context, torch's indexing operators raise ``IndexError`` on every device."""
+    """Within this context, torch's operators raise for a bad operand, on every device."""
     # In a compiled model, torch would compile the checks too.
     may_compile = "torch._dynamo" in sys.modules
     eagerly = torch.compiler.set_stance("force_eager") if may_compile else nullcontext()
@@ -49,14 +52,30 @@ class _CheckedIndices(TorchDispatchMode):  # type: ignore[no-untyped-call]
         for indices, start, stop in _lookups(func._opname, args):
             if indices.numel() and not start <= int(indices.min()) <= int(indices.max()) < stop:
                 raise IndexError(f"an index of {func._opname} is out of range for size {stop}")
+        if not _has_valid_values(func._opname, args):
+            raise ValueError(f"a value that {func._opname} gets is out of its range")
         return func(*args, **(kwargs or {}))
+
+
+def _has_valid_values(name: str, args: Sequence[Any]) -> bool:
+    if name == "binary_cross_entropy":
+        return all(((each >= 0) & (each <= 1)).all() for each in args[:2])
+    if name == "bernoulli" and len(args) == 1:
+        return bool(((args[0] >= 0) & (args[0] <= 1)).all())
+    if name == "multinomial":
+        totals = args[0].sum(-1)
+        return bool((args[0] >= 0).all() and (totals > 0).all() and totals.isfinite().all())
+    return name != "_assert_async" or bool(args[0])
 
 
 def _lookups(name: str, args: Sequence[Any]) -> Iterator[_Lookup]:
     if name == "embedding":
         yield _Lookup(args[1], 0, len(args[0]))
-    elif name in _ALONG_A_DIMENSION and args[0].ndim:
+    elif name.removesuffix("_") in _ALONG_A_DIMENSION and args[0].ndim:
         yield _Lookup(args[2], 0, args[0].shape[args[1]])
+    elif name in ("nll_loss_forward", "nll_loss2d_forward"):
+        scores, targets, *_, ignored = args
+        yield _Lookup(targets[targets != ignored], 0, scores.shape[min(scores.ndim - 1, 1)])
     elif name in _ADVANCED:
         dimension = 0
         for indices in args[1]:

@@ -1,0 +1,159 @@
+"""How a loop reads its data and calls its model, so that a judge can do the same."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+from typing import Any, NamedTuple
+
+import torch
+from torch import nn
+
+from torchbft.primitives.runspec import RunSpec
+from torchbft.pytorch.data import Batch, Feed, MapStyle, is_map_style
+from torchbft.pytorch.devices import compute_devices
+from torchbft.pytorch.judging import is_judging
+from torchbft.pytorch.loading.loader_parts import (
+    dataset_and_collate,
+    loader_batch_size,
+    reads_whole_dataset,
+)
+from torchbft.pytorch.loading.recent_batches import RecentBatches
+from torchbft.pytorch.loading.workers import ReadOptions
+from torchbft.pytorch.round.activity import ActivityHooks, TrainingObserver
+from torchbft.pytorch.round.script.kept import is_data_source
+
+Collate = Callable[[list[Any]], Batch] | None
+
+
+class DataChoice(NamedTuple):
+    """A dataset and how it is batched. None stands for what training has."""
+
+    dataset: MapStyle | None = None
+    collate: Collate = None
+    batch_size: int | None = None
+
+
+class ObservedLoop(TrainingObserver):
+    """What one process's training has shown so far.
+
+    Args:
+        run: The run.
+        model: The model as the loop calls it.
+        ranks: How many of the member's processes train on different samples.
+        keep: As for ``join``.
+
+    Attributes:
+        objects: What the loss may change besides the model. An integration adds its own.
+        why_no_loss: An integration's reason for not supplying its framework's loss.
+        first_module: The outermost module of the first forward pass, unless that was compiled.
+        autocast: The dtype of autocast in that pass, by device type.
+        modes: Whether each module was in training mode then.
+    """
+
+    def __init__(
+        self, run: RunSpec, model: nn.Module, ranks: int, keep: Mapping[str, object]
+    ) -> None:
+        self._run = run
+        self._model = model
+        self._ranks = ranks
+        self._hooks: ActivityHooks | None = None
+        self._training = DataChoice()
+        self._recent: RecentBatches | None = None
+        self._wanted: DataChoice | None = None
+        self.objects = [each for each in keep.values() if not is_data_source(each)]
+        self.why_no_loss = ""
+        self.first_module: nn.Module | None = None
+        self.autocast: dict[str, torch.dtype] = {}
+        self.modes: list[tuple[nn.Module, bool]] = []
+
+    # --- The model --------------------------------------------------------------------------------
+
+    def watch(self) -> None:
+        """Observe the next forward pass. Further calls do nothing."""
+        self._hooks = self._hooks or ActivityHooks(self._model, (), self)
+
+    def before_forward(self, inputs: object) -> None:
+        """Record its precision and its modes."""
+        if is_judging():
+            return
+        kinds = {device.type for device in compute_devices(self._model)}
+        enabled = filter(torch.is_autocast_enabled, filter(torch.amp.is_autocast_available, kinds))
+        self.autocast = {kind: torch.get_autocast_dtype(kind) for kind in enabled}
+        self.modes = [(module, module.training) for module in self._model.modules()]
+
+    def after_forward(self) -> None:
+        """Stop observing."""
+        if self._hooks is not None and self.modes:
+            self.first_module = self._hooks.latest_module
+            self._hooks.remove()
+
+    def on_backward(self) -> None:
+        """Give up, because the forward pass was compiled."""
+        if self._hooks is not None:
+            self._hooks.reduce()
+
+    def close(self) -> None:
+        """Remove all hooks."""
+        if self._hooks is not None:
+            self._hooks.remove()
+
+    # --- The data ---------------------------------------------------------------------------------
+
+    def note_dataset(self, training: DataChoice) -> None:
+        """Note that training may read any sample of a dataset."""
+        self._training = training
+
+    def note_source(self, source: Any, options: ReadOptions) -> None:
+        """Note the arguments of ``Swarm.batches``."""
+        if options.batched or not is_map_style(source):
+            self.note_loader(source, options.collate)
+            return
+        self.note_dataset(DataChoice(source, options.collate))
+        # Assigned batches are no secret, so they cannot stand in for the dataset.
+        if options.workers and options.worker_init and self._run.data.mode == "private":
+            self._recent = RecentBatches(self._batch_size)
+
+    def note_loader(self, loader: Any, collate: Collate = None) -> None:
+        """Note that training reads a loader or a stream. Pass each batch to ``note_batch``."""
+        dataset, own_collate = dataset_and_collate(loader)
+        self._training = DataChoice(dataset, own_collate or collate, loader_batch_size(loader))
+        if not reads_whole_dataset(loader, self._ranks):
+            self._recent = RecentBatches(self._batch_size)
+
+    def note_batch(self, batch: Batch, round: int) -> None:
+        """Take note of a batch that training is about to get."""
+        if self._recent is not None and self._wanted and self._is_trainings(self._wanted):
+            self._recent.offer(batch, round)
+
+    def choose(self, wanted: DataChoice) -> None:
+        """Set the data to judge on."""
+        self._wanted = wanted
+
+    def feeds(self) -> list[Feed | RecentBatches]:
+        """Return the ways to read that data, best first.
+
+        A loss that comes with a dataset may have been written for default collation.
+        """
+        wanted = self._wanted or DataChoice()
+        training = self._training
+        size = wanted.batch_size or self._batch_size
+        feeds: list[Feed | RecentBatches] = []
+        if self._is_trainings(wanted) and self._recent is not None:
+            feeds.append(self._recent)
+        elif self._is_trainings(wanted) and training.dataset is not None:
+            feeds.append(Feed(training.dataset, size, wanted.collate or training.collate))
+        if wanted.dataset is not None and (not feeds or wanted.collate is not training.collate):
+            feeds.append(Feed(wanted.dataset, size, wanted.collate))
+        if wanted.dataset is not None and training.collate and not self._is_trainings(wanted):
+            feeds += [] if wanted.collate else [Feed(wanted.dataset, size, training.collate)]
+        return feeds
+
+    @property
+    def _batch_size(self) -> int:
+        return self._training.batch_size or self._run.training.batch_size // self._ranks
+
+    def _is_trainings(self, wanted: DataChoice) -> bool:
+        is_same = wanted.dataset is self._training.dataset
+        return wanted.dataset is None or (
+            is_same and wanted.collate in (None, self._training.collate)
+        )

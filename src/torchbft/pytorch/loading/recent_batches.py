@@ -1,0 +1,77 @@
+"""Keep some of training's batches, for a judge whose data cannot be read by index."""
+
+from __future__ import annotations
+
+import copy
+import random
+from contextlib import suppress
+from typing import Any, NamedTuple
+
+import torch
+from torch import Tensor
+from torch.utils._pytree import tree_map
+
+from torchbft.pytorch.data import Batch
+from torchbft.pytorch.loading.prefetch import tensors_in
+
+MIN_BATCHES, MAX_BATCHES = 8, 64
+MAX_BYTES = 1 << 30
+RENEWAL = 4
+"""A full store takes so many of each round's batches, in place of its oldest."""
+
+
+def copy_batch(batch: Batch, device: torch.device | None = None) -> Batch:
+    """Return a batch that can be changed in place, optionally on another device."""
+
+    def copy_leaf(leaf: Any) -> Any:
+        if isinstance(leaf, Tensor):  # a deep copy of a view would have its whole storage
+            return (
+                leaf.detach()
+                .to(device or leaf.device, copy=True)
+                .requires_grad_(leaf.requires_grad)
+            )
+        with suppress(TypeError, RuntimeError):  # it holds a handle, and stays shared
+            leaf = copy.deepcopy(leaf)
+            if device is not None and hasattr(type(leaf), "to"):
+                return leaf.to(device) or leaf
+        return leaf
+
+    return tree_map(copy_leaf, batch)
+
+
+class _KeptBatch(NamedTuple):
+    batch: Batch
+    round: int
+    size: int
+
+
+class RecentBatches:
+    """Copies of batches, on the host.
+
+    Attributes:
+        batch_size: The samples in a batch, as far as that is known.
+    """
+
+    def __init__(self, batch_size: int) -> None:
+        self.batch_size = batch_size
+        self._kept: list[_KeptBatch] = []
+
+    def __len__(self) -> int:
+        return len(self._kept)
+
+    def offer(self, batch: Batch, round: int) -> None:
+        """Keep a batch if there is room, or if it is among its round's first."""
+        kept = self._kept
+        is_large = len(kept) >= MIN_BATCHES and sum(each.size for each in kept) >= MAX_BYTES
+        if is_large or len(kept) >= MAX_BATCHES:
+            if kept[-RENEWAL].round == round:
+                return
+            del kept[0]
+        size = sum(tensor.numel() * tensor.element_size() for tensor in tensors_in(batch))
+        kept.append(_KeptBatch(copy_batch(batch, torch.device("cpu")), round, size))
+
+    def draw(self, count: int, seed: bytes) -> list[Batch]:
+        """Return random batches. The latest round's come last, as they favour its own update."""
+        drawn = random.Random(seed).sample(self._kept, len(self._kept))
+        drawn.sort(key=lambda each: each.round == self._kept[-1].round)
+        return [each.batch for each in drawn[:count]]

@@ -1,0 +1,330 @@
+"""Judging calls a plain loop's loss as training does, and leaves no trace in that training."""
+
+import copy
+import random
+from collections import deque
+from types import SimpleNamespace
+
+import numpy as np
+import pytest
+import torch
+from torch import nn
+from torch.utils.data import (
+    DataLoader,
+    DistributedSampler,
+    SubsetRandomSampler,
+    TensorDataset,
+    WeightedRandomSampler,
+    default_collate,
+)
+
+import torchbft
+from checks import raises
+from judging_node import JudgingNode, MovingAverage, exactly
+from torchbft.primitives.errors import MisuseError
+from torchbft.pytorch.features import training_state
+from torchbft.pytorch.features.checked_indices import checking_indices
+from torchbft.pytorch.features.screening.extension import ScreeningExtension
+from torchbft.pytorch.links.jobs import JobRunner
+from torchbft.pytorch.loading import recent_batches
+from torchbft.pytorch.solo import SoloNode, local_run
+
+INPUTS = torch.randn(96, 8, generator=torch.Generator().manual_seed(0))
+DATA = TensorDataset(INPUTS, INPUTS.sum(1, keepdim=True), torch.arange(96))
+TRAINING = {"rounds": 2, "inner_steps": 6, "batch_size": 8}
+RUN = local_run(training=TRAINING, data={"mode": "private"}, screening={})
+
+
+@pytest.fixture(autouse=True)
+def as_in_a_run_of_four(monkeypatch):
+    monkeypatch.setattr(ScreeningExtension, "_expects_jobs", lambda self: True)
+
+
+def linear():
+    torch.manual_seed(0)
+    return nn.Linear(8, 1)
+
+
+def mse(model, batch):
+    return nn.functional.mse_loss(model(batch[0]).float(), batch[1])
+
+
+def train(
+    loss=mse, source=DATA, *, model=None, node=None, judge=None, keep=None, scoring=None, **loading
+):
+    """Run the README's loop, and return its node and all that it ends with."""
+    model = model or linear()
+    node = node or JudgingNode(RUN)
+    trained = [each for each in model.parameters() if each.requires_grad]
+    optimizer = torch.optim.Adam(trained, 0.03)
+    logged = []
+    swarm = torchbft.join(
+        RUN, model, optimizer, link=node, private=True, keep=keep, metrics=logged.append
+    )
+    swarm.score_with(judge or loss, **scoring or {})
+    for batch in swarm.batches(source, **loading):
+        optimizer.zero_grad()
+        (value := loss(model, batch)).backward()
+        optimizer.step()
+        swarm.record(value)
+    return node, (exactly(model, optimizer), [each["train_loss"] for each in logged])
+
+
+# --- Equal measurements, and no trace -------------------------------------------------------------
+
+
+class Augmented(torch.utils.data.Dataset):
+    def __init__(self):
+        self.noise = np.random.default_rng(0)
+
+    def __len__(self):
+        return len(DATA)
+
+    def __getitem__(self, index):
+        x, y, _ = DATA[index]
+        return [2 * x + 0.01 * (self.noise.random() + random.random()), y]
+
+
+class Eventful(nn.Module):
+    """Its loss changes everything that it can reach, and depends on all of that."""
+
+    def __init__(self):
+        super().__init__()
+        self.student = linear()
+        self.teacher = copy.deepcopy(self.student).requires_grad_(False)
+        self.register_buffer("queue", torch.zeros(16, 1), persistent=False)
+        self.bank = torch.zeros(8, 1)
+        self._meter = SimpleNamespace(recent=deque([0.0], 4), counts=np.zeros(1), by_name={})
+        self.noise = torch.Generator().manual_seed(0)
+
+    def forward(self, batch):
+        batch[0] /= 2
+        self.student.bias.data.clamp_(min=0.3)
+        self.teacher.weight.data = 0.9 * self.teacher.weight.data + 0.1 * self.student.weight.data
+        meter = self._meter
+        state = self.queue.sum() + self.bank.sum() + self.teacher.weight.sum() + sum(meter.recent)
+        noise = torch.rand((), generator=self.noise) + np.random.rand() + random.random()
+        output = self.student(batch[0]) + 0.002 * (state + meter.counts[0]) + 0.1 * noise
+        self.queue = torch.cat([output.detach(), self.queue])[:16]
+        self.bank.copy_(output.detach())
+        meter.recent.append(output.sum().item())
+        meter.counts += 1
+        meter.by_name[len(meter.by_name)] = 0
+        return nn.functional.mse_loss(output, batch[1])
+
+
+def train_eventfully(node):
+    model = Eventful()
+    kept, unkept = MovingAverage(model), MovingAverage(model)
+    jitter = random.Random(0)
+    history = []
+
+    def loss(model, batch):
+        kept.update(model)
+        unkept.update(model)
+        value = model(batch) * (1 + 0.1 * jitter.random())
+        if not torchbft.is_judging():
+            history.append(value.item())
+        return value
+
+    _, found = train(loss, Augmented(), model=model, node=node, keep={"average": kept})
+    return found, exactly(kept, unkept), history, model._meter.by_name
+
+
+@pytest.mark.parametrize("small", [1 << 16, 1], ids=["small", "large"])
+def test_a_loss_with_side_effects_judges_and_leaves_no_trace(small, monkeypatch):
+    monkeypatch.setattr(training_state, "MAX_STATISTIC_VALUES", small)
+    assert train_eventfully(node := JudgingNode(RUN)) == train_eventfully(SoloNode(RUN))
+    assert node.causes == []
+    assert node.accuses_the_reversed_update()
+
+
+def test_without_the_rollback_that_loss_fails_the_self_test_and_leaves_a_trace(monkeypatch):
+    monkeypatch.setattr(training_state.TrainingState, "restore", lambda self: None)
+    assert train_eventfully(node := JudgingNode(RUN)) != train_eventfully(SoloNode(RUN))
+    assert node.causes == ["varies"]
+
+
+@pytest.mark.parametrize(("has_outcome", "steps"), [(False, 50), (True, 0)])
+def test_no_training_comes_between_the_measurements_of_one_job(has_outcome, steps):
+    taken = []
+    runner = JobRunner(lambda *_: None)
+    runner.register("screen", lambda _: (taken.append(x) for x in range(50)), expires=True)
+    runner.add("screen", b"", 0)
+    runner.run_share(lambda: has_outcome)
+    assert len(taken) == steps
+
+
+# --- The same data and the same call --------------------------------------------------------------
+
+
+def by_name(samples):
+    return dict(zip("xyi", default_collate(samples), strict=True))
+
+
+def named_mse(model, batch):
+    return mse(model, (batch["x"], batch["y"]))
+
+
+@pytest.mark.parametrize("dataset", [None, DATA, [*DATA]], ids=["none", "same", "other"])
+def test_a_judge_collates_as_training_does(dataset):
+    node, _ = train(named_mse, scoring={"dataset": dataset}, collate_fn=by_name)
+    assert node.accuses_the_reversed_update()
+
+
+def test_a_loss_for_default_collation_still_judges():
+    node, _ = train(named_mse, judge=mse, scoring={"dataset": DATA}, collate_fn=by_name)
+    assert node.accuses_the_reversed_update()
+
+
+EVEN = range(0, 96, 2)
+SAMPLERS = {
+    "subset": SubsetRandomSampler(EVEN),
+    "weighted": WeightedRandomSampler([1.0, 0.0] * 48, 48),
+    "sharded_among_members": DistributedSampler(DATA, 2, 0, shuffle=False),
+    "all": None,
+}
+
+
+@pytest.mark.parametrize("sampler", SAMPLERS)
+@pytest.mark.parametrize("dataset", [None, DATA], ids=["none", "same"])
+def test_a_judge_reads_only_the_loaders_samples_and_in_its_batches(sampler, dataset):
+    judged = []
+
+    def loss(model, batch):
+        if torchbft.is_judging():
+            judged.append(batch[2])
+        return mse(model, batch)
+
+    loader = DataLoader(DATA, 4, sampler=SAMPLERS[sampler])
+    node, _ = train(loss, loader, scoring={"dataset": dataset})
+    assert all(node.scores)
+    assert {*map(len, judged)} == {4}
+    assert set(torch.cat(judged).tolist()).issubset(EVEN) == (sampler != "all")
+
+
+def test_kept_batches_are_bounded_renewed_and_drawn_from_earlier_rounds():
+    recent = recent_batches.RecentBatches(1)
+    for number in range(2000):
+        recent.offer(torch.tensor(number // 100), number // 100)
+    assert len(recent) == recent_batches.MAX_BATCHES
+    assert {*map(int, recent.draw(60, b"seed"))} == {*range(4, 19)}
+
+
+@pytest.mark.parametrize("is_in_loop", [True, False])
+def test_a_judge_has_trainings_precision(is_in_loop):
+    seen = set()
+
+    def loss(model, batch):
+        with torch.autocast("cpu", enabled=torch.is_autocast_enabled("cpu") or not is_in_loop):
+            output = model(batch[0])
+        if node.scores:  # the self-test is over
+            seen.add((output.dtype, torch.is_autocast_enabled("cpu")))
+        return nn.functional.mse_loss(output.float(), batch[1])
+
+    node = JudgingNode(RUN)
+    train(torch.autocast("cpu", enabled=is_in_loop)(loss), judge=loss, node=node)
+    assert all(node.scores)
+    assert seen == {(torch.bfloat16, is_in_loop)}
+
+
+def test_a_judge_has_trainings_modes_but_keeps_running_statistics():
+    seen = set()
+
+    def step(model, batch):
+        value = mse(model.train(), batch)
+        model.eval()
+        return value
+
+    def judge(model, batch):
+        seen.add((model.training, model.train()[0].training))
+        return mse(model, batch)
+
+    train(step, model=nn.Sequential(nn.BatchNorm1d(8), linear()), judge=judge)
+    assert seen == {(True, False)}
+
+
+def test_a_loss_with_a_gradient_penalty_judges():
+    def penalized(model, batch):
+        inputs = batch[0].requires_grad_()
+        (slope,) = torch.autograd.grad(model(inputs).sum(), inputs, create_graph=True)
+        return mse(model, batch) + 0.01 * slope.square().mean()
+
+    node, found = train(penalized)
+    assert node.accuses_the_reversed_update()
+    assert found == train(penalized, node=SoloNode(RUN))[1]
+
+
+# --- The self-test --------------------------------------------------------------------------------
+
+
+def out_of_memory(model, batch):
+    if len(batch[0]) > 2:
+        raise torch.OutOfMemoryError("CUDA out of memory.")
+    return mse(model, batch)
+
+
+def also_trains(model, batch):
+    (value := mse(model, batch)).backward()
+    torch.optim.SGD(model.parameters(), 0.1).step()
+    return value
+
+
+UNUSABLE = [
+    (lambda model, batch: mse(model, batch) + random.SystemRandom().random(), "varies"),
+    (lambda model, batch: batch["labels"], "raises"),
+    (lambda model, batch: model(batch[0]), "raises"),
+    (also_trains, "raises"),
+    (out_of_memory, "out-of-memory"),
+    (lambda model, batch: torch.nan, "no-signal"),
+]
+
+
+@pytest.mark.parametrize(("judge", "cause"), UNUSABLE)
+def test_a_member_that_cannot_judge_is_warned_after_its_first_batch(judge, cause, caplog):
+    warnings = []
+
+    def loss(model, batch):
+        warnings.append(caplog.text.count("judges none"))
+        return mse(model, batch)
+
+    node, found = train(loss, judge=judge)
+    assert warnings == [0] + [1] * 11
+    assert (node.causes, node.scores) == ([cause], [(), ()])
+    assert found == train(node=SoloNode(RUN))[1]
+
+
+def test_a_smaller_batch_size_is_a_remedy():
+    node, _ = train(judge=out_of_memory, scoring={"batch_size": 2})
+    assert node.accuses_the_reversed_update()
+
+
+def test_a_member_judges_as_soon_as_its_loss_works():
+    node = JudgingNode(RUN)
+    train(judge=lambda *both: mse(*both) * (1 / len(node.scores)), node=node)
+    assert (node.causes, [*map(bool, node.scores)]) == (["raises", None], [False, True])
+
+
+@pytest.mark.parametrize(
+    ("scoring", "code"),
+    [({"batch_size": 0}, "bad-judging-batch-size"), ({"public": True}, "public-without-dataset")],
+)
+def test_bad_arguments_are_rejected(scoring, code):
+    with raises(MisuseError, code):
+        train(scoring=scoring)
+
+
+ASSERTING = {
+    "binary_cross_entropy": lambda x: nn.functional.binary_cross_entropy(x, torch.ones(2)),
+    "multinomial": lambda x: torch.multinomial(x, 1),
+    "bernoulli": torch.bernoulli,
+    "nll_loss_forward": lambda x: nn.functional.cross_entropy(torch.ones(2, 2), x.long()),
+}
+
+
+@pytest.mark.parametrize("name", ASSERTING)
+def test_operands_are_checked_before_a_kernel_could_assert(name):
+    with checking_indices():
+        ASSERTING[name](torch.ones(2))
+        with pytest.raises((ValueError, IndexError), match=f"(that|of) {name} "):
+            ASSERTING[name](-torch.ones(2))
