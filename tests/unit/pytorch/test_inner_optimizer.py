@@ -186,6 +186,33 @@ def test_the_cadence_survives_a_restart(
     assert trained(2) == pytest.approx(whole[2:])
     (tmp_path / "schedulers.json").write_text("[1, 2")
     assert trained(2)[1:] == pytest.approx(whole[3:]), "a damaged file is ignored"
+    (tmp_path / "schedulers.json").write_text("[1]")
+    assert trained(2) == pytest.approx(whole[2:]), "the file of release 0.3.0"
+
+
+@pytest.mark.parametrize(("times", "every"), [(2, 1), (3, 2), (1, 2), (1, 3), (1, 7)])
+def test_a_schedule_continues_however_often_it_steps(times, every, points, model, tmp_path):
+    run = local_run(1, training={"rounds": 7, "inner_steps": STEPS}, data={"samples": 96})
+
+    def rates(state, stop):
+        optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
+        scheduler = SCHEDULERS["lambda"](optimizer)
+        link = SoloNode(run, resume=state)
+        swarm = Swarm(run, link, model, [optimizer], [scheduler], folder=tmp_path)
+        for x, y in swarm.batches(points):
+            step = swarm.inner_step + swarm.batch_index
+            if step == stop:
+                break
+            assert optimizer.param_groups[0]["lr"] == pytest.approx(
+                0.1 / (1 + step // every * times)
+            )
+            functional.cross_entropy(model(x), y).backward()
+            optimizer.step()
+            for _ in range(times * ((step + 1) % every == 0)):
+                scheduler.step()
+        return swarm.state
+
+    assert rates(rates(None, 4 * STEPS + 2), None).round == 7
 
 
 def test_a_scheduler_that_is_never_stepped_is_reported(

@@ -19,12 +19,17 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, NamedTuple
 
-import msgspec
+import torch.distributed as dist
 from torch.optim import Optimizer
 from torch.optim.lr_scheduler import LRScheduler
 
-from torchbft.primitives.nesting import decode_json
 from torchbft.pytorch.round.optimizers import plateau
+from torchbft.pytorch.round.optimizers.cadence_file import (
+    SavedCadences,
+    decode_cadences,
+    read_cadences,
+    save_cadences,
+)
 from torchbft.pytorch.round.optimizers.optimizer_state import (
     OPTIONS,
     OptimizerState,
@@ -37,9 +42,6 @@ NEVER_STEPPED = (
     "a scheduler took no step in a round. One loop over batches() runs through all rounds, so step"
     " schedulers inside that loop, or once per round in swarm.on_round"
 )
-
-_MAX_CADENCE = 1_000_000
-"""A saved cadence must be below this."""
 
 _log = logging.getLogger(__name__)
 
@@ -61,7 +63,7 @@ class InnerState:
         schedulers: Their learning-rate schedulers.
         steps: Inner steps per round, which is the assumed cadence until a round has been observed.
         reset: Reset the optimizers at the start of each round.
-        cadence_path: File that keeps the observed cadences across restarts. Without it, a scheduler
+        cadence_path: Rank 0's file of the observed cadences and positions. Without it, a scheduler
             that steps once per round is wrong in the first round after a restart. Schedulers that
             step on a metric are saved in the same directory.
         ranks: The member's processes, which all reset their state if one must.
@@ -89,15 +91,15 @@ class InnerState:
         self._states = [OptimizerState(each, is_kept=not reset) for each in self.optimizers]
         self._plateaus = [each for each in self.schedulers if plateau.needs_metric(each)]
         self._plateau_file: Path | None = None
-        if cadence_path is not None and self._plateaus:
+        if cadence_path is not None and self._plateaus and self._ranks.size == 1:
             self._plateau_file = cadence_path.with_name(plateau.PLATEAU_FILE)
         self._unseen = 0
         """Rounds whose metrics the plateau schedulers missed, until that is logged."""
         self._restarted = False
         """This process joined a run in progress without its state, which is yet to be logged."""
         self._awaiting_step = False
-        """No optimizer with a plateau scheduler has stepped in this round yet."""
-        for scheduler in self._plateaus:
+        """No optimizer with a scheduler has stepped in this round yet."""
+        for scheduler in self.schedulers:
             target = hookable(scheduler.optimizer)
             if target is not None:
                 target.register_step_pre_hook(self._before_step)
@@ -105,8 +107,14 @@ class InnerState:
         self._start: list[SchedulerSnapshot] = []
         """The schedulers when the latest round began. Empty if it cannot show their cadences."""
         self._before_run_ahead: _RoundPosition | None = None
-        assumed = [1 if each in self._plateaus else steps for each in self.schedulers]
-        self.cadences = _load_cadences(cadence_path, len(self.schedulers)) or assumed
+        data = self._ranks.broadcast(read_cadences(cadence_path)) if schedulers else b""
+        self._saved = decode_cadences(data, len(schedulers))
+        """What an earlier process saved, until the schedulers have been moved there."""
+        self.cadences = [_assumed_cadence(each, steps) for each in schedulers]
+        if self._saved is not None:
+            self.cadences = [*self._saved.cadences]
+        self._usual_cadences = [*self.cadences]
+        """Without the steps that a GradScaler has skipped."""
         self._initial: list[SchedulerSnapshot] = []
         """The schedulers before any fast-forwarding. Kept until a round has been observed."""
         self._missed = 0
@@ -119,6 +127,7 @@ class InnerState:
         self._restarted = state.inner_step > 0 and not is_restored
         if any(count > 0 for count in self._counts()):
             self._agreed_step = state.inner_step
+            self._saved = None
             return
         self._initial = self._snapshots()
         if self._restarted:
@@ -167,6 +176,7 @@ class InnerState:
         elif self._expected_counts != self._counts():
             self._initial = []  # the script positioned them itself
         self._catch_up(inner_step)
+        self._saved = None
         self._start = self._snapshots()
         self._report_unseen()
         self._save_plateaus()
@@ -212,8 +222,13 @@ class InnerState:
         """Frameworks validate, and step on the metric, after the next round has begun."""
         is_first = self._awaiting_step
         self._awaiting_step = False
-        if is_first and self._start and self._counts() != [each.count for each in self._start]:
+        if not (is_first and self._start):
+            return
+        if self._counts() != [each.count for each in self._start]:
             self._save_plateaus()
+        if not self._initial:  # the position is more than a guess
+            rounds = self._agreed_step // self._steps
+            self._save_cadences(self._usual_cadences, rounds, self._counts())
 
     def _restore_plateaus(self, inner_step: int) -> None:
         if self._plateau_file is None:
@@ -256,11 +271,13 @@ class InnerState:
         self._initial = []
         taken = [now - start.count for now, start in zip(self._counts(), self._start, strict=True)]
         self.cadences = list(map(_infer_cadence, taken, assumed))
+        self._usual_cadences = [*self.cadences]
         if self.cadences != assumed:
             cadences = zip(self.schedulers, self.cadences, strict=True)
             if any(has_step_count(each) and not cadence for each, cadence in cadences):
                 _log.warning(NEVER_STEPPED)
-            self._save_cadences()
+            if initial:  # otherwise the file has a position, which the next step renews
+                self._save_cadences(self.cadences, 0, [0] * len(taken))
             if initial and self._missed:
                 self._redo_fast_forward(initial)
         self.cadences = taken  # rounds missed from now on are caught up with the exact counts
@@ -272,10 +289,9 @@ class InnerState:
                 position.restore(scheduler, with_state=False)
         self._fast_forward(self._missed + 1)
 
-    def _save_cadences(self) -> None:
-        if self._cadence_path is not None:
-            with suppress(OSError):  # a full disk: the next start guesses again
-                self._cadence_path.write_bytes(msgspec.json.encode(self.cadences))
+    def _save_cadences(self, cadences: list[int], rounds: int, counts: list[int]) -> None:
+        if self._cadence_path is not None and self.schedulers:
+            save_cadences(self._cadence_path, SavedCadences(cadences, counts, rounds))
 
     def _catch_up(self, inner_step: int) -> None:
         rounds = (inner_step - self._agreed_step) // self._steps
@@ -288,6 +304,11 @@ class InnerState:
 
     def _fast_forward(self, rounds: int) -> None:
         """Take the scheduler steps of rounds that this process did not train."""
+        offsets = [0] * len(self.schedulers)
+        if self._saved is not None and self._saved.rounds:
+            offsets = self._saved.offsets()
+            self._initial = []
+        self._saved = None
         with warnings.catch_warnings():
             # PyTorch warns of scheduler steps without optimizer steps; these took place elsewhere.
             warnings.simplefilter("ignore", UserWarning)
@@ -296,7 +317,7 @@ class InnerState:
                     continue
                 before = SchedulerSnapshot.of(scheduler)
                 try:
-                    _step(scheduler, rounds * self.cadences[index])
+                    _step(scheduler, rounds * self.cadences[index] + offsets[index])
                 except ValueError:  # a OneCycleLR ran out of steps, so its cadence must be 1
                     before.restore(scheduler)
                     self.cadences[index] = 1
@@ -352,27 +373,19 @@ def step_count(scheduler: LRScheduler) -> int:
     return step_count(parts[0]) if parts else 0
 
 
-def _load_cadences(path: Path | None, count: int) -> list[int]:
-    """Return the ``count`` cadences that an earlier process saved, or [] if there are none."""
-    if path is None:
-        return []
-    try:
-        saved = decode_json(path.read_bytes(), list[int])
-    except (OSError, msgspec.MsgspecError):
-        return []
-    is_valid = len(saved) == count and all(0 <= cadence < _MAX_CADENCE for cadence in saved)
-    return saved if is_valid else []
+def _assumed_cadence(scheduler: Any, steps: int) -> int:
+    """Accelerate's wrapper steps its scheduler once for each process."""
+    if plateau.needs_metric(unwrap_scheduler(scheduler)):
+        return 1
+    is_repeated = getattr(scheduler, "step_with_optimizer", False) and not scheduler.split_batches
+    return steps * dist.get_world_size() if is_repeated and dist.is_initialized() else steps
 
 
 def _infer_cadence(taken: int, assumed: int) -> int:
     """Infer a cadence from one round's steps, allowing for a few that a GradScaler skipped."""
-    if taken >= 2 * assumed:
-        return taken
-    if taken == 0 and assumed > 1:
-        return 0
-    if 2 * taken <= assumed:
+    if taken == 0 and assumed == 1:  # a loop may take that step after the next round has opened
         return 1
-    return assumed
+    return assumed if assumed / 2 < taken < assumed else taken
 
 
 def _step(scheduler: LRScheduler, times: int) -> None:
