@@ -48,7 +48,7 @@ class RoundRandomness:
 
         random.seed(derive("python"))
         np.random.seed(np.frombuffer(derive("numpy"), dtype="<u4"))
-        _seed_cpu(derive("cpu"))
+        fill_generator(torch.default_generator, derive("cpu"))
         for device, backend in self._accelerators().items():
             seed = getattr(backend, "manual_seed_all", backend.manual_seed)
             seed(int.from_bytes(derive(device.type)[:8], "big") >> 1)
@@ -185,13 +185,14 @@ def _apply(snapshot: GeneratorStates) -> None:
         restore()
 
 
-def _seed_cpu(key: bytes) -> None:
-    """Fill the whole generator state: ``manual_seed`` keeps 32 bits, few enough to search."""
-    generator = torch.default_generator
+def fill_generator(generator: torch.Generator, key: bytes) -> torch.Generator:
+    """Seed and return a generator. On the CPU, ``manual_seed`` keeps 32 bits, too few to hide."""
     generator.manual_seed(int.from_bytes(sha256("trainer/initial-seed", key)[:8], "big") >> 1)
+    if generator.device.type != "cpu":
+        return generator
     state = generator.get_state()
     words = np.random.SeedSequence(int.from_bytes(key, "big"), pool_size=8).generate_state(
         _MT_WORDS
     )
     state.numpy()[_MT_OFFSET : _MT_OFFSET + 8 * _MT_WORDS].view(np.uint64)[:] = words
-    generator.set_state(state)
+    return generator.set_state(state)

@@ -222,8 +222,8 @@ class Swarm:
             self._hooks = ActivityHooks(model, optimizers, self._opener)
             on_failure.callback(self._hooks.remove)
 
-            # Only rank 0 could read the file, and all ranks must take equal scheduler steps.
             is_alone = share == (0, 1) and ranks.size == 1
+            has_cadence_file = is_alone or ranks.size > 1  # or other processes could not read it
             create_round = self._extensions.round_factory() or local_round
             self._work = create_round(
                 self.model,
@@ -231,7 +231,9 @@ class Swarm:
                 schedulers,
                 run,
                 start=initial,
-                cadence_path=folder / SCHEDULER_CADENCE_FILE if folder and is_alone else None,
+                cadence_path=folder / SCHEDULER_CADENCE_FILE
+                if folder and has_cadence_file
+                else None,
                 residual_folder=self.folder,
                 **({"ranks": ranks} if ranks.size > 1 else {}),
             )
@@ -258,7 +260,7 @@ class Swarm:
                 rank=share[0],
                 seeded=not replayable,
             )
-            script.join(self.folder, state.inner_step, saves_plateaus=is_alone)
+            script.join(self.folder, state.inner_step, share[0], saves_plateaus=is_alone)
             if keep:  # one of them may hold the model, with this member's own weights
                 self._work.load(state)
             if not replayable:

@@ -30,6 +30,7 @@ from torchbft.primitives.spelling import did_you_mean
 from torchbft.pytorch.data import Batch, Feed, MapStyle
 from torchbft.pytorch.randomness import forked_generators, noting_draws, seed_torch
 from torchbft.pytorch.round.local_tensors import check_local_patterns
+from torchbft.pytorch.round.script.privacy import adds_noise
 from torchbft.runfile.builtin_tasks import BUILTIN_TASKS, DOWNLOADS
 from torchbft.storage.peer_keys import WEIGHTS_FILE
 from torchbft.tensors import aggregation
@@ -207,7 +208,7 @@ def start_state(task: Task, run: RunSpec) -> AgreedState:
 
 
 class TaskStep:
-    """Runs a task's training steps for one member, deterministically.
+    """Runs a task's training steps for one member, deterministically unless they add privacy noise.
 
     Args:
         task: The task.
@@ -223,6 +224,7 @@ class TaskStep:
         self._task, self._model, self._optimizer = task, model, optimizer
         self._run, self._peer = run, peer
         self._rng = torch.Generator()
+        self._is_private = adds_noise(optimizer)
         if run.is_exact:
             from torchbft import exact
 
@@ -234,9 +236,11 @@ class TaskStep:
         step, part = divmod(index, accumulate)
         if part == 0:
             self._optimizer.zero_grad(set_to_none=True)
-        seed = seed_step(self._run, round, index, self._peer)
+        rng = torch.default_generator  # which the round of a private member seeds in secret
+        if not self._is_private:
+            rng = self._rng.manual_seed(seed_step(self._run, round, index, self._peer))
         with _arithmetic(self._run):
-            loss = self._task.loss(self._model, batch, self._rng.manual_seed(seed))
+            loss = self._task.loss(self._model, batch, rng)
             (loss / accumulate if accumulate > 1 else loss).backward()  # type: ignore[no-untyped-call]
         if part == accumulate - 1:
             with _arithmetic(self._run):

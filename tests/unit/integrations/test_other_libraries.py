@@ -11,8 +11,9 @@ from checks import raises
 from judging_node import JudgingNode
 from torchbft.primitives.errors import ConfigError, MisuseError, StorageError
 from torchbft.primitives.screening import Screening
-from torchbft.pytorch.round.script import privacy
+from torchbft.pytorch.round.script import privacy, secret_generators
 from torchbft.pytorch.solo import SoloNode, local_run
+from torchbft.pytorch.train import train_with
 from torchbft.tensors.pipeline import UpdatePipeline
 
 pytestmark = [pytest.mark.slow, pytest.mark.filterwarnings("ignore::UserWarning")]
@@ -48,14 +49,15 @@ def step(model, optimizer, batch):
     optimizer.step()
 
 
-def made_private():
+def made_private(sampling=None, **options):
     from opacus import PrivacyEngine
 
     model, engine = Classifier(), PrivacyEngine(accountant="rdp")
     parts = engine.make_private(
         module=model,
         optimizer=torch.optim.SGD(model.parameters(), lr=0.1),
-        data_loader=DataLoader(DATA, BATCH),
+        data_loader=DataLoader(DATA, BATCH, generator=sampling),
+        **options,
         noise_multiplier=1.0,
         max_grad_norm=1.0,
     )
@@ -87,6 +89,78 @@ def test_epsilon_covers_every_step_that_was_sent_even_in_a_void_round(tmp_path):
     (tmp_path / privacy.ACCOUNTANT_FILE).write_bytes(b"damaged")
     with raises(StorageError, "corrupt-file"):
         train_privately(tmp_path, SoloNode(RUN, resume=state))
+
+
+class PrivateTask(torchbft.Task):
+    def __init__(self, model, optimizer, loader, loss):
+        self.parts, self.train_set = (model._module, optimizer, loss), loader
+
+    def build_model(self):
+        return self.parts[0]
+
+    def build_optimizer(self, model):
+        return self.parts[1]
+
+    def loss(self, model, batch, rng):
+        return self.parts[2](model, batch)
+
+    def evaluate(self, model):
+        return 1.0, None
+
+
+def secret_draws(way, has_generators, monkeypatch):
+    """Return the noise and the batches of a script that seeds all it can, in every step."""
+    from opacus.optimizers import optimizer as opacus
+
+    drawn = []
+    generate = opacus._generate_noise
+    generators = [torch.Generator(), torch.Generator()] if has_generators else [None, None]
+    _, model, optimizer, loader = made_private(generators[0], noise_generator=generators[1])
+
+    def seeding_loss(model, batch):
+        drawn.append(batch[0])
+        for each in filter(None, (*generators, torch.default_generator)):
+            each.manual_seed(0)
+        return loss(model, batch)
+
+    with monkeypatch.context() as patch:
+        patch.setattr(
+            opacus, "_generate_noise", lambda **x: drawn.append(generate(**x)) or drawn[-1]
+        )
+        node = SoloNode(RUN, void=[1])
+        if way == "task":
+            train_with(
+                PrivateTask(model, optimizer, loader, seeding_loss), node, RUN, peer=node.peer
+            )
+            return drawn
+        with torchbft.join(RUN, model, optimizer, link=node, private=True) as swarm:
+            for batch in swarm.batches(loader) if way == "batches" else loader:
+                optimizer.zero_grad()
+                seeding_loss(model, batch).backward()
+                optimizer.step()
+                if way == "step":
+                    swarm.step()
+    return drawn
+
+
+@pytest.mark.parametrize(
+    ("way", "is_secret"), [("batches", True), ("step", True), ("task", True), ("step", False)]
+)
+@pytest.mark.parametrize("has_generators", [False, True])
+def test_no_noise_and_no_batch_repeats_with_the_same_script_and_keys(
+    way, is_secret, has_generators, monkeypatch
+):
+    if not is_secret:
+        monkeypatch.setattr(secret_generators.SecretGenerators, "renew", lambda *_: None)
+    drawn = [x for _ in range(2) for x in secret_draws(way, has_generators, monkeypatch)]
+    assert len(drawn) > 40
+    assert (len({x.numpy().tobytes() for x in drawn}) == len(drawn)) == is_secret
+
+
+def test_a_generator_that_cannot_be_seeded_is_rejected():
+    _, model, optimizer, _ = made_private(noise_generator=object())
+    with raises(ConfigError, "generator-not-secret"):
+        torchbft.join(RUN, model, optimizer, link=SoloNode(RUN), private=True)
 
 
 def test_no_update_is_sent_unless_the_accountant_is_saved(tmp_path, monkeypatch):

@@ -189,6 +189,8 @@ class RoundCycle:
         training = self._run.training
         self.round_batches = (start.steps or training.inner_steps) * training.accumulate
         self.losses.clear()
+        if self.script.secrets is not None:
+            self.script.secrets.renew(self._rank)
         self.seed("train")
         self._steps_began = time.perf_counter()
 
@@ -222,8 +224,12 @@ class RoundCycle:
 
     def seed(self, purpose: str, *, is_shared: bool = False) -> None:
         """Seed the global generators from the open round's secret, if shared alike on all ranks."""
-        if self._seeded and self.start is not None:
-            self.randomness.seed(self.start.seed, purpose, 0 if is_shared else self._rank)
+        if self.start is None:
+            return
+        key = self.start.seed if self._seeded else b""
+        if self.script.secrets is not None:
+            key = self.script.secrets.key
+        self.randomness.seed(key, purpose, 0 if is_shared else self._rank)
 
     def rewind(self, *, optimizers: bool) -> None:
         """Discard what the script did in the open round, optionally in its optimizers too."""

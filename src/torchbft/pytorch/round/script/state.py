@@ -17,6 +17,7 @@ from torchbft.pytorch.round.optimizers.plateau import needs_metric
 from torchbft.pytorch.round.script import privacy
 from torchbft.pytorch.round.script.kept import KeptObjects, Stateful, check_keepable, is_data_source
 from torchbft.pytorch.round.script.schedulers import KeptScheduler
+from torchbft.pytorch.round.script.secret_generators import SecretGenerators, check_generators
 from torchbft.pytorch.round.script.watches import LostStateWatch, StepWatch, Warn, WeightWatch
 from torchbft.pytorch.sharding.ranks import Ranks
 
@@ -39,6 +40,7 @@ class ScriptState:
     Attributes:
         is_private: The member trains with differential privacy.
         kept: The objects that are saved with each round.
+        secrets: A private member's generators.
         steps: Counts the optimizers' steps.
         weights: Watches the weights between rounds.
 
@@ -47,6 +49,7 @@ class ScriptState:
     """
 
     kept: KeptObjects
+    secrets: SecretGenerators | None = None
 
     def __init__(
         self,
@@ -72,6 +75,7 @@ class ScriptState:
         self.is_private = any(map(privacy.adds_noise, optimizers))
         if self.is_private:
             privacy.check_private(run, optimizers)
+            check_generators(optimizers)
         self._accountants = privacy.find_accountants(optimizers, keep.values())
         self.steps = StepWatch(optimizers, warn)
         self.weights = WeightWatch(model, warn)
@@ -82,14 +86,20 @@ class ScriptState:
         self._lost: LostStateWatch | None = None
         self._has_finished = False
 
-    def join(self, folder: Path | None, inner_step: int, *, saves_plateaus: bool) -> None:
+    def join(
+        self, folder: Path | None, inner_step: int, index: int, *, saves_plateaus: bool
+    ) -> None:
         """Restore what an earlier process saved in the member's directory.
 
         Args:
             folder: That directory, on rank 0.
             inner_step: The agreed step.
+            index: This rank's among those that train on different samples.
             saves_plateaus: Schedulers that step on a metric already have a file of their own.
         """
+        if self.is_private:
+            self.secrets = SecretGenerators(self._optimizers, self._ranks)
+            self.secrets.renew(index)
         self._ledger = privacy.PrivacyLedger(self._accountants, self._run, folder, self._ranks)
         if self._ledger.restore():
             self._warn("restored the privacy accountant, so epsilon covers the earlier rounds")

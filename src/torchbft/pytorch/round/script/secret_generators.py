@@ -1,0 +1,107 @@
+"""Seed the generators that differential privacy rests on from the operating system's entropy.
+
+Members share their scripts, so any seed in one is public. A seed from the member's key is no
+better: a round that is repeated after a restart would add the same noise to other gradients.
+"""
+
+from __future__ import annotations
+
+import gc
+import os
+import random
+from collections.abc import Iterator, Sequence
+from typing import Any
+
+import numpy as np
+import torch
+from torch.optim import Optimizer
+from torch.utils.data import Sampler
+
+from torchbft.primitives.digests import sha256
+from torchbft.primitives.errors import ConfigError
+from torchbft.pytorch.randomness import OwnGenerator, fill_generator
+from torchbft.pytorch.round.optimizers.optimizer_state import (
+    attributes,
+    optimizer_chain,
+    param_groups,
+)
+from torchbft.pytorch.sharding.ranks import Ranks
+
+
+def check_generators(optimizers: Sequence[Optimizer]) -> None:
+    """Raise ConfigError if noise or sampling comes from a generator that cannot be seeded."""
+    for owner in (*_noisy(optimizers), *_poisson_samplers()):
+        generator = attributes(owner).get("generator")
+        if not isinstance(generator, OwnGenerator | None):
+            raise ConfigError(
+                f"the generator of {type(owner).__name__} is a {type(generator).__name__}, which"
+                " cannot be given a secret seed",
+                where="join",
+                hint="pass a torch.Generator, or none",
+                code="generator-not-secret",
+            )
+
+
+class SecretGenerators:
+    """Gives private optimizers and Poisson samplers generators that the script does not hold.
+
+    Creating it is collective, because ranks that train on the same samples must draw alike.
+
+    Attributes:
+        key: Seeds the global generators. It changes with each renewal.
+    """
+
+    def __init__(self, optimizers: Sequence[Optimizer], ranks: Ranks) -> None:
+        self._optimizers = optimizers
+        self.key = ranks.broadcast(os.urandom(32))
+
+    def renew(self, index: int) -> None:
+        """Replace all of them. ``index`` is this rank's among those with different samples."""
+        self.key = sha256("trainer/privacy-key", self.key)
+        for number, owner in enumerate((*_noisy(self._optimizers), *_poisson_samplers())):
+            for name, old in attributes(owner).items():
+                if isinstance(old, OwnGenerator) or (name == "generator" and old is None):
+                    place = f"{index}/{number}/{name}".encode()
+                    key = sha256("trainer/privacy", self.key, place)
+                    setattr(owner, name, _replacement(old, owner, key))
+
+
+def _noisy(optimizers: Sequence[Optimizer]) -> Iterator[Optimizer]:
+    chain = (each for optimizer in optimizers for each in optimizer_chain(optimizer))
+    return (each for each in chain if "noise_multiplier" in attributes(each))
+
+
+def _poisson_samplers() -> list[Any]:
+    """Return all in this process, since a loop that calls ``step`` never shows its loader."""
+    kinds: list[type] = [Sampler]
+    for kind in kinds:
+        kinds += kind.__subclasses__()
+    wanted = {*map(id, kinds)}
+    samplers = (each for each in gc.get_objects() if id(type(each)) in wanted)
+    return [each for each in samplers if "sample_rate" in attributes(each)]
+
+
+def _replacement(old: OwnGenerator | None, owner: Any, key: bytes) -> OwnGenerator | None:
+    if isinstance(old, random.Random):
+        return type(old)(key)
+    if isinstance(old, np.random.RandomState):
+        return np.random.RandomState(np.frombuffer(key, "<u4"))
+    if isinstance(old, np.random.Generator):
+        return np.random.default_rng(int.from_bytes(key, "big"))
+    if old is not None:
+        return old if _is_stateless(old) else fill_generator(torch.Generator(old.device), key)
+    devices = {torch.device("cpu")}
+    if not isinstance(owner, Sampler):
+        devices = {each.device for group in param_groups(owner) for each in group["params"]}
+    if len(devices) > 1:  # each device's global generator is seeded with every round
+        return None
+    return fill_generator(torch.Generator(*devices), key)
+
+
+def _is_stateless(generator: torch.Generator) -> bool:
+    """That of Opacus's secure mode reads the operating system's entropy itself."""
+    try:
+        generator.get_state()
+    except RuntimeError:
+        return True
+    return False
