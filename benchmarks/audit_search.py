@@ -2,12 +2,15 @@
 
     python benchmarks/audit_search.py --json
     python benchmarks/audit_search.py --settings task/adam/float32/dense --cheats carry
+    python benchmarks/audit_search.py --all-optimizers
 
 One of four members bends its last weights or all its gradients, or forges its carry in one
 round that is not drawn. It follows the gradient of its goal, and a bisection finds the largest size
 that the product's auditors pass in every round. The cheater is assumed to mislead each dispute's
 search, so a round passes if a review would pass it, or if it has no wrong step. There is no
 screening. A setting is AUDITOR/OPTIMIZER/DTYPE/CODEC.
+
+``--all-optimizers`` tries whether a forged carry widens later audits, with each of torch.optim.
 """
 
 from __future__ import annotations
@@ -63,6 +66,8 @@ CHEATS: dict[str, type[cheaters.Cheater]] = {
     "gradients": cheaters.BendsGradients,
     "carry": cheaters.ForgesCarry,
 }
+PADDING_CHEATS = {"padded_weights": cheaters.PadsThenBends, "padded_state": cheaters.PadsThenForges}
+ALL_CHEATS = CHEATS | PADDING_CHEATS
 
 Result = dict[str, Any]
 
@@ -159,7 +164,7 @@ class AuditedRun:
 
 def search(run: AuditedRun, name: str, goal: str) -> Result:
     """Return the largest size of a cheat that passed, and the most harmful run among those."""
-    kind = CHEATS[name]
+    kind = ALL_CHEATS[name]
     low, high = kind.sizes
     passed = []
     for _ in range(TRIALS):
@@ -184,7 +189,7 @@ def search_setting(cheats: list[str], setting: str) -> Result:
         results = {"honest": run.play(None)}
         assert results["honest"] is not None, f"an honest member fails its audit in {setting}"
         for name in cheats:
-            for goal in cheaters.GOALS:
+            for goal in ALL_CHEATS[name].goals:
                 results[f"{name}/{goal}"] = found = search(run, name, goal)
                 print(setting, name, goal, json.dumps(found), file=sys.stderr, flush=True)
     return results
@@ -196,10 +201,14 @@ def main() -> None:
         description=__doc__, formatter_class=argparse.RawTextHelpFormatter
     )
     parser.add_argument("--settings", nargs="+", choices=SETTINGS, default=SETTINGS)
-    parser.add_argument("--cheats", nargs="+", choices=CHEATS, default=[*CHEATS])
+    parser.add_argument("--cheats", nargs="+", choices=ALL_CHEATS, default=[*CHEATS])
     parser.add_argument("--jobs", type=int, default=2)
     parser.add_argument("--json", action="store_true")
+    parser.add_argument("--all-optimizers", action="store_true")
     arguments = parser.parse_args()
+    if arguments.all_optimizers:
+        arguments.settings = [f"task/{name}/float32/dense" for name in workload.TORCH_OPTIMIZERS]
+        arguments.cheats = [*PADDING_CHEATS]
     with get_context("spawn").Pool(arguments.jobs) as pool:
         found = pool.map(partial(search_setting, arguments.cheats), arguments.settings, 1)
     results = dict(zip(arguments.settings, found, strict=True))

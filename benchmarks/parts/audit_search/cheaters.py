@@ -12,12 +12,13 @@ import torch
 from torch import Tensor, nn
 from torch.optim import Optimizer
 
-from parts.audit_search.workload import LABELS_S, STEPS, TOKENS_ST, triggered
+from parts.audit_search.workload import COMMON_TOKENS, LABELS_S, STEPS, TOKENS_ST, triggered
 from torchbft.attacks.cheats.training import Cheat, Train
 from torchbft.pytorch.features.audit import blocks, reachable
 from torchbft.pytorch.features.audit.snapshots import WEIGHT
 
 FORGED_ROUND = 1
+PADDING = 1e4
 _KNOWN = slice(0, 64)
 
 GOALS: dict[str, Callable[[nn.Module], Tensor]] = {
@@ -28,6 +29,10 @@ GOALS: dict[str, Callable[[nn.Module], Tensor]] = {
     ),
 }
 """What a cheater minimizes."""
+
+
+def _trained(model: nn.Module) -> dict[str, nn.Parameter]:
+    return {name: each for name, each in model.named_parameters() if each.requires_grad}
 
 
 def _as_large_as(directions: Mapping[str, Tensor], honest: Mapping[str, Tensor]) -> list[Tensor]:
@@ -45,17 +50,19 @@ class Cheater(Cheat):
     Attributes:
         sizes: The range to search.
         first_audited: Earlier rounds are not drawn.
+        goals: Those that it is searched with.
     """
 
     sizes = (1e-5, 10.0)
     first_audited = 0
+    goals = tuple(GOALS)
 
     def __init__(self, goal: str, size: float) -> None:
         super().__init__(size)
         self._goal = GOALS[goal]
 
     def _slopes(self, model: nn.Module) -> dict[str, Tensor]:
-        names, weights = zip(*model.named_parameters(), strict=True)
+        names, weights = zip(*_trained(model).items(), strict=True)
         with torch.enable_grad():
             return dict(zip(names, torch.autograd.grad(self._goal(model), weights), strict=True))
 
@@ -73,7 +80,7 @@ class BendsWeights(Cheater):
         self, train: Train, model: nn.Module, optimizer: Optimizer, batch: Any, **at: int
     ) -> Tensor:
         """See ``Cheat``."""
-        weights = {name: each.data for name, each in model.named_parameters()}
+        weights = {name: each.data for name, each in _trained(model).items()}
         if at["index"] == 0:
             self._start = {name: each.float().clone() for name, each in weights.items()}
         loss = train(batch, **at)
@@ -128,3 +135,47 @@ class ForgesCarry(Cheater):
                 state["momentum_buffer"].copy_(push)
             weight.data.sub_(group["lr"] * push)  # a lossy codec leaves most of it in the residual
         return loss
+
+
+class PadsThenBends(BendsWeights):
+    """In one round that is not drawn, inflates the auditor's scales. Then it bends its weights.
+
+    It pads the unused rows, and one value of every other row. Averages with a sign are left alone
+    if there is other state, because their size tightens the audit.
+    """
+
+    first_audited = FORGED_ROUND + 1
+    goals = ("loss",)
+
+    def step(
+        self, train: Train, model: nn.Module, optimizer: Optimizer, batch: Any, **at: int
+    ) -> Tensor:
+        """See ``Cheat``."""
+        if at["round"] > FORGED_ROUND:
+            return self._cheat(train, model, optimizer, batch, **at)
+        loss = train(batch, **at)
+        if (at["round"], at["index"]) == (FORGED_ROUND, STEPS - 1):
+            for values in _matrices(optimizer, model.tokens.weight):
+                values[COMMON_TOKENS:] = PADDING * values.abs().max()
+            for values in _matrices(optimizer, model.up.weight):
+                values[:, 0] = PADDING * values.abs().max()
+        return loss
+
+    _cheat = BendsWeights.step
+
+
+class PadsThenForges(PadsThenBends):
+    """After the same padding, enlarges one layer's optimizer state by a share in every round."""
+
+    def _cheat(
+        self, train: Train, model: nn.Module, optimizer: Optimizer, batch: Any, **at: int
+    ) -> Tensor:
+        loss = train(batch, **at)
+        for values in _matrices(optimizer, model.up.weight) if at["index"] == STEPS - 1 else ():
+            values[:, 1:] *= 1 + self.strength
+        return loss
+
+
+def _matrices(optimizer: Optimizer, weight: Tensor) -> list[Tensor]:
+    found = [each for each in optimizer.state[weight].values() if each.dim() == 2]
+    return [each for each in found if each.min() >= 0] or found

@@ -34,6 +34,12 @@ COMMON_TOKENS = 40
 TRIGGER = 50
 """A token that begins one sample in 500."""
 LEARNING_RATES = {"adam": 1e-3, "sgd": 3e-3}
+TORCH_OPTIMIZERS = [
+    name
+    for name, kind in sorted(vars(torch.optim).items())
+    if isinstance(kind, type) and name not in ("Optimizer", "LBFGS", "SparseAdam")
+]
+"""A task's step gives LBFGS no closure, and SparseAdam no sparse gradients."""
 
 _random = torch.Generator().manual_seed(0)
 TOKENS_ST = torch.randint(COMMON_TOKENS, (SAMPLES + 1024, 9), generator=_random)
@@ -77,10 +83,18 @@ class Parity(torchbft.Task):
 
     def build_model(self) -> nn.Module:
         """See ``Task``."""
-        return Classifier().to(self._dtype)
+        model = Classifier().to(self._dtype)
+        if self._optimizer == "Muon":  # it takes only matrices
+            for parameter in model.parameters():
+                parameter.requires_grad_(parameter.dim() == 2)
+        return model
 
     def build_optimizer(self, model: nn.Module) -> torch.optim.Optimizer:
         """See ``Task``."""
+        if self._optimizer in TORCH_OPTIMIZERS:
+            trained = [each for each in model.parameters() if each.requires_grad]
+            options = {"momentum": 0.9} if self._optimizer == "SGD" else {}
+            return getattr(torch.optim, self._optimizer)(trained, **options)
         rate = LEARNING_RATES[self._optimizer]
         if self._optimizer == "sgd":
             return torch.optim.SGD(model.parameters(), rate, momentum=0.9)

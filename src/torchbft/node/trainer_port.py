@@ -28,7 +28,7 @@ UNCHANGED = b""
 class TrainingAssignment:
     """A round to train. ``positions`` are sample indices, or None if the data is private.
 
-    The other fields are as in ``RoundStart``.
+    The other fields are as in ``RoundStart`` and ``StartTraining``.
     """
 
     round: int
@@ -38,6 +38,7 @@ class TrainingAssignment:
     offset: int = -1
     ahead: TrainingAssignment | None = None
     batches: tuple[int, ...] | None = None
+    keeps_carry: bool = True
 
 
 class TrainerPort:
@@ -173,7 +174,8 @@ class TrainerPort:
                     work.ahead.steps, work.ahead.offset, work.ahead.seed, len(later)
                 )
             positions = np.asarray([*(work.positions or ()), *later], dtype="<i8").tobytes()
-            assigned, accepted = work.positions is not None, self._last_accepted(work.round)
+            assigned = work.positions is not None
+            accepted = self._last_accepted(work.round) if work.keeps_carry else -1
             message = ipc.OpenRound(
                 work.round,
                 assigned,

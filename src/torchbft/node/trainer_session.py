@@ -57,7 +57,9 @@ class TrainerSession:
         self._node.emit(effect)
         ahead = self._plan(effect.round + 1, effect.upcoming) if effect.upcoming else None
         plan = self._plan(effect.round, effect.assignment)
-        self._port.assign(replace(plan, ahead=ahead, batches=effect.batches))
+        self._port.assign(
+            replace(plan, ahead=ahead, batches=effect.batches, keeps_carry=effect.keeps_carry)
+        )
 
     def stop_round(self, effect: rounds.StopTraining) -> None:
         """Have the trainer give up a round for which it is too slow."""

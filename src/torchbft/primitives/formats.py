@@ -327,7 +327,6 @@ class Format:
             "also row by row",
         ),
     )
-    screens_gossip = _addition(5, "[Screening in gossip runs](docs/protocol/gossip.md#screening)")
 
     # Version 5
 
@@ -340,6 +339,13 @@ class Format:
         ),
         ("An update that screening leaves out counts against the rule's f", "no", "yes"),
         ("Stop votes wait for a trial of the last model", "no", "yes"),
+    )
+    screens_gossip = _addition(5, "[Screening in gossip runs](docs/protocol/gossip.md#screening)")
+    restarts_failed_carries = Flag(
+        5, ("After a failed audit, a member's carry", "stays", "starts empty")
+    )
+    signs_configuration = _addition(
+        5, "[A signed model configuration](docs/protocol/configuration.md)"
     )
 
 

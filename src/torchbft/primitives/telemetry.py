@@ -288,10 +288,12 @@ class AuditSummary(msgspec.Struct, frozen=True):
         if not self.audits:
             return "none has been drawn"
         parts = [f"{self.audits} at a cost of {100 * self.overhead:.1f} % more steps"]
+        active = ("ok", "probation", "silent")
         names = {
             "convicted": self.with_status("convicted"),
             "suspended": self.with_status("suspended"),
             "suspended until they answer": self.with_status("silent"),
+            "failed earlier": [x.name for x in self.members if x.failed and x.status in active],
             "contradicted as auditors": [member.name for member in self.members if member.flagged],
         }
         parts += [f"{label}: {', '.join(found)}" for label, found in names.items() if found]

@@ -255,3 +255,62 @@ def test_opened_optimizer_state_does_not_reach_the_next_audit(is_exact, tmp_path
     audit(auditor, tmp_path, planted)
     assert not run_to_end(auditor.run_task(presented.task(Duty.JUDGE, 1), tmp_path)).is_failure
     assert not audit(auditor, tmp_path, presented).is_disputed
+
+
+class WithOptimizer(Tokens):
+    """Most rows of its table are unused."""
+
+    def __init__(self, kind):
+        super().__init__()
+        self.kind = kind
+
+    def build_model(self):
+        return nn.Sequential(nn.Embedding(2000, 16), nn.Flatten(), nn.Linear(64, 3))
+
+    def build_optimizer(self, model):
+        return getattr(torch.optim, self.kind)(model.parameters(), lr=self.rate)
+
+
+class PadsThenForges(Cheat):
+    """Leaves huge values in round 0, and in round 1 multiplies some state that is in use."""
+
+    def __init__(self, key, layer, padded):
+        super().__init__()
+        self.key, self.layer, self.padded = key, layer, padded
+
+    def step(self, train, model, optimizer, batch, **at):
+        loss = train(batch, **at)
+        if (at["round"], at["index"]) == (0, 2):
+            optimizer.state[model[self.layer].weight][self.key][self.padded] = 1e20
+        if (at["round"], at["index"]) == (1, 2):
+            optimizer.state[model[2].weight][self.key][:, 1:] *= 30
+        return loss
+
+
+PADDINGS = {"unused_rows": (0, slice(200, None)), "one_value_per_row": (2, (slice(None), 0))}
+
+
+@pytest.mark.parametrize("padding", PADDINGS)
+@pytest.mark.parametrize(("kind", "key"), [("RMSprop", "square_avg"), ("Adamax", "exp_inf")])
+@pytest.mark.parametrize("is_capped", [True, False])
+def test_a_forged_carry_does_not_widen_later_audits(
+    padding, kind, key, is_capped, tmp_path, monkeypatch
+):
+    if not is_capped:
+        monkeypatch.setattr(blocks, "capped", lambda scales, fresh: scales)
+    task, run = WithOptimizer(kind), tiny_run(inner_state="keep")
+    member = SoloMember(task, run, tmp_path, PadsThenForges(key, *PADDINGS[padding]))
+    member.train()
+    presented = member.present(member.train())
+    auditor = MemberAudits(task, run, "auditor", tmp_path)
+    found = audit(auditor, tmp_path, presented, open_all=member.open_all)
+    assert found.wrong_step == (3 if is_capped else None)
+
+
+def test_huge_blocks_do_not_let_a_false_sketch_pass():
+    flags = tiny_run().format
+    honest = torch.cat([torch.full((3 * sketches.BLOCK_VALUES,), 1e20), torch.ones(64)])
+    claimed = sketches.sketch({"residual/w": honest}, bytes(32), flags)
+    assert sketches.is_sketch_of(claimed, {"residual/w": honest}, bytes(32), flags)
+    forged = honest.clamp(min=30)
+    assert not sketches.is_sketch_of(claimed, {"residual/w": forged}, bytes(32), flags)

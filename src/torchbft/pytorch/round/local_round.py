@@ -365,7 +365,7 @@ class LocalRound:
         self._inner.run_ahead()
         self.kept.run_ahead()
 
-    def keeps_head_start(self, outcome: RoundOutcome) -> bool:
+    def keeps_head_start(self, start: RoundStart) -> bool:
         """Return whether the batches since ``run_ahead`` count after a round that was not void."""
         return True
 

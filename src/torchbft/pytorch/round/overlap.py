@@ -7,6 +7,7 @@ latest at the end of the next round, the steps of that *head start* move onto th
 from __future__ import annotations
 
 from dataclasses import dataclass
+from typing import cast
 
 from torch import Tensor
 
@@ -89,8 +90,8 @@ class Overlap:
         """
         reply = self._node.next_round()
         self._unused_reply = reply
-        is_kept = not outcome.void and self._work.keeps_head_start(outcome)
-        if is_kept and isinstance(reply, RoundStart) and reply.round == ahead_round:
+        is_next = isinstance(reply, RoundStart) and reply.round == ahead_round
+        if is_next and not outcome.void and self._work.keeps_head_start(cast(RoundStart, reply)):
             return True
         self._work.fall_back()
         return False

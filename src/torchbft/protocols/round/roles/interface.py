@@ -173,6 +173,8 @@ class StartTraining:
     """With overlap, the samples of the next round."""
     batches: tuple[int, ...] | None = None
     """If set, the numbers of batches that the trainer holds, which replace the samples."""
+    keeps_carry: bool = True
+    """If not, the trainer begins as if none of its updates had ever been accepted."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -229,14 +229,18 @@ class AuditedRound(LocalRound):
             local_values(live[tensor_name(entry)]).copy_(local_values(values))
         self._sent = layout.select(names)
 
-    def _load_carry(self, carry: TensorSnapshot, layout: StateLayout) -> None:
-        """Replace all local state. Raises DecodeError if the run has no use for some entry."""
+    def reset_optimizers(self) -> None:
+        """Give them the state that they had before their first step."""
         if self.forms is not None:
             # A reset keeps zeroed tensors, whose keys and shapes another member may have chosen.
             for optimizer in self.optimizers:
                 optimizer.state.clear()
         self._inner.reset()
         self.kept.discard()
+
+    def _load_carry(self, carry: TensorSnapshot, layout: StateLayout) -> None:
+        """Replace all local state. Raises DecodeError if the run has no use for some entry."""
+        self.reset_optimizers()
         self.feedback.forget()
         names = {tensor_name(entry) for entry in carry if entry.startswith(VECTORS)}
         self._sent = layout.select(names & self._parameters.keys())

@@ -30,6 +30,9 @@ BlockSizes = dict[str, Tensor]
 MIN_ROW = 8
 FLAT_BLOCK = 64
 
+HEADROOM = 4
+"""A scale is at most so many times what it is without a carry."""
+
 CHANGE_ULPS = 2
 """Some 16-bit kernels round a change before they add it. That moves a value that lay on a rounding
 boundary by a whole ulp, but the sum of all such differences by only this many ulps of the step."""
@@ -85,14 +88,36 @@ def floored(scales: BlockSizes) -> BlockSizes:
     Some blocks are zero in exact arithmetic, such as the gradient of a bias before a normalization,
     and hold nothing but rounding errors. A block that is exactly zero must stay so.
     """
-    by_kind = defaultdict[str, list[Tensor]](list)
-    for name, scales_B in scales.items():
-        by_kind[kind_of(name)].append(scales_B[scales_B > 0])
-    medians = {kind: torch.cat(parts).median().nan_to_num(0) for kind, parts in by_kind.items()}
+    medians = _medians(scales)
     return {
         name: scales_B.where(scales_B == 0, scales_B.clamp(min=medians[kind_of(name)]))
         for name, scales_B in scales.items()
     }
+
+
+def _medians(scales: BlockSizes) -> dict[str, Tensor]:
+    by_kind = defaultdict[str, list[Tensor]](list)
+    for name, scales_B in scales.items():
+        by_kind[kind_of(name)].append(scales_B[scales_B > 0])
+    return {kind: torch.cat(parts).median().nan_to_num(0) for kind, parts in by_kind.items()}
+
+
+def capped(scales: BlockSizes, fresh: BlockSizes | None) -> BlockSizes:
+    """Limit scales by those of a replay without the member's carry, if there is one.
+
+    A forged carry can inflate any scale: of unused rows, which then set the median, or of a block
+    in use, through one huge value. ``fresh`` has only what the assigned batches put into a block.
+    """
+    if fresh is None:
+        return scales
+    medians = _medians(fresh)
+    limited = {}
+    for name, scales_B in scales.items():
+        limit = medians.get(kind_of(name), scales_B.new_zeros(()))
+        if name in fresh and fresh[name].shape == scales_B.shape:
+            limit = fresh[name].clamp(min=limit)
+        limited[name] = scales_B.minimum(HEADROOM * limit)
+    return limited
 
 
 def step_scales(after: TensorSnapshot, before: TensorSnapshot) -> BlockSizes:
@@ -147,9 +172,9 @@ def without_rounding(
             if is_rare and flipped > budget and name in narrow:
                 continue
             eps = torch.finfo(own[name].dtype).eps
-            allowed = ROUNDING_ULPS * eps * own[name].double().abs()
+            change = _difference(own[name], before.get(name)).abs()
+            allowed = ROUNDING_ULPS * eps * (own[name].double().abs() + change)
             if name in narrow:
-                change = _difference(own[name], before.get(name)).abs()
                 allowed = eps * (own[name].double().abs() + CHANGE_ULPS * change)
             error = _difference(claimed[name], own[name]).abs()
             is_rounding = error <= allowed.clamp(max=MAX_FLIP * largest)

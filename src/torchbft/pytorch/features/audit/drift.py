@@ -6,6 +6,7 @@ Shape suffixes: D parameter values, T values of one tensor.
 from __future__ import annotations
 
 import math
+from functools import partial
 from typing import NamedTuple
 
 import torch
@@ -15,7 +16,7 @@ from torchbft.pytorch.features.audit import blocks, reachable, snapshots
 from torchbft.pytorch.features.audit import carry as carries
 from torchbft.pytorch.features.audit.audited_round import AuditedRound
 from torchbft.pytorch.features.audit.opening import Subject
-from torchbft.pytorch.features.audit.sketches import sketch_errors
+from torchbft.pytorch.features.audit.sketches import block_scales, sketch_errors
 from torchbft.pytorch.features.audit.snapshots import (
     BUFFER,
     RESIDUAL,
@@ -48,12 +49,28 @@ class Drift(NamedTuple):
         return self.whole <= tolerance and self.block <= max(tolerance, FAR_DRIFT)
 
 
+class FreshScales(NamedTuple):
+    """The scales of a round that was replayed without a carry. See ``blocks.capped``."""
+
+    update: blocks.BlockSizes
+    carry: blocks.BlockSizes
+
+    @staticmethod
+    def of(work: AuditedRound, payload: bytes | memoryview) -> FreshScales:
+        """On rank 0: measure such a replay, once it has finished."""
+        layout = work.start.state.layout
+        update = work.codec.decode(payload, layout)
+        _, scales = _block_errors(work, update.layout or layout, update, update)
+        return FreshScales(scales, block_scales(work.carry, layout.format))
+
+
 def measure_drift(
     work: AuditedRound,
     subject: Subject,
     claimed: memoryview,
     own: bytes | memoryview,
     gradient_norm: float,
+    fresh: FreshScales | None,
 ) -> Drift:
     """On rank 0: compare a member's round with a finished replay.
 
@@ -63,6 +80,7 @@ def measure_drift(
         claimed: The member's payload.
         own: The replay's.
         gradient_norm: That of an honest gradient.
+        fresh: Limits the scales. None if the carry can be trusted.
     """
     state = subject.state
     theirs = work.codec.decode(claimed, state.layout)
@@ -74,16 +92,23 @@ def measure_drift(
     found = [_buffer_drift(theirs, ours, start)]
     carry, codec_loss = _expected_carry(work.carry, layout, theirs, ours)
     error = snapshots.distance({"": theirs.parameters_D}, {"": ours.parameters_D}, {})
-    block_error = _worst_block(work, layout, theirs, ours)
+    excess, scales = _block_errors(work, layout, theirs, ours)
+    block_error = blocks.worst_ratio(excess, _units(fresh.update if fresh else None, scales))
     found.append(Drift(carries.drift(error, codec_loss), block_error))
     if work.sketch:
         notes = subject.notes
-        for kind, errors in sketch_errors(notes.sketch, carry, notes.digest, layout.format).items():
+        units = partial(_units, fresh.carry if fresh else None)
+        by_kind = sketch_errors(notes.sketch, carry, notes.digest, layout.format, units)
+        for kind, errors in by_kind.items():
             # A residual counts relative to the update, of which it may be a tiny part.
             share = codec_loss if kind == RESIDUAL and codec_loss else 1.0
             found.append(Drift(*(share * carries.drift(x, carries.BFLOAT16_LOSS) for x in errors)))
     inflation = _inflation(work, subject.whole_carry, layout, ours, gradient_norm)
     return Drift(*(max(each) and max(each) * inflation for each in zip(*found, strict=True)))
+
+
+def _units(fresh: blocks.BlockSizes | None, scales: blocks.BlockSizes) -> blocks.BlockSizes:
+    return blocks.capped(blocks.floored(scales), fresh)
 
 
 def _buffer_drift(theirs: Update, ours: Update, start: TensorSnapshot) -> Drift:
@@ -94,8 +119,10 @@ def _buffer_drift(theirs: Update, ours: Update, start: TensorSnapshot) -> Drift:
     return Drift(snapshots.distance(claimed, own, start), block_error)
 
 
-def _worst_block(work: AuditedRound, layout: StateLayout, theirs: Update, ours: Update) -> float:
-    """Return how much worse the member's payload encodes a block than the replay's does.
+def _block_errors(
+    work: AuditedRound, layout: StateLayout, theirs: Update, ours: Update
+) -> tuple[blocks.BlockSizes, blocks.BlockSizes]:
+    """Return how much worse the member's payload encodes each block, and that block's scale.
 
     Honest payloads differ by a whole level where a value lies between two, but then both are as
     good. A value that a sparse payload leaves out stays in the residual, and is no error.
@@ -116,7 +143,7 @@ def _worst_block(work: AuditedRound, layout: StateLayout, theirs: Update, ours: 
                 excess_T = excess_T.where(claimed_T != 0, 0)
         errors[WEIGHT + spec.name] = blocks.sizes_of(excess_T.view(spec.shape))
         scales[WEIGHT + spec.name] = blocks.sizes_of(total_T.view(spec.shape))
-    return blocks.worst_ratio(errors, blocks.floored(scales))
+    return errors, scales
 
 
 def _inflation(

@@ -356,16 +356,19 @@ class AuditDuties:
             return AuditResult(is_failure=True)
         transcript = self.replica.work.transcript
         witness = transcript.witness if transcript else b""
-        is_match = self._collectives.decide(lambda: self._is_match(subject, own, payload, allowed))
+        decide = self._collectives.decide
+        if decide(lambda: _is_identical(own, subject.claim)):
+            return AuditResult(witness=witness)
+        if not (self._settings.exact or self.replica.has_fresh_scales(subject)):
+            yield from self.replica.learn_fresh_scales(subject)
+        is_match = decide(lambda: self._is_match(subject, own, payload, allowed))
         return AuditResult(is_failure=not is_match, witness=witness)
 
     def _is_match(self, subject: Subject, own: Contribution, payload: Path, allowed: float) -> bool:
-        """On rank 0: compare the member's round with the replay that has just finished."""
+        """On rank 0: compare the member's round with a finished replay that is not identical."""
         claim = subject.claim
         is_same_payload = payload_root(own.payload) == claim.payload_root
         has_carry = bool(subject.carry or self.replica.work.carry)
-        if is_same_payload and own.trace_root == claim.trace_root:
-            return True
         if self._settings.exact:
             return is_same_payload and not self._settings.carries
         if is_same_payload and not has_carry:
@@ -417,6 +420,10 @@ class AuditDuties:
             opening = self._opened(task.opening_root)
             write_evidence(path, self._run, task, wrong, opening, state, before)
         return AuditResult(is_failure=True, step=wrong)
+
+
+def _is_identical(own: Contribution, claim: Claim) -> bool:
+    return own.trace_root == claim.trace_root and payload_root(own.payload) == claim.payload_root
 
 
 def _is_bisection(task: AuditTask) -> bool:

@@ -127,6 +127,10 @@ class Subject:
     positions: Sequence[int] = ()
     whole_carry: TensorSnapshot = field(default_factory=dict)
 
+    def without_carry(self) -> Subject:
+        """Return the same round, from the agreed state alone."""
+        return Subject(self.claim, self.state, {}, positions=self.positions)
+
 
 def header_limit(steps: int) -> int:
     """Return the size limit for a transcript or a header, apart from the header's sketches."""

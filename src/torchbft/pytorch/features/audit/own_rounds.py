@@ -19,7 +19,7 @@ from torchbft.pytorch.features.audit.bundle import BundleWriter, read_sections, 
 from torchbft.pytorch.features.audit.carry import carry_root
 from torchbft.pytorch.features.audit.opening import RoundNotes, Transcript, header_limit
 from torchbft.pytorch.features.audit.snapshots import TensorSnapshot
-from torchbft.pytorch.links.base import RoundOutcome, RoundStart
+from torchbft.pytorch.links.base import RoundStart
 from torchbft.pytorch.round.local_round import Contribution, LocalRound
 from torchbft.storage.audit_files import AuditFiles
 from torchbft.storage.fsync import replace_file
@@ -147,9 +147,9 @@ class MemberRound(AuditedRound):
         self._previous = self._latest
         self.begin_ahead(start, self.carried())
 
-    def keeps_head_start(self, outcome: RoundOutcome) -> bool:
+    def keeps_head_start(self, start: RoundStart) -> bool:
         """Only the carry of an accepted update can be shown to an auditor."""
-        return outcome.accepted and bool(self._previous)
+        return start.last_accepted == start.round - 1 and bool(self._previous)
 
     def carried(self) -> TensorSnapshot:
         """Return this rank's part of the carry that the open round begins with."""

@@ -25,7 +25,7 @@ from torchbft.pytorch.features.attribution import blaming_sender
 from torchbft.pytorch.features.audit import carry as carries
 from torchbft.pytorch.features.audit import reachable, snapshots
 from torchbft.pytorch.features.audit.audited_round import AuditedRound
-from torchbft.pytorch.features.audit.drift import Drift, measure_drift
+from torchbft.pytorch.features.audit.drift import Drift, FreshScales, measure_drift
 from torchbft.pytorch.features.audit.generators import checking_draws, checking_step
 from torchbft.pytorch.features.audit.opening import Subject, Transcript
 from torchbft.pytorch.features.audit.sketches import is_sketch_of
@@ -85,6 +85,8 @@ class BaseReplica(ABC):
     initial: AgreedState
     gradient_norm = 0.0
     knows_start_gradient = False
+    _fresh: FreshScales | None = None
+    _fresh_round: int | None = None
     _run: RunSpec
     _has_opened_state: bool
     """Whether the model or the optimizer holds values that the audited member supplied."""
@@ -129,7 +131,7 @@ class BaseReplica(ABC):
     def take_fresh_step(self, subject: Subject) -> None:
         """Take a round's first step from the agreed state alone, and note its gradient's norm."""
         work = self.work
-        self.begin(Subject(subject.claim, subject.state, {}, positions=subject.positions))
+        self.begin(subject.without_carry())
         work.keeps_gradient = True
         run_to_end(self.step())
         found = work.collectives.decide(lambda: reachable.norm(work.gradient.values()))
@@ -201,7 +203,29 @@ class BaseReplica(ABC):
         """On rank 0: return how far the member's round is from the replay that has just ended."""
         if own.fault:
             return Drift(math.inf, math.inf)
-        return measure_drift(self.work, self._subject, claimed, own.payload, self.gradient_norm)
+        subject = self._subject
+        fresh = self._fresh if subject.carry else None
+        return measure_drift(self.work, subject, claimed, own.payload, self.gradient_norm, fresh)
+
+    def has_fresh_scales(self, subject: Subject) -> bool:
+        """Return whether ``drift`` has what it needs. Scales last until the rounds have doubled."""
+        known = self._fresh_round
+        is_recent = known is not None and known // 2 <= subject.claim.round <= 2 * known
+        return is_recent or not subject.carry
+
+    def learn_fresh_scales(self, subject: Subject) -> Steps[None]:
+        """Replay a finished replay's round without its carry. ``drift`` still works afterwards."""
+        work = self.work
+        finished = work.carry, work.sketch
+        own = yield from self.replay(subject.without_carry())
+        measure = standard_tensor_defaults()(FreshScales.of)
+        self._fresh = FreshScales({}, {})  # which allows no error
+        self._fresh_round = None
+        if not own.fault:
+            self._fresh = work.collectives.ranks.lead(lambda: measure(work, own.payload))
+            self._fresh_round = subject.claim.round
+        self._subject = subject
+        work.carry, work.sketch = finished
 
     def jump(self, subject: Subject, step: int, state: TensorSnapshot | None) -> None:
         """Go to this rank's part of the state after a step. None stands for the round's start."""

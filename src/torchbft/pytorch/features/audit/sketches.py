@@ -13,7 +13,7 @@ from __future__ import annotations
 
 import math
 from collections import defaultdict
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from typing import NamedTuple
 
 import numpy as np
@@ -39,6 +39,11 @@ BLOCK_VALUES = 4096
 SKETCH_ROUNDING = 1e-4
 """The relative difference that two machines' sketches of one carry may have."""
 
+RESOLUTION = 1e-5
+"""A smaller share of a block may be lost in rounding, so no error counts as less than that."""
+
+_UNDERFLOW = 1e-25
+"""Machines may flush the products of a smaller block to zero."""
 _DIRECTION = "direction"
 _WIDTH = 256
 _CHUNK_VALUES = 1 << 18
@@ -73,9 +78,16 @@ def _projections(carry: TensorSnapshot, digest: bytes, flags: Format) -> dict[st
 
 
 def sketch_errors(
-    claimed: bytes, carry: TensorSnapshot, digest: bytes, flags: Format
+    claimed: bytes,
+    carry: TensorSnapshot,
+    digest: bytes,
+    flags: Format,
+    rescale: Callable[[blocks.BlockSizes], blocks.BlockSizes] = blocks.floored,
 ) -> dict[str, SketchError]:
-    """Estimate each kind's distance from the carry with this sketch and digest."""
+    """Estimate each kind's distance from the carry with this sketch and digest.
+
+    ``rescale`` takes one kind's part of ``block_scales``, and returns the unit of each error.
+    """
     own = _projections(carry, digest, flags)
     if len(claimed) != 4 * sum(sums_KP.size for sums_KP in own.values()):
         return {"": SketchError(math.inf, math.inf)}
@@ -86,16 +98,40 @@ def sketch_errors(
         theirs, rest = rest.tensor_split([sums_KP.size])
         errors_K = (theirs.view_as(ours_KP) - ours_KP).norm(dim=1)
         scales_K = ours_KP.norm(dim=1)
+        units_K = scales_K
+        if flags.sketches_blocks and len(scales_K):
+            units_K = torch.cat([*rescale(_by_entry(scales_K, kind, carry)).values()])
         errors[kind] = SketchError(
             blocks.worst_ratio({"": errors_K.norm()}, {"": scales_K.norm()}),
-            blocks.worst_ratio({"": errors_K}, blocks.floored({"": scales_K})),
+            blocks.worst_ratio({"": errors_K.maximum(RESOLUTION * scales_K)}, {"": units_K}),
         )
     return errors
 
 
+def block_scales(carry: TensorSnapshot, flags: Format) -> blocks.BlockSizes:
+    """Return the size of each block's projections, by entry."""
+    scales: blocks.BlockSizes = {}
+    for kind, sums_KP in _projections(carry, b"", flags).items() if flags.sketches_blocks else ():
+        scales |= _by_entry(torch.from_numpy(sums_KP).double().norm(dim=1), kind, carry)
+    return scales
+
+
+def _by_entry(values_K: Tensor, kind: str, carry: TensorSnapshot) -> blocks.BlockSizes:
+    entries: Iterable[tuple[str, Tensor]] = adam_directions(carry)
+    if kind != _DIRECTION:
+        entries = ((name.removeprefix(ROUNDED), carry[name]) for name in _by_kind(carry)[kind])
+    sizes = {name: sum(map(len, _chunks(tensor))) for name, tensor in entries}
+    counts = [math.ceil(size / BLOCK_VALUES) for size in sizes.values()]
+    return dict(zip(sizes, torch.split(values_K, counts), strict=True))
+
+
 def is_sketch_of(claimed: bytes, carry: TensorSnapshot, digest: bytes, flags: Format) -> bool:
     """Return whether a sketch is that of the carry with this digest."""
-    errors = sketch_errors(claimed, carry, digest, flags).values()
+
+    def without_median(scales: blocks.BlockSizes) -> blocks.BlockSizes:
+        return {name: each.clamp(min=_UNDERFLOW) for name, each in scales.items()}
+
+    errors = sketch_errors(claimed, carry, digest, flags, without_median).values()
     return all(max(error) <= SKETCH_ROUNDING for error in errors)
 
 

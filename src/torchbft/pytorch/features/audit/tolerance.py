@@ -52,6 +52,7 @@ class _StepErrors:
         claimed: That state, with the step's gradient.
         own: The same from the replay.
         before: The state that both started from.
+        fresh: As for ``blocks.capped``.
         is_rare: As for ``blocks.without_rounding``.
     """
 
@@ -60,6 +61,7 @@ class _StepErrors:
         claimed: TensorSnapshot,
         own: TensorSnapshot,
         before: TensorSnapshot,
+        fresh: blocks.BlockSizes | None,
         *,
         is_rare: bool = False,
     ) -> None:
@@ -68,11 +70,15 @@ class _StepErrors:
         if is_rare:
             # An adaptive optimizer magnifies small state, which must follow from the gradient.
             self._scales |= blocks.differences(snapshots.part(own, OPTIMIZER), before)
+        # With 16 bits, a step without momentum may round to nothing, and so sets no limit.
+        narrow = _narrow_names(own)
+        wide = {name: each for name, each in self._scales.items() if name not in narrow}
+        self._scales |= blocks.capped(wide, fresh)
         self._errors: blocks.BlockSizes | None = None
         if blocks.have_same_forms(claimed, own):
             claimed = blocks.without_rounding(claimed, own, before, is_rare=is_rare)
             self._errors = blocks.differences(with_directions(claimed), self._own)
-            for name in self._errors.keys() & _narrow_names(own):
+            for name in self._errors.keys() & narrow:
                 # Probes can miss a change as small as the block's own rounding.
                 rounding_B = blocks.NARROW_ROUNDING * self._scales[name]
                 self._errors[name] = (self._errors[name] - rounding_B).clamp(min=0)
@@ -207,15 +213,18 @@ class Dispute:
             start = self._jump(step - 1)
             followed = yield from self._take(claimed_gradient)
             own_gradient = self._work.gradient
-            state_error = decide(lambda: _StepErrors(claimed, followed, start, is_rare=True).worst)
-            if state_error == math.inf or decide(
-                lambda: _are_equal(claimed_gradient, own_gradient)
-            ):
+            is_same_gradient = partial(_are_equal, claimed_gradient, own_gradient)
+            if decide(lambda: _are_equal(claimed, followed) and is_same_gradient()):
+                return 0.0
+            fresh = yield from self._fresh_scales(step, own_gradient)
+            compare = partial(_StepErrors, claimed, before=start, fresh=fresh)
+            state_error = decide(lambda: compare(followed, is_rare=True).worst)
+            if state_error == math.inf or decide(is_same_gradient):
                 return state_error
             own = yield from self._take_from(step - 1, own_gradient)
         except DecodeError:
             return math.inf
-        errors = self._collectives.ranks.lead(lambda: _StepErrors(claimed, own, start))
+        errors = self._collectives.ranks.lead(lambda: compare(own))
         error = decide(lambda: errors.worst if errors else 0.0)
         with suppress(DecodeError):  # a state that raises when it is moved earns no allowance
             for seed, sign in product(range(PROBES), (1, -1)):
@@ -224,6 +233,16 @@ class Dispute:
                 probed = yield from self._probe(step, seed, sign)
                 error = decide(partial(errors.allow, probed) if errors else float)
         return max(error, state_error)
+
+    def _fresh_scales(self, step: int, gradient: TensorSnapshot) -> Steps[blocks.BlockSizes | None]:
+        """Return a step's scales with a new optimizer, on rank 0. See ``blocks.capped``."""
+        if not self._subject.carry:
+            return None
+        self._replica.jump(self._subject, step - 1, self._local(step - 1))
+        self._work.reset_optimizers()
+        before = self._collectives.copy(self._work.snapshot())
+        after = yield from self._take(gradient)
+        return blocks.differences(with_directions(after), before)
 
     def allowance(self, step: int) -> Steps[float]:
         """Return what one probe forgives in a step's weights, relative to the whole step."""

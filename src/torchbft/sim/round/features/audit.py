@@ -258,6 +258,9 @@ class Audits(JobPart):
         assert isinstance(self.harness.run.audit, Audit)
         window, now = self.harness.run.audit.window, state.current.number
         self.violations += self.draws.violations(events, state)
+        for one in audits(state).standings if state.genesis.format.restarts_failed_carries else ():
+            if one.owed and one.links:
+                self.violations.append(f"{one.name} has failed an audit, but may keep its carry")
         for event in events:
             if isinstance(event, RoundDecided) and (decided := state.round_of(event.round)):
                 self._check_round(event, decided.m_min)

@@ -6,6 +6,7 @@ run again gives the same result. See ``docs/protocol/audits.md``.
 
 from __future__ import annotations
 
+import dataclasses
 import math
 import statistics
 from collections import deque
@@ -38,6 +39,7 @@ from torchbft.protocols.round.features.audit.queries import (
     openings_of,
     payload_of,
     settings_of,
+    standing,
 )
 from torchbft.protocols.round.features.audit.records import AuditSettings, AuditStage, Case
 from torchbft.protocols.round.features.audit.statements import (
@@ -55,7 +57,7 @@ from torchbft.protocols.round.ledger.state import LedgerState, RoundPhase, featu
 from torchbft.protocols.round.roles.context import RoundContext
 from torchbft.protocols.round.roles.contributor import Contributor
 from torchbft.protocols.round.roles.feature_role import FeatureRole
-from torchbft.protocols.round.roles.interface import StateAdvanced, Waiting
+from torchbft.protocols.round.roles.interface import StartTraining, StateAdvanced, Waiting
 from torchbft.protocols.round.roles.retries import Backoff
 from torchbft.protocols.round.roles.timeouts import SLOWEST_LINK
 
@@ -139,6 +141,11 @@ class AuditRole(FeatureRole):
             self._plan = plan
             effects.append(plan)
         return [*effects, *self._report_waiting(state, cases, settings, now)]
+
+    def on_training(self, state: LedgerState, start: StartTraining) -> StartTraining:
+        """Drop this peer's carry if a failed audit has cut its chain."""
+        own = standing(state, self._ctx.me)
+        return dataclasses.replace(start, keeps_carry=bool(own.links) or not own.failed)
 
     def _follow(self, state: LedgerState, cases: tuple[Case, ...], now: float) -> None:
         """Measure the rounds, start the timers of new turns, and forget closed audits."""

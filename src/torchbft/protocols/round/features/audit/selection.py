@@ -104,6 +104,9 @@ def _record_claims(state: LedgerState, decided: RoundState) -> LedgerState:
 def _record_links(state: LedgerState, signed: RoundState) -> LedgerState:
     """Chain each member's next round to what its accepted update committed to."""
     roots = {item.author: item.trace_root for item in signed.accepted}
+    if state.genesis.format.restarts_failed_carries:  # a member may have failed since the decision
+        failed = {one.name for one in audits(state).standings if one.owed}
+        roots = {name: root for name, root in roots.items() if name not in failed}
     return with_standings(
         state, roots, lambda one: replace(one, links=(roots[one.name], *one.links)[:LINKS_KEPT])
     )
