@@ -81,6 +81,7 @@ nav:
       - protocol/outer-step.md
       - protocol/network.md
       - protocol/screening.md
+      - protocol/configuration.md
       - protocol/metrics.md
       - protocol/credit.md
       - protocol/compression.md

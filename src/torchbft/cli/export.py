@@ -13,7 +13,7 @@ from torchbft.cli.options import Json, RunDirectory
 from torchbft.cli.output import print_result, print_status
 from torchbft.cli.round_choice import Best, BestMetric, RoundChoice, RoundNumber
 from torchbft.primitives.console import report_if_slow
-from torchbft.primitives.errors import ConfigError, DecodeError
+from torchbft.primitives.errors import ConfigError
 
 if TYPE_CHECKING:
     from torch import Tensor
@@ -74,6 +74,7 @@ def export(
     with report_if_slow("checking the ledger"):
         from torchbft.pytorch.export.model_config import PLAIN, load_constants
         from torchbft.verify.exported_model import ExportedModel, check_complete
+        from torchbft.verify.features.configuration import common_config
         from torchbft.verify.run_directory import member_directories, member_name
         from torchbft.verify.signed_checkpoint import read_ledger
 
@@ -82,7 +83,7 @@ def export(
     for reason in checkpoint.skipped:
         print_status(f"warning: {reason}")
     folders = [checkpoint.folder] if name else member_directories(run_dir, checkpoint.run.run_id)
-    config, source = _common_config(folders) or (PLAIN, checkpoint.folder)
+    config, source = common_config(folders, ledger.state, _warn) or (PLAIN, checkpoint.folder)
     local = _local_tensors(checkpoint, folders)
     is_dcp = file_format == ExportFormat.DCP
     targets = _targets(out := out or run_dir / "export", config, is_dcp=is_dcp)
@@ -148,23 +149,8 @@ def _local_tensors(checkpoint: SignedCheckpoint, folders: list[Path]) -> dict[st
     return {}
 
 
-def _common_config(directories: list[Path]) -> tuple[ModelConfig, Path] | None:
-    """Return the config that most members stored, and where. It is not signed."""
-    from torchbft.pytorch.export.model_config import load_model_config
-
-    found = []
-    for directory in directories:
-        try:
-            if (config := load_model_config(directory)) is not None:
-                found.append((config, directory))
-        except DecodeError as error:
-            print_status(f"warning: {error}")
-    configs = [config for config, _ in found]
-    if any(config != configs[0] for config in configs):
-        print_status(
-            "warning: the members' model configs differ; using the most common (--name picks one)"
-        )
-    return max(found, key=lambda each: configs.count(each[0]), default=None)
+def _warn(text: str) -> None:
+    print_status(f"warning: {text}")
 
 
 def _targets(out: Path, config: ModelConfig, *, is_dcp: bool) -> dict[Path, ModelConfig]:

@@ -28,6 +28,7 @@ from torchbft.integrations.callback import RESUME_HINT as RESUME_HINT
 from torchbft.integrations.patching import replacing
 from torchbft.integrations.trainer_step import follow_run, trainer_step
 from torchbft.primitives.errors import MisuseError
+from torchbft.pytorch.export.configuration import tokenizer_of
 from torchbft.pytorch.round.script.visible import stateful_attributes
 from torchbft.pytorch.session import Swarm
 
@@ -129,6 +130,7 @@ class SwarmCallback(BaseSwarmCallback, TrainerCallback):  # type: ignore[misc]
         trainer = self._trainer
         for owner in (*trainer.callback_handler.callbacks, trainer.accelerator, trainer):
             objects |= stateful_attributes(owner)
+        self._options.setdefault("tokenizer", tokenizer_of(trainer))
         swarm = self._join(parts["model"], [optimizer], [scheduler], args.world_size, step, objects)
         state.stateful_callbacks[RUN_KEY] = self.run.run_id.hex()
         self._handled = restore_state(

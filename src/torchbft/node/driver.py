@@ -33,6 +33,7 @@ from torchbft.net.endpoint import Endpoint
 from torchbft.net.payloads.plane import DataPlane
 from torchbft.node.abstentions import Abstentions
 from torchbft.node.admin import ADMIN_SIGNAL, pop_stop_request, pop_void_request
+from torchbft.node.configuration_watch import ConfigurationWatch
 from torchbft.node.consensus.choice import consensus_class
 from torchbft.node.consensus.service import ConsensusSetup
 from torchbft.node.context import HostedPeer, NodeContext
@@ -188,6 +189,7 @@ class PeerHost:
         stack.callback(self._model.state_sync.close)
         self._fingerprints = Fingerprints(node)
         self._abstentions = Abstentions(node)
+        self._configurations = ConfigurationWatch(control.send)
         self._lifecycle = NodeLifecycle(node, self._link, self._new_warnings)
         stack.callback(self._lifecycle.shutdown.close)
         self._trainer = TrainerSession(
@@ -204,6 +206,7 @@ class PeerHost:
         return [
             *self._fingerprints.new_warnings(),
             *self._abstentions.new_warnings(),
+            *self._configurations.new_warnings(),
             *self._model.new_warnings(),
             *(warning for service in self._features for warning in service.new_warnings()),
         ]
@@ -240,13 +243,19 @@ class PeerHost:
         loop.add_signal_handler(signal.SIGTERM, self._lifecycle.stop, "received SIGTERM")
         loop.add_signal_handler(ADMIN_SIGNAL, self._on_admin_signal)
         await self._shell.serve_metrics()
-        self._trainer.listen()
+        self._trainer.listen(self._on_trainer)
         node.emit(StatusChanged({"phase": "starting", "round": 0}, urgent=True))
         self._effects.start(node.machine, node.control, self._handlers(), self._logs)
         self._reload()
         if node.model.ready:
             self._model.publish_state()
         await self._consensus.start(node, stack, self._lifecycle.fail)
+
+    def _on_trainer(self) -> None:
+        if not self._run.format.signs_configuration:
+            self._configurations.announce(self._folder, self._node.control.connected())
+        for service in self._features:
+            service.on_trainer(self._lifecycle.trainer.dismiss)
 
     def _finish(self, effect: rounds.Finished) -> None:
         self._model.save_final(then=lambda: self._lifecycle.finish(effect))
@@ -285,6 +294,7 @@ class PeerHost:
         elif kind == FINGERPRINT:
             self._fingerprints.on_message(sender, message[1:])
             self._abstentions.on_message(sender, message[1:])
+            self._configurations.on_message(sender, message[1:])
         elif message == FINISHED:
             self._lifecycle.shutdown.on_finished(sender)
         elif self._run.is_gossip and kind == GOSSIP:
@@ -303,6 +313,7 @@ class PeerHost:
             self._lifecycle.shutdown.on_connected(peer)
             self._fingerprints.on_connected(peer)
             self._abstentions.on_connected(peer)
+            self._configurations.on_connected(peer)
             for service in self._features:
                 service.on_connected(peer)
         present = tuple(sorted(self._node.control.connected()))

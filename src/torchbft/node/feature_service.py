@@ -7,6 +7,7 @@ from typing import Any
 
 from torchbft.node.context import NodeContext
 from torchbft.node.invitations.handler import Query
+from torchbft.primitives.errors import ConfigError
 from torchbft.primitives.ids import PeerId
 from torchbft.protocols.peer import BlockCommitted
 
@@ -33,6 +34,9 @@ class FeatureService:
     def new_warnings(self) -> list[str]:
         """Return what the trainer's script has not been warned of yet."""
         return []
+
+    def on_trainer(self, dismiss: Callable[[ConfigError], None]) -> None:
+        """Take note that a trainer attaches. ``dismiss`` makes it raise an error."""
 
     def on_training(self) -> None:
         """Take note that the trainer is about to get a round."""

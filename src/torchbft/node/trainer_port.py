@@ -188,6 +188,7 @@ class TrainerPort:
                 work.batches,
             )
             self._training, self._submitted, self._next = work.round, False, None
+            self._send_warnings()
             self._send(message, state, positions)
             self._send_cut()
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import logging
+from collections.abc import Callable
 from dataclasses import replace
 from functools import partial
 
@@ -48,8 +49,9 @@ class TrainerSession:
         self._abstentions = abstentions
         self._port = lifecycle.trainer
 
-    def listen(self) -> None:
-        """Start reading the trainer's messages."""
+    def listen(self, on_attached: Callable[[], None]) -> None:
+        """Start reading the trainer's messages. ``on_attached`` runs before it gets a round."""
+        self._on_attached = on_attached
         self._port.listen(self._on_delivery)
 
     def start_round(self, effect: rounds.StartTraining) -> None:
@@ -126,6 +128,7 @@ class TrainerSession:
                 node.emit(NodeStarted(node.model.current().layout.parameter_count))
                 if not node.run.task.start_root:
                     self._fingerprints.announce("model", node.model.current().root())
+            self._on_attached()
             self._port.begin()
             node.jobs.open()
             self._model.publish_state()

@@ -36,6 +36,7 @@ from torchbft.primitives.runspec import RunSpec, load_run
 from torchbft.primitives.site_metrics import RoundMetrics
 from torchbft.pytorch.data import Batch, MapStyle
 from torchbft.pytorch.data import check_dataset as check_dataset
+from torchbft.pytorch.export.configuration import save_configuration
 from torchbft.pytorch.export.model_config import save_model_config
 from torchbft.pytorch.features.extension import (
     JoinedMember,
@@ -851,6 +852,7 @@ def join(
     metrics: Metrics | None = None,
     data_parallel: tuple[int, int] | None = None,
     keep: Mapping[str, Stateful] | None = None,
+    tokenizer: object = None,
 ) -> Swarm:
     """Join a run: start this member's node and load the agreed weights into ``model``.
 
@@ -878,6 +880,8 @@ def join(
             By default they are the ranks of DDP or of FSDP2's mesh.
         keep: Objects with ``state_dict`` and ``load_state_dict`` by name, such as a moving average
             of the weights. They are saved with each round, and restored after a restart.
+        tokenizer: A Hugging Face tokenizer or processor. It is compared with the other members',
+            as the configuration of a transformers or peft model is.
 
     Returns:
         The session. Loop over ``Swarm.batches``, or call ``Swarm.step`` from your own loop.
@@ -923,6 +927,7 @@ def join(
             return link
         assert directory is not None
         connect.check_member(spec, directory)
+        save_configuration(unwrap(without_privacy_wrapper(model)), tokenizer, directory)
         node = connect.connect(run, directory)
         on_failure.callback(connect.stop_node, node)
         return node

@@ -10,6 +10,7 @@ import torch
 from torchbft.primitives.features import parts
 from torchbft.primitives.runspec import RunSpec, load_run
 from torchbft.pytorch.data import MapStyle, is_map_style
+from torchbft.pytorch.export.configuration import save_configuration, tokenizer_of
 from torchbft.pytorch.export.model_config import save_model_config
 from torchbft.pytorch.features.extension import LossMeasure, TaskMember, TrainerExtension, task_loss
 from torchbft.pytorch.links.base import NodeLink, RunOver, TrainerHook
@@ -130,6 +131,8 @@ def train_with(
         failed.callback(link.leave)
         torch.set_num_threads(threads)
         model = build_start_model(task, run, folder)
+        if folder is not None:
+            save_configuration(model, tokenizer_of(task), folder)
         for extension in parts("trainer"):
             extension.check_task(task, run)
         extensions: list[TrainerExtension] = [create(run) for create in parts("trainer", run)]

@@ -184,6 +184,19 @@ _SCREENING = Feature(
         "simulator": "torchbft.sim.round.features.screening:SimulatedJudges",
     },
 )
+_CONFIGURATION = Feature(
+    "configuration",
+    "a signed model configuration",
+    lambda run: run.format.signs_configuration,
+    needs=Format.signs_configuration,
+    parts={
+        "ledger": f"{_ROUND}.configuration.rules:RULES",
+        "role": f"{_ROUND}.configuration.role:ConfigurationRole",
+        "node": "torchbft.node.features.configuration:ConfigurationService",
+        "verifier": "torchbft.verify.features.configuration:ConfigurationLog",
+        "simulator": "torchbft.sim.round.features.configuration:SimulatedConfigurations",
+    },
+)
 _METRICS = Feature(
     "metrics",
     "[metrics] (--share-metrics)",
@@ -316,6 +329,6 @@ _SETTINGS = (
 
 BUILT_IN = (
     *(_AUDITS, _ADAPTIVE_STEPS, _OVERLAP, _CREDIT, _STAKE, _ROLLOUTS, _LIGHT_MEMBERS),
-    *(_SCREENING, _METRICS, _CHAIN, _GOSSIP, _GOSSIP_SCREENING),
+    *(_SCREENING, _METRICS, _CONFIGURATION, _CHAIN, _GOSSIP, _GOSSIP_SCREENING),
     *_SETTINGS,
 )

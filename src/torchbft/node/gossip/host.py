@@ -28,8 +28,10 @@ from torchbft.net.endpoint import Contact, Endpoint
 from torchbft.net.tensor_plane import TensorPlane
 from torchbft.node import ipc
 from torchbft.node.admin import ADMIN_SIGNAL, pop_stop_request
+from torchbft.node.configuration_watch import ConfigurationWatch
 from torchbft.node.consensus.choice import consensus_class
 from torchbft.node.exits import EXIT_FAILED, EXIT_FINISHED, EXIT_HALTED, log_error
+from torchbft.node.fingerprints import FINGERPRINT
 from torchbft.node.gossip.closing import contribute
 from torchbft.node.gossip.losses import FAILED, TrainerLosses
 from torchbft.node.gossip.trace import GossipTrace, sketch
@@ -212,10 +214,25 @@ class GossipHost:
         }
         endpoint = _GraphEndpoint(me, key, roster, run_id=run.run_id, meter=self._meter)
         stack.push_async_callback(endpoint.close)
+        watch = ConfigurationWatch(lambda peer, message: control.send(peer, message))
+        watch.announce(self._folder)
+
+        def on_message(sender: PeerId, message: bytes) -> None:
+            if message.startswith(FINGERPRINT):
+                watch.on_message(sender, message[1:])
+                self._warnings += watch.new_warnings()
+            else:
+                self._effects.receive(sender, message)
+
+        def on_peer(peer: PeerId, is_connected: bool) -> None:
+            if is_connected:
+                watch.on_connected(peer)
+            recorder.update_status(connected=sorted(control.connected()))
+
         control: ControlChannel = ControlChannel(
             endpoint,
-            self._effects.receive,
-            lambda *_: recorder.update_status(connected=sorted(control.connected())),
+            on_message,
+            on_peer,
             lambda peer, fault, why: recorder.accuse(
                 peer, fault or "misbehaviour", self._stored.state.round, False, why
             ),

@@ -1,7 +1,8 @@
 """Record what ``torchbft export`` needs, besides tensors, to write a transformers or peft model.
 
 A checkpoint holds only named tensors, and ``export`` does not have the user's code. So each member
-stores the library's config files in its directory when it joins, as JSON. They are not signed.
+stores the library's config files in its directory when it joins, as JSON. ``configuration``
+compares them with what a quorum has signed.
 """
 
 from __future__ import annotations

@@ -66,7 +66,7 @@ class SavedForm:
         self._names = {_identity(tensor): name for name, tensor in self._tensors.items()}
         self.constants: dict[str, Tensor] = {}
         with torch.no_grad():
-            found = {path: self._describe(inner, path) for path, inner in _library_models(model)}
+            found = {path: self._describe(inner, path) for path, inner in library_models(model)}
             parts = {_subdirectory(path[:-1]): config for path, config in found.items()}
             self.config = found.get("") or replace(self._whole(model, ""), parts=parts)
 
@@ -152,7 +152,7 @@ class SavedForm:
         return name
 
 
-def _library_models(module: nn.Module, path: str = "") -> Iterator[tuple[str, nn.Module]]:
+def library_models(module: nn.Module, path: str = "") -> Iterator[tuple[str, nn.Module]]:
     """Yield the outermost transformers and peft models, except frozen ones such as a teacher."""
     kinds = {kind.__name__ for kind in type(module).__mro__}  # wrappers forward attributes
     has_adapter = hasattr(type(module), "save_pretrained") and "peft_config" in vars(module)
@@ -161,7 +161,7 @@ def _library_models(module: nn.Module, path: str = "") -> Iterator[tuple[str, nn
             yield without_wrappers(path), module
     else:
         for name, child in module.named_children():
-            yield from _library_models(child, f"{path}{name}.")
+            yield from library_models(child, f"{path}{name}.")
 
 
 def _saved_embeddings(base: Any, source: str | None) -> Iterator[Tensor]:

@@ -30,7 +30,7 @@ from torchbft.protocols.round.ledger.messages import ParsedTx
 from torchbft.sim.pbft.invariants import Checker
 from torchbft.sim.round.adversaries import ATTACKERS, MALFORMED
 from torchbft.sim.round.fuzz import SAFETY_SECONDS, RoundFuzzer, RoundSimResult
-from torchbft.sim.round.harness import RoundHarness, admission_of, identity_of, key_of
+from torchbft.sim.round.harness import FeaturePart, RoundHarness, admission_of, identity_of, key_of
 from torchbft.sim.round.invariants import RuleToleratesAttackers
 from torchbft.sim.round.mutator import draw_mixed, plain_attacker
 
@@ -66,8 +66,9 @@ RUN_FILE_KEYS = {"audit": "audits", "rl": "rollouts"}
 
 
 def fuzzable() -> dict[str, Feature]:
-    """Return the features that have a part in the simulator, by name."""
-    return {feature.name: feature for feature in features() if "simulator" in feature.parts}
+    """Return the features that the simulator can switch on, by name. Others are always on."""
+    simulated = (feature for feature in features() if "simulator" in feature.parts)
+    return {x.name: x for x in simulated if x.part("simulator").enable is not FeaturePart.enable}
 
 
 def parse_features(text: str) -> tuple[str, ...]:

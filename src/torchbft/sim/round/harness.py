@@ -220,6 +220,9 @@ class FeaturePart:
     def heal(self) -> None:
         """Let the honest peers' jobs succeed from now on. The attackers go on."""
 
+    def on_start(self, peer: PeerId) -> None:
+        """Take note that a peer has started, and is about to get its model."""
+
     def on_effect(self, peer: PeerId, effect: Effect) -> bool:
         """See any peer's effect. Carry it out if it is the feature's, and return whether it was."""
         return False
@@ -393,6 +396,8 @@ class RoundHarness(ClusterObserver):
                 self.cluster.start(name)
                 if self.cluster.is_up(name):
                     self.cluster.feed(name, self._proposals_of(name))
+                    for part in self.parts:
+                        part.on_start(name)
                     self.models[name].report()
                     self._report_payloads(name)
 

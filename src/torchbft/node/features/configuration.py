@@ -1,0 +1,39 @@
+"""The node's part in signing the model's configuration."""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Callable, Mapping
+from typing import Any
+
+from torchbft.node.feature_service import FeatureService
+from torchbft.primitives.configuration import load_configuration, mismatch_error
+from torchbft.primitives.errors import ConfigError
+from torchbft.protocols.round.features.configuration.role import (
+    ConfigurationAwaited,
+    ConfigurationRejected,
+    Configured,
+)
+
+
+class ConfigurationService(FeatureService):
+    """Gives the role the trainer's configuration, and ends a trainer whose own differs."""
+
+    def handlers(self) -> Mapping[type, Callable[[Any], None]]:
+        """See ``FeatureService``."""
+        return {ConfigurationAwaited: self._report_wait, ConfigurationRejected: self._reject}
+
+    def on_trainer(self, dismiss: Callable[[ConfigError], None]) -> None:
+        """See ``FeatureService``."""
+        self._dismiss = dismiss
+        self._node.effects.feed(Configured(load_configuration(self._node.folder)))
+
+    def _report_wait(self, effect: ConfigurationAwaited) -> None:
+        if effect.names:
+            what = f"to compare the model's configuration with {', '.join(effect.names)}"
+            self._node.notice(f"training waits up to {effect.seconds:.0f} s {what}")
+
+    def _reject(self, effect: ConfigurationRejected) -> None:
+        error = mismatch_error(effect.differences)
+        self._node.notice(f"{error}; {error.hint}", logging.ERROR)
+        self._dismiss(error)

@@ -1,0 +1,1 @@
+"""Agree on what decides a model's function besides its tensors."""

@@ -1,0 +1,119 @@
+"""State this peer's configuration, and keep it from training with another than the run's."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+
+from torchbft.primitives.configuration import (
+    Configuration,
+    Entries,
+    are_compatible,
+    describe_differences,
+    entries_of,
+)
+from torchbft.primitives.effects import Effect
+from torchbft.protocols.round.features.configuration.rules import (
+    MAX_REVISIONS,
+    Configure,
+    needed_statements,
+    signed_configuration,
+    stated_configurations,
+)
+from torchbft.protocols.round.ledger.messages import parse
+from torchbft.protocols.round.ledger.state import LedgerState, RoundPhase
+from torchbft.protocols.round.roles.feature_role import FeatureRole
+from torchbft.protocols.round.roles.interface import StateAdvanced
+
+HOLD_SECONDS = 30.0
+"""The longest that training waits for a signed configuration, once a round is open."""
+
+
+@dataclass(frozen=True, slots=True)
+class Configured:
+    """Input: the trainer has attached, with this configuration."""
+
+    own: Configuration
+
+
+@dataclass(frozen=True, slots=True)
+class ConfigurationAwaited:
+    """Effect: training waits for the statements of some of these members."""
+
+    names: tuple[str, ...]
+    seconds: float
+
+
+@dataclass(frozen=True, slots=True)
+class ConfigurationRejected:
+    """Effect: end the trainer with an error."""
+
+    differences: str
+
+
+class ConfigurationRole(FeatureRole):
+    """A peer whose model has no configuration signs only if another's has, and never waits."""
+
+    inputs = (Configured,)
+    _own: Configuration | None = None
+    """None before the trainer has attached, and once the comparison is over."""
+    _entries: Entries = ()
+    _hold_until: float | None = None
+    _may_train = True
+
+    def on_input(self, event: Configured, state: LedgerState, now: float) -> list[Effect]:
+        """Take the trainer's configuration."""
+        self._own = event.own
+        self._entries = entries_of(event.own)
+        self._may_train = not event.own
+        return []
+
+    def allows_training(self, state: LedgerState) -> bool:
+        """See ``FeatureRole``."""
+        return self._may_train
+
+    def step(self, state: LedgerState, applied: StateAdvanced | None, now: float) -> list[Effect]:
+        """Compare with the signed configuration, or help to sign one."""
+        if (own := self._own) is None:
+            return []
+        if (signed := signed_configuration(state)) is not None:
+            return self._conclude(describe_differences(own, signed, "in the signed configuration"))
+        stated = stated_configurations(state)
+        effects = self._state_own(state, stated) if own or stated else []
+        if not own or state.phase != RoundPhase.COMMIT:
+            return effects
+        ctx = self._ctx
+        jurors = ctx.jury(state.current).members
+        if self._hold_until is None:
+            seconds = min(HOLD_SECONDS, ctx.timeouts.timeout("commit") / 2)
+            self._hold_until = now + seconds
+            effects.append(ConfigurationAwaited(tuple(x for x in jurors if x != ctx.me), seconds))
+        if ctx.wait_until(self._hold_until, now):
+            return effects
+        self._may_train = True
+        others = {name: entries for name, entries in stated.items() if name != ctx.me}
+        differing = [
+            x for x, entries in others.items() if not are_compatible(self._entries, entries)
+        ]
+        if len(differing) > max(len(jurors) - needed_statements(state), ctx.jury(state.current).f):
+            name = differing[0]  # this one can no longer get a quorum
+            effects += self._conclude(describe_differences(own, stated[name], f"at {name}"))
+        return effects
+
+    def _conclude(self, differences: str) -> list[Effect]:
+        self._own = None
+        self._may_train = not differences
+        return [ConfigurationRejected(differences)] if differences else []
+
+    def _state_own(self, state: LedgerState, stated: dict[str, Entries]) -> list[Effect]:
+        ctx = self._ctx
+        number = state.current.number
+        if stated.get(ctx.me) == self._entries or ctx.me not in ctx.jury(state.current).members:
+            return []
+        latest = None
+        for revision in range(MAX_REVISIONS):
+            statement = Configure(*ctx.header(number), revision, self._entries)
+            if (tx := ctx.log.get(number, statement.slot)) is None:
+                is_pending = isinstance(latest, Configure) and latest.entries == self._entries
+                return [] if is_pending else ctx.log.sign(statement)
+            latest = parse(tx).statement
+        return []

@@ -1,0 +1,127 @@
+"""The model's configuration on the ledger. See ``docs/protocol/configuration.md``.
+
+- Upon a juror's statement, replace its earlier one.
+- Upon enough statements that agree with each setting's most common value, sign those settings of
+  theirs that more than f have. That is final.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Iterable, Sequence
+from typing import Annotated
+
+import msgspec
+
+from torchbft.primitives.configuration import Entries, are_compatible
+from torchbft.primitives.formats import Format
+from torchbft.primitives.wire import Count, Name, Wire
+from torchbft.protocols.round.ledger.events import Event
+from torchbft.protocols.round.ledger.jury import jury_of
+from torchbft.protocols.round.ledger.messages import Statement
+from torchbft.protocols.round.ledger.rules import FeatureRules, Role, Step, feature_statement
+from torchbft.protocols.round.ledger.state import LedgerState, extension, with_extension
+
+MAX_REVISIONS = 16
+"""How often a member can correct its configuration within one round."""
+
+
+class ConfigurationSettings(Wire, frozen=True, tag="configuration"):
+    """Marks the genesis of a run that signs its model's configuration."""
+
+
+class Configure(Statement, frozen=True, tag="configure"):
+    """A juror states its model's configuration, sorted by name. A plain module's is empty."""
+
+    revision: Annotated[int, msgspec.Meta(ge=0, lt=MAX_REVISIONS)]
+    entries: Entries
+
+    @property
+    def slot(self) -> str:
+        """One for each revision."""
+        return f"configure/{self.revision}"
+
+
+class StatedConfiguration(Wire, frozen=True):
+    """A member's latest statement, with its round and revision."""
+
+    author: Name
+    place: tuple[Count, Count]
+    entries: Entries
+
+
+class Configurations(Wire, frozen=True, tag="configurations"):
+    """The jurors' statements, until a configuration is ``signed``."""
+
+    stated: tuple[StatedConfiguration, ...] = ()
+    signed: tuple[tuple[bytes, str], ...] | None = None
+
+
+def signed_configuration(state: LedgerState) -> Entries | None:
+    """Return the configuration that a quorum has signed, if there is one."""
+    return extension(state, Configurations).signed
+
+
+def stated_configurations(state: LedgerState) -> dict[str, Entries]:
+    """Return the latest statement of each member of the present jury."""
+    jurors = jury_of(state, state.current).members
+    return {
+        x.author: x.entries for x in extension(state, Configurations).stated if x.author in jurors
+    }
+
+
+def needed_statements(state: LedgerState) -> int:
+    """Return the quorum: a majority of the jury, and more than 2f."""
+    jury = jury_of(state, state.current)
+    return max(len(jury.members) // 2, 2 * jury.f) + 1
+
+
+def _configure_error(statement: Configure, state: LedgerState) -> str | None:
+    if signed_configuration(state) is not None or statement.round != state.current.number:
+        return f"round {statement.round} takes no configuration"
+    if statement.author not in jury_of(state, state.current).members:
+        return f"{statement.author} is not on the jury"
+    names = [name for name, _ in statement.entries]
+    return None if names == sorted({*names}) else "the settings must be sorted and distinct"
+
+
+def _apply_configure(statement: Configure, state: LedgerState) -> Step:
+    jurors = stated_configurations(state)
+    stated = {x.author: x for x in extension(state, Configurations).stated if x.author in jurors}
+    place = statement.round, statement.revision
+    if statement.author not in stated or stated[statement.author].place < place:
+        stated[statement.author] = StatedConfiguration(statement.author, place, statement.entries)
+    return with_extension(state, Configurations(tuple(stated.values()))), []
+
+
+def _counts(configurations: Iterable[Entries]) -> Counter[tuple[bytes, str]]:
+    return Counter(entry for entries in configurations for entry in entries)
+
+
+def _tally(state: LedgerState, events: Sequence[Event]) -> Step:
+    if not extension(state, Configurations).stated:
+        return state, []
+    stated = stated_configurations(state).values()
+    counts = _counts(stated)
+    rarest_first = sorted(counts, key=lambda entry: (counts[entry], entry))
+    commonest = tuple(dict(rarest_first).items())
+    agreeing = [entries for entries in stated if are_compatible(entries, commonest)]
+    if len(agreeing) < needed_statements(state):
+        return state, []
+    f = jury_of(state, state.current).f
+    signed = sorted(entry for entry, count in _counts(agreeing).items() if count > f)
+    return with_extension(state, Configurations(signed=tuple(signed))), []
+
+
+RULES = FeatureRules(
+    settings=(ConfigurationSettings,),
+    from_run=lambda run: [ConfigurationSettings()],
+    extensions=(Configurations,),
+    statements={
+        Configure: feature_statement(
+            Role.CONTRIBUTOR, _configure_error, _apply_configure, needs=Format.signs_configuration
+        )
+    },
+    follows_secrets=False,
+    on_events=_tally,
+)

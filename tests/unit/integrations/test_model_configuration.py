@@ -1,0 +1,94 @@
+"""Which settings of a transformers or peft model count, and how export and verify check them."""
+
+import json
+
+import peft
+import pytest
+import tokenizers
+import torch
+import transformers
+
+import torchbft
+from checks import raises
+from framework_members import SAMPLES, tiny_gpt2
+from torchbft.cli.main import main
+from torchbft.net.ports import free_ports
+from torchbft.node.configuration_watch import ConfigurationWatch
+from torchbft.primitives.errors import ConfigError
+from torchbft.pytorch.export.configuration import save_configuration
+from torchbft.verify.run import verify
+
+
+def adapted(base=(), **settings):
+    model = tiny_gpt2()
+    model.config.update(dict(base))
+    usual = {"lora_alpha": 16, "target_modules": ["c_attn"], "fan_in_fan_out": True}
+    return peft.get_peft_model(model, peft.LoraConfig(**usual | settings))
+
+
+def tokenizer_with(words="abc", **settings):
+    model = tokenizers.models.WordLevel({word: at for at, word in enumerate(words)}, "a")
+    backend = tokenizers.Tokenizer(model)
+    return transformers.PreTrainedTokenizerFast(tokenizer_object=backend, **settings)
+
+
+@pytest.mark.parametrize(
+    ("model", "tokenizer", "named"),
+    [
+        ({"lora_alpha": 64}, {}, "lora_alpha is 16 here, but 64"),
+        ({"use_rslora": True}, {}, "use_rslora is false here, but true"),
+        ({"alpha_pattern": {"c_attn": 4}}, {}, "alpha_pattern"),
+        ({"base": {"activation_function": "relu"}}, {}, "activation_function"),
+        ({"base": {"id2label": {0: "no", 1: "yes"}}}, {}, "id2label"),
+        ({}, {"words": "acb"}, "vocabulary"),
+        ({}, {"chat_template": "{{ messages }}"}, "chat_template"),
+        ({"lora_alpha": 16.0, "lora_dropout": 0.3, "target_modules": ".*c_attn"}, {}, None),
+        ({"base": {"_name_or_path": "/models/a", "use_cache": False, "newer": 1}}, {}, None),
+        ({}, {"padding_side": "left", "pad_token": "b"}, None),
+    ],
+)
+def test_only_what_decides_the_function_differs(model, tokenizer, named, tmp_path):
+    own = ConfigurationWatch(lambda *_: None)
+    save_configuration(adapted(), tokenizer_with(), tmp_path)
+    own.announce(tmp_path)
+    other = ConfigurationWatch(lambda _, message: own.on_message("b", message[1:]))
+    save_configuration(adapted(**model), tokenizer_with(**tokenizer), tmp_path)
+    other.announce(tmp_path, ["a"])
+    assert [str(named) in text for text in own.new_warnings()] == [True] * bool(named)
+
+
+def test_too_many_settings_are_reported(tmp_path, caplog):
+    save_configuration(adapted({f"setting_{x}": x for x in range(500)}), None, tmp_path)
+    assert "only the first" in caplog.text
+
+
+@pytest.mark.slow
+def test_a_restart_an_export_and_verify_hold_to_the_signed_configuration(tmp_path, capsys):
+    def train(model, stop=None):
+        optimizer = torch.optim.SGD([x for x in model.parameters() if x.requires_grad], 0.1)
+        with torchbft.join("run.toml", model, optimizer, private=True) as swarm:
+            for batch in swarm.batches(SAMPLES):
+                if swarm.round == stop:
+                    break
+                model(**batch).loss.backward()
+                optimizer.step()
+
+    init = f"init --name a --port {free_ports(1)[0]} --private --rounds 3 --inner-steps 2"
+    assert main(init.split()) == 0
+    train(adapted(), stop=2)
+    assert verify(tmp_path).checked["signed model configurations"] == 1
+    capsys.readouterr()
+    assert main(["export", "--out", "right"]) == 0
+    assert "setting" not in capsys.readouterr().err
+    assert json.loads((tmp_path / "right/adapter_config.json").read_text())["lora_alpha"] == 16
+
+    stored = tmp_path / "peers/a/model_config.json"
+    stored.write_text(stored.read_text().replace("lora_alpha", "misspelled"))
+    assert main(["export", "--out", "lacking"]) == 0
+    assert "lacks 1 signed" in capsys.readouterr().err
+
+    with raises(ConfigError, "configuration-differs"):
+        train(adapted(lora_alpha=64))
+    assert [problem.code for problem in verify(tmp_path).problems] == ["configuration-differs"]
+    assert main(["export", "--out", "wrong"]) != 0
+    assert not (tmp_path / "wrong").exists()
