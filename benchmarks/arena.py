@@ -12,7 +12,8 @@ dataset-fashion-mnist, transformers and peft.
 Further parts are options. A number sets the rounds. With ``late``, an honest member misses every
 second round. 2:20:20:20 gives each member's steps, as with adaptive steps; the attackers come last.
 
-Screening's limits were chosen on seeds 0 to 3, so the default seeds are others.
+Screening's limits were chosen on seeds 0 to 3, so the default seed is another. The commands for all
+published rows are in docs/benchmarks/arena.md.
 
 Results are appended to ``--results``, so an interrupted run resumes.
 """
@@ -33,11 +34,7 @@ from parts.arena import workloads
 from parts.arena.attackers import ATTACKS
 from parts.arena.runs import AGGREGATION, HONEST_ALONE, NO_ATTACK, ONE_MACHINE, Match, Setting, play
 
-SETTINGS = (
-    "cnn/4/dense/iid,cnn/10/dense/iid,cnn/4/dense/0.5,cnn/4/public/0.5,"
-    "cnn/7/dense/0.1,bn/4/dense/iid,cnn/4/dense/iid/late,cnn/4/dense/iid/60,"
-    "lora/4/mask/iid,llama/4/dense/iid"
-)
+SETTINGS = "cnn/4/dense/iid,cnn/4/dense/0.5"
 MODELS = ("mlp", "cnn", "bn", "llama", "lora")
 AGAINST_THE_RULE = ("turned", "by_sign", "searching")
 """These attacks also run without screening. The others hold back to get past it."""
@@ -147,7 +144,7 @@ def main() -> None:
     )
     parser.add_argument("--settings", default=SETTINGS)
     parser.add_argument("--attacks", nargs="*", choices=ATTACKS, default=[*ATTACKS])
-    parser.add_argument("--seeds", nargs="+", type=int, default=[10, 11, 12])
+    parser.add_argument("--seeds", nargs="+", type=int, default=[10])
     parser.add_argument("--jobs", type=int, default=2)
     parser.add_argument("--results", type=Path, default=Path("runs/arena/results.jsonl"))
     parser.add_argument("--json", action="store_true")
