@@ -1,5 +1,7 @@
 """The inputs on which an exported model is compared with the trained one."""
 
+from types import SimpleNamespace
+
 import torch
 
 from torchbft.verify import signed_checkpoint as signed
@@ -15,5 +17,6 @@ def outputs(model):
 
 def pretend_signed(monkeypatch, checkpoint):
     """Make a checkpoint the newest signed one, without a ledger."""
-    monkeypatch.setattr(signed, "read_ledger", lambda *_: None)
+    ledger = SimpleNamespace(state=SimpleNamespace(genesis=checkpoint.run))
+    monkeypatch.setattr(signed, "read_ledger", lambda *_: ledger)
     monkeypatch.setattr(signed, "checkpoint_of", lambda *_: checkpoint)

@@ -6,7 +6,9 @@ at which the stack overflows and the process dies.
 
 from __future__ import annotations
 
+import json
 import re
+from collections.abc import Callable
 from functools import cache
 from itertools import accumulate
 from typing import Any, TypeVar, overload
@@ -50,3 +52,9 @@ def decode_json(text: _Text, type_: Any = Any) -> Any:
         return _decoder(type_).decode(text)
     except UnicodeError as error:
         raise msgspec.DecodeError(str(error)) from None
+
+
+def decode_python_json(text: str, parse_float: Callable[[str], float] = float) -> Any:
+    """Like ``json.loads``, which also reads NaN and Infinity, but with the limit on nesting."""
+    check_depth(text)
+    return json.loads(text, parse_float=parse_float)

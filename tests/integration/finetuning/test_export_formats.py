@@ -136,7 +136,9 @@ def test_the_config_of_most_members_is_used(trained, torchbft, tmp_path, transfo
     (tmp_path / "peers/d" / MODEL_CONFIG).write_text('{"library": "peft", "files": {"../x": ""}}')
     model.config.layer_norm_epsilon = 0.5
     save_model_config(model, tmp_path / "peers/a")
-    assert torchbft("export", tmp_path).err.count("warning: ") == 2
+    assert torchbft("export", tmp_path).err.count("warning: ") == 3, (
+        "one is damaged, one differs, none is signed"
+    )
     assert transformers.AutoConfig.from_pretrained(tmp_path / "export").layer_norm_epsilon == 1e-5
 
 

@@ -11,13 +11,14 @@ from collections.abc import Iterator, Mapping
 from pathlib import Path
 from typing import Any
 
+import msgspec
 from torch import nn
 
 from torchbft.primitives import configuration
 from torchbft.primitives.configuration import Configuration, Entries
 from torchbft.primitives.digests import sha256
 from torchbft.primitives.errors import MisuseError
-from torchbft.primitives.nesting import check_depth
+from torchbft.primitives.nesting import decode_python_json
 from torchbft.primitives.wire import encode
 from torchbft.pytorch.export.saved_form import ModelConfig, SavedForm, library_models
 from torchbft.storage.fsync import replace_file
@@ -90,7 +91,7 @@ def stored_differences(config: ModelConfig, signed: Entries) -> str:
     """Describe how the config files that a member has stored differ from the signed settings."""
     try:
         own = _of_files(config)
-    except (ValueError, AttributeError, RecursionError):
+    except (ValueError, AttributeError, msgspec.DecodeError):
         return "a config file is not a JSON object"
     return configuration.describe_differences(own, signed, "in the signed configuration")
 
@@ -109,7 +110,7 @@ def _of_model(model: nn.Module) -> Configuration:
     # A config file leaves out some defaults, and an adapter's says nothing of its base model.
     for path, each in inner.items():
         if hasattr(config := getattr(each, "config", None), "to_json_string"):
-            whole = json.loads(config.to_json_string(use_diff=False))  # type: ignore[union-attr]
+            whole = decode_python_json(config.to_json_string(use_diff=False))  # type: ignore[union-attr]
             found = {**found, **dict(_settings(f"{path}config.json: ", whole)), **found}
     return found
 
@@ -117,8 +118,8 @@ def _of_model(model: nn.Module) -> Configuration:
 def _of_files(config: ModelConfig, adapter: str = "") -> dict[str, str]:
     found: dict[str, str] = {}
     for name in sorted(config.files.keys() - {"generation_config.json"}):
-        check_depth(config.files[name])
-        found.update(_settings(f"{config.module}{adapter}{name}: ", json.loads(config.files[name])))
+        table = decode_python_json(config.files[name])
+        found.update(_settings(f"{config.module}{adapter}{name}: ", table))
     for directory, part in config.parts.items():
         found |= _of_files(part, f"{directory}/" if config.library == "peft" else "")
     return found
@@ -165,7 +166,7 @@ def _text(value: object) -> str:
     def number(text: str) -> float:
         return int(found) if (found := float(text)).is_integer() else found
 
-    text = json.dumps(json.loads(json.dumps(value), parse_float=number), sort_keys=True)
+    text = json.dumps(decode_python_json(json.dumps(value), number), sort_keys=True)
     if len(text) <= configuration.MAX_VALUE_CHARS:
         return text
     digest = base64.urlsafe_b64encode(sha256("configuration/value", text.encode())).decode()

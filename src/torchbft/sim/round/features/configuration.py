@@ -18,7 +18,12 @@ from torchbft.protocols.round.ledger.state import LedgerState
 from torchbft.sim.round.harness import FeaturePart
 
 HONEST = {"alpha": "16", "rank": "8"}
-FORGED = (HONEST, {"alpha": "64", "rank": "8"}, {"rank": "8", "scale": "2"}, {})
+FORGED: tuple[dict[str, str], ...] = (
+    HONEST,
+    {"alpha": "64", "rank": "8"},
+    {"rank": "8", "scale": "2"},
+    {},
+)
 
 
 class SimulatedConfigurations(FeaturePart):
