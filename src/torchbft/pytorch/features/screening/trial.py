@@ -37,6 +37,8 @@ WINSORIZED_FROM = 8
 """Fewer batches are too few to estimate an error without their highest quarter."""
 CLEAR_HARM = 2.4
 """Harm is clear above so many usual spreads of the slopes, at one update's weight."""
+MIN_COMPARED = 3
+"""The median of fewer alternatives may be the best one."""
 SMALLEST_REGRET = 2.0**-11
 """The share of the loss that gets the score 0."""
 
@@ -145,7 +147,10 @@ class TrialResult(NamedTuple):
         is_rejected = self.has_failed or self.rise.at_least(errors) > limit
         others = (regret_score(best - gain.mean, self.loss) for gain in self.gains)
         rejections = (int(self.rise.mean - gain.mean > limit) for gain in self.gains)
-        is_clear = own > usual or max(compress(regrets, suspected), default=0.0) > 0
+        # A gain that half of the alternatives have is no evidence against any one member.
+        means = [gain.mean for gain in self.gains]
+        common = max(statistics.median_high(means), 0.0) if len(means) >= MIN_COMPARED else 0.0
+        is_clear = own - common > usual or max(compress(regrets, suspected), default=0.0) > common
         return int(is_rejected), int(is_clear), regret_score(own, self.loss), *others, *rejections
 
 
