@@ -42,8 +42,7 @@ def test_a_scorers_own_trouble_fails_no_update():
 
 def test_a_loss_that_raises_for_every_update_fails_none():
     assert scores_with(KeyError(), lambda model: model.mean.any()) is None
-    with pytest.raises(KeyError):
-        scores_with(KeyError(), lambda model: True)
+    assert scores_with(KeyError(), lambda model: True) is None
 
 
 class Robust(Fragile):

@@ -39,7 +39,7 @@ def always_wrong(*args):
 
 DEFECTS = {
     "transition": ("protocols.round.features.credit.accounts.MAX_UNITS", 2**64),
-    "scoring": ("pytorch.features.scoring.probe.blaming_sender", no_blame),
+    "scoring": ("pytorch.features.scoring.loss_call.blaming_sender", no_blame),
     "roles": ("protocols.round.features.credit.queries.decode_scores", None),
     "rollouts": ("pytorch.features.rl.batches.blaming_sender", no_blame),
     "evidence": ("pytorch.features.audit.replica.Replica.is_wrong_step", always_wrong),

@@ -75,5 +75,5 @@ def trainer_step(trainer: Any, swarm: Swarm, loader: Any) -> LoopStep:
     step = LoopStep(take, *dataset_and_collate(loader), source, quiet=quiet)
     if vars(trainer).keys().isdisjoint(_GENERATING):
         return replace(step, loss=loss, owners=[trainer])
-    why = f"{type(trainer).__name__} trains on what it generates, whose loss ranks no models"
+    why = f"{type(trainer).__name__} generates its own samples, so its loss cannot compare models"
     return replace(step, why_no_loss=why)

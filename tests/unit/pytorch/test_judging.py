@@ -1,7 +1,10 @@
 """Judging calls a plain loop's loss as training does, and leaves no trace in that training."""
 
+import argparse
 import copy
 import random
+import signal
+import threading
 from collections import deque
 from types import SimpleNamespace
 
@@ -25,6 +28,7 @@ from torchbft.primitives.errors import MisuseError
 from torchbft.pytorch.features import training_state
 from torchbft.pytorch.features.checked_indices import checking_indices
 from torchbft.pytorch.features.screening.extension import ScreeningExtension
+from torchbft.pytorch.features.screening.trial import Gain, TrialResult
 from torchbft.pytorch.links.jobs import JobRunner
 from torchbft.pytorch.loading import recent_batches
 from torchbft.pytorch.solo import SoloNode, local_run
@@ -143,6 +147,101 @@ def test_without_the_rollback_that_loss_fails_the_self_test_and_leaves_a_trace(m
     monkeypatch.setattr(training_state.TrainingState, "restore", lambda self: None)
     assert train_eventfully(node := JudgingNode(RUN)) != train_eventfully(SoloNode(RUN))
     assert node.causes == ["varies"]
+
+
+class Slotted:
+    __slots__ = ("count",)
+
+
+class AttributeDict(dict):
+    __getattr__ = dict.get
+    __setattr__ = dict.__setitem__
+
+
+class ReplayBuffer:
+    def __len__(self):
+        return 0
+
+    def __getitem__(self, index):
+        raise IndexError(index)
+
+
+@pytest.mark.parametrize("kind", [Slotted, AttributeDict, ReplayBuffer, argparse.Namespace])
+@pytest.mark.parametrize("zero", [0, np.zeros(2, np.uint32)[::-1]], ids=["number", "array"])
+def test_state_is_put_back_in_any_kind_of_object_that_a_hook_uses(kind, zero):
+    state = kind()
+    state.count = copy.copy(zero)
+
+    def count(*_):
+        state.count += 1
+
+    model = linear()
+    model.register_forward_hook(count)
+    node, _ = train(model=model)
+    assert node.accuses_the_reversed_update()
+    assert np.all(state.count == 12)
+
+
+def test_a_lazy_setup_and_another_optimizer_are_undone_whole():
+    def run(node):
+        probe = linear()
+        optimizer = torch.optim.Adam(probe.parameters())
+        model = linear()
+        model.calls = 0
+
+        def loss(model, batch):
+            model.calls += 1
+            if model.calls > 6 and not hasattr(model, "is_ready"):
+                model.is_ready = True
+                model.register_buffer("shift", model.bias.detach().clone(), persistent=False)
+                model.register_forward_hook(lambda module, _, output: output + module.shift)
+            optimizer.zero_grad()
+            mse(probe, batch).backward()
+            optimizer.step()
+            return mse(model, batch)
+
+        return train(loss, model=model, node=node)[1], exactly(probe, optimizer)
+
+    assert run(node := JudgingNode(RUN)) == run(SoloNode(RUN))
+    assert all(node.scores)
+
+
+@pytest.mark.filterwarnings("ignore:The given NumPy array is not writable")
+def test_what_the_loss_has_not_changed_is_not_written(tmp_path):
+    np.save(tmp_path / "table.npy", [1.0, np.nan])
+    model = linear()
+    model.table = torch.from_numpy(np.load(tmp_path / "table.npy", mmap_mode="r"))
+    model.stages = deque("ab")
+    stages = iter(model.stages)
+    train(model=model)
+    assert [*stages] == ["a", "b"]
+
+
+def test_what_a_signal_handler_or_a_thread_changes_meanwhile_stays():
+    model = linear()
+    model.inbox = inbox = []
+    asked = threading.Event()
+    producer = threading.Thread(target=lambda: inbox.append(asked.wait()), daemon=True)
+    producer.start()
+
+    def judge(model, batch):
+        asked.set()
+        producer.join()
+        signal.raise_signal(signal.SIGUSR1)
+        return mse(model, batch)
+
+    previous = signal.signal(signal.SIGUSR1, lambda *_: setattr(model, "is_preempted", True))
+    try:
+        train(model=model, judge=judge)
+    finally:
+        signal.signal(signal.SIGUSR1, previous)
+    assert (model.is_preempted, inbox) == (True, [True])
+
+
+def test_a_loss_that_cannot_be_undone_is_called_only_by_the_first_self_test():
+    numbers = iter(range(100))
+    node, _ = train(judge=lambda *both: mse(*both) + next(numbers))
+    assert (node.causes, next(numbers)) == (["varies"], 2)
 
 
 @pytest.mark.parametrize(("has_outcome", "steps"), [(False, 50), (True, 0)])
@@ -328,3 +427,11 @@ def test_operands_are_checked_before_a_kernel_could_assert(name):
         ASSERTING[name](torch.ones(2))
         with pytest.raises((ValueError, IndexError), match=f"(that|of) {name} "):
             ASSERTING[name](-torch.ones(2))
+
+
+@pytest.mark.parametrize(("second", "is_clear"), [(-0.1, True), (0.28, False)])
+def test_harm_is_clear_only_if_it_points_to_one_member(second, is_clear):
+    gains = [Gain(mean, 0.0) for mean in (0.3, second, -0.1, -0.1)]
+    result = TrialResult(2.0, Gain(0.0, 0.0), 0.0, gains, has_failed=False)
+    _, clear, regret, *_ = result.scores([False] * 4, margin=0.0, limit=1.0, usual=0.1)
+    assert (clear, regret > 0) == (is_clear, True)

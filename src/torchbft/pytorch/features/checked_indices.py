@@ -6,14 +6,14 @@ makes the device unusable for the rest of the process, and MPS may not notice it
 
 from __future__ import annotations
 
-import sys
 from collections.abc import Iterator, Sequence
-from contextlib import contextmanager, nullcontext
+from contextlib import AbstractContextManager
 from typing import Any, NamedTuple
 
 import torch
 from torch import Tensor
-from torch.utils._python_dispatch import TorchDispatchMode
+
+from torchbft.pytorch.operator_hooks import before_each_operator
 
 _ALONG_A_DIMENSION = (
     *("index_select", "gather", "scatter", "scatter_add", "scatter_reduce"),
@@ -30,31 +30,18 @@ class _Lookup(NamedTuple):
     stop: int
 
 
-@contextmanager
-def checking_indices() -> Iterator[None]:
+def checking_indices() -> AbstractContextManager[None]:
     """Within this context, torch's operators raise for a bad operand, on every device."""
-    # In a compiled model, torch would compile the checks too.
-    may_compile = "torch._dynamo" in sys.modules
-    eagerly = torch.compiler.set_stance("force_eager") if may_compile else nullcontext()
-    with eagerly, _CheckedIndices():  # type: ignore[no-untyped-call]
-        yield
+    return before_each_operator(_check_operands)
 
 
-class _CheckedIndices(TorchDispatchMode):  # type: ignore[no-untyped-call]
-    @classmethod
-    def _should_skip_dynamo(cls) -> bool:
-        return False  # or torch would import its compiler
-
-    def __torch_dispatch__(
-        self, func: Any, types: Any, args: Sequence[Any] = (), kwargs: Any = None
-    ) -> Any:
-        """Run an operator, after checking its indices."""
-        for indices, start, stop in _lookups(func._opname, args):
-            if indices.numel() and not start <= int(indices.min()) <= int(indices.max()) < stop:
-                raise IndexError(f"an index of {func._opname} is out of range for size {stop}")
-        if not _has_valid_values(func._opname, args):
-            raise ValueError(f"a value that {func._opname} gets is out of its range")
-        return func(*args, **(kwargs or {}))
+def _check_operands(operator: Any, args: Sequence[Any]) -> None:
+    name = operator._opname
+    for indices, start, stop in _lookups(name, args):
+        if indices.numel() and not start <= int(indices.min()) <= int(indices.max()) < stop:
+            raise IndexError(f"an index of {name} is out of range for size {stop}")
+    if not _has_valid_values(name, args):
+        raise ValueError(f"a value that {name} gets is out of its range")
 
 
 def _has_valid_values(name: str, args: Sequence[Any]) -> bool:

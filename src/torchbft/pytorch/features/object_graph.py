@@ -4,7 +4,7 @@ An object *owns state* if it is a module, has a ``state_dict``, or has one of th
 classes. Its attributes are state, and so is what its containers hold. A function's variables, a
 dataset and a library's transform are only searched, for such objects and for random generators.
 Whatever holds a file, a lock or a thread is left alone, because that could not be rolled back with
-it.
+it. So is whatever another thread of the script uses, unless it has a ``state_dict``.
 """
 
 from __future__ import annotations
@@ -15,12 +15,21 @@ import random
 import socket
 import sys
 import threading
+from argparse import Namespace
 from collections import deque
 from collections.abc import Iterable, Iterator
 from contextlib import suppress
 from functools import cache, partial
 from pathlib import PurePath
-from types import BuiltinMethodType, CodeType, FunctionType, MethodType, ModuleType, SimpleNamespace
+from types import (
+    BuiltinMethodType,
+    CodeType,
+    FunctionType,
+    MemberDescriptorType,
+    MethodType,
+    ModuleType,
+    SimpleNamespace,
+)
 from typing import Any
 
 import numpy as np
@@ -29,11 +38,13 @@ from torch.optim import Optimizer
 from torch.optim.lr_scheduler import LRScheduler
 from torch.utils.data import DataLoader, Dataset
 
-from torchbft.pytorch.data import is_map_style
+from torchbft.pytorch.links.jobs import JobRunner
 from torchbft.pytorch.randomness import OwnGenerator
 from torchbft.pytorch.round.script.kept import is_stateful
 
-MAX_DEPTH = 12
+FULL_DEPTH = 2
+MAX_DISTANT_OBJECTS = 2048
+"""Beyond ``FULL_DEPTH``, the search ends after the nearest so many objects."""
 MAX_FOLLOWED_ITEMS = 64
 """Of a longer container, only the tensors are looked at."""
 MAX_ITEMS = 1 << 16
@@ -42,8 +53,10 @@ MAX_ITEMS = 1 << 16
 _ATOMS = frozenset({type(None), bool, int, float, str, bytes})
 _IGNORED = (type, ModuleType, Optimizer, LRScheduler, DataLoader, random.SystemRandom)
 _LOCKS = (type(threading.Lock()), type(threading.RLock()), threading.Condition)
-_RESOURCES = (io.IOBase, socket.socket, threading.Thread, queue.Queue, *_LOCKS)
-_MODULE_INTERNALS = vars(nn.Module()).keys() - {"_buffers"}
+_RESOURCES = (io.IOBase, socket.socket, threading.Thread, queue.Queue, JobRunner, *_LOCKS)
+_MODULE_INTERNALS = vars(nn.Module()).keys()
+_HOOKS = ("_forward_pre_hooks", "_forward_hooks", "_backward_pre_hooks", "_backward_hooks")
+_CONTAINERS = (list, tuple, dict, set, deque)
 
 
 class ObjectGraph:
@@ -55,22 +68,34 @@ class ObjectGraph:
 
     Attributes:
         namespaces: The attributes of each object that owns state.
-        containers: Their lists, dicts, sets and deques.
+        slots: Each such object with each of its ``__slots__``.
+        registries: Each module's hooks, children and parameters.
+        containers: The lists, dicts, sets and deques of all these objects.
         tensors: Their tensors and arrays, parameters included.
-        listed: The tensors in their long containers.
+        listed: The tensors of each of their long containers.
         generators: All random generators that were found.
     """
 
     def __init__(self, owners: Iterable[object], searched: Iterable[object] = ()) -> None:
         self.namespaces: list[dict[str, Any]] = []
+        self.slots: list[tuple[object, MemberDescriptorType]] = []
+        self.registries: list[dict[Any, Any]] = []
         self.containers: list[Any] = []
         self.tensors: list[Any] = []
-        self.listed: list[Tensor] = []
+        self.listed: list[list[Tensor]] = []
         self.generators: list[OwnGenerator] = []
         self._seen: dict[tuple[int, bool], object] = {}
+        self._owners: dict[int, object] = {}
+        self._shared = _used_by_other_threads()
+        self._pending: deque[tuple[object, int, bool]] = deque()
         for owner in owners:
             self._add_owner(owner, 0)
-        self._visit_all(searched, 0, is_state=False)
+        self._follow(searched, 0, is_state=False)
+        distant = 0
+        while self._pending and distant < MAX_DISTANT_OBJECTS:
+            value, depth, is_state = self._pending.popleft()
+            distant += depth > FULL_DEPTH
+            self._visit(value, depth, is_state=is_state)
 
     def _is_new(self, value: object, *, is_state: bool) -> bool:
         key = id(value), is_state
@@ -78,64 +103,114 @@ class ObjectGraph:
         self._seen[key] = value  # which keeps its id in use
         return is_new
 
-    def _visit_all(self, values: Iterable[object], depth: int, *, is_state: bool) -> None:
-        for value in [*values] if depth < MAX_DEPTH else ():
-            if type(value) not in _ATOMS:
-                self._visit(value, depth + 1, is_state=is_state)
+    def _follow(self, values: Iterable[object], depth: int, *, is_state: bool) -> None:
+        for value in [*values]:
+            kind = type(value)  # isinstance would ask a proxy, which may be dead, for its class
+            if kind in _ATOMS or issubclass(kind, _IGNORED):
+                continue
+            if issubclass(kind, Tensor | np.ndarray):
+                if is_state:
+                    self.tensors.append(value)
+            elif self._is_new(value, is_state=is_state):
+                self._pending.append((value, depth + 1, is_state))
 
     def _visit(self, value: Any, depth: int, *, is_state: bool) -> None:
-        kind = type(value)  # isinstance would ask a proxy, which may be dead, for its class
-        if issubclass(kind, _IGNORED):
-            return
-        if issubclass(kind, Tensor | np.ndarray):
-            if is_state:
-                self.tensors.append(value)
-        elif issubclass(kind, list | tuple | dict | set | deque):
-            self._add_container(value, depth, is_state=is_state)
-        elif issubclass(kind, OwnGenerator):
-            if self._is_new(value, is_state=False):
+        kind = type(value)
+        is_shared = id(value) in self._shared
+        if issubclass(kind, _CONTAINERS):
+            self._add_container(value, depth, is_state=is_state and not is_shared)
+        if issubclass(kind, OwnGenerator):
+            if value not in self.generators:
                 self.generators.append(value)
-        elif _owns_state(value):
+        elif _owns_state(value) and not is_shared:
             self._add_owner(value, depth)
-        elif self._is_new(value, is_state=False):
-            self._visit_all(_references(value), depth, is_state=False)
+        else:
+            self._follow(_references(value), depth, is_state=False)
 
     def _add_container(self, value: Any, depth: int, *, is_state: bool) -> None:
-        if len(value) > MAX_ITEMS or not self._is_new(value, is_state=is_state):
+        if len(value) > MAX_ITEMS:
             return
-        items = dict.values(value) if isinstance(value, dict) else value
-        if is_state and type(value).__module__ in ("builtins", "collections"):
-            self.containers += [] if isinstance(value, tuple) else [value]
-        if len(value) <= MAX_FOLLOWED_ITEMS:
-            self._visit_all(items, depth, is_state=is_state)
-        elif is_state:
-            self.listed += [item for item in [*items] if issubclass(type(item), Tensor)]
+        if is_state and not isinstance(value, tuple):
+            self.containers.append(value)
+            if _attributes(value):  # as in a dict whose items are also attributes
+                self._add_owner(value, depth)
+        items = _items(value)
+        if len(items) <= MAX_FOLLOWED_ITEMS:
+            self._follow(items, depth, is_state=is_state)
+        elif is_state and any(issubclass(kind, Tensor) for kind in {*map(type, items)}):
+            self.listed.append([item for item in items if issubclass(type(item), Tensor)])
 
     def _add_owner(self, owner: Any, depth: int) -> None:
-        if not self._is_new(owner, is_state=True):
+        if id(owner) in self._owners:
             return
+        self._owners[id(owner)] = owner
         attributes = _attributes(owner)
         self.namespaces.append(attributes)
         if isinstance(owner, nn.Module):
+            self._add_module(owner, depth)
             attributes = {k: v for k, v in attributes.items() if k not in _MODULE_INTERNALS}
-            self.tensors += owner.parameters(recurse=False)
-            for child in owner.children():
-                self._add_owner(child, depth)
-        self._visit_all(attributes.values(), depth, is_state=True)
-        self._visit_all(_own_methods(owner), depth, is_state=False)
+        elif isinstance(owner, _CONTAINERS):
+            self._follow([owner], depth, is_state=True)
+        for slot in _slots(type(owner)):
+            with suppress(AttributeError):  # it has not been assigned yet
+                self._follow([slot.__get__(owner)], depth, is_state=True)
+                self.slots.append((owner, slot))
+        self._follow(attributes.values(), depth, is_state=True)
+        self._follow(_own_methods(owner), depth, is_state=False)
+
+    def _add_module(self, module: nn.Module, depth: int) -> None:
+        hooks = [getattr(module, name) for name in _HOOKS]
+        if isinstance(module._buffers, dict):  # those of a scripted module are not
+            self.namespaces.append(module._buffers)
+            self.registries += (*hooks, module._modules, module._parameters)
+        self.tensors += (*module._parameters.values(), *module._buffers.values())
+        for each in filter(None, hooks):
+            self._follow(each.values(), depth, is_state=False)
+        for child in module.children():
+            self._add_owner(child, depth)
 
 
 def _owns_state(value: object) -> bool:
     kind = type(value)
     if issubclass(kind, nn.Module):
         return True
-    is_own = kind is SimpleNamespace or _is_script(kind.__module__)
-    if not (is_stateful(value) or (is_own and not is_map_style(value))):
-        return False
-    if issubclass(kind, Dataset | Iterator):
+    is_own = kind in (SimpleNamespace, Namespace) or is_script(kind.__module__)
+    if not (is_own or is_stateful(value)) or issubclass(kind, Dataset | Iterator):
         return False
     parts = (value, *_attributes(value).values())
     return not any(issubclass(type(part), _RESOURCES) for part in parts)
+
+
+def _used_by_other_threads() -> dict[int, object]:
+    """Return, by id, what the script's background threads may change at any time."""
+    if threading.current_thread() is not threading.main_thread():
+        return {}  # the others are members too
+    pending: deque[Any] = deque()
+    for thread in threading.enumerate():
+        code = vars(thread).get("_target") or thread.run
+        if is_script(getattr(code, "__module__", "functools")):
+            pending += (code, vars(thread).get("_args"), vars(thread).get("_kwargs"))
+    found: dict[int, object] = {}
+    while pending and len(found) < MAX_DISTANT_OBJECTS:
+        value = pending.popleft()
+        if id(value) in found or is_stateful(value) or issubclass(type(value), _IGNORED):
+            continue
+        found[id(value)] = value
+        pending += _attributes(value).values() if _owns_state(value) else _references(value)
+        if issubclass(type(value), _CONTAINERS) and len(value) <= MAX_FOLLOWED_ITEMS:
+            pending += _items(value)
+    return found
+
+
+def _items(container: Any) -> list[Any]:
+    return [*dict.values(container)] if isinstance(container, dict) else [*container]
+
+
+def _slots(kind: type) -> list[MemberDescriptorType]:
+    if not getattr(kind, "__slots__", None):
+        return []
+    members = (each for base in kind.__mro__ for each in vars(base).values())
+    return [each for each in members if type(each) is MemberDescriptorType]
 
 
 def _attributes(value: object) -> dict[str, Any]:
@@ -154,7 +229,7 @@ def _references(value: Any) -> list[object]:
         return [value.__self__, getattr(value, "__func__", None)]
     if kind is partial:
         return [value.func, value.args, value.keywords]
-    if callable(value) or hasattr(kind, "__getitem__") or _is_script(kind.__module__):
+    if callable(value) or hasattr(kind, "__getitem__") or is_script(kind.__module__):
         return [*_attributes(value).values(), *_own_methods(value)]
     return []
 
@@ -163,7 +238,7 @@ def _variables(function: FunctionType) -> Iterator[object]:
     for cell in function.__closure__ or ():
         with suppress(ValueError):  # it has not been assigned yet
             yield cell.cell_contents
-    if _is_script(function.__module__):
+    if is_script(function.__module__):
         yield from (function.__defaults__, function.__kwdefaults__)
         yield from map(function.__globals__.get, _names(function.__code__))
 
@@ -176,12 +251,12 @@ def _names(code: CodeType) -> Iterator[str]:
 
 
 def _own_methods(value: object) -> list[object]:
-    classes = (each for each in type(value).__mro__ if _is_script(each.__module__))
+    classes = (each for each in type(value).__mro__ if is_script(each.__module__))
     return [method for each in classes for method in vars(each).values()]
 
 
 @cache
-def _is_script(module: str | None) -> bool:
+def is_script(module: str | None) -> bool:
     """Return whether a module is the user's, and not an installed library's."""
     package = str(module).partition(".")[0]
     if package == "torchbft" or package in sys.stdlib_module_names:

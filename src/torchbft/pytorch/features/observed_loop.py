@@ -137,10 +137,10 @@ class ObservedLoop(TrainingObserver):
         wanted = self._wanted or DataChoice()
         training = self._training
         size = wanted.batch_size or self._batch_size
-        feeds: list[Feed | RecentBatches] = []
         if self._is_trainings(wanted) and self._recent is not None:
-            feeds.append(self._recent)
-        elif self._is_trainings(wanted) and training.dataset is not None:
+            return [self._recent]  # the dataset may have samples that training never gets
+        feeds: list[Feed | RecentBatches] = []
+        if self._is_trainings(wanted) and training.dataset is not None:
             feeds.append(Feed(training.dataset, size, wanted.collate or training.collate))
         if wanted.dataset is not None and (not feeds or wanted.collate is not training.collate):
             feeds.append(Feed(wanted.dataset, size, wanted.collate))

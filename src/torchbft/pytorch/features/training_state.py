@@ -7,7 +7,7 @@ the job runs on the same objects. Weights wait on the host meanwhile, and optimi
 from __future__ import annotations
 
 import copy
-from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
+from collections.abc import Collection, Iterable, Iterator, Sequence
 from typing import Any, NamedTuple, TypeGuard
 
 import numpy as np
@@ -17,6 +17,7 @@ from torch.optim import Optimizer
 from torch.optim.lr_scheduler import LRScheduler
 
 from torchbft.pytorch.features.object_graph import ObjectGraph
+from torchbft.pytorch.features.saved_objects import SavedObjects
 from torchbft.pytorch.round.model_sync import checksum
 from torchbft.pytorch.round.optimizers.inner_optimizer import unwrap_scheduler
 from torchbft.pytorch.round.optimizers.optimizer_state import (
@@ -29,6 +30,8 @@ MAX_STATISTIC_VALUES = 1 << 16
 """A plain tensor up to this size may be a statistic, such as a metric's."""
 MAX_BANK_VALUES = 1 << 24
 """Up to this size, one that has been written in place may be a queue or a memory bank."""
+
+_INTEGERS = {1: torch.int8, 2: torch.int16, 4: torch.int32, 8: torch.int64}
 
 
 class _SavedParameter(NamedTuple):
@@ -43,12 +46,36 @@ class SavedValues:
     def __init__(self, tensors: Iterable[Tensor]) -> None:
         self._values = [(each, local_values(each).to("cpu", copy=True)) for each in tensors]
 
-    def restore(self, is_needed: Callable[[Tensor], bool] = lambda _: True) -> None:
+    def restore(self) -> None:
         """Write them back, without counting that as a change that autograd would reject."""
         for tensor, values in self._values:
             live = local_values(tensor)
-            if is_writable(tensor) and live.shape == values.shape and is_needed(tensor):
+            fits = is_writable(tensor) and live.shape == values.shape
+            if fits and self._may_differ(tensor, values):
                 live.data.copy_(values)
+
+    def _may_differ(self, tensor: Tensor, values: Tensor) -> bool:
+        return True
+
+
+class _WatchedValues(SavedValues):
+    """Copies of tensors that seldom change, and that may be mapped read-only from a file."""
+
+    def __init__(self, tensors: Collection[Tensor]) -> None:
+        super().__init__(tensors)
+        remote = (x for x in tensors if not x.is_cpu and x.numel() > MAX_STATISTIC_VALUES)
+        self._marks = {x: (x._version, checksum(x)) for x in remote if _is_plain(x)}
+
+    def _may_differ(self, tensor: Tensor, values: Tensor) -> bool:
+        if tensor in self._marks:
+            return self._marks[tensor] != (tensor._version, checksum(tensor))
+        live = local_values(tensor)
+        if not live.is_cpu or not _is_plain(live) or live.is_quantized:
+            return True
+        if live.is_floating_point() and live.dtype == values.dtype:  # NaN must equal itself
+            bits = _INTEGERS[live.element_size()]
+            return not torch.equal(live.view(bits), values.view(bits))
+        return not torch.equal(live, values)
 
 
 class TrainingState:
@@ -82,38 +109,34 @@ class TrainingState:
         self._parameters = [_SavedParameter(p, p.requires_grad, p.grad) for p in model.parameters()]
         graph = ObjectGraph([model, *owners], searched)
         self.generators = graph.generators
-        certain = {*moving, *model.buffers()}
-        possible = {*watched, *_changeable_tensors(graph, model)} - certain
-        self._values = SavedValues(certain | possible)
-        self._checksums = {x: checksum(x) for x in possible if x.numel() > MAX_STATISTIC_VALUES}
-
-        # Each of these pairs a live object with a copy of its contents.
-        self._namespaces = [(each, dict(each)) for each in graph.namespaces]
-        containers = (*graph.containers, *_optimizer_dicts(optimizers))
-        self._containers = [(each, copy.copy(each)) for each in containers]
+        self._moving = SavedValues(moving)
+        possible = {*watched, *model.buffers(), *_changeable_tensors(graph, model)}
+        self._watched = _WatchedValues(possible.difference(moving))
+        self._arrays = [(each, each.copy()) for each in graph.tensors if _is_small_array(each)]
+        self._objects = SavedObjects(graph, _optimizer_dicts(optimizers))
         self._schedulers = [
             (each, copy.deepcopy(each.state_dict())) for each in map(unwrap_scheduler, schedulers)
         ]
 
     def restore(self) -> None:
-        """Put everything back."""
+        """Put everything back. A new attribute stays."""
         reshard(self._model)
         for scheduler, state in self._schedulers:
             scheduler.load_state_dict(state)
-        # A new attribute stays. It is usually a cache, or marks a setup that cannot be undone.
-        for namespace, attributes in self._namespaces:
-            namespace.update(attributes)
-        for container, contents in self._containers:
-            container.clear()
-            refill = getattr(container, "extend", None) or container.update
-            refill(contents)
-        self._values.restore(self._may_differ)
+        self._objects.restore()
+        self._moving.restore()
+        self._watched.restore()
+        for array, values in self._arrays:
+            if array.shape == values.shape:
+                np.copyto(array, values)
         for parameter, requires_grad, gradient in self._parameters:
             parameter.requires_grad = requires_grad
             parameter.grad = gradient
 
-    def _may_differ(self, tensor: Tensor) -> bool:
-        return tensor not in self._checksums or checksum(tensor) != self._checksums[tensor]
+    def roll_back(self) -> None:
+        """Put everything back, and remove new attributes, buffers, hooks and submodules."""
+        self._objects.remove_additions()
+        self.restore()
 
 
 def changeable_parameters(model: nn.Module) -> list[Tensor]:
@@ -127,16 +150,18 @@ def _changeable_tensors(graph: ObjectGraph, model: nn.Module) -> Iterator[Tensor
     """Yield what may be state, besides the model's parameters. The rest is data or a cache."""
     known = {*model.parameters()}
     shapes = _trained_shapes(model)
-    averages = (each for each in graph.listed if _is_plain(each) and each.shape in shapes)
-    for value in (*graph.tensors, *averages):
-        tensor = _as_tensor(value) if isinstance(value, np.ndarray) else value
-        if _is_plain(tensor) and tensor not in known and _may_change(tensor, shapes):
+    count = len(known) + len([*model.buffers()])
+    # A moving average may be a state_dict, in which tied tensors appear more than once.
+    averages = (each for listed in graph.listed if len(listed) <= 2 * count for each in listed)
+    for tensor in (*graph.tensors, *averages):
+        is_other = isinstance(tensor, Tensor) and tensor not in known
+        if is_other and _is_plain(tensor) and _may_change(tensor, shapes):
             yield tensor
 
 
-def _as_tensor(array: np.ndarray[Any, Any]) -> Tensor | None:
-    is_usable = array.flags.carray and array.dtype.kind in "fib" and array.dtype.isnative
-    return torch.from_numpy(array) if is_usable else None
+def _is_small_array(value: Any) -> bool:
+    is_array = type(value) is np.ndarray
+    return is_array and value.flags.writeable and value.size <= MAX_STATISTIC_VALUES
 
 
 def _trained_shapes(model: nn.Module) -> set[torch.Size]:

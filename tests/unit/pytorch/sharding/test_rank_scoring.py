@@ -1,5 +1,6 @@
 """The ranks of a member score updates together, and get the scores of one process."""
 
+import itertools
 from pathlib import Path
 
 import pytest
@@ -182,21 +183,21 @@ def test_a_local_error_on_one_rank_fails_the_job_and_blames_nobody(kind, tmp_pat
     request = write_request(tmp_path, is_harmful=False)
 
     def main(rank):
-        def failing_at(call, error):
-            calls = iter(range(100))
+        def failing_from(call, error):
+            calls = itertools.count()
 
             def loss(model, batch):
-                if rank and next(calls) == call:
+                if rank and next(calls) >= call:
                     raise error
                 return loss_of(model, batch)
 
             return member(kind, request, loss)
 
-        cases = (0, KeyError()), (4, MemoryError()), (-1, None)
-        return [failing_at(*case) for case in cases]
+        cases = (0, KeyError()), (6, MemoryError()), (10**6, None)
+        return [failing_from(*case) for case in cases]
 
     (at_base, memory, healthy), _ = run_ranks(2, main, timeout=60)
-    assert "KeyError" in at_base[0]
+    assert at_base[0] == b""
     assert "MemoryError" in memory[0]
     assert min(healthy[0]) > -MAX_SCORE
     assert at_base[1] == memory[1] == healthy[1]
@@ -214,3 +215,22 @@ def test_rank_0_scores_alone_unless_the_model_is_sharded(tmp_path, caplog):
     assert len(set(scores)) == 5
     assert (was_warned, declined) == (False, b"")
     assert "sharded" in log
+
+
+@pytest.mark.parametrize("kind", ["ddp", "fsdp"])
+def test_no_rank_waits_in_a_collective_of_the_loss(kind, tmp_path, caplog):
+    request = write_request(tmp_path, is_harmful=True)
+
+    def loss(model, batch):
+        value = loss_of(model, batch)
+        dist.all_reduce(value.detach().clone())
+        return value
+
+    def main(rank):
+        alone, _ = member("ddp", request, loss, scorers=[0])
+        return member(kind, request, loss)[0], alone, caplog.text
+
+    (scores, alone, log), _ = run_ranks(2, main, timeout=60)
+    assert scores == pytest.approx(member("", request)[0], abs=2)
+    assert alone == b""
+    assert "waits for other ranks" in log

@@ -52,6 +52,8 @@ class MeasuringExtension(TrainerExtension):
     """It has passed the self-test."""
     _is_alone = False
     """Only rank 0 has a loss, and measures without the others."""
+    _leaves_traces = False
+    """The loss changes something that cannot be put back, so it is not called again."""
     _cause: AbstentionCause | None = None
 
     def on_join(self, member: JoinedMember) -> None:
@@ -89,6 +91,7 @@ class MeasuringExtension(TrainerExtension):
         self._loop.choose(DataChoice(how.dataset, how.collate, how.batch_size))
         self._is_sharded = is_sharded(model)
         self._probe = None
+        self._leaves_traces = False
         self._create = partial(
             self.probe, self._run, model, how.loss, initial_values=initial_values
         )
@@ -110,9 +113,10 @@ class MeasuringExtension(TrainerExtension):
             if not ranks.is_first:
                 return
             ranks = Ranks()
-        if not all(ranks.gather(self._probe is not None)):
+        if not all(ranks.gather(self._probe is not None or self._leaves_traces)):
             self._probe = None
             self._report(self._self_test(ranks))
+            self._leaves_traces = self._cause == "varies"
 
     def _self_test(self, ranks: Ranks) -> Inability | None:
         if self._create is None or (self._is_alone and self._is_sharded):
@@ -134,14 +138,15 @@ class MeasuringExtension(TrainerExtension):
         if self._member.is_private:
             remedy = "it can judge on other data with score_with(..., public=True)"
             return Inability("private", f"scores would reveal its data without noise, but {remedy}")
-        why = self._loop.why_no_loss
         if self._create is not None:
-            why = "its model is sharded, and some rank has no loss function"
+            return Inability("no-loss", "its model is sharded, so call score_with on every rank")
+        if why := self._loop.why_no_loss:
+            return Inability("no-loss", f"{why}. Pass the callback's score_with a loss of your own")
         where = " on every rank" if self._member.node.ranks.size > 1 else ""
         remedy = (
             f"call swarm.score_with(loss_fn){where} before the loop, or the callback's score_with"
         )
-        return Inability("no-loss", f"{why}, so {remedy}" if why else remedy)
+        return Inability("no-loss", remedy)
 
     def _report(self, inability: Inability | None) -> None:
         """Let the script and the other members know of a change."""

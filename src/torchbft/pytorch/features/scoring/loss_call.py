@@ -6,9 +6,12 @@ training left. Whatever it changes is put back before the next.
 
 from __future__ import annotations
 
+import copy
 import math
+import threading
+import traceback
 from collections.abc import Callable, Collection, Iterator, Sequence
-from contextlib import ExitStack, contextmanager
+from contextlib import AbstractContextManager, ExitStack, contextmanager
 from dataclasses import dataclass, field
 from functools import partial
 
@@ -17,13 +20,15 @@ from torch import Tensor, nn
 from torch.optim.optimizer import Optimizer, register_optimizer_step_pre_hook
 
 from torchbft.primitives.errors import DecodeError
+from torchbft.primitives.signals import deferring_handlers
 from torchbft.pytorch.devices import raise_device_errors
 from torchbft.pytorch.features.attribution import blaming_sender
 from torchbft.pytorch.features.checked_indices import checking_indices
 from torchbft.pytorch.features.extension import LossFunction
+from torchbft.pytorch.features.object_graph import is_script
 from torchbft.pytorch.features.observed_loop import ObservedLoop
 from torchbft.pytorch.features.scoring.batches import DrawnBatch
-from torchbft.pytorch.features.training_state import TrainingState
+from torchbft.pytorch.features.training_state import SavedValues, TrainingState
 from torchbft.pytorch.judging import judging
 from torchbft.pytorch.loading.recent_batches import copy_batch
 from torchbft.pytorch.randomness import seeding
@@ -54,6 +59,9 @@ class LossCall:
         uses_running_statistics: Layers that have them use them, as the finished model will.
         watched: The model's parameters that are put back too if the loss changes them.
         checks_operands: Raise on the host what would trip an assertion on the device.
+        is_alone: The member has other ranks, but they do not call the loss.
+        watches_collectives: Keep the ranks in step through the loss's own collectives.
+        has_collectives: One of those has been seen.
         fault: Why the latest ``losses`` has failed on some batch, if it has.
     """
 
@@ -65,6 +73,9 @@ class LossCall:
     setup: CallSetup = field(default_factory=CallSetup)
     watched: Collection[Tensor] = ()
     checks_operands: bool = False
+    is_alone: bool = False
+    watches_collectives: bool = False
+    has_collectives: bool = False
     fault: str = ""
 
     def losses(self, batches: Sequence[DrawnBatch]) -> list[float]:
@@ -72,38 +83,52 @@ class LossCall:
 
         An error that is about this machine, such as its memory, is raised.
         """
-        saved = self.save()
         self.fault = ""
-        losses = []
-        for batch in batches:
-            with self.prepared(saved, batch) as loss:
-                own = self._weighted(loss, batch.weight)
-            shares, faults = zip(*self.ranks.gather(own), strict=True)
-            self.fault = next(filter(None, faults), self.fault)
-            losses.append(sum(shares) if math.isfinite(sum(shares)) else math.inf)
-        return losses
+        with self.saving() as saved:
+            return [self._measure(saved, batch) for batch in batches]
 
-    def save(self) -> TrainingState:
-        """Return the state from which calls start."""
-        with self.ranks.together():
-            owners = self.loop.objects
-            return TrainingState(self.model, (), (), (), self.watched, owners, [self.function])
+    def _measure(self, saved: TrainingState, batch: DrawnBatch) -> float:
+        with self.prepared(saved, batch) as loss:
+            own = self._weighted(loss, batch.weight)
+        shares, faults = zip(*self.ranks.gather(own), strict=True)
+        self.fault = next(filter(None, faults), self.fault)
+        return sum(shares) if math.isfinite(sum(shares)) else math.inf
+
+    @contextmanager
+    def saving(self) -> Iterator[TrainingState]:
+        """Yield the state from which calls start."""
+        with deferring_handlers():  # the rollback would erase a flag that one of them sets
+            with self.ranks.together():
+                owners = self.loop.objects
+                saved = TrainingState(self.model, (), (), (), self.watched, owners, [self.function])
+            yield saved
 
     @contextmanager
     def prepared(
         self, saved: TrainingState, batch: DrawnBatch
     ) -> Iterator[Callable[[], Tensor | float]]:
-        """Yield a function that computes this rank's loss once, and then restore ``saved``."""
+        """Yield a function that computes this rank's loss once, and then roll back to ``saved``."""
         with self.ranks.together(), ExitStack() as stack:
-            stack.callback(saved.restore)
+            stack.callback(saved.roll_back)
             stack.callback(raise_device_errors)
             stack.enter_context(judging())
             stack.enter_context(seeding(batch.seed, saved.generators))
-            stack.enter_context(register_optimizer_step_pre_hook(self._reject_step))
+            before_step = partial(self._before_step, stack, threading.current_thread())
+            stack.enter_context(register_optimizer_step_pre_hook(before_step))
             self._set_modes(stack)
             for parameter in self.model.parameters():  # in case the loss calls backward
                 parameter.grad = None
             yield partial(self._compute, batch)
+
+    def in_lockstep(self) -> AbstractContextManager[None]:
+        """Return a context that ends the call on all ranks if it raises on one."""
+        on_collective = self._note_collective if self.watches_collectives else None
+        return aborting_together(self.model, self.ranks, on_collective)
+
+    def _note_collective(self) -> None:
+        if self.is_alone:
+            raise RuntimeError("the loss waits for other ranks, so call score_with on all of them")
+        self.has_collectives = True
 
     def _compute(self, batch: DrawnBatch) -> Tensor | float:
         with ExitStack() as stack:
@@ -117,7 +142,7 @@ class LossCall:
         """Return this rank's term of a loss, and why it has none."""
         try:
             with (
-                aborting_together(self.model, self.ranks),
+                self.in_lockstep(),
                 blaming_sender("the loss cannot be evaluated", code="update-not-scorable"),
                 torch.set_grad_enabled(self.setup.needs_gradients),
             ):
@@ -125,7 +150,7 @@ class LossCall:
                 number = float(value.detach() if isinstance(value, Tensor) else value)
                 return weight * number if weight else 0.0, ""
         except DecodeError as error:
-            return math.inf, error.what
+            return math.inf, _describe(error.__context__ or error)
         return math.inf, ""  # another rank has failed
 
     def _set_modes(self, stack: ExitStack) -> None:
@@ -145,7 +170,23 @@ class LossCall:
             return True
         return self.uses_running_statistics and "running_mean" in module._buffers
 
-    def _reject_step(self, optimizer: Optimizer, *_: object) -> None:
+    def _before_step(
+        self, stack: ExitStack, caller: threading.Thread, optimizer: Optimizer, *_: object
+    ) -> None:
+        """Arrange to undo the step of another optimizer, such as that of an online probe."""
+        if threading.current_thread() is not caller:
+            return
         stepped = {parameter for group in optimizer.param_groups for parameter in group["params"]}
         if not stepped.isdisjoint(self.model.parameters()):
             raise RuntimeError("the loss function must not step the model's optimizer")
+        stack.callback(SavedValues(stepped).restore)
+        stack.callback(optimizer.load_state_dict, copy.deepcopy(optimizer.state_dict()))
+
+
+def _describe(error: BaseException) -> str:
+    """Return an error with the last line of the script that it passed through."""
+    place = ""
+    for frame, line in traceback.walk_tb(error.__traceback__):
+        if is_script(frame.f_globals.get("__name__")):
+            place = f" at {frame.f_code.co_filename}:{line}"
+    return f"{error!r:.200}{place}"

@@ -85,6 +85,7 @@ class LossProbe(ABC):
         place = (member.folder, member.current_round) if member else ()
         self.faults = DeviceFaults(self._ranks, *place)
         self._call.checks_operands = self.faults.has_any
+        self._call.is_alone = member is not None and member.node.ranks.size > self._ranks.size
         self.inability: Inability | None = None
 
     def test(self, feeds: Sequence[Feed | RecentBatches]) -> Inability | None:

@@ -27,9 +27,10 @@ _REMEDIES: dict[AbstentionCause, str] = {
     "no-data": "Pass score_with a map-style dataset, and the collate_fn that its samples need",
     "raises": "Pass score_with a function that takes the model and a batch, and returns the mean"
     " loss as one number",
-    "out-of-memory": "Pass score_with a smaller batch_size",
-    "varies": "It changes a global variable, or draws from a generator that it creates itself. Keep"
-    " such state in the model, or leave it alone while torchbft.is_judging()",
+    "out-of-memory": "Pass score_with a dataset of its own and a smaller batch_size",
+    "varies": "It changes a global variable, advances an iterator, or draws from a generator that"
+    " it creates itself. Keep such state in the model, or leave it alone while"
+    " torchbft.is_judging()",
     "no-signal": "Check the labels, and that the loss uses the model that was passed to join",
     "device": "Start it again, and make the loss raise for values that its kernels reject",
 }
@@ -63,6 +64,7 @@ def run_self_test(
     If nothing works, return the first failure. Collective.
     """
     call.watched = changeable_parameters(call.model)
+    call.watches_collectives = call.is_alone or call.ranks.size > 1
     failures = []
     for source in sources:
         try:
@@ -70,6 +72,7 @@ def run_self_test(
         except Exception as error:  # noqa: BLE001  (the user's dataset may raise anything)
             failure = Inability.of(error, "no-data")
         if failure is None:
+            (call.watches_collectives,) = call.ranks.any([call.has_collectives])
             return source
         failures.append(failure)
     return failures[0]

@@ -9,27 +9,25 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
-from torchbft.pytorch.sharding.lockstep import aborting_together
-from torchbft.pytorch.sharding.ranks import Ranks
+from torchbft.pytorch.features.scoring.loss_call import LossCall
 from torchbft.tensors.dtensors import fsdp_modules, is_dtensor, reshard
 
 _log = logging.getLogger(__name__)
 
 
 def loss_and_gradient(
-    model: nn.Module,
-    loss: Callable[[], Tensor | float],
-    parameters: Mapping[str, Tensor],
-    ranks: Ranks,
+    call: LossCall, loss: Callable[[], Tensor | float], parameters: Mapping[str, Tensor]
 ) -> tuple[float, dict[str, Tensor]] | None:
     """Return this rank's loss and gradients, or None if some rank gets none. Collective.
 
     The parameters must have no gradients yet. Each result is laid out like its parameter.
     """
+    model = call.model
+    ranks = call.ranks
     trained = {name: tensor for name, tensor in parameters.items() if tensor.requires_grad}
     value: Tensor | float = 0.0
     try:
-        with torch.enable_grad(), aborting_together(model, ranks):
+        with torch.enable_grad(), call.in_lockstep():
             value = loss()
     except Exception:  # noqa: BLE001  (the caller measures again, without gradients)
         _log.debug("the loss cannot be computed with gradients", exc_info=True)

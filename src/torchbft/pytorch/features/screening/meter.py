@@ -151,8 +151,8 @@ class CandidateMeter(LossProbe):
         tensors = self._tensors(measured)
         names = ranks.broadcast(matrix.parameters if matrix else [])
         parameters = {name: tensors[name] for name in names}
-        with self._call.prepared(self._call.save(), batch) as loss:
-            found = loss_and_gradient(self._model, loss, parameters, ranks)
+        with self._call.saving() as saved, self._call.prepared(saved, batch) as loss:
+            found = loss_and_gradient(self._call, loss, parameters)
         if found is None:
             return None
         value, gradients = found
