@@ -11,6 +11,10 @@ COMETBFT_VERSION := v0.40.0
 # Generated code runs on no protobuf older than its compiler's, so this is the lower bound's.
 PROTOC := grpcio-tools==1.63.0
 OLDEST := $(TOOLS)/oldest
+ARM := $(TOOLS)/arm
+# This CPU has NEON and no SVE, so its vectors are half as wide as those of x86-64.
+ARM_PYTHON := qemu-aarch64 -cpu neoverse-n1 -L /usr/aarch64-linux-gnu $(ARM)/python/bin/python3.11
+ARM_PATH := src:tests/support:tests/conformance:tests/conformance/compression
 ACTIONLINT_VERSION := v1.7.12
 ANVIL_VERSION := 1.7.1
 # titanoboa pins packages that the docs need in other versions, so it has its own environment.
@@ -23,10 +27,10 @@ COMPUTE := tests/conformance $(filter-out %/pytorch %/__pycache__,$(wildcard tes
 # .ci/run sets this, because it runs test-compute beside the other tiers.
 OTHERS := $(if $(WITHOUT_COMPUTE),$(addprefix --ignore=,$(COMPUTE)))
 # The tests' processes already use every core, and spinning threads slow them down.
-test test-slow test-compute test-gpu test-oldest: export OMP_NUM_THREADS ?= 1
+test test-slow test-compute test-gpu test-oldest test-arm: export OMP_NUM_THREADS ?= 1
 unexport PYTHONDONTWRITEBYTECODE  # or each of the tests' many processes compiles the package again
 
-.PHONY: demo environments test test-slow test-compute test-gpu test-contract test-oldest oldest-pins lint lint-workflows docs bench libraries minilm attacks cometbft chain contract proto clean
+.PHONY: demo environments test test-slow test-compute test-gpu test-contract test-oldest test-arm oldest-pins lint lint-workflows docs bench libraries minilm attacks cometbft chain contract proto clean
 
 demo: $(DEMO_READY) ## four members with private data, one of them Byzantine, one model
 	$(BIN)/torchbft demo --out runs/demo --force --attack turned --peers 4 --byzantine 1 \
@@ -54,6 +58,11 @@ test-oldest: $(OLDEST)/.ready ## a wheel, with the oldest supported version of e
 	$(BIN)/uv build --quiet --python $(BIN)/python --out-dir $(OLDEST)/dist
 	$(BIN)/uv pip install --quiet --python $(OLDEST)/bin/python --no-deps --reinstall $(OLDEST)/dist/*.whl
 	$(OLDEST)/bin/python -m pytest -n 2 --dist loadgroup tests/oldest/check_environment.py @tests/oldest/selection.txt
+
+test-arm: $(READY) $(ARM)/.ready ## the frozen bits on an emulated ARM CPU (needs qemu; see CONTRIBUTING.md)
+	PYTHONPATH=$(ARM_PATH) $(BIN)/python tests/arm/check_bits.py > $(ARM)/host.json
+	PYTHONPATH=$(ARM_PATH):$(ARM)/site HOST_HASHES=$(ARM)/host.json CC=aarch64-linux-gnu-gcc \
+		$(ARM_PYTHON) -m pytest -m 'not slow' tests/arm/check_bits.py tests/conformance/exact
 
 oldest-pins: $(READY) ## regenerate tests/oldest/pins.txt after changing a lower bound
 	rm -f tests/oldest/pins.txt
@@ -123,6 +132,16 @@ $(READY): pyproject.toml constraints.txt $(KERNELS)
 $(OLDEST)/.ready: tests/oldest/pins.txt | $(READY)
 	$(BIN)/uv venv --quiet --allow-existing --python $(BIN)/python $(OLDEST)
 	$(BIN)/uv pip sync --quiet --python $(OLDEST)/bin/python tests/oldest/pins.txt
+	touch $@
+
+# The oldest torch has a frozen hash of exact arithmetic, and needs no CUDA libraries on ARM.
+$(ARM)/.ready: tests/oldest/pins.txt | $(READY)
+	rm -rf $(ARM)
+	micromamba create --quiet --yes --no-pyc --prefix $(abspath $(ARM))/python \
+		--platform linux-aarch64 --channel conda-forge python=3.11 libstdcxx
+	$(BIN)/uv pip install --quiet --python $(BIN)/python --target $(ARM)/site --compile-bytecode \
+		--python-version 3.11 --python-platform aarch64-manylinux_2_28 --only-binary :all: \
+		-c tests/oldest/pins.txt -r pyproject.toml pytest pytest-xdist hypothesis
 	touch $@
 
 $(CONTRACT)/.ready: tests/contract/pins.txt | $(READY)

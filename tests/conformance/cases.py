@@ -33,6 +33,8 @@ def rows(seed: int, n: int, d: int, dtype: torch.dtype = torch.float32) -> torch
     x_ND[:, : d // 10] = 0.0
     x_ND[::2, : d // 10] *= -1.0
     x_ND[0] *= 50.0
+    if dtype != torch.float64:
+        x_ND = x_ND.astype(np.float32)  # x86-64 rounds to float16 in two steps, and ARM in one
     return torch.from_numpy(x_ND).to(dtype)
 
 

@@ -13,7 +13,7 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from torchbft.exact import pointwise, products, reductions, sampling
+from torchbft.exact import pointwise, pooling, products, reductions, sampling
 from torchbft.exact.table import INTEGER_DTYPES, Kernel, caller, operation_error, tensor_error
 
 Handler = Callable[..., Any]
@@ -41,8 +41,7 @@ _CORRECTLY_ROUNDED = """
 """No product is added to anything, so there is nothing to fuse."""
 _POOLING = """
     adaptive_max_pool2d adaptive_max_pool2d_backward avg_pool2d avg_pool2d_backward
-    max_pool2d_with_indices max_pool2d_with_indices_backward _adaptive_avg_pool2d
-    _adaptive_avg_pool2d_backward
+    max_pool2d_with_indices max_pool2d_with_indices_backward
 """
 """One thread visits the windows of a channel in order, and only compares, adds and divides."""
 _RANDOM_INTEGERS = "randint randint_like random randperm"
@@ -61,6 +60,7 @@ ON_INTEGERS = frozenset(_ON_INTEGERS.split())
 KERNELS: dict[str, Kernel] = {
     **dict.fromkeys(_UNINITIALIZED.split(), lambda op, *args, **kw: op(*args, **kw).zero_()),
     **pointwise.KERNELS,
+    **pooling.KERNELS,
     **products.KERNELS,
     **reductions.KERNELS,
     **sampling.KERNELS,

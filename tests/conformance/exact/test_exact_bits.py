@@ -4,15 +4,19 @@ import json
 import os
 import subprocess
 import sys
+from pathlib import Path
 
 import pytest
 import torch
 
+import aten_cases
 import exact_cases
 from torchbft import exact
+from torchbft.exact import operators
 
 FROZEN = {(1, "2.7"): "de6a60c1bf5253b3", (1, "2.15"): "821387a919138511"}
 """By ``exact.VERSION`` and torch release. A change of any bit needs a new version."""
+FROZEN_OPERATORS = json.loads(Path(__file__).with_name("frozen_operators.json").read_text())
 
 CPU_PATHS = [
     {
@@ -41,6 +45,17 @@ def test_results_are_frozen():
         pytest.skip(f"no hash is recorded for torch {key[1]}")
     joined = "".join(exact_cases.hashes(True).values()).encode()
     assert exact_cases.digest([torch.tensor(list(joined))]) == FROZEN[key]
+
+
+def test_every_operator_left_to_aten_is_frozen_in_every_layout():
+    assert aten_cases.CALLS.keys() >= operators.UNCHANGED | operators.ON_INTEGERS
+    assert aten_cases.hashes() == FROZEN_OPERATORS
+
+
+def test_the_hashes_notice_a_change_in_one_layout():
+    name = "_adaptive_avg_pool2d"
+    changed = {name: lambda x, y: aten_cases.CALLS[name](x.contiguous(), y)}
+    assert aten_cases.hashes(changed)[name] != FROZEN_OPERATORS[name]
 
 
 @pytest.mark.slow
