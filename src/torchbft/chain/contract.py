@@ -21,6 +21,7 @@ from torchbft.chain.encoding import FACTORY, Checkpoint, Deployment, split_signa
 from torchbft.chain.wallet import check_rpc_url
 from torchbft.primitives.errors import INPUT_ERRORS, TorchbftError
 from torchbft.primitives.nesting import decode_json
+from torchbft.primitives.redaction import redact_secrets
 from torchbft.protocols.round.features.credit.bridge import ChainEvent
 
 RPC_SECONDS = 10.0
@@ -87,6 +88,7 @@ class Contract:
 
     def __init__(self, deployment: Deployment, url: str) -> None:
         self.deployment, self._host = deployment, check_rpc_url(url)
+        self._url = url
         provider = _BoundedProvider(
             url, {"timeout": RPC_SECONDS}, exception_retry_configuration=None
         )
@@ -238,12 +240,13 @@ class Contract:
 
     @contextmanager
     def _errors(self, sender: str = "") -> Iterator[None]:
-        """Convert a request's exceptions, leaving out those messages that contain the URL."""
+        """Convert a request's exceptions, without the URL's secrets, which a reply may quote."""
         where, hint = self._host, "check the RPC URL and that the endpoint is up"
         try:
             yield
         except ContractLogicError as error:
-            what, hint = f"the contract rejects this ({error.message})", "see torchbft chain status"
+            reason = redact_secrets(str(error.message), self._url)
+            what, hint = f"the contract rejects this ({reason})", "see torchbft chain status"
             raise ChainError(what[:200], where=where, hint=hint, code="reverted") from None
         except TimeExhausted:
             what = f"not mined within {RECEIPT_SECONDS:.0f} s"
@@ -253,7 +256,7 @@ class Contract:
             what = f"request failed ({f'HTTP {answer}' if answer else type(error).__name__})"
             raise ChainError(what, where=where, hint=hint, code="rpc-unreachable") from None
         except (Web3Exception, DecodingError, MsgspecError, *INPUT_ERRORS) as error:
-            text = str(error)[:200]
+            text = redact_secrets(str(error), self._url)[:200]
             if sender and any(word in text.lower() for word in ("funds", "exceeds allowance")):
                 what, hint = f"{sender} cannot pay for this transaction", "send funds to it"
                 raise ChainError(what, where=where, hint=hint, code="insufficient-funds") from None

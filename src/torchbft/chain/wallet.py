@@ -75,6 +75,8 @@ def check_rpc_url(url: str) -> str:
     try:
         parts = urlsplit(url)
         if parts.scheme in ("http", "https") and parts.hostname and parts.port != 0:
+            if url.count("@") > parts.netloc.count("@"):
+                return "RPC endpoint"  # the apparent host may be a password up to an unescaped "/"
             return parts.netloc.rpartition("@")[2]
     except ValueError:
         pass

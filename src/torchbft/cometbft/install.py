@@ -21,9 +21,11 @@ import zipfile
 from collections.abc import Callable, Mapping
 from contextlib import suppress
 from pathlib import Path
+from urllib.parse import unquote_to_bytes, urlsplit
 
 from torchbft.cometbft.binary import COMETBFT_VERSION, MODULE, check_version, install_path
 from torchbft.primitives.errors import ConfigError
+from torchbft.primitives.redaction import redact_secrets
 
 MIN_GO = (1, 25)
 """From CometBFT's ``go.mod``."""
@@ -103,7 +105,8 @@ def _build(
         process.kill()
         process.wait()
     if process.returncode:
-        report("\n".join(log.read_text(errors="replace").splitlines()[-ERROR_LINES:]))
+        tail = "\n".join(log.read_text(errors="replace").splitlines()[-ERROR_LINES:])
+        report(redact_secrets(tail, environment.get("GOPROXY", "")))
     return process.returncode
 
 
@@ -140,7 +143,11 @@ def fetch_toolchain(directory: Path) -> Path:
     if (expected := TOOLCHAIN_HASHES.get(go_platform())) is None:
         what = f"no Go toolchain is pinned for {go_platform()}"
         raise ConfigError(what, code="install-failed", hint=_GO_HINT)
-    proxy = re.split(r"[,|]", os.environ.get("GOPROXY") or DEFAULT_PROXY)[0].rstrip("/")
+    proxies = os.environ.get("GOPROXY") or DEFAULT_PROXY
+    proxy = re.split(r"[,|]", proxies)[0].rstrip("/")
+    if re.match(r"(?i)http://[^/]*@", proxy):
+        what, hint = "Go does not send credentials over plain HTTP", "use an https:// URL"
+        raise ConfigError(what, where="GOPROXY", code="install-failed", hint=hint)
     version, path = f"{TOOLCHAIN}.{go_platform()}", directory / "toolchain.zip"
     try:
         _download(f"{proxy}/golang.org/toolchain/@v/{version}.zip", path)
@@ -151,7 +158,7 @@ def fetch_toolchain(directory: Path) -> Path:
                 raise ConfigError(what, code="install-checksum", hint=_GO_HINT)
             archive.extractall(directory)
     except (OSError, ValueError, http.client.HTTPException, zipfile.BadZipFile) as error:
-        cause = re.sub(r"//[^/]*@", "//", str(error))  # GOPROXY may contain a password
+        cause = redact_secrets(str(error), proxies)
         what = f"cannot get a Go toolchain from the module proxy: {cause}"
         raise ConfigError(what, code="install-failed", hint=_GO_HINT) from None
     root = directory / "golang.org" / f"toolchain@{version}"
@@ -160,8 +167,29 @@ def fetch_toolchain(directory: Path) -> Path:
     return root / "bin" / "go"
 
 
+class _OriginAuth(urllib.request.BaseHandler):
+    """Sends Basic credentials to one scheme, host and port, wherever a redirect leads."""
+
+    def __init__(self, url: str, userinfo: str) -> None:
+        user, _, password = userinfo.partition(":")
+        self._origin = urlsplit(url)[:2]
+        self._token = base64.b64encode(unquote_to_bytes(f"{user}:{password}")).decode()
+
+    def http_request(self, request: urllib.request.Request) -> urllib.request.Request:
+        if urlsplit(request.full_url)[:2] == self._origin:
+            request.add_unredirected_header("Authorization", f"Basic {self._token}")
+        return request
+
+    https_request = http_request
+
+
 def _download(url: str, path: Path) -> None:
-    with urllib.request.urlopen(url, timeout=TIMEOUT_SECONDS) as response, path.open("wb") as file:
+    opener, parts = urllib.request.build_opener(), urlsplit(url)
+    userinfo, _, host = parts.netloc.rpartition("@")
+    if userinfo:  # urllib would take it for a part of the host name
+        url = parts._replace(netloc=host).geturl()
+        opener.add_handler(_OriginAuth(url, userinfo))
+    with opener.open(url, timeout=TIMEOUT_SECONDS) as response, path.open("wb") as file:
         while chunk := response.read(1 << 20):
             if file.tell() > MAX_TOOLCHAIN_BYTES:
                 raise ValueError(f"it is larger than {MAX_TOOLCHAIN_BYTES:,} bytes")

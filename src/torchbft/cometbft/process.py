@@ -23,6 +23,7 @@ import msgspec
 
 from torchbft.primitives.errors import HaltError, TorchbftError
 from torchbft.primitives.nesting import decode_json
+from torchbft.primitives.redaction import MASK
 from torchbft.storage.fsync import storage_error
 
 MIN_BACKOFF, MAX_BACKOFF = 0.1, 10.0
@@ -50,6 +51,8 @@ peers.
 """
 PANIC = "panic: "
 """The start of a Go runtime panic."""
+_PROXY_URL = re.compile(r"(http://[\d.:]+/)[0-9a-f]{32}")
+"""The URL of an ``RpcProxy``, whose path is a secret. The light client's errors quote it."""
 PDEATHSIG_SCRIPT = Path(__file__).with_name("pdeathsig.py")
 
 
@@ -279,5 +282,6 @@ def format_log_line(line: bytes) -> str:
         fields.pop("ts", None)
         extra = " ".join(f"{key}={value}" for key, value in sorted(fields.items()))
         text = f"{level} in {module}: {message}" + (f" ({extra})" if extra else "")
+    text = _PROXY_URL.sub(rf"\1{MASK}", text)
     printable = "".join(char if char.isprintable() else " " for char in text)
     return printable[:MAX_TEXT]

@@ -3,6 +3,8 @@
 import logging
 import shlex
 
+from torchbft.primitives.redaction import redact_userinfo
+
 
 def printable(text: str) -> str:
     """Replace control characters, so that text from a peer cannot manipulate a terminal."""
@@ -10,13 +12,15 @@ def printable(text: str) -> str:
 
 
 def printable_lines(text: str) -> str:
-    """Like ``printable``, but keep line breaks."""
-    return "\n".join(map(printable, text.split("\n")))
+    """Like ``printable``, but keep line breaks, and mask the credentials of URLs."""
+    return "\n".join(map(printable, redact_userinfo(text).split("\n")))
 
 
 def printable_record(record: logging.LogRecord) -> bool:
     """A log filter. It indents a message's further lines, so that none passes for a record."""
     record.msg, record.args = printable_lines(record.getMessage()).replace("\n", "\n  "), ()
+    if record.exc_info:
+        record.exc_text = redact_userinfo(logging.Formatter().formatException(record.exc_info))
     return True
 
 

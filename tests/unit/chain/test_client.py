@@ -92,3 +92,11 @@ def test_a_deeply_nested_reply_is_an_error(endpoint):
     replies["raw"] = b"[" * 1_000_000
     with raises(ChainError, "rpc-error"):
         client(url).check_chain()
+
+
+def test_a_reply_that_quotes_the_urls_secrets_is_redacted(endpoint):
+    url, replies = endpoint
+    replies["eth_chainId"] = {"error": {"code": -32000, "message": "bad made-up or 0123abcd"}}
+    with pytest.raises(ChainError) as caught:
+        client(url.replace("//", "//ann:made-up@") + "/v3/0123abcd").check_chain()
+    assert "bad *** or ***" in caught.value.what

@@ -78,6 +78,7 @@ def test_another_file_is_not_taken_for_a_keystore(tmp_path, text):
 
 def test_only_the_host_of_an_rpc_url_is_shown():
     assert wallet.check_rpc_url("https://me:secret@node.test:8545/key?x") == "node.test:8545"
+    assert "1234" not in wallet.check_rpc_url("https://me:1234/x@node.test")
     for url in ("node.test:8545", "ws://node.test", "http://", "http://node.test:port"):
         with raises(ConfigError, "invalid-rpc-url"):
             wallet.check_rpc_url(url)
