@@ -3,10 +3,12 @@
 import pytest
 from msgspec.structs import replace
 
+from torchbft.primitives.runspec import Aggregation
 from torchbft.protocols.round.features.audit.cases import tally
 from torchbft.protocols.round.features.audit.queries import audits, standing, suspended
 from torchbft.protocols.round.features.audit.records import AuditStage
 from torchbft.protocols.round.ledger.state import with_extension
+from torchbft.protocols.round.roles.interface import StartTraining
 from torchbft.sim.round.features.audit import Audits, audited_run
 from torchbft.sim.round.harness import RoundHarness
 
@@ -32,15 +34,37 @@ def decide(state, case, votes):
     return state
 
 
-@pytest.mark.parametrize(("version", "is_cut"), [(4, False), (5, True)])
-def test_a_failure_cuts_only_the_chain_of_its_member(version, is_cut):
-    before, case = open_audit(version)
-    after = decide(before, case, "failed_by")
-    assert suspended(after) == (case.member,)
-    for name in "abcd":
-        links = standing(before, name).links
-        assert links
-        assert standing(after, name).links == (() if is_cut and name == case.member else links)
+class ForgesOnce(Audits):
+    """b forges round 1. A later round fails only if it starts from a carry without a link."""
+
+    def __init__(self, *, is_stubborn):
+        super().__init__(self._is_wrong)
+        self._is_stubborn = is_stubborn
+        self.keeps = {}
+
+    def on_effect(self, peer, effect):
+        if peer == "b" and isinstance(effect, StartTraining):
+            self.keeps[effect.round] = effect.keeps_carry or self._is_stubborn
+        return super().on_effect(peer, effect)
+
+    def _is_wrong(self, claim):
+        is_unchained = claim.round > 1 and not claim.links and self.keeps.get(claim.round)
+        return claim.member == "b" and (claim.round == 1 or bool(is_unchained))
+
+
+@pytest.mark.parametrize(
+    ("version", "is_stubborn", "fails_again"),
+    [(4, True, False), (5, True, True), (5, False, False)],
+)
+def test_a_member_fails_again_only_if_it_keeps_its_carry(version, is_stubborn, fails_again):
+    settings = {"rate": 1.0, "probation": 1, "window": 2, "timeout": 3.0}
+    run = audited_run("abcd", rounds=14, version=version, **settings)
+    run = replace(run, aggregation=Aggregation(codec="int8"))
+    harness = RoundHarness(run, parts=[ForgesOnce(is_stubborn=is_stubborn)])
+    harness.start()
+    harness.cluster.crash("d")  # so every update of b is needed, and audited
+    assert harness.cluster.run(600.0, lambda: harness.finished >= {"a", "c"})
+    assert min(standing(harness.state, "b").failed, 2) == 1 + fails_again
 
 
 @pytest.mark.parametrize(("version", "stays_suspended"), [(4, False), (5, True)])

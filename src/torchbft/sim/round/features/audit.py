@@ -259,7 +259,8 @@ class Audits(JobPart):
         window, now = self.harness.run.audit.window, state.current.number
         self.violations += self.draws.violations(events, state)
         for one in audits(state).standings if state.genesis.format.restarts_failed_carries else ():
-            if one.owed and one.links:
+            failed_in = one.rests_until - window
+            if one.owed and one.links and state.signed and state.signed.round > failed_in:
                 self.violations.append(f"{one.name} has failed an audit, but may keep its carry")
         for event in events:
             if isinstance(event, RoundDecided) and (decided := state.round_of(event.round)):

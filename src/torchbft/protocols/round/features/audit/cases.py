@@ -417,8 +417,6 @@ def _fail(state: LedgerState, case: Case) -> _Step:
     fields: dict[str, Any] = {"conviction": digest}
     if not settings.exact:
         fields = {"owed": settings.probation, "rests_until": state.current.number + settings.window}
-    if state.genesis.format.restarts_failed_carries:
-        fields["links"] = ()
     state = with_standings(state, [name], lambda one: replace(one, failed=one.failed + 1, **fields))
     state = state if settings.exact else _end_rest(state, case.auditor)
     proofs = [Evidence(Fault.FAILED_AUDIT, name, case.round, (digest,))] if settings.exact else []
@@ -449,7 +447,7 @@ def _flag(state: LedgerState, name: str, case: Case, reason: str) -> _Step:
 
 def _close(state: LedgerState, case: Case, outcome: AuditOutcome) -> _Step:
     def passed(one: Standing) -> Standing:
-        # A suspended member's claim has links only if it is from before the failure.
+        # A suspended member's claim has links only if it may be from before the failure.
         is_tainted = state.genesis.format.restarts_failed_carries and bool(case.claim.links)
         owed = one.owed if is_tainted else max(one.owed - 1, 0)
         return replace(one, passed=one.passed + 1, owed=owed)

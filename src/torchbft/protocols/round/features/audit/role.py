@@ -145,7 +145,9 @@ class AuditRole(FeatureRole):
     def on_training(self, state: LedgerState, start: StartTraining) -> StartTraining:
         """Drop this peer's carry if a failed audit has cut its chain."""
         own = standing(state, self._ctx.me)
-        return dataclasses.replace(start, keeps_carry=bool(own.links) or not own.failed)
+        is_cut = own.owed or (own.failed and not own.links)
+        restarts = state.genesis.format.restarts_failed_carries
+        return dataclasses.replace(start, keeps_carry=not (is_cut and restarts))
 
     def _follow(self, state: LedgerState, cases: tuple[Case, ...], now: float) -> None:
         """Measure the rounds, start the timers of new turns, and forget closed audits."""

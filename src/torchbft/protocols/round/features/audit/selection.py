@@ -98,15 +98,22 @@ def _record_claims(state: LedgerState, decided: RoundState) -> LedgerState:
         kept = (one for one in extension(state, PayloadLengths).held if one[:2] in audited)
         new = ((decided.number, x.author, x.payload_length) for x in delivered(decided))
         state = with_extension(state, PayloadLengths((*kept, *new)))
-    return with_extension(state, replace(known, undrawn=claims))
+    state = with_extension(state, replace(known, undrawn=claims))
+    # Not at the failure itself, when the member may already be training this round from its carry.
+    return with_standings(state, _unchained(state), lambda one: replace(one, links=()))
+
+
+def _unchained(state: LedgerState) -> list[str]:
+    """Return the members that must start each round from an empty carry."""
+    if not state.genesis.format.restarts_failed_carries:
+        return []
+    return [one.name for one in audits(state).standings if one.owed]
 
 
 def _record_links(state: LedgerState, signed: RoundState) -> LedgerState:
     """Chain each member's next round to what its accepted update committed to."""
-    roots = {item.author: item.trace_root for item in signed.accepted}
-    if state.genesis.format.restarts_failed_carries:  # a member may have failed since the decision
-        failed = {one.name for one in audits(state).standings if one.owed}
-        roots = {name: root for name, root in roots.items() if name not in failed}
+    unchained = _unchained(state)
+    roots = {x.author: x.trace_root for x in signed.accepted if x.author not in unchained}
     return with_standings(
         state, roots, lambda one: replace(one, links=(roots[one.name], *one.links)[:LINKS_KEPT])
     )
