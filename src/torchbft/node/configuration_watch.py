@@ -1,4 +1,4 @@
-"""Warn of differently configured models where no ledger does: in gossip, and before version 5."""
+"""Warn of differently configured models, also where the ledger signs no value."""
 
 from __future__ import annotations
 

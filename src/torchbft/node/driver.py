@@ -252,8 +252,7 @@ class PeerHost:
         await self._consensus.start(node, stack, self._lifecycle.fail)
 
     def _on_trainer(self) -> None:
-        if not self._run.format.signs_configuration:
-            self._configurations.announce(self._folder, self._node.control.connected())
+        self._configurations.announce(self._folder, self._node.control.connected())
         for service in self._features:
             service.on_trainer(self._lifecycle.trainer.dismiss)
 

@@ -57,6 +57,12 @@ def missing_entries(own: Configuration, other: Entries) -> dict[bytes, str]:
     return {x: value for x, value in other if x not in names and x[:_SOURCE_BYTES] in sources}
 
 
+def count_unmatched(own: Configuration, other: Entries) -> int:
+    """Return how many of ``own`` come from a source of which the other has nothing."""
+    sources = {name[:_SOURCE_BYTES] for name, _ in other}
+    return sum(hash_name(name)[:_SOURCE_BYTES] not in sources for name in own)
+
+
 def describe_differences(own: Configuration, other: Entries, where: str) -> str:
     """Name the settings that differ, with both values. ``where`` says who has ``other``.
 

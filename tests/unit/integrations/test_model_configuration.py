@@ -83,7 +83,10 @@ def test_a_restart_an_export_and_verify_hold_to_the_signed_configuration(tmp_pat
     assert json.loads((tmp_path / "right/adapter_config.json").read_text())["lora_alpha"] == 16
 
     stored = tmp_path / "peers/a/model_config.json"
-    stored.write_text(stored.read_text().replace("lora_alpha", "misspelled"))
+    right = stored.read_text()
+    stored.write_text(json.dumps(json.loads(right) | {"module": "base_model."}))
+    assert "signed model configurations" not in verify(tmp_path).checked
+    stored.write_text(right.replace("lora_alpha", "misspelled"))
     assert main(["export", "--out", "lacking"]) == 0
     assert "lacks 1 signed" in capsys.readouterr().err
 

@@ -26,7 +26,8 @@ from torchbft.storage.fsync import replace_file
 _IRRELEVANT = re.compile(
     r"""
     # where it came from, and how it is loaded and run
-    _.* | .*name_or_path | (transformers|peft)_version | revision | auto_map(ping)? | architectures
+    _.* | .*_(path|dir) | (transformers|peft|torch|trl|unsloth)_version | revision
+    | auto_map(ping)? | architectures
     | .*dtype | use_cache | output_(attentions|hidden_states|router_logits) | return_dict
     | chunk_size_.* | gradient_checkpointing | torchscript | inference_mode | runtime_config
     | task_type | label2id | (bos|eos)_token_id | task_specific_params | max_length | num_beams
@@ -79,7 +80,7 @@ def save_configuration(model: nn.Module, tokenizer: object, folder: Path) -> Non
 
 def tokenizer_of(owner: object) -> object:
     """Return the tokenizer or processor that a model, a task or a Trainer holds, or None."""
-    held = map(vars(owner).get, ("processing_class", "tokenizer", "processor"))
+    held = (getattr(owner, name, None) for name in ("processing_class", "tokenizer", "processor"))
     return next(filter(_is_tokenizer, held), None)
 
 
@@ -97,11 +98,16 @@ def stored_differences(config: ModelConfig, signed: Entries) -> str:
 
 
 def count_missing(config: ModelConfig, signed: Entries) -> int:
-    """Return how many signed settings valid config files lack, apart from usual defaults."""
+    """Return how many signed settings valid config files lack, apart from usual defaults.
+
+    A file that is stored under another module's name than the signed one lacks all of them.
+    """
     own = _of_files(config)
+    unmatched = configuration.count_unmatched(own, signed)
     prefixes = {re.sub(r"\w*$", "", name) for name in own}
     own |= {prefix + key: "" for prefix in prefixes for key in (*_OMITTED_DEFAULTS, *_UNSET)}
-    return sum(x not in _EMPTY for x in configuration.missing_entries(own, signed).values())
+    missing = configuration.missing_entries(own, signed)
+    return unmatched + sum(value not in _EMPTY for value in missing.values())
 
 
 def _of_model(model: nn.Module) -> Configuration:
@@ -153,7 +159,9 @@ def _of_tokenizer(given: Any) -> dict[str, str]:
             settings[name] = getattr(tokenizer, name)
     try:
         # Encoding resets a fast tokenizer's padding and truncation.
-        encoded = copy.deepcopy(tokenizer).encode(_PROBE)
+        # A translation model's special tokens name the language of this member's data.
+        is_multilingual = hasattr(tokenizer, "src_lang")
+        encoded = copy.deepcopy(tokenizer).encode(_PROBE, add_special_tokens=not is_multilingual)
         settings["encoding of a sample text"] = getattr(encoded, "ids", encoded)
     except Exception:  # noqa: BLE001  (it has no token for unknown words, or needs more than text)
         settings["encoding of a sample text"] = None

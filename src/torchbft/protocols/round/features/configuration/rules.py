@@ -98,17 +98,24 @@ def _counts(configurations: Iterable[Entries]) -> Counter[tuple[bytes, str]]:
     return Counter(entry for entries in configurations for entry in entries)
 
 
+def _agreeing(stated: Sequence[Entries], *, more_than: int) -> list[Entries]:
+    """Return the statements that fit each setting's most common value, if enough have that."""
+    counts = _counts(stated)
+    backed = (entry for entry, count in counts.items() if count > more_than)
+    rarest_first = sorted(backed, key=lambda entry: (counts[entry], entry))
+    commonest = tuple(dict(rarest_first).items())
+    return [entries for entries in stated if are_compatible(entries, commonest)]
+
+
 def _tally(state: LedgerState, events: Sequence[Event]) -> Step:
     if not extension(state, Configurations).stated:
         return state, []
-    stated = stated_configurations(state).values()
-    counts = _counts(stated)
-    rarest_first = sorted(counts, key=lambda entry: (counts[entry], entry))
-    commonest = tuple(dict(rarest_first).items())
-    agreeing = [entries for entries in stated if are_compatible(entries, commonest)]
+    f = jury_of(state, state.current).f
+    # A statement that is outvoted in one setting must not decide a tie in another.
+    plausible = _agreeing([*stated_configurations(state).values()], more_than=f)
+    agreeing = _agreeing(plausible, more_than=0)
     if len(agreeing) < needed_statements(state):
         return state, []
-    f = jury_of(state, state.current).f
     signed = sorted(entry for entry, count in _counts(agreeing).items() if count > f)
     return with_extension(state, Configurations(signed=tuple(signed))), []
 
