@@ -187,7 +187,8 @@ def _apply(snapshot: GeneratorStates) -> None:
 
 def fill_generator(generator: torch.Generator, key: bytes) -> torch.Generator:
     """Seed and return a generator. On the CPU, ``manual_seed`` keeps 32 bits, too few to hide."""
-    generator.manual_seed(int.from_bytes(sha256("trainer/initial-seed", key)[:8], "big") >> 1)
+    seed = int.from_bytes(sha256("trainer/initial-seed", key)[:8], "big") >> 1
+    torch.Generator.manual_seed(generator, seed)  # that of a secret generator does nothing
     if generator.device.type != "cpu":
         return generator
     state = generator.get_state()

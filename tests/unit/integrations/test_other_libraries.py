@@ -267,3 +267,33 @@ def test_timms_scheduler_and_a_stateful_loader_continue_after_a_restart(workers,
 
     restarted = train(tmp_path, resume=train(tmp_path, crash=2))
     assert restarted.root() == train(None).root()
+
+
+class SeededByEpoch:
+    def __init__(self, *, is_replaced):
+        self.sample_rate = 0.5
+        self.generator = torch.Generator()
+        self._is_replaced = is_replaced
+
+    def __iter__(self):
+        if self._is_replaced:
+            self.generator = torch.Generator()
+        self.generator.manual_seed(0)
+        yield torch.rand(len(DATA), generator=self.generator).lt(0.5).nonzero().flatten().tolist()
+
+
+@pytest.mark.parametrize("is_replaced", [False, True])
+def test_batches_of_a_scripts_own_sampler_are_secret_or_not_sent(is_replaced):
+    _, model, optimizer, _ = made_private()
+    loader = DataLoader(DATA, batch_sampler=SeededByEpoch(is_replaced=is_replaced))
+    node = SoloNode(RUN)
+    seen = set()
+    with torchbft.join(RUN, model, optimizer, link=node, private=True) as swarm:
+        for batch in swarm.batches(loader):
+            if swarm.ledger_round:
+                break
+            seen.add(str(batch))
+            step(model, optimizer, batch)
+    # On an accelerator, that seed is all of the secret.
+    assert optimizer.generator.initial_seed() != torch.Generator().initial_seed()
+    assert (len(seen), len(node.swarm.payloads)) == ((1, 0) if is_replaced else (STEPS, 1))

@@ -34,7 +34,7 @@ from torchbft.pytorch.loading.workers import ReadOptions, RoundLoader
 from torchbft.pytorch.randomness import seed_all
 from torchbft.pytorch.reporting.notices import Notices
 from torchbft.pytorch.round.cycle import RoundCycle
-from torchbft.pytorch.round.script.privacy import samples_at_random
+from torchbft.pytorch.round.script.privacy import NOT_POISSON, random_samplers
 from torchbft.pytorch.sharding.ranks import Ranks
 
 COMPARED_SAMPLES = 4
@@ -136,11 +136,12 @@ class MemberData:
         return feed
 
     def _check_sampling(self, source: object) -> None:
-        if self._cycle.script.is_private and not samples_at_random(source):
-            self._notices.once(
-                "the accountant assumes secret Poisson sampling, so epsilon is too low for this"
-                " data; train on the loader that make_private returns, in a run with private data"
-            )
+        if (secrets := self._cycle.script.secrets) is None:
+            return
+        if samplers := random_samplers(source):
+            secrets.include(samplers)
+        else:
+            self._notices.once(NOT_POISSON)
 
     def positions(self, samples: int) -> Sequence[int]:
         """Return this process's sample indices in the open round."""

@@ -31,6 +31,10 @@ from torchbft.tensors.layout import named_tensors
 
 _DAMAGED_HINT = "restore it from a backup; without it, epsilon would leave out the earlier rounds"
 ACCOUNTANT_FILE = "privacy.state"
+NOT_POISSON = (
+    "the accountant assumes secret Poisson sampling, so epsilon is too low for this data; train on"
+    " the loader that make_private returns, in a run with private data"
+)
 
 
 def adds_noise(optimizer: Optimizer) -> bool:
@@ -74,11 +78,11 @@ def check_not_private(model: nn.Module) -> None:
         )
 
 
-def samples_at_random(loader: object) -> bool:
-    """Return whether a loader takes each sample with some probability, as accountants assume."""
+def random_samplers(loader: object) -> list[object]:
+    """Return a loader's parts that take each sample with a probability, as accountants assume."""
     batches = getattr(loader, "batch_sampler", None)
     parts = (loader, batches, getattr(batches, "sampler", None))
-    return any(hasattr(part, "sample_rate") for part in parts)
+    return [part for part in parts if hasattr(part, "sample_rate")]
 
 
 class BufferGuard:

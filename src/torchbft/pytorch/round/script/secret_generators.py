@@ -15,7 +15,7 @@ from typing import Any
 import numpy as np
 import torch
 from torch.optim import Optimizer
-from torch.utils.data import Sampler
+from torch.utils.data import DataLoader, Sampler
 
 from torchbft.primitives.digests import sha256
 from torchbft.primitives.errors import ConfigError
@@ -42,6 +42,12 @@ def check_generators(optimizers: Sequence[Optimizer]) -> None:
             )
 
 
+class _SecretGenerator(torch.Generator):
+    def manual_seed(self, seed: int) -> torch.Generator:
+        """Ignore the seed, which a sampler may set in each epoch."""
+        return self
+
+
 class SecretGenerators:
     """Gives private optimizers and Poisson samplers generators that the script does not hold.
 
@@ -53,12 +59,36 @@ class SecretGenerators:
 
     def __init__(self, optimizers: Sequence[Optimizer], ranks: Ranks) -> None:
         self._optimizers = optimizers
+        self._ranks = ranks
+        self._shown: list[Any] = []
+        self._index = 0
         self.key = ranks.broadcast(os.urandom(32))
+
+    def include(self, samplers: Sequence[object]) -> None:
+        """Also cover the samplers of the loader that the script trains on, whatever their class."""
+        self._shown = [each for each in samplers if not isinstance(each, Sampler | DataLoader)]
+        self.renew(self._index)
+
+    def samplers(self) -> list[Any]:
+        """Return the Poisson samplers."""
+        return [*_poisson_samplers(), *self._shown]
+
+    def sampling_error(self, samplers: Sequence[object]) -> str:
+        """Return why the batches since ``renew`` were no secret, if so. Collective."""
+        values = (value for sampler in samplers for value in attributes(sampler).values())
+        is_public = any(type(x) is torch.Generator and not _is_stateless(x) for x in values)
+        if not self._ranks.any([is_public])[0]:
+            return ""
+        return (
+            "a Poisson sampler got a generator of its own during the round, so its batches are not"
+            " secret; create the loader once, before join"
+        )
 
     def renew(self, index: int) -> None:
         """Replace all of them. ``index`` is this rank's among those with different samples."""
         self.key = sha256("trainer/privacy-key", self.key)
-        for number, owner in enumerate((*_noisy(self._optimizers), *_poisson_samplers())):
+        self._index = index
+        for number, owner in enumerate((*_noisy(self._optimizers), *self.samplers())):
             for name, old in attributes(owner).items():
                 if isinstance(old, OwnGenerator) or (name == "generator" and old is None):
                     place = f"{index}/{number}/{name}".encode()
@@ -77,8 +107,17 @@ def _poisson_samplers() -> list[Any]:
     for kind in kinds:
         kinds += kind.__subclasses__()
     wanted = {*map(id, kinds)}
-    samplers = (each for each in gc.get_objects() if id(type(each)) in wanted)
+    samplers = (each for each in _all_objects() if id(type(each)) in wanted)
     return [each for each in samplers if "sample_rate" in attributes(each)]
+
+
+def _all_objects() -> list[object]:
+    if not gc.get_freeze_count():
+        return gc.get_objects()
+    gc.unfreeze()
+    found = gc.get_objects()
+    gc.freeze()
+    return found
 
 
 def _replacement(old: OwnGenerator | None, owner: Any, key: bytes) -> OwnGenerator | None:
@@ -89,13 +128,13 @@ def _replacement(old: OwnGenerator | None, owner: Any, key: bytes) -> OwnGenerat
     if isinstance(old, np.random.Generator):
         return np.random.default_rng(int.from_bytes(key, "big"))
     if old is not None:
-        return old if _is_stateless(old) else fill_generator(torch.Generator(old.device), key)
+        return old if _is_stateless(old) else fill_generator(_SecretGenerator(old.device), key)
     devices = {torch.device("cpu")}
-    if not isinstance(owner, Sampler):
+    if "noise_multiplier" in attributes(owner):
         devices = {each.device for group in param_groups(owner) for each in group["params"]}
     if len(devices) > 1:  # each device's global generator is seeded with every round
         return None
-    return fill_generator(torch.Generator(*devices), key)
+    return fill_generator(_SecretGenerator(*devices), key)
 
 
 def _is_stateless(generator: torch.Generator) -> bool:

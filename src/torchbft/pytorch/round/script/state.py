@@ -195,7 +195,16 @@ class ScriptState:
             self._lost.check()
             self._lost = None
         self.kept.finish(inner_step)
-        return self._ledger.save() if self._accountants else ""
+        error = self._ledger.save() if self._accountants else ""
+        return error or self._sampling_error()
+
+    def _sampling_error(self) -> str:
+        if self.secrets is None:
+            return ""
+        samplers = self.secrets.samplers()
+        if not samplers:
+            self._warn(privacy.NOT_POISSON)
+        return self.secrets.sampling_error(samplers)
 
     def after_void(self) -> None:
         """Warn a private member that a void round has cost it privacy."""
