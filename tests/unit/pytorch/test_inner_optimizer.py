@@ -191,7 +191,8 @@ def test_the_cadence_survives_a_restart(
 
 
 @pytest.mark.parametrize(("times", "every"), [(2, 1), (3, 2), (1, 2), (1, 3), (1, 7)])
-def test_a_schedule_continues_however_often_it_steps(times, every, points, model, tmp_path):
+@pytest.mark.parametrize("last", [4 * STEPS, 4 * STEPS + 2])
+def test_a_schedule_continues_however_often_it_steps(last, times, every, points, model, tmp_path):
     run = local_run(1, training={"rounds": 7, "inner_steps": STEPS}, data={"samples": 96})
 
     def rates(state, stop):
@@ -212,7 +213,7 @@ def test_a_schedule_continues_however_often_it_steps(times, every, points, model
                 scheduler.step()
         return swarm.state
 
-    assert rates(rates(None, 4 * STEPS + 2), None).round == 7
+    assert rates(rates(None, last), None).round == 7
 
 
 def test_a_scheduler_that_is_never_stepped_is_reported(

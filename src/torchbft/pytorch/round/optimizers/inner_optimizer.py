@@ -12,8 +12,9 @@ from __future__ import annotations
 
 import copy
 import logging
+import operator
 import warnings
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
@@ -99,6 +100,10 @@ class InnerState:
         """This process joined a run in progress without its state, which is yet to be logged."""
         self._awaiting_step = False
         """No optimizer with a scheduler has stepped in this round yet."""
+        self._early_steps: list[int] | None = None
+        """Scheduler steps before this process's first optimizer step, which a restart repeats."""
+        self._late_steps: list[int] | None = None
+        """Those that belong to a round, but that the script takes once the next has begun."""
         for scheduler in self.schedulers:
             target = hookable(scheduler.optimizer)
             if target is not None:
@@ -181,6 +186,8 @@ class InnerState:
         self._report_unseen()
         self._save_plateaus()
         self._awaiting_step = True
+        if self._late_steps is not None:  # in case the script ends before its next step
+            self._save_position(map(operator.add, self._counts(), self._late_steps))
 
     def end(self, *, void: bool) -> None:
         """Finish a round in which this member trained, rewinding the schedulers if it was void.
@@ -226,9 +233,20 @@ class InnerState:
             return
         if self._counts() != [each.count for each in self._start]:
             self._save_plateaus()
+        taken = self._taken()
+        if self._early_steps is None:
+            self._early_steps = taken
+        else:
+            self._late_steps = [*map(operator.sub, taken, self._early_steps)]
+        self._save_position(map(operator.sub, self._counts(), self._early_steps))
+
+    def _taken(self) -> list[int]:
+        """Return each scheduler's steps since the round began."""
+        return [now - start.count for now, start in zip(self._counts(), self._start, strict=True)]
+
+    def _save_position(self, counts: Iterable[int]) -> None:
         if not self._initial:  # the position is more than a guess
-            rounds = self._agreed_step // self._steps
-            self._save_cadences(self._usual_cadences, rounds, self._counts())
+            self._save_cadences(self._usual_cadences, self._agreed_step // self._steps, [*counts])
 
     def _restore_plateaus(self, inner_step: int) -> None:
         if self._plateau_file is None:
@@ -269,9 +287,11 @@ class InnerState:
         assumed = self.cadences
         initial = self._initial
         self._initial = []
-        taken = [now - start.count for now, start in zip(self._counts(), self._start, strict=True)]
+        taken = self._taken()
         self.cadences = list(map(_infer_cadence, taken, assumed))
         self._usual_cadences = [*self.cadences]
+        if self._late_steps is None and taken == assumed:
+            self._late_steps = [0] * len(taken)
         if self.cadences != assumed:
             cadences = zip(self.schedulers, self.cadences, strict=True)
             if any(has_step_count(each) and not cadence for each, cadence in cadences):
