@@ -38,5 +38,5 @@ def redact_secrets(text: str, urls: str) -> str:
         secrets.update(re.findall(r"[^:/?#@,|]+", credentials))
     secrets |= {unquote(secret) for secret in secrets}
     for secret in sorted(secrets, key=len, reverse=True):
-        text = re.sub(rf"(?<!\w){re.escape(secret)}(?!\w)", MASK, text)
+        text = re.sub(rf"(?<!\w){re.escape(secret)}(?!\w)", MASK, text, flags=re.IGNORECASE)
     return redact_userinfo(text)
