@@ -61,17 +61,18 @@ class SecretGenerators:
         self._optimizers = optimizers
         self._ranks = ranks
         self._shown: list[Any] = []
+        self._frozen = _frozen_samplers()
         self._index = 0
         self.key = ranks.broadcast(os.urandom(32))
 
     def include(self, samplers: Sequence[object]) -> None:
         """Also cover the samplers of the loader that the script trains on, whatever their class."""
-        self._shown = [each for each in samplers if not isinstance(each, Sampler | DataLoader)]
+        self._shown = [each for each in samplers if not isinstance(each, DataLoader)]
         self.renew(self._index)
 
     def samplers(self) -> list[Any]:
         """Return the Poisson samplers."""
-        return [*_poisson_samplers(), *self._shown]
+        return [*self._frozen, *_poisson_samplers(), *self._shown]
 
     def sampling_error(self, samplers: Sequence[object]) -> str:
         """Return why the batches since ``renew`` were no secret, if so. Collective."""
@@ -107,15 +108,16 @@ def _poisson_samplers() -> list[Any]:
     for kind in kinds:
         kinds += kind.__subclasses__()
     wanted = {*map(id, kinds)}
-    samplers = (each for each in _all_objects() if id(type(each)) in wanted)
+    samplers = (each for each in gc.get_objects() if id(type(each)) in wanted)
     return [each for each in samplers if "sample_rate" in attributes(each)]
 
 
-def _all_objects() -> list[object]:
+def _frozen_samplers() -> list[Any]:
+    """Return those that ``gc.freeze`` hides. This also freezes all newer objects."""
     if not gc.get_freeze_count():
-        return gc.get_objects()
+        return []
     gc.unfreeze()
-    found = gc.get_objects()
+    found = _poisson_samplers()
     gc.freeze()
     return found
 
