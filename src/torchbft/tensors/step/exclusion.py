@@ -8,7 +8,7 @@ also clipped to the (f + 1)-th largest norm, which is at most an honest update's
 Those defences need 2f + 1 updates. Where fewer remain, left-out ones fill up the number. The rule
 still does not get them.
 
-Shape suffixes: N updates, K those that the rule gets, D columns.
+Shape suffixes: N updates, K those that the rule gets, D columns, B those of one block.
 """
 
 from __future__ import annotations
@@ -17,7 +17,6 @@ from collections.abc import Collection, Sequence
 from dataclasses import dataclass
 
 import numpy as np
-import torch
 from torch import Tensor
 
 from torchbft.tensors.aggregation import AggregationInfo, Mean, Rule, RuleState
@@ -43,11 +42,16 @@ class _ClippedRows(RoundRows):
         super().__init__(len(kept_K), rows_ND.shape[1])
         self._rows_ND = rows_ND
         self._kept_K = kept_K
-        self._factors_K = torch.from_numpy(factors_K.astype(np.float32))
+        self._factors_K = factors_K.astype(np.float32)
 
     def __getitem__(self, at: tuple[slice, slice]) -> Tensor:
         rows, span = at
-        return self._rows_ND[:, span][self._kept_K[rows]].mul_(self._factors_K[rows, None])
+        block_NB = self._rows_ND[:, span].numpy()
+        kept = self._kept_K[rows]
+        block_KB = self.buffer(len(kept), block_NB.shape[1])
+        for row, factor, out_B in zip(kept, self._factors_K[rows], block_KB.numpy(), strict=True):
+            np.multiply(block_NB[row], factor, out=out_B)
+        return block_KB
 
 
 @dataclass(frozen=True)

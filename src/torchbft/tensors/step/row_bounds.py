@@ -21,6 +21,7 @@ import numpy as np
 from torch import Tensor
 
 from torchbft.tensors.exact import Array, RowSource, map_spans, spans, sqrt
+from torchbft.tensors.exact.blocks import COMPILED_COLUMNS, READ_VALUES
 from torchbft.tensors.kernels import active
 from torchbft.tensors.layout import StateLayout
 from torchbft.tensors.matrix.columns import Columns
@@ -66,9 +67,11 @@ def write_bounded_mean(
         _write_mean(rows_NP, edges_E, rare_R, factors_NR, out_P)
 
 
-def _blocks(edges_E: Array) -> Iterator[slice]:
-    """Yield blocks of a tensor's columns."""
-    for own in spans(int(edges_E[-1] - edges_E[0]), BLOCK_COLUMNS):
+def _wide_spans(rows_NP: RowSource, edges_E: Array) -> Iterator[slice]:
+    """Yield a tensor's columns, several whole blocks at a time."""
+    columns = min(COMPILED_COLUMNS, READ_VALUES // rows_NP.shape[0])
+    width = max(columns // BLOCK_COLUMNS, 1) * BLOCK_COLUMNS
+    for own in spans(int(edges_E[-1] - edges_E[0]), width):
         yield slice(int(edges_E[0]) + own.start, int(edges_E[0]) + own.stop)
 
 
@@ -79,13 +82,17 @@ def _rows_in(edges_E: Array, span: slice) -> tuple[slice, Array]:
 
 
 def _row_norms(rows_NP: RowSource, edges_E: Array) -> Array:
+    # A run ends wherever a row or a block does.
+    cuts_E = np.union1d(edges_E, np.arange(edges_E[0], edges_E[-1], BLOCK_COLUMNS))
+    owners = np.searchsorted(edges_E, cuts_E[:-1], side="right") - 1
+
     def squares(span: slice) -> tuple[slice, Array]:
-        rows, counts_R = _rows_in(edges_E, span)
-        return rows, _run_squares(rows_NP[:, span].numpy(), counts_R)
+        runs, counts_R = _rows_in(cuts_E, span)
+        return runs, _run_squares(rows_NP[:, span].numpy(), counts_R)
 
     total_NR = np.zeros((rows_NP.shape[0], len(edges_E) - 1))
-    for rows, squares_NR in map_spans(squares, rows_NP, _blocks(edges_E)):
-        total_NR[:, rows] += squares_NR
+    for runs, squares_NR in map_spans(squares, rows_NP, _wide_spans(rows_NP, edges_E)):
+        np.add.at(total_NR.T, owners[runs], squares_NR.T)  # in order
     return sqrt(total_NR)
 
 
@@ -118,7 +125,7 @@ def _write_mean(
             mean_B = _run_mean(rows_NP[:, span].numpy(), counts_R, factors_NR[:, rows])
             np.copyto(out_P[span].numpy(), mean_B, where=np.repeat(rare_R[rows], counts_R))
 
-    [*map_spans(write, rows_NP, _blocks(edges_E))]
+    [*map_spans(write, rows_NP, _wide_spans(rows_NP, edges_E))]
 
 
 def _run_mean(block_NB: Array, counts_R: Array, factors_NR: Array) -> Array:
