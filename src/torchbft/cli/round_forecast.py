@@ -34,7 +34,7 @@ class RoundForecast:
         node_seconds: From the last payload to the signed root.
         screening_cpu_seconds: See ``SCREENING_NS``.
         exchange_seconds: The transfers, by the link's Mbit/s in each direction.
-        written_bytes: The mean over all rounds.
+        written_bytes: The mean over all rounds, unless saves are skipped for lack of time.
     """
 
     threads: int
@@ -59,7 +59,7 @@ class RoundForecast:
             place = f"in {format_bytes(self.state_memory_bytes)} of shared memory"
         every = "round" if self.save_every == 1 else f"{self.save_every} rounds"
         written = format_bytes(self.written_bytes)
-        return time, f"{written} per round, saving every {every}, with the agreed state {place}"
+        return time, f"{written} per round, if saving every {every}, with the agreed state {place}"
 
 
 def forecast_round(

@@ -4,7 +4,7 @@ The slow methods run on the worker thread, so that tensor work never delays a vo
 validated and aggregated block by block, and the next state goes to one of two places:
 
 * An image in shared memory, if the machine can spare that. The image is written as a checkpoint
-  every ``save_every`` rounds, and the rounds in between go to the ``ReplayLog``.
+  from time to time, and the rounds in between go to the ``ReplayLog``.
 * Otherwise its checkpoint. The state is then only ever a memory map of that file, so a round needs
   little more memory than its aggregate.
 
@@ -42,6 +42,7 @@ from torchbft.storage.checkpoints import CheckpointStore
 from torchbft.storage.fsync import storage_error
 from torchbft.storage.payloads import PayloadStore, check_file
 from torchbft.storage.retention import Retention
+from torchbft.storage.save_pace import MIN_BYTES, SavePace
 from torchbft.storage.state_images import StateImage, StateImages
 from torchbft.tensors.advance import Advanced, LedgerFields, aggregate_round, step_stream
 from torchbft.tensors.compression.lowbit import LowBitReader
@@ -55,7 +56,7 @@ from torchbft.tensors.step.round_aggregate import RoundAggregate
 START = START_FILE
 """The file of the state before round 0. Never pruned, because the verifier replays the run from it.
 """
-MIN_IMAGE_BYTES = 16 << 20
+MIN_IMAGE_BYTES = MIN_BYTES
 """A smaller state gains nothing from an image if every round writes a checkpoint."""
 EVICTED = "evicted"
 """Returned instead of a verdict for a payload that was evicted before it could be validated."""
@@ -133,6 +134,8 @@ class ModelStore:
         self._log = ReplayLog(folder)
         self._images = StateImages(share.may_hold) if share else None
         self._save_every = share.settings.save_every_in(run) if share else 1
+        self._saves_by_time = share is not None and share.settings.saves_by_time_in(run)
+        self._pace = SavePace()
         self._saved_round = 0
         """The rounds before the newest checkpoint that the current state follows from."""
         self._unsaved: StateImage | None = None
@@ -524,6 +527,8 @@ class ModelStore:
     def _step(self, aggregate: RoundAggregate, inputs: RoundInputs) -> _Candidate:
         """Take the outer step."""
         stream = step_stream(self.current(), aggregate, self._pipeline.outer, inputs.ledger)
+        # Only now is it known whether the state after it has a better metric.
+        self._save_previous(only_if=self.retention.is_best)
         self._previous = None  # frees its image. Peers ask for the newest signed state, the current
         image = None
         if self._images and (self._save_every > 1 or stream.file_bytes >= MIN_IMAGE_BYTES):
@@ -543,8 +548,7 @@ class ModelStore:
         self._log.drop(before=self._saved_round)
         if self._unsaved and self.retention.names(self.current().round - 1):
             self._save_current()  # a script names a round only once it has seen its model
-        every, number = self._save_every, inputs.ledger.round
-        is_due = number // every > self._saved_round // every or self.retention.names(inputs.round)
+        is_due = self._is_checkpoint_due(inputs) or self.retention.names(inputs.round)
         if candidate.image is not None and not is_due:
             try:
                 self._log.append(inputs, self._store.path)
@@ -553,6 +557,17 @@ class ModelStore:
         self._install(candidate, is_due=is_due)
         return AppliedRound(inputs.round, self.current().root(), candidate.advanced)
 
+    def _is_checkpoint_due(self, inputs: RoundInputs) -> bool:
+        number = inputs.ledger.round
+        if not self._saves_by_time:
+            return number // self._save_every > self._saved_round // self._save_every
+        rounds = number - self._saved_round
+        size = self._pipeline.codec.payload_bytes(self.current().layout)
+        # A replay's payloads stay until the round after the next checkpoint.
+        held = (rounds + 2) * max(len(inputs.accepted), 1) * size
+        budget = self._run.payload_budget
+        return self._pace.is_due(rounds) or (budget is not None and held > budget)
+
     def _install(self, candidate: _Candidate, *, is_due: bool) -> None:
         """Make a candidate the current state. One in an image gets a checkpoint if ``is_due``."""
         stored = candidate.stored
@@ -560,7 +575,8 @@ class ModelStore:
         if image is None:
             stored = self._checkpointed(stored, stored.path.replace)
         elif is_due:
-            stored = self._checkpointed(stored, image.copy_to)
+            with self._pace.saving(image.capacity):
+                stored = self._checkpointed(stored, image.copy_to)
         self._unsaved = None if is_due else image
         self._previous = self.saved()
         self._set_current(stored)
@@ -580,11 +596,17 @@ class ModelStore:
 
         The state before it gets one too, or ``verify`` could repeat no round after pruning.
         """
-        before = self._previous.state if self._previous else None
-        if before and before.round and before.round not in self._checkpoints.rounds():
-            self._checkpoints.save(Round(before.round), before.encode_chunks())
+        self._save_previous(only_if=lambda _: True)
         self._save_current()
         self._log.drop()
+
+    def _save_previous(self, only_if: Callable[[int], bool]) -> None:
+        """Give the previous state a checkpoint. ``only_if`` takes the round that led to it."""
+        if self._previous is None:
+            return
+        before = self._previous.state
+        if before.round not in (0, *self._checkpoints.rounds()) and only_if(before.round - 1):
+            self._checkpoints.save(Round(before.round), before.encode_chunks())
 
     def _save_current(self) -> None:
         if self._unsaved is not None:

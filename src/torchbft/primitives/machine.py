@@ -33,18 +33,21 @@ class LocalSettings:
         save_every: The rounds between two checkpoints, and between two saves of optimizer state.
         is_state_in_memory: Whether the node keeps the agreed state in shared memory. None leaves
             that to the available memory.
+        saves_by_time: Skip saves that would take too much of the time.
     """
 
     threads: int = 0
     save_every: int = 1
     is_state_in_memory: bool | None = None
+    saves_by_time: bool = False
 
     def save_every_in(self, run: RunSpec) -> int:
-        """Return ``save_every``, or 1 in a run that needs the files of every round.
+        """Return ``save_every``, or 1 in a run that needs the files of every round."""
+        return 1 if _needs_every_round(run) else self.save_every
 
-        Audits and rollouts start from past states, and gossip has no payloads to replay.
-        """
-        return 1 if run.audit or run.rl or run.is_gossip else self.save_every
+    def saves_by_time_in(self, run: RunSpec) -> bool:
+        """Return ``saves_by_time``, or False in such a run."""
+        return self.saves_by_time and not _needs_every_round(run)
 
     @staticmethod
     def from_environment() -> LocalSettings:
@@ -56,7 +59,13 @@ class LocalSettings:
             _count(THREADS, MAX_THREADS, default=0),
             _count(SAVE_EVERY, MAX_SAVE_EVERY, default=1),
             _SWITCH[switch],
+            saves_by_time=not os.environ.get(SAVE_EVERY, "").strip(),
         )
+
+
+def _needs_every_round(run: RunSpec) -> bool:
+    """Audits and rollouts start from past states, and gossip has no payloads to replay."""
+    return bool(run.audit or run.rl or run.is_gossip)
 
 
 def _count(name: str, most: int, *, default: int) -> int:

@@ -156,6 +156,16 @@ class Retention:
             return False
         return number in policy.rounds or bool(policy.every and (number + 1) % policy.every == 0)
 
+    def is_best(self, number: int) -> bool:
+        """Return whether the model after a round has the best metric so far."""
+        try:
+            policy = load_policy(self._folder, self._run)
+        except ConfigError:
+            return False
+        rounds = self._metrics.refresh(self._folder)
+        ranking = rank_rounds(rounds, self._folder.name, policy.best, policy.mode)
+        return number == next(iter(ranking.values), None)
+
     def choose(self, sizes: Mapping[Round, int]) -> set[Round]:
         """Return the checkpoints to keep, given the size of each one that is due for deletion.
 

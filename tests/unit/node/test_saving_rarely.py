@@ -1,5 +1,6 @@
 """A node that keeps the agreed state in memory, and writes a checkpoint every few rounds."""
 
+import itertools
 import os
 import random
 import shutil
@@ -10,14 +11,18 @@ import torch
 from msgspec.structs import replace
 from torch import nn
 
+from torchbft.node import model_store
 from torchbft.node.machine_share import MachineShare
 from torchbft.node.model_store import ModelStore
 from torchbft.primitives.filemap import map_file
 from torchbft.primitives.machine import LocalSettings
+from torchbft.primitives.runspec import Storage
+from torchbft.primitives.site_metrics import SiteReport
 from torchbft.pytorch.joining.start_state import initial_state
 from torchbft.pytorch.solo import local_run
-from torchbft.storage import state_images
+from torchbft.storage import save_pace, state_images
 from torchbft.storage.checkpoints import stored_rounds
+from torchbft.storage.metrics_file import append_record
 from torchbft.storage.payloads import PayloadStore
 from torchbft.storage.retention import update_policy
 from torchbft.tensors import state as state_module
@@ -35,7 +40,7 @@ class Node:
     def __init__(self, folder, stack, run=RUN, every=4, in_memory=True):
         folder.mkdir()
         self.folder, self.stack, self.run = folder, stack, run
-        self.settings = LocalSettings(save_every=every, is_state_in_memory=in_memory)
+        self.settings = LocalSettings(0, every or 1, in_memory, saves_by_time=not every)
         self.restart()
         torch.manual_seed(0)
         self.model.attach(initial_state(nn.Linear(70, 50), run))
@@ -224,3 +229,37 @@ def test_any_mix_of_kills_settings_voids_and_lagging_readers_gives_the_same_root
         assert rare.root == plain.root
         held = [*held[draw.randrange(3) :], (rare.mapped(), plain.model.current().encode())]
         assert all(state.encode() == expected for state, expected in held)
+
+
+@pytest.mark.parametrize(
+    ("round_seconds", "budget", "saved"),
+    [
+        (200, 1 << 30, [16, 17, 18]),
+        (20, 1 << 30, [6, 11, 16]),
+        (0, 1 << 30, [1, 17]),
+        (0, 1, [16, 17, 18]),
+    ],
+)
+def test_saves_of_a_second_take_a_small_share_of_the_time(
+    node, monkeypatch, round_seconds, budget, saved
+):
+    ticks = itertools.count()
+    trained = 0
+    monkeypatch.setattr(save_pace, "monotonic", lambda: trained + next(ticks))
+    monkeypatch.setattr(save_pace, "MIN_BYTES", 0)
+    monkeypatch.setattr(model_store, "MIN_IMAGE_BYTES", 0)
+    timed = node(run=replace(RUN, storage=Storage(payload_budget_bytes=budget)), every=0)
+    for number in range(18):
+        trained += round_seconds
+        root = timed.play(number)
+    timed.restart()
+    assert (timed.checkpoints, timed.root) == (saved, root)
+
+
+def test_a_round_gets_a_checkpoint_if_the_next_one_is_no_better(node):
+    rare = node(every=100)
+    for number, loss in enumerate([5.0, 4.0, 3.0, 3.5, 3.2, 3.6]):
+        root = rare.play(number)
+        append_record(rare.folder, SiteReport(number, "a", {"loss": loss}))
+    rare.restart()
+    assert (rare.checkpoints, rare.replayed, rare.root) == ([3], [3, 4, 5], root)

@@ -36,6 +36,7 @@ from torchbft.pytorch.session import Swarm
 from torchbft.pytorch.sharding.ranks import Ranks
 from torchbft.pytorch.solo import SoloNode, local_run
 from torchbft.pytorch.train import train_with
+from torchbft.storage import save_pace
 from torchbft.tensors.advance import LedgerFields, advance
 from torchbft.tensors.pipeline import UpdatePipeline
 
@@ -453,6 +454,21 @@ def test_saving_rarely_changes_no_update_unless_a_void_round_lacks_its_file(
     assert not [*folder.glob("residual*")]
     steps = {int(state["step"]) for state in rare.optimizer.state.values()}
     assert min(steps) >= (6 - len(void)) * STEPS, "a void round does not return to an old file"
+
+
+@pytest.mark.parametrize(("setting", "saved"), [("", 1), ("1", 3)])
+def test_slow_saves_are_skipped_unless_an_interval_is_set(
+    points, tmp_path, monkeypatch, setting, saved
+):
+    monkeypatch.setenv(SAVE_EVERY, setting)
+    monkeypatch.setattr(save_pace, "monotonic", iter(range(99)).__next__)
+    monkeypatch.setattr(save_pace, "MIN_BYTES", 0)
+    member = Member(points, tmp_path, run=run_of(MASK, rounds=9))
+    member.payloads(rounds=3)
+    member.restart()
+    member.begin()
+    assert {int(state["step"]) for state in member.optimizer.state.values()} == {saved * STEPS}
+    assert member.work.feedback.values
 
 
 def test_a_restart_between_saves_has_older_moments_and_no_outdated_residual(

@@ -138,9 +138,7 @@ class LocalRound:
         self._sync = ModelSync(model)
         self._max_payload = run.transport.max_payload_bytes
         self._check_settings(layout)
-        save_every = ranks.broadcast_result(
-            lambda: LocalSettings.from_environment().save_every_in(run)
-        )
+        save_every, by_time = ranks.broadcast_result(lambda: _saving(run))
 
         # These register optimizer hooks, which run in this order.
         self._inner = InnerState(
@@ -151,7 +149,9 @@ class LocalRound:
             cadence_path=cadence_path,
             ranks=ranks,
         )
-        self.kept = KeptState(model, optimizers, run, residual_folder, ranks, save_every)
+        self.kept = KeptState(
+            model, optimizers, run, residual_folder, ranks, save_every, by_time=by_time
+        )
         self.local = LocalTensors(model, run, residual_folder, ranks)
         self._use: ParameterUse | None = None
         if run.format.has_marks and not run.is_gossip:
@@ -487,3 +487,8 @@ class LocalRound:
 
     def _trace_root(self) -> bytes:
         return NO_TRACE
+
+
+def _saving(run: RunSpec) -> tuple[int, bool]:
+    settings = LocalSettings.from_environment()
+    return settings.save_every_in(run), settings.saves_by_time_in(run)

@@ -22,6 +22,7 @@ from torchbft.pytorch.round.optimizers.optimizer_image import OptimizerImage, Op
 from torchbft.pytorch.round.optimizers.weight_copies import WeightCopies
 from torchbft.pytorch.round.round_files import RoundFiles, SavedRound
 from torchbft.pytorch.sharding.ranks import Ranks
+from torchbft.storage.save_pace import SavePace
 
 _log = logging.getLogger(__name__)
 
@@ -44,6 +45,7 @@ class KeptState:
         folder: The member's directory. Without one, a void round can restore only empty state.
         ranks: The member's processes. ``begin`` and ``finish`` are collective.
         save_every: The rounds between two saves.
+        by_time: Skip saves that would take too much of the time.
 
     Attributes:
         copies: The optimizers' copies of the weights.
@@ -58,6 +60,8 @@ class KeptState:
         folder: Path | None,
         ranks: Ranks,
         save_every: int = 1,
+        *,
+        by_time: bool = False,
     ) -> None:
         followed = [*optimizers] if follows_optimizers(run) else []
         self.copies = WeightCopies(model, followed)
@@ -72,6 +76,8 @@ class KeptState:
         """The inner step at which there was no state, and so there is no file."""
         self._is_first = True
         self._interval = save_every * self._steps
+        self._by_time = by_time
+        self._pace = SavePace()
         self._saved_at = 0
         """The inner step of the latest save, or of the state that this process began with."""
         self._was_saved: dict[int, bool] = {}
@@ -112,14 +118,20 @@ class KeptState:
         if not (self._is_kept and self.files.is_enabled):
             return
         end = self._finished_at
-        # After a void round, the file of its end must be replaced.
-        is_due = end // self._interval > min(self._saved_at, inner_step) // self._interval
+        is_due = self._is_due(end)
         earlier = [step for step in self._was_saved if step <= inner_step]
         self._was_saved = {step: self._was_saved[step] for step in sorted(earlier)[-1:]}
         self._was_saved[end] = is_due
         if is_due:
             self._save(inner_step, end)
             self._saved_at = end
+
+    def _is_due(self, end: int) -> bool:
+        if self._saved_at >= end:  # after a void round, the file of its end must be replaced
+            return True
+        if self._by_time:
+            return self._ranks.broadcast(self._pace.is_due((end - self._saved_at) // self._steps))
+        return end // self._interval > self._saved_at // self._interval
 
     def discard(self) -> None:
         """Forget the saved state and the offsets, once the optimizers have been reset."""
@@ -152,7 +164,8 @@ class KeptState:
         elif image is None:
             self._empty_at = end
         else:
-            self.files.save(start, end, image.body, image.tensors, self.copies.offsets)
+            with self._pace.saving(sum(x.numel() * x.itemsize for x in image.tensors.values())):
+                self.files.save(start, end, image.body, image.tensors, self.copies.offsets)
 
     def _is_alike_on_all_ranks(self, image: OptimizerImage | None, problem: str) -> bool:
         if self._ranks.size == 1:
