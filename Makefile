@@ -17,6 +17,8 @@ ARM_PYTHON := qemu-aarch64 -cpu neoverse-n1 -L /usr/aarch64-linux-gnu $(ARM)/pyt
 ARM_PATH := src:tests/support:tests/conformance:tests/conformance/compression
 ACTIONLINT_VERSION := v1.7.12
 ANVIL_VERSION := 1.7.1
+FLOWER := $(TOOLS)/flower
+FLOWER_VERSION := 1.42.0
 # titanoboa pins packages that the docs need in other versions, so it has its own environment.
 CONTRACT := $(TOOLS)/contract
 EXTRAS := $(addprefix --extra=,accelerate bench chain docs huggingface lightning lora tensorboard)
@@ -30,7 +32,7 @@ OTHERS := $(if $(WITHOUT_COMPUTE),$(addprefix --ignore=,$(COMPUTE)))
 test test-slow test-compute test-gpu test-oldest test-arm: export OMP_NUM_THREADS ?= 1
 unexport PYTHONDONTWRITEBYTECODE  # or each of the tests' many processes compiles the package again
 
-.PHONY: demo environments test test-slow test-compute test-gpu test-contract test-oldest test-arm oldest-pins lint lint-workflows docs bench libraries minilm attacks cometbft chain contract proto clean
+.PHONY: demo environments test test-slow test-compute test-gpu test-contract test-oldest test-arm oldest-pins lint lint-workflows docs bench libraries flower minilm attacks cometbft chain contract proto clean
 
 demo: $(DEMO_READY) ## four members with private data, one of them Byzantine, one model
 	$(BIN)/torchbft demo --out runs/demo --force --attack turned --peers 4 --byzantine 1 \
@@ -91,6 +93,12 @@ libraries: $(READY) ## an environment in which benchmarks/aggregation.py finds B
 	$(BIN)/uv pip install --quiet --python $(LIBRARIES)/bin/python -c constraints.txt -e '.[bench]'
 	$(LIBRARIES)/bin/python -m pip install --quiet --disable-pip-version-check --no-deps \
 		--ignore-requires-python byzfl==0.0.11 byzpy==0.1.4 krum==0.9.1
+
+flower: $(READY) ## Flower for benchmarks/finetuning.py. It pins other versions, so it only borrows .venv
+	$(BIN)/uv venv --quiet --allow-existing --python $(BIN)/python $(FLOWER)
+	$(BIN)/uv pip install --quiet --python $(FLOWER)/bin/python flwr==$(FLOWER_VERSION)
+	cd $(FLOWER)/lib/python*/site-packages && \
+		printf '%s\n' $(CURDIR)/$(VENV)/lib/python*/site-packages $(CURDIR)/src >borrowed.pth
 
 minilm: $(READY) ## a small transformer for benchmarks/inference.py, which otherwise uses the built-in GPT
 	$(BIN)/uv pip install --quiet --python $(BIN)/python -c constraints.txt transformers

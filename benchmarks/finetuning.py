@@ -1,0 +1,141 @@
+"""Count the seconds that four sites need to fine-tune a pretrained model to a target quality.
+
+    make flower
+    python benchmarks/finetuning.py --workloads resnet --alphas 0.3 --attacked
+    python benchmarks/finetuning.py --workloads minilm --methods torchbft int8 --seeds 1 --untuned
+
+The references are one site alone, one machine with pooled data, and Flower. Each gets the best of a
+few learning rates and server momenta, chosen on a seed of its own. torchbft has its defaults.
+
+Seconds are CPU time per member, without loading the model and evaluating it. Only ``waiting`` is
+wall time: all of it outside training, judging and evaluation. It needs a core for each process.
+
+Each run is stored as it ends, and is not repeated. Needs Linux, the model hub, and Debian's
+dataset-fashion-mnist and fortunes.
+"""
+
+from __future__ import annotations
+
+import argparse
+import json
+import os
+import subprocess
+import sys
+from collections.abc import Iterator
+from dataclasses import asdict, replace
+from itertools import product
+from pathlib import Path
+
+from parts.finetuning import flower, members, summary
+from parts.finetuning.sites import Case, Row, one_machine
+from parts.finetuning.workloads import WORKLOADS
+from support.host import Host
+
+ALONE = ("pooled", "one_site")
+METHODS = {
+    **dict.fromkeys(ALONE, one_machine),
+    **dict.fromkeys(flower.STRATEGIES, flower.train),
+    **dict.fromkeys(members.OPTIONS, members.train),
+}
+FLOWER_PYTHON = Path(__file__).parent.parent / ".tools/flower/bin/python"
+TUNING_SEED = 0
+RATES = (1.0, 0.5, 2.0)
+MOMENTA = (0.5, 0.3, 0.7)
+
+
+def measure(case: Case) -> list[Row]:
+    """Run a case in this process. A row's ``score`` is its quality, negated if that is a loss."""
+    work = WORKLOADS[case.workload]()
+    work = replace(work, rounds=case.rounds or work.rounds)
+    work = replace(work, inner_steps=case.inner_steps or work.inner_steps)
+    sign = 1 if work.is_accuracy else -1
+    return [row | {"score": sign * row["quality"]} for row in METHODS[case.method](case, work)]
+
+
+class StoredRuns:
+    """The results in a file, with one line for each run."""
+
+    def __init__(self, path: Path) -> None:
+        path.parent.mkdir(parents=True, exist_ok=True)
+        path.touch()
+        self._path = path
+        lines = map(json.loads, path.read_text().splitlines())
+        self._rows = {Case(**line["case"]): line["rows"] for line in lines}
+
+    def rows(self, case: Case) -> list[Row]:
+        """Return a case's rows, after running it in a new process if necessary."""
+        if case.method == "pooled":
+            case = replace(case, alpha=0.0)
+        if case not in self._rows:
+            print("running", case, file=sys.stderr)
+            python = FLOWER_PYTHON if case.method in flower.STRATEGIES else sys.executable
+            command = [python, __file__, "--case", json.dumps(asdict(case))]
+            environment = os.environ | {"OMP_NUM_THREADS": "1", "TOKENIZERS_PARALLELISM": "false"}
+            output = subprocess.check_output(command, env=environment)
+            self._rows[case] = json.loads(output.splitlines()[-1])
+            with self._path.open("a") as file:
+                print(json.dumps({"case": asdict(case), "rows": self._rows[case]}), file=file)
+        return self._rows[case]
+
+    def tuned(self, case: Case) -> Case:
+        """Return a reference with its best settings. Flower's strategies share FedAvg's rate."""
+
+        def score(**settings: object) -> float:
+            trial = replace(case, seed=TUNING_SEED, is_attacked=False, **settings)
+            return summary.final_score(self.rows(trial))
+
+        if case.method in members.OPTIONS:
+            return case
+        plain = case.method if case.method in ALONE else "FedAvg"
+        case = replace(case, rate=max(RATES, key=lambda x: score(method=plain, momentum=0, rate=x)))
+        if case.momentum:
+            case = replace(case, momentum=max(MOMENTA, key=lambda x: score(momentum=x)))
+        return case
+
+
+def cases(given: argparse.Namespace) -> Iterator[Case]:
+    """Yield the chosen runs, and those on pooled data, which set the target."""
+    methods = dict.fromkeys(["pooled", *given.methods])
+    for values in product(given.workloads, given.alphas, methods, given.seeds):
+        case = Case(*values, rounds=given.rounds, inner_steps=given.inner_steps)
+        if case.method == "FedAvgM":
+            case = replace(case, momentum=MOMENTA[0])
+        yield case
+        if given.attacked and case.method not in ALONE:
+            yield replace(case, is_attacked=True)
+
+
+def main() -> None:
+    """Run what is missing, plot the curves, and print the summary."""
+    parser = argparse.ArgumentParser(
+        description=__doc__, formatter_class=argparse.RawTextHelpFormatter
+    )
+    usual = [*ALONE, *flower.STRATEGIES, "torchbft"]
+    parser.add_argument("--workloads", nargs="+", choices=WORKLOADS, default=[*WORKLOADS])
+    parser.add_argument("--alphas", nargs="+", type=float, default=[0.0, 0.3], help="0 is IID")
+    parser.add_argument("--methods", nargs="+", choices=METHODS, default=usual)
+    parser.add_argument("--seeds", nargs="+", type=int, default=[1, 2, 3])
+    parser.add_argument("--rounds", type=int, default=0)
+    parser.add_argument("--inner-steps", type=int, default=0)
+    parser.add_argument("--attacked", action="store_true", help="also with a reversed update")
+    parser.add_argument("--untuned", action="store_true", help="do not tune the references")
+    parser.add_argument("--results", type=Path, default=Path("runs/finetuning/results.jsonl"))
+    parser.add_argument("--json", action="store_true")
+    parser.add_argument("--case", type=json.loads, help=argparse.SUPPRESS)
+    given = parser.parse_args()
+    if given.case:
+        print(json.dumps(measure(Case(**given.case))))
+        return
+    if {*given.methods} & {*flower.STRATEGIES} and not FLOWER_PYTHON.exists():
+        parser.error("Flower is not installed; run make flower")
+    host = Host()
+    runs = StoredRuns(given.results)
+    chosen = cases(given) if given.untuned else map(runs.tuned, cases(given))
+    curves = summary.curves_of({case: runs.rows(case) for case in chosen})
+    summary.plot(curves, given.results.with_suffix(".svg"))
+    found = {setting: summary.summarize(methods) for setting, methods in curves.items()}
+    print(json.dumps(found | host.report(), indent=None if given.json else 2))
+
+
+if __name__ == "__main__":
+    main()

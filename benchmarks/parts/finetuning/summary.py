@@ -1,0 +1,78 @@
+"""From the runs' rows to the seconds that each method needs for a target quality."""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Mapping, Sequence
+from pathlib import Path
+from typing import Any
+
+from parts.finetuning.sites import Case, Row, mean_rows
+
+CPU_PARTS = ("training", "judging", "exchange", "node")
+SMOOTHED_ROUNDS = 3
+
+Curves = dict[str, dict[str, list[Row]]]
+"""The mean rows of the seeds, by setting and method."""
+
+
+def curves_of(results: Mapping[Case, Sequence[Row]]) -> Curves:
+    """Group the runs, and average their seeds."""
+    seeds = defaultdict[tuple[str, str], list[Sequence[Row]]](list)
+    for case, rows in results.items():
+        data = f"Dirichlet {case.alpha}" if case.alpha else "IID"
+        method = f"{case.method}, attacked" if case.is_attacked else case.method
+        seeds[f"{case.workload}, {data}", method].append(rows)
+    curves: Curves = defaultdict(dict)
+    for (setting, method), found in seeds.items():
+        curves[setting][method] = mean_rows(found)
+    return curves
+
+
+def cpu_seconds(row: Row) -> float:
+    """Return a member's CPU time up to a row, without evaluation."""
+    return sum(row[part] for part in CPU_PARTS)
+
+
+def final_score(rows: Sequence[Row]) -> float:
+    """Return the mean score of the last rounds."""
+    last = rows[-SMOOTHED_ROUNDS:]
+    return sum(row["score"] for row in last) / len(last)
+
+
+def at_target(rows: Sequence[Row], target: float) -> Row | None:
+    """Return the first row whose score reaches the target."""
+    return next((row for row in rows if row["score"] >= target), None)
+
+
+def summarize(methods: Mapping[str, Sequence[Row]]) -> dict[str, Any]:
+    """Compare one setting's methods. The target is what training on pooled data ends with."""
+    target = final_score(methods["pooled"])
+    reference = at_target(methods["pooled"], target) or methods["pooled"][-1]
+    found: dict[str, Any] = {"target": abs(target)}
+    for name, rows in methods.items():
+        row = at_target(rows, target)
+        found[name] = {
+            "seconds": row and cpu_seconds(row),
+            "over_pooled": row and cpu_seconds(row) / cpu_seconds(reference),
+            "at_target": row,
+            "at_end": rows[-1],
+        }
+    return found
+
+
+def plot(curves: Curves, path: Path) -> None:
+    """Draw quality against seconds, with one panel for each setting."""
+    from matplotlib.figure import Figure
+
+    figure = Figure(figsize=(7, 3.5 * len(curves)), layout="constrained")
+    for place, (setting, methods) in enumerate(curves.items(), 1):
+        axes = figure.add_subplot(len(curves), 1, place)
+        for name, rows in methods.items():
+            axes.plot([*map(cpu_seconds, rows)], [row["quality"] for row in rows], ".-", label=name)
+        target = final_score(methods["pooled"])
+        axes.axhline(abs(target), color="grey", linestyle=":")
+        quality = "Accuracy in %" if target > 0 else "Loss"
+        axes.set(title=setting, xlabel="CPU seconds per member", ylabel=quality)
+        axes.legend()
+    figure.savefig(path)

@@ -1,0 +1,50 @@
+"""The fine-tuning benchmark's attacker, its choice of settings, and its seconds to a target."""
+
+import finetuning
+import pytest
+import torch
+from parts.arena.workloads import Workload
+from parts.finetuning import summary
+from parts.finetuning.sites import ATTACKER, Case, Site
+from torch import nn
+from torch.utils.data import TensorDataset
+
+INPUTS = torch.randn(64, 4, generator=torch.Generator().manual_seed(0))
+DATA = TensorDataset(INPUTS, INPUTS.argmax(1))
+TINY = Workload(lambda: nn.Linear(4, 4), DATA, DATA[:][1], DATA[:], True, 2, 3, 8, 0.1)
+
+
+@pytest.mark.parametrize(("index", "factor"), [(0, 1), (ATTACKER, -3)])
+def test_only_the_attacker_reverses_its_update(index, factor):
+    def update(is_attacked):
+        site = Site(Case("tiny", 0.0, "FedAvg", 0, is_attacked), TINY, index)
+        before = site.model.weight.detach().clone()
+        site.train_round()
+        return site.model.weight - before
+
+    torch.testing.assert_close(update(True), factor * update(False))
+
+
+def curve(seconds, *scores):
+    return [
+        dict.fromkeys(summary.CPU_PARTS, number * seconds) | {"score": score}
+        for number, score in enumerate(scores, 1)
+    ]
+
+
+def test_a_method_counts_its_seconds_up_to_the_pooled_quality():
+    curves = {"pooled": curve(1, 1, 4, 5, 6), "costly": curve(3, 2, 5), "stuck": curve(1, 4, 4)}
+    found = summary.summarize(curves)
+    assert [found[name]["over_pooled"] for name in curves] == [1, 2, None]
+
+
+def test_only_references_are_tuned_and_on_a_seed_of_their_own(tmp_path):
+    def rows(case):
+        assert case.seed == finetuning.TUNING_SEED
+        return curve(1, case.rate - case.momentum)
+
+    runs = finetuning.StoredRuns(tmp_path / "results.jsonl")
+    runs.rows = rows
+    tuned = runs.tuned(Case("tiny", 0.0, "FedAvgM", 1, momentum=0.5))
+    assert (tuned.rate, tuned.momentum, tuned.seed) == (2.0, 0.3, 1)
+    assert runs.tuned(Case("tiny", 0.0, "torchbft", 1)).rate == 1.0
