@@ -66,7 +66,12 @@ CHEATS: dict[str, type[cheaters.Cheater]] = {
     "gradients": cheaters.BendsGradients,
     "carry": cheaters.ForgesCarry,
 }
-PADDING_CHEATS = {"padded_weights": cheaters.PadsThenBends, "padded_state": cheaters.PadsThenForges}
+PADDING_CHEATS = {
+    "padded_weights": cheaters.PadsThenBends,
+    "padded_state": cheaters.PadsThenForges,
+    "mildly_padded_state": cheaters.PadsMildlyThenForges,
+    "unpadded_state": cheaters.OnlyForges,
+}
 ALL_CHEATS = CHEATS | PADDING_CHEATS
 
 Result = dict[str, Any]

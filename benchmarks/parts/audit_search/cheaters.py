@@ -146,6 +146,7 @@ class PadsThenBends(BendsWeights):
 
     first_audited = FORGED_ROUND + 1
     goals = ("loss",)
+    padding = PADDING
 
     def step(
         self, train: Train, model: nn.Module, optimizer: Optimizer, batch: Any, **at: int
@@ -154,11 +155,11 @@ class PadsThenBends(BendsWeights):
         if at["round"] > FORGED_ROUND:
             return self._cheat(train, model, optimizer, batch, **at)
         loss = train(batch, **at)
-        if (at["round"], at["index"]) == (FORGED_ROUND, STEPS - 1):
+        if self.padding and (at["round"], at["index"]) == (FORGED_ROUND, STEPS - 1):
             for values in _matrices(optimizer, model.tokens.weight):
-                values[COMMON_TOKENS:] = PADDING * values.abs().max()
+                values[COMMON_TOKENS:] = self.padding * values.abs().max()
             for values in _matrices(optimizer, model.up.weight):
-                values[:, 0] = PADDING * values.abs().max()
+                values[:, 0] = self.padding * values.abs().max()
         return loss
 
     _cheat = BendsWeights.step
@@ -174,6 +175,18 @@ class PadsThenForges(PadsThenBends):
         for values in _matrices(optimizer, model.up.weight) if at["index"] == STEPS - 1 else ():
             values[:, 1:] *= 1 + self.strength
         return loss
+
+
+class PadsMildlyThenForges(PadsThenForges):
+    """Its padding is too small to get every step of its later rounds checked."""
+
+    padding = 30.0
+
+
+class OnlyForges(PadsThenForges):
+    """The control, which shows what passes without any padding."""
+
+    padding = 0.0
 
 
 def _matrices(optimizer: Optimizer, weight: Tensor) -> list[Tensor]:
