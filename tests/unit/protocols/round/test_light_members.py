@@ -10,6 +10,7 @@ from credit_runs import events_of, in_round, play
 from torchbft.primitives.chain_settings import Chain
 from torchbft.primitives.effects import Received
 from torchbft.primitives.errors import ConfigError
+from torchbft.primitives.formats import Format
 from torchbft.primitives.incentives import Credit, Stake
 from torchbft.primitives.runspec import Aggregation, Audit, Gossip
 from torchbft.primitives.wire import encode
@@ -178,8 +179,12 @@ def test_founders_without_a_committee_leave_the_work_to_the_jury():
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("version", [3, 4])
-def test_a_convicted_validator_lets_light_members_frame_another_only_in_version_3(version):
+@pytest.mark.parametrize(("version", "is_kept"), [(3, False), (4, True), (5, True), (5, False)])
+def test_a_convicted_validator_lets_light_members_frame_another_unless_the_committee_is_kept(
+    version, is_kept, monkeypatch
+):
+    if version > 3 and not is_kept:
+        monkeypatch.setattr(Format, "keeps_small_committees", property(lambda self: False))
     audits = Audits()
     audits.tricks = {name: {"accuse", "shield"} for name in "aefgh"}
     audits.tricks["a"].add("cheat")
@@ -188,7 +193,9 @@ def test_a_convicted_validator_lets_light_members_frame_another_only_in_version_
     harness.start()
     assert harness.cluster.run(600.0, lambda: harness.halted or set("bcd") <= harness.finished)
     convicted = {x.name for x in harness.state.members if x.convicted}
-    assert convicted > {"a"} if version == 3 else convicted == {"a"}
+    assert convicted == {"a"} if is_kept else convicted > {"a"}
+    assert any("of its honest round" in text for text in harness.violations()) != is_kept
+    monkeypatch.undo()
     assert any("light members" in text for text in known_weaknesses(run)) == (version == 3)
 
 

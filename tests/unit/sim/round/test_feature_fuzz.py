@@ -9,7 +9,6 @@ from msgspec import structs
 from checks import raises
 from torchbft.cli.main import main
 from torchbft.primitives.errors import ConfigError
-from torchbft.primitives.formats import Format
 from torchbft.primitives.runspec import Audit
 from torchbft.protocols.round.features.audit import rules as audit
 from torchbft.protocols.round.features.audit import selection
@@ -180,12 +179,9 @@ def test_a_silence_during_the_faults_may_last_until_a_slow_auditor_has_judged_th
 
 
 @pytest.mark.slow
-def test_a_convicted_validator_cannot_hand_a_panel_to_a_light_majority(monkeypatch):
+def test_a_convicted_validator_cannot_hand_a_panel_to_a_light_majority():
+    """``test_light_members.py`` has the negative control, in a scenario that needs no seed."""
     assert run(62294, 4, 1, ALL, version=5).safety_violations == []
-    monkeypatch.setattr(Format, "keeps_small_committees", property(lambda self: False))
-    assert run(62294, 4, 1, ALL, version=5).safety_violations == [
-        "peer-02 failed an audit of its honest round 0"
-    ]
 
 
 @pytest.mark.slow
