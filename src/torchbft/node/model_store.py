@@ -22,6 +22,7 @@ from pathlib import Path
 
 import torch
 
+from torchbft.node.checkpoint_schedule import CheckpointSchedule
 from torchbft.node.machine_share import MachineShare
 from torchbft.node.replay_log import ReplayLog, RoundInputs
 from torchbft.node.start_rounding import differs_only_by_rounding
@@ -34,6 +35,7 @@ from torchbft.primitives.errors import (
 )
 from torchbft.primitives.filemap import map_file
 from torchbft.primitives.ids import PeerId, Round
+from torchbft.primitives.machine import LocalSettings
 from torchbft.primitives.runspec import RunSpec
 from torchbft.protocols.round.ledger.state import LedgerSummary
 from torchbft.protocols.round.roles.aggregates import SERVED_ROUNDS
@@ -42,7 +44,6 @@ from torchbft.storage.checkpoints import CheckpointStore
 from torchbft.storage.fsync import storage_error
 from torchbft.storage.payloads import PayloadStore, check_file
 from torchbft.storage.retention import Retention
-from torchbft.storage.save_pace import MIN_BYTES, SavePace
 from torchbft.storage.state_images import StateImage, StateImages
 from torchbft.tensors.advance import Advanced, LedgerFields, aggregate_round, step_stream
 from torchbft.tensors.compression.lowbit import LowBitReader
@@ -56,8 +57,6 @@ from torchbft.tensors.step.round_aggregate import RoundAggregate
 START = START_FILE
 """The file of the state before round 0. Never pruned, because the verifier replays the run from it.
 """
-MIN_IMAGE_BYTES = MIN_BYTES
-"""A smaller state gains nothing from an image if every round writes a checkpoint."""
 EVICTED = "evicted"
 """Returned instead of a verdict for a payload that was evicted before it could be validated."""
 
@@ -133,9 +132,7 @@ class ModelStore:
         self._own_start_path = self.start_path.with_suffix(".own")
         self._log = ReplayLog(folder)
         self._images = StateImages(share.may_hold) if share else None
-        self._save_every = share.settings.save_every_in(run) if share else 1
-        self._saves_by_time = share is not None and share.settings.saves_by_time_in(run)
-        self._pace = SavePace()
+        self._schedule = CheckpointSchedule(run, share.settings if share else LocalSettings())
         self._saved_round = 0
         """The rounds before the newest checkpoint that the current state follows from."""
         self._unsaved: StateImage | None = None
@@ -528,10 +525,10 @@ class ModelStore:
         """Take the outer step."""
         stream = step_stream(self.current(), aggregate, self._pipeline.outer, inputs.ledger)
         # Only now is it known whether the state after it has a better metric.
-        self._save_previous(only_if=self.retention.is_best)
+        _save_missing(self._checkpoints, self._previous, only_if=self.retention.is_best)
         self._previous = None  # frees its image. Peers ask for the newest signed state, the current
         image = None
-        if self._images and (self._save_every > 1 or stream.file_bytes >= MIN_IMAGE_BYTES):
+        if self._images and self._schedule.wants_image(stream.file_bytes):
             image = self._images.claim(stream.file_bytes)
         if image is None:
             path = self._checkpoints.draft(stream.write)
@@ -548,7 +545,10 @@ class ModelStore:
         self._log.drop(before=self._saved_round)
         if self._unsaved and self.retention.names(self.current().round - 1):
             self._save_current()  # a script names a round only once it has seen its model
-        is_due = self._is_checkpoint_due(inputs) or self.retention.names(inputs.round)
+        size = self._pipeline.codec.payload_bytes(self.current().layout)
+        round_bytes = size * max(len(inputs.accepted), 1)
+        is_due = self._schedule.is_due(self._saved_round, inputs.ledger.round, round_bytes)
+        is_due = is_due or self.retention.names(inputs.round)
         if candidate.image is not None and not is_due:
             try:
                 self._log.append(inputs, self._store.path)
@@ -557,17 +557,6 @@ class ModelStore:
         self._install(candidate, is_due=is_due)
         return AppliedRound(inputs.round, self.current().root(), candidate.advanced)
 
-    def _is_checkpoint_due(self, inputs: RoundInputs) -> bool:
-        number = inputs.ledger.round
-        if not self._saves_by_time:
-            return number // self._save_every > self._saved_round // self._save_every
-        rounds = number - self._saved_round
-        size = self._pipeline.codec.payload_bytes(self.current().layout)
-        # A replay's payloads stay until the round after the next checkpoint.
-        held = (rounds + 2) * max(len(inputs.accepted), 1) * size
-        budget = self._run.payload_budget
-        return self._pace.is_due(rounds) or (budget is not None and held > budget)
-
     def _install(self, candidate: _Candidate, *, is_due: bool) -> None:
         """Make a candidate the current state. One in an image gets a checkpoint if ``is_due``."""
         stored = candidate.stored
@@ -575,7 +564,7 @@ class ModelStore:
         if image is None:
             stored = self._checkpointed(stored, stored.path.replace)
         elif is_due:
-            with self._pace.saving(image.capacity):
+            with self._schedule.pace.saving(image.capacity):
                 stored = self._checkpointed(stored, image.copy_to)
         self._unsaved = None if is_due else image
         self._previous = self.saved()
@@ -596,17 +585,9 @@ class ModelStore:
 
         The state before it gets one too, or ``verify`` could repeat no round after pruning.
         """
-        self._save_previous(only_if=lambda _: True)
+        _save_missing(self._checkpoints, self._previous, only_if=lambda _: True)
         self._save_current()
         self._log.drop()
-
-    def _save_previous(self, only_if: Callable[[int], bool]) -> None:
-        """Give the previous state a checkpoint. ``only_if`` takes the round that led to it."""
-        if self._previous is None:
-            return
-        before = self._previous.state
-        if before.round not in (0, *self._checkpoints.rounds()) and only_if(before.round - 1):
-            self._checkpoints.save(Round(before.round), before.encode_chunks())
 
     def _save_current(self) -> None:
         if self._unsaved is not None:
@@ -641,6 +622,17 @@ def round_inputs(run: RunSpec, before: AgreedState, effect: Advance) -> RoundInp
     ledger = ledger_fields(run, before, effect.round, effect.ledger, effect.steps, effect.left_out)
     accepted = tuple((PeerId(item.author), item.payload_root) for item in effect.accepted)
     return RoundInputs(effect.round, effect.from_root, ledger, accepted, effect.f)
+
+
+def _save_missing(
+    checkpoints: CheckpointStore, stored: StoredState | None, only_if: Callable[[int], bool]
+) -> None:
+    """Give a state a checkpoint if it has none. ``only_if`` takes the round that led to it."""
+    if stored is None:
+        return
+    number = stored.state.round
+    if number not in (0, *checkpoints.rounds()) and only_if(number - 1):
+        checkpoints.save(Round(number), stored.state.encode_chunks())
 
 
 def _check_architecture(agreed: StateLayout, own: StateLayout) -> None:

@@ -11,7 +11,6 @@ import torch
 from msgspec.structs import replace
 from torch import nn
 
-from torchbft.node import model_store
 from torchbft.node.machine_share import MachineShare
 from torchbft.node.model_store import ModelStore
 from torchbft.primitives.filemap import map_file
@@ -247,7 +246,6 @@ def test_saves_of_a_second_take_a_small_share_of_the_time(
     trained = 0
     monkeypatch.setattr(save_pace, "monotonic", lambda: trained + next(ticks))
     monkeypatch.setattr(save_pace, "MIN_BYTES", 0)
-    monkeypatch.setattr(model_store, "MIN_IMAGE_BYTES", 0)
     timed = node(run=replace(RUN, storage=Storage(payload_budget_bytes=budget)), every=0)
     for number in range(18):
         trained += round_seconds
