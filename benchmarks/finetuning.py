@@ -7,8 +7,9 @@
 The references are one site alone, one machine with pooled data, and Flower. Each gets the best of a
 few learning rates and server momenta, chosen on a seed of its own. torchbft has its defaults.
 
-Seconds are CPU time per member, without loading the model and evaluating it. Only ``waiting`` is
-wall time: all of it outside training, judging and evaluation. It needs a core for each process.
+Seconds are CPU time per member, without loading the model and evaluating it. ``elapsed`` is wall
+time, and ``waiting`` its part outside training, judging and evaluation. Both grow if the processes
+have to share cores.
 
 Each run is stored as it ends, and is not repeated. Needs Linux, the model hub, and Debian's
 dataset-fashion-mnist and fortunes.
@@ -27,8 +28,8 @@ from itertools import product
 from pathlib import Path
 
 from parts.finetuning import flower, members, summary
-from parts.finetuning.sites import Case, Row, one_machine
-from parts.finetuning.workloads import WORKLOADS
+from parts.finetuning.sites import SITES, Case, Row, one_machine
+from parts.finetuning.workloads import PRETRAINED, WORKLOADS
 from support.host import Host
 
 ALONE = ("pooled", "one_site")
@@ -38,6 +39,11 @@ METHODS = {
     **dict.fromkeys(members.OPTIONS, members.train),
 }
 FLOWER_PYTHON = Path(__file__).parent.parent / ".tools/flower/bin/python"
+SHAPED_LOOPBACK = """
+ip link set lo up
+tc qdisc add dev lo root tbf rate {mbit}mbit burst 256kb latency 500ms
+exec "$@"
+"""
 TUNING_SEED = 0
 RATES = (1.0, 0.5, 2.0)
 MOMENTA = (0.5, 0.3, 0.7)
@@ -70,6 +76,9 @@ class StoredRuns:
             print("running", case, file=sys.stderr)
             python = FLOWER_PYTHON if case.method in flower.STRATEGIES else sys.executable
             command = [python, __file__, "--case", json.dumps(asdict(case))]
+            if case.mbit:
+                shape = SHAPED_LOOPBACK.format(mbit=SITES * case.mbit)
+                command = ["unshare", "--net", "sh", "-ec", shape, "sh", *command]
             environment = os.environ | {"OMP_NUM_THREADS": "1", "TOKENIZERS_PARALLELISM": "false"}
             output = subprocess.check_output(command, env=environment)
             self._rows[case] = json.loads(output.splitlines()[-1])
@@ -111,7 +120,7 @@ def main() -> None:
         description=__doc__, formatter_class=argparse.RawTextHelpFormatter
     )
     usual = [*ALONE, *flower.STRATEGIES, "torchbft"]
-    parser.add_argument("--workloads", nargs="+", choices=WORKLOADS, default=[*WORKLOADS])
+    parser.add_argument("--workloads", nargs="+", choices=WORKLOADS, default=[*PRETRAINED])
     parser.add_argument("--alphas", nargs="+", type=float, default=[0.0, 0.3], help="0 is IID")
     parser.add_argument("--methods", nargs="+", choices=METHODS, default=usual)
     parser.add_argument("--seeds", nargs="+", type=int, default=[1, 2, 3])

@@ -35,6 +35,7 @@ class Case:
         rate: Multiplies the workload's learning rate.
         momentum: That of FedAvgM's server.
         rounds: Replaces the workload's, unless it is 0. So does ``inner_steps``.
+        mbit: The rate of each site's link, or 0 for no limit.
     """
 
     workload: str
@@ -46,6 +47,7 @@ class Case:
     momentum: float = 0.0
     rounds: int = 0
     inner_steps: int = 0
+    mbit: int = 0
 
 
 class Site:
@@ -118,7 +120,8 @@ class Site:
             self.model.train()
         cpu, wall = self._began
         row["exchange"] = time.process_time() - cpu - sum(self._seconds.values())
-        row["waiting"] = time.monotonic() - wall - self._elapsed
+        row["elapsed"] = time.monotonic() - wall
+        row["waiting"] = row["elapsed"] - self._elapsed
         self.rows.append({"node": 0.0} | row | self._seconds | more)
 
 

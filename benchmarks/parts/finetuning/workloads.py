@@ -7,6 +7,7 @@ Shape suffixes: S samples, T tokens.
 
 from __future__ import annotations
 
+from dataclasses import replace
 from pathlib import Path
 
 import torch
@@ -14,7 +15,7 @@ from torch import Tensor, nn
 from torch.nn import functional
 from torch.utils.data import TensorDataset
 
-from parts.arena.workloads import Workload
+from parts.arena.workloads import Workload, load
 from torchbft.pytorch.tasks import get_task
 
 MINILM = "sentence-transformers/all-MiniLM-L6-v2"
@@ -54,8 +55,8 @@ class TopicClassifier(nn.Module):
         from transformers import AutoModelForSequenceClassification
 
         super().__init__()
-        load = AutoModelForSequenceClassification.from_pretrained
-        self.encoder = load(MINILM, num_labels=len(TOPICS))
+        pretrained = AutoModelForSequenceClassification.from_pretrained
+        self.encoder = pretrained(MINILM, num_labels=len(TOPICS))
 
     def forward(self, tokens_ST: Tensor) -> Tensor:
         """Return the logits."""
@@ -107,4 +108,14 @@ def _texts(model: str, length: int, *, pads: bool) -> tuple[Tensor, Tensor]:
     return rows[:, :-1], rows[:, -1]
 
 
-WORKLOADS = {"resnet": resnet, "minilm": minilm, "lora": lora}
+def perceptron() -> Workload:
+    """Train a small model from scratch, with steps that are as short on a CPU as on a GPU."""
+
+    def build() -> nn.Module:
+        return nn.Sequential(nn.Flatten(), nn.Linear(784, 512), nn.ReLU(), nn.Linear(512, 10))
+
+    return replace(load("mlp"), build_model=build, batch_size=32)
+
+
+PRETRAINED = {"resnet": resnet, "minilm": minilm, "lora": lora}
+WORKLOADS = PRETRAINED | {"perceptron": perceptron}

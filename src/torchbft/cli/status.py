@@ -8,6 +8,7 @@ from dataclasses import asdict
 from pathlib import Path
 from typing import Annotated, Any
 
+import msgspec
 import typer
 
 from torchbft.cli.options import Json, RunDirectory
@@ -66,8 +67,11 @@ def status(
     now = time.time()
     if view.spec_problem:
         print_status(f"warning: {view.spec_problem}")
+    statuses = {name: peer.status for name, peer in view.peers.items() if peer.status}
+    uses = {name: each.time_use for name, each in statuses.items() if each.time_use}
     if as_json:
         data = status_data(view, now, _check_claims(view)) | {"abstaining": abstentions(view)}
+        data["time_use"] = msgspec.to_builtins(uses)
         print_result(data | ({"serving": serving} if serving else {}), as_json=True)
     elif watch:
         print_status(f"note: progress is {UNSIGNED_NOTE}")
@@ -87,6 +91,9 @@ def status(
             print_result(None, as_json=False, text=f"screening: {screening.describe()}")
         for name, cause in abstentions(view).items():
             print_result(None, as_json=False, text=printable(describe_abstention(name, cause)))
+        if uses:
+            name = min(uses)
+            print_result(None, as_json=False, text=printable(f"at {name}, {uses[name].describe()}"))
         for line in describe_standings(standings_view(view, verdict)):
             print_result(None, as_json=False, text=line)
         for line in () if view.end else describe_open_invitations(run_dir, now):

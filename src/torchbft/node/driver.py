@@ -53,6 +53,7 @@ from torchbft.node.shutdown import FINISHED, PROPOSAL
 from torchbft.node.state_sync.service import STATE
 from torchbft.node.telemetry.events import StatusChanged
 from torchbft.node.telemetry.subscriber import TelemetrySubscriber
+from torchbft.node.telemetry.time_advice import TimeAdvice
 from torchbft.node.trainer_session import TrainerSession
 from torchbft.primitives.evidence import Fault
 from torchbft.primitives.features import parts
@@ -189,6 +190,7 @@ class PeerHost:
         stack.callback(self._model.state_sync.close)
         self._fingerprints = Fingerprints(node)
         self._abstentions = Abstentions(node)
+        self._advice = TimeAdvice(node, self._recorder)
         self._configurations = ConfigurationWatch(control.send)
         self._lifecycle = NodeLifecycle(node, self._link, self._new_warnings)
         stack.callback(self._lifecycle.shutdown.close)
@@ -207,6 +209,7 @@ class PeerHost:
             *self._fingerprints.new_warnings(),
             *self._abstentions.new_warnings(),
             *self._configurations.new_warnings(),
+            *self._advice.new_warnings(),
             *self._model.new_warnings(),
             *(warning for service in self._features for warning in service.new_warnings()),
         ]

@@ -42,6 +42,7 @@ from torchbft.primitives.telemetry import (
     TraceRecord,
     VoteCount,
 )
+from torchbft.primitives.time_use import TimeUse
 from torchbft.protocols.abstentions import AbstentionCause
 from torchbft.protocols.round.features.credit.rows import AccountsSummary
 from torchbft.protocols.round.features.screening.counts import ScreeningSummary
@@ -94,6 +95,7 @@ class PeerStatus(msgspec.Struct, frozen=True):
     accounts: AccountsSummary | None = None
     screening: ScreeningSummary | None = None
     abstaining: dict[str, AbstentionCause] = {}
+    time_use: TimeUse | None = None
     standings: dict[str, MemberStanding] = {}
     threshold: Threshold | None = None
     validators: tuple[str, ...] = ()

@@ -9,6 +9,7 @@ import logging
 import os
 import platform
 import time
+from collections import defaultdict
 from collections.abc import Iterable, Mapping
 from contextlib import suppress
 from dataclasses import dataclass, field
@@ -94,6 +95,8 @@ class TelemetryRecorder:
 
     Attributes:
         metrics: The Prometheus counters, fed with every trace record.
+        phase_seconds: The totals of the rounds that counted and in which this process trained.
+        timed_rounds: The number of those. Round 0, in which members start, is not among them.
         height: The height of the last recorded block.
         status: The current fields of the status file.
     """
@@ -108,6 +111,8 @@ class TelemetryRecorder:
         self._accusations: set[tuple[str, str, int]] = set()
         self._evaluation_seconds = self._status_written = 0.0
         self._traffic_before = (Traffic(), Traffic())
+        self.phase_seconds = defaultdict[str, float](float)
+        self.timed_rounds = 0
         self.height = 0
         self.status: dict[str, object] = {}
 
@@ -267,6 +272,10 @@ class TelemetryRecorder:
             self.write(
                 telemetry.PhaseTimed(at=time.time(), round=round_, name=name, seconds=seconds)
             )
+        if round_ and "train" in phases and not void:
+            self.timed_rounds += 1
+            for name, seconds in phases.items():
+                self.phase_seconds[name] += seconds
         overhead = sum(phases.get(name, 0.0) for name in CONSENSUS_PHASES)
         control, data = self._meter.total(Plane.CONTROL), self._meter.total(Plane.PAYLOAD)
         (control_before, data_before), self._traffic_before = self._traffic_before, (control, data)
