@@ -41,10 +41,11 @@ def keep_layout_(model: nn.Module) -> None:
     They cast the bias in place, and on some CPUs an evaluation repacks the weight with a loss.
     """
     for module in model.modules():
-        if is_packed(module._parameters.get("weight")):
+        own = dict(module.named_parameters(recurse=False))
+        if is_packed(own.get("weight")):
             vars(module)["support_avx512bf16_for_cpu"] = False
             is_hooked = _cast_bias in module._forward_pre_hooks.values()
-            if module._parameters.get("bias") is not None and not is_hooked:
+            if "bias" in own and not is_hooked:
                 module.register_forward_pre_hook(_cast_bias)
                 module.register_forward_hook(_restore_bias, always_call=True)
 

@@ -182,6 +182,23 @@ def test_state_is_put_back_in_any_kind_of_object_that_a_hook_uses(kind, zero):
     assert np.all(state.count == 12)
 
 
+@pytest.mark.filterwarnings("ignore:.*torch.jit.script")
+def test_a_scripted_module_and_an_average_in_a_plain_dict_train_as_without_judging():
+    def run(node):
+        model = nn.Sequential(torch.jit.script(linear()))
+        average = copy.deepcopy(model.state_dict())
+
+        def loss(model, batch):
+            for name, values in model.state_dict().items():
+                average[name] = average[name].lerp(values, 0.1)
+            return mse(model, batch)
+
+        return train(loss, model=model, node=node)[1], [x.tolist() for x in average.values()]
+
+    assert run(node := JudgingNode(RUN)) == run(SoloNode(RUN))
+    assert all(node.scores)
+
+
 def test_a_lazy_setup_and_another_optimizer_are_undone_whole():
     def run(node):
         probe = linear()

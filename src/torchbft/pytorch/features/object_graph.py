@@ -130,11 +130,13 @@ class ObjectGraph:
     def _add_container(self, value: Any, depth: int, *, is_state: bool) -> None:
         if len(value) > MAX_ITEMS:
             return
+        items = _items(value)
+        if isinstance(value, dict) and {*map(type, items)} == {Tensor}:
+            is_state = id(value) not in self._shared  # it may be a moving average of the weights
         if is_state and not isinstance(value, tuple):
             self.containers.append(value)
             if _attributes(value):  # as in a dict whose items are also attributes
                 self._add_owner(value, depth)
-        items = _items(value)
         if len(items) <= MAX_FOLLOWED_ITEMS:
             self._follow(items, depth, is_state=is_state)
         elif is_state and any(issubclass(kind, Tensor) for kind in {*map(type, items)}):
@@ -187,9 +189,10 @@ def _used_by_other_threads() -> dict[int, object]:
         return {}  # the others are members too
     pending: deque[Any] = deque()
     for thread in threading.enumerate():
-        code = vars(thread).get("_target") or thread.run
+        own = vars(thread)
+        code = own.get("_target") or own.get("function") or thread.run  # a Timer has the second
         if is_script(getattr(code, "__module__", "functools")):
-            pending += (code, vars(thread).get("_args"), vars(thread).get("_kwargs"))
+            pending += (code, *map(own.get, ("_args", "_kwargs", "args", "kwargs")))
     found: dict[int, object] = {}
     while pending and len(found) < MAX_DISTANT_OBJECTS:
         value = pending.popleft()

@@ -216,7 +216,8 @@ def _model_warnings(inventory: ModelInventory) -> Iterator[str]:
 def _extra_state(inventory: ModelInventory) -> Iterator[str]:
     """The keys of the model's ``state_dict`` that are neither parameters nor buffers."""
     for prefix, module in inventory.modules.items():
-        if is_packed(module._parameters.get("weight")):  # its scales never change
+        own = dict(module.named_parameters(recurse=False))
+        if is_packed(own.get("weight")):  # its scales never change
             continue
         kind = type(module)
         saved: dict[str, Any] = {}
