@@ -179,7 +179,7 @@ def test_founders_without_a_committee_leave_the_work_to_the_jury():
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(("version", "is_kept"), [(3, False), (4, True), (5, True), (5, False)])
+@pytest.mark.parametrize(("version", "is_kept"), [(3, False), (4, True), (4, False), (5, True)])
 def test_a_convicted_validator_lets_light_members_frame_another_unless_the_committee_is_kept(
     version, is_kept, monkeypatch
 ):
@@ -191,16 +191,10 @@ def test_a_convicted_validator_lets_light_members_frame_another_unless_the_commi
     run = replace(unequal_run(version), audit=Audit(rate=1.0, exact=True))
     harness = RoundHarness(run, byzantine=as_attackers("aefgh"), parts=[audits])
     harness.start()
-
-    def convicted():
-        return {x.name for x in harness.state.members if x.convicted}
-
-    def is_over():
-        return convicted() > {"a"} or harness.halted or set("bcd") <= harness.finished
-
-    assert harness.cluster.run(600.0, is_over)
-    assert convicted() == {"a"} if is_kept else convicted() > {"a"}
-    assert any("of its honest round" in text for text in harness.violations()) != is_kept
+    assert harness.cluster.run(600.0, lambda: harness.halted or set("bcd") <= harness.finished)
+    convicted = {x.name for x in harness.state.members if x.convicted}
+    assert convicted == {"a"} if is_kept else convicted > {"a"}
+    assert any("which is honest" in text for text in harness.violations()) != is_kept
     monkeypatch.undo()
     assert any("light members" in text for text in known_weaknesses(run)) == (version == 3)
 
