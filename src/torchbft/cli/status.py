@@ -93,7 +93,8 @@ def status(
             print_result(None, as_json=False, text=printable(describe_abstention(name, cause)))
         if uses:
             name = min(uses)
-            print_result(None, as_json=False, text=printable(f"at {name}, {uses[name].describe()}"))
+            advice = uses[name].describe(has_ended=view.end is not None)
+            print_result(None, as_json=False, text=printable(f"at {name}, {advice}"))
         for line in describe_standings(standings_view(view, verdict)):
             print_result(None, as_json=False, text=line)
         for line in () if view.end else describe_open_invitations(run_dir, now):

@@ -39,7 +39,7 @@ class TimeUse(msgspec.Struct, frozen=True):
     settings: dict[str, str]
     rounds: int
 
-    def describe(self) -> str:
+    def describe(self, *, has_ended: bool = False) -> str:
         """Return the shares, and the commands that apply the settings."""
         total = sum(self.seconds.values()) or 1.0
         shares = ", ".join(f"{name} {each / total:.0%}" for name, each in self.seconds.items())
@@ -47,8 +47,9 @@ class TimeUse(msgspec.Struct, frozen=True):
         if not self.settings:
             return text + "See docs/guides/wide-area.md for compression and overlap"
         options = " ".join(f"--set {key}={value}" for key, value in self.settings.items())
+        first = "" if has_ended else "end the run with torchbft stop, and "
         return text + (
-            "To spend more of it on training, end the run with torchbft stop, and propose:"
+            f"To spend more of it on training, {first}propose:"
             f" torchbft continue --rounds {self.rounds} {options}"
         )
 

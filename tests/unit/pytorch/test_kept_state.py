@@ -458,7 +458,7 @@ def test_saving_rarely_changes_no_update_unless_a_void_round_lacks_its_file(
 
 @pytest.mark.parametrize(("setting", "saved"), [("", 1), ("1", 3)])
 def test_slow_saves_are_skipped_unless_an_interval_is_set(
-    points, tmp_path, monkeypatch, setting, saved
+    points, tmp_path, monkeypatch, caplog, setting, saved
 ):
     monkeypatch.setenv(SAVE_EVERY, setting)
     monkeypatch.setattr(save_pace, "monotonic", iter(range(99)).__next__)
@@ -468,6 +468,7 @@ def test_slow_saves_are_skipped_unless_an_interval_is_set(
     member.restart()
     member.begin()
     assert {int(state["step"]) for state in member.optimizer.state.values()} == {saved * STEPS}
+    assert ("steps old" in caplog.text) == (saved < 3)
     assert member.work.feedback.values
 
 

@@ -17,12 +17,13 @@ from pathlib import Path
 from torch import nn
 from torch.optim import Optimizer
 
+from torchbft.primitives.machine import SAVE_EVERY
 from torchbft.primitives.runspec import RunSpec
 from torchbft.pytorch.round.optimizers.optimizer_image import OptimizerImage, OptimizerImages
 from torchbft.pytorch.round.optimizers.weight_copies import WeightCopies
 from torchbft.pytorch.round.round_files import RoundFiles, SavedRound
 from torchbft.pytorch.sharding.ranks import Ranks
-from torchbft.storage.save_pace import SavePace
+from torchbft.storage import save_pace
 
 _log = logging.getLogger(__name__)
 
@@ -77,7 +78,7 @@ class KeptState:
         self._is_first = True
         self._interval = save_every * self._steps
         self._by_time = by_time
-        self._pace = SavePace()
+        self._pace = save_pace.SavePace()
         self._saved_at = 0
         """The inner step of the latest save, or of the state that this process began with."""
         self._was_saved: dict[int, bool] = {}
@@ -99,12 +100,23 @@ class KeptState:
         self._saved_at = saved.header.inner_step if saved else inner_step
         if saved is not None:
             self._images.load(saved)
+            if is_first and self._by_time and self._saved_at < inner_step:
+                self._report_age(inner_step - self._saved_at)
             return True
         if self._empty_at == inner_step:
             self._images.clear()
         elif is_first:
             self._save(inner_step, inner_step)  # what to return to if this round is void
         return False
+
+    def _report_age(self, steps: int) -> None:
+        image = self._images.capture()
+        if image is not None and _size(image) >= save_pace.MIN_BYTES and self._ranks.is_first:
+            _log.warning(
+                "the saved optimizer state is %d steps old; %s=1 saves it in every round",
+                steps,
+                SAVE_EVERY,
+            )
 
     def run_ahead(self) -> None:
         """Continue from the state in memory before the outcome of its round is known."""
@@ -164,7 +176,7 @@ class KeptState:
         elif image is None:
             self._empty_at = end
         else:
-            with self._pace.saving(sum(x.numel() * x.itemsize for x in image.tensors.values())):
+            with self._pace.saving(_size(image)):
                 self.files.save(start, end, image.body, image.tensors, self.copies.offsets)
 
     def _is_alike_on_all_ranks(self, image: OptimizerImage | None, problem: str) -> bool:
@@ -175,3 +187,7 @@ class KeptState:
             shapes = [tuple(values.shape) for values in image.tensors.values()]
         found = self._ranks.gather([problem, str(shapes)])
         return all(each == found[0] for each in found)
+
+
+def _size(image: OptimizerImage) -> int:
+    return sum(each.numel() * each.itemsize for each in image.tensors.values())
