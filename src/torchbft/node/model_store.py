@@ -524,7 +524,7 @@ class ModelStore:
     def _step(self, aggregate: RoundAggregate, inputs: RoundInputs) -> _Candidate:
         """Take the outer step."""
         stream = step_stream(self.current(), aggregate, self._pipeline.outer, inputs.ledger)
-        # Only now is it known whether the state after it has a better metric.
+        # Only now is it known whether the previous state beats the current one.
         _save_missing(self._checkpoints, self._previous, only_if=self.retention.is_best)
         self._previous = None  # frees its image. Peers ask for the newest signed state, the current
         image = None

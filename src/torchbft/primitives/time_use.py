@@ -64,7 +64,7 @@ def time_use(run: RunSpec, phases: Mapping[str, float], timed: int, left: int) -
         left: The rounds that remain.
     """
     training = run.training
-    # Other members also train or generate during the exchange, or must take one step per round.
+    # With overlap or rollouts, the exchange is not idle time. Gradients allow only one step.
     is_plain = training.contribution == "pseudo_gradient" and not (training.is_overlapped or run.rl)
     trained = phases.get("train", 0.0)
     if not is_plain or not trained or timed < MIN_TIMED_ROUNDS:

@@ -99,7 +99,7 @@ def _record_claims(state: LedgerState, decided: RoundState) -> LedgerState:
         new = ((decided.number, x.author, x.payload_length) for x in delivered(decided))
         state = with_extension(state, PayloadLengths((*kept, *new)))
     state = with_extension(state, replace(known, undrawn=claims))
-    # Not at the failure itself, when the member may already be training this round from its carry.
+    # Cut chains only now: at its failure, a member may already be training from its carry.
     return with_standings(state, _unchained(state), lambda one: replace(one, links=()))
 
 
