@@ -8,6 +8,8 @@ from time import monotonic
 
 SHARE = 0.01
 """Of the time, for each kind of state."""
+MIN_SECONDS = 300.0
+"""Between two saves. A fast disk would otherwise wear out for little gain."""
 MAX_ROUNDS = 16
 """A restart replays at most so many rounds, or loses their optimizer state."""
 MIN_BYTES = 16 << 20
@@ -30,4 +32,4 @@ class SavePace:
         began = monotonic()
         yield
         if size >= MIN_BYTES:
-            self._due_at = began + (monotonic() - began) / SHARE
+            self._due_at = began + max((monotonic() - began) / SHARE, MIN_SECONDS)

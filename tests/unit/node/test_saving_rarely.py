@@ -233,8 +233,8 @@ def test_any_mix_of_kills_settings_voids_and_lagging_readers_gives_the_same_root
 @pytest.mark.parametrize(
     ("round_seconds", "budget", "saved"),
     [
-        (200, 1 << 30, [16, 17, 18]),
-        (20, 1 << 30, [6, 11, 16]),
+        (400, 1 << 30, [16, 17, 18]),
+        (60, 1 << 30, [6, 11, 16]),
         (0, 1 << 30, [1, 17]),
         (0, 1, [16, 17, 18]),
     ],
