@@ -12,6 +12,7 @@ import torchbft
 from checks import raises
 from torchbft.primitives.errors import DecodeError, MisuseError
 from torchbft.pytorch.joining.start_state import initial_state
+from torchbft.pytorch.round.model_sync import ModelSync, Origin
 from torchbft.pytorch.solo import LocalSwarm, local_run
 from torchbft.tensors.state import AgreedState
 
@@ -96,7 +97,7 @@ def test_members_that_froze_different_tensors_start_from_one_root():
     assert initial_state(other, run).root() not in roots
 
 
-@pytest.mark.parametrize("codec", ["float32", "int8"])
+@pytest.mark.parametrize("codec", ["float32", "int8", "compact"])
 @pytest.mark.parametrize("how", ["requires_grad", "learning rate"])
 def test_a_tensor_frozen_midway_stays_until_it_is_unfrozen(points, codec, how):
     def schedule(index, round, model, optimizer):
@@ -182,3 +183,21 @@ def test_a_start_state_with_altered_or_missing_frozen_tensors_is_rejected():
     for forged in (data.replace(weight, weight[::-1]), b"".join(state.encode_chunks(frozen=False))):
         with pytest.raises(DecodeError):
             AgreedState.decode(forged)
+
+
+@pytest.mark.parametrize("write", ["one value", "all of .data", "one of .data, in a round"])
+def test_a_large_frozen_tensor_that_was_written_is_loaded_again(write):
+    model = nn.Linear(300, 300)
+    before = model.weight.requires_grad_(False).clone()
+    origin = Origin(initial_state(copy.deepcopy(model), local_run()))
+    sync = ModelSync(model)
+    sync.load(origin)
+    if write == "one value":
+        model.weight[0, 1] = 5
+    elif write == "all of .data":
+        model.weight.data += 1
+    else:
+        model.weight.data[0, 1] = 5
+        assert sync.changed(origin) == {"weight"}
+    sync.load(origin)
+    assert torch.equal(model.weight, before)

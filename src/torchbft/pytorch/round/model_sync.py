@@ -32,6 +32,8 @@ FIRST_COMPARED_VALUES = 1 << 10
 
 _SPAN_GROWTH = 16
 _WORD_BYTES = 8
+_SAMPLE_STRIDE = 509
+_SAMPLED_FROM = 1 << 16
 
 Changes = Callable[[str, slice], Tensor]
 """Returns a span of the flat float32 values in this rank's box of a named tensor."""
@@ -103,10 +105,11 @@ def is_plain_on_cpu(values: Tensor) -> bool:
 
 
 class _FrozenMark(NamedTuple):
-    """A frozen tensor's agreed digest, and its checksum when it had that digest."""
+    """A frozen tensor's agreed digest, and what identified its values when it had that digest."""
 
     digest: bytes
     checksum: int
+    quick: object
 
 
 class ModelSync:
@@ -116,6 +119,9 @@ class ModelSync:
     loaded. So a frozen tensor is compared with the agreed digest only once, and weights are not
     copied to an accelerator that has them. ``requires_grad`` cannot show that: code such as a
     moving average of weights changes tensors without gradients.
+
+    Large frozen tensors are read in full only once per round, by ``changed``. Between rounds,
+    ``_quick_mark`` finds every change except that of a few values through ``.data``.
     """
 
     def __init__(self, model: nn.Module) -> None:
@@ -205,6 +211,8 @@ class ModelSync:
         """Return the tensors whose box differs from ``origin``, which was loaded last."""
         live = self.live(origin.state.layout)
         intact = self._intact(origin.state, live)
+        intact = {name for name in intact if self._verified[name].checksum == checksum(live[name])}
+        self._verified = {name: self._verified[name] for name in intact}
         specs = (spec for spec in origin.state.layout.all_tensors if spec.name not in intact)
         return {spec.name for spec in specs if _differs(spec, live[spec.name], origin)}
 
@@ -213,9 +221,10 @@ class ModelSync:
         return PseudoGradient(origin, self.live(origin.state.layout))
 
     def _intact(self, state: AgreedState, live: dict[str, Tensor]) -> set[str]:
-        """Return the frozen tensors that have not changed since they were verified."""
+        """Return the frozen tensors that seem unchanged since they were verified."""
         known = (spec.name for spec in state.layout.frozen if spec.name in self._verified)
-        return {name for name in known if self._verified[name] == _mark(state, name, live[name])}
+        same = (x for x in known if self._verified[x].digest == state.layout.initial_digest[x])
+        return {name for name in same if self._verified[name].quick == _quick_mark(live[name])}
 
 
 def load_tensor(origin: Origin, name: str, tensor: Tensor) -> None:
@@ -267,7 +276,16 @@ def _is_initial(state: AgreedState, spec: TensorSpec, tensor: Tensor) -> bool:
 
 
 def _mark(state: AgreedState, name: str, tensor: Tensor) -> _FrozenMark:
-    return _FrozenMark(state.layout.initial_digest[name], checksum(tensor))
+    return _FrozenMark(state.layout.initial_digest[name], checksum(tensor), _quick_mark(tensor))
+
+
+def _quick_mark(tensor: Tensor) -> object:
+    values = local_values(tensor)
+    is_large = type(values) is Tensor and values.numel() >= _SAMPLED_FROM
+    # An accelerator's memory is fast enough. The other two kinds have no usable version.
+    if not (is_large and values.is_cpu) or is_dtensor(tensor) or values.is_inference():
+        return checksum(tensor)
+    return tensor._version, checksum(values.reshape(-1)[::_SAMPLE_STRIDE])
 
 
 def checksum(tensor: Tensor) -> int:
