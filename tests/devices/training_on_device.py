@@ -19,7 +19,16 @@ from torchbft.tensors.state import AgreedState
 
 pytestmark = pytest.mark.gpu
 
-CODECS = ["float32", "bfloat16", "int8", "topk:64:8", "mask", "mask:bits=2", "sparseloco"]
+CODECS = [
+    "float32",
+    "bfloat16",
+    "int8",
+    "compact",
+    "topk:64:8",
+    "mask",
+    "mask:bits=2",
+    "sparseloco",
+]
 DRIFT = 0.25
 """How far a real device may end from the CPU, as a share of the distance that training covers. It
 is generous because rounding flips the signs that a codec sends."""

@@ -23,6 +23,7 @@ from torchbft.tensors.state import AgreedState
 CODECS = (
     "float32",
     "int8",
+    "compact",
     "topk:16:4",
     "mask:parts=2,dense=4",
     "sparseloco:chunk=16,k=3,dense=12",

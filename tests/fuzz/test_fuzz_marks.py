@@ -21,7 +21,7 @@ from torchbft.tensors.pipeline import UpdatePipeline
 from torchbft.tensors.state import AgreedState
 from torchbft.tensors.update import Update
 
-CODECS = ("float32", "int8", "mask:parts=2,dense=4", "sparseloco:chunk=16,k=3,dense=12")
+CODECS = ("float32", "int8", "compact", "mask:parts=2,dense=4", "sparseloco:chunk=16,k=3,dense=12")
 RUNS = {codec: local_run(4, aggregation={"codec": codec}) for codec in CODECS}
 MODEL = nn.Sequential(
     nn.Embedding(20, 3), nn.BatchNorm1d(3), nn.utils.parametrizations.spectral_norm(nn.Linear(3, 4))

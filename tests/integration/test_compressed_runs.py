@@ -84,7 +84,9 @@ def payloads(directory, codec, monkeypatch, crashes=()):
     return [(directory / f"sent-{round}").read_bytes() for round in range(ROUNDS)]
 
 
-@pytest.mark.parametrize("codec", ["mask", "sparseloco", "int8", "bfloat16", "topk:256:8"])
+@pytest.mark.parametrize(
+    "codec", ["mask", "sparseloco", "int8", "compact", "bfloat16", "topk:256:8"]
+)
 def test_a_killed_member_sends_the_same_bytes_as_an_uninterrupted_one(tmp_path, monkeypatch, codec):
     expected = payloads(tmp_path / "steady", codec, monkeypatch)
     assert payloads(tmp_path / "killed", codec, monkeypatch, CRASHES) == expected

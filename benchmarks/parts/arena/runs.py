@@ -46,7 +46,7 @@ NO_ATTACK = "none"
 AVERAGED_ROUNDS = 4
 
 AGGREGATION = {
-    "dense": {},
+    "dense": {"codec": "compact"},
     "mask": {"codec": "mask"},
     "public": {"codec": "mask", "aggregate_bits": 4, "rule": LARGE_RUN_RULE},
 }

@@ -31,7 +31,7 @@ from torchbft.pytorch.task import Task, start_state
 from torchbft.pytorch.train import train_with
 from torchbft.tensors.state import AgreedState
 
-CODECS = ("float32", "bfloat16", "int8", "sparseloco", "mask")
+CODECS = ("compact", "float32", "bfloat16", "int8", "sparseloco", "mask")
 VOCABULARY, WIDTH, HEADS, LENGTH, SAMPLES = 64, 128, 4, 32, 32
 MAX_DISTANCE = 0.25
 """How far a run may end from the CPU's, as a share of the distance that training covers. Adam and

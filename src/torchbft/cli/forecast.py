@@ -89,7 +89,6 @@ def forecast(run: RunSpec, size: ModelSize, *, votes: bool = True, save_every: i
     trained = TensorSpec("trained", (count,), "float32", "parameter")
     payload = get_codec(run.aggregation.codec).payload_bytes(StateLayout((trained,)))
     trainable = FLOAT32_BYTES * count
-    is_lossless = run.aggregation.codec == "float32"
     is_light = bool(run.aggregation.aggregate_bits) and not votes
     held = 1 if is_light else len(run.contributors)
     trainer_memory, node_memory = _memory(run, trainable, payload, held)
@@ -116,9 +115,9 @@ def forecast(run: RunSpec, size: ModelSize, *, votes: bool = True, save_every: i
         states += CARRIES_KEPT * carry + int(AUDIT_STATES * CHECKPOINT_T * trainable)
         trainer_memory += carry + int(REPLAY_MEMORY_T * trainable)
         traffic += int(run.audit.rate * carry)
-    if not is_lossless and save_every > 1:  # the host keeps what those files would hold
+    if run.has_error_feedback and save_every > 1:  # the host keeps what those files would hold
         trainer_memory += int((RESIDUAL_FILES_T[run.data.mode] - RESIDUAL_T) * trainable)
-    elif not (is_lossless or run.audit):
+    elif run.has_error_feedback and not run.audit:
         states += int(RESIDUAL_FILES_T[run.data.mode] * trainable)
     if run.format.saves_optimizer_state and run.training.inner_state == "keep" and not run.audit:
         states += int(OPTIMIZER_FILES_T * trainable)
@@ -160,7 +159,7 @@ def _aggregate_bytes(run: RunSpec, count: int) -> int:
 def _carry_bytes(run: RunSpec, trainable: int) -> int:
     """Return the size of the state that an audited member carries from round to round."""
     training = run.training
-    vectors = (run.aggregation.codec != "float32") + (training.contribution == "momentum")
+    vectors = run.has_error_feedback + (training.contribution == "momentum")
     vectors += 2 * (training.inner_state == "keep") + training.is_overlapped
     return vectors * trainable // (2 if run.format.has_bfloat16_carries else 1) if run.audit else 0
 
@@ -181,7 +180,7 @@ def _memory(run: RunSpec, trainable: int, payload: int, held: int) -> tuple[int,
     from torchbft.tensors.compression.mask import MaskCodec
 
     codec, working = get_codec(run.aggregation.codec), WORKING_MEMORY_T * trainable
-    copies = RESIDUAL_T * (not codec.lossless) + run.training.is_overlapped
+    copies = RESIDUAL_T * run.has_error_feedback + run.training.is_overlapped
     aggregate = trainable / (codec.parts if isinstance(codec, MaskCodec) else 1)
     vectors = 1 + 2 * len(aggregation.get(run.aggregation.rule).init(0))
     if run.is_gossip:

@@ -28,7 +28,7 @@ RULES = (
 """Aggregation rules that need no input besides the updates."""
 STAGES = ("nnm", "arc", "norm_clipping", "static_clipping", "norm_scaling", "bucketing")
 CODECS = (
-    *("float32", "bfloat16", "int8", "topk:CHUNK:K[:float32|bfloat16|int8]"),
+    *("compact", "float32", "bfloat16", "int8", "topk:CHUNK:K[:float32|bfloat16|int8]"),
     *("mask[:KEY=VALUE,...]", "sparseloco[:KEY=VALUE,...]"),
 )
 

@@ -57,6 +57,7 @@ _CLAUSES: Mapping[str, str | Mapping[Any, str]] = {
     "training.adaptive_steps": {True: "slower members take fewer steps"},
     "training.overlap": {True: "training goes on while a round is agreed"},
     "training.local": "each member keeps {} to itself",
+    "training.cooldown": "with BatchNorm, the last round has {} times the learning rate",
     "outer.learning_rate": "the combined update is applied at rate {}",
     "outer.momentum": "momentum {}",
     "outer.nesterov": {True: "Nesterov's variant", False: "not Nesterov's variant"},

@@ -15,7 +15,7 @@ from torchbft.report.formatting import format_bytes
 
 STEP_NS = 9.0
 """The outer step and the hash of its result."""
-UPDATE_NS = {"mask": 0.3, "sparseloco": 7.0, "other": 20.0}
+UPDATE_NS = {"mask": 0.3, "compact": 4.0, "sparseloco": 7.0, "other": 20.0}
 """Checking and aggregating one update, by codec."""
 SCREENING_NS, SCREENING_NS_PER_UPDATE = 8.0, 0.95
 """A judge's check, without the passes through the model. Trials come on top."""
@@ -79,7 +79,7 @@ def forecast_round(
     written = sizes.disk_bytes_per_round + checkpoint / (save_every if is_in_memory else 1)
     if run.format.saves_optimizer_state and run.training.inner_state == "keep":
         written += OPTIMIZER_T * trainable / save_every
-    if codec != "float32" and save_every == 1:  # the residual, and with private data the update
+    if run.has_error_feedback and save_every == 1:  # the residual, and with private data the update
         written += trainable * (1 + (run.data.mode == "private"))
     threads = settings.threads or cores
     return RoundForecast(

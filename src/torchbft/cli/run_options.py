@@ -66,9 +66,12 @@ class RunOptions:
             f" joined by '+': {', '.join(STAGES)}.",
         ),
     ] = RunSettings.rule
-    codec: Annotated[str, typer.Option(help=f"Codec for updates: {', '.join(CODECS)}.")] = (
-        RunSettings.codec
-    )
+    codec: Annotated[
+        str,
+        typer.Option(
+            help=f"Codec for updates: {', '.join(CODECS)}. In most runs, auto is compact."
+        ),
+    ] = RunSettings.codec
     audit_rate: Annotated[
         float | None,
         typer.Option(help="Enable audits, with this many replays per update, such as 0.05."),

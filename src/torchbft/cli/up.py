@@ -78,7 +78,7 @@ def up(
         text += f", accuracy {result['accuracy']:.1f} %"
     if result.get("reward") is not None:
         text += f", reward {result['reward']:.3f}\nrollouts: {result['rollout_result']}"
-    if plan.codec != DEFAULT_CODEC:
+    if plan.codec not in (DEFAULT_CODEC, "float32"):
         text += f"\ncompression: {describe_compression(result)}"
     if "audit_result" in result:
         text += f"\naudits: {result['audit_result']}"

@@ -26,7 +26,7 @@ from torchbft.protocols.round.features.credit.rows import AccountRow
 from torchbft.report.accounts import format_accounts
 from torchbft.report.formatting import format_bytes
 from torchbft.report.run_view import load_run_view
-from torchbft.runfile.new_run import DEFAULT_CODEC
+from torchbft.runfile.new_run import AUTO_CODECS
 
 TIME_LIMIT_SECONDS = 600.0
 """A demo is stopped after this time, plus the estimated training time of a pretrained model."""
@@ -160,7 +160,7 @@ def format_summary(result: Mapping[str, Any]) -> str:
         ("peers:", f"{result['peers']}; Byzantine: {attackers}"),
         *preset_of_result(result).rows(result),
     ]
-    if result.get("codec", DEFAULT_CODEC) != DEFAULT_CODEC:
+    if result.get("codec", "float32") not in AUTO_CODECS:
         rows += [("compression:", describe_compression(result))]
     if "audit_result" in result:
         rows += [("audits:", result["audit_result"])]

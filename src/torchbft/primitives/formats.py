@@ -340,6 +340,8 @@ class Format:
         ("An update that screening leaves out counts against the rule's f", "no", "yes"),
         ("Stop votes wait for a trial of the last model", "no", "yes"),
     )
+    has_compact_codec = _addition(5, "[The codec `compact`](docs/protocol/compression.md#compact)")
+    has_cooldown = _addition(5, "[A cooldown](docs/guides/learning.md#running-statistics)")
     screens_gossip = _addition(5, "[Screening in gossip runs](docs/protocol/gossip.md#screening)")
     restarts_failed_carries = Flag(
         5, ("After a failed audit, a member's carry", "stays", "starts empty")

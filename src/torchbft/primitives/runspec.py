@@ -123,6 +123,10 @@ class Training(_Table, frozen=True):
     """Tensors or modules that each member keeps to itself, by name or shell-style pattern, such as
     ``head`` or ``*.running_*``.
     """
+    cooldown: Annotated[float, msgspec.Meta(gt=0.0, le=1.0)] | msgspec.UnsetType = msgspec.UNSET
+    """Multiplies the learning rates in the last round, if the model shares running statistics such
+    as BatchNorm's. ``init`` writes 0.1 for a run of at least 16 rounds on private data.
+    """
 
     @property
     def local_patterns(self) -> tuple[str, ...]:
@@ -482,6 +486,15 @@ class RunSpec(_Table, frozen=True):
         return self.aggregation.m_min or self.contributor_faults.quorum
 
     @property
+    def has_error_feedback(self) -> bool:
+        """Whether a member adds what its codec left out to its next update.
+
+        ``compact`` needs that only for audits, which must tell rounding from cheating.
+        """
+        codec = self.aggregation.codec
+        return bool(self.audit) if codec == "compact" else codec != "float32"
+
+    @property
     def payload_budget(self) -> int | None:
         """Bytes of payloads above which a member prunes old rounds, or None to keep all."""
         storage = Storage() if self.storage is msgspec.UNSET else self.storage
@@ -611,6 +624,7 @@ class RunSpec(_Table, frozen=True):
             ("training.overlap", training.overlap, Format.has_overlap),
             ("training.adaptive_steps", training.adaptive_steps, Format.has_unequal_steps),
             ("training.local", training.local, Format.has_local_tensors),
+            ("training.cooldown", training.cooldown, Format.has_cooldown),
             ("outer.adaptive", outer.adaptive, Format.has_adaptive_outer),
             ("outer.orthogonalize", outer.orthogonalize, Format.has_orthogonalized_outer),
             (

@@ -15,7 +15,13 @@ from torchbft.primitives.rl import Rl
 from torchbft.primitives.runspec import Audit, Data, EngineName, Gossip, Member, Outer, RunSpec
 from torchbft.primitives.screening import Screening
 
-DEFAULT_RULE, DEFAULT_CODEC = "norm_scaling+min_covariance", "float32"
+DEFAULT_RULE = "norm_scaling+min_covariance"
+DEFAULT_CODEC = "auto"
+AUTO_CODECS = ("compact", "float32")
+"""Those that it stands for. They need no preset, and work with any members."""
+COOLDOWN = 0.1
+MIN_COOLED_ROUNDS = 16
+"""A shorter run would lose too much of its training to a cooldown."""
 NEW_GOSSIP_RULE = "nearest"
 """It resists attacks better than ``clip``; see ``benchmarks/gossip.py``."""
 
@@ -25,6 +31,7 @@ class RunSettings:
     """What the creator of a run chooses.
 
     Attributes:
+        codec: ``"auto"`` is ``compact``, or ``float32`` where the exact values matter.
         kind: The consensus engine.
         screening: Add a ``[screening]`` table with its defaults. None adds it too.
         credit: Add a ``[credit]`` table with its defaults.
@@ -66,6 +73,7 @@ class RunSettings:
         bits: Literal[4, 8] | UnsetType = UNSET
         if self.light_members:  # a mask's values are all of one size, and have only a bit or two
             bits = 4 if self.codec.partition(":")[0] == "mask" else 8
+        cools = self._is_usual and data.mode == "private" and self.rounds >= MIN_COOLED_ROUNDS
         run = RunSpec(
             name=name,
             seed=seed.hex(),
@@ -83,10 +91,11 @@ class RunSettings:
                 overlap=self.overlap or UNSET,
                 adaptive_steps=self.adaptive_steps or UNSET,
                 local=self.local or UNSET,
+                cooldown=COOLDOWN if cools else UNSET,
             ),
             outer=runspec.NEW_OUTER if self.contribution == "pseudo_gradient" else Outer(),
             aggregation=runspec.Aggregation(
-                self.rule, self.codec, aggregate_bits=bits, member_weights=self.member_weights
+                self.rule, self._codec_name, aggregate_bits=bits, member_weights=self.member_weights
             ),
             ledger=runspec.Ledger(kind=self.kind),
             transport=runspec.Transport(
@@ -101,7 +110,19 @@ class RunSettings:
         )
         if self.gossip or self.plain_outer:  # in gossip, local steps apply as they are
             run = replace(run, gossip=self.gossip or UNSET, outer=Outer(1.0, 0.0, nesterov=False))
-        return run if self.codec == DEFAULT_CODEC else _with_codec(run)
+        return run if self._codec_name in AUTO_CODECS else _with_codec(run)
+
+    @property
+    def _is_usual(self) -> bool:
+        """The other runs reproduce a published algorithm, such as FedAvg."""
+        return self.contribution == "pseudo_gradient" and not (self.gossip or self.plain_outer)
+
+    @property
+    def _codec_name(self) -> str:
+        """With audits, ``compact`` would need a residual."""
+        if self.codec != DEFAULT_CODEC:
+            return self.codec
+        return "compact" if self._is_usual and not self.audit else "float32"
 
 
 def serving_run(name: str, seed: str, members: tuple[Member, ...]) -> RunSpec:

@@ -178,6 +178,8 @@ def _check_addresses(run: RunSpec) -> None:
 def _check_pipeline(run: RunSpec) -> None:
     limit = run.transport.max_payload_bytes
     unweighted = msgspec.structs.replace(run.aggregation, member_weights=msgspec.UNSET)
+    if run.format.has_compact_codec and unweighted.codec == "compact":
+        unweighted = msgspec.structs.replace(unweighted, codec="float32")
     if unweighted == Aggregation() and limit >= SMALL_PAYLOAD_BYTES:
         return  # works with any members
     from torchbft.tensors.pipeline import UpdatePipeline

@@ -7,10 +7,12 @@ from functools import cache
 
 from torchbft.primitives.errors import ConfigError, PreconditionError
 from torchbft.primitives.faults import FaultModel
+from torchbft.primitives.formats import Format
 from torchbft.primitives.runspec import MAX_CONTRIBUTORS, RunSpec
 from torchbft.tensors import aggregation
 from torchbft.tensors.aggregation import Rule
 from torchbft.tensors.compression import BaseCodec, get_codec
+from torchbft.tensors.compression.compact import CompactCodec
 from torchbft.tensors.compression.lowbit import LowBitCodec
 from torchbft.tensors.outer import AdaptiveOuterSGD, OuterSGD
 from torchbft.tensors.step.round_aggregate import AggregateCodec
@@ -45,6 +47,8 @@ class UpdatePipeline:
             raise _config_error(run, error, error.hint) from None
         if isinstance(codec, LowBitCodec):
             _check_low_bit(run, codec)
+        if isinstance(codec, CompactCodec):
+            run.format.require(Format.has_compact_codec, "the codec compact")
         try:
             rule.check(n=run.m_min, f=f)
             if rule.last.inputs:

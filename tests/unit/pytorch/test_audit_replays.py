@@ -5,6 +5,7 @@ import math
 import random
 import statistics
 from functools import partial
+from itertools import product
 
 import pytest
 import torch
@@ -425,8 +426,10 @@ def test_master_weights_that_an_audit_cannot_open_are_rejected():
         Replica(task, tiny_run(inner_state="keep"))
 
 
-@pytest.mark.parametrize("version", [2, 3])
-@pytest.mark.parametrize("codec", ["float32", "int8", "mask", "sparseloco"])
+@pytest.mark.parametrize(
+    ("codec", "version"),
+    [*product(["float32", "int8", "mask", "sparseloco"], [2, 3]), ("compact", 5)],
+)
 def test_drift_with_carried_state_is_disputed_only_in_version_2(codec, version, tmp_path):
     class Other(Plain):
         def loss(self, model, batch, rng):
@@ -441,8 +444,9 @@ def test_drift_with_carried_state_is_disputed_only_in_version_2(codec, version, 
 
 
 @pytest.mark.parametrize("name", ["low_precision", "half_batch", "skip_steps", "wrong_data"])
-def test_a_cheat_fails_with_a_lossy_codec_and_kept_state(name, tmp_path):
-    run = tiny_run("mask", inner_state="keep")
+@pytest.mark.parametrize("codec", ["mask", "compact"])
+def test_a_cheat_fails_with_a_lossy_codec_and_kept_state(codec, name, tmp_path):
+    run = tiny_run(codec, inner_state="keep")
     member = SoloMember(Plain(), run, tmp_path, hook_of(name))
     member.train()
     auditor = MemberAudits(Plain(), run, "auditor", tmp_path)

@@ -127,7 +127,7 @@ def test_early_steps_move_onto_the_agreed_model_within_one_round(
     assert loop.positions == list(range(STEPS * ROUNDS))
 
 
-@pytest.mark.parametrize("codec", ["int8", "mask:dense=0", "sparseloco:dense=0"])
+@pytest.mark.parametrize("codec", ["int8", "compact", "mask:dense=0", "sparseloco:dense=0"])
 def test_both_loops_reach_the_same_compressed_model_with_overlap(
     model: nn.Module, points: TensorDataset, codec: str
 ) -> None:

@@ -12,7 +12,7 @@ from torch.utils.data import TensorDataset
 from thread_swarm import train_members
 from torchbft.pytorch.reporting.discarded import _has_moved
 
-CODECS = ("float32", "int8", "mask", "sparseloco")
+CODECS = ("float32", "int8", "compact", "mask", "sparseloco")
 
 
 def copies(model):

@@ -253,3 +253,16 @@ def test_a_member_that_saves_rarely_undoes_a_round_from_memory(
     monkeypatch.setenv(SAVE_EVERY, "3")
     assert contributions(Member(run, points, tmp_path)) == expected
     assert not [*tmp_path.iterdir()]
+
+
+@pytest.mark.parametrize("accepted", [True, False])
+def test_compact_keeps_only_a_rejected_update(accepted, points, tmp_path):
+    member = Member(run_of("compact", "private"), points, tmp_path)
+    payload = member.train(0).payload
+    member.work.settle(member.decide(0, payload, accepted=accepted))
+    assert (tmp_path / SETTLED_FILE).exists() is not accepted
+    kept = [each for values in member.work.feedback.values.values() for each in values.tolist()]
+    sent = member.work.codec.decode(payload, member.state.layout).parameters_D.tolist()
+    assert kept == ([] if accepted else sent)
+    member.work.settle(member.decide(1, member.train(1).payload))
+    assert not member.work.feedback.values

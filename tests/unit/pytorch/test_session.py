@@ -462,7 +462,7 @@ def other_defaults() -> Iterator[None]:
     torch.set_default_device(None)
 
 
-@pytest.mark.parametrize("codec", ["float32", "bfloat16", "int8", "topk:64:8"])
+@pytest.mark.parametrize("codec", ["float32", "bfloat16", "int8", "compact", "topk:64:8"])
 @pytest.mark.parametrize("contribution", ["pseudo_gradient", "momentum"])
 def test_default_dtype_and_device_do_not_change_the_result(
     points: TensorDataset, model: nn.Module, loop: Loop, codec: str, contribution: str,

@@ -55,7 +55,7 @@ def test_every_rule_can_go_on_with_two_of_three_updates(rule):
     assert state.parameters_D.isfinite().all()
 
 
-@pytest.mark.parametrize("codec", ["float32", "int8", "mask", "sparseloco"])
+@pytest.mark.parametrize("codec", ["float32", "int8", "compact", "mask", "sparseloco"])
 @pytest.mark.parametrize("rounding", [{}, {"aggregate_bits": 4}], ids=["exact", "rounded"])
 def test_without_any_update_the_model_stays_and_the_round_counts(codec, rounding):
     first, _ = round_of([1.0] * 4, aggregation={"codec": codec, **rounding})

@@ -128,7 +128,9 @@ def test_a_version_2_run_still_erases_a_rare_row():
     assert not step(start("median", version=2), rows, 1, "median")[1][RARE].any()
 
 
-@pytest.mark.parametrize("codec", ["float32", "int8", "mask:parts=2", "sparseloco:chunk=64,k=8"])
+@pytest.mark.parametrize(
+    "codec", ["float32", "int8", "compact", "mask:parts=2", "sparseloco:chunk=64,k=8"]
+)
 @pytest.mark.parametrize("size", [1.0, 1e6, 1e30])
 @pytest.mark.parametrize("version", [3, 4])
 def test_attackers_move_the_rare_rows_by_at_most_their_share_of_an_honest_norm(

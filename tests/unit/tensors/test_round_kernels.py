@@ -97,10 +97,10 @@ def test_only_the_blocks_with_unequal_scales_are_decoded(monkeypatch):
     values[:2000] = 1e-9
     odd = Update(values, state.float_buffers_B, state.int_buffers_I, state.layout)
     updates[0] = ("odd", codec.read(codec.encode(odd)[0], state.layout))
-    assert 0 < decoded_columns(monkeypatch, state, updates) < 80_000
+    assert 0 < decoded_columns(monkeypatch, state, updates) < 1.2 * blocks.COMPILED_COLUMNS
 
 
-@pytest.mark.parametrize("codec", ["float32", "int8", "sparseloco"])
+@pytest.mark.parametrize("codec", ["float32", "int8", "compact", "sparseloco"])
 @pytest.mark.usefixtures("small_jobs")
 def test_a_huge_value_and_threads_leave_the_root_of_any_codec(codec):
     """Such a value is beyond the kernel for inner products."""

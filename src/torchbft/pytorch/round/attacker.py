@@ -141,11 +141,11 @@ class HookedWriter(PayloadWriter):
             return values_D[layout.slices[name]][span].to(draft.live[name].device)
 
         totals = self.feedback.add(draft.round, layout, changes)
-        if totals is not None and fits and not self.codec.lossless:
+        if totals is not None and fits and not self.feedback.drops_unsent:
             unsent_D = pending.settled(True).values_D
             for name, total in totals.items():
                 total.copy_(unsent_D[layout.slices[name]])
-        return WrittenPayload(payload, update.parameters_D)
+        return WrittenPayload(payload, lambda: update.parameters_D)
 
     def _whole_residual(self, layout: StateLayout) -> Residual | None:
         if not self.feedback.values:

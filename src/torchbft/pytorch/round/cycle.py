@@ -417,6 +417,7 @@ class RoundCycle:
             cleanup.callback(self._reporters.bar.close)
             cleanup.callback(self.randomness.restore)
             cleanup.callback(self.script.close)
+            cleanup.callback(self._work.cooldown.end)
             if before.has_local_progress or self._work.is_stale:
                 self._work.load(self.state)
             # A link cannot be polled while it owes an outcome that was not deferred.

@@ -41,6 +41,7 @@ from torchbft.pytorch.round.gradients import GradientWatch
 from torchbft.pytorch.round.head_start import HeadStart
 from torchbft.pytorch.round.local_tensors import LocalTensors
 from torchbft.pytorch.round.model_sync import ModelSync, Origin
+from torchbft.pytorch.round.optimizers.cooldown import Cooldown
 from torchbft.pytorch.round.optimizers.inner_optimizer import InnerState
 from torchbft.pytorch.round.optimizers.kept_state import KeptState
 from torchbft.pytorch.round.parameter_use import ParameterUse
@@ -152,6 +153,7 @@ class LocalRound:
         self.kept = KeptState(
             model, optimizers, run, residual_folder, ranks, save_every, by_time=by_time
         )
+        self.cooldown = Cooldown(model, optimizers, training)
         self.local = LocalTensors(model, run, residual_folder, ranks)
         self._use: ParameterUse | None = None
         if run.format.has_marks and not run.is_gossip:
@@ -178,6 +180,7 @@ class LocalRound:
             # assigned samples are reassigned, and a momentum already includes earlier gradients.
             keeps_rejected=run.data.mode != "assigned" and beta is None,
             saves=save_every == 1,
+            drops_unsent=self.codec.lossless or not run.has_error_feedback,
         )
         self.writer = PayloadWriter(self.codec, encoder, self.feedback, is_first=ranks.is_first)
         self._discards = DiscardWarnings(run, self.codec) if ranks.is_first else None
@@ -251,6 +254,7 @@ class LocalRound:
     @standard_tensor_defaults()
     def end(self, over: RunOver) -> None:
         """Load the last agreed state. After a finished run, delete what only a restart needs."""
+        self.cooldown.end()
         self.load(over.state)
         self.local.load(over.state.inner_step)
         if over.status == "finished":
@@ -327,6 +331,7 @@ class LocalRound:
         is_shifted = self._gradients is None and self.writer.is_residual_progress
         shifts = self.feedback.shifts(start.state.layout) if is_shifted else {}
         self._load(Origin(start.state, shifts))
+        self.cooldown.begin(start.state)
 
         if self._ahead is not None:
             # The round is under way, so its counters, optimizers and local tensors stay.
@@ -362,6 +367,7 @@ class LocalRound:
         self.kept.copies.hold()
         self._ahead = HeadStart(self._sync, self._sent)
         self._start_steps()
+        self.cooldown.begin(self._state, rounds_ahead=1)
         self._inner.run_ahead()
         self.kept.run_ahead()
 
@@ -407,7 +413,7 @@ class LocalRound:
 
         # All that a restart needs is on disk before the update leaves this process.
         self.local.save(self._state.inner_step)
-        self.feedback.submit(written.values_D)
+        self.feedback.submit(written.read_values)
         is_empty = not layout.parameter_count
         return Contribution(written.payload, self._trace_root(), is_empty=is_empty)
 

@@ -9,12 +9,13 @@ from typing import TYPE_CHECKING, NamedTuple
 
 from torch import Tensor
 
-from torchbft.primitives.errors import DecodeError, PreconditionError
+from torchbft.primitives.errors import DecodeError, MisuseError, PreconditionError
 from torchbft.tensors.compression import wire
 from torchbft.tensors.compression.reader import FileSource, MemorySource, PayloadReader, Source
 from torchbft.tensors.compression.residual import PendingResidual, Residual
 from torchbft.tensors.layout import StateLayout
 from torchbft.tensors.update import Update
+from torchbft.tensors.workspace import lazy_zeros
 
 SPARSE_SAFE_RULES = frozenset({"norm_clipping+mean"})
 """Rules that still bound an attacker's influence on sparse updates. They are not robust."""
@@ -27,11 +28,13 @@ class SectionStream(NamedTuple):
         read: Returns a span of the flat float32 values to encode, residual included.
         on_sent: Takes a span and what its values decode to. A lossless codec does not call it.
         write: Takes an offset within the parameter section, and the bytes there.
+        wants_sent: False if the codec needs no error feedback, and must not call ``on_sent``.
     """
 
     read: Callable[[slice], Tensor]
     on_sent: Callable[[slice, Tensor], None]
     write: Callable[[int, bytes | memoryview], object]
+    wants_sent: bool = True
 
 
 class BaseCodec(ABC):
@@ -94,6 +97,22 @@ class BaseCodec(ABC):
     @abstractmethod
     def _reader(self, source: Source, layout: StateLayout) -> PayloadReader:
         """Parse the frame of a payload that is not too large."""
+
+    def _operands(
+        self, update: Update, residual: Residual | None
+    ) -> tuple[StateLayout, Tensor, Tensor]:
+        """For a codec that needs the layout: return it, the update's values and the residual's."""
+        layout = update.layout
+        values = update.parameters_D.detach()
+        before = lazy_zeros(len(values)) if residual is None else residual.values_D
+        if layout is None or not before.shape == values.shape == (layout.parameter_count,):
+            raise MisuseError(
+                f"{self.name} needs an update with a layout and a residual of the same size",
+                where="codec",
+                code="invalid-update",
+                hint="pass layout=state.layout to Update",
+            )
+        return layout, values, before
 
     def check(self, rule_name: str, f: int) -> None:
         """Check that the codec can be combined with a rule.

@@ -20,6 +20,7 @@ from torchbft.primitives.errors import MisuseError, PreconditionError
 from torchbft.primitives.spelling import did_you_mean
 from torchbft.tensors.compression import wire
 from torchbft.tensors.compression.base import BaseCodec, SectionStream
+from torchbft.tensors.compression.compact import CompactCodec
 from torchbft.tensors.compression.mask import MaskCodec
 from torchbft.tensors.compression.quantiser import QUANTISERS, Quantiser
 from torchbft.tensors.compression.reader import SectionReader, Source
@@ -35,7 +36,7 @@ from torchbft.tensors.update import Update
 from torchbft.tensors.workspace import lazy_zeros
 
 CODEC_NAMES = (
-    *("float32", "bfloat16", "int8", "topk:CHUNK:K[:float32|bfloat16|int8]"),
+    *("compact", "float32", "bfloat16", "int8", "topk:CHUNK:K[:float32|bfloat16|int8]"),
     *("mask[:KEY=VALUE,...]", "sparseloco[:KEY=VALUE,...]"),
 )
 
@@ -164,7 +165,8 @@ def get_codec(name: str) -> BaseCodec:
         name: ``"float32"``, ``"bfloat16"``, ``"int8"``, or ``"topk:CHUNK:K"`` to send the K largest
             magnitudes of every CHUNK values. Top-k sends bfloat16 values unless another format is
             appended, as in ``"topk:4096:64:int8"``. ``"mask"`` and ``"sparseloco"`` take named
-            parameters, as in ``"mask:parts=6,bits=1"``; see ``docs/protocol/compression.md``.
+            parameters, as in ``"mask:parts=6,bits=1"``. For them and for ``"compact"``, see
+            ``docs/protocol/compression.md``.
 
     Raises:
         PreconditionError: The name is unknown, or a parameter is out of range.
@@ -182,6 +184,8 @@ def get_codec(name: str) -> BaseCodec:
         >>> pending.settled(accepted=True).values_D.tolist()
         [0.5, 0.0, 0.25, 0.0]
     """
+    if name == CompactCodec.name:
+        return CompactCodec()
     parts = name.split(":")
     for kind in (MaskCodec, SparseLoCoCodec):
         if parts[0] == kind.kind:
@@ -191,7 +195,7 @@ def get_codec(name: str) -> BaseCodec:
     sparse = len(parts) in (3, 4) and parts[0] == "topk" and all(map(_is_count, parts[1:3]))
     quantiser = QUANTISERS.get(parts[3] if len(parts) == 4 else "bfloat16")
     if not sparse or quantiser is None:
-        kinds = {*QUANTISERS, "topk", MaskCodec.kind, SparseLoCoCodec.kind}
+        kinds = {*QUANTISERS, "topk", CompactCodec.name, MaskCodec.kind, SparseLoCoCodec.kind}
         guess = "" if parts[0] in kinds else did_you_mean(parts[0], kinds)
         raise PreconditionError(
             f"unknown codec {name[:80]!r}",

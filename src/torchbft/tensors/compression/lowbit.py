@@ -16,7 +16,7 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from torchbft.primitives.errors import MisuseError, PreconditionError
+from torchbft.primitives.errors import PreconditionError
 from torchbft.tensors.compression import wire
 from torchbft.tensors.compression.base import BaseCodec, SectionStream
 from torchbft.tensors.compression.levels import (
@@ -148,15 +148,7 @@ class LowBitCodec(BaseCodec):
             MisuseError: The update has no layout, or it, its layout and the residual differ in
                 size.
         """
-        layout, update_D = update.layout, update.parameters_D.detach()
-        before_D = lazy_zeros(len(update_D)) if residual is None else residual.values_D
-        if layout is None or not before_D.shape == update_D.shape == (layout.parameter_count,):
-            raise MisuseError(
-                f"{self.kind} needs an update with a layout and a residual of the same size",
-                where="codec",
-                code="invalid-update",
-                hint="pass layout=state.layout to Update",
-            )
+        layout, update_D, before_D = self._operands(update, residual)
         total_D = pooled_bytes(4 * len(update_D)).view(np.float32)
         before, change = _float32s(before_D), _float32s(update_D)
 

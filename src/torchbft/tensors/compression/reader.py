@@ -96,9 +96,9 @@ class PayloadReader(ABC):
         """Return consecutive values of one group, written to contiguous ``into_B`` if given."""
         if into_B is None:
             into_B = torch.empty(span.stop - span.start, dtype=AGREED_DTYPES[kind], device="cpu")
-        if len(into_B) and kind == "parameter":
+        if span.stop > span.start and kind == "parameter":
             self._read_parameters(span, into_B)
-        elif len(into_B):
+        elif span.stop > span.start:
             self._read_plain(kind, span, into_B)
         return into_B
 

@@ -4,11 +4,11 @@ Offset and length of each field::
 
     0   4  magic "TBUP"
     4   1  version: 1 contains all tensors of the model, 2 a subset, 3 also has marks
-    5   1  selector: 0 dense, 1 top-k of each chunk, 2 mask, 3 sparseloco
+    5   1  selector: 0 dense, 1 top-k of each chunk, 2 mask, 3 sparseloco, 4 compact
     6   1  quantiser: 1 float32, 2 bfloat16, 3 int8, 4 one bit, 5 two bits
     7   1  reserved, zero
-    8   4  chunk (0 if dense; the number of parts of a mask)
-    12  4  k (0 if dense or a mask)
+    8   4  chunk (0 if dense; the number of parts of a mask; the width of a compact block)
+    12  4  k (0 if dense, a mask or compact)
     16  8  number of parameter values
     24  8  bytes in the parameter section
     32  8  bytes in the float buffer section (float32, never compressed)
@@ -38,7 +38,7 @@ A sparse parameter section has these columns:
 
 A sparse section never stores a zero, so a chunk of zeros has count 0 and, for int8, scale 0.
 
-``docs/protocol/compression.md`` specifies the parameter sections of ``mask`` and ``sparseloco``.
+``docs/protocol/compression.md`` specifies the parameter sections of the other codecs.
 
 Every field is checked against the run's codec and layout before anything is allocated. A decoder's
 memory use therefore depends on the layout, never on what the payload claims.
@@ -62,7 +62,7 @@ MAGIC = b"TBUP"
 WHOLE, PARTIAL, MARKED = 1, 2, 3
 HEADER = struct.Struct("<4sBBBBIIQQQQ")
 _IDLE_COUNTS = struct.Struct("<QQ")
-DENSE, SPARSE, MASK, CODED_TOP_K = 0, 1, 2, 3
+DENSE, SPARSE, MASK, CODED_TOP_K, BLOCKS = range(5)
 LEVELS = {1: 4, 2: 5}
 """The quantiser field for each number of bits per value."""
 

@@ -19,7 +19,7 @@ from torchbft.tensors.kernels import RowPointers
 from torchbft.tensors.threads import map_in_order
 from torchbft.tensors.workspace import pooled_bytes
 
-COMPILED_COLUMNS = 1 << 16
+COMPILED_COLUMNS = 1 << 17
 """Columns passed to a C kernel at a time: enough to split among several threads."""
 READ_VALUES = 1 << 21
 """Limit on the values read at a time (8 MiB of float32). It applies if there are many rows."""

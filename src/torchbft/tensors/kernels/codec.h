@@ -81,3 +81,61 @@ TARGET static int64_t NAME(top_k)(const int32_t *values, int64_t n, int32_t widt
     }
     return total;
 }
+
+TARGET static inline float NAME(from_exponent_field)(uint32_t field) {
+    const union {
+        uint32_t bits;
+        float real;
+    } value = {field << MANTISSA_BITS};
+    return value.real;
+}
+
+TARGET static void NAME(quantise_blocks)(const float *restrict values, int64_t blocks,
+                                         uint8_t *restrict scales, int8_t *restrict codes) {
+    const float rounder = 0x1.8p23f;
+    for (int64_t k = 0; k < blocks; k++, values += COMPACT_WIDTH, codes += COMPACT_WIDTH) {
+        int32_t largest = 0, bits;
+        for (int32_t i = 0; i < COMPACT_WIDTH; i++) {
+            __builtin_memcpy(&bits, values + i, sizeof bits);
+            largest = (bits & INT32_MAX) > largest ? bits & INT32_MAX : largest;
+        }
+        /* Int8Blocks explains these numbers. */
+        const int32_t scale = (largest >> MANTISSA_BITS) - 7 + ((largest & 0x7FFFFF) > 0x7E0000);
+        if (scale > 247) {
+            scales[k] = 255;
+            __builtin_memset(codes, 0, COMPACT_WIDTH);
+            continue;
+        }
+        scales[k] = scale < 0 ? 0 : scale;
+        const float inverse = NAME(from_exponent_field)(253 - scales[k]);
+        for (int32_t i = 0; i < COMPACT_WIDTH; i++)
+            codes[i] = (int32_t)((values[i] * inverse + rounder) - rounder);
+    }
+}
+
+TARGET static void NAME(expand_blocks)(const uint8_t *scales, const int8_t *restrict codes,
+                                       int64_t skipped, int64_t count, float *restrict out) {
+    for (; count > 0; scales++, skipped = 0) {
+        const int64_t length = AT_MOST(COMPACT_WIDTH - skipped, count);
+        if (*scales) {
+            const float step = NAME(from_exponent_field)(*scales + 1);
+            for (int64_t i = 0; i < length; i++)
+                out[i] = codes[skipped + i] * step;
+            codes += COMPACT_WIDTH;
+        } else {
+            __builtin_memset(out, 0, length * sizeof *out);
+        }
+        out += length;
+        count -= length;
+    }
+}
+
+TARGET static void NAME(clear_runs)(float *block, int64_t n, int64_t d, int64_t start,
+                                    const int64_t *edges, int64_t count, int32_t keeps_first) {
+    for (int64_t row = 0; row < n; row++, block += d)
+        for (int64_t run = keeps_first; run <= count; run += 2) {
+            const int64_t stop = run < count ? edges[run] - start : d;
+            for (int64_t i = run ? edges[run - 1] - start : 0; i < stop; i++)
+                block[i] *= 0.0f;
+        }
+}

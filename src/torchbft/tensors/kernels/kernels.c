@@ -16,7 +16,7 @@
 #include <immintrin.h>
 #endif
 
-#define TB_VERSION 14 /* of the interface and arithmetic; must equal kernels.VERSION */
+#define TB_VERSION 15 /* of the interface and arithmetic; must equal kernels.VERSION */
 
 #if !defined(__GNUC__)
 #error "GCC or Clang vector extensions are required; without them torchbft uses its reference code"
@@ -450,4 +450,24 @@ EXPORT void tb_step_rows(int32_t level, const TensorStep *step, int64_t first, i
 EXPORT int32_t tb_encode_signs(int32_t level, const TensorUpdate *update, int64_t start,
                                int64_t stop, uint16_t *codes, uint8_t *negative) {
     return RUN(level, encode_signs, update, start, stop, codes, negative);
+}
+
+/* Quantise blocks of COMPACT_WIDTH values. Bitwise identical to Int8Blocks.codes. */
+EXPORT void tb_quantise_blocks(int32_t level, const float *values, int64_t blocks, uint8_t *scales,
+                               int8_t *codes) {
+    RUN(level, quantise_blocks, values, blocks, scales, codes);
+}
+
+/* Write `count` values of such blocks, after skipping some of the first. A block with the scale 0
+ * has no codes. */
+EXPORT void tb_expand_blocks(int32_t level, const uint8_t *scales, const int8_t *codes,
+                             int64_t skipped, int64_t count, float *out) {
+    RUN(level, expand_blocks, scales, codes, skipped, count, out);
+}
+
+/* In n contiguous rows of the d columns from `start` on, multiply every second run by zero, which
+ * keeps the signs. The runs are separated by `count` ascending edges within those columns. */
+EXPORT void tb_clear_runs(int32_t level, float *block, int64_t n, int64_t d, int64_t start,
+                          const int64_t *edges, int64_t count, int32_t keeps_first) {
+    RUN(level, clear_runs, block, n, d, start, edges, count, keeps_first);
 }

@@ -8,6 +8,8 @@
 /* GROUP in compression/levels.py, and the 64-bit words that hold a bit for each of its values. */
 #define GROUP 256
 #define WORDS (GROUP / 64)
+/* WIDTH in compression/compact.py. */
+#define COMPACT_WIDTH 128
 /* SMALLEST_MAGNITUDE and _LARGEST_SCALE in compression/levels.py. */
 #define SMALLEST_MAGNITUDE (27 << 23)
 #define LARGEST_SCALE 0x7B80

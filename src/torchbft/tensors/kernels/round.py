@@ -4,7 +4,7 @@
 of the right dtype and size.
 
 Shape suffixes: N payloads, G groups, E = G + 1 group edges, B values of one block, K blocks,
-T = N + 1 points of a Gram matrix, R runs of columns.
+T = N + 1 points of a Gram matrix, R runs of columns, S blocks that are sent, W values of each.
 """
 
 from __future__ import annotations
@@ -140,6 +140,9 @@ class RoundKernels:
         self._span = bind("step_span", None, _I, step, _L, _L, *[_P] * 5)
         self._mixings = bind("find_mixings", None, _I, step, _L, _L, _P, _P, _P)
         self._rows = bind("step_rows", None, _I, step, _L, _L, *[_P] * 7)
+        self._quantise = bind("quantise_blocks", None, _I, _P, _L, _P, _P)
+        self._expand = bind("expand_blocks", None, _I, _P, _P, _L, _L, _P)
+        self._clear = bind("clear_runs", None, _I, _P, _L, _L, _L, _P, _L, _I)
         self._translate = bind("translate", None, _P, _L, _P, _P)
         self._encode = bind("encode_signs", _I, _I, ctypes.POINTER(TensorUpdate), _L, _L, _P, _P)
 
@@ -213,6 +216,26 @@ class RoundKernels:
         """Like ``step_span`` for rows that are orthogonalized."""
         where = (rows.start, rows.stop, *map(address_of, mixings), scratch(self._step_bytes))
         self._rows(self._level, step, *where, *map(Tensor.data_ptr, vectors))
+
+    def quantise_blocks(self, values_KW: Array) -> tuple[Array, Array]:
+        """Return the scales and the codes of ``compact`` blocks."""
+        assert values_KW.dtype == np.float32, "updates are float32"
+        scales_K = np.empty(len(values_KW), np.uint8)
+        codes_KW = np.empty(values_KW.shape, np.int8)
+        outputs = map(address_of, (scales_K, codes_KW))
+        self._quantise(self._level, address_of(values_KW), len(values_KW), *outputs)
+        return scales_K, codes_KW
+
+    def expand_blocks(self, scales_K: Array, codes_SW: Array, skipped: int, out_B: Array) -> None:
+        """Write the values of ``compact`` blocks, without the first ``skipped``."""
+        assert out_B.dtype == np.float32, "updates are float32"
+        blocks = map(address_of, (scales_K, codes_SW))
+        self._expand(self._level, *blocks, skipped, len(out_B), address_of(out_B))
+
+    def clear_runs(self, block_NB: Array, start: int, edges_E: Array, *, keeps_first: bool) -> None:
+        """Multiply every second run of a block by zero. Its first column is ``start``."""
+        runs = (start, address_of(edges_E), len(edges_E), keeps_first)
+        self._clear(self._level, address_of(block_NB), *block_NB.shape, *runs)
 
     def translate(self, data: bytes, table: bytes, out: Array) -> None:
         """Write ``data.translate(table)``."""

@@ -61,10 +61,16 @@ def are_covered(edges_E: Array, positions_B: Array) -> Array:
     return (np.searchsorted(edges_E, positions_B, side="right") & 1).astype(np.bool_)
 
 
+def edges_within(edges_E: Array, span: slice) -> tuple[bool, Array]:
+    """Return whether a span begins in a run, and the edges after its first position."""
+    first, last = edges_E.searchsorted((span.start, span.stop - 1), side="right").tolist()
+    return bool(first & 1), edges_E[first:last]
+
+
 def covered_span(edges_E: Array, span: slice) -> Array | None:
     """Return whether each position of a span lies in a run, or None if none does."""
-    first, last = np.searchsorted(edges_E, (span.start, span.stop - 1), side="right")
-    if first == last and not first & 1:
+    is_covered, inner_E = edges_within(edges_E, span)
+    if not (is_covered or len(inner_E)):
         return None
-    lengths = np.diff(edges_E[first:last], prepend=span.start, append=span.stop)
-    return np.repeat((np.arange(first, last + 1) & 1).astype(np.bool_), lengths)
+    lengths = np.diff(inner_E, prepend=span.start, append=span.stop)
+    return np.repeat(np.arange(len(lengths)) % 2 != is_covered, lengths)

@@ -33,8 +33,9 @@ from torchbft.tensors.exact import (
     weighted_sum,
     wide_spans,
 )
+from torchbft.tensors.kernels import active
 from torchbft.tensors.layout import StateLayout
-from torchbft.tensors.matrix.idle_rows import covered_span, rows_without_gradient
+from torchbft.tensors.matrix.idle_rows import covered_span, edges_within, rows_without_gradient
 
 
 def rare_rows(layouts: Sequence[StateLayout]) -> Array:
@@ -66,7 +67,8 @@ class SomeColumns(RoundRows):
 
     def is_zero(self, span: slice) -> bool:
         """See ``RoundRows``."""
-        return self._inside and covered_span(self._edges_E, span) is None
+        is_covered, inner_E = edges_within(self._edges_E, span)
+        return self._inside and not (is_covered or len(inner_E))
 
     def sum_directly(self, weights_N: Float64s, out_D: Tensor) -> bool:
         """See ``RoundRows``."""
@@ -81,15 +83,18 @@ class SomeColumns(RoundRows):
     def __getitem__(self, at: tuple[slice, slice]) -> Tensor:
         """Return a block, which is valid until this thread reads the next."""
         start, stop, _ = at[1].indices(self.shape[1])
-        covered_B = covered_span(self._edges_E, slice(start, stop))
-        if covered_B is not None:
-            return self._rows_ND[at].mul_(
-                torch.from_numpy((covered_B == self._inside).astype("f4"))
-            )
-        if not self._inside:
-            return self._rows_ND[at]
-        count = len(range(self.shape[0])[at[0]])
-        return torch.zeros(count, stop - start, dtype=self.dtype, device=self.device)
+        span = slice(start, stop)
+        if self.is_zero(span):
+            count = len(range(self.shape[0])[at[0]])
+            return torch.zeros(count, stop - start, dtype=self.dtype, device=self.device)
+        block_NB = self._rows_ND[at].contiguous()
+        if (kernels := active()) is not None:
+            is_covered, inner_E = edges_within(self._edges_E, span)
+            keeps_first = is_covered == self._inside
+            kernels.round.clear_runs(block_NB.numpy(), start, inner_E, keeps_first=keeps_first)
+        elif (covered_B := covered_span(self._edges_E, span)) is not None:
+            block_NB.mul_(torch.from_numpy((covered_B == self._inside).astype("f4")))
+        return block_NB
 
 
 def whole_norms(rows_ND: RoundRows, edges_E: Array, others_N: Sequence[float]) -> list[float]:

@@ -162,6 +162,7 @@ CASES = {
     "two bits, void round": (run_of("mask:bits=2,dense=0"), {"void": {1}}),
     "float32": (run_of("float32"), {}),
     "int8": (run_of("int8"), {}),
+    "compact": (run_of("compact"), {}),
     "sparseloco, private": (run_of("sparseloco:chunk=64,k=4", "private"), {"void": {1}}),
     "float32, private": (run_of("float32", "private"), {"void": {1, 2}}),
     "momentum": (run_of(contribution="momentum", inner_steps=1), {}),

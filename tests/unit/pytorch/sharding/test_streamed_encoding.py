@@ -19,7 +19,7 @@ SPECS = tuple(TensorSpec(name, shape, "float32", "parameter") for name, shape in
 LAYOUT = StateLayout(SPECS, initial_digests=(bytes(32),) * len(SPECS), format_version=3)
 CODECS = [
     *("mask:parts=4", "mask:parts=3,bits=2,dense=0", "mask:parts=1", "sparseloco:chunk=64,k=4"),
-    *("float32", "bfloat16", "int8", "topk:100:7:int8"),
+    *("float32", "bfloat16", "int8", "compact", "topk:100:7:int8"),
 ]
 NO_BUFFERS = torch.zeros(0), torch.zeros(0, dtype=torch.int64)
 

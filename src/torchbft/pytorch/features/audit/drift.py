@@ -139,7 +139,7 @@ def _block_errors(
             total_T = total_T + residual_T
             excess_T = ((claimed_T - total_T).abs() - residual_T.abs()).clamp(min=0)
             excess_T /= 2  # a difference d can make the nearest level 2d worse
-            if work.codec.name not in QUANTISERS:  # those send every value
+            if work.codec.name not in (*QUANTISERS, "compact"):  # those send every value
                 excess_T = excess_T.where(claimed_T != 0, 0)
         errors[WEIGHT + spec.name] = blocks.sizes_of(excess_T.view(spec.shape))
         scales[WEIGHT + spec.name] = blocks.sizes_of(total_T.view(spec.shape))

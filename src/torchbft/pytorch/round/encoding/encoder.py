@@ -83,8 +83,8 @@ class UpdateEncoder:
         Args:
             layout: The update's layout.
             live: The model's tensors, for the buffers.
-            totals: The values to send. A lossy codec needs flat tensors, and leaves in them what it
-                does not send.
+            totals: The values to send. Error feedback needs flat tensors, in which a lossy codec
+                leaves what it does not send.
             turn: The number of earlier rounds that counted.
             encoded: See ``encode_mask_``.
         """
@@ -97,7 +97,8 @@ class UpdateEncoder:
             if section is None:
                 return _without_payload(NON_FINITE_PARAMETERS)
         shards = self._shards(layout, live, totals)
-        written = assemble(ranks, shards, partial(self._payload, layout, section, turn))
+        write = partial(self._payload, layout, section, turn, wants_sent=not callable(totals))
+        written = assemble(ranks, shards, write)
         if written is None:
             written = _without_payload("")
         return EncodedUpdate(written.payload, ranks.broadcast(written.fault))
@@ -139,7 +140,13 @@ class UpdateEncoder:
         return shards
 
     def _payload(
-        self, layout: StateLayout, section: bytes | None, turn: int, tensors: dict[str, WholeTensor]
+        self,
+        layout: StateLayout,
+        section: bytes | None,
+        turn: int,
+        tensors: dict[str, WholeTensor],
+        *,
+        wants_sent: bool,
     ) -> EncodedUpdate:
         """On rank 0: write the payload. ``section`` has the parameters, if they are encoded."""
         buffers = {kind: _whole(layout, kind, tensors) for kind in _BUFFER_KINDS}
@@ -151,7 +158,7 @@ class UpdateEncoder:
                 output.write(start + offset, data)
 
             if section is None:
-                stream = SectionStream(values.read, values.write, write_section)
+                stream = SectionStream(values.read, values.write, write_section, wants_sent)
                 length = self._codec.stream_section(stream, layout, turn)
             else:
                 length = len(section)

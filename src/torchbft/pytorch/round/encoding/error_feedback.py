@@ -66,6 +66,7 @@ class _Submitted:
         is_saved: The submitted file holds this round.
         is_loaded: The residual in memory includes this round. False after a restart.
         update: The update that a rejection adds to the residual.
+        sent: Reads that update from the payload instead. See ``submit``.
     """
 
     round: int
@@ -74,6 +75,7 @@ class _Submitted:
     is_saved: bool = False
     is_loaded: bool = True
     update: _Boxes | None = None
+    sent: Callable[[], Tensor | None] | None = None
 
 
 class ErrorFeedback:
@@ -88,6 +90,7 @@ class ErrorFeedback:
         folder: The member's directory on rank 0, or None to keep nothing.
         run_id: The run's id.
         keeps_rejected: Add a rejected update to the residual.
+        drops_unsent: An accepted update leaves no residual.
         saves: The member saves its state in every round.
 
     Attributes:
@@ -107,16 +110,18 @@ class ErrorFeedback:
         folder: Path | None,
         run_id: bytes,
         keeps_rejected: bool,
+        drops_unsent: bool,
         saves: bool = True,
     ) -> None:
         self._codec = codec
+        self.drops_unsent = drops_unsent
         self._sync = sync
         self._ranks = ranks
         self._splits = splits
         self.store = ResidualStore(folder, run_id, ranks)
         self._keeps_rejected = keeps_rejected
         self._saves = saves and self.store.is_enabled
-        self._copies_to_host = self.store.is_enabled and not (saves or codec.lossless)
+        self._copies_to_host = self.store.is_enabled and not (saves or self.drops_unsent)
         self._host_copies: dict[tuple[str, str], Tensor] = {}
         self.values: dict[str, Tensor] = {}
         self.layout = layout
@@ -163,7 +168,7 @@ class ErrorFeedback:
         """Add an update to the decayed residual, and return the totals that are to be encoded.
 
         A tensor that the update omits loses its residual. Returns None if the totals are just the
-        update, and the codec will leave nothing of them. ``encode_`` may take a tensor over
+        update, and nothing of them will be kept. ``encode_`` may take a tensor over
         that is not sharded.
         """
         if not self._saves:
@@ -171,7 +176,7 @@ class ErrorFeedback:
             self._is_saved = False
         submitted = _Submitted(round, layout, self._backup())
         self._submitted = submitted
-        if self._codec.lossless and not self.values:
+        if self.drops_unsent and not self.values:
             return None
         if self._keeps_rejected:
             submitted.update = self._set_update_aside(round, layout, changes)
@@ -197,20 +202,19 @@ class ErrorFeedback:
         self.layout = layout
         return totals
 
-    def submit(self, payload_D: Tensor | None) -> None:
+    def submit(self, sent: Callable[[], Tensor | None]) -> None:
         """Save the round durably, before its update leaves this process.
 
         Args:
-            payload_D: On rank 0, the values in a lossless payload.
+            sent: Returns the payload's parameter values on rank 0, until the round is settled.
         """
         submitted = self._submitted
         assert submitted is not None, "add has been called"
-        if self._codec.lossless and not self.values:
+        if self.drops_unsent and not self.values:
             if self._keeps_rejected:
-                update = RoundResidual.of_update(payload_D, submitted.layout, self._ranks)
-                submitted.update = self._update_in(update)
+                submitted.sent = sent
         elif self._saves:
-            values = {} if self._codec.lossless else self.values
+            values = {} if self.drops_unsent else self.values
             submitted.is_saved = self._save(SUBMITTED_FILE, submitted.round, values)
 
     def undo(self) -> None:
@@ -251,7 +255,7 @@ class ErrorFeedback:
             self.undo()
             if self._keeps_rejected:
                 self._add_rejected(submitted)
-        elif self._codec.lossless:
+        elif self.drops_unsent:
             self.forget()
         else:
             self._accept(submitted)
@@ -303,6 +307,9 @@ class ErrorFeedback:
 
     def _add_rejected(self, submitted: _Submitted) -> None:
         update = submitted.update
+        if submitted.sent is not None:
+            decoded = RoundResidual.of_update(submitted.sent(), submitted.layout, self._ranks)
+            update = self._update_in(decoded)
         if update is None:
             found = self.store.read(UPDATE_FILE, self.layout)
             update = self._update_in(found if found and found.round == submitted.round else None)

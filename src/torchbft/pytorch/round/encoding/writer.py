@@ -1,11 +1,10 @@
-"""From a round's changes to its payload: add the residual, encode, and keep what was left out.
-
-Shape suffix: D parameter values.
-"""
+"""From a round's changes to its payload: add the residual, encode, and keep what was left out."""
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from dataclasses import dataclass
+from functools import partial
 
 from torch import Tensor
 
@@ -44,13 +43,13 @@ class WrittenPayload:
     """The result of encoding a draft.
 
     Attributes:
-        values_D: The parameters' values, if error feedback needs them to settle the round.
+        read_values: Returns the parameters' values on rank 0, in case the update is rejected.
         fault: Why the update is invalid. There is then no payload.
         is_foreign: The bytes do not come from the draft, so the round leaves nothing behind.
     """
 
     payload: bytes | memoryview = b""
-    values_D: Tensor | None = None
+    read_values: Callable[[], Tensor | None] = lambda: None
     fault: str = ""
     is_foreign: bool = False
 
@@ -96,7 +95,11 @@ class PayloadWriter:
         if fault:
             return WrittenPayload(fault=fault)
         payload = bytes(view) if len(view) < MIN_MAPPED_BYTES else view
-        if isinstance(self.codec, Codec) and self.codec.lossless and self.is_first:
-            # A lossless codec has no residual, unless this update is rejected and becomes it.
-            return WrittenPayload(payload, self.codec.parameters_view(view, draft.layout))
-        return WrittenPayload(payload)
+        return WrittenPayload(payload, partial(self._read_values, view, draft.layout))
+
+    def _read_values(self, payload: memoryview, layout: StateLayout) -> Tensor | None:
+        if not self.is_first:
+            return None
+        if isinstance(self.codec, Codec) and self.codec.lossless:
+            return self.codec.parameters_view(payload, layout)
+        return self.codec.read(payload, layout, validated=True).update().parameters_D
