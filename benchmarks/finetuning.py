@@ -1,11 +1,13 @@
 """Count the seconds that four sites need to fine-tune a pretrained model to a target quality.
 
     make flower
-    python benchmarks/finetuning.py --workloads resnet --alphas 0.3 --attacked
+    python benchmarks/finetuning.py --workloads resnet --attacked
     python benchmarks/finetuning.py --workloads minilm --methods torchbft int8 --seeds 1 --untuned
 
-The references are one site alone, one machine with pooled data, and Flower. Each gets the best of a
-few learning rates and server momenta, chosen on a seed of its own. torchbft has its defaults.
+The references are one site alone, one machine with pooled data, and Flower. They get the best of a
+few learning rates and server momenta, chosen on IID data and seed 1. Only the strategy of Flower
+that wins a setting on that seed runs on the others. torchbft has its defaults, and the learning
+rate of the one machine.
 
 Seconds are CPU time per member, without loading the model and evaluating it. ``elapsed`` is wall
 time, and ``waiting`` its part outside training, judging and evaluation. Both grow if the processes
@@ -22,7 +24,7 @@ import json
 import os
 import subprocess
 import sys
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from dataclasses import asdict, replace
 from itertools import product
 from pathlib import Path
@@ -44,9 +46,9 @@ ip link set lo up
 tc qdisc add dev lo root tbf rate {mbit}mbit burst 256kb latency 500ms
 exec "$@"
 """
-TUNING_SEED = 0
+TUNING_SEED = 1
 RATES = (1.0, 0.5, 2.0)
-MOMENTA = (0.5, 0.3, 0.7)
+MOMENTA = (0.3, 0.6)
 
 
 def measure(case: Case) -> list[Row]:
@@ -86,20 +88,29 @@ class StoredRuns:
                 print(json.dumps({"case": asdict(case), "rows": self._rows[case]}), file=file)
         return self._rows[case]
 
-    def tuned(self, case: Case) -> Case:
-        """Return a reference with its best settings. Flower's strategies share FedAvg's rate."""
+    def contenders(self, cases: Iterable[Case]) -> Iterator[Case]:
+        """Yield the cases with their best settings, without further seeds of a losing strategy."""
+        for case in cases:
+            is_contender = case.seed == TUNING_SEED or case.method not in flower.STRATEGIES
+            if is_contender or case.method == self._best_strategy(case):
+                yield self._tuned(case)
 
-        def score(**settings: object) -> float:
-            trial = replace(case, seed=TUNING_SEED, is_attacked=False, **settings)
-            return summary.final_score(self.rows(trial))
+    def _best_strategy(self, case: Case) -> str:
+        strategies = (self._tuned(replace(case, method=name)) for name in flower.STRATEGIES)
+        return self._best(strategies).method
 
-        if case.method in members.OPTIONS:
-            return case
-        plain = case.method if case.method in ALONE else "FedAvg"
-        case = replace(case, rate=max(RATES, key=lambda x: score(method=plain, momentum=0, rate=x)))
-        if case.momentum:
-            case = replace(case, momentum=max(MOMENTA, key=lambda x: score(momentum=x)))
-        return case
+    def _tuned(self, case: Case) -> Case:
+        """Flower's strategies share FedAvg's rate, and all other methods that of pooled data."""
+        method = "FedAvg" if case.method in flower.STRATEGIES else "pooled"
+        plain = replace(case, method=method, alpha=0.0, is_attacked=False, momentum=0.0)
+        best = self._best(replace(plain, rate=rate) for rate in RATES)
+        if case.method == "FedAvgM":
+            best = self._best(replace(best, method="FedAvgM", momentum=x) for x in MOMENTA)
+        return replace(case, rate=best.rate, momentum=best.momentum)
+
+    def _best(self, cases: Iterable[Case]) -> Case:
+        trials = (replace(case, seed=TUNING_SEED) for case in cases)
+        return max(trials, key=lambda trial: summary.final_score(self.rows(trial)))
 
 
 def cases(given: argparse.Namespace) -> Iterator[Case]:
@@ -110,7 +121,7 @@ def cases(given: argparse.Namespace) -> Iterator[Case]:
         if case.method == "FedAvgM":
             case = replace(case, momentum=MOMENTA[0])
         yield case
-        if given.attacked and case.method not in ALONE:
+        if given.attacked and case.alpha and case.method not in ALONE:
             yield replace(case, is_attacked=True)
 
 
@@ -126,7 +137,7 @@ def main() -> None:
     parser.add_argument("--seeds", nargs="+", type=int, default=[1, 2, 3])
     parser.add_argument("--rounds", type=int, default=0)
     parser.add_argument("--inner-steps", type=int, default=0)
-    parser.add_argument("--attacked", action="store_true", help="also with a reversed update")
+    parser.add_argument("--attacked", action="store_true", help="also attack the skewed runs")
     parser.add_argument("--untuned", action="store_true", help="do not tune the references")
     parser.add_argument("--results", type=Path, default=Path("runs/finetuning/results.jsonl"))
     parser.add_argument("--json", action="store_true")
@@ -139,7 +150,7 @@ def main() -> None:
         parser.error("Flower is not installed; run make flower")
     host = Host()
     runs = StoredRuns(given.results)
-    chosen = cases(given) if given.untuned else map(runs.tuned, cases(given))
+    chosen = cases(given) if given.untuned else runs.contenders(cases(given))
     curves = summary.curves_of({case: runs.rows(case) for case in chosen})
     summary.plot(curves, given.results.with_suffix(".svg"))
     found = {setting: summary.summarize(methods) for setting, methods in curves.items()}

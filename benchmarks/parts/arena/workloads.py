@@ -85,7 +85,7 @@ def _cross_entropy(
 ) -> Tensor:
     inputs, targets = batch
     output = model(inputs)
-    logits = getattr(output, "logits", output)
+    logits = getattr(output, "logits", output).float()
     return functional.cross_entropy(logits.flatten(0, -2), targets.flatten(), reduction=reduction)
 
 

@@ -23,7 +23,7 @@ from torchbft.pytorch.links.jobs import JobRunner
 OPTIONS = {
     "torchbft": (),
     "unscreened": ("--no-screening",),
-    **{codec: ("--codec", codec) for codec in ("bfloat16", "int8", "mask")},
+    **{codec: ("--codec", codec) for codec in ("float32", "bfloat16", "int8", "mask")},
 }
 NAMES = [f"site-{index}" for index in range(SITES)]
 

@@ -115,7 +115,8 @@ class Site:
         work = replace(self.work, held_out=(inputs[samples], targets[samples]))
         with self.timed("evaluating"):
             row = {"quality": work.quality(self.model.eval())}
-            if any(hasattr(module, "running_mean") for module in self.model.modules()):
+            has_statistics = any(hasattr(each, "running_mean") for each in self.model.modules())
+            if has_statistics and share is not None:
                 row["with_batch_statistics"] = work.quality(copy.deepcopy(self.model).train())
             self.model.train()
         cpu, wall = self._began

@@ -26,7 +26,7 @@ TOPICS = (
     *("politics", "science", "songs-poems", "work", "zippy"),
 )
 TOKENS = 16
-SCHEDULE = {"rounds": 8, "inner_steps": 20}
+SCHEDULE = {"rounds": 6, "inner_steps": 20}
 
 
 def resnet() -> Workload:
@@ -75,13 +75,14 @@ def minilm() -> Workload:
 
 
 def lora() -> Workload:
-    """Train a LoRA adapter of distilgpt2 to continue the texts."""
+    """Train a LoRA adapter of distilgpt2, whose own weights are bfloat16, to continue the texts."""
     import peft
     from transformers import AutoModelForCausalLM
 
     def build() -> nn.Module:
         config = peft.LoraConfig(r=8, lora_alpha=16, fan_in_fan_out=True, task_type="CAUSAL_LM")
-        return peft.get_peft_model(AutoModelForCausalLM.from_pretrained(GPT), config)
+        base = AutoModelForCausalLM.from_pretrained(GPT, dtype=torch.bfloat16)
+        return peft.get_peft_model(base, config)
 
     tokens_ST, topics_S = _texts(GPT, TOKENS + 1, pads=False)
     held = 128

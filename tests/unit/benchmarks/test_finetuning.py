@@ -38,13 +38,14 @@ def test_a_method_counts_its_seconds_up_to_the_pooled_quality():
     assert [found[name]["over_pooled"] for name in curves] == [1, 2, None]
 
 
-def test_only_references_are_tuned_and_on_a_seed_of_their_own(tmp_path):
+def test_only_the_best_strategy_runs_on_further_seeds_and_with_its_best_settings(tmp_path):
     def rows(case):
         assert case.seed == finetuning.TUNING_SEED
-        return curve(1, case.rate - case.momentum)
+        assert case.method != "torchbft"
+        return curve(1, -case.rate if case.method == "pooled" else case.rate + case.momentum)
 
     runs = finetuning.StoredRuns(tmp_path / "results.jsonl")
     runs.rows = rows
-    tuned = runs.tuned(Case("tiny", 0.0, "FedAvgM", 1, momentum=0.5))
-    assert (tuned.rate, tuned.momentum, tuned.seed) == (2.0, 0.3, 1)
-    assert runs.tuned(Case("tiny", 0.0, "torchbft", 1)).rate == 1.0
+    cases = [Case("tiny", 0.0, method, 2) for method in ("FedAvg", "FedAvgM", "torchbft")]
+    found = [(each.method, each.rate, each.momentum) for each in runs.contenders(cases)]
+    assert found == [("FedAvgM", 2.0, 0.6), ("torchbft", 0.5, 0.0)]
