@@ -5,9 +5,9 @@
     python benchmarks/finetuning.py --workloads minilm --methods torchbft int8 --seeds 1 --untuned
 
 The references are one site alone, one machine with pooled data, and Flower. They get the best of a
-few learning rates and server momenta, chosen on IID data and seed 1. Only the strategy of Flower
-that wins a setting on that seed runs on the others. torchbft has its defaults, and the learning
-rate of the one machine.
+few learning rates and server momenta, chosen on IID data and seed 1. One site alone, and the
+strategies of Flower that lose on that seed, run on no other. torchbft has its defaults, and the
+learning rate of the one machine.
 
 Seconds are CPU time per member, without loading the model and evaluating it. ``elapsed`` is wall
 time, and ``waiting`` its part outside training, judging and evaluation. Both grow if the processes
@@ -56,6 +56,7 @@ def measure(case: Case) -> list[Row]:
     work = WORKLOADS[case.workload]()
     work = replace(work, rounds=case.rounds or work.rounds)
     work = replace(work, inner_steps=case.inner_steps or work.inner_steps)
+    work.build_model()  # so that the forked sites share its imports
     sign = 1 if work.is_accuracy else -1
     return [row | {"score": sign * row["quality"]} for row in METHODS[case.method](case, work)]
 
@@ -91,19 +92,27 @@ class StoredRuns:
     def contenders(self, cases: Iterable[Case]) -> Iterator[Case]:
         """Yield the cases with their best settings, without further seeds of a losing strategy."""
         for case in cases:
-            is_contender = case.seed == TUNING_SEED or case.method not in flower.STRATEGIES
-            if is_contender or case.method == self._best_strategy(case):
+            if self._is_contender(case):
                 yield self._tuned(case)
 
+    def _is_contender(self, case: Case) -> bool:
+        if case.method not in flower.STRATEGIES:
+            return case.seed == TUNING_SEED or case.method != "one_site"
+        if case.seed == TUNING_SEED:
+            return case.method in _strategies(case)
+        return case.method == self._best_strategy(case)
+
     def _best_strategy(self, case: Case) -> str:
-        strategies = (self._tuned(replace(case, method=name)) for name in flower.STRATEGIES)
+        strategies = (self._tuned(replace(case, method=name)) for name in _strategies(case))
         return self._best(strategies).method
 
     def _tuned(self, case: Case) -> Case:
         """Flower's strategies share FedAvg's rate, and all other methods that of pooled data."""
-        method = "FedAvg" if case.method in flower.STRATEGIES else "pooled"
-        plain = replace(case, method=method, alpha=0.0, is_attacked=False, momentum=0.0)
+        plain = replace(case, method="pooled", alpha=0.0, is_attacked=False, momentum=0.0)
         best = self._best(replace(plain, rate=rate) for rate in RATES)
+        if case.method in flower.STRATEGIES:  # averaging allows higher rates
+            rates = [rate for rate in RATES if rate >= best.rate]
+            best = self._best(replace(plain, method="FedAvg", rate=rate) for rate in rates)
         if case.method == "FedAvgM":
             best = self._best(replace(best, method="FedAvgM", momentum=x) for x in MOMENTA)
         return replace(case, rate=best.rate, momentum=best.momentum)
@@ -111,6 +120,11 @@ class StoredRuns:
     def _best(self, cases: Iterable[Case]) -> Case:
         trials = (replace(case, seed=TUNING_SEED) for case in cases)
         return max(trials, key=lambda trial: summary.final_score(self.rows(trial)))
+
+
+def _strategies(case: Case) -> list[str]:
+    """On IID data without an attacker, Multi-Krum is only FedAvg with one site fewer."""
+    return [name for name in flower.STRATEGIES if case.alpha or name != "MultiKrum"]
 
 
 def cases(given: argparse.Namespace) -> Iterator[Case]:

@@ -25,7 +25,9 @@ SECONDS = 200.0
 pytestmark = [pytest.mark.integration, pytest.mark.slow]
 
 
-def test_a_newcomer_with_the_public_token_is_paid(tmp_path, capsys, monkeypatch):
+def test_a_newcomer_with_the_public_token_is_paid_and_can_vanish_return_and_leave(
+    tmp_path, capsys, monkeypatch
+):
     def printed(*arguments):
         capsys.readouterr()
         assert main([*map(str, arguments), "--json"]) == 0
@@ -34,15 +36,18 @@ def test_a_newcomer_with_the_public_token_is_paid(tmp_path, capsys, monkeypatch)
     def start(run_file):
         members[run_file] = subprocess.Popen([*warm_python(), SCRIPT, run_file, tmp_path / "stop"])
 
-    def wait_until_paid(name):
+    def wait_until(holds):
         deadline = time.monotonic() + SECONDS
-        while not ((seen := accounts_view(load_run_view(founder.parent))) and is_paid(seen, name)):
+        while not ((seen := accounts_view(load_run_view(founder.parent))) and holds(seen)):
             assert time.monotonic() < deadline, seen
             assert all(member.poll() is None for member in members.values()), seen
             time.sleep(0.2)
 
-    def is_paid(seen, name):
-        return name in seen.accounts and seen.accounts[name].earned > 0
+    def wait_until_paid(name):
+        wait_until(lambda seen: name in seen.accounts and seen.accounts[name].earned > 0)
+
+    def wait_for_status(name, status):
+        wait_until(lambda seen: seen.accounts[name].status == status)
 
     founder, guest, members = tmp_path / "a" / "run.toml", tmp_path / "e" / "run.toml", {}
     options = ("--preset", "public", "--rule", "mean", "--samples", 16_384, "--rounds", 100_000)
@@ -59,11 +64,21 @@ def test_a_newcomer_with_the_public_token_is_paid(tmp_path, capsys, monkeypatch)
         name = printed("join", token, "--dir", guest.parent, "--yes")["name"]
         start(guest)
         wait_until_paid(name)
+        wait_for_status(name, "active")
+        assert main(["stop", str(guest)]) == 2
+        members.pop(guest).kill()
+        assert not printed("leave", guest, "--keep-seat")["gave_up_seat"]
+        wait_for_status(name, "away")
+        start(guest)
+        wait_for_status(name, "active")
+        assert printed("leave", guest)["gave_up_seat"]
+        wait_for_status(name, "left")
+        members.pop(guest).kill()
         assert printed("invite", "--public", "--revoke", "--run", founder)["done"]
         monkeypatch.setattr(enrolment, "CONTACT_SECONDS", 0.0)
         assert main(["join", token, "--dir", str(tmp_path / "f"), "--yes"]) == 2
         (tmp_path / "stop").touch()
-        assert [member.wait(SECONDS) for member in members.values()] == [0, 0]
+        assert [member.wait(SECONDS) for member in members.values()] == [0]
     finally:
         for run_file, member in members.items():
             member.kill()

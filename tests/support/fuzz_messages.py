@@ -78,7 +78,7 @@ from torchbft.protocols.round.features.credit.bridge import settlement
 from torchbft.protocols.round.features.credit.claims import sign_claim
 from torchbft.protocols.round.features.credit.records import SeatClaim
 from torchbft.protocols.round.features.credit.statements import SeatRequest
-from torchbft.protocols.round.ledger.membership import planned_roster
+from torchbft.protocols.round.ledger.membership.succession import next_members
 from torchbft.protocols.round.ledger.state import GenesisConfig, genesis_state
 from torchbft.sim.round.features.credit import application_of
 from torchbft.sim.round.harness import identity_of, key_of, simulated_run
@@ -220,7 +220,7 @@ def applicant(c):
         (order,) = load_orders(Path(folder))
     request = SeatRequest(0, run.run_id, 0, 0, "a", order.claim, order.sponsored)
     state = staking.seat_applicants(staking.apply_seat(request, state)[0])
-    roster, refused = planned_roster(state)
+    roster, _, refused = next_members(state)
     (new,) = set(roster.members) - set(state.members)
     assert (new.host, new.port, new.validator, new.power, refused) == ("", 0, False, 1, ())
     assert new.identity == identity_of("e").public

@@ -20,6 +20,8 @@ class MembershipView:
     validators: frozenset[str]
     threshold: Threshold
     is_finished: bool
+    guests: frozenset[str]
+    stop_quorum: int
 
     def vote_error(self, name: str) -> str | None:
         """Return why a vote by this member has no effect now, or None."""
@@ -41,4 +43,7 @@ def load_membership(run: RunSpec, directory: Path) -> MembershipView:
     known = (*run.members, *own_entry(directory))  # an older node does not report the validators
     validators = status.validators or (m.name for m in known if m.validator and m.name in members)
     threshold = status.threshold or run.threshold
-    return MembershipView(members, frozenset(validators), threshold, status.phase == "finished")
+    guests = frozenset(name for name in seated if status.standings[name].is_guest)
+    quorum = status.stop_quorum or threshold.contributor_faults.quorum
+    is_finished = status.phase == "finished"
+    return MembershipView(members, frozenset(validators), threshold, is_finished, guests, quorum)

@@ -21,7 +21,8 @@ def stop(
 ) -> None:
     """Vote to finish the run early.
 
-    The run ends once n - f contributors have voted. The round in progress is dropped, and every
+    The run ends once n - f contributors have voted, not counting the guests of a public run.
+    The round in progress is dropped, and every
     member ends with the last agreed model. With screening, that model gets a trial first, unless
     f + 1 members repeat this command. Keep your script running until then. A vote cannot be
     withdrawn. To stop only your own node, use torchbft leave.
@@ -44,13 +45,17 @@ def stop(
         what = f"{me} is not a contributor, and only contributors vote to stop"
         hint = "ask the members that train to run torchbft stop"
         raise ConfigError(what, where=str(run_file), hint=hint, code="stop-unsupported")
+    if me in membership.guests:
+        what = f"{me} is a guest, and guests do not vote to stop"
+        hint = "to give up your own seat, run torchbft leave"
+        raise ConfigError(what, where=str(run_file), hint=hint, code="stop-unsupported")
 
     admin.request_stop(directory, running_node_pid(directory))
     deadline = time.monotonic() + PICKUP_SECONDS
     while admin.has_stop_request(directory) and time.monotonic() < deadline:
         time.sleep(0.05)
     has_voted = not admin.has_stop_request(directory)
-    needed = membership.threshold.contributor_faults.quorum
+    needed = membership.stop_quorum
     print_status(f"{needed} votes are needed; torchbft status shows which are missing")
     text = "voted to stop the run" if has_voted else "the node is starting, and will then vote"
     print_result({"name": me, "voted": has_voted, "needed": needed}, as_json=as_json, text=text)

@@ -14,7 +14,7 @@ from torchbft.primitives.ids import PeerId
 from torchbft.primitives.runspec import Member
 from torchbft.protocols.peer import EraseKey
 from torchbft.protocols.round.ledger.changes import Move, Proposal, describe_change
-from torchbft.protocols.round.ledger.membership import is_in_force, move_to
+from torchbft.protocols.round.ledger.membership.votes import is_in_force, move_to
 from torchbft.protocols.round.ledger.queries import unknown_members
 from torchbft.protocols.round.ledger.state import LedgerState, RoundPhase
 from torchbft.protocols.round.roles.interface import KeyAdded, ProposalStatus, SetProposals

@@ -342,6 +342,14 @@ class Format:
     )
     has_compact_codec = _addition(5, "[The codec `compact`](docs/protocol/compression.md#compact)")
     has_cooldown = _addition(5, "[A cooldown](docs/guides/learning.md#running-statistics)")
+    changes_members_together = Flag(
+        5,
+        ("A round's membership changes are checked", "one at a time", "together"),
+        ("A member that stake admits is a [guest](docs/protocol/round.md#guests)", "no", "yes"),
+        ("A slash by the contract is a conviction", "no", "yes"),
+        ("A run with stake can replace a member", "no", "yes"),
+        ("A continued run follows its parent's last votes", "no", "yes"),
+    )
     screens_gossip = _addition(5, "[Screening in gossip runs](docs/protocol/gossip.md#screening)")
     restarts_failed_carries = Flag(
         5, ("After a failed audit, a member's carry", "stays", "starts empty")

@@ -229,12 +229,14 @@ class MemberStanding(msgspec.Struct, frozen=True):
     """Whether a member counts, and why not.
 
     Attributes:
-        status: ``active``, ``probation``, ``leaving``, ``suspended``, ``left`` or ``convicted``.
+        status: ``active``, ``probation``, ``away``, ``leaving``, ``suspended``, ``left`` or
+            ``convicted``.
         counted: Whether it is one of the n contributors that f and the thresholds refer to.
         aggregated: Whether its updates are. A counted member's stay in if a round needs them.
         paid: Whether its work earns rewards, in a run that has any.
         may_judge: Whether it is drawn to check other members' work.
         reasons: Everything that restricts it.
+        is_guest: Whether it got its seat without a vote.
     """
 
     status: str
@@ -243,6 +245,7 @@ class MemberStanding(msgspec.Struct, frozen=True):
     paid: bool
     may_judge: bool
     reasons: tuple[str, ...] = ()
+    is_guest: bool = False
 
 
 class MemberAudited(msgspec.Struct, frozen=True):

@@ -26,7 +26,7 @@ from torchbft.protocols.pbft.machine import PbftMachine
 from torchbft.protocols.pbft.messages import Transaction
 from torchbft.protocols.pbft.state import Finalized, PbftAccusation, PbftConfig, PbftSuspicion
 from torchbft.protocols.round.ledger.application import RoundApplication, is_proposal_complete
-from torchbft.protocols.round.ledger.membership import spent_keys
+from torchbft.protocols.round.ledger.membership.keys import spent_keys
 from torchbft.protocols.round.ledger.rules import EvidenceChecks
 from torchbft.protocols.round.ledger.state import GenesisConfig, LedgerState
 from torchbft.protocols.round.ledger.validation import ROUND_CHECKS

@@ -76,6 +76,7 @@ class PeerStatus(msgspec.Struct, frozen=True):
         until: Unix time at which the current wait times out.
         votes: Vote counts of membership changes that have not taken effect yet.
         quorum: Votes that a membership change currently needs.
+        stop_quorum: Votes that end the run.
         threshold: How many faulty members the current round tolerates.
         validators: The members that vote in the current round.
     """
@@ -91,6 +92,7 @@ class PeerStatus(msgspec.Struct, frozen=True):
     connected: tuple[str, ...] = ()
     votes: tuple[VoteCount, ...] = ()
     quorum: int = 0
+    stop_quorum: int = 0
     audits: AuditSummary | None = None
     accounts: AccountsSummary | None = None
     screening: ScreeningSummary | None = None

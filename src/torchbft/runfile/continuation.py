@@ -9,6 +9,7 @@ from typing import Any
 import msgspec
 from msgspec.structs import replace
 
+from torchbft.primitives import formats
 from torchbft.primitives.digests import sha256
 from torchbft.primitives.errors import ConfigError, DecodeError
 from torchbft.primitives.runspec import (
@@ -19,27 +20,31 @@ from torchbft.primitives.runspec import (
     RunSpec,
 )
 from torchbft.primitives.toml import convert, decode_toml
-from torchbft.protocols.round.ledger.changes import Remove
-from torchbft.protocols.round.ledger.membership import planned_roster
-from torchbft.protocols.round.ledger.rules import Right, lacking, restrictions
+from torchbft.protocols.round.ledger.membership import legacy
+from torchbft.protocols.round.ledger.membership.succession import next_members
+from torchbft.protocols.round.ledger.rules import Right, lacking
 from torchbft.protocols.round.ledger.state import LedgerState
 
 _FIXED = re.compile(r"(version|seed|parent|task|signatures|members|training\.local)(\.|$)")
 _ADDRESS = re.compile(r"members\.[^.]+\.(host|port|ledger_port)$")
 
 
-def final_members(parent: RunSpec, state: LedgerState) -> tuple[Member, ...]:
-    """Return a run's members as its ledger has them.
+def final_members(
+    parent: RunSpec, state: LedgerState, version: int = LATEST_VERSION
+) -> tuple[Member, ...]:
+    """Return the members of a run of this version that continues a ledger.
 
-    A contributor that does not count yet is left out, or it would skip its probation. So is a
-    member that would have left after the last round, such as a slashed validator.
+    Guests are left out, or they would become permanent. So is anyone who would skip a probation.
     """
+    follows_votes = formats.of(version).changes_members_together
+    roster = next_members(state).roster if follows_votes else legacy.final_roster(state)
     founders = {member.name: member for member in parent.members}
-    uncounted = lacking(state, Right.COUNTED)
-    former = _former_members(parent, state)
+    guests = {guest.name for guest in roster.guests.seated}
+    if not parent.format.changes_members_together:
+        guests = {*lacking(replace(state, members=roster.members), Right.COUNTED)}
     members = []
-    for seat in sorted(state.members, key=lambda seat: seat.name):
-        if seat.name in former or seat.convicted or (seat.name in uncounted and not seat.validator):
+    for seat in roster.members:
+        if seat.left or seat.convicted or (seat.name in guests and not seat.validator):
             continue
         keys = seat.identity.hex(), seat.voting.hex()
         old = founders.get(seat.name)
@@ -60,18 +65,6 @@ def final_members(parent: RunSpec, state: LedgerState) -> tuple[Member, ...]:
             )
         )
     return tuple(members)
-
-
-def _former_members(parent: RunSpec, state: LedgerState) -> set[str]:
-    """Return the members that have left, or were leaving and due to be removed after this round.
-
-    Removals by vote are ignored. They may depend on an admission, which a new run does not apply.
-    """
-    leaving = {one.name for one in restrictions(state) if one.status == "leaving"}
-    removals = tuple(x for x in state.passed if isinstance(x, Remove) and x.name in leaving)
-    passed = removals if parent.format.retries_slashed_removals else ()
-    roster, _ = planned_roster(replace(state, passed=passed))
-    return {seat.name for seat in roster.members if seat.left}
 
 
 def roster_error(child: RunSpec, members: Sequence[Member]) -> str | None:

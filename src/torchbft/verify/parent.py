@@ -59,7 +59,7 @@ def checked_start(child: RunSpec, ledger: SignedLedger, directory: Path) -> Agre
     signed = ledger.rounds.get(link.round)
     if signed is None or signed.root.hex() != link.root:
         raise _broken(f"no quorum of the parent signed its root for round {link.round}")
-    if error := roster_error(child, final_members(ledger.run, ledger.state)):
+    if error := roster_error(child, final_members(ledger.run, ledger.state, child.version)):
         raise _broken(error)
     pinned, start = pin_parent_state(child, ledger.model_after(link.round)[1], directory)
     if pinned.task != child.task:

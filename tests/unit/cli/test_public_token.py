@@ -27,7 +27,7 @@ from torchbft.protocols.round.features.credit import grants, staking
 from torchbft.protocols.round.features.credit.claims import Seat, sign_claim
 from torchbft.protocols.round.features.credit.statements import PublishToken, SeatRequest
 from torchbft.protocols.round.ledger.changes import Remove
-from torchbft.protocols.round.ledger.membership import planned_roster
+from torchbft.protocols.round.ledger.membership.succession import next_members
 from torchbft.protocols.round.ledger.state import GenesisConfig, genesis_state
 from torchbft.runfile.new_run import RunSettings
 from torchbft.sim.round.features.credit import application_of
@@ -220,7 +220,7 @@ def test_a_dismissed_guest_applies_again_with_a_new_key(network):
         (first,) = network.state.passed
         network.services["a"].on_guest = claim_dismissal
         assert "already joined" in network.join(token, "--name", "eve").err
-        roster, _ = planned_roster(replace(network.state, passed=(first, Remove("eve"))))
+        roster, *_ = next_members(replace(network.state, passed=(first, Remove("eve"))))
         state = replace(network.state, members=roster.members, retired=roster.retired, passed=())
         network.state = staking.update_stake(state, newcomers=())
         ran = network.join(token, "--name", "eve")

@@ -32,7 +32,7 @@ from torchbft.primitives.keys import SigningKey
 from torchbft.primitives.runspec import Member, dump_run, new_member
 from torchbft.protocols.peer import EraseKey
 from torchbft.protocols.round.ledger.changes import Remove
-from torchbft.protocols.round.ledger.membership import planned_roster
+from torchbft.protocols.round.ledger.membership.succession import next_members
 from torchbft.protocols.round.ledger.state import (
     GenesisConfig,
     RoundPhase,
@@ -342,7 +342,7 @@ def test_a_replaced_member_is_voted_out_but_its_successor_is_not(tmp_path: Path)
     old, state = swarm.run.member(D), genesis_state(GenesisConfig.from_run(swarm.run))
     shutil.rmtree(tmp_path / D)
     change = successor(swarm, D)
-    roster, _ = planned_roster(replace(state, passed=(change,)))
+    roster, *_ = next_members(replace(state, passed=(change,)))
     after = replace(state, members=roster.members, retired=roster.retired)
     assert [is_voted_out(x, old, tmp_path / D) for x in (state, after)] == [False, True]
     assert not any(is_voted_out(x, swarm.entries[D], tmp_path / D) for x in (state, after))

@@ -15,11 +15,13 @@ from torchbft.primitives.console import report_if_slow
 from torchbft.primitives.errors import ConfigError
 from torchbft.primitives.runspec import RunSpec, Task
 from torchbft.primitives.user_code import user_code_errors
+from torchbft.protocols.round.ledger.changes import describe_change
+from torchbft.protocols.round.ledger.membership.succession import next_members
 from torchbft.pytorch.joining.start_state import describe_architecture
 from torchbft.pytorch.pinning.task import pin_task
 from torchbft.pytorch.pinning.weights import pin_parent_state
 from torchbft.pytorch.task import load_task, start_state
-from torchbft.runfile.continuation import child_of, final_members, with_settings
+from torchbft.runfile.continuation import child_of, final_members, roster_error, with_settings
 from torchbft.runfile.runnable import check_runnable, run_warnings
 from torchbft.tensors.state import AgreedState
 from torchbft.verify.parent import checked_start
@@ -82,6 +84,10 @@ def _with_task(run: RunSpec, spec: str, state: AgreedState) -> RunSpec:
 def check_offer(run: RunSpec, ledger: SignedLedger, directory: Path) -> Proposal:
     """Check another member's run against this member's own files. Raises TorchbftError."""
     check_runnable(run)
+    # An offer in an older format could bring back a member that the last round voted out.
+    if error := roster_error(run, final_members(ledger.run, ledger.state)):
+        hint = "do not sign this run; create it again with torchbft continue"
+        raise ConfigError(error, where="[parent]", hint=hint, code="bad-parent")
     with report_if_slow("checking the proposed initial weights"):
         return Proposal(run, checked_start(run, ledger, directory))
 
@@ -109,6 +115,11 @@ def describe(run: RunSpec, ledger: SignedLedger) -> str:
     lines += ["changed settings:", *shown] if shown else ["no setting changes"]
     if altered:
         lines.append(f"the ledger has changed the entries of {altered}, which carry over")
+    following = next_members(ledger.state)
+    for change, reason in following.rejected:
+        lines.append(f"not applied: {describe_change(change)}, since {reason}")
+    if following.roster.guests.seated:
+        lines.append("guests do not carry over, and can apply to the new run")
     fresh = "optimizers, schedulers and the outer momentum start anew"
     lines.append(f"{fresh}, and so do credit, stakes and pay" if run.scoring else fresh)
     lines += [f"warning: {warning}" for warning in run_warnings(run)]

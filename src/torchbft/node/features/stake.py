@@ -20,7 +20,8 @@ from torchbft.protocols.round.features.credit.claims import Seat
 from torchbft.protocols.round.features.credit.interface import SetStakeOrders, StakeOrderEnded
 from torchbft.protocols.round.features.credit.records import SeatClaim
 from torchbft.protocols.round.features.credit.statements import SeatRequest
-from torchbft.protocols.round.ledger.membership import is_in_force
+from torchbft.protocols.round.ledger.membership.succession import pending_changes
+from torchbft.protocols.round.ledger.membership.votes import is_in_force
 from torchbft.protocols.round.ledger.state import RoundPhase
 from torchbft.storage.stake_orders import end_order, load_orders, save_order
 
@@ -90,7 +91,7 @@ class StakeService(FeatureService):
             return ""
         claim, queue = _read_claim(query.request), stake_state(state).queue
         assert claim.admit is not None, "_read_claim has passed"
-        if claim.admit in state.passed or is_in_force(state, claim.admit):
+        if claim.admit in pending_changes(state) or is_in_force(state, claim.admit):
             return ""
         former = state.member(claim.admit.name)
         keys = claim.admit.identity, claim.admit.voting

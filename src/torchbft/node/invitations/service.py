@@ -26,7 +26,8 @@ from torchbft.primitives.errors import ConfigError, StorageError
 from torchbft.primitives.keys import SigningKey
 from torchbft.primitives.runspec import Member, RunSpec
 from torchbft.protocols.round.ledger.changes import Admit, describe_change
-from torchbft.protocols.round.ledger.membership import change_error, is_in_force, vote_counts
+from torchbft.protocols.round.ledger.membership.succession import change_error
+from torchbft.protocols.round.ledger.membership.votes import is_in_force, vote_counts
 from torchbft.protocols.round.ledger.messages import MembershipVote
 from torchbft.protocols.round.ledger.state import RoundPhase
 from torchbft.storage.keystore import load_proposals, save_proposal

@@ -19,8 +19,11 @@ from torchbft.primitives.errors import MisuseError
 from torchbft.primitives.evidence import Fault
 from torchbft.primitives.runspec import RunSpec
 from torchbft.protocols.peer import BlockCommitted, PeerSuspected
+from torchbft.protocols.round.ledger.changes import describe_change
+from torchbft.protocols.round.ledger.events import MembershipChanged
 from torchbft.protocols.round.ledger.jury import threshold_of
-from torchbft.protocols.round.ledger.membership import vote_counts
+from torchbft.protocols.round.ledger.membership.guests import permanent_jury
+from torchbft.protocols.round.ledger.membership.votes import vote_counts
 from torchbft.protocols.round.ledger.rules import enabled_rules, is_light, steps_of
 from torchbft.protocols.round.ledger.standing import standings
 from torchbft.protocols.round.ledger.state import RoundPhase
@@ -137,6 +140,9 @@ class TelemetrySubscriber:
         for count in self._votes:
             if count not in before:
                 recorder.notice(str(count))
+        for event in block.events:
+            for change, reason in event.refused if isinstance(event, MembershipChanged) else ():
+                recorder.notice(f"{describe_change(change)}: rejected: {reason}", logging.WARNING)
         for rules in enabled_rules(state) if block.events else ():
             for text in filter(None, map(rules.notice, block.events)):
                 recorder.notice(text, logging.WARNING)
@@ -146,6 +152,7 @@ class TelemetrySubscriber:
             self._record_roster()
         if block.events or "threshold" not in recorder.status:
             recorder.status["threshold"] = threshold_of(state, state.current)
+            recorder.status["stop_quorum"] = permanent_jury(state).quorum
             recorder.status["validators"] = [member.name for member in state.current.validators]
         # The ledger can finish before this peer has computed or fetched the final state.
         phase = RoundPhase.ROOT if state.phase == RoundPhase.FINISHED else state.phase

@@ -21,14 +21,16 @@ from torchbft.primitives.digests import sha256
 from torchbft.primitives.errors import ConfigError
 from torchbft.primitives.features import Feature, features, parts
 from torchbft.primitives.ids import PeerId
+from torchbft.primitives.incentives import Credit
 from torchbft.primitives.runspec import LATEST_VERSION, Member, RunSpec, new_member
 from torchbft.primitives.spelling import did_you_mean
 from torchbft.protocols.peer import BlockCommitted
 from torchbft.protocols.round.ledger.changes import Move, Proposal, Remove
-from torchbft.protocols.round.ledger.membership import is_in_force
+from torchbft.protocols.round.ledger.membership.votes import is_in_force
 from torchbft.protocols.round.ledger.messages import ParsedTx
 from torchbft.sim.pbft.invariants import Checker
 from torchbft.sim.round.adversaries import ATTACKERS, MALFORMED
+from torchbft.sim.round.churn import Churn, Visit
 from torchbft.sim.round.fuzz import SAFETY_SECONDS, RoundFuzzer, RoundSimResult
 from torchbft.sim.round.harness import FeaturePart, RoundHarness, admission_of, identity_of, key_of
 from torchbft.sim.round.invariants import RuleToleratesAttackers
@@ -62,6 +64,13 @@ OUTNUMBERED_PHASE = 6
 """In these seeds most contributors are Byzantine light members, which abuse the features' duties.
 The model is then theirs, but scores and verdicts must still rest on the validators."""
 
+CHURN_PERIOD = 16
+CHURN_PHASE = 11
+"""In these seeds, ``GUESTS`` buy seats in a longer run, and then vanish, pause or leave."""
+GUESTS = tuple(PeerId(f"guest{number}") for number in range(3))
+CHURN_ROUNDS = 22
+MEAN_VISIT_ROUNDS = 5.0
+
 RUN_FILE_KEYS = {"audit": "audits", "rl": "rollouts"}
 
 
@@ -93,6 +102,14 @@ def _light_majority(run: RunSpec) -> dict[PeerId, Member]:
     return {x: new_member(x, identity_of(x), key_of(x), validator=False) for x in names}
 
 
+def _open_to_guests(run: RunSpec) -> RunSpec:
+    assert run.stake, "stake was enabled first"
+    balances = {identity_of(name).public.hex(): run.stake.minimum for name in GUESTS}
+    stake = replace(run.stake, admission="stake", balances=balances, silence_limit=UNSET)
+    training = replace(run.training, rounds=CHURN_ROUNDS)
+    return replace(run, stake=stake, credit=Credit(probation_rounds=1), training=training)
+
+
 class _Trigger(Checker):
     """Runs an action once, at the latest when an honest peer first sends one kind of statement."""
 
@@ -118,6 +135,8 @@ class FeatureFuzzer(RoundFuzzer):
         self._allowed, self._version = allowed, version
         can_outnumber = "light_members" in allowed and byzantine and formats.of(version).has_juries
         self._is_outnumbered = can_outnumber and seed % OUTNUMBERED_PERIOD == OUTNUMBERED_PHASE
+        can_churn = "stake" in allowed and formats.of(version).changes_members_together
+        self._guests = GUESTS if can_churn and seed % CHURN_PERIOD == CHURN_PHASE else ()
         super().__init__(seed, peers, byzantine)
         self._job_faults_last = self.random.choice([0.0, 20.0, 20.0]) * (1 - seed % 2)
 
@@ -151,6 +170,7 @@ class FeatureFuzzer(RoundFuzzer):
             for name, attacks in part.outsiders(run).items()
         }
         joiners = [*late, *[self.joiner] * ("join" in self.parameters.changes), *outsiders]
+        joiners += self._guests
         everyone = (*attackers, *(name for name, attacks in outsiders.items() if attacks))
         peers = sorted({*(PeerId(member.name) for member in run.members), *joiners})
         drawn = {
@@ -164,6 +184,7 @@ class FeatureFuzzer(RoundFuzzer):
             drawn[name] = "light majority", plain_attacker(peers, (*everyone, *majority))
         self.parameters = dataclasses.replace(
             self.parameters,
+            rounds=run.training.rounds,
             attackers=tuple(f"{name}: {kind}" for name, (kind, _) in drawn.items()),
             features=tuple(name for name, one in fuzzable().items() if one.is_enabled(run)),
         )
@@ -177,6 +198,8 @@ class FeatureFuzzer(RoundFuzzer):
             harness.checkers.append(RuleToleratesAttackers(everyone))
         for part in harness.parts:
             part.disturb(random)
+        if self._guests:
+            Churn(harness, {x: Visit.draw(random, 0, MEAN_VISIT_ROUNDS) for x in self._guests})
         return harness
 
     def _draw_operations(self, run: RunSpec) -> tuple[PeerId, ...]:
@@ -186,8 +209,9 @@ class FeatureFuzzer(RoundFuzzer):
         """
         random = Random(f"operations/{self.seed}")  # which leaves the seed's other draws alone
         changes, attackers = self.parameters.changes, self._attackers
-        can_replace = run.format.has_replacements and attackers and not run.stake
-        if can_replace and random.random() < REPLACE_SHARE:
+        flags = run.format
+        can_replace = flags.changes_members_together if run.stake else flags.has_replacements
+        if can_replace and attackers and random.random() < REPLACE_SHARE:
             changes, attackers = ("replace",), attackers[:-1]
         if run.format.has_moves and random.random() < MOVE_SHARE:
             changes = ("move", *changes)
@@ -199,13 +223,15 @@ class FeatureFuzzer(RoundFuzzer):
         order = self.random.sample(self._allowed, len(self._allowed))
         if self._is_outnumbered:  # the committee judges updates, but not rollouts
             order = ["light_members", *(x for x in order if x not in ("light_members", "rollouts"))]
+        if self._guests:
+            order.sort(key=lambda name: name != "stake")
         for place, name in enumerate(order):
             if not place or self._is_outnumbered or self.random.random() < 0.5:
                 wider = fuzzable()[name].part("simulator").enable(run, self.random)
                 with suppress(ConfigError):
                     wider.check()
                     run = wider
-        return run
+        return _open_to_guests(run) if self._guests else run
 
     def schedule_changes(self) -> None:
         """In most runs, begin during a feature's work, which a random time rarely hits."""
@@ -260,7 +286,7 @@ class FeatureFuzzer(RoundFuzzer):
     def has_progressed(self, core: Sequence[PeerId], before: int) -> bool:
         """Return whether the run has ended at every honest peer."""
         harness = self.harness
-        has_ended = all(name in harness.finished or name in harness.halted for name in core)
+        has_ended = {*core} <= {*harness.finished, *harness.halted, *harness.switched_off}
         return has_ended or harness.halts.ended_untrained
 
 

@@ -346,9 +346,11 @@ class RoundFuzzer:
         self.faults.heal(core)
         self.restart_after_halt(core)
         before = self.latest[1]
+        healed_in = harness.state.current.number
         done = self.cluster.run(LIVENESS_SECONDS, lambda: self.has_progressed(core, before))
         halted = [name for name in core if name in harness.halted]
-        if halted and not harness.halts.ended_untrained:
+        had_no_time = harness.state.current.number <= healed_in + MORE_ROUNDS
+        if halted and not (harness.halts.ended_untrained and had_no_time):
             return [f"{name} halted: {harness.halted[name]}" for name in halted]
         return [] if done else [self.describe_stall(core, before)]
 
@@ -362,7 +364,8 @@ class RoundFuzzer:
 
         def is_decided() -> bool:
             has_ended = bool(harness.halted or harness.finished)
-            return has_ended or all(harness.round_of(name) > last for name in core)
+            running = {*core} - harness.switched_off
+            return has_ended or all(harness.round_of(name) > last for name in running)
 
         if self.parameters.abstention_rate:
             self.cluster.run(LIVENESS_SECONDS, is_decided)

@@ -47,6 +47,7 @@ from torchbft.protocols.round.ledger.assignment import sample_count
 from torchbft.protocols.round.ledger.changes import Admit, Move, Proposal, Replace, Rotate
 from torchbft.protocols.round.ledger.events import RevealsClosed
 from torchbft.protocols.round.ledger.jury import counted
+from torchbft.protocols.round.ledger.membership.guests import guest_names
 from torchbft.protocols.round.ledger.messages import ParsedTx
 from torchbft.protocols.round.ledger.state import LedgerState, PayloadRef
 from torchbft.protocols.round.roles import interface as rounds
@@ -292,6 +293,8 @@ class RoundHarness(ClusterObserver):
         self.lost_in: dict[str, int] = {}
         """The round in which a member lost its keys and data."""
         self.halted: dict[PeerId, str] = {}
+        self.switched_off: set[PeerId] = set()
+        """The peers that nobody starts."""
         self.proposals: tuple[Proposal, ...] = ()
         """The membership changes that all honest operators vote for."""
         self._rings = {name: KeyRing(key_of(name)) for name in self.names}
@@ -391,7 +394,7 @@ class RoundHarness(ClusterObserver):
     def start(self, *names: PeerId) -> None:
         """Start the given peers, or all that are down, from their stored state."""
         for name in names or self.names:
-            if name not in self.halted and not self.cluster.is_up(name):
+            if name not in (*self.halted, *self.switched_off) and not self.cluster.is_up(name):
                 self.models[name].restart()
                 self.cluster.start(name)
                 if self.cluster.is_up(name):
@@ -562,7 +565,7 @@ class RoundHarness(ClusterObserver):
     def _on_new_block(self, block: BlockCommitted, state: LedgerState) -> None:
         self._height, self.state = block.height, state
         self.events += block.events
-        self.ending.uncounted = set(self.names) - counted(state, self.names)
+        self.ending.uncounted = set(self.names) - (counted(state, self.names) - guest_names(state))
         for part in self.parts:
             part.on_block(block.events, state)
 

@@ -25,12 +25,12 @@ from torchbft.protocols.round.features.credit.interface import ChainEventsSeen
 from torchbft.protocols.round.features.credit.staking import (
     enqueue,
     newcomer_names,
-    remove_member,
     seat_applicants,
+    start_leaving,
 )
 from torchbft.protocols.round.features.credit.summary import summarize_accounts
 from torchbft.protocols.round.ledger.events import RoundDecided
-from torchbft.protocols.round.ledger.membership import change_error
+from torchbft.protocols.round.ledger.membership.succession import change_error
 from torchbft.protocols.round.ledger.state import decode_state
 from torchbft.protocols.round.roles.interface import Abstained
 from torchbft.sim.round.features.credit import Scores, Stakes, application_of, funds_violations
@@ -189,7 +189,7 @@ def test_a_newcomer_on_probation_does_not_make_up_for_missing_updates(version, r
 
 def test_stake_that_is_about_to_unbond_buys_no_second_seat() -> None:
     run = staked_run(4, (*NAMES, "e"), admission="stake")
-    state = remove_member(create_application(run).state, "e")
+    state = start_leaving(create_application(run).state, "e")
     key = key_of("e/2")
     again = replace(
         application_of(run, "e").admit, voting=key.public, certificate=certificate_of(run, "e", key)

@@ -15,7 +15,7 @@ from torchbft.protocols.round.ledger import messages as m
 from torchbft.protocols.round.ledger import progress
 from torchbft.protocols.round.ledger.application import RoundApplication, is_proposal_complete
 from torchbft.protocols.round.ledger.changes import Remove
-from torchbft.protocols.round.ledger.membership import vote_counts
+from torchbft.protocols.round.ledger.membership.votes import vote_counts
 from torchbft.protocols.round.ledger.state import RoundPhase, decode_genesis, decode_state
 from torchbft.protocols.round.ledger.validation import tx_error
 from torchbft.protocols.round.roles import interface as io

@@ -20,7 +20,7 @@ from torchbft.protocols.round.features.pacing.ledger import steps_of
 from torchbft.protocols.round.features.rollouts.events import TicketOutcome
 from torchbft.protocols.round.ledger.changes import Remove
 from torchbft.protocols.round.ledger.jury import jury_of
-from torchbft.protocols.round.ledger.membership import change_error
+from torchbft.protocols.round.ledger.membership.succession import change_error
 from torchbft.protocols.round.ledger.progress import is_stopped
 from torchbft.protocols.round.ledger.state import Juries, decode_state, extension
 from torchbft.protocols.round.roles.interface import Advance, StartTraining

@@ -18,7 +18,7 @@ from torchbft.primitives.runspec import (
 from torchbft.primitives.wire import MAX_ITEM_BYTES, encode
 from torchbft.protocols.round.ledger import messages as m
 from torchbft.protocols.round.ledger.events import RoundDecided
-from torchbft.protocols.round.ledger.membership import change_error
+from torchbft.protocols.round.ledger.membership.succession import change_error
 from torchbft.protocols.round.ledger.state import (
     MemberConfig,
     decode_genesis,

@@ -28,8 +28,9 @@ from torchbft.protocols.round.features.credit.records import (
 )
 from torchbft.protocols.round.features.credit.staking import update_stake
 from torchbft.protocols.round.ledger.changes import Remove
-from torchbft.protocols.round.ledger.jury import committee_error, committee_of, jury_of
-from torchbft.protocols.round.ledger.membership import planned_roster
+from torchbft.protocols.round.ledger.jury import committee_of, jury_of
+from torchbft.protocols.round.ledger.membership.committee import committee_error
+from torchbft.protocols.round.ledger.membership.succession import next_members
 from torchbft.protocols.round.ledger.state import with_extension
 from torchbft.protocols.round.roles import interface as io
 from torchbft.protocols.round.roles.aggregates import AggregateOffer
@@ -257,7 +258,7 @@ def test_the_halt_after_convictions_names_the_bound_that_is_broken():
 def test_a_vote_cannot_leave_the_committee_too_small(version, powers, trains, admitted):
     run = unequal_run(version, powers)
     changes = tuple(replace(admission_of(run, name), contributor=trains) for name in "wxyz")
-    _, refused = planned_roster(replace(create_application(run).state, passed=changes))
+    *_, refused = next_members(replace(create_application(run).state, passed=changes))
     assert [change for change, _ in refused] == list(changes[admitted:])
     assert all("committee" in reason for _, reason in refused)
 
@@ -295,7 +296,7 @@ def test_the_ledger_accepts_the_remedies_for_a_small_committee():
     run = unequal_run(4, (1, 1, 1, 1))
 
     def reasons(*changes):
-        _, refused = planned_roster(replace(create_application(run).state, passed=changes))
+        *_, refused = next_members(replace(create_application(run).state, passed=changes))
         return "".join(reason for _, reason in refused)
 
     idle = [replace(admission_of(run, name), contributor=False) for name in "wx"]

@@ -10,6 +10,7 @@ from torchbft.primitives.errors import CorruptLogError, MisuseError
 from torchbft.primitives.evidence import Evidence, Fault
 from torchbft.protocols.round.ledger import messages as m
 from torchbft.protocols.round.ledger.application import RoundApplication
+from torchbft.protocols.round.ledger.events import MemberOutcome, RoundVoid
 from torchbft.protocols.round.ledger.validation import ROUND_CHECKS
 from torchbft.protocols.round.roles import arrivals
 from torchbft.protocols.round.roles import interface as io
@@ -245,6 +246,28 @@ def test_rounds_that_one_batch_decides_and_signs_need_no_second_copy(monkeypatch
     effects = driver.give(io.StateAdvanced(0, b"R" * 32))
     assert of(effects, io.CatchUp) == []
     assert {fetch.round for fetch in of(effects, io.FetchPayload)} == {1}
+
+
+def test_a_round_that_is_first_seen_signed_is_aggregated_from_its_payloads(monkeypatch) -> None:
+    driver, batch = started(), []
+    with monkeypatch.context() as patch:
+        patch.setattr(driver, "give", lambda event, at: batch.append(event))
+        driver.play_round(0, driver.names[1:])
+        driver.block(driver.rooted(B, 0))
+    assert driver.state.signed.round == 0
+    batch += [io.PayloadStored(0, x.author, x.payload_root) for x in driver.state.previous.accepted]
+    effects = [effect for event in batch for effect in driver.give(event)]
+    assert (len(of(effects, io.Advance)), of(effects, io.CatchUp)) == (1, [])
+
+
+@pytest.mark.parametrize(("absent", "factor"), [((), 1), ((B, C), 2)])
+def test_a_void_round_doubles_the_timeouts_only_if_members_missed_it(absent, factor) -> None:
+    driver = started()
+    timeouts = driver.machine._ctx.timeouts
+    before = timeouts.timeout("open")
+    outcomes = tuple(MemberOutcome(name, "absent", "no-commitment") for name in absent)
+    driver.give(io.LedgerAdvanced(1, (RoundVoid(0, "", outcomes),)))
+    assert timeouts.timeout("open") == factor * before
 
 
 def test_the_rule_runs_with_f_less_the_members_proven_faulty() -> None:

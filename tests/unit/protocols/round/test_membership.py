@@ -21,14 +21,9 @@ from torchbft.protocols.round.ledger.application import (
 )
 from torchbft.protocols.round.ledger.changes import Remove, describe_change
 from torchbft.protocols.round.ledger.kinds import INVALID_EVIDENCE, MAX_CHANGES
-from torchbft.protocols.round.ledger.membership import (
-    bounds,
-    feasible_bounds,
-    is_in_force,
-    spent_keys,
-    validator_updates,
-    vote_counts,
-)
+from torchbft.protocols.round.ledger.membership.bounds import bounds, feasible_bounds
+from torchbft.protocols.round.ledger.membership.keys import spent_keys, validator_updates
+from torchbft.protocols.round.ledger.membership.votes import is_in_force, vote_counts
 from torchbft.protocols.round.ledger.messages import parse
 from torchbft.protocols.round.ledger.state import (
     RoundMember,

@@ -11,7 +11,8 @@ from torchbft.primitives.wire import encode
 from torchbft.protocols.peer import create_application
 from torchbft.protocols.round.ledger import messages as m
 from torchbft.protocols.round.ledger.changes import Move, Remove, Replace
-from torchbft.protocols.round.ledger.membership import change_error, is_in_force
+from torchbft.protocols.round.ledger.membership.succession import change_error
+from torchbft.protocols.round.ledger.membership.votes import is_in_force
 from torchbft.protocols.round.ledger.state import decode_state
 from torchbft.protocols.round.ledger.validation import tx_error
 from torchbft.sim.round.harness import RoundHarness, simulated_run

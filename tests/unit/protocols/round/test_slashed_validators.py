@@ -1,4 +1,4 @@
-"""A validator that the contract slashes leaves once the run can spare it, and not before."""
+"""A validator that the contract slashes is convicted. In version 4, it leaves once it is spare."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from torchbft.protocols.round.features.credit.interface import ChainEventsSeen
 from torchbft.protocols.round.features.credit.records import ChainEvent
 from torchbft.protocols.round.ledger.changes import Remove
 from torchbft.protocols.round.ledger.jury import jury_of
-from torchbft.protocols.round.ledger.membership import change_error
+from torchbft.protocols.round.ledger.membership.succession import change_error
 from torchbft.runfile.continuation import child_of, final_members
 from torchbft.sim.round.adversaries import ByzantineWrapper
 from torchbft.sim.round.features.audit import Audits
@@ -103,10 +103,21 @@ def test_a_validator_slashed_in_the_last_round_does_not_found_the_next_run():
     assert [member.name for member in child.members] == list(child.stake.addresses) == list("acde")
 
 
-def test_a_swap_voted_in_the_last_round_leaves_the_next_run_its_members():
+def test_a_swap_voted_in_the_last_round_counts_for_a_next_run_from_version_5():
     run = simulated_run("abcd", rounds=5, version=4)
     state = replace(create_application(run).state, passed=(admission_of(run, "z"), Remove("d")))
-    assert [member.name for member in final_members(run, state)] == list("abcd")
+    assert [member.name for member in final_members(run, state, 4)] == list("abcd")
+    assert [member.name for member in final_members(run, state)] == list("abcz")
+
+
+@pytest.mark.parametrize(("version", "left"), [(4, "acdefg"), (5, "adefg")])
+def test_two_slashed_validators_lose_their_seats_even_if_the_rule_needs_them(version, left):
+    chain = ChainRun(chain_run("abcdefg", 7, version=version, aggregation=KRUM, f=1), "bc")
+    for number, name in ((1, "b"), (4, "c")):
+        chain.play_to(number)
+        chain.emit("slash", name)
+    chain.play_to(7)
+    assert "".join(member.name for member in chain.harness.state.current.members) == left
 
 
 @pytest.mark.parametrize(("unstaked", "seed"), [("", "01"), ("b", "02")])  # b audits h

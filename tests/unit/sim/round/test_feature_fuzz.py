@@ -13,7 +13,7 @@ from torchbft.primitives.runspec import Audit
 from torchbft.protocols.round.features.audit import rules as audit
 from torchbft.protocols.round.features.audit import selection
 from torchbft.protocols.round.features.audit.records import AuditSettings
-from torchbft.protocols.round.features.credit import accounts, rewards
+from torchbft.protocols.round.features.credit import accounts, rewards, seats
 from torchbft.protocols.round.features.credit.bridge import stake_state
 from torchbft.protocols.round.ledger import rules
 from torchbft.protocols.round.ledger.state import with_extension
@@ -102,7 +102,7 @@ def _without_audit_probation(patch):
 
 
 def _admitting_at_once(patch):
-    patch.setattr(rewards, "_awaits_audits", lambda state, name: False)
+    patch.setattr(seats, "_awaits_audits", lambda state, name: False)
 
 
 PLANTED_BUGS = [

@@ -13,7 +13,7 @@ from torchbft.protocols.pbft.certificates import ValidatorSet
 from torchbft.protocols.pbft.chain import FinalizedChain
 from torchbft.protocols.round.ledger import events
 from torchbft.protocols.round.ledger.changes import Change, Move, Remove
-from torchbft.protocols.round.ledger.membership import is_in_force
+from torchbft.protocols.round.ledger.membership.votes import is_in_force
 from torchbft.protocols.round.ledger.state import RoundState
 from torchbft.protocols.round.roles import interface
 from torchbft.sim.round.adversaries import ATTACKERS

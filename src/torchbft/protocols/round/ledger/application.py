@@ -30,7 +30,7 @@ from torchbft.primitives.evidence import Evidence
 from torchbft.primitives.ids import Height, PeerId
 from torchbft.primitives.wire import MAX_ITEM_BYTES, Bytes32, Count, Wire, decode, encode
 from torchbft.protocols.round.ledger.kinds import INVALID_EVIDENCE, evidence_error
-from torchbft.protocols.round.ledger.membership import validator_updates
+from torchbft.protocols.round.ledger.membership.keys import validator_updates
 from torchbft.protocols.round.ledger.messages import ABSTAIN_SLOT, EvidenceTx, parse, try_parse
 from torchbft.protocols.round.ledger.rules import EvidenceChecks, awaited_statements
 from torchbft.protocols.round.ledger.state import (

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Collection, Iterable
 
 from msgspec.structs import replace
 
@@ -21,7 +21,12 @@ def convict(state: LedgerState, proofs: Iterable[Evidence]) -> tuple[LedgerState
             new.setdefault(evidence.accused, evidence)
     if not new:
         return state, []
-    members = tuple(replace(x, convicted=True) if x.name in new else x for x in state.members)
-    current = replace(state.current, banned=tuple(sorted({*state.current.banned, *new})))
     events: list[Event] = [Convicted(PeerId(name), proof) for name, proof in new.items()]
-    return replace(state, members=members, current=current), events
+    return with_convicted(state, new), events
+
+
+def with_convicted(state: LedgerState, names: Collection[str]) -> LedgerState:
+    """Mark members as convicted. No window waits for them, and they have no next round."""
+    members = tuple(replace(x, convicted=True) if x.name in names else x for x in state.members)
+    current = replace(state.current, banned=tuple(sorted({*state.current.banned, *names})))
+    return replace(state, members=members, current=current)

@@ -10,21 +10,18 @@ Earlier versions keep no juries, and use the present membership instead.
 
 from __future__ import annotations
 
-from collections.abc import Container, Iterable, Sequence
-from itertools import accumulate
+from collections.abc import Iterable
 
 from msgspec.structs import replace
 
 from torchbft.primitives.faults import FaultModel, Threshold
+from torchbft.protocols.round.ledger.membership.committee import keeps_committee, most_faulty
 from torchbft.protocols.round.ledger.rules import Right, enabled_rules, has_light_members, lacking
 from torchbft.protocols.round.ledger.state import (
     FeaturedState,
-    GenesisConfig,
     Juries,
     Jury,
     LedgerState,
-    MemberConfig,
-    RoundMember,
     RoundState,
     extension,
     with_extension,
@@ -68,61 +65,9 @@ def committee_of(state: LedgerState, known: RoundState, jury: Jury) -> Jury | No
     if not has_light_members(state):
         return None
     voters = [x for x in known.validators if x.name in jury.members]
-    f = _most_faulty((x.power for x in voters), known.voting)
-    is_usable = len(voters) > 3 * f or _keeps_committee(state.genesis)
+    f = most_faulty((x.power for x in voters), known.voting)
+    is_usable = len(voters) > 3 * f or keeps_committee(state.genesis)
     return Jury(jury.since, tuple(x.name for x in voters), f) if is_usable else None
-
-
-def _most_faulty(powers: Iterable[int], voting: FaultModel) -> int:
-    return sum(total <= voting.f for total in accumulate(sorted(powers)))
-
-
-def _size_and_f(
-    members: Iterable[MemberConfig | RoundMember], uncounted: Container[str] = ()
-) -> tuple[int, int]:
-    validators = [x for x in members if x.validator]
-    powers = [x.power for x in validators if x.contributor and x.name not in uncounted]
-    voting = FaultModel(max(sum(x.power for x in validators), 1))
-    return len(powers), _most_faulty(powers, voting)
-
-
-def _keeps_committee(genesis: GenesisConfig) -> bool:
-    size, f = _size_and_f(genesis.members)
-    return genesis.format.keeps_small_committees and size > 3 * f
-
-
-def committee_error(
-    state: LedgerState, before: Sequence[RoundMember], after: Sequence[RoundMember]
-) -> str | None:
-    """Return why a membership change leaves a kept committee too small to decide, or None.
-
-    If convictions have already done so, any change that makes it no worse is allowed.
-    """
-    if not has_light_members(state) or not _keeps_committee(state.genesis):
-        return None
-    if (shortfall := _shortfall(state, before, after)) is None:
-        return None
-    size, f = shortfall
-    idle = {x.name for x in before if not x.contributor}  # would the change pass without these?
-    old, new = ([x for x in members if x.name not in idle] for members in (before, after))
-    remedy = "admit validators that train and have the others' power"
-    if any(x.validator for x in new) and not _shortfall(state, old, new):
-        remedy = "first remove a validator that does not train"
-    return (
-        f"{f} of the committee's {size} members could be Byzantine, so it could not score"
-        f" or judge; {remedy}"
-    )
-
-
-def _shortfall(
-    state: LedgerState, before: Sequence[RoundMember], after: Sequence[RoundMember]
-) -> tuple[int, int] | None:
-    """Return the committee's new size and f if a change causes or worsens a shortage."""
-    for uncounted in (lacking(state, Right.COUNTED), []):  # now, and after their probation
-        (old_size, old_f), (size, f) = _size_and_f(before, uncounted), _size_and_f(after, uncounted)
-        if size <= 2 * f and size - 2 * f < old_size - 2 * old_f:
-            return size, f
-    return None
 
 
 def counted(state: LedgerState, names: Iterable[str]) -> set[str]:

@@ -21,7 +21,8 @@ from torchbft.primitives.keys import SIGNATURE_BYTES, verify
 from torchbft.primitives.wire import encode
 from torchbft.protocols.round.ledger import messages as m
 from torchbft.protocols.round.ledger.events import RootSigned
-from torchbft.protocols.round.ledger.membership import change_error, move_error
+from torchbft.protocols.round.ledger.membership.succession import vote_error
+from torchbft.protocols.round.ledger.membership.votes import move_error
 from torchbft.protocols.round.ledger.progress import stop_voters
 from torchbft.protocols.round.ledger.rules import (
     CarryOver,
@@ -236,7 +237,7 @@ KINDS: Mapping[type[m.Statement], StatementKind] = {
     m.MembershipVote: StatementKind(
         role=Role.VALIDATOR, needs=None, allows_convicted=False, convicts=False,
         limit=MAX_CHANGES, tracked=False, carry_over=CarryOver.IF_VALIDATOR, is_late=_after_round,
-        check=None, verify=lambda vote, state, _: change_error(state, vote.change), apply=None),
+        check=None, verify=lambda vote, state, _: vote_error(state, vote.change), apply=None),
     m.StopVote: StatementKind(
         role=Role.CONTRIBUTOR, needs=Format.has_stop_votes, allows_convicted=False, convicts=False,
         limit=None, tracked=True, carry_over=CarryOver.IF_VALIDATOR, is_late=_never,

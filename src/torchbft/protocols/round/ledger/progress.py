@@ -8,7 +8,7 @@ voted to stop. See ``docs/protocol/round.md``, "Ending a run".
 from __future__ import annotations
 
 from torchbft.primitives.telemetry import VoteCount
-from torchbft.protocols.round.ledger.jury import counted
+from torchbft.protocols.round.ledger.membership.guests import permanent_jury
 from torchbft.protocols.round.ledger.messages import STOP_SLOT
 from torchbft.protocols.round.ledger.state import (
     CountedRounds,
@@ -58,16 +58,16 @@ def collect_stop_votes(state: LedgerState) -> LedgerState:
 
 def stop_count(state: LedgerState) -> VoteCount | None:
     """Return the tally of stop votes, or None if there are none or the run is ending anyway."""
-    voters, current = stop_voters(state), state.current
+    voters = stop_voters(state)
     if not voters or state.phase in (RoundPhase.ROOT, RoundPhase.FINISHED):
         return None
-    names = counted(state, (seat.name for seat in current.contributors))
-    missing, needed = tuple(sorted(names.difference(voters))), max(len(names) - current.f, 1)
-    return VoteCount("stop the run early", len(names) - len(missing), needed, missing)
+    jury = permanent_jury(state)
+    missing = tuple(name for name in jury.members if name not in voters)
+    return VoteCount("stop the run early", len(jury.members) - len(missing), jury.quorum, missing)
 
 
 def has_stop_quorum(state: LedgerState) -> bool:
-    """Return whether n - f of the current round's contributors have voted to stop."""
+    """Return whether n - f of the current round's permanent contributors have voted to stop."""
     count = stop_count(state)
     return count is not None and count.votes >= count.needed
 

@@ -185,6 +185,8 @@ class FeatureRules:
         is_busy: Returns whether the run must not finish yet.
         open_rounds: Returns the rounds whose juries still have something to decide.
         change_error: Returns why it forbids a membership change, or None.
+        changes: Returns the membership changes that it wants if the round ends now.
+        on_change: Runs for each change that is made, while the state still has the old members.
         has_workers: Whether a member that neither contributes nor validates has a use.
         has_light_members: Whether members that do not vote get aggregates instead of payloads.
         assign: Replaces the assignment of samples to the named contributors.
@@ -207,6 +209,8 @@ class FeatureRules:
     is_busy: Callable[[LedgerState], bool] = lambda state: False
     open_rounds: Callable[[LedgerState], Iterable[int]] = lambda state: ()
     change_error: Callable[[LedgerState, Change], str | None] = lambda state, change: None
+    changes: Callable[[LedgerState], Iterable[Change]] = lambda state: ()
+    on_change: Callable[[LedgerState, Change], LedgerState] = lambda state, change: state
     has_workers: bool = False
     has_light_members: bool = False
     assign: Callable[[LedgerState, Sequence[str]], tuple[LedgerState, Assignments]] | None = None

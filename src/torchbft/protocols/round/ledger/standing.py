@@ -10,13 +10,16 @@ from collections.abc import Iterator
 from functools import reduce
 from operator import or_
 
+from msgspec.structs import replace
+
 from torchbft.primitives.telemetry import MemberStanding
 from torchbft.protocols.round.ledger.jury import jury_of
+from torchbft.protocols.round.ledger.membership.guests import guest_names
 from torchbft.protocols.round.ledger.rules import Restriction, Right, restrictions
 from torchbft.protocols.round.ledger.state import LedgerMember, LedgerState
 
 ACTIVE = "active"
-_STATUSES = ("convicted", "left", "suspended", "leaving", "probation")
+_STATUSES = ("convicted", "left", "suspended", "leaving", "away", "probation")
 """A member that has several is shown with the first."""
 
 
@@ -26,6 +29,8 @@ def standings(state: LedgerState) -> dict[str, MemberStanding]:
     for member in state.members:
         own = [one for one in restrictions(state) if one.name == member.name]
         found[member.name] = _combine(member, own, member.name in uncounted)
+    for name in guest_names(state):
+        found[name] = replace(found[name], is_guest=True)
     return found
 
 

@@ -530,7 +530,27 @@ class Juries(Wire, frozen=True, tag="juries"):
     held: tuple[Jury, ...] = ()
 
 
-CoreExtension = CountedRounds | StopVoters | SecretHashes | Juries
+class Guest(Wire, frozen=True):
+    """A member that got its seat without a vote. See ``membership.guests``.
+
+    Attributes:
+        has_arrived: Whether it has ever committed in time.
+        missed: The consecutive rounds that it has missed.
+    """
+
+    name: Name
+    has_arrived: bool = False
+    missed: Count = 0
+
+
+class Guests(Wire, frozen=True, tag="guests"):
+    """The guests in order of admission, and the sorted identity keys that were voted out."""
+
+    seated: tuple[Guest, ...] = ()
+    barred: tuple[Bytes32, ...] = ()
+
+
+CoreExtension = CountedRounds | StopVoters | SecretHashes | Juries | Guests
 """To keep more state, add a tagged struct here or in a feature's rules. States without it keep
 their encoding."""
 

@@ -23,6 +23,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
+from functools import reduce
 
 from msgspec.structs import replace
 
@@ -30,13 +31,18 @@ from torchbft.primitives.abci import TxResult
 from torchbft.primitives.evidence import ContributionOutcome, Evidence
 from torchbft.primitives.ids import PeerId, Round
 from torchbft.protocols.round.ledger import events as ev
-from torchbft.protocols.round.ledger import liveness, membership, progress
+from torchbft.protocols.round.ledger import liveness, progress
 from torchbft.protocols.round.ledger import messages as m
 from torchbft.protocols.round.ledger.assignment import Assignment, assign_samples, mix_beacon
 from torchbft.protocols.round.ledger.convictions import convict
 from torchbft.protocols.round.ledger.draws import follow_secrets
 from torchbft.protocols.round.ledger.jury import counted, freeze_jury, jury_of
 from torchbft.protocols.round.ledger.kinds import kind_of
+from torchbft.protocols.round.ledger.membership import guests
+from torchbft.protocols.round.ledger.membership.bounds import feasible_bounds
+from torchbft.protocols.round.ledger.membership.keys import validator_updates
+from torchbft.protocols.round.ledger.membership.succession import next_members
+from torchbft.protocols.round.ledger.membership.votes import newly_passed
 from torchbft.protocols.round.ledger.outcomes import (
     TRANSFERABLE,
     equivocation,
@@ -166,7 +172,7 @@ def _evidence_in(round_: RoundState, slot: Slot) -> Evidence | None:
 
 def _tally_changes(state: LedgerState) -> Step:
     """Queue the membership changes that have just reached a quorum."""
-    passed = membership.newly_passed(state)
+    passed = newly_passed(state)
     events: list[ev.Event] = [ev.ChangePassed(Round(state.current.number), c) for c in passed]
     return replace(state, passed=state.passed + passed) if passed else state, events
 
@@ -234,10 +240,12 @@ def _try_close_commits(state: LedgerState) -> Step | None:
     training = counted(state, (member.name for member in current.contributors)) - answered
     count, excused = len(counted(state, usable)), len(counted(state, abstained))
     if excused and count + len(training) < current.m_min:
+        state = guests.record_attendance(state, is_cut_short=True)
         return _void_for_abstentions(state, len(abstained))
     is_complete = set(current.expected) <= answered and count >= current.m_min
     if not (is_complete or _has_timed_out(current, "commit")):
         return None
+    state = guests.record_attendance(state)
     if count < current.m_min:
         return _void_for_shortage(state, count, "commitments")
     state = replace(state, phase=RoundPhase.REVEAL, current=replace(current, reached_reveal=True))
@@ -421,12 +429,13 @@ def _apply_changes(state: LedgerState) -> Step:
     """Apply the membership changes that passed, and end the epoch if the validators change."""
     if not progress.has_rounds_left(state):
         return state, []
-    roster, rejected = membership.planned_roster(state)
+    roster, applied, rejected = next_members(state)
     members = next_round_members(roster.members)
-    ends_epoch = bool(membership.validator_updates(state.current.members, members))
-    applied = tuple(change for change in state.passed if change not in dict(rejected))
+    ends_epoch = bool(validator_updates(state.current.members, members))
+    for rules in enabled_rules(state):
+        state = reduce(rules.on_change, applied, state)
     state = replace(
-        state,
+        guests.with_guests(state, roster.guests),
         epoch=state.epoch + ends_epoch,
         members=roster.members,
         retired=roster.retired,
@@ -473,7 +482,7 @@ def _freeze_round(
     names = [member.name for member in members if member.contributor]
     uncounted = set(lacking(state, Right.COUNTED))
     n = len(set(names) - uncounted)
-    bounds = membership.feasible_bounds(state.genesis, n)
+    bounds = feasible_bounds(state.genesis, n)
     if state.genesis.format.limits_inactive_jurors:
         promoted = set(jury_of(state, state.current).uncounted) - uncounted
         records = liveness.expect_again(state.members, promoted)

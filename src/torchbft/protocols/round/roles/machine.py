@@ -50,6 +50,7 @@ from torchbft.protocols.round.roles.context import RoundContext
 from torchbft.protocols.round.roles.contributor import Contributor
 from torchbft.protocols.round.roles.feature_role import FeatureRole
 from torchbft.protocols.round.roles.proposals import MembershipProposals
+from torchbft.protocols.round.roles.remedies import START_ANEW, void_streak_remedy
 from torchbft.protocols.round.roles.results import RoundResults
 from torchbft.protocols.round.roles.root_certifier import RootCertifier
 from torchbft.protocols.round.roles.signed_log import SignedLog
@@ -208,7 +209,8 @@ class RoundMachine:
                 self._void_streak = 0
                 return fault_reports(event)
             case ev.RoundVoid(number, reason):
-                if not event.is_from_abstentions:  # more time would not have saved such a round
+                # More time saves no round that abstentions or votes void. Votes give no outcomes.
+                if event.outcomes and not event.is_from_abstentions:
                     ctx.timeouts.round_ended(void=True)
                 self._void_streak += ctx.log.has_round(number) or ctx.arrivals.has_txs(number)
                 return [self._follower.drop_round(number, reason), *fault_reports(event)]
@@ -298,7 +300,8 @@ class RoundMachine:
             return []
         reason = (
             f"the ledger holds a statement by {self._ctx.me} that is not in its log ({unlogged}):"
-            " the log was lost, or the key is used twice; rotate the key by vote,"
+            " the log was lost, or the key is used twice; rotate the key with"
+            " torchbft members run.toml rotate NAME,"
             " then move the old logs away as docs/guides/troubleshooting.md describes"
         )
         return [io.Halt(reason, mute=True)]
@@ -308,18 +311,19 @@ class RoundMachine:
         if error is None and self._void_streak >= MAX_VOID_STREAK:
             error = (
                 f"{self._void_streak} rounds in a row are void (the last:"
-                f" {state.rounds[0].reason}); restart the nodes once enough members can train"
+                f" {state.rounds[0].reason}); {void_streak_remedy(state)}"
             )
         n, needed = len(state.current.contributors), state.current.m_min
         if n < needed and state.phase not in (RoundPhase.READY, RoundPhase.FINISHED):
-            error = error or f"only {n} contributors are left, but a round needs {needed}"
+            shortage = f"only {n} contributors are left, but a round needs {needed}"
+            error = error or f"{shortage}; {START_ANEW}"
         return [io.Halt(error)] if error else []
 
     def _finish(self, state: LedgerState) -> list[Effect]:
         if state.phase != RoundPhase.FINISHED:
             return []
         if error := progress.untrained_error(state):
-            return [io.Halt(error)]
+            return [io.Halt(f"{error}; create a new run with torchbft init")]
         if self._follower.is_at(state.signed) and self._ctx.once("finish", state.current.number):
             reason = progress.STOPPED_EARLY if progress.is_stopped(state) else ""
             return [io.Finished(progress.rounds_used(state), reason)]

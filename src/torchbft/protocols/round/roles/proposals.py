@@ -6,7 +6,8 @@ from collections.abc import Iterable
 
 from torchbft.primitives.effects import Effect
 from torchbft.protocols.round.ledger.changes import Move, Proposal
-from torchbft.protocols.round.ledger.membership import change_error, is_in_force, move_error
+from torchbft.protocols.round.ledger.membership.succession import change_error
+from torchbft.protocols.round.ledger.membership.votes import is_in_force, move_error
 from torchbft.protocols.round.ledger.messages import MembershipVote, MoveNotice
 from torchbft.protocols.round.ledger.state import LedgerState, RoundPhase
 from torchbft.protocols.round.roles.context import RoundContext
@@ -49,9 +50,11 @@ class MembershipProposals:
         )
         if self._ctx.log.get(vote.round, vote.slot) is not None:
             return []
-        error = (
-            move_error(state, change) if isinstance(change, Move) else change_error(state, change)
-        )
+        if isinstance(change, Move):
+            error = move_error(state, change)
+        else:
+            approved = [each for each in self._reported if not isinstance(each, Move)]
+            error = change_error(state, change, approved)
         if error is None:
             return self._ctx.log.sign(vote)
         if error in self._reported[change]:

@@ -5,6 +5,7 @@ from __future__ import annotations
 from torchbft.primitives.ids import PeerId
 from torchbft.protocols.round.ledger.messages import ParsedTx, RootVote, encode_bitmap
 from torchbft.protocols.round.ledger.state import RoundState
+from torchbft.protocols.round.roles.remedies import RESTART
 
 
 class RootVotes:
@@ -78,4 +79,6 @@ class RootVotes:
                 " building it, or load the same saved weights if CPUs or torch versions differ;"
                 " then start a new run (change the run file's seed and run torchbft admit)"
             )
+        else:
+            parts.append(f"check each member with torchbft doctor, then {RESTART}")
         return f"no quorum of equal roots in round {self.round.number}: {'; '.join(parts)}"

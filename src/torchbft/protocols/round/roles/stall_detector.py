@@ -20,6 +20,7 @@ from torchbft.protocols.round.ledger.state import (
 )
 from torchbft.protocols.round.roles.context import RoundContext
 from torchbft.protocols.round.roles.interface import Halt, Waiting
+from torchbft.protocols.round.roles.remedies import GO_BACK, RESTART
 from torchbft.protocols.round.roles.root_certifier import RootCertifier
 from torchbft.protocols.round.roles.window_voter import WINDOWS, WindowVoter
 
@@ -85,7 +86,7 @@ class StallDetector:
         silent = self._silent(current, "commit", (member.name for member in current.contributors))
         reason = (
             f"no commitment from {', '.join(silent)} in round {current.number} after"
-            f" {limit / 3600:.0f} hours; check their training scripts, then restart the nodes"
+            f" {limit / 3600:.0f} hours; check their training scripts, then {RESTART}"
             " (raise timing.commit_floor to allow longer rounds)"
         )
         return [Halt(reason)]
@@ -141,6 +142,7 @@ def _no_quorum_message(current: RoundState, slot: str, invalid: set[str]) -> str
     parts = [f"nothing from {', '.join(silent)}"] if silent else []
     if invalid:
         parts.append(f"{', '.join(sorted(invalid))} list statements that are not on the ledger")
+    parts.append(f"once torchbft doctor reaches enough validators, {RESTART}")
     window = "commit" if slot == "close-commit" else "reveal"
     votes = "attestations" if slot == "attest" else f"timeout votes for the {window} window"
     return f"no quorum of {votes} in round {current.number}: {'; '.join(parts)}"
@@ -164,6 +166,6 @@ def convictions_error(state: LedgerState) -> str | None:
             return (
                 f"{', '.join(names)} of {len(known.members)} members in round {known.number}"
                 f" are convicted, which is more than {bound}; anything agreed since they"
-                " became faulty may be wrong"
+                f" became faulty may be wrong; {GO_BACK}"
             )
     return None

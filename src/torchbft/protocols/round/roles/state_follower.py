@@ -100,12 +100,13 @@ class StateFollower:
             return []
         if (reason := _void_reason(state, applied.round)) is not None:
             return [self.drop_round(applied.round, reason)]
-        if self._first_copy is not None or has_light_members(state):
-            # One batch of blocks can both decide and sign a round.
-            for base, decided in self._ctx.application.signed_rounds:
-                is_usable = self._first_copy is not None or self._is_served(state, decided)
-                if is_usable and decided.number > self._newest_covered(applied):
-                    self._remember(base, decided, applied.round)
+        # One batch of blocks can both decide and sign a round.
+        for base, decided in self._ctx.application.signed_rounds:
+            if decided.number <= self._newest_covered(applied):
+                continue
+            is_recent = state.round_of(decided.number) or self._is_served(state, decided)
+            if is_recent or self._first_copy is not None:
+                self._remember(base, decided, applied.round)
         if (unsigned := state.unsigned_round) is not None:
             self._remember(state.signed, unsigned, applied.round)
         newest = self._roots.newest_root(state)
@@ -168,10 +169,11 @@ class StateFollower:
                 holders = tuple(x for x in payload_holders(decided, item.author) if x not in spared)
                 effects.append(io.FetchPayload.of(number, item, holders))
         newest, quorum_at = self._roots.newest_root(state), self._roots.quorum_at
-        if state.round_of(number) is None:  # The latest quorum keeps moving, so time this round.
-            quorum_at = self._waiting_since(number, now)
-        if newest is None or newest.round < number or quorum_at is None:
+        if newest is None or newest.round < number:
             return effects
+        # The latest quorum keeps moving, or this peer has seen it only on the ledger.
+        if quorum_at is None or state.round_of(number) is None:
+            quorum_at = self._waiting_since(number, now)
         size = sum(item.payload_length for item in missing)
         if ctx.wait_until(quorum_at + ctx.timeouts.timeout("attest", size=size), now):
             return effects

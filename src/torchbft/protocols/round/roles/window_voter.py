@@ -12,6 +12,7 @@ from collections.abc import Collection
 
 from torchbft.primitives.effects import Effect
 from torchbft.protocols.round.ledger import messages as m
+from torchbft.protocols.round.ledger.membership.guests import guest_names, permanent_jury
 from torchbft.protocols.round.ledger.queries import committed_authors
 from torchbft.protocols.round.ledger.rules import is_light
 from torchbft.protocols.round.ledger.state import LedgerState, RoundPhase, RoundState, RoundVerdict
@@ -185,6 +186,8 @@ class WindowVoter:
             return set()
         committed = ctx.commitments(current).keys()
         jurors = set(ctx.jury(current).members).difference(current.banned)
+        if jurors & guest_names(state):  # void rounds are how a run sheds the absent ones
+            return set()
         present = jurors & {ctx.me, *self.connected, *committed}
         if len(present) != current.m_min:
             return set()
@@ -230,11 +233,18 @@ class WindowVoter:
         return min(allowance, STRAGGLER_FACTOR * delays[quorum - 1])
 
     def _allowance_without_arrivals(self, current: RoundState, start: float) -> float | None:
-        """Handle version 1, in which nobody sees another member abstain.
+        """Return a timeout while at most f members have answered, or None.
 
-        A peer that abstained goes by its own time. The others follow once an honest validator must
-        have voted to close the window.
+        Most guests may have vanished, so a quorum of the permanent members sets one. In version 1,
+        nobody sees another member abstain, so a peer that abstained goes by its own time. The
+        others follow once an honest validator must have voted to close the window.
         """
+        state = self._ctx.application.state
+        if guest_names(state):
+            jury = permanent_jury(state)
+            delays = self._ctx.arrivals.delays(current.number, "commit", start, jury.uncounted)
+            if len(delays) >= jury.quorum:
+                return self._ctx.timeouts.factor * sorted(delays)[jury.quorum - 1]
         abstained = self._ctx.arrivals.time_of(current.number, m.ABSTAIN_SLOT, self._ctx.me)
         if abstained is not None:
             return self._ctx.timeouts.factor * max(abstained - start, 0.0)

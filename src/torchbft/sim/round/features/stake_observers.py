@@ -121,7 +121,8 @@ class PayObserver:
         for member in state.members:
             if member.name in failed:  # its forfeit is taken from what it has earned
                 continue
-            earned = new.get(member.identity).earned - old.get(member.identity).earned
+            predecessor = self._before.member(member.name) or member
+            earned = new.get(member.identity).earned - old.get(predecessor.identity).earned
             if earned != due[member.name] and (is_exact or member.name not in entitled):
                 yield f"{member.name} was paid {earned} units, but {due[member.name]} were due"
 

@@ -200,3 +200,11 @@ def return_escrow(funds: Accounts, identity: bytes) -> Accounts:
         return funds
     funds = funds.put(replace(old, escrow=(), earned=old.earned - amount))
     return replace(funds, pool=funds.pool + amount)
+
+
+def hand_over(funds: Accounts, identity: bytes, successor: bytes) -> Accounts:
+    """Give an account to another identity key, which has none. Its chain address stays."""
+    if (account := funds.find(identity)) is None:
+        return funds
+    others = tuple(other for other in funds.accounts if other is not account)
+    return replace(funds, accounts=others).put(replace(account, identity=successor))

@@ -13,7 +13,10 @@ from torchbft.protocols.round.features.credit.bridge import is_signed, next_chai
 from torchbft.protocols.round.features.credit.events import Slashed
 from torchbft.protocols.round.features.credit.records import ChainEvent, SeatClaim
 from torchbft.protocols.round.features.credit.statements import DepositVote
+from torchbft.protocols.round.ledger.changes import Remove
+from torchbft.protocols.round.ledger.convictions import with_convicted
 from torchbft.protocols.round.ledger.events import Event
+from torchbft.protocols.round.ledger.membership import legacy
 from torchbft.protocols.round.ledger.rules import Step
 from torchbft.protocols.round.ledger.state import LedgerState
 
@@ -100,6 +103,9 @@ def _slash(state: LedgerState, address: bytes) -> Step:
     member = next((x for x in state.members if x.identity == account.identity), None)
     if member is None:
         return state, []
+    slashed = Slashed(member.name, account.held, ())
+    if state.genesis.format.changes_members_together:
+        return with_convicted(state, [member.name]), [slashed]
     if state.genesis.format.retries_slashed_removals and not member.left:
         state = staking.expel(state, member.name)
-    return staking.remove_member(state, member.name), [Slashed(member.name, account.held, ())]
+    return legacy.pass_without_vote(state, Remove(member.name)), [slashed]

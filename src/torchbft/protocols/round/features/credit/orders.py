@@ -18,7 +18,8 @@ from torchbft.protocols.round.features.credit.statements import (
     SeatRequest,
     SetStake,
 )
-from torchbft.protocols.round.ledger.membership import is_in_force
+from torchbft.protocols.round.ledger.membership.succession import pending_changes
+from torchbft.protocols.round.ledger.membership.votes import is_in_force
 from torchbft.protocols.round.ledger.state import LedgerState, RoundPhase
 from torchbft.protocols.round.roles.context import RoundContext
 from torchbft.protocols.round.roles.contributor import Contributor
@@ -90,7 +91,7 @@ class StakingRole(FeatureRole):
         stake, me = stake_state(state), self._ctx.me
         if isinstance(order, Seat):
             admit = order.claim.admit
-            is_waiting = admit in stake.queue or admit in state.passed
+            is_waiting = admit in stake.queue or admit in pending_changes(state)
             return admit is not None and (is_waiting or is_in_force(state, admit))
         if isinstance(order, bytes):
             own = grants.public_tokens(state).get(me)

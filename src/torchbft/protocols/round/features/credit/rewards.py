@@ -18,17 +18,16 @@ from collections.abc import Mapping, Sequence
 from torchbft.protocols.round.features.audit import queries as audits
 from torchbft.protocols.round.features.audit.events import AuditClosed, AuditOutcome
 from torchbft.protocols.round.features.audit.records import AuditSettings
-from torchbft.protocols.round.features.credit import accounts, grants, staking
+from torchbft.protocols.round.features.credit import accounts, grants, seats, staking
 from torchbft.protocols.round.features.credit.bridge import next_settlement, stake_state
 from torchbft.protocols.round.features.credit.deposits import take_chain_events
 from torchbft.protocols.round.features.credit.events import RoundRated, Settled, Slashed
 from torchbft.protocols.round.features.credit.queries import standings
-from torchbft.protocols.round.features.credit.records import Newcomer, StakeState
 from torchbft.protocols.round.features.credit.scores import UNIT
 from torchbft.protocols.round.ledger import events as ev
 from torchbft.protocols.round.ledger.changes import Remove
 from torchbft.protocols.round.ledger.rules import Right, Step, restrictions
-from torchbft.protocols.round.ledger.state import LedgerState, RoundPhase, extension, feature
+from torchbft.protocols.round.ledger.state import LedgerState, RoundPhase, feature
 
 FULL_REWARD_CREDIT = UNIT // 2
 """The mean credit below which a round pays out only that fraction of its reward. Otherwise a
@@ -64,8 +63,7 @@ def on_events(state: LedgerState, events: Sequence[ev.Event]) -> Step:
             case ev.RunFinished():
                 state = _close(state)
     if state.phase not in (RoundPhase.ROOT, RoundPhase.FINISHED):
-        state = _review_leavers(_review_newcomers(state))
-        state = _review_grants(staking.seat_applicants(state))
+        state = seats.review(state)
     if is_on_chain and any(isinstance(event, ev.RootSigned | ev.RunFinished) for event in events):
         settlement = next_settlement(state, final=not is_open)
         state = staking.update_stake(state, settlement=settlement)
@@ -169,70 +167,3 @@ def _close(state: LedgerState) -> LedgerState:
     for identity in sorted(silent):
         funds = accounts.return_escrow(funds, identity)
     return staking.update_stake(state, funds=accounts.release(funds, accounts.MAX_UNITS, silent))
-
-
-def _awaits_audits(state: LedgerState, name: str) -> bool:
-    """Return whether a newcomer is suspended, or the audits of its probation are not all over."""
-    settings = feature(state, AuditSettings)
-    if settings is None:
-        return False
-    if audits.on_probation(state, name) or name in audits.suspended(state):
-        return True
-    is_audited = any(case.member == name for case in audits.audits(state).cases)
-    is_audited = is_audited or name in audits.marks(state).repeats
-    return is_audited and audits.standing(state, name).passed < settings.probation
-
-
-def _review_newcomers(state: LedgerState) -> LedgerState:
-    """Free the probation slots of newcomers that passed or are gone, and dismiss overdue ones."""
-    newcomers = extension(state, StakeState).newcomers
-    if not newcomers:
-        return state
-    limit, known = staking.stake_settings(state).probation_limit, standings(state)
-    kept: list[Newcomer] = []
-    for newcomer in newcomers:
-        admit, member = newcomer.admit, state.member(newcomer.admit.name)
-        if admit in state.passed:
-            kept.append(newcomer)
-        elif member is None or member.identity != admit.identity or member.left:
-            state = staking.refund(state, admit)
-        elif member.convicted:
-            kept += [newcomer] if state.current.member(admit.name) else []
-        elif known[admit.name].on_probation or _awaits_audits(state, admit.name):
-            kept.append(newcomer)
-            if state.current.number >= newcomer.since + limit - 1:
-                state = staking.start_leaving(state, admit.name)
-    return (
-        state if len(kept) == len(newcomers) else staking.update_stake(state, newcomers=tuple(kept))
-    )
-
-
-def _review_grants(state: LedgerState) -> LedgerState:
-    """Take back the grants that are not needed, and dismiss holders whose updates never count."""
-    if not (holders := grants.holders(state)):
-        return state
-    stake, settings = stake_state(state), staking.stake_settings(state)
-    idle = grants.idle_rounds(state)
-    kept = {x.identity for x in (*stake.queue, *(one.admit for one in stake.newcomers))}
-    for member in (member for member in state.members if member.identity in holders):
-        is_staked = stake.funds.get(member.identity).stake >= settings.minimum
-        if is_staked or member.validator or member.left or member.convicted:
-            continue
-        kept.add(member.identity)
-        if idle.get(member.name, 0) >= 2 * settings.probation_limit:  # includes its probation
-            state = staking.start_leaving(state, member.name)
-    return grants.with_holders(state, tuple(filter(kept.__contains__, holders)))
-
-
-def _review_leavers(state: LedgerState) -> LedgerState:
-    """Remove each leaver once no audit can convict it of an update that counted."""
-    leavers, known = extension(state, StakeState).leavers, audits.audits(state)
-    if not leavers:
-        return state
-    seated = {member.name for member in state.members if not member.left and not member.convicted}
-    claims = (*known.undrawn, *(x.claim for x in known.cases if audits.is_pending(state, x)))
-    kept = tuple(leaver for leaver in leavers if leaver.name in seated)
-    for leaver in kept:
-        if not any(claim.member == leaver.name and claim.round < leaver.since for claim in claims):
-            state = staking.remove_member(state, leaver.name)
-    return state if kept == leavers else staking.update_stake(state, leavers=kept)

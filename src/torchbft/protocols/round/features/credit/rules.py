@@ -5,7 +5,14 @@ from __future__ import annotations
 from collections.abc import Iterator
 
 from torchbft.primitives.formats import Format
-from torchbft.protocols.round.features.credit import grants, queries, rating, rewards, staking
+from torchbft.protocols.round.features.credit import (
+    grants,
+    queries,
+    rating,
+    rewards,
+    seats,
+    staking,
+)
 from torchbft.protocols.round.features.credit import statements as s
 from torchbft.protocols.round.features.credit.bridge import address_error, stake_state
 from torchbft.protocols.round.features.credit.events import credit_notice
@@ -21,6 +28,7 @@ from torchbft.protocols.round.features.credit.records import (
 )
 from torchbft.protocols.round.features.credit.summary import summarize_accounts
 from torchbft.protocols.round.ledger.changes import Change, Replace
+from torchbft.protocols.round.ledger.membership.guests import away_guests, guest_names
 from torchbft.protocols.round.ledger.rules import (
     FeatureRules,
     Restriction,
@@ -44,7 +52,12 @@ def _stake_restrictions(state: LedgerState) -> Iterator[Restriction]:
         yield Restriction(name, Right.COUNTED, "probation", "it joined by stake, and is still new")
     for one in stake.leavers:
         denies = Right.AGGREGATED | Right.PAID
+        if one.name in guest_names(state):
+            denies |= Right.COUNTED
         yield Restriction(one.name, denies, "leaving", "it is giving up its seat", since=one.since)
+    for guest in away_guests(state):
+        reason = "it is a guest that has missed rounds, and counts again once it trains"
+        yield Restriction(guest.name, Right.COUNTED, "away", reason)
     bonded = {account.identity for account in stake.funds.accounts if account.stake >= minimum}
     bonded.update(grants.holders(state))
     for member in (member for member in state.members if member.identity not in bonded):
@@ -52,10 +65,13 @@ def _stake_restrictions(state: LedgerState) -> Iterator[Restriction]:
 
 
 def _change_error(state: LedgerState, change: Change) -> str | None:
-    # Funds belong to an identity key. Votes must neither take them nor put them beyond slashing.
-    if isinstance(change, Replace):
+    if not isinstance(change, Replace):
+        return address_error(state, change)
+    if not state.genesis.format.changes_members_together:
         return "stake belongs to an identity key, so a run with stake cannot replace a member"
-    return address_error(state, change)
+    if stake_state(state).funds.find(change.successor.identity):
+        return "the successor inherits an account, so its identity key must not have one"
+    return None
 
 
 CREDIT = FeatureRules(
@@ -98,4 +114,6 @@ STAKE = FeatureRules(
     on_events=rewards.on_events,
     restrictions=_stake_restrictions,
     change_error=_change_error,
+    changes=seats.wanted_changes,
+    on_change=seats.on_change,
 )

@@ -24,7 +24,9 @@ from torchbft.protocols.round.features.credit.records import (
 from torchbft.protocols.round.features.credit.statements import DepositVote, SeatRequest, SetStake
 from torchbft.protocols.round.ledger.changes import Admit, Remove
 from torchbft.protocols.round.ledger.events import Event
-from torchbft.protocols.round.ledger.membership import change_error
+from torchbft.protocols.round.ledger.membership import legacy
+from torchbft.protocols.round.ledger.membership.guests import guest_names
+from torchbft.protocols.round.ledger.membership.succession import automatic_error, pending_changes
 from torchbft.protocols.round.ledger.state import LedgerState, extension, feature, with_extension
 
 MAX_QUEUE = 1024
@@ -65,7 +67,8 @@ def is_bonded(state: LedgerState, identity: bytes) -> bool:
 def newcomer_names(state: LedgerState) -> frozenset[str]:
     """Return the members admitted by stake that have not completed their first probation."""
     keys = {one.admit.identity for one in extension(state, StakeState).newcomers}
-    return frozenset(member.name for member in state.members if keys and member.identity in keys)
+    names = frozenset(member.name for member in state.members if keys and member.identity in keys)
+    return names & guest_names(state) if state.genesis.format.changes_members_together else names
 
 
 def leaver_names(state: LedgerState) -> list[str]:
@@ -93,12 +96,6 @@ def start_unbonding(state: LedgerState, identity: bytes, amount: int) -> LedgerS
     return update_stake(
         state, funds=accounts.unbond(stake_state(state).funds, identity, amount, due)
     )
-
-
-def remove_member(state: LedgerState, name: str) -> LedgerState:
-    """Remove a member without a vote when the round ends, if the run can do without it."""
-    change = Remove(name)
-    return state if change_error(state, change) else replace(state, passed=(*state.passed, change))
 
 
 # --- Admission ------------------------------------------------------------------------------------
@@ -130,18 +127,18 @@ def enqueue(state: LedgerState, admit: Admit) -> LedgerState:
 def seat_applicants(state: LedgerState) -> LedgerState:
     """Admit applicants while probation has room. One that has become invalid is refunded."""
     while (stake := extension(state, StakeState)).queue:
-        is_full = len(state.current.contributors) + len(state.passed) >= MAX_CONTRIBUTORS
+        is_full = len(state.current.contributors) + len(pending_changes(state)) >= MAX_CONTRIBUTORS
         if is_full or len(stake.newcomers) >= max(1, state.current.f):
             break
         admit, state = stake.queue[0], update_stake(state, queue=stake.queue[1:])
         # The stake of a member that is about to be removed will unbond, so it cannot buy a seat.
         is_funded = is_bonded(state, admit.identity) and not _has_seat(state, admit.identity)
-        if not is_funded or stake.admissions >= MAX_ADMISSIONS or change_error(state, admit):
+        if not is_funded or stake.admissions >= MAX_ADMISSIONS or automatic_error(state, admit):
             state = refund(state, admit)
             continue
         newcomers = (*stake.newcomers, Newcomer(admit, state.current.number + 1))
         state = update_stake(state, newcomers=newcomers, admissions=stake.admissions + 1)
-        state = replace(state, passed=(*state.passed, admit))
+        state = legacy.pass_without_vote(state, admit)
     return state
 
 
@@ -187,7 +184,7 @@ def applicant_error(request: SeatRequest, state: LedgerState) -> str | None:
     assert claim.admit is not None, "seat_error has passed"
     if not is_signed(claim, state.genesis.run_id):
         return f"the application is not signed by {claim.admit.name} for this run"
-    return change_error(state, claim.admit)
+    return automatic_error(state, claim.admit)
 
 
 def apply_seat(request: SeatRequest, state: LedgerState) -> tuple[LedgerState, list[Event]]:
@@ -216,7 +213,7 @@ def target_error(order: SetStake, state: LedgerState) -> str | None:
     if order.amount == 0:
         if member.validator:
             return "a validator's stake is unbonded when it is removed by vote"
-        return change_error(state, Remove(member.name))
+        return automatic_error(state, Remove(member.name))
     if order.amount < settings.minimum:
         return f"stake must be 0 or at least {settings.minimum}, got {order.amount}"
     if order.amount > account.stake and settings.on_chain:

@@ -20,9 +20,10 @@ from torchbft.protocols.round.features.credit.rows import (
     SybilCost,
 )
 from torchbft.protocols.round.features.credit.scores import REGAINS_PLACE, UNIT
-from torchbft.protocols.round.features.credit.staking import newcomer_names, stake_settings
+from torchbft.protocols.round.features.credit.staking import stake_settings
 from torchbft.protocols.round.ledger import standing
-from torchbft.protocols.round.ledger.membership import feasible_bounds
+from torchbft.protocols.round.ledger.membership.bounds import feasible_bounds
+from torchbft.protocols.round.ledger.rules import Right, lacking
 from torchbft.protocols.round.ledger.state import LedgerState, feature
 
 
@@ -40,8 +41,8 @@ def summarize_accounts(state: LedgerState) -> AccountsSummary | None:
     }
     if (settings := feature(state, StakeSettings)) is None:
         return AccountsSummary(rows)
-    contributors = sum(x.contributor and not x.convicted for x in state.members)
-    n = contributors - len(newcomer_names(state))
+    contributors = {x.name for x in state.members if x.contributor and not x.convicted}
+    n = len(contributors.difference(lacking(state, Right.COUNTED)))
     seats = feasible_bounds(state.genesis, n).f + 1
     present = _sybil_cost(state, settings, n, seats)
     while seats <= feasible_bounds(state.genesis, n + seats).f:

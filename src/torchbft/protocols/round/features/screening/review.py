@@ -24,7 +24,7 @@ from torchbft.protocols.round.features.screening.records import (
     StopNow,
 )
 from torchbft.protocols.round.ledger import progress
-from torchbft.protocols.round.ledger.jury import counted
+from torchbft.protocols.round.ledger.membership.guests import permanent_jury
 from torchbft.protocols.round.ledger.rules import Step
 from torchbft.protocols.round.ledger.state import LedgerState, RoundState, extension, with_extension
 
@@ -64,10 +64,10 @@ def advance(state: LedgerState, screening: OpenScreening, decided: RoundState) -
 
 def delays_stop(state: LedgerState) -> bool:
     """Return whether a quorum of stop votes has to wait for the review or for the repair."""
-    current = state.current
+    jury = permanent_jury(state)
     is_pending = ledger.is_reviewing(state) or extension(state, Checks).needs_repair
-    impatient = counted(state, current.authors(STOP_NOW_SLOT))
-    return is_pending and not state.void_streak and len(impatient) <= current.f
+    impatient = state.current.authors(STOP_NOW_SLOT).intersection(jury.members)
+    return is_pending and not state.void_streak and len(impatient) <= jury.f
 
 
 def is_unconfirmed(state: LedgerState) -> bool:
