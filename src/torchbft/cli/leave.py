@@ -5,7 +5,7 @@ from __future__ import annotations
 import os
 import time
 from collections.abc import Iterator
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager
 from pathlib import Path
 from typing import Annotated
 
@@ -21,6 +21,7 @@ from torchbft.primitives.errors import ConfigError, TorchbftError
 from torchbft.primitives.runspec import load_run
 from torchbft.primitives.signals import sigterm_interrupts
 from torchbft.storage.lock import LOCK_NAME, MARKER_NAME, StartMarker, lock_holder, stop_lock_holder
+from torchbft.storage.stake_orders import end_order
 
 AUDIT_SECONDS = 60.0
 
@@ -69,9 +70,13 @@ def _give_up_seat(run_file: Path, directory: Path) -> bool:
     membership = load_membership(run, directory)
     if directory.name not in membership.guests or membership.is_finished:
         return False
-    with suppress(ConfigError):  # it is already leaving
+    try:
         if not submit_order(directory, 0):
+            end_order(directory, 0, "withdrawn")  # or the next start would give up the seat
             return False
+    except ConfigError as error:
+        print_status(f"warning: the seat was not given up: {error.what}")
+        return False
     deadline = time.monotonic() + AUDIT_SECONDS
     with report_if_slow(f"waiting up to {AUDIT_SECONDS:.0f} s for the round and the last audits"):
         while lock_holder(directory) and directory.name in load_membership(run, directory).members:
@@ -79,7 +84,7 @@ def _give_up_seat(run_file: Path, directory: Path) -> bool:
                 print_status("warning: an audit may stay unanswered; to answer it, join again")
                 break
             time.sleep(0.2)
-    print_status(f"{directory.name} has given up its seat")
+    print_status(f"{directory.name} has given up its seat; to return, run torchbft join TOKEN")
     return True
 
 

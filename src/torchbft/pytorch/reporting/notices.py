@@ -38,7 +38,7 @@ _REASONS = {
     **dict.fromkeys(("bad-opening", "payload", "malformed"), _INVALID),
     "convicted": "this member was convicted, and has no role in later rounds",
     "suspended": "this member is left out of the aggregate. torchbft report shows why",
-    "probation": "this member is on probation, because it is new or its reputation is low",
+    "probation": "this member is on probation, because it is new, was away or has a low reputation",
     "leaving": "this member is giving up its seat",
 }
 """Explanation and remedy for each reason code of ``protocols/round/ledger/outcomes.py``."""

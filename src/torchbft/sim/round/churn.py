@@ -61,6 +61,7 @@ class Churn(FeaturePart):
         self._visits.pop(name, None)
         self._counted_from.pop(name, None)
         self.harness.switched_off.add(name)
+        self.harness.lost_in[name] = self.harness.state.current.number
         self.harness.cluster.crash(name)
 
     def on_block(self, events: Sequence[object], state: LedgerState) -> None:

@@ -291,7 +291,7 @@ class RoundHarness(ClusterObserver):
         self.listeners: list[Callable[[PeerId, Effect], None]] = []
         self.finished: set[PeerId] = set()
         self.lost_in: dict[str, int] = {}
-        """The round in which a member lost its keys and data."""
+        """The round in which a member lost its keys and data, or vanished."""
         self.halted: dict[PeerId, str] = {}
         self.switched_off: set[PeerId] = set()
         """The peers that nobody starts."""

@@ -24,9 +24,7 @@ from torchbft.protocols.round.features.credit.records import (
     ChainEvent,
     CreditStanding,
     CreditState,
-    Newcomer,
 )
-from torchbft.protocols.round.features.credit.staking import update_stake
 from torchbft.protocols.round.ledger.changes import Remove
 from torchbft.protocols.round.ledger.jury import committee_of, jury_of
 from torchbft.protocols.round.ledger.membership.committee import committee_error
@@ -277,9 +275,7 @@ def test_a_validator_on_probation_does_not_count_for_the_committee():
     four = state.current.members[:4]
     five = [*four, replace(state.current.members[4], validator=True, contributor=False)]
     assert committee_error(state, five, five[1:]) is None
-    new = replace(admission_of(run, "z"), identity=state.members[3].identity)
-    state = update_stake(state, newcomers=(Newcomer(new, 1),))
-    assert "does not train" in committee_error(state, five, five[1:])
+    assert "does not train" in committee_error(state, five, five[1:], [four[3].name])
 
 
 def test_a_validator_on_probation_must_fit_the_committee_afterwards_too():
@@ -287,9 +283,7 @@ def test_a_validator_on_probation_must_fit_the_committee_afterwards_too():
     state = create_application(run).state
     before = [replace(state.current.members[0], contributor=False), *state.current.members[1:4]]
     light = replace(state.current.members[4], validator=True, power=1)
-    new = replace(admission_of(run, "z"), identity=state.members[4].identity)
-    state = update_stake(state, newcomers=(Newcomer(new, 1),))
-    assert committee_error(state, before, [*before, light]) is not None
+    assert committee_error(state, before, [*before, light], [light.name]) is not None
 
 
 def test_the_ledger_accepts_the_remedies_for_a_small_committee():

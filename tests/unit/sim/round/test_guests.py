@@ -16,9 +16,9 @@ from torchbft.sim.round.features.credit import Stakes, application_of
 from torchbft.sim.round.harness import RoundHarness, identity_of
 
 
-def visited(guests, version=5):
+def visited(guests, version=5, founders=NAMES):
     balances = {identity_of(name).public.hex(): 10_000 for name in guests}
-    run = staked_run(200, version=version, admission="stake", balances=balances)
+    run = staked_run(200, founders, version=version, admission="stake", balances=balances)
     harness = RoundHarness(run, joiners=guests)
     return harness, Churn(harness, dict.fromkeys(guests, Visit(0, 200)))
 
@@ -66,6 +66,22 @@ def test_guests_that_abstain_stop_counting_only_if_that_voids_rounds(guests, voi
     assert (len(harness.sets.void), standing(harness.state, "x").counted) == (void, not void)
 
 
+def test_guests_whose_payloads_fail_cost_two_rounds():
+    harness, _ = seated("xy")
+    harness._malformed = frozenset("xy")
+    last = harness.state.current.number + 7
+    assert harness.cluster.run(600.0, in_round(harness, last))
+    assert len(harness.sets.void) == 2
+
+
+def test_a_guest_does_not_end_the_wait_for_a_needed_founder():
+    harness, churn = visited("x", founders="ab")
+    play(harness, lambda: ["x"] in churn.counted.values())
+    harness.slowness["b"] = 300.0
+    play_more(harness, 2)
+    assert not harness.sets.void
+
+
 def test_permanent_members_stop_and_continue_the_run_without_the_guests():
     harness, _ = seated("xy")
     for name in "abc":
@@ -74,14 +90,15 @@ def test_permanent_members_stop_and_continue_the_run_without_the_guests():
     assert tuple(member.name for member in final_members(harness.run, harness.state)) == NAMES
 
 
-@pytest.mark.parametrize("is_voted_out", [False, True])
-def test_a_guest_can_apply_again_unless_it_was_voted_out(is_voted_out):
+@pytest.mark.parametrize(("leaves", "is_voted_out"), [(True, False), (False, True), (True, True)])
+def test_a_guest_can_apply_again_unless_it_was_voted_out(leaves, is_voted_out):
     harness, _ = seated("x")
+    if leaves:
+        harness.part(Stakes).order("x", 0)
+        play(harness, lambda: harness.state.member("x").left)
     if is_voted_out:
         harness.propose(Remove("x"))
-    else:
-        harness.part(Stakes).order("x", 0)
-    play(harness, lambda: harness.state.member("x").left)
+        play_more(harness, 2)
     key = harness.new_key("x", "again")
     admit = application_of(harness.run, "x").admit
     admit = replace(admit, voting=key.voting, certificate=key.certificate)

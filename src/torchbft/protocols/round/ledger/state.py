@@ -534,13 +534,15 @@ class Guest(Wire, frozen=True):
     """A member that got its seat without a vote. See ``membership.guests``.
 
     Attributes:
-        has_arrived: Whether it has ever committed in time.
+        has_arrived: Whether it has ever committed.
         missed: The consecutive rounds that it has missed.
+        failed: The recent void rounds in which it answered, but delivered no update.
     """
 
     name: Name
     has_arrived: bool = False
     missed: Count = 0
+    failed: Count = 0
 
 
 class Guests(Wire, frozen=True, tag="guests"):

@@ -240,7 +240,6 @@ def _try_close_commits(state: LedgerState) -> Step | None:
     training = counted(state, (member.name for member in current.contributors)) - answered
     count, excused = len(counted(state, usable)), len(counted(state, abstained))
     if excused and count + len(training) < current.m_min:
-        state = guests.record_attendance(state, is_cut_short=True)
         return _void_for_abstentions(state, len(abstained))
     is_complete = set(current.expected) <= answered and count >= current.m_min
     if not (is_complete or _has_timed_out(current, "commit")):
@@ -355,6 +354,7 @@ def _decide(
         requeue=state.requeue + tuple(a for name, a in current.assignments if name not in authors),
         void_streak=0,
     )
+    state = guests.record_deliveries(state, {item.author for item in held})
     state, changes = _apply_changes(progress.count_round(state, 1))
     results = outcomes(current, attested=True, fixed=True, records=members_before)
     results = tuple(_with_cause(state, result) for result in results)
@@ -398,6 +398,8 @@ def _void(
     current = replace(state.current, verdict=RoundVerdict.VOID, reason=reason)
     requeue = state.requeue + tuple(assignment for _, assignment in current.assignments)
     state = replace(state, current=current, requeue=requeue, void_streak=state.void_streak + 1)
+    failed = {x.peer for x in results if x.outcome != ContributionOutcome.ABSENT}
+    state = guests.record_failures(state, failed)
     state, changes = _apply_changes(state)
     state, more = _continue_run(state, RoundPhase.FINISHED)
     event = ev.RoundVoid(Round(current.number), reason, results, is_from_abstentions)

@@ -186,7 +186,7 @@ class WindowVoter:
             return set()
         committed = ctx.commitments(current).keys()
         jurors = set(ctx.jury(current).members).difference(current.banned)
-        if jurors & guest_names(state):  # void rounds are how a run sheds the absent ones
+        if (jurors - committed) & guest_names(state):  # void rounds shed absent guests
             return set()
         present = jurors & {ctx.me, *self.connected, *committed}
         if len(present) != current.m_min:
@@ -235,7 +235,7 @@ class WindowVoter:
     def _allowance_without_arrivals(self, current: RoundState, start: float) -> float | None:
         """Return a timeout while at most f members have answered, or None.
 
-        Most guests may have vanished, so a quorum of the permanent members sets one. In version 1,
+        Most guests may have vanished, so the permanent members' answers can set one. In version 1,
         nobody sees another member abstain, so a peer that abstained goes by its own time. The
         others follow once an honest validator must have voted to close the window.
         """
@@ -243,8 +243,8 @@ class WindowVoter:
         if guest_names(state):
             jury = permanent_jury(state)
             delays = self._ctx.arrivals.delays(current.number, "commit", start, jury.uncounted)
-            if len(delays) >= jury.quorum:
-                return self._ctx.timeouts.factor * sorted(delays)[jury.quorum - 1]
+            if len(delays) > jury.f:
+                return self._ctx.timeouts.factor * sorted(delays)[jury.f]
         abstained = self._ctx.arrivals.time_of(current.number, m.ABSTAIN_SLOT, self._ctx.me)
         if abstained is not None:
             return self._ctx.timeouts.factor * max(abstained - start, 0.0)

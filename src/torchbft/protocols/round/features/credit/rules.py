@@ -56,7 +56,7 @@ def _stake_restrictions(state: LedgerState) -> Iterator[Restriction]:
             denies |= Right.COUNTED
         yield Restriction(one.name, denies, "leaving", "it is giving up its seat", since=one.since)
     for guest in away_guests(state):
-        reason = "it is a guest that has missed rounds, and counts again once it trains"
+        reason = "as a guest, it counts again once it trains"
         yield Restriction(guest.name, Right.COUNTED, "away", reason)
     bonded = {account.identity for account in stake.funds.accounts if account.stake >= minimum}
     bonded.update(grants.holders(state))

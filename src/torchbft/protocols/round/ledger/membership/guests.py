@@ -3,11 +3,11 @@
 The other members are *permanent*. Runs before version 5 have only those.
 
 - Upon a commit window that closes without a guest's commitment or abstention, even a late one for
-  the round before, count a missed round.
-- Upon a round that abstentions void, count one for each guest that abstains.
-- Upon ``AWAY_ROUNDS`` such rounds in a row, void ones included, the guest is *away*. It is then not
-  on the jury, so n, f and ``m_min`` shrink.
-- Upon a timely commitment, it is back.
+  the round before, count a *missed* round. Void rounds count too.
+- Upon a void round in which a guest answers but delivers no update, count a *failed* round.
+- Upon ``AWAY_ROUNDS`` of either kind, the guest is *away*. It is then not on the jury, so n, f and
+  ``m_min`` shrink.
+- Upon its next commitment, or after failed rounds its next delivered update, it is back.
 - Upon a vote that removes or replaces a member, bar its identity from a guest's seat.
 
 See ``docs/protocol/round.md``, "Guests", for what this assumes.
@@ -16,6 +16,7 @@ See ``docs/protocol/round.md``, "Guests", for what this assumes.
 from __future__ import annotations
 
 import dataclasses
+from collections.abc import Callable, Collection
 
 from msgspec.structs import replace
 
@@ -51,7 +52,8 @@ def guest_names(state: LedgerState) -> set[str]:
 def away_guests(state: LedgerState) -> list[Guest]:
     """Return those that are away. One that is still starting is not."""
     seated = extension(state, Guests).seated
-    return [guest for guest in seated if guest.has_arrived and guest.missed >= AWAY_ROUNDS]
+    arrived = (guest for guest in seated if guest.has_arrived)
+    return [guest for guest in arrived if max(guest.missed, guest.failed) >= AWAY_ROUNDS]
 
 
 def permanent_members(roster: Roster) -> list[RoundMember]:
@@ -104,24 +106,37 @@ def with_guests(state: LedgerState, guests: Guests) -> LedgerState:
     return state if guests == extension(state, Guests) else with_extension(state, guests)
 
 
-def record_attendance(state: LedgerState, *, is_cut_short: bool = False) -> LedgerState:
-    """Count the missed rounds, as a commit window closes or abstentions cut it short."""
-    known = extension(state, Guests)
-    if not known.seated:
-        return state
-    committed = state.current.timely_authors("commit")
+def record_attendance(state: LedgerState) -> LedgerState:
+    """Count the missed rounds, as a commit window closes."""
+    committed = _recent_authors(state, "commit")
     abstained = _recent_authors(state, ABSTAIN_SLOT)
-    answered = abstained | _recent_authors(state, "commit")
-    away = away_guests(state)
 
     def updated(guest: Guest) -> Guest:
         if guest.name in committed:
-            return Guest(guest.name, has_arrived=True)
-        if is_cut_short:
-            return replace(guest, missed=guest.missed + (guest.name in abstained))
-        is_present = guest.name in answered and guest not in away
+            return replace(guest, has_arrived=True, missed=0)
+        is_present = guest.name in abstained and guest.missed < AWAY_ROUNDS
         return replace(guest, missed=0 if is_present else guest.missed + 1)
 
+    return _with_each(state, updated)
+
+
+def record_failures(state: LedgerState, names: Collection[str]) -> LedgerState:
+    """Count a void round against the guests that answered, but delivered no update."""
+    return _with_each(state, lambda x: replace(x, failed=x.failed + (x.name in names)))
+
+
+def record_deliveries(state: LedgerState, names: Collection[str]) -> LedgerState:
+    """Forget the failed rounds, as one is decided. A guest that is away must have delivered."""
+
+    def updated(guest: Guest) -> Guest:
+        is_cleared = guest.name in names or guest.failed < AWAY_ROUNDS
+        return replace(guest, failed=0) if is_cleared else guest
+
+    return _with_each(state, updated)
+
+
+def _with_each(state: LedgerState, updated: Callable[[Guest], Guest]) -> LedgerState:
+    known = extension(state, Guests)
     return with_guests(state, replace(known, seated=tuple(map(updated, known.seated))))
 
 

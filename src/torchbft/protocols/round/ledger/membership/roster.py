@@ -82,6 +82,8 @@ def entry_error(state: LedgerState, roster: Roster, change: Change) -> str | Non
     """Return what is wrong with a change's own name, keys or roles, or None."""
     if isinstance(change, Replace) and not state.genesis.format.has_replacements:
         return f"a run of version {state.genesis.version} cannot replace a member"
+    if isinstance(change, Remove) and may_return(state.genesis, roster, change.name):
+        return None
     if error := _precondition_error(roster, change, state.genesis.run_id):
         return error
     is_idle = isinstance(change, Admit) and not (change.contributor or change.validator)
@@ -91,6 +93,14 @@ def entry_error(state: LedgerState, roster: Roster, change: Change) -> str | Non
         if error := rules.change_error(state, change):
             return error
     return None
+
+
+def may_return(genesis: GenesisConfig, roster: Roster, name: str) -> bool:
+    """Return whether a member has left without a vote. Voting to remove it then still bars it."""
+    known = roster.member(name)
+    if known is None or not genesis.format.changes_members_together:
+        return False
+    return known.left and known.identity not in roster.guests.barred
 
 
 def size_error(genesis: GenesisConfig, roster: Roster) -> str | None:
@@ -168,6 +178,8 @@ def apply_change(roster: Roster, change: Change, last: int) -> Roster:
     if isinstance(change, Admit):
         return roster.put(_new_record(change, known, last + 1))
     assert known is not None, "entry_error has passed"
+    if known.left:
+        return roster
     old_key = RetiredKey(known.name, known.voting, min(known.since, last), last)
     if isinstance(change, Remove):
         removed = replace(known, left=True, contributor=False, validator=False, inactive=False)

@@ -17,6 +17,7 @@ from torchbft.protocols.round.ledger.changes import (
     Replace,
     describe_change,
 )
+from torchbft.protocols.round.ledger.membership.roster import Roster, may_return
 from torchbft.protocols.round.ledger.messages import MembershipVote
 from torchbft.protocols.round.ledger.progress import stop_count
 from torchbft.protocols.round.ledger.state import (
@@ -47,7 +48,8 @@ def is_in_force(state: LedgerState, change: Proposal) -> bool:
     if isinstance(change, Replace):
         return is_in_force(state, change.successor)
     if isinstance(change, Remove):
-        return member is not None and member.left
+        has_left = member is not None and member.left
+        return has_left and not may_return(state.genesis, Roster.of(state), change.name)
     if member is None or member.left or member.voting != change.voting:
         return False
     # Any identity can certify another applicant's name and public voting key as its own.
