@@ -55,7 +55,7 @@ from torchbft.storage.peer_keys import PeerKeys
 INNER_STEPS, BATCH_SIZE = 2, 2
 CASES = (
     "llama25:4:mask:6,llama25:4:mask,llama25:4:mask:disk,llama25:1x2:mask:6,llama25:4:sparseloco:6,"
-    "llama25:4:float32:6,lora:4:float32"
+    "llama25:4:compact:6,llama25:4:float32:6,lora:4:compact"
 )
 CASE = re.compile(
     rf"({'|'.join(LLAMAS)}|distilgpt2|lora):(\d+)(?:x([12]))?:(\w+)(?::(\d+))?(:disk)?"

@@ -25,7 +25,7 @@ def curves_of(results: Mapping[Case, Sequence[Row]]) -> Curves:
         seeds[f"{case.workload}, {data}", method].append(rows)
     curves: Curves = defaultdict(dict)
     for (setting, method), found in seeds.items():
-        curves[setting][method] = mean_rows(found)
+        curves[setting][method] = [row | {"seeds": len(found)} for row in mean_rows(found)]
     return curves
 
 
@@ -45,6 +45,13 @@ def at_target(rows: Sequence[Row], target: float) -> Row | None:
     return next((row for row in rows if row["score"] >= target), None)
 
 
+def time_ratio(rows: Sequence[Row], reference: Sequence[Row]) -> float:
+    """Compare the seconds that two methods need for the best quality that both reach."""
+    target = min(max(row["score"] for row in curve) for curve in (rows, reference))
+    own, other = (at_target(curve, target) or curve[-1] for curve in (rows, reference))
+    return cpu_seconds(own) / cpu_seconds(other)
+
+
 def summarize(methods: Mapping[str, Sequence[Row]]) -> dict[str, Any]:
     """Compare one setting's methods. The target is what training on pooled data ends with."""
     target = final_score(methods["pooled"])
@@ -58,6 +65,8 @@ def summarize(methods: Mapping[str, Sequence[Row]]) -> dict[str, Any]:
             "at_target": row,
             "at_end": rows[-1],
         }
+        if own := methods.get("torchbft, attacked" if "attacked" in name else "torchbft"):
+            found[name]["torchbft_over_this"] = time_ratio(own, rows)
     return found
 
 
@@ -65,14 +74,19 @@ def plot(curves: Curves, path: Path) -> None:
     """Draw quality against seconds, with one panel for each setting."""
     from matplotlib.figure import Figure
 
-    figure = Figure(figsize=(7, 3.5 * len(curves)), layout="constrained")
+    lines = -(-len(curves) // 2)
+    colours: dict[str, str] = {}
+    figure = Figure(figsize=(11, 3.5 * lines), layout="constrained")
     for place, (setting, methods) in enumerate(curves.items(), 1):
-        axes = figure.add_subplot(len(curves), 1, place)
+        axes = figure.add_subplot(lines, 2, place)
         for name, rows in methods.items():
-            axes.plot([*map(cpu_seconds, rows)], [row["quality"] for row in rows], ".-", label=name)
+            method, is_attacked, _ = name.partition(",")
+            colour = colours.setdefault(method, f"C{len(colours)}")
+            points = [*map(cpu_seconds, rows)], [row["quality"] for row in rows]
+            axes.plot(*points, ".--" if is_attacked else ".-", color=colour, label=name)
         target = final_score(methods["pooled"])
         axes.axhline(abs(target), color="grey", linestyle=":")
         quality = "Accuracy in %" if target > 0 else "Loss"
         axes.set(title=setting, xlabel="CPU seconds per member", ylabel=quality)
-        axes.legend()
+        axes.legend(fontsize="small")
     figure.savefig(path)

@@ -69,7 +69,7 @@ class RunOptions:
     codec: Annotated[
         str,
         typer.Option(
-            help=f"Codec for updates: {', '.join(CODECS)}. In most runs, auto is compact."
+            help=f"Codec for updates: auto, {', '.join(CODECS)}. Usually auto is compact."
         ),
     ] = RunSettings.codec
     audit_rate: Annotated[

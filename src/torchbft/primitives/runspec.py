@@ -170,7 +170,7 @@ class Aggregation(_Table, frozen=True):
     rule: RecipeName = "norm_scaling+min_covariance"
     """The aggregation rule, after any pre-aggregations, joined with ``+``."""
     codec: RecipeName = "float32"
-    """The encoding of updates. ``torchbft init --help`` lists the codecs."""
+    """The encoding of updates. ``init`` usually writes ``compact``, and its help lists the rest."""
     m_min: Annotated[int, msgspec.Meta(ge=0, le=MAX_CONTRIBUTORS)] = 0
     """The fewest accepted updates with which a round counts, at most n − f. 0 means n − f."""
     aggregate_bits: Literal[4, 8] | msgspec.UnsetType = msgspec.UNSET

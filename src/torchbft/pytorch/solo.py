@@ -71,7 +71,8 @@ def local_run(peers: int = 1, *, seed: int = 0, **tables: Any) -> RunSpec:
         seed: Determines the run's seed.
         **tables: Fields of the run file, with each table as a dict. See
             ``docs/reference/run-file.md``. The outer optimizer, ``inner_state`` and the rule are
-            those that ``torchbft init`` writes for the codec, unless they are given.
+            those that ``torchbft init`` writes for the codec, unless they are given. Unlike
+            ``init``, it defaults to the codec ``float32``, without screening or a cooldown.
 
     Raises:
         msgspec.ValidationError: A field is unknown or has the wrong type.

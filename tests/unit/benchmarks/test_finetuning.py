@@ -36,6 +36,7 @@ def test_a_method_counts_its_seconds_up_to_the_pooled_quality():
     curves = {"pooled": curve(1, 1, 4, 5, 6), "costly": curve(3, 2, 5), "stuck": curve(1, 4, 4)}
     found = summary.summarize(curves)
     assert [found[name]["over_pooled"] for name in curves] == [1, 2, None]
+    assert summary.time_ratio(curves["costly"], curves["stuck"]) == 6
 
 
 def test_only_the_best_strategy_runs_on_further_seeds_and_with_its_best_settings(tmp_path):

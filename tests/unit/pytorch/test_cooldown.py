@@ -15,12 +15,14 @@ def step_sizes(points, layer, **training):
     model = nn.Sequential(nn.Linear(6, 1), layer)
     bias = model[0].bias
     optimizer = torch.optim.SGD([bias], lr=1.0)
+    rates = set()
+    optimizer.register_step_post_hook(lambda *_: rates.add(optimizer.param_groups[0]["lr"]))
 
     def step():
         before = bias.item()
         bias.grad = torch.ones(1)
         optimizer.step()
-        assert optimizer.param_groups[0]["lr"] == 1.0
+        assert rates == {1.0}
         return round(before - bias.item(), 3)
 
     swarm = torchbft.join(run, model, optimizer, link=hub.link(hub.peers[0]))

@@ -185,17 +185,21 @@ def test_a_start_state_with_altered_or_missing_frozen_tensors_is_rejected():
             AgreedState.decode(forged)
 
 
-@pytest.mark.parametrize("write", ["one value", "all of .data", "one of .data, in a round"])
+@pytest.mark.parametrize("write", ["one value", "all of .data", "in a round", "in a callback"])
 def test_a_large_frozen_tensor_that_was_written_is_loaded_again(write):
     model = nn.Linear(300, 300)
     before = model.weight.requires_grad_(False).clone()
     origin = Origin(initial_state(copy.deepcopy(model), local_run()))
     sync = ModelSync(model)
     sync.load(origin)
+    assert not sync.changed(origin)
     if write == "one value":
         model.weight[0, 1] = 5
     elif write == "all of .data":
         model.weight.data += 1
+    elif write == "in a callback":
+        sync.load(origin)
+        model.weight.data[0, 1] = 5
     else:
         model.weight.data[0, 1] = 5
         assert sync.changed(origin) == {"weight"}

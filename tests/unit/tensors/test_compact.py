@@ -106,3 +106,9 @@ def test_a_new_run_gets_it_unless_the_exact_values_matter(changes):
     other = local_run(4)
     run = replace(RunSettings(), **changes).draft("a", bytes(32), other.members, other.data)
     assert run.aggregation.codec == ("float32" if changes else "compact")
+
+
+def test_idle_rows_before_the_first_used_one_are_left_out_too():
+    layout = with_idle_rows(layout_of((3, 128)), np.array([1, 1, 0], bool))
+    payload = encode(torch.tensor([0.001, 0.001, 1.0]).repeat_interleave(128), layout)
+    assert len(payload) == CODEC.payload_bytes(layout) - 2 * 128

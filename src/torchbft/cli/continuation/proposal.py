@@ -22,6 +22,7 @@ from torchbft.pytorch.pinning.task import pin_task
 from torchbft.pytorch.pinning.weights import pin_parent_state
 from torchbft.pytorch.task import load_task, start_state
 from torchbft.runfile.continuation import child_of, final_members, roster_error, with_settings
+from torchbft.runfile.new_run import MIN_COOLED_ROUNDS
 from torchbft.runfile.runnable import check_runnable, run_warnings
 from torchbft.tensors.state import AgreedState
 from torchbft.verify.parent import checked_start
@@ -53,6 +54,9 @@ def propose(
     members = final_members(parent, ledger.state)
     run = child_of(parent, members, checkpoint.state.round - 1, checkpoint.state.root())
     run = with_settings(run, settings)
+    is_inherited = not any(each.strip().startswith("training.cooldown") for each in settings)
+    if is_inherited and run.training.rounds < MIN_COOLED_ROUNDS:
+        run = replace(run, training=replace(run.training, cooldown=UNSET))
     if task:
         run = _with_task(run, task, checkpoint.state)
     with report_if_slow("hashing the initial weights"):
@@ -102,7 +106,8 @@ def describe(run: RunSpec, ledger: SignedLedger) -> str:
     members = final_members(parent, ledger.state)
     usual = child_of(parent, members, link.round, bytes.fromhex(link.root))
     changes = changed_settings(replace(parent, seed=usual.seed, members=members), run)
-    altered = ", ".join(sorted({member.name for member in {*members} ^ {*parent.members}}))
+    altered = ", ".join(member.name for member in members if member not in parent.members)
+    gone = sorted({member.name for member in parent.members} - {member.name for member in members})
     shown = [f"  {change}" for change in changes if not change.key.startswith(_DERIVED)]
     later = sum(number > link.round for number in ledger.rounds)
     start = (
@@ -115,6 +120,8 @@ def describe(run: RunSpec, ledger: SignedLedger) -> str:
     lines += ["changed settings:", *shown] if shown else ["no setting changes"]
     if altered:
         lines.append(f"the ledger has changed the entries of {altered}, which carry over")
+    if gone:
+        lines.append(f"no longer members: {', '.join(gone)}")
     following = next_members(ledger.state)
     for change, reason in following.rejected:
         lines.append(f"not applied: {describe_change(change)}, since {reason}")

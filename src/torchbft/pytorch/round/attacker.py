@@ -10,14 +10,16 @@ from collections.abc import Callable
 from dataclasses import replace
 from typing import Any, Protocol
 
+import torch
 from torch import Tensor, nn
 from torch.optim import Optimizer
 
+from torchbft.primitives.errors import MisuseError
 from torchbft.primitives.runspec import RunSpec
 from torchbft.pytorch.links.base import TrainerHook
 from torchbft.pytorch.round.encoding.writer import PayloadWriter, UpdateDraft, WrittenPayload
 from torchbft.pytorch.round.local_round import LocalRound
-from torchbft.tensors.compression import Residual
+from torchbft.tensors.compression import Residual, get_codec
 from torchbft.tensors.compression.mask import MaskCodec
 from torchbft.tensors.layout import StateLayout
 from torchbft.tensors.outer import AdaptiveOuterSGD
@@ -131,21 +133,28 @@ class HookedWriter(PayloadWriter):
         if isinstance(update, bytes):
             return WrittenPayload(update, is_foreign=True)
         layout = draft.layout
+        values_D = update.parameters_D
+        if values_D.dtype != torch.float32 or values_D.shape != (layout.parameter_count,):
+            return WrittenPayload(self._encode_foreign(update, draft.turn), is_foreign=True)
         payload, pending = self.codec.encode(update, self._whole_residual(layout), turn=draft.turn)
 
         # Leave the residual that the honest writer would leave after this update.
-        fits = len(update.parameters_D) == layout.parameter_count
-        values_D = update.parameters_D if fits else lazy_zeros(layout.parameter_count)
-
         def changes(name: str, span: slice) -> Tensor:
             return values_D[layout.slices[name]][span].to(draft.live[name].device)
 
         totals = self.feedback.add(draft.round, layout, changes)
-        if totals is not None and fits and not self.feedback.drops_unsent:
+        if totals is not None and not self.feedback.drops_unsent:
             unsent_D = pending.settled(True).values_D
             for name, total in totals.items():
                 total.copy_(unsent_D[layout.slices[name]])
         return WrittenPayload(payload, lambda: update.parameters_D)
+
+    def _encode_foreign(self, update: Update, turn: int) -> bytes:
+        """Encode an update of other tensors. If the codec cannot, the others will reject it."""
+        try:
+            return self.codec.encode(update, turn=turn)[0]
+        except MisuseError:
+            return get_codec("float32").encode(update)[0]
 
     def _whole_residual(self, layout: StateLayout) -> Residual | None:
         if not self.feedback.values:

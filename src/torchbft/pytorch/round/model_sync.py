@@ -120,8 +120,8 @@ class ModelSync:
     copied to an accelerator that has them. ``requires_grad`` cannot show that: code such as a
     moving average of weights changes tensors without gradients.
 
-    Large frozen tensors are read in full only once per round, by ``changed``. Between rounds,
-    ``_quick_mark`` finds every change except that of a few values through ``.data``.
+    Only the exchange lies between ``changed`` and the next ``load``, so that call does not read
+    large frozen tensors in full again.
     """
 
     def __init__(self, model: nn.Module) -> None:
@@ -130,6 +130,7 @@ class ModelSync:
             name: tensor for name, tensor in named_tensors(model).items() if is_dtensor(tensor)
         }
         self._verified: dict[str, _FrozenMark] = {}
+        self._was_just_checked = False
         self._loaded_state: AgreedState | None = None
         self._uploaded: dict[str, int] = {}
         """The checksums of that state's tensors on an accelerator."""
@@ -148,7 +149,8 @@ class ModelSync:
         state = origin.state
         layout = state.layout
         live = self.live(layout)
-        intact = self._intact(state, live)
+        intact = self._intact(state, live, is_quick=self._was_just_checked)
+        self._was_just_checked = False
         stale = [
             spec.name
             for spec in layout.frozen
@@ -210,8 +212,8 @@ class ModelSync:
     def changed(self, origin: Origin) -> set[str]:
         """Return the tensors whose box differs from ``origin``, which was loaded last."""
         live = self.live(origin.state.layout)
-        intact = self._intact(origin.state, live)
-        intact = {name for name in intact if self._verified[name].checksum == checksum(live[name])}
+        intact = self._intact(origin.state, live, is_quick=False)
+        self._was_just_checked = True
         self._verified = {name: self._verified[name] for name in intact}
         specs = (spec for spec in origin.state.layout.all_tensors if spec.name not in intact)
         return {spec.name for spec in specs if _differs(spec, live[spec.name], origin)}
@@ -220,11 +222,13 @@ class ModelSync:
         """Return the pseudo-gradient, start − end, as ``difference`` computes it."""
         return PseudoGradient(origin, self.live(origin.state.layout))
 
-    def _intact(self, state: AgreedState, live: dict[str, Tensor]) -> set[str]:
+    def _intact(self, state: AgreedState, live: dict[str, Tensor], *, is_quick: bool) -> set[str]:
         """Return the frozen tensors that seem unchanged since they were verified."""
         known = (spec.name for spec in state.layout.frozen if spec.name in self._verified)
         same = (x for x in known if self._verified[x].digest == state.layout.initial_digest[x])
-        return {name for name in same if self._verified[name].quick == _quick_mark(live[name])}
+        if is_quick:
+            return {name for name in same if self._verified[name].quick == _quick_mark(live[name])}
+        return {name for name in same if self._verified[name].checksum == checksum(live[name])}
 
 
 def load_tensor(origin: Origin, name: str, tensor: Tensor) -> None:

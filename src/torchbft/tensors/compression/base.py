@@ -103,8 +103,8 @@ class BaseCodec(ABC):
     ) -> tuple[StateLayout, Tensor, Tensor]:
         """For a codec that needs the layout: return it, the update's values and the residual's."""
         layout = update.layout
-        values = update.parameters_D.detach()
-        before = lazy_zeros(len(values)) if residual is None else residual.values_D
+        values = update.parameters_D.detach().float()
+        before = lazy_zeros(len(values)) if residual is None else residual.values_D.float()
         if layout is None or not before.shape == values.shape == (layout.parameter_count,):
             raise MisuseError(
                 f"{self.name} needs an update with a layout and a residual of the same size",

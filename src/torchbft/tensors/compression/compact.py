@@ -42,7 +42,8 @@ WIDTH = 128
 """``COMPACT_WIDTH`` in the C code. It divides the width of most embeddings."""
 NEGLIGIBLE_BITS = 8
 """An idle block is not sent if its scale is so many powers of two below an earlier block's in the
-tensor. That drops weight decay, but keeps what the momentum of a recent gradient adds."""
+tensor, or its first used row's. That drops weight decay, but keeps what the momentum of a recent
+gradient adds."""
 
 _INDEXED_BLOCKS = 2048
 _INT8 = Int8Blocks()
@@ -115,7 +116,7 @@ def _encoded_spans(
     idle = idle_rows(layout)
     for spec, place in layout.group("parameter"):
         used_before_R = np.cumsum(np.append(False, ~idle[layout.rows[spec.name]]))
-        largest = 0
+        largest = _first_used_scale(stream, place, idle[layout.rows[spec.name]])
         for own in spans(spec.size, BLOCK_VALUES):
             span = slice(place.start + own.start, place.start + own.stop)
             scales_K, codes_KW = _quantise(padded(stream.read(span), WIDTH))
@@ -125,6 +126,18 @@ def _encoded_spans(
                 is_idle_K = _idle_blocks(used_before_R, spec.size // spec.rows, own)
                 scales_K[is_idle_K & (largest_K - scales_K >= NEGLIGIBLE_BITS)] = 0
             yield span, scales_K, codes_KW[scales_K != 0]
+
+
+def _first_used_scale(stream: SectionStream, place: slice, idle_R: Array) -> int:
+    """If a tensor begins with idle rows, return the scale with which its first used row begins."""
+    row = int(idle_R.argmin()) if place.stop > place.start else 0
+    if not row:
+        return 0
+    start = place.start + row * (place.stop - place.start) // len(idle_R)
+    scales_K, _ = _quantise(
+        padded(stream.read(slice(start, min(start + WIDTH, place.stop))), WIDTH)
+    )
+    return int(scales_K[0])
 
 
 def _idle_blocks(used_before_R: Array, row_width: int, span: slice) -> Array:
