@@ -97,7 +97,8 @@ def test_only_the_blocks_with_unequal_scales_are_decoded(monkeypatch):
     values[:2000] = 1e-9
     odd = Update(values, state.float_buffers_B, state.int_buffers_I, state.layout)
     updates[0] = ("odd", codec.read(codec.encode(odd)[0], state.layout))
-    assert 0 < decoded_columns(monkeypatch, state, updates) < 1.2 * blocks.COMPILED_COLUMNS
+    one_span = 2 * blocks.COMPILED_COLUMNS
+    assert 0 < decoded_columns(monkeypatch, state, updates) < 1.2 * one_span
 
 
 @pytest.mark.parametrize("codec", ["float32", "int8", "compact", "sparseloco"])

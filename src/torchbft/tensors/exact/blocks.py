@@ -19,7 +19,7 @@ from torchbft.tensors.kernels import RowPointers
 from torchbft.tensors.threads import map_in_order
 from torchbft.tensors.workspace import pooled_bytes
 
-COMPILED_COLUMNS = 1 << 17
+COMPILED_COLUMNS = 1 << 16
 """Columns passed to a C kernel at a time: enough to split among several threads."""
 READ_VALUES = 1 << 21
 """Limit on the values read at a time (8 MiB of float32). It applies if there are many rows."""
@@ -162,7 +162,10 @@ def wide_spans(rows_ND: RowSource, width: int) -> Iterable[slice]:
     Wide slices matter because each read of separately stored rows costs one call per row.
     """
     n, d = rows_ND.shape
-    step = max(1, min(COMPILED_COLUMNS, READ_VALUES // max(1, n)) // width) * width
+    columns = COMPILED_COLUMNS
+    if isinstance(rows_ND, RoundRows):  # decoding a payload has a high cost per call
+        columns *= 2
+    step = max(1, min(columns, READ_VALUES // max(1, n)) // width) * width
     return (slice(start, min(start + step, d)) for start in range(0, d, step))
 
 
