@@ -144,7 +144,11 @@ def test_a_quorum_trains_and_a_member_rejoins_with_the_same_model(
 
     capsys.readouterr()
     assert torchbft("leave", members.run_file("clinic-c"), "--json") == 0
-    assert json.loads(capsys.readouterr().out) == {"name": "clinic-c", "stopped": True}
+    assert json.loads(capsys.readouterr().out) == {
+        "name": "clinic-c",
+        "stopped": True,
+        "gave_up_seat": False,
+    }
     code, left = wait_for_result(third)
     assert (code, left["status"]) == (0, "stopped"), members.stderr("clinic-c")
     peer = members.peer("clinic-c")

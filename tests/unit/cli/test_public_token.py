@@ -27,7 +27,7 @@ from torchbft.protocols.round.features.credit import grants, staking
 from torchbft.protocols.round.features.credit.claims import Seat, sign_claim
 from torchbft.protocols.round.features.credit.statements import PublishToken, SeatRequest
 from torchbft.protocols.round.ledger.changes import Remove
-from torchbft.protocols.round.ledger.membership.succession import next_members
+from torchbft.protocols.round.ledger.membership.succession import next_members, pending_changes
 from torchbft.protocols.round.ledger.state import GenesisConfig, genesis_state
 from torchbft.runfile.new_run import RunSettings
 from torchbft.sim.round.features.credit import application_of
@@ -132,7 +132,7 @@ def network(torchbft, tmp_path, monkeypatch):
 
 
 def seated(network):
-    return [change.name for change in network.state.passed]
+    return [change.name for change in pending_changes(network.state)]
 
 
 def test_the_preset_yields_to_options_that_are_given(torchbft, tmp_path):
@@ -217,7 +217,7 @@ def test_a_dismissed_guest_applies_again_with_a_new_key(network):
     token = network.invite().out.strip()
     with network.serving():
         assert network.join(token, "--name", "eve").code == 0
-        (first,) = network.state.passed
+        (first,) = pending_changes(network.state)
         network.services["a"].on_guest = claim_dismissal
         assert "already joined" in network.join(token, "--name", "eve").err
         roster, *_ = next_members(replace(network.state, passed=(first, Remove("eve"))))
@@ -226,7 +226,7 @@ def test_a_dismissed_guest_applies_again_with_a_new_key(network):
         ran = network.join(token, "--name", "eve")
         assert (ran.code, "lost its seat" in ran.err) == (0, True), ran.err
         assert "already joined" in network.join(token, "--name", "eve").err
-    (second,) = network.state.passed
+    (second,) = pending_changes(network.state)
     assert (second.identity, second.voting != first.voting) == (first.identity, True)
 
 

@@ -232,7 +232,7 @@ def test_a_new_seed_in_a_released_run_file_needs_no_option_with_a_builtin_task(
     torchbft: Torchbft, tmp_path: Path
 ) -> None:
     file = tmp_path / "run.toml"
-    assert torchbft("init", file, "--name", "a", "--task", "digits").code == 0
+    assert torchbft("init", file, "--name", "a", "--task", "digits", "--codec", "float32").code == 0
     file.write_text(re.sub(r"\[(storage|outer|screening)\][^\[]*", "", file.read_text()))
     set_key(file, "version", 1)
     assert torchbft("admit", file).code == 0

@@ -395,7 +395,7 @@ def test_leave_signals_the_node_and_waits_for_it(
     monkeypatch.setattr(locks, "time", clock)
     ran = torchbft("leave", run_file, "--json")
     assert ran.code == 0
-    assert ran.data == {"name": "lab-0", "stopped": True}
+    assert ran.data == {"name": "lab-0", "stopped": True, "gave_up_seat": False}
     assert signals == [(os.getpid(), signal.SIGTERM)]
     assert f"process {os.getpid()}" in ran.err
     assert clock.now == pytest.approx(3.0, abs=0.2)

@@ -30,7 +30,11 @@ from torchbft.protocols.round.features.credit.staking import (
 )
 from torchbft.protocols.round.features.credit.summary import summarize_accounts
 from torchbft.protocols.round.ledger.events import RoundDecided
-from torchbft.protocols.round.ledger.membership.succession import change_error
+from torchbft.protocols.round.ledger.membership.succession import (
+    automatic_error,
+    change_error,
+    pending_changes,
+)
 from torchbft.protocols.round.ledger.state import decode_state
 from torchbft.protocols.round.roles.interface import Abstained
 from torchbft.sim.round.features.credit import Scores, Stakes, application_of, funds_violations
@@ -194,8 +198,8 @@ def test_stake_that_is_about_to_unbond_buys_no_second_seat() -> None:
     again = replace(
         application_of(run, "e").admit, voting=key.public, certificate=certificate_of(run, "e", key)
     )
-    assert change_error(state, again) is None
-    assert seat_applicants(enqueue(state, again)).passed == state.passed
+    assert automatic_error(state, again) is None
+    assert again not in pending_changes(seat_applicants(enqueue(state, again)))
 
 
 def test_members_bond_sponsor_and_unbond_only_what_they_have() -> None:
@@ -269,7 +273,7 @@ def test_deposits_count_once_a_quorum_has_seen_them_and_settlements_add_up() -> 
     assert harness.cluster.run(600.0, lambda: set("abc") <= harness.finished)
     assert change_error(harness.state, admission_of(run, "v")) is None
     assert address_of(harness.state, "e") == addresses["e"]
-    assert harness.state.member("d").left
+    assert harness.state.member("d").convicted
     history = [event.settlement for event in events_of(harness, events.Settled)]
     assert [one.number for one in history] == list(range(1, 8))
     assert history[-1].final

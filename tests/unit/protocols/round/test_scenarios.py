@@ -229,7 +229,7 @@ def test_missing_attestations_halt_the_run_only_after_a_long_silence(
     reason = run.until_halted(1200.0)
     assert run.now > 600.0, "a network partition might have healed before then"
     assert "attestations in round 0" in reason
-    assert reason.endswith(f"{C}, {D}")
+    assert f"{C}, {D}; once torchbft doctor" in reason
 
 
 def test_consecutive_void_rounds_halt_the_run_with_the_last_reason() -> None:

@@ -46,7 +46,8 @@ class Cooldown:
                 self._hooks.append(target.register_step_pre_hook(self._lower))
                 self._hooks.append(target.register_step_post_hook(self._restore))
                 # First, because another hook may step a scheduler.
-                target._optimizer_step_post_hooks.move_to_end(self._hooks[-1].id, last=False)
+                ordered: Any = target._optimizer_step_post_hooks
+                ordered.move_to_end(self._hooks[-1].id, last=False)
 
     def end(self) -> None:
         """Leave the optimizers alone from now on."""
