@@ -98,6 +98,7 @@ nav:
       - protocol/wire-and-versioning.md
   - Benchmarks:
       - benchmarks.md
+      - benchmarks/finetuning.md
       - benchmarks/learning.md
       - benchmarks/arena.md
       - benchmarks/robustness.md

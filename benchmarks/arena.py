@@ -3,8 +3,8 @@
     python benchmarks/arena.py --json
     python benchmarks/arena.py --settings cnn/4/dense/iid,lora/10/mask/0.5 --seeds 0
 
-A setting is MODEL/MEMBERS/CODEC/DATA: mlp, cnn, bn, llama or lora; dense, mask or public; and iid
-or the parameter of a Dirichlet distribution. f members attack, and send false scores. The
+A setting is MODEL/MEMBERS/CODEC/DATA: mlp, cnn, bn, llama or lora; dense, compact, mask or public;
+and iid or the parameter of a Dirichlet distribution. f members attack, and send false scores. The
 references are one machine and the honest members alone. Quality is the mean of the last four
 rounds, and ``final`` that of the last model. Both are averaged over the seeds. Needs Debian's
 dataset-fashion-mnist, transformers and peft.

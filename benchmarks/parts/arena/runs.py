@@ -46,7 +46,8 @@ NO_ATTACK = "none"
 AVERAGED_ROUNDS = 4
 
 AGGREGATION = {
-    "dense": {"codec": "compact"},
+    "dense": {},
+    "compact": {"codec": "compact"},
     "mask": {"codec": "mask"},
     "public": {"codec": "mask", "aggregate_bits": 4, "rule": LARGE_RUN_RULE},
 }
