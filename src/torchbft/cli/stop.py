@@ -22,10 +22,10 @@ def stop(
     """Vote to finish the run early.
 
     The run ends once n - f contributors have voted, not counting the guests of a public run.
-    The round in progress is dropped, and every
-    member ends with the last agreed model. With screening, that model gets a trial first, unless
-    f + 1 members repeat this command. Keep your script running until then. A vote cannot be
-    withdrawn. To stop only your own node, use torchbft leave.
+    The round in progress is dropped, and every member ends with the last agreed model. With
+    screening, that model gets a trial first, unless f + 1 members repeat this command. Keep your
+    script running until then. A vote cannot be withdrawn. To stop only your own node, use torchbft
+    leave.
 
     Example: torchbft stop run.toml
     """

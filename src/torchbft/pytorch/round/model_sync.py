@@ -286,7 +286,8 @@ def _mark(state: AgreedState, name: str, tensor: Tensor) -> _FrozenMark:
 def _quick_mark(tensor: Tensor) -> object:
     values = local_values(tensor)
     is_large = type(values) is Tensor and values.numel() >= _SAMPLED_FROM
-    # An accelerator's memory is fast enough. The other two kinds have no usable version.
+    # An accelerator's memory is fast enough. DTensors and inference tensors have no usable
+    # version counter.
     if not (is_large and values.is_cpu) or is_dtensor(tensor) or values.is_inference():
         return checksum(tensor)
     return tensor._version, checksum(values.reshape(-1)[::_SAMPLE_STRIDE])

@@ -209,7 +209,8 @@ class RoundMachine:
                 self._void_streak = 0
                 return fault_reports(event)
             case ev.RoundVoid(number, reason):
-                # More time saves no round that abstentions or votes void. Votes give no outcomes.
+                # A longer timeout helps only if members were too slow. A round that was voted void
+                # has no outcomes.
                 if event.outcomes and not event.is_from_abstentions:
                     ctx.timeouts.round_ended(void=True)
                 self._void_streak += ctx.log.has_round(number) or ctx.arrivals.has_txs(number)
