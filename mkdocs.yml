@@ -51,6 +51,7 @@ nav:
       - guides/serving.md
       - guides/inference.md
   - Operating:
+      - guides/sites.md
       - guides/service.md
       - guides/membership.md
       - guides/cometbft.md
@@ -80,6 +81,7 @@ nav:
       - protocol/round.md
       - protocol/outer-step.md
       - protocol/network.md
+      - protocol/relays.md
       - protocol/screening.md
       - protocol/configuration.md
       - protocol/metrics.md

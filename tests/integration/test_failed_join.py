@@ -5,6 +5,7 @@ from __future__ import annotations
 import socket
 import subprocess
 from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Any
 
@@ -79,8 +80,8 @@ def test_a_busy_port_or_directory_fails_only_that_join(run_file: Path, nodes: No
     with socket.create_server(("127.0.0.1", load_run(run_file).members[0].port)):
         assert_rejected(run_file)
     assert nodes[0].poll() is not None
-    with join(run_file) as swarm:
-        assert_rejected(run_file)
+    with join(run_file) as swarm, ThreadPoolExecutor(1) as other_thread:
+        other_thread.submit(assert_rejected, run_file).result()
         assert [node.poll() is None for node in nodes] == [False, True, False]
         while swarm.begin() and swarm.step():
             pass

@@ -32,11 +32,11 @@ class Command:
         self.line, self._log = line, log
         with log.open("w") as out:
             self.process = subprocess.Popen(
-                [*PROGRAMS[program], *words],
+                [*PROGRAMS.get(program, [program]), *words],
                 cwd=folder, env=env, stdin=subprocess.PIPE, stdout=out, stderr=out, text=True,
             )  # fmt: skip
-        self.process.stdin.write("y\n")
-        self.process.stdin.close()
+        with suppress(BrokenPipeError), self.process.stdin:  # it may have ended already
+            self.process.stdin.write("y\n")
 
     @property
     def output(self):
@@ -70,6 +70,7 @@ class Hosts:
     def __init__(self, root, names, network=None, env=None):
         self.root, self.names, self._network = root, list(names), network
         self.env = {**os.environ, "PYTHONUNBUFFERED": "1", **(env or {})}
+        self.own_env = {}
         self._commands = []
         for name in names:
             (root / name).mkdir()
@@ -91,7 +92,7 @@ class Hosts:
             if self._network is not None:
                 self._network.enter(self.names.index(name))
             log = self.root / f"{len(self._commands):02}-{name}.out"
-            return Command(line, self.root / name, log, self.env)
+            return Command(line, self.root / name, log, self.env | self.own_env.get(name, {}))
 
         with ThreadPoolExecutor(1) as thread:  # only this thread enters the namespace
             self._commands.append(thread.submit(start).result())

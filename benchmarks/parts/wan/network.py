@@ -103,10 +103,13 @@ def support_error(*, nat: bool = True) -> str:
 class WideAreaNetwork:
     """``hosts`` namespaces, of which those in ``behind_nat`` can only dial out.
 
-    Create it before any thread, and use it as a context manager.
+    The links of ``hubs`` have no rate limit. Create it before any thread, and use it as a context
+    manager.
     """
 
-    def __init__(self, hosts: int, link: Link, behind_nat: Collection[int] = ()) -> None:
+    def __init__(
+        self, hosts: int, link: Link, behind_nat: Collection[int] = (), hubs: Collection[int] = ()
+    ) -> None:
         self._public = [_new_namespace() for _ in range(hosts)]
         self._hidden = {number: _new_namespace() for number in behind_nat}
         devices = [
@@ -120,7 +123,7 @@ class WideAreaNetwork:
         self._forwarder = os.fork()
         if self._forwarder == 0:
             os.close(self._alive)
-            _forward(devices, link, closed)
+            _forward(devices, link, closed, unlimited={devices[number] for number in hubs})
         for descriptor in (closed, *devices):
             os.close(descriptor)
 
@@ -221,7 +224,7 @@ def _set_up_router(hidden: int) -> None:
     Path("/proc/sys/net/netfilter/nf_conntrack_tcp_loose").write_text("0")
 
 
-def _forward(devices: list[int], link: Link, closed: int) -> NoReturn:
+def _forward(devices: list[int], link: Link, closed: int, unlimited: set[int]) -> NoReturn:
     """Forward packets until ``closed`` is readable, then exit the process."""
     routes = {
         socket.inet_aton(address(number, is_changed=is_changed)): device
@@ -234,6 +237,8 @@ def _forward(devices: list[int], link: Link, closed: int) -> NoReturn:
 
     def transmit(busy_until: dict[int, float], device: int, packet: bytes, now: float) -> float:
         """Return when a packet has passed a link, or 0 if the link's queue is full."""
+        if device in unlimited:
+            return now
         if busy_until[device] > now + link.queue:
             return 0.0
         busy_until[device] = max(busy_until[device], now) + 8 * len(packet) / link.bits_per_second

@@ -164,7 +164,7 @@ def run_asleep(
         place_members(local, nat, task=Task(), data=Data(samples=100_000), timing=timing)
         trainer = partial(train_asleep, local, work, {local.names[-1]: slowness})
         with started(local, net, trainer) as supervisor:
-            _wait(supervisor, lambda: _has_timed(local, rounds))
+            wait(supervisor, lambda: _has_timed(local, rounds))
         timed = {name: _timed_rounds(local, name)[: rounds + 1] for name in local.names}
         ended = {name: ended_rounds(local, name)[:rounds] for name in local.names}
         phases = _phase_seconds(local, range(1, rounds + 1))
@@ -234,7 +234,8 @@ def _has_timed(local: LocalRun, rounds: int) -> bool:
     return has_begun and len(ended_rounds(local, local.names[0])) >= rounds
 
 
-def _wait(supervisor: Supervisor, is_done: Callable[[], bool]) -> None:
+def wait(supervisor: Supervisor, is_done: Callable[[], bool]) -> None:
+    """Wait for a condition, and exit if a member crashes first."""
     deadline = time.monotonic() + TIMEOUT_SECONDS
     while not is_done():
         supervisor.poll()

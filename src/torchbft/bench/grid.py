@@ -46,6 +46,7 @@ import msgspec
 from torchbft.bench.setting import NO_ATTACK, Setting, parse_setting, varying_fields
 from torchbft.primitives.children import safe_child_imports
 from torchbft.primitives.errors import ConfigError, DecodeError, StorageError
+from torchbft.primitives.machine import usable_cores
 from torchbft.primitives.spelling import choices_hint, did_you_mean
 from torchbft.primitives.toml import convert, decode_toml, read_text
 
@@ -268,7 +269,7 @@ def run(
             check(setting)
     fields = varying_fields(settings)
     # Closing the generator cancels the pending runs if this loop is interrupted.
-    with closing(_run_all(pending, jobs or os.cpu_count() or 1, guard)) as lines:
+    with closing(_run_all(pending, jobs or usable_cores(), guard)) as lines:
         for number, line in enumerate(lines, start=1):
             results.add(line)
             accuracy = "diverged" if line.get("diverged") else f"{100 * line['accuracy']:.1f} %"

@@ -14,7 +14,7 @@ from torchbft.cli.options import DEFAULT_RUN_FILE, Json, MemberName, RunFile
 from torchbft.cli.output import ExitCode, print_result, print_status
 from torchbft.cli.round_choice import Best, BestMetric, RoundChoice, RoundNumber
 from torchbft.cli.run_summary import LAST_SIGNED_FILE, changed_settings
-from torchbft.net.ports import bind_host, parse_address
+from torchbft.net.listening import ListenSetting
 from torchbft.primitives.console import report_if_slow
 from torchbft.primitives.errors import ConfigError, StorageError
 from torchbft.primitives.printable import shell_path
@@ -124,7 +124,7 @@ def continue_(
             print_status("not signed; nothing has changed")
             raise typer.Exit(ExitCode.CHECK_FAILED)
 
-        exchange = ProposalExchange(parent.run_id, members, me, keys.identity, address)
+        exchange = ProposalExchange(parent, members, me, keys.identity, address)
         stack.enter_context(exchange)
         chosen = chosen or signer.await_proposal(exchange, proposer)
         run = with_signatures(chosen.run.signed(me, keys.identity), ())
@@ -187,10 +187,7 @@ def _address(
     for name in (name for name in (me, proposer) if name and name not in by_name):
         what = f"{name[:40]!r} is not among the run's final members"
         raise ConfigError(what, code="unknown-member", hint=f"those are: {', '.join(by_name)}")
-    if listen:
-        return parse_address(listen)
-    own = by_name[me]
-    return None if own.is_behind_nat else (bind_host(own.host), own.port)
+    return ListenSetting.parse(listen).of_node(by_name[me])
 
 
 def _finish(

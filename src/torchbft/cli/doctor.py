@@ -6,10 +6,11 @@ import asyncio
 import shutil
 import socket
 import sys
+import tempfile
 import time
 from collections.abc import Callable, Iterator
-from concurrent.futures import ThreadPoolExecutor
-from dataclasses import dataclass, replace
+from contextlib import suppress
+from dataclasses import replace
 from importlib import metadata
 from pathlib import Path
 from typing import Annotated
@@ -17,24 +18,28 @@ from typing import Annotated
 import typer
 
 from torchbft.cli import forecast as forecasts
+from torchbft.cli.check_result import FAIL, OK, WARN, CheckResult
 from torchbft.cli.forecast import Forecast, ModelSize
 from torchbft.cli.member_files import find_member
-from torchbft.cli.membership_view import load_membership
+from torchbft.cli.membership_view import current_entries, load_membership
 from torchbft.cli.options import DEFAULT_RUN_FILE, Json, MemberName, RunFile
 from torchbft.cli.output import ExitCode, print_result, print_status
+from torchbft.cli.reachability import check_reachability, check_relays
 from torchbft.cli.round_forecast import RoundForecast, forecast_round
+from torchbft.net.listening import ListenSetting
 from torchbft.net.metering import BBR, set_congestion_control
 from torchbft.net.ports import bind_host, check_port, is_loopback
+from torchbft.net.routes import Routes
 from torchbft.node.machine_share import MEMORY_SHARE
 from torchbft.primitives.console import report_if_slow
-from torchbft.primitives.errors import ConfigError, CorruptLogError, TorchbftError
+from torchbft.primitives.errors import ConfigError, CorruptLogError, TorchbftError, temporary_space
 from torchbft.primitives.machine import (
     STATE_IN_MEMORY,
     LocalSettings,
     available_memory,
     usable_cores,
 )
-from torchbft.primitives.runspec import EngineName, Member, RunSpec, load_run
+from torchbft.primitives.runspec import Member, RunSpec, load_run
 from torchbft.primitives.signals import sigterm_interrupts
 from torchbft.primitives.topology import are_neighbours
 from torchbft.primitives.user_code import describe_error, user_code_errors
@@ -49,14 +54,12 @@ from torchbft.runfile.runnable import (
     stake_seat_hint,
 )
 from torchbft.runfile.weight_advice import describe_shares
+from torchbft.storage.heartbeat import has_local_locks
 from torchbft.storage.keystore import member_entry
-from torchbft.storage.lock import lock_holder
+from torchbft.storage.lock import check_locks, is_in_use
 from torchbft.storage.peer_keys import PeerKeys
 from torchbft.storage.wal import read_log
 
-OK, WARN, FAIL = "ok", "warn", "fail"
-CONNECT_SECONDS = 2.0
-"""Timeout of a TCP connection. An intercontinental handshake takes about a third of a second."""
 CLOCK_TOLERANCE_SECONDS = 60.0
 """The embedded engine never reads the wall clock, but times in traces should be comparable."""
 MIN_FREE_BYTES = 1 << 30
@@ -64,20 +67,6 @@ MIN_FREE_BYTES = 1 << 30
 PACKAGES = ("torchbft", "torch", "numpy", "msgspec", "pynacl", "cryptography", "safetensors")
 LOGS = ("blocks.log", "votes.log", "statements.log", "chain.log", "gossip.log")
 _SYNC_CLOCK = "synchronize the clock, for example with timedatectl set-ntp true"
-
-
-@dataclass(frozen=True, slots=True)
-class CheckResult:
-    """The result of one check. ``state`` is ``ok``, ``warn`` or ``fail``."""
-
-    check: str
-    state: str
-    detail: str
-    hint: str = ""
-
-    def __str__(self) -> str:
-        hint = f"\n      hint: {self.hint}" if self.hint else ""
-        return f"{self.state:4}  {self.check}: {self.detail}{hint}"
 
 
 def doctor(
@@ -99,9 +88,9 @@ def doctor(
 ) -> None:
     """Check that this member is ready to join a run.
 
-    Checks the run file and its signatures, keys, ports, connectivity to the other members, the
-    clock, package versions, the C kernels, free disk space and existing logs. Exits with 1 if a
-    check fails; warnings do not affect the exit code.
+    Checks the run file and its signatures, keys, ports, the way to the other members through any
+    proxy and relay, the clock, package versions, the C kernels, free disk space and existing logs.
+    Exits with 1 if a check fails; warnings do not affect the exit code.
 
     Also forecasts memory, disk, traffic and the time between two rounds, and warns if memory or
     disk is short. The model's size comes from --parameters and --trainable, the member's saved
@@ -167,24 +156,20 @@ def run_checks(run_file: Path, name: str = "", task: str = "") -> Iterator[Check
     yield CheckResult("run file", OK, f"{run.name!r}, id {run.run_id.hex()[:16]}…")
     yield _attempt("signatures", lambda: _check_signatures(run))
     yield from (settings := _check_settings(run))
-    others, me = run.members, None
+    me = None
     try:
         own_name, directory = find_member(run_file, name)
         me = member_entry(run, directory, own_name)
     except ConfigError as error:
         yield _failure("roster", error)
     else:
-        others = tuple(member for member in run.members if member.name != me.name)
         yield from _check_member(run, me, directory)
-        others = tuple(other for other in others if are_neighbours(me, other, len(run.members)))
     if (task := task or builtin_task(run)) and all(each.state != FAIL for each in settings):
         yield _check_task(run, task)
-    dials_ledger = me is None or not me.is_behind_nat
-    yield from (
-        reached := check_reachability(others, run.ledger.kind if dials_ledger else "embedded")
-    )
-    if me is not None:
-        yield _check_network(run, me, reached)
+    if me is None:
+        yield from check_reachability(run.members, run.ledger.kind)
+    else:
+        yield from _check_connections(run, me, directory)
     yield from _check_machine(run_file.parent)
 
 
@@ -331,8 +316,9 @@ def _check_member(run: RunSpec, me: Member, directory: Path) -> Iterator[CheckRe
 
     yield from _check_membership(run, me, directory)
     yield _attempt("keys", check_keys)
-    if not me.is_behind_nat:
-        yield _check_own_port(me.host, me.port, directory)
+    yield _attempt("locks", lambda: _check_locks(directory.parent))
+    if address := ListenSetting.parse().of_node(me):
+        yield _check_own_port(*address, directory)
     if run.ledger.kind == "cometbft" and me.validator:
         yield from _check_cometbft(run, me, directory)
     for path in filter(Path.exists, (directory / name for name in LOGS)):
@@ -342,6 +328,13 @@ def _check_member(run: RunSpec, me: Member, directory: Path) -> Iterator[CheckRe
         except CorruptLogError as error:
             yield _failure(path.name, error)
     yield from _check_clock_skew(run, me, directory)
+
+
+def _check_locks(directory: Path) -> str:
+    check_locks(directory)
+    if has_local_locks(directory):
+        return "work only within a host; after a crash, another host cannot take over by itself"
+    return "work"
 
 
 def _check_membership(run: RunSpec, me: Member, directory: Path) -> Iterator[CheckResult]:
@@ -358,9 +351,9 @@ def _check_membership(run: RunSpec, me: Member, directory: Path) -> Iterator[Che
 
 def _check_own_port(host: str, port: int, directory: Path) -> CheckResult:
     def check() -> str:
-        if lock_holder(directory) is not None:
+        if is_in_use(directory):
             return "in use by this member's running node"
-        check_port(bind_host(host), port)
+        check_port(host, port)
         return "free"
 
     return _attempt(f"port {port}", check)
@@ -386,10 +379,12 @@ def _check_cometbft(run: RunSpec, me: Member, directory: Path) -> Iterator[Check
         return f"signed up to height {state.last.height}"
 
     yield _check_binary()
-    yield _check_own_port(me.host, me.ledger_address[1], directory)
+    if not run.relays:
+        address = ListenSetting.parse().ledger or (bind_host(me.host), me.ledger_address[1])
+        yield _check_own_port(*address, directory)
     if not home.is_fresh:
         yield _attempt("genesis", lambda: home.check(run))
-        if lock_holder(directory) is None:
+        if not is_in_use(directory):
             yield _attempt("signing state", check_sign_state)
 
 
@@ -402,8 +397,9 @@ def _check_clock_skew(run: RunSpec, me: Member, directory: Path) -> Iterator[Che
         identity = PeerKeys.load(directory).identity
     except ConfigError:  # reported by the check of the keys
         return
-    others = [member for member in run.validators if member.name != me.name]
-    readings = asyncio.run(clock_skew.read_clocks(others, run.run_id, identity))
+    others = [x for x in current_entries(run, directory) if x.validator and x.name != me.name]
+    routes = Routes(identity, run.relays)
+    readings = asyncio.run(clock_skew.read_clocks(others, run.run_id, identity, routes))
     skew = clock_skew.estimate_skew(readings, run.validator_faults.f)
     if skew is not None:
         detail = f"this machine's clock is {clock_skew.describe_skew(skew)}"
@@ -413,16 +409,28 @@ def _check_clock_skew(run: RunSpec, me: Member, directory: Path) -> Iterator[Che
         yield CheckResult(check, OK, f"no skew against {len(readings)} reachable members")
 
 
-def check_reachability(
-    others: tuple[Member, ...], engine: EngineName = "embedded"
-) -> list[CheckResult]:
-    """Connect in parallel to each other member's node and, if it has one, its CometBFT port."""
-    others = tuple(member for member in others if not member.is_behind_nat)
-    probes = [(f"reach {member.name}", member.host, member.port) for member in others]
-    if engine == "cometbft":
-        probes += [(f"reach {m.name}'s CometBFT", *m.ledger_address) for m in others if m.validator]
-    with ThreadPoolExecutor(max_workers=max(1, len(probes))) as pool:
-        return list(pool.map(lambda probe: _connect(*probe), probes))
+def _check_connections(run: RunSpec, me: Member, directory: Path) -> Iterator[CheckResult]:
+    identity = None
+    relays = []
+    with suppress(ConfigError):  # reported by the check of the keys
+        identity = PeerKeys.load(directory).identity
+    members = current_entries(run, directory)
+    others = [
+        other
+        for other in members
+        if other.name != me.name
+        and are_neighbours(me, other, len(members), has_relays=bool(run.relays))
+    ]
+    with report_if_slow("connecting to the other members"):
+        if identity is not None:
+            relays = check_relays(run, identity)
+        usable = run.relays if any(result.state == OK for result in relays) else ()
+        engine = "embedded" if me.is_behind_nat or run.relays else run.ledger.kind
+        reached = check_reachability(others, engine, identity, usable)
+    yield from relays
+    yield from reached
+    if not run.relays:
+        yield _check_network(run, me, reached)
 
 
 def _check_network(run: RunSpec, me: Member, reached: list[CheckResult]) -> CheckResult:
@@ -442,22 +450,6 @@ def _check_network(run: RunSpec, me: Member, reached: list[CheckResult]) -> Chec
     return _result("network", power >= needed, detail, WARN, hint)
 
 
-def _connect(check: str, host: str, port: int) -> CheckResult:
-    try:
-        with socket.create_connection((host, port), timeout=CONNECT_SECONDS):
-            return CheckResult(check, OK, f"connected to {host}:{port}")
-    except ConnectionRefusedError:
-        detail = f"{host}:{port}: connection refused; the node has not started or has finished"
-        return CheckResult(check, WARN, detail)
-    except socket.gaierror:
-        return CheckResult(check, FAIL, f"cannot resolve {host!r}", "fix the host in the run file")
-    except OSError as error:
-        is_timeout = isinstance(error, TimeoutError)
-        cause = f"timed out after {CONNECT_SECONDS:g} s" if is_timeout else error.strerror
-        hint = "open the port in the firewall, or fix the host and port in the run file"
-        return CheckResult(check, FAIL, f"{host}:{port}: {cause}", hint)
-
-
 def _check_machine(run_dir: Path) -> Iterator[CheckResult]:
     yield check_clock(run_dir, time.time())
     yield _check_congestion_control()
@@ -466,6 +458,11 @@ def _check_machine(run_dir: Path) -> Iterator[CheckResult]:
     free = shutil.disk_usage(run_dir).free
     hint = "free some space; a full disk stops this member, though not the others"
     yield _result("disk", free >= MIN_FREE_BYTES, f"{free / 2**30:.1f} GiB free", FAIL, hint)
+    with temporary_space():
+        free = shutil.disk_usage(tempfile.gettempdir()).free
+    hint = "free space there, or set TMPDIR to a larger directory"
+    detail = f"{size(free)} free in {tempfile.gettempdir()}"
+    yield _result("temporary files", free >= MIN_FREE_BYTES, detail, WARN, hint)
 
 
 def check_clock(run_dir: Path, now: float) -> CheckResult:

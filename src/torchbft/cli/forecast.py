@@ -6,13 +6,13 @@ payload, and n the number of contributors. ``docs/reference/member-directory.md`
 
 from __future__ import annotations
 
-import os
 from dataclasses import dataclass
 from pathlib import Path
 
 from torchbft.cli.quantities import parse_count
 from torchbft.primitives.errors import ConfigError
 from torchbft.primitives.ids import Round
+from torchbft.primitives.machine import machine_memory as machine_memory
 from torchbft.primitives.runspec import RunSpec
 from torchbft.storage.checkpoints import CHECKPOINTS_KEPT, checkpoint_name
 from torchbft.storage.payloads import ROUNDS_NEEDED
@@ -40,10 +40,6 @@ REPLAY_MEMORY_T = 4.0
 """A replay holds a second set of weights, gradients and Adam's two moments."""
 
 FLOAT32_BYTES = 4
-CGROUP_LIMITS = (
-    Path("/sys/fs/cgroup/memory.max"),
-    Path("/sys/fs/cgroup/memory/memory.limit_in_bytes"),
-)
 
 
 @dataclass(frozen=True, slots=True)
@@ -239,17 +235,6 @@ def size_from_task(run: RunSpec, task: str) -> ModelSize:
     trained = sum(p.numel() for p in model.parameters() if p.requires_grad or sends_frozen)
     total = sum(tensor.nbytes for tensor in (*model.parameters(), *model.buffers()))
     return ModelSize(trained, total, f"the task {task}")
-
-
-def machine_memory() -> int:
-    """Return the bytes of physical memory, or the container's limit if that is lower."""
-    limits = [os.sysconf("SC_PAGE_SIZE") * os.sysconf("SC_PHYS_PAGES")]
-    for path in CGROUP_LIMITS:
-        try:
-            limits.append(int(path.read_text()))
-        except (OSError, ValueError):  # no such cgroup, or "max"
-            continue
-    return min(limits)
 
 
 def stored_bytes(directory: Path) -> int:

@@ -34,6 +34,7 @@ from torchbft.primitives.errors import ConfigError
 from torchbft.primitives.features import check_conflicts
 from torchbft.primitives.ids import parse_peer_id
 from torchbft.primitives.printable import shell_path
+from torchbft.primitives.relay_url import parse_relay_urls, relay_address
 from torchbft.primitives.runspec import (
     MAX_CONTRIBUTORS,
     Data,
@@ -62,9 +63,10 @@ if TYPE_CHECKING:
 DEFAULT_PORT = 7700
 RUN_OPTIONS = (
     *("title", "task", "private", "samples", "ledger", "disk_budget", "archive", "members"),
-    *("local", "weights", "weights_dtype", "serve", *asdict(RunOptions())),
+    *("local", "weights", "weights_dtype", "serve", "relay", *asdict(RunOptions())),
 )
 """Options that configure a new run, as opposed to this member."""
+_ADDRESS_OPTIONS = ("host", "port", "ledger_port")
 
 
 @with_run_options
@@ -117,7 +119,10 @@ def init(
     ] = False,
     behind_nat: Annotated[
         bool,
-        typer.Option("--behind-nat", help="Open no port, and only dial out. Implies --no-vote."),
+        typer.Option(
+            "--behind-nat",
+            help="Open no port, and only dial out. Without relays, it implies --no-vote.",
+        ),
     ] = False,
     members: Annotated[
         int,
@@ -151,6 +156,14 @@ def init(
     serve: Annotated[
         bool, typer.Option("--serve", help="Create a run for torchbft serve, which trains nothing.")
     ] = False,
+    relay: Annotated[
+        list[str] | None,
+        typer.Option(
+            metavar="URL",
+            help="A torchbft relay, through which members without a --host take part and vote."
+            " Repeat the option for a spare one.",
+        ),
+    ] = None,
 ) -> None:
     """Create this member's keys, and a run file if there is none.
 
@@ -165,16 +178,14 @@ def init(
     parse_peer_id(name)
     if host:
         check_dialable(host)
-    engine = parse_engine(ledger or ("embedded" if is_loopback(host) else "cometbft"))
+    relays = parse_relay_urls(relay or (), "--relay")
+    is_local = all(map(is_loopback, (host, *(relay_address(url)[0] for url in relays))))
+    engine = parse_engine(ledger or ("embedded" if is_local else "cometbft"))
     storage = _storage_settings(disk_budget, archive)
     existing = load_run(run_file) if run_file.exists() else None
-    fields: dict[str, Any] = {"host": host, "port": port, "ledger_port": ledger_port}
-    if behind_nat:
-        _check_behind_nat(context, existing)
-        fields, vote = {"host": "", "port": 0}, False
-    fields |= role_fields(role)
+    fields = _network_fields(context, existing) | dict(role_fields(role))
     trial = PeerKeys.generate()  # so that nothing is written before all options are checked
-    member = new_member(name, trial.identity, trial.voting, validator=vote, **fields)
+    member = new_member(name, trial.identity, trial.voting, **fields)
     title = unicodedata.normalize("NFC", title)
     if (run := existing) is not None:
         _reject_run_options(context, run, str(run_file))
@@ -190,12 +201,13 @@ def init(
         is_large = members > DEFAULT_RULE_MEMBERS and not given_options(context, ["rule"])
         if is_large and not run.is_gossip and run.aggregation.rule == DEFAULT_RULE:
             run = replace(run, aggregation=replace(run.aggregation, rule=LARGE_RUN_RULE))
+        run = replace(run, transport=replace(run.transport, relays=relays or UNSET))
         run, start = _with_weights(replace(run, storage=storage), context, run_file.parent)
         run, is_runnable = _complete_run(run, task)
     check_role(run, member)
     directory = run_file.parent / "peers" / name
     keys = PeerKeys.create(directory)
-    member = new_member(name, keys.identity, keys.voting, validator=vote, **fields)
+    member = new_member(name, keys.identity, keys.voting, **fields)
     write_atomic(directory / "member.toml", to_toml(member))
     if existing is None:
         if start is not None:
@@ -237,9 +249,12 @@ def _print_new_run(run: RunSpec, run_file: Path, *, is_engine_chosen: bool) -> N
     )
     if not is_engine_chosen and run.ledger.kind == "cometbft":
         print_status(
-            f"note: using CometBFT because {me.host} is not a loopback address, and it is better"
-            " tested than the embedded engine; override with --ledger embedded"
+            f"note: using CometBFT because {me.host or 'the relay'} is not a loopback address, and"
+            " it is better tested than the embedded engine; override with --ledger embedded"
         )
+    for url in run.relays:
+        tls = " --certificate CHAIN.pem --key KEY.pem" if url.startswith("https") else ""
+        print_status(f"on its host, start: torchbft relay {url} --founder {me.identity}{tls}")
 
 
 def _reject_training_options(context: typer.Context) -> None:
@@ -278,20 +293,35 @@ def _check_entry(run: RunSpec, member: Member) -> None:
     check_readable(replace(run, members=alone, f=-1, stake=UNSET, chain=UNSET))
 
 
-def _check_behind_nat(context: typer.Context, existing: RunSpec | None) -> None:
-    names = ("host", "port", "ledger_port", *(["vote"] if context.params["vote"] else []))
+def _network_fields(context: typer.Context, existing: RunSpec | None) -> dict[str, Any]:
+    """Return the member's address and whether it votes."""
+    given = context.params
+    has_relays = bool(existing.relays if existing else given["relay"])
+    if given["behind_nat"]:
+        _check_behind_nat(context, existing, has_relays=has_relays)
+    if given["behind_nat"] or (has_relays and not given_options(context, _ADDRESS_OPTIONS)):
+        return {"host": "", "port": 0, "validator": has_relays and given["vote"]}
+    return {name: given[name] for name in _ADDRESS_OPTIONS} | {"validator": given["vote"]}
+
+
+def _check_behind_nat(
+    context: typer.Context, existing: RunSpec | None, *, has_relays: bool
+) -> None:
+    names = [*_ADDRESS_OPTIONS]
+    if context.params["vote"] and not has_relays:
+        names.append("vote")
     if options := given_options(context, names):
         raise ConfigError(
             f"a member behind NAT has no address and no vote, so {options} would have no effect",
             code="conflicting-options",
             hint=f"omit {options}, or forward the ports and omit --behind-nat",
         )
-    if existing is None:
+    if existing is None and not has_relays:
         raise ConfigError(
             "the first member of a run is a validator, and needs an address",
             code="no-address",
             where="--behind-nat",
-            hint="let a member with an open port create the run, and copy its run file here",
+            hint="add --relay URL, or let a member with an open port create the run",
         )
 
 

@@ -36,7 +36,7 @@ from torchbft.cli.plain_settings import format_rows, plain_settings
 from torchbft.cli.quantities import parse_seconds
 from torchbft.cli.run_options import given_options
 from torchbft.cli.run_summary import last_signed, record_signed
-from torchbft.net.ports import check_port, is_loopback
+from torchbft.net.ports import is_loopback
 from torchbft.node.invitations.records import Invitation, InvitationStore, format_time
 from torchbft.primitives.console import print_status
 from torchbft.primitives.errors import ConfigError
@@ -60,7 +60,7 @@ from torchbft.runfile.runnable import (
     task_class,
 )
 from torchbft.storage.keystore import member_entry
-from torchbft.storage.lock import lock_holder
+from torchbft.storage.lock import is_in_use
 from torchbft.storage.peer_keys import PeerKeys
 from torchbft.storage.run_archive import belongs_to_run
 
@@ -169,7 +169,7 @@ def invite(
     draft = _checked_draft(inviter, guests, task)
     if wait:
         options.check(draft)
-        check_port(*options.address(inviter.entry))
+        options.check_port(inviter.entry)
         install_missing_engine(draft, inviter.entry)
     invitations = _issue(inviter, guests, lifetime)
     for old in inviter.store.load_all():
@@ -202,7 +202,7 @@ def _invite_public(
 
 def _check_guests(inviter: _Inviter, guests: Sequence[str]) -> None:
     me, named = inviter.entry, [guest for guest in guests if guest]
-    if not (me.host and me.port):
+    if not ((me.host and me.port) or inviter.run.relays):
         hint = "let a member with an open port invite"
         raise ConfigError(f"{me.name} has no address to dial", code="no-address", hint=hint)
     for guest in named:
@@ -215,7 +215,7 @@ def _have_founded(inviter: _Inviter, guests: Sequence[str]) -> bool:
     """Return whether this is the command that set up the run, repeated to resume training."""
     run, requests = inviter.run, ((each, each.request) for each in inviter.store.load_all())
     founders = [each.name for each, used in requests if used and used.member in run.members]
-    return sorted(founders) == sorted(guests) and lock_holder(inviter.directory) is None
+    return sorted(founders) == sorted(guests) and not is_in_use(inviter.directory)
 
 
 def _check_accepts_newcomers(inviter: _Inviter, guests: Sequence[str]) -> None:
@@ -275,11 +275,11 @@ def _issue(inviter: _Inviter, guests: Sequence[str], lifetime: int) -> list[Invi
     """Return an invitation for each guest: an earlier one that is still good, or a new one."""
     run, me, store, now = inviter.run, inviter.entry, inviter.store, time.time()
     run_id = "" if inviter.is_founding else run.run_id.hex()
-    scope = me.host, me.port, run.seed, run_id
+    scope = me.host, me.port, run.relays, run.seed, run_id
     kept = [
         old
         for old in sorted(store.load_all(), key=lambda old: old.request is None)
-        if (old.host, old.port, old.seed, old.run_id) == scope
+        if (old.host, old.port, old.relays, old.seed, old.run_id) == scope
         and not old.is_expired(now)
         and not (run_id and (old.request or not old.name))
     ]
@@ -296,6 +296,7 @@ def _issue(inviter: _Inviter, guests: Sequence[str], lifetime: int) -> list[Invi
                 nonce=secrets.token_hex(32),
                 seed=run.seed,
                 run_id=run_id,
+                relays=run.relays,
             )
             store.save(invitation)
         invitations.append(invitation)
@@ -318,9 +319,9 @@ def _print_tokens(inviter: _Inviter, invitations: Sequence[Invitation], *, as_js
         state = "used" if each.request else f"valid until {format_time(each.expires)}"
         print_status(f"token for {each.holder or 'any name'} ({state}):")
         print_result(row, as_json=False, text=str(row["token"]))
-    is_local = is_loopback(inviter.entry.host)
+    is_local = is_loopback(inviter.entry.host) and not inviter.run.relays
     options = "" if all(each.name for each in invitations) else " --name NAME"
-    options += "" if is_local else " --host HOST"
+    options += "" if is_local or inviter.run.relays else " --host HOST"
     if inviter.run.task.name and not builtin_task(inviter.run):
         options += f" --task FILE.py:{task_class(inviter.run)}"
     print_status(f"send each token privately; its holder runs: torchbft join TOKEN{options}")
@@ -337,7 +338,7 @@ def _explain_vote(inviter: _Inviter, guests: Sequence[str]) -> None:
         f"once it has done so, the other members vote: torchbft members run.toml admit {guest}\n"
         f"hint: the form {guest}@DIGEST, which its join prints, also rules out a forged request"
     )
-    if lock_holder(inviter.directory) is None:
+    if not is_in_use(inviter.directory):
         print_status(f"note: tokens work only while the node of {inviter.entry.name} is running")
 
 
@@ -362,7 +363,10 @@ def _revoke(inviter: _Inviter, names: Sequence[str], *, as_json: bool) -> None:
 
 
 def _found(
-    inviter: _Inviter, draft: RunSpec, invitations: Sequence[Invitation], address: tuple[str, int]
+    inviter: _Inviter,
+    draft: RunSpec,
+    invitations: Sequence[Invitation],
+    address: tuple[str, int] | None,
 ) -> None:
     """Wait until all guests have signed, and save the run file with its comments."""
     path, text = inviter.run_file, read_run_text(inviter.run_file)

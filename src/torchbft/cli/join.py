@@ -26,7 +26,8 @@ from torchbft.cli.options import (
     install_missing_engine,
 )
 from torchbft.cli.output import ExitCode, print_result
-from torchbft.net.ports import bind_host, check_port, parse_address
+from torchbft.net.listening import ListenSetting
+from torchbft.net.ports import check_port
 from torchbft.node.invitations.token import PublicToken, Token, is_token, parse_token
 from torchbft.primitives.console import print_status, report_if_slow
 from torchbft.primitives.errors import ConfigError, StorageError
@@ -49,7 +50,7 @@ from torchbft.runfile.runnable import (
     task_class,
 )
 from torchbft.storage.keystore import member_entry
-from torchbft.storage.lock import DirectoryLock, lock_holder
+from torchbft.storage.lock import DirectoryLock, is_in_use
 from torchbft.storage.peer_keys import PeerKeys
 
 QUIET_SECONDS, MAX_QUIET_SECONDS = 10.0, 300.0
@@ -64,7 +65,10 @@ PrivateData = Annotated[
 ]
 ListenAddress = Annotated[
     str,
-    typer.Option(help="HOST:PORT to bind. Default: all interfaces, unless the host is loopback."),
+    typer.Option(
+        help="HOST:PORT to bind, and after a comma CometBFT's. Default: TORCHBFT_LISTEN, or else"
+        " the member's ports on all interfaces, unless its host is loopback."
+    ),
 ]
 MetricsPort = Annotated[
     int,
@@ -102,9 +106,14 @@ class TrainingOptions:
         """Return whether an invitation is followed by training, and not by the user's script."""
         return self.train and bool(self.task or run.task.name)
 
-    def address(self, member: Member) -> tuple[str, int]:
-        """Return the address that the member's node binds."""
-        return parse_address(self.listen) if self.listen else (bind_host(member.host), member.port)
+    def address(self, member: Member) -> tuple[str, int] | None:
+        """Return the address that the member's node binds, if any."""
+        return ListenSetting.parse(self.listen).of_node(member)
+
+    def check_port(self, member: Member) -> None:
+        """Raise ConfigError if the member's node could not bind its address."""
+        if address := self.address(member):
+            check_port(*address)
 
     def check(self, run: RunSpec) -> None:
         """Raise ConfigError if an invitation to ``run`` could not be followed by training."""
@@ -154,7 +163,10 @@ def join(
     ] = None,
     behind_nat: Annotated[
         bool,
-        typer.Option("--behind-nat", help="With a token: open no port, and so have no vote."),
+        typer.Option(
+            "--behind-nat",
+            help="With a token: open no port. Only a run with relays then gives a vote.",
+        ),
     ] = False,
     directory: Annotated[
         Path | None,
@@ -223,8 +235,7 @@ def _check_invited_run(options: TrainingOptions, run: RunSpec, member: Member) -
     if run.is_serving and member.is_behind_nat:
         what, hint = "every operator of a server needs an address", "pass --host, not --behind-nat"
         raise ConfigError(what, code="no-address", hint=hint)
-    if member.port:
-        check_port(*options.address(member))
+    options.check_port(member)
     _check_invited_task(options, run, is_agreed=False)
     return options.is_training(run)
 
@@ -305,7 +316,7 @@ def _train(run_file: Path, name: str, options: TrainingOptions, *, as_json: bool
         print_status(f"next: torchbft report {quoted}, or torchbft export {quoted}")
         if options.wait_for_node:
             print_status("waiting for the node, which serves the final model to slower members")
-            while lock_holder(directory) is not None:
+            while is_in_use(directory):
                 time.sleep(0.5)
     if over.reason == VOTED_OUT and run.stake and run.stake.grants:
         print_status(f"see {log} for why the seat ended; to apply again: torchbft join TOKEN")
@@ -331,7 +342,7 @@ def _check_node_can_start(
         DirectoryLock(directory).release()
     if options.head and not (run.ledger.kind == "cometbft" and member.validator):
         print_status("warning: --head has no effect, because this member does not run CometBFT")
-    check_port(*options.address(member))
+    options.check_port(member)
     if metrics := options.metrics:
         check_port("127.0.0.1", metrics)
         if run.ledger.kind == "cometbft":

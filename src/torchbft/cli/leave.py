@@ -11,7 +11,7 @@ from typing import Annotated
 
 import typer
 
-from torchbft.cli.member_files import find_member, running_node_pid
+from torchbft.cli.member_files import check_node_running, find_member
 from torchbft.cli.membership_view import load_membership
 from torchbft.cli.options import DEFAULT_RUN_FILE, Json, MemberName, RunFile
 from torchbft.cli.output import ExitCode, print_result, print_status
@@ -20,7 +20,15 @@ from torchbft.primitives.console import report_if_slow
 from torchbft.primitives.errors import ConfigError, TorchbftError
 from torchbft.primitives.runspec import load_run
 from torchbft.primitives.signals import sigterm_interrupts
-from torchbft.storage.lock import LOCK_NAME, MARKER_NAME, StartMarker, lock_holder, stop_lock_holder
+from torchbft.storage.lock import (
+    LOCK_NAME,
+    MARKER_NAME,
+    StartMarker,
+    is_in_use,
+    stop_distant_holder,
+    stop_lock_holder,
+    visible_holder,
+)
 from torchbft.storage.stake_orders import end_order
 
 AUDIT_SECONDS = 60.0
@@ -44,9 +52,14 @@ def leave(
     Example: torchbft leave run.toml
     """
     me, directory = find_member(run_file, name)
-    holder: tuple[int, str] | None = _holder(directory) or (running_node_pid(directory), LOCK_NAME)
+    if not is_in_use(directory, MARKER_NAME):
+        check_node_running(directory)
+    holder = _holder(directory)
     has_left = not keep_seat and _give_up_seat(run_file, directory)
     stopped = True
+    if holder is None:
+        print_status(f"stopping the node of {me}, which runs on another host or in a container…")
+        stopped = stop_distant_holder(directory, LOCK_NAME, MARKER_NAME)
     while holder is not None and stopped:  # a starting member may have just spawned its node
         print_status(f"stopping the node of {me} (process {holder[0]})…")
         stopped = stop_lock_holder(directory, *holder)
@@ -61,7 +74,7 @@ def leave(
 
 def _give_up_seat(run_file: Path, directory: Path) -> bool:
     """As a guest, ask the ledger to end the seat. Return whether it has agreed."""
-    if not (directory / "status.json").exists() or lock_holder(directory) is None:
+    if not (directory / "status.json").exists() or not is_in_use(directory):
         return False
     try:
         run = load_run(run_file)
@@ -79,7 +92,7 @@ def _give_up_seat(run_file: Path, directory: Path) -> bool:
         return False
     deadline = time.monotonic() + AUDIT_SECONDS
     with report_if_slow(f"waiting up to {AUDIT_SECONDS:.0f} s for the round and the last audits"):
-        while lock_holder(directory) and directory.name in load_membership(run, directory).members:
+        while is_in_use(directory) and directory.name in load_membership(run, directory).members:
             if time.monotonic() > deadline:
                 print_status("warning: an audit may stay unanswered; to answer it, join again")
                 break
@@ -91,7 +104,7 @@ def _give_up_seat(run_file: Path, directory: Path) -> bool:
 def _holder(directory: Path, ignored: int = 0) -> tuple[int, str] | None:
     """Return the process that runs or is starting the member's node, and the lock that it holds."""
     for name in (LOCK_NAME, MARKER_NAME):
-        if (pid := lock_holder(directory, name)) is not None and pid != ignored:
+        if (pid := visible_holder(directory, name)) is not None and pid != ignored:
             return pid, name
     return None
 

@@ -28,7 +28,7 @@ from torchbft.primitives.user_code import as_user_error
 
 SECTIONS = {
     "Try it on this machine": ("demo", "up"),
-    "Set up a run": ("init", "invite", "request", "admit", "install", "doctor"),
+    "Set up a run": ("init", "invite", "request", "admit", "relay", "install", "doctor"),
     "Train": ("join", "status", "dashboard", "keep", "stop", "leave", "continue"),
     "Check and use the result": ("export", "report", "verify", "verify-evidence"),
     "Manage members and stake": ("members", "void", "stake", "accounts", "chain"),

@@ -12,7 +12,7 @@ from torchbft.primitives.errors import ConfigError, DecodeError
 from torchbft.primitives.filesync import sync_file
 from torchbft.primitives.ids import PeerId, parse_peer_id
 from torchbft.primitives.toml import dump_toml, read_text
-from torchbft.storage.lock import lock_holder
+from torchbft.storage.lock import is_in_use
 from torchbft.storage.peer_keys import KEY_FILES
 
 
@@ -39,17 +39,15 @@ def find_member(run_file: Path, name: str = "") -> tuple[PeerId, Path]:
     return PeerId(names[0]), peers / names[0]
 
 
-def running_node_pid(directory: Path) -> int:
-    """Return the process id of a member's node. Raises ConfigError if it is not running."""
-    pid = lock_holder(directory)  # checks the lock, so a dead node's stale pid is never returned
-    if pid is None:
+def check_node_running(directory: Path) -> None:
+    """Raise ConfigError unless a member's node is running, here or on another host."""
+    if not is_in_use(directory):
         raise ConfigError(
-            f"the node of {directory.name} is not running on this machine",
+            f"the node of {directory.name} is not running",
             code="node-not-running",
             where=str(directory),
             hint="torchbft status shows which peers are up",
         )
-    return pid
 
 
 def read_untrusted(path: Path, max_bytes: int) -> str:

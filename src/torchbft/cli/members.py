@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import os
-from contextlib import suppress
 from enum import StrEnum
 from pathlib import Path
 from typing import Annotated
@@ -37,7 +36,6 @@ from torchbft.protocols.round.ledger.changes import (
 from torchbft.report.run_view import read_status
 from torchbft.runfile.runnable import check_changeable
 from torchbft.storage import keystore
-from torchbft.storage.lock import lock_holder
 from torchbft.storage.peer_keys import PeerKeys
 
 
@@ -171,12 +169,9 @@ def _vote(
         if reason := _vote_error(load_membership(run, directory), me, change):
             print_status(f"warning: {reason}, so this vote has no effect now")
             text = f"saved, but not counted: {describe_change(change)}"
-    pid = lock_holder(directory)
-    if pid is None:
+    is_running = admin.wake_node(directory)
+    if not is_running:
         print_status(f"the node of {me} is not running; it reads its votes when it starts")
-    else:
-        with suppress(ProcessLookupError):
-            os.kill(pid, admin.ADMIN_SIGNAL)
     # Earlier changes may have moved the quorum, so prefer the node's view over the run file.
     status = read_status(directory / "status.json")
     needed = (status.quorum if status else 0) or run.validator_faults.quorum
@@ -190,7 +185,7 @@ def _vote(
         "change": describe_change(change),
         "withdrawn": withdrawn,
         "needed": needed,
-        "node": pid is not None,
+        "node": is_running,
     }
     print_result(data, as_json=as_json, text=text)
 

@@ -5,8 +5,10 @@ from __future__ import annotations
 from dataclasses import dataclass
 from pathlib import Path
 
+from msgspec.structs import asdict
+
 from torchbft.primitives.faults import Threshold
-from torchbft.primitives.runspec import RunSpec
+from torchbft.primitives.runspec import Member, RunSpec
 from torchbft.report.run_view import PeerStatus, read_status
 from torchbft.storage.keystore import own_entry
 from torchbft.storage.run_archive import belongs_to_run
@@ -34,10 +36,7 @@ class MembershipView:
 
 def load_membership(run: RunSpec, directory: Path) -> MembershipView:
     """Read the membership from a member's directory."""
-    status = (
-        read_status(directory / "status.json") if belongs_to_run(directory, run.run_id) else None
-    )
-    status = status or PeerStatus()
+    status = _own_status(run, directory)
     seated = [n for n, one in status.standings.items() if one.status not in ("left", "convicted")]
     members = frozenset(seated or (member.name for member in run.members))
     known = (*run.members, *own_entry(directory))  # an older node does not report the validators
@@ -47,3 +46,15 @@ def load_membership(run: RunSpec, directory: Path) -> MembershipView:
     quorum = status.stop_quorum or threshold.contributor_faults.quorum
     is_finished = status.phase == "finished"
     return MembershipView(members, frozenset(validators), threshold, is_finished, guests, quorum)
+
+
+def current_entries(run: RunSpec, directory: Path) -> list[Member]:
+    """Return the members with their present addresses and identity keys, but no voting keys."""
+    contacts = _own_status(run, directory).contacts
+    entries = [Member(**asdict(entry), voting="", voting_certificate="") for entry in contacts]
+    return entries or list(run.members)
+
+
+def _own_status(run: RunSpec, directory: Path) -> PeerStatus:
+    is_current = belongs_to_run(directory, run.run_id)
+    return (read_status(directory / "status.json") if is_current else None) or PeerStatus()

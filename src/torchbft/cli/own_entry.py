@@ -19,7 +19,7 @@ from torchbft.primitives.printable import shell_path
 from torchbft.primitives.runspec import MAX_PORT, Member, RunSpec, new_member
 from torchbft.protocols.round.ledger.changes import Replace, describe_change
 from torchbft.storage import keystore
-from torchbft.storage.lock import lock_holder
+from torchbft.storage.lock import is_in_use
 from torchbft.storage.peer_keys import PeerKeys
 
 _KEY_FIELDS = ("name", "identity", "voting", "voting_certificate", "ledger_id")
@@ -62,7 +62,7 @@ def move(run: RunSpec, run_file: Path, name: str, address: AddressOptions, as_js
     PeerKeys.load(directory).check(run, me, directory)
     member = address.applied_to(run, keystore.member_entry(run, directory, me))
     _save_entry(run, directory, member)
-    is_running = lock_holder(directory) is not None
+    is_running = is_in_use(directory)
     restart = "stop this member with torchbft leave, and start it again"
     print_status(
         f"next: {restart if is_running else 'start this member'}; its node announces the move"

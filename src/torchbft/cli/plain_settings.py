@@ -85,6 +85,7 @@ _CLAUSES: Mapping[str, str | Mapping[Any, str]] = {
     "timing.root_floor": "{} s to sign",
     "transport.encrypt_payloads": {True: "updates are encrypted", False: "updates are PLAINTEXT"},
     "transport.max_payload_bytes": "one may have {} bytes",
+    "transport.relays": "members also connect through the relays {}",
     "storage.archive": {True: "you keep every update", False: "you delete old updates"},
     "storage.payload_budget_bytes": "the disk budget for them is {} bytes",
     "audit.rate": "members replay each other's training, {} times per update",

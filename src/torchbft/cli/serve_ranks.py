@@ -19,6 +19,7 @@ from torchbft.net.ports import format_address, is_loopback
 from torchbft.primitives.children import safe_child_imports
 from torchbft.primitives.console import print_status, report_if_slow
 from torchbft.primitives.errors import ConfigError, StorageError, TorchbftError
+from torchbft.primitives.machine import usable_cores
 from torchbft.primitives.runspec import RunSpec, dump_run
 from torchbft.storage.fsync import replace_file
 
@@ -37,7 +38,7 @@ def _load(files: ModelFiles, seat: RankIdentity) -> Any:
 
     hosts = [host for host, _ in seat.addresses]
     neighbours = hosts.count(hosts[seat.rank]) if hosts else len(seat.publics)
-    torch.set_num_threads(max(1, (os.cpu_count() or 1) // neighbours))
+    torch.set_num_threads(max(1, usable_cores() // neighbours))
     if not files.task:
         from transformers.utils import logging
 

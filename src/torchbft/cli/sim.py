@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import os
 import time
 from collections import Counter
 from collections.abc import Callable, Iterator, Sequence
@@ -19,6 +18,7 @@ from torchbft.primitives import formats
 from torchbft.primitives.children import safe_child_imports
 from torchbft.primitives.digests import sha256
 from torchbft.primitives.errors import ConfigError
+from torchbft.primitives.machine import usable_cores
 from torchbft.primitives.runspec import LATEST_VERSION
 
 if TYPE_CHECKING:
@@ -76,7 +76,7 @@ def sim(
     elif not formats.of(run_version).is_latest:
         what, hint = "needs --features", "without it, each seed draws its version"
         raise ConfigError(what, where="--run-version", hint=hint, code="conflicting-options")
-    results = run_seeds(parse_seeds(seeds), play, jobs or os.cpu_count() or 1)
+    results = run_seeds(parse_seeds(seeds), play, jobs or usable_cores())
     data = summarize(results, peers, byzantine)
     drawn = Counter(name for result in results for name in result.parameters.features)
     data["features"] = dict.fromkeys(allowed, 0) | drawn

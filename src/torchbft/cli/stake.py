@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import os
 import time
 from contextlib import suppress
 from enum import StrEnum
@@ -16,7 +15,7 @@ from torchbft.cli.member_files import find_member, read_untrusted, to_toml, writ
 from torchbft.cli.membership_view import load_membership
 from torchbft.cli.options import Json, MemberName, RunFile
 from torchbft.cli.output import print_result
-from torchbft.node.admin import ADMIN_SIGNAL
+from torchbft.node.admin import wake_node
 from torchbft.primitives import wire
 from torchbft.primitives.console import print_status, report_if_slow
 from torchbft.primitives.errors import ConfigError, DecodeError
@@ -29,7 +28,7 @@ from torchbft.protocols.round.features.credit.claims import Seat, StakeOrder, is
 from torchbft.protocols.round.features.credit.records import SeatClaim
 from torchbft.protocols.round.ledger.changes import Admit
 from torchbft.storage import keystore
-from torchbft.storage.lock import lock_holder
+from torchbft.storage.lock import is_in_use
 from torchbft.storage.peer_keys import PeerKeys
 from torchbft.storage.stake_orders import order_result, save_order
 
@@ -212,15 +211,13 @@ def _read_application(run: RunSpec, path: str) -> SeatClaim:
 def submit_order(directory: Path, order: StakeOrder) -> bool:
     """Hand an order to the node, and return whether it reached the ledger in time."""
     save_order(directory, order)
-    if (pid := lock_holder(directory)) is None:
+    if not wake_node(directory):
         print_status(f"the node of {directory.name} is not running; it will do this when it starts")
         return False
-    with suppress(ProcessLookupError):
-        os.kill(pid, ADMIN_SIGNAL)
     deadline = time.monotonic() + WAIT_SECONDS
     with report_if_slow(f"waiting up to {WAIT_SECONDS:.0f} s for the ledger"):
         while order_result(directory, order) is None:
-            if time.monotonic() > deadline or lock_holder(directory) is None:
+            if time.monotonic() > deadline or not is_in_use(directory):
                 break
             time.sleep(0.1)
     if (error := order_result(directory, order)) is None:  # again: a node may answer and then exit

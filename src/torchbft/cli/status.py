@@ -30,6 +30,7 @@ from torchbft.report.run_view import LEDGER, UNSIGNED, PeerView, RunView, load_r
 from torchbft.report.screening import abstentions, screening_view
 from torchbft.report.standings import describe_standings, standings_view
 from torchbft.runfile.runnable import serve_command
+from torchbft.storage.lock import is_in_use
 from torchbft.verify.findings import Verdict
 
 
@@ -37,6 +38,10 @@ def status(
     run_dir: RunDirectory = Path(),
     watch: Annotated[bool, typer.Option("--watch", help="Refresh until the run ends.")] = False,
     as_json: Json = False,
+    alive: Annotated[
+        bool,
+        typer.Option("--alive", help="Only check that a node is running, and exit with 1 if not."),
+    ] = False,
 ) -> None:
     """Show the progress of a run and which members it waits for.
 
@@ -50,6 +55,9 @@ def status(
 
     Example: torchbft status ./run --watch
     """
+    if alive:
+        _check_alive(run_dir, as_json=as_json)
+        return
     from rich.console import Console
 
     from torchbft.report.terminal import UNSIGNED_NOTE, LiveView, render_status
@@ -101,6 +109,15 @@ def status(
             print_result(None, as_json=False, text=f"invitation: {line}")
     if view.end and view.end.status == "halted":
         raise typer.Exit(ExitCode.HALTED)
+
+
+def _check_alive(run_dir: Path, *, as_json: bool) -> None:
+    """A health check. It reads no trace, so it stays quick in a long run."""
+    names = [folder.name for folder in sorted(run_dir.glob("peers/*/")) if is_in_use(folder)]
+    text = f"running: {', '.join(names)}" if names else "no node is running"
+    print_result({"running": names}, as_json=as_json, text=text)
+    if not names:
+        raise typer.Exit(ExitCode.CHECK_FAILED)
 
 
 def _serving_run(run_dir: Path) -> RunSpec | None:
@@ -188,6 +205,7 @@ def _peer_data(view: RunView, peer: PeerView) -> dict[str, Any]:
         "train_loss": peer.last_train_loss,
         "accuracy": latest.accuracy if latest else None,
         "root": roots[-1] if roots else "",
+        "running": bool(peer.is_running),
         "last_seen": peer.last_at,
         "status": peer.status,
     }

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import time
 
-from torchbft.cli.member_files import find_member, running_node_pid
+from torchbft.cli.member_files import check_node_running, find_member
 from torchbft.cli.membership_view import load_membership
 from torchbft.cli.options import DEFAULT_RUN_FILE, Json, MemberName, RunFile
 from torchbft.cli.output import print_result, print_status
@@ -50,7 +50,8 @@ def stop(
         hint = "to give up your own seat, run torchbft leave"
         raise ConfigError(what, where=str(run_file), hint=hint, code="stop-unsupported")
 
-    admin.request_stop(directory, running_node_pid(directory))
+    check_node_running(directory)
+    admin.request_stop(directory)
     deadline = time.monotonic() + PICKUP_SECONDS
     while admin.has_stop_request(directory) and time.monotonic() < deadline:
         time.sleep(0.05)

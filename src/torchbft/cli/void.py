@@ -7,7 +7,7 @@ from typing import Annotated
 
 import typer
 
-from torchbft.cli.member_files import find_member, running_node_pid
+from torchbft.cli.member_files import check_node_running, find_member
 from torchbft.cli.membership_view import load_membership
 from torchbft.cli.options import DEFAULT_RUN_FILE, Json, MemberName, RunFile
 from torchbft.cli.output import ExitCode, print_result, print_status
@@ -36,10 +36,10 @@ def void(
     Example: torchbft void run.toml --reason "different library versions"
     """
     me, directory = find_member(run_file, name)
-    pid = running_node_pid(directory)
+    check_node_running(directory)
     if why := load_membership(load_run(run_file), directory).vote_error(me):
         print_status(f"warning: {why}, so this vote has no effect")
-    admin.request_void(directory, pid, reason)
+    admin.request_void(directory, reason)
     deadline = time.monotonic() + PICKUP_SECONDS
     while admin.has_void_request(directory) and time.monotonic() < deadline:
         time.sleep(0.05)

@@ -18,6 +18,7 @@ from torchbft.cometbft.abci.handlers import AbciHandlers, init_chain_request
 from torchbft.cometbft.abci.server import AbciServer
 from torchbft.cometbft.address_book import AddressBook
 from torchbft.cometbft.engine import CometBftEngine
+from torchbft.cometbft.forwarding import LedgerForwarder
 from torchbft.cometbft.genesis import chain_genesis, genesis_document
 from torchbft.cometbft.home import HOME_DIRNAME, CometBftHome
 from torchbft.cometbft.rpc.client import RpcClient, RpcError, SubmitResult
@@ -239,6 +240,7 @@ def create_adapter(
     head: TrustedHead | None = None,
     metrics_port: int = 0,
     engine: ConsensusEngine | None = None,
+    forwarder: LedgerForwarder | None = None,
 ) -> ConsensusAdapter:
     """Assemble CometBFT for a validator, or a light client for a member without a vote.
 
@@ -257,6 +259,7 @@ def create_adapter(
         head: The block to trust for state sync.
         metrics_port: Loopback port for CometBFT's own Prometheus metrics, or 0 for none.
         engine: An ABCI engine to use instead of CometBFT. No chain log is kept for it.
+        forwarder: As for ``CometBftEngine``.
     """
 
     own, contacts = member_entry(run, folder, me), load_contacts(folder)
@@ -308,6 +311,7 @@ def create_adapter(
         reachable=reachable,
         peers=peers,
         head=head,
+        forwarder=forwarder,
         metrics_port=metrics_port,
     )
     abci = handlers(on_validator_updates=comet.on_validator_updates)

@@ -22,6 +22,7 @@ class PeerAddress:
         ledger_port: CometBFT's port, or 0 for ``port + 1``.
         power: Voting power. 0 if the member does not vote in the current round.
         identity: The public identity key, in hex.
+        local: Replaces CometBFT's address on this machine; see ``forwarding.py``.
     """
 
     name: PeerId
@@ -31,6 +32,7 @@ class PeerAddress:
     ledger_port: int
     power: int
     identity: str
+    local: tuple[str, int] | None = None
 
     @classmethod
     def from_member(cls, member: Member | LedgerMember, *, votes: bool) -> PeerAddress:
@@ -49,7 +51,7 @@ class PeerAddress:
     @property
     def ledger_address(self) -> tuple[str, int]:
         """CometBFT's host and port."""
-        return self.host, self.ledger_port or self.port + 1
+        return self.local or (self.host, self.ledger_port or self.port + 1)
 
     @property
     def dial_address(self) -> str:
@@ -59,7 +61,8 @@ class PeerAddress:
     @property
     def is_dialable(self) -> bool:
         """Whether the address is valid. CometBFT does not start if it is given an invalid one."""
-        return bool(self.host) and 0 < self.ledger_address[1] <= MAX_PORT
+        host, port = self.ledger_address
+        return bool(host) and 0 < port <= MAX_PORT
 
 
 @dataclass(frozen=True, slots=True)

@@ -10,7 +10,7 @@ from typing import Any
 
 from torchbft.cometbft.address_book import AddressBook
 from torchbft.cometbft.genesis import EVIDENCE_NANOSECONDS, MAX_TX_BYTES
-from torchbft.net.ports import bind_host, format_address
+from torchbft.net.ports import WILDCARD_HOSTS, bind_host, format_address
 from torchbft.primitives.ids import PeerId
 from torchbft.primitives.runspec import RunSpec
 
@@ -150,8 +150,10 @@ def _p2p(book: AddressBook, me: PeerId) -> dict[str, Any]:
 
 def listen_address(book: AddressBook, me: PeerId) -> tuple[str, int]:
     """Return the host and port that this member's CometBFT binds. ``me`` must be in ``book``."""
-    host, port = {peer.name: peer.ledger_address for peer in book.peers}[me]
-    return bind_host(host), port
+    own = {peer.name: peer for peer in book.peers}[me]
+    host, port = own.ledger_address
+    is_chosen = own.local is not None and host not in WILDCARD_HOSTS
+    return host if is_chosen else bind_host(host), port
 
 
 def _mempool(*, gossip: bool) -> dict[str, Any]:

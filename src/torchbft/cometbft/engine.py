@@ -14,6 +14,7 @@ from pathlib import Path
 from torchbft.cometbft.address_book import AddressBook, PeerAddress
 from torchbft.cometbft.binary import find_binary
 from torchbft.cometbft.config import build_config, listen_address
+from torchbft.cometbft.forwarding import LedgerForwarder
 from torchbft.cometbft.genesis import chain_id
 from torchbft.cometbft.home import HOME_DIRNAME, CometBftHome
 from torchbft.cometbft.privval.key_schedule import KeySchedule
@@ -62,6 +63,7 @@ class CometBftEngine:
         application: A ``proxy_app`` to use instead of ours, such as the built-in ``kvstore``.
         peers: Enables state sync if CometBFT has no chain. With None it downloads every block.
         head: The block to trust for state sync.
+        forwarder: Carries the connections that CometBFT cannot make by itself.
 
     Attributes:
         abci_socket: The Unix socket on which CometBFT expects the application.
@@ -88,6 +90,7 @@ class CometBftEngine:
         application: str = "",
         peers: ChainPeers | None = None,
         head: TrustedHead | None = None,
+        forwarder: LedgerForwarder | None = None,
     ) -> None:
         member = member_entry(run, folder, me)
         if connection_id(identity) != member.ledger_id:
@@ -100,6 +103,7 @@ class CometBftEngine:
         self._run, self._me, self._notice = run, me, notice
         self._identity, self._node_key = identity, connection_key(identity)
         self._voting, self._rotated, self._height = voting, rotated, height
+        self._forwarder = forwarder
         self._own_address = PeerAddress.from_member(member, votes=False)
         self._members = address_book or (lambda: AddressBook.from_run(run))
         self._metrics_port, self._proxy_app = metrics_port, application
@@ -213,19 +217,26 @@ class CometBftEngine:
         """Return the current members, with this one as it is here. The ledger may not know yet."""
         book = self._members()
         if (listed := book.get(self._me)) is None:
-            return AddressBook((*book.peers, self._own_address))
-        own = replace(self._own_address, power=listed.power)
-        return AddressBook(tuple(own if peer is listed else peer for peer in book.peers))
+            peers = [*book.peers, self._own_address]
+        else:
+            own = replace(self._own_address, power=listed.power)
+            peers = [own if peer is listed else peer for peer in book.peers]
+        if self._forwarder is not None:
+            peers = list(map(self._forwarder.localize, peers))
+        return AddressBook(tuple(peers))
 
     async def _prepare(self) -> list[str]:
         """Write the configuration for the next start, and return the command line."""
         book = self._address_book()
+        round_trip = await quorum_round_trip(book, self._me)
+        if self._forwarder is not None:
+            round_trip = max(round_trip, await self._forwarder.relayed_round_trip(self._run))
         config = build_config(
             self._run,
             self._me,
             self._sockets,
             book,
-            round_trip=await quorum_round_trip(book, self._me),
+            round_trip=round_trip,
             metrics_port=self._metrics_port,
             proxy_app=self._proxy_app,
             state_sync=await self._snapshot_sync.plan() if self._snapshot_sync else None,
@@ -240,7 +251,8 @@ class CometBftEngine:
         """Raise HaltError if the other validators' clocks show that ours is skewed."""
         book = self._address_book()
         others = [peer for peer in book.voters if peer.name != self._me]
-        readings = await clock_skew.read_clocks(others, self._run.run_id, self._identity)
+        routes = self._forwarder.routes if self._forwarder else None
+        readings = await clock_skew.read_clocks(others, self._run.run_id, self._identity, routes)
         skew = clock_skew.estimate_skew(readings, book.faults.f)
         if skew is not None:
             raise HaltError(

@@ -15,7 +15,8 @@ PROBES = 3
 
 async def quorum_round_trip(book: AddressBook, me: PeerId) -> float:
     """Return the round-trip time in seconds to a quorum of validators, or 0 if none responds."""
-    probes = (_round_trip(peer.host, peer.port) for peer in book.voters if peer.name != me)
+    others = [peer for peer in book.voters if peer.name != me and peer.host]
+    probes = (_round_trip(peer.host, peer.port) for peer in others)
     times = sorted(seconds for seconds in await asyncio.gather(*probes) if seconds is not None)
     own = book.get(me)
     needed = book.faults.quorum - (own.power if own else 0)

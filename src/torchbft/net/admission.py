@@ -85,3 +85,15 @@ def _take_slot(slots: _Slots, task: asyncio.Task[None], limit: int) -> None:
         del slots[oldest]
         oldest.cancel()
     slots[task] = None
+
+
+class HandshakeLimiters:
+    """A limiter for the port, and one for each relay, which sees preambles and can replay them."""
+
+    def __init__(self) -> None:
+        self.direct = HandshakeLimiter()
+        self._of_relays = defaultdict[str, HandshakeLimiter](HandshakeLimiter)
+
+    def of(self, host: str) -> HandshakeLimiter:
+        """Return the limiter for a connection from an IP address, or from a relay's URL."""
+        return self._of_relays[host] if "://" in host else self.direct

@@ -22,6 +22,8 @@ from typing import Protocol
 
 from torchbft.net.framing import recv_exactly
 from torchbft.net.preamble import encode_preamble
+from torchbft.net.routes import Routes
+from torchbft.primitives.errors import DecodeError
 from torchbft.primitives.ids import PeerId
 from torchbft.primitives.keys import SIGNATURE_BYTES, SigningKey, verify
 from torchbft.primitives.wire import encode
@@ -85,7 +87,9 @@ async def send_time(sock: socket.socket, me: PeerId, key: SigningKey, run_id: by
     sock.close()
 
 
-async def read_clock(member: ClockSource, run_id: bytes, key: SigningKey) -> ClockReading | None:
+async def read_clock(
+    member: ClockSource, run_id: bytes, key: SigningKey, routes: Routes | None = None
+) -> ClockReading | None:
     """Query one member's clock. ``key`` is our identity key.
 
     Returns:
@@ -93,17 +97,16 @@ async def read_clock(member: ClockSource, run_id: bytes, key: SigningKey) -> Clo
     """
     public = bytes.fromhex(member.identity)
     nonce = secrets.token_bytes(NONCE_BYTES)
+    connecting = (routes or Routes(key)).connect(member.host, member.port, public, SERVICE)
     try:
-        async with asyncio.timeout(TIMEOUT_SECONDS):
-            reader, writer = await asyncio.open_connection(member.host, member.port)
-            try:
+        async with asyncio.timeout(TIMEOUT_SECONDS), connecting as sock:
+            with sock:
                 before = time.time_ns()
-                writer.write(encode_preamble(key, public, SERVICE) + nonce)
-                reply = await reader.readexactly(TIME_BYTES + SIGNATURE_BYTES)
+                query = encode_preamble(key, public, SERVICE) + nonce
+                await asyncio.get_running_loop().sock_sendall(sock, query)
+                reply = await recv_exactly(sock, TIME_BYTES + SIGNATURE_BYTES)
                 after = time.time_ns()
-            finally:
-                writer.close()
-    except (OSError, EOFError, TimeoutError, UnicodeError):  # UnicodeError: malformed host name
+    except (OSError, DecodeError):
         return None
     now, signature = reply[:TIME_BYTES], reply[TIME_BYTES:]
     body = _signed_bytes(run_id, member.name, nonce, now)
@@ -114,10 +117,10 @@ async def read_clock(member: ClockSource, run_id: bytes, key: SigningKey) -> Clo
 
 
 async def read_clocks(
-    others: Iterable[ClockSource], run_id: bytes, key: SigningKey
+    others: Iterable[ClockSource], run_id: bytes, key: SigningKey, routes: Routes | None = None
 ) -> list[ClockReading]:
     """Query the members concurrently and return the valid readings. ``key`` is our identity key."""
-    readings = await asyncio.gather(*(read_clock(member, run_id, key) for member in others))
+    readings = await asyncio.gather(*(read_clock(member, run_id, key, routes) for member in others))
     return [reading for reading in readings if reading is not None]
 
 

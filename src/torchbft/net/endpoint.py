@@ -8,6 +8,7 @@ The dialer sends a preamble (``preamble.py``) that selects a service:
 - A signed clock reading (``clock_skew.py``).
 - A call-back from, or a tunnel to, a member that only dials out (``tunnel.py``).
 - One lane of a striped payload connection (``stripes.py``).
+- A connection of CometBFT, in a run with relays.
 
 A service sees a connection only after the remote peer has proved that it is a member. Until then
 the connection is subject to the limits in ``admission.py`` and to a timeout.
@@ -20,14 +21,14 @@ import errno
 import logging
 import socket
 import ssl
-from collections.abc import Callable, Mapping
-from contextlib import suppress
+from collections.abc import AsyncIterator, Callable, Mapping, Sequence
+from contextlib import AbstractAsyncContextManager, asynccontextmanager, suppress
 from dataclasses import dataclass
 from functools import partial
 from typing import Any, cast
 
 from torchbft.net import challenge, clock_skew, stripes
-from torchbft.net.admission import HandshakeLimiter
+from torchbft.net.admission import HandshakeLimiters
 from torchbft.net.aead import KeyExchange
 from torchbft.net.framing import recv_exactly
 from torchbft.net.metering import BBR, Meter, get_congestion_control, set_congestion_control
@@ -39,12 +40,16 @@ from torchbft.net.preamble import (
     PreambleReader,
     encode_preamble,
 )
+from torchbft.net.relay.client import Callee
+from torchbft.net.routes import DIRECT, Routes
+from torchbft.net.sockets import describe_failure
 from torchbft.net.tasks import TaskSet
 from torchbft.net.tls import client_context, raw_public, server_context
 from torchbft.net.tunnel import ANSWER, TUNNEL, Tunnels
 from torchbft.primitives.errors import ConfigError, DecodeError, MisuseError, TorchbftError
 from torchbft.primitives.ids import PeerId
 from torchbft.primitives.keys import SigningKey
+from torchbft.primitives.runspec import RunSpec
 from torchbft.primitives.topology import are_neighbours
 
 logger = logging.getLogger(__name__)
@@ -55,8 +60,8 @@ PAYLOADS_CLEAR = "torchbft-payloads-clear/1"
 _SERVICE_NUMBERS = {CONTROL: 1, PAYLOADS: 2, PAYLOADS_CLEAR: 3}
 """As sent in the preamble. ``clock_skew.SERVICE`` is 4."""
 
-CONNECT_SECONDS = 5.0
-"""Timeout per address. It covers a lost SYN and its first two retransmissions."""
+LEDGER_SERVICE = 8
+"""Carries a connection between two members' CometBFT, after the challenge."""
 
 HANDSHAKE_SECONDS = 5.0
 """Timeout for TLS or the challenge. It covers four round trips of 500 ms on a busy machine."""
@@ -135,6 +140,7 @@ class Endpoint:
         congestion: TCP congestion control algorithm. ``listen`` and ``dial`` raise ConfigError if
             the kernel lacks it. None selects BBR where the system allows it, and otherwise stripes
             the payload connections to distant members.
+        relays: The URLs of the run's relays. See ``listen_at_relays``.
     """
 
     def __init__(
@@ -146,17 +152,23 @@ class Endpoint:
         run_id: bytes,
         meter: Meter,
         congestion: str | None = None,
+        relays: Sequence[str] = (),
     ) -> None:
         self.me, self.run_id, self.meter = me, run_id, meter
         self._key, self._congestion = key, congestion
         self._services: dict[str, ProtocolFactory] = {}
         self.on_guest: Callable[[socket.socket, bytes, str], None] | None = None
         """Takes over the connections of token holders; see ``GuestServer.accept``."""
+        self.is_guest: Callable[[bytes], bool] = lambda public: False
+        """Returns whether ``on_guest`` would take a key."""
+        self.on_ledger: Callable[[socket.socket, PeerId], None] | None = None
+        """Takes over a member's connections to ``LEDGER_SERVICE``."""
+        self.routes = Routes(key, relays, congestion or BBR)
         self._sockets: list[socket.socket] = []
-        self._limiter, self._handshakes = HandshakeLimiter(), TaskSet()
+        self._limiters, self._handshakes = HandshakeLimiters(), TaskSet()
         self._contexts: dict[str | None, ssl.SSLContext] = {}
-        self.tunnels = Tunnels(self._dial_with_challenge, self._start_handshake, self._relays)
-        self.stripes = stripes.Stripes(self._dial_with_challenge, self._start_handshake)
+        self.tunnels = Tunnels(self.dial_with_challenge, self._start_handshake, self._relays)
+        self.stripes = stripes.Stripes(self.dial_with_challenge, self._start_handshake)
         self.update_roster(roster)
 
     def update_roster(self, roster: Mapping[PeerId, Contact]) -> None:
@@ -176,7 +188,12 @@ class Endpoint:
         own, other = self.roster[self.me], self.roster.get(peer)
         if other is None or peer == self.me:
             return False
-        return are_neighbours(own, other, len(self.roster))
+        return are_neighbours(own, other, len(self.roster), has_relays=bool(self.routes.relays))
+
+    def must_dial_us(self, peer: PeerId) -> bool:
+        """Return whether a neighbour has no address, while we have one that it can dial."""
+        has_address = bool(self.roster[self.me].host) or not self.routes.relays
+        return has_address and self.is_neighbour(peer) and not self.roster[peer].host
 
     def _relays(self) -> list[PeerId]:
         return [name for name, contact in self.roster.items() if contact.validator and contact.host]
@@ -193,6 +210,7 @@ class Endpoint:
             sock.close()
         self._sockets.clear()
         await self.tunnels.tasks.cancel()
+        await self.routes.close()
         await self._handshakes.cancel()
         await self.stripes.close()
 
@@ -235,6 +253,17 @@ class Endpoint:
         self._sockets += sockets
         return int(sockets[0].getsockname()[1])
 
+    def listen_at_relays(self, run: RunSpec, notice: Callable[[str], None]) -> None:
+        """Accept connections through the relays, and report those that fail to ``notice``."""
+        callee = Callee(
+            run,
+            members=lambda: self._names,
+            is_guest=lambda public: self.is_guest(public),
+            accept=self._start_handshake,
+            notice=notice,
+        )
+        self.routes.listen(callee)
+
     def _start_accepting(self, listener: socket.socket) -> None:
         if listener.fileno() >= 0:
             asyncio.get_running_loop().add_reader(listener.fileno(), self._accept, listener)
@@ -259,7 +288,7 @@ class Endpoint:
             self._start_handshake(sock, address[0])
 
     def _start_handshake(self, sock: socket.socket, host: str) -> None:
-        self._limiter.add(self._handshakes.spawn(self._admit(sock, host)))
+        self._limiters.of(host).add(self._handshakes.spawn(self._admit(sock, host)))
 
     async def _admit(self, sock: socket.socket, host: str) -> None:
         """Authenticate an accepted connection and pass it to its service, or close it."""
@@ -271,18 +300,22 @@ class Endpoint:
                 public, service = self._preambles.read(preamble)
                 # Others can request call-backs, and must not use up this member's rate limit.
                 if service != ANSWER or not self.tunnels.is_calling(self._names[public]):
-                    self._limiter.claim(public, host)
+                    self._limiters.of(host).claim(public, host)
                 if service == _SERVICE_NUMBERS[PAYLOADS_CLEAR]:
                     await self._admit_plaintext(sock, host)
                 elif service == _SERVICE_NUMBERS[PAYLOADS]:
                     await self._admit_encrypted(sock, host)
-                elif service in (ANSWER, TUNNEL, stripes.STRIPE):
+                elif service in (ANSWER, TUNNEL, stripes.STRIPE, LEDGER_SERVICE):
                     keys = (self._key, self.run_id, self._publics)
                     peer = await challenge.check_as_listener(sock, self.me, *keys)
                     if service == stripes.STRIPE:
                         await self.stripes.admit(sock, peer, host)
-                    else:
+                    elif service != LEDGER_SERVICE:
                         await self.tunnels.admit(sock, peer, service)
+                    elif self.on_ledger is not None:
+                        self.on_ledger(sock, peer)
+                    else:
+                        sock.close()
                 elif service == clock_skew.SERVICE:
                     await clock_skew.send_time(sock, self.me, self._key, self.run_id)
                 else:
@@ -303,7 +336,7 @@ class Endpoint:
             raise DecodeError("the peer's key is not in the roster", code="not-a-member")
         if public == self._key.public:
             raise DecodeError("the peer uses our own key", code="own-key")
-        self._limiter.trust(public, host)
+        self._limiters.of(host).trust(public, host)
         return self._names[public]
 
     def _select_service(
@@ -333,7 +366,7 @@ class Endpoint:
             raise DecodeError("plaintext payloads are not served here", code="service-unavailable")
         publics = self._publics
         peer = await challenge.check_as_listener(sock, self.me, self._key, self.run_id, publics)
-        self._limiter.trust(publics[peer], host)
+        self._limiters.of(host).trust(publics[peer], host)
         await _attach(sock, factory(peer))
 
     # Outbound connections
@@ -347,25 +380,16 @@ class Endpoint:
             UnreachableError: With one line that gives the address and the cause.
         """
         contact = self.roster.get(peer)
-        is_absent = self.is_neighbour(peer) and peer not in self.tunnels.connected()
-        if contact is None or (not contact.host and is_absent):
+        if contact is None or (self.must_dial_us(peer) and peer not in self.tunnels.connected()):
             raise UnreachableError(f"{peer} has no address and must dial us", code="no-address")
         sock: socket.socket | None = None
         try:
-            if contact.host and service in (PAYLOADS, PAYLOADS_CLEAR):
-                sock = await self._connect_for_payloads(peer, contact)
-            elif contact.host:
-                sock = await self._connect(contact)
-            elif self.is_neighbour(peer):
-                sock = await self.tunnels.call(peer)
-            else:
-                sock = await self.tunnels.through_relay(peer)
-            async with asyncio.timeout(HANDSHAKE_SECONDS):
+            async with self._open(peer, service) as sock, asyncio.timeout(HANDSHAKE_SECONDS):
                 return await self._authenticate(sock, peer, contact.public, service, factory)
         except BaseException as error:
             if sock is not None:
                 sock.close()
-            if not isinstance(error, OSError | DecodeError | UnicodeError | OverflowError):
+            if not isinstance(error, OSError | DecodeError):
                 raise
             cause = _describe(error)
             if sock is not None and isinstance(error, ConnectionError | ssl.SSLEOFError):
@@ -373,58 +397,59 @@ class Endpoint:
             where = f"{peer} at {format_address(contact.host, contact.port)}"
             raise UnreachableError(cause, where=where if contact.host else peer) from error
 
-    async def _connect_for_payloads(self, peer: PeerId, contact: Contact) -> socket.socket:
-        """Return a socket to a member, striped if it is distant and BBR is not allowed."""
-        started = (now := asyncio.get_running_loop().time)()
-        sock = await self._connect(contact)
-        is_near = is_loopback(contact.host) or now() - started < stripes.DISTANT_SECONDS
-        if is_near or self._congestion or get_congestion_control(sock) == BBR:
-            return sock
+    @asynccontextmanager
+    async def _open(self, peer: PeerId, service: str) -> AsyncIterator[socket.socket]:
+        """Yield a socket to a member, for the handshake of a service."""
+        contact = self.roster[peer]
+        has_relays = bool(self.routes.relays)
+        if self.must_dial_us(peer):
+            yield await self.tunnels.call(peer, has_relays=has_relays)
+            return
+        if not (contact.host or has_relays):
+            yield await self.tunnels.through_relay(peer)
+            return
+        now = asyncio.get_running_loop().time
+        started = now()
+        async with self._connect(contact, _SERVICE_NUMBERS[service]) as sock:
+            if service == CONTROL or not self._needs_stripes(contact, sock, now() - started):
+                yield sock
+                return
         sock.close()
         try:
-            return await self.stripes.connect(peer)
+            striped = await self.stripes.connect(peer)
         except (OSError, DecodeError):  # as from a release without stripes
-            return await self._connect(contact)
+            async with self._connect(contact, _SERVICE_NUMBERS[service]) as sock:
+                yield sock
+        else:
+            yield striped
 
-    async def _dial_with_challenge(self, peer: PeerId, service: int) -> socket.socket:
-        """Return an authenticated plaintext socket to a member that has an address."""
+    def _needs_stripes(self, contact: Contact, sock: socket.socket, seconds: float) -> bool:
+        """Return whether a direct connection that took ``seconds`` is distant, and lacks BBR."""
+        is_near = is_loopback(contact.host) or seconds < stripes.DISTANT_SECONDS
+        if is_near or self._congestion or self.routes.taken[contact.public] != DIRECT:
+            return False
+        return get_congestion_control(sock) != BBR
+
+    async def dial_with_challenge(self, peer: PeerId, service: int) -> socket.socket:
+        """Return an authenticated plaintext socket to a member. Raises OSError, DecodeError."""
         contact = self.roster.get(peer)
-        if contact is None or not contact.host:
-            raise OSError(f"{peer} has no address")
-        sock, key = await self._connect(contact), self._key
-        try:
-            async with asyncio.timeout(HANDSHAKE_SECONDS):
-                preamble = encode_preamble(key, contact.public, service)
-                await asyncio.get_running_loop().sock_sendall(sock, preamble)
-                await challenge.prove_as_dialer(
-                    sock, self.me, key, self.run_id, peer, contact.public
-                )
-        except BaseException:
-            sock.close()
-            raise
+        if contact is None:
+            raise OSError(f"{peer} is not a member")
+        async with self._connect(contact, service) as sock, asyncio.timeout(HANDSHAKE_SECONDS):
+            preamble = encode_preamble(self._key, contact.public, service)
+            await asyncio.get_running_loop().sock_sendall(sock, preamble)
+            await challenge.prove_as_dialer(
+                sock, self.me, self._key, self.run_id, peer, contact.public
+            )
         return sock
 
-    async def _connect(self, contact: Contact) -> socket.socket:
-        """Return a socket connected to the first of the host's addresses that responds."""
-        loop = asyncio.get_running_loop()
-        addresses = await loop.getaddrinfo(contact.host, contact.port, type=socket.SOCK_STREAM)
-        failure = OSError("the host name has no address")
-        for family, _, _, _, address in addresses:
-            sock = socket.socket(family, socket.SOCK_STREAM)
-            sock.setblocking(False)
-            sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-            try:
-                self._set_congestion(sock)
-                async with asyncio.timeout(CONNECT_SECONDS):
-                    await loop.sock_connect(sock, address)
-                return sock
-            except OSError as error:  # includes TimeoutError
-                sock.close()
-                failure = error
-            except BaseException:
-                sock.close()
-                raise
-        raise failure
+    def _connect(
+        self, contact: Contact, service: int
+    ) -> AbstractAsyncContextManager[socket.socket]:
+        if self._congestion:
+            with socket.socket() as probe:
+                self._set_congestion(probe)
+        return self.routes.connect(contact.host, contact.port, contact.public, service)
 
     async def _authenticate(
         self,
@@ -483,18 +508,12 @@ def _log_rejection(host: str, error: Exception) -> None:
 
 def _describe(error: BaseException) -> str:
     """Explain a connection failure in one line for the user."""
-    if isinstance(error, ConnectionRefusedError):
-        return "connection refused"
-    if isinstance(error, TimeoutError):
-        return "timed out"
     if isinstance(error, ssl.SSLCertVerificationError):
         return "the peer's key is not in the roster"
     if isinstance(error, ssl.SSLError):
         return f"TLS failed ({(error.reason or 'closed').lower().replace('_', ' ')})"
-    if isinstance(error, socket.gaierror | UnicodeError):  # UnicodeError: a malformed host name
-        return "the host name does not resolve"
-    if isinstance(error, ConnectionError):
+    if isinstance(error, ConnectionError) and not isinstance(error, ConnectionRefusedError):
         return "the peer closed the connection"
     if isinstance(error, TorchbftError):
         return error.what
-    return getattr(error, "strerror", None) or str(error)
+    return describe_failure(error)

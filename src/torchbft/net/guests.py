@@ -7,8 +7,9 @@
     guest -> member    one frame: the query
     member -> guest    one frame: the reply
 
-The member listens on its node's port, and the guest only dials. A connection from a key that the
-member did not issue is closed before any cryptography, and a guest can reach no other service.
+The member listens on its node's port or at the run's relays, and the guest only dials. A connection
+from a key that the member did not issue is closed before any cryptography, and a guest can reach no
+other service.
 """
 
 from __future__ import annotations
@@ -17,9 +18,10 @@ import asyncio
 import logging
 import socket
 import ssl
+from collections.abc import Sequence
 from typing import Protocol
 
-from torchbft.net.admission import HandshakeLimiter
+from torchbft.net.admission import HandshakeLimiters
 from torchbft.net.framing import HEADER, check_header, frame
 from torchbft.net.preamble import (
     GUEST_SERVICE,
@@ -28,6 +30,10 @@ from torchbft.net.preamble import (
     PreambleReader,
     encode_preamble,
 )
+from torchbft.net.relay.client import RelayRejectedError
+from torchbft.net.relay.messages import RelayResult
+from torchbft.net.routes import Routes
+from torchbft.net.sockets import AttemptsError
 from torchbft.net.tasks import TaskSet
 from torchbft.net.tls import client_context, server_context
 from torchbft.primitives.errors import DecodeError, TorchbftError
@@ -39,7 +45,6 @@ PROTOCOL = "torchbft-guest/1"
 QUERY, REPLY = 1, 2
 MAX_QUERY_BYTES = 16 * 1024
 MAX_REPLY_BYTES = MAX_RUN_FILE_BYTES + 64 * 1024
-CONNECT_SECONDS = 5.0
 EXCHANGE_SECONDS = 30.0
 """Timeout of a whole exchange. It covers the largest run file on a slow link."""
 _MEMBER, _GUEST = PeerId("member"), PeerId("guest")
@@ -74,7 +79,7 @@ class GuestServer:
 
     def __init__(self, key: SigningKey, handler: GuestHandler) -> None:
         self._key, self._handler = key, handler
-        self._limiter, self._tasks = HandshakeLimiter(), TaskSet()
+        self._limiters, self._tasks = HandshakeLimiters(), TaskSet()
         self._guests: dict[bytes, tuple[PreambleReader, ssl.SSLContext]] = {}
 
     def accept(self, sock: socket.socket, preamble: bytes, host: str) -> None:
@@ -88,7 +93,7 @@ class GuestServer:
         self._guests[public][0].read(preamble)
         task = self._tasks.spawn(self._serve(sock, public, host))
         task.add_done_callback(lambda _: sock.close())
-        self._limiter.add(task)
+        self._limiters.of(host).add(task)
 
     async def close(self) -> None:
         """Drop all connections."""
@@ -98,14 +103,14 @@ class GuestServer:
         loop, reader = asyncio.get_running_loop(), asyncio.StreamReader()
         transport = None
         try:
-            self._limiter.claim(public, host)
+            self._limiters.of(host).claim(public, host)
             async with asyncio.timeout(EXCHANGE_SECONDS):
                 transport, _ = await loop.connect_accepted_socket(
                     lambda: asyncio.StreamReaderProtocol(reader),
                     sock.dup(),  # the transport closes its own copy, later than this task ends
                     ssl=self._guests[public][1],
                 )
-                self._limiter.trust(public, host)
+                self._limiters.of(host).trust(public, host)
                 query = await _read_frame(reader, QUERY, MAX_QUERY_BYTES)
                 transport.write(frame(REPLY, self._handler.answer(public, query)))
                 await reader.read(1)  # the guest closes once it has the reply
@@ -124,10 +129,15 @@ class GuestClient:
         host: The member's host.
         port: Its node's port.
         member: Its public identity key.
+        relays: The URLs of the relays at which it takes calls.
     """
 
-    def __init__(self, key: SigningKey, host: str, port: int, member: bytes) -> None:
-        self._address, self._preamble = (host, port), encode_preamble(key, member, GUEST_SERVICE)
+    def __init__(
+        self, key: SigningKey, host: str, port: int, member: bytes, relays: Sequence[str] = ()
+    ) -> None:
+        self._target = host, port, member
+        self._routes = Routes(key, relays)
+        self._preamble = encode_preamble(key, member, GUEST_SERVICE)
         self._context = client_context(_GUEST, key, {_MEMBER: member}, PROTOCOL)
 
     async def ask(self, query: bytes) -> bytes:
@@ -138,8 +148,21 @@ class GuestClient:
             GuestRejectedError: The listener does not know the guest key, or has another identity.
             DecodeError: The reply is malformed or too large.
         """
-        async with asyncio.timeout(CONNECT_SECONDS):
-            reader, writer = await asyncio.open_connection(*self._address)
+        try:
+            async with self._routes.connect(*self._target, GUEST_SERVICE) as sock:
+                with sock:
+                    return await self._exchange(sock.dup(), query)
+        except OSError as failure:
+            errors = failure.errors if isinstance(failure, AttemptsError) else [failure]
+            results = [x.result for x in errors if isinstance(x, RelayRejectedError)]
+            if RelayResult.DECLINED in results:
+                raise GuestRejectedError("it declined the call") from None
+            raise
+        finally:
+            await self._routes.close()
+
+    async def _exchange(self, sock: socket.socket, query: bytes) -> bytes:
+        reader, writer = await asyncio.open_connection(sock=sock)
         try:
             async with asyncio.timeout(EXCHANGE_SECONDS):
                 writer.write(self._preamble)

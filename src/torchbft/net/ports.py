@@ -236,7 +236,7 @@ def _listen_error(error: OSError, host: str, port: int) -> ConfigError:
             where=where,
             code="port-in-use",
             hint="stop that process (for a node, run `torchbft leave` next to its run file), pass"
-            " --listen, or ask to be admitted with another port",
+            " --listen or set TORCHBFT_LISTEN, or ask to be admitted with another port",
         )
     return ConfigError(
         f"cannot listen on this address ({error.strerror})",

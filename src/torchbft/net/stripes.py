@@ -20,6 +20,7 @@ from itertools import cycle
 
 from torchbft.net.framing import recv_exactly
 from torchbft.net.metering import enable_keepalive
+from torchbft.net.sockets import discard_sockets
 from torchbft.net.tasks import TaskSet
 from torchbft.net.tunnel import CONNECTED, Dial
 from torchbft.primitives.errors import DecodeError
@@ -70,7 +71,7 @@ class Stripes:
                 await recv_exactly(lanes[0], len(CONNECTED))
             return self._bundle(lanes)[0]
         except BaseException:
-            _discard(dials)
+            discard_sockets(dials)
             raise
 
     async def admit(self, sock: socket.socket, peer: PeerId, host: str) -> None:
@@ -79,7 +80,7 @@ class Stripes:
         group, index = header[:-1], header[-1]
         known, lanes = self._arriving.get(peer, (b"", []))
         if group != known:  # a member has one incomplete group at most
-            _discard(lanes)
+            discard_sockets(lanes)
             lanes = [loop.create_future() for _ in range(LANES)]
             self._arriving[peer] = group, lanes
             loop.call_later(GROUP_SECONDS, self._expire, peer, group)
@@ -99,12 +100,12 @@ class Stripes:
     async def close(self) -> None:
         """Close all lanes."""
         while self._arriving:
-            _discard(self._arriving.popitem()[1][1])
+            discard_sockets(self._arriving.popitem()[1][1])
         await self.tasks.cancel()
 
     def _expire(self, peer: PeerId, group: bytes) -> None:
         if peer in self._arriving and self._arriving[peer][0] == group:
-            _discard(self._arriving.pop(peer)[1])
+            discard_sockets(self._arriving.pop(peer)[1])
 
     def _bundle(
         self, lanes: Sequence[socket.socket], greeting: bytes = b""
@@ -123,26 +124,15 @@ class Stripes:
         return inner, task
 
 
-def _discard(lanes: Sequence[asyncio.Future[socket.socket]]) -> None:
-    for lane in lanes:
-        if not (lane.cancel() or lane.cancelled() or lane.exception()):
-            lane.result().close()
-
-
 async def _pump(outer: socket.socket, lanes: Sequence[socket.socket], greeting: bytes) -> None:
     """Copy in both directions until the socket or any lane closes."""
-    copies = TaskSet()
-    try:
-        with suppress(OSError):
-            for lane in lanes:
+    with suppress(OSError):
+        for lane in lanes:
+            if lane.family != socket.AF_UNIX:  # or it has fallen back to a relay
                 lane.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
                 enable_keepalive(lane)
-            await asyncio.get_running_loop().sock_sendall(lanes[0], greeting)
-            copies.spawn(_split(outer, lanes))
-            copies.spawn(_merge(lanes, outer))
-            await asyncio.wait(copies, return_when=asyncio.FIRST_COMPLETED)
-    finally:
-        await copies.cancel()
+        await asyncio.get_running_loop().sock_sendall(lanes[0], greeting)
+        await TaskSet.race(_split(outer, lanes), _merge(lanes, outer))
 
 
 async def _split(source: socket.socket, lanes: Sequence[socket.socket]) -> None:

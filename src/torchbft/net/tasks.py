@@ -24,3 +24,13 @@ class TaskSet(set[asyncio.Task[Any]]):
         for task in self:
             task.cancel()
         await asyncio.gather(*self, return_exceptions=True)
+
+    @staticmethod
+    async def race(*coroutines: Coroutine[Any, Any, Any]) -> None:
+        """Run coroutines until the first one returns or raises, and cancel the others."""
+        tasks = [asyncio.create_task(coroutine) for coroutine in coroutines]
+        try:
+            done, _ = await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
+        finally:
+            await TaskSet(tasks).cancel()
+        done.pop().result()

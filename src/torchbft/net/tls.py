@@ -19,9 +19,12 @@ from __future__ import annotations
 import secrets
 import ssl
 import tempfile
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import contextmanager
 from datetime import UTC, datetime
 from functools import lru_cache
+from pathlib import Path
+from typing import IO
 
 from cryptography import x509
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey, Ed25519PublicKey
@@ -34,6 +37,8 @@ from cryptography.hazmat.primitives.serialization import (
 from cryptography.x509.oid import NameOID
 
 from torchbft.primitives.digests import sha256
+from torchbft.primitives.errors import temporary_space
+from torchbft.primitives.filemap import anonymous_file, has_memory_files
 from torchbft.primitives.ids import PeerId
 from torchbft.primitives.keys import SigningKey
 
@@ -93,6 +98,17 @@ def _context(
     return context
 
 
+@contextmanager
+def _scratch_file() -> Iterator[tuple[IO[bytes], str]]:
+    """Yield a file and its path. Where it is in memory, a full disk cannot prevent connections."""
+    if has_memory_files() and Path("/proc/self/fd").exists():
+        with open(anonymous_file(), "wb") as memory:
+            yield memory, f"/proc/self/fd/{memory.fileno()}"
+    else:
+        with tempfile.NamedTemporaryFile(prefix="torchbft-", suffix=".pem") as file:
+            yield file, file.name
+
+
 def _load_identity(context: ssl.SSLContext, me: PeerId, key: SigningKey) -> None:
     """Load our key. ``ssl`` only reads files, so write it encrypted with a one-time password."""
     password = secrets.token_bytes(32).hex().encode()
@@ -100,10 +116,10 @@ def _load_identity(context: ssl.SSLContext, me: PeerId, key: SigningKey) -> None
         Encoding.PEM, PrivateFormat.PKCS8, BestAvailableEncryption(password)
     )
     public = ssl.DER_cert_to_PEM_cert(certificate(me, key.public)).encode()
-    with tempfile.NamedTemporaryFile(prefix="torchbft-", suffix=".pem") as file:
+    with temporary_space(), _scratch_file() as (file, path):
         file.write(public + private)
         file.flush()
-        context.load_cert_chain(file.name, password=password)
+        context.load_cert_chain(path, password=password)
 
 
 def server_context(

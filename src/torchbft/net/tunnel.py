@@ -1,6 +1,7 @@
 """Connections to members that only dial out: call-backs, and tunnels through a relay.
 
-Such a member keeps a control connection to every validator, and these are its relays.
+Such a member keeps a control connection to every validator, and these act as its relays
+unless the run has dedicated ones (``relay/``).
 
 - *Call-back.* A peer with an address and a control connection to the member asks it to call back.
   The member dials ``ANSWER``, and then treats that socket as one that it has accepted.
@@ -23,7 +24,7 @@ from contextlib import suppress
 
 from torchbft.net.challenge import NAME_BYTES
 from torchbft.net.framing import recv_exactly
-from torchbft.net.metering import enable_keepalive
+from torchbft.net.sockets import splice
 from torchbft.net.tasks import TaskSet
 from torchbft.primitives.errors import DecodeError
 from torchbft.primitives.ids import PeerId
@@ -34,13 +35,15 @@ ANSWER, TUNNEL = 5, 6
 CALL_SECONDS = 5.0
 """Timeout for a call-back, which takes three round trips."""
 
+RELAYED_CALL_SECONDS = 15.0
+"""The same in a run with relays, where the member may have to try several routes."""
+
 TUNNELS_PER_MEMBER = 16
 """Tunnels that one member may have open at a relay. It spreads them over all relays."""
 
 ANSWERS_PER_MEMBER = 32
 """Call-backs in progress for one caller."""
 
-COPY_BYTES = 256 * 1024
 CONNECTED = b"\1"
 """The relay's reply once the other member has called back."""
 
@@ -78,7 +81,7 @@ class Tunnels:
         self._answering: Counter[PeerId] = Counter()
         self.tasks = TaskSet()
 
-    async def call(self, peer: PeerId) -> socket.socket:
+    async def call(self, peer: PeerId, *, has_relays: bool = False) -> socket.socket:
         """Return the socket on which a member has called back. Raises OSError."""
         if peer not in self.connected():
             raise OSError("it has no address, and has not dialed us")
@@ -86,7 +89,7 @@ class Tunnels:
         self._waiting[peer].append(answer)
         self.request_call(peer)
         try:
-            async with asyncio.timeout(CALL_SECONDS):
+            async with asyncio.timeout(RELAYED_CALL_SECONDS if has_relays else CALL_SECONDS):
                 return await answer
         except BaseException:
             if answer in self._waiting[peer]:
@@ -146,29 +149,13 @@ class Tunnels:
     async def _answer(self, caller: PeerId) -> None:
         try:
             self._accept(await self._dial(caller, ANSWER), caller)
-        except (OSError, DecodeError, UnicodeError, OverflowError):
+        except (OSError, DecodeError):
             pass  # the caller times out, and reports that
         finally:
             self._answering[caller] -= 1
 
     async def _relay(self, near: socket.socket, target: PeerId) -> None:
         """Copy bytes between a socket and a call-back of ``target`` until either closes."""
-        copies = TaskSet()
         with suppress(OSError), await self.call(target) as far:
-            try:
-                for sock in (near, far):
-                    sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-                    enable_keepalive(sock)
-                copies.spawn(_copy(near, far))
-                copies.spawn(_copy(far, near, CONNECTED))
-                await asyncio.wait(copies, return_when=asyncio.FIRST_COMPLETED)
-            finally:
-                await copies.cancel()
-
-
-async def _copy(source: socket.socket, sink: socket.socket, first: bytes = b"") -> None:
-    loop = asyncio.get_running_loop()
-    with suppress(OSError):
-        await loop.sock_sendall(sink, first)
-        while data := await loop.sock_recv(source, COPY_BYTES):
-            await loop.sock_sendall(sink, data)
+            await asyncio.get_running_loop().sock_sendall(near, CONNECTED)
+            await splice(near, far)

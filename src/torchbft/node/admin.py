@@ -6,10 +6,11 @@ member's keys.
 
 from __future__ import annotations
 
-import os
 import signal
 from contextlib import suppress
 from pathlib import Path
+
+from torchbft.storage.lock import signal_holder
 
 ADMIN_SIGNAL = signal.SIGURG
 """Ignored by default, so it cannot kill a node that has not installed its handler yet."""
@@ -19,10 +20,15 @@ _FILE = "prefer-void"
 _STOP_FILE = "prefer-stop"
 
 
-def request_void(folder: Path, process: int, reason: str) -> None:
-    """Ask the node with PID ``process`` to vote to void the round that is waiting for its root."""
+def wake_node(folder: Path) -> bool:
+    """Have the node read what was left in its directory. Return False if it is not running."""
+    return signal_holder(folder, ADMIN_SIGNAL)
+
+
+def request_void(folder: Path, reason: str) -> None:
+    """Ask the node to vote to void the round that is waiting for its root."""
     (folder / _FILE).write_text(reason[:MAX_REASON], encoding="utf-8")
-    os.kill(process, ADMIN_SIGNAL)
+    wake_node(folder)
 
 
 def has_void_request(folder: Path) -> bool:
@@ -44,10 +50,10 @@ def pop_void_request(folder: Path) -> str | None:
     return None
 
 
-def request_stop(folder: Path, process: int) -> None:
-    """Ask the node with PID ``process`` to vote to end the run. A starting node reads it later."""
+def request_stop(folder: Path) -> None:
+    """Ask the node to vote to end the run. A starting node reads it later."""
     (folder / _STOP_FILE).touch()
-    os.kill(process, ADMIN_SIGNAL)
+    wake_node(folder)
 
 
 def has_stop_request(folder: Path) -> bool:

@@ -97,6 +97,7 @@ class PeerHost:
         head: A trusted block for CometBFT's state sync.
         metrics_port: The loopback port for Prometheus, or 0 for none. CometBFT uses the next port.
         share: The node's share of its machine. Without one, it writes a checkpoint in every round.
+        ledger_listen: The address that CometBFT binds, if not the member's own.
     """
 
     def __init__(
@@ -115,6 +116,7 @@ class PeerHost:
         head: TrustedHead | None = None,
         metrics_port: int = 0,
         share: MachineShare | None = None,
+        ledger_listen: tuple[str, int] | None = None,
     ) -> None:
         self._share = share
         self._run, self._me, self._folder = run, me, folder
@@ -122,7 +124,9 @@ class PeerHost:
         self._link = link
         self._build = build
         self._shell = NodeShell(run, me, folder, listen, metrics_port)
-        setup = ConsensusSetup(run, me, folder, identity, voting, engine, head, metrics_port)
+        setup = ConsensusSetup(
+            run, me, folder, identity, voting, engine, head, metrics_port, ledger_listen
+        )
         self._consensus = consensus_class(run)(setup)
         self._features: list[FeatureService] = []
         self._pipeline, self._meter = UpdatePipeline.from_run(run), self._shell.meter
@@ -160,7 +164,9 @@ class PeerHost:
         store = PayloadStore(folder / "payloads", budget=run.payload_budget, kept=run.audit_rounds)
         model = ModelStore(run, self._pipeline, folder, store, self._share)
         roster = contacts(machine.application.state, self._member, load_contacts(folder))
-        endpoint = Endpoint(me, self._identity, roster, run_id=run.run_id, meter=self._meter)
+        endpoint = Endpoint(
+            me, self._identity, roster, run_id=run.run_id, meter=self._meter, relays=run.relays
+        )
         stack.push_async_callback(endpoint.close)
         control = ControlChannel(endpoint, self._on_message, self._on_peer, self._on_fault)
         stack.push_async_callback(control.close)
@@ -209,6 +215,7 @@ class PeerHost:
             *self._fingerprints.new_warnings(),
             *self._abstentions.new_warnings(),
             *self._configurations.new_warnings(),
+            *self._shell.new_warnings(),
             *self._advice.new_warnings(),
             *self._model.new_warnings(),
             *(warning for service in self._features for warning in service.new_warnings()),

@@ -34,6 +34,7 @@ from torchbft.primitives.errors import (
     HaltError,
     StorageError,
     TorchbftError,
+    temporary_space,
 )
 from torchbft.primitives.filemap import FileMap, anonymous_file, descriptor_of, map_file
 from torchbft.primitives.site_metrics import MetricValues, SiteReport
@@ -299,10 +300,10 @@ def _descriptor_for(data: bytes | memoryview | BufferedReader) -> int:
     view = memoryview(data).cast("B")
     if (mapped := descriptor_of(view)) is not None:
         return os.dup(mapped)
-    descriptor = anonymous_file()
-    while view.nbytes:
-        view = view[os.write(descriptor, view) :]
-    return descriptor
+    with temporary_space(), open(anonymous_file(), "r+b") as file:
+        file.write(view)
+        file.flush()
+        return os.dup(file.fileno())
 
 
 def _map_blobs(descriptors: Sequence[int]) -> tuple[Blob, ...]:

@@ -15,6 +15,7 @@ from contextlib import closing, contextmanager, suppress
 from pathlib import Path
 from typing import TYPE_CHECKING
 
+from torchbft.net.listening import ListenSetting
 from torchbft.node.exits import EXIT_FINISHED
 from torchbft.node.ipc import IpcEndpoint, endpoint_pair, startup_failure, stopped_while_starting
 from torchbft.node.machine_share import MachineShare
@@ -58,11 +59,12 @@ def run_node(
     head: str = "",
     metrics_port: int = 0,
     build_gossip: BuildGossip | None = None,
+    ledger_listen: tuple[str, int] | None = None,
 ) -> int:
     """Run a node in this process until it ends, and return its exit code.
 
     Imports torch and limits it to one thread, because the node has a pool of its own. ``build``,
-    ``listen`` and ``metrics_port`` are passed to ``PeerHost``.
+    ``listen``, ``ledger_listen`` and ``metrics_port`` are passed to ``PeerHost``.
 
     Args:
         run: The signed run file.
@@ -98,6 +100,7 @@ def run_node(
             head=parse_head(head) if head else None,
             metrics_port=metrics_port,
             share=share,
+            ledger_listen=ledger_listen,
         )
         return await peer.run()
 
@@ -223,22 +226,21 @@ def main(arguments: list[str]) -> int:
     Usage: ``python -P -m torchbft.node RUN DIRECTORY [FD|-] [HOST:PORT|-] [HEAD|-] [METRICS]``,
     where ``FD`` is the file descriptor of the trainer socket, and ``METRICS`` a port.
     """
-    from torchbft.net.ports import parse_address
-
     run_path, folder = Path(arguments[0]), Path(arguments[1])
     run = load_run(run_path)
     descriptor, address, head, port = (*arguments[2:6], *("-", "-", "-", "0")[len(arguments) - 2 :])
     sock = None if descriptor == "-" else socket.socket(fileno=os.dup(int(descriptor)))
     _exit_on_sigterm(sock)
     with _forward_startup_errors(sock):
-        listen = parse_address(address) if address != "-" else None
+        listen = ListenSetting.parse("" if address == "-" else address)
         me = peer_name(run, folder)
     return run_node(
         run,
         me,
         folder,
         sock,
-        listen=listen,
+        listen=listen.node,
+        ledger_listen=listen.ledger,
         head="" if head == "-" else head,
         metrics_port=int(port),
     )

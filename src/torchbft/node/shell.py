@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+from collections import deque
 from contextlib import AsyncExitStack, closing
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -12,8 +13,8 @@ from typing import Any
 from torchbft.net.control import ControlChannel
 from torchbft.net.effect_loop import EffectLoop
 from torchbft.net.http import HttpServer
+from torchbft.net.listening import ListenSetting
 from torchbft.net.metering import Meter
-from torchbft.net.ports import bind_host
 from torchbft.node.telemetry.recorder import TelemetryRecorder
 from torchbft.primitives.ids import PeerId
 from torchbft.primitives.runspec import Member, RunSpec
@@ -57,6 +58,7 @@ class NodeShell:
     metrics_port: int
     stack: AsyncExitStack = field(default_factory=_ShieldedStack)
     meter: Meter = field(default_factory=Meter)
+    _warnings: deque[str] = field(default_factory=lambda: deque(maxlen=8))
 
     def lock(self, effects: EffectLoop) -> DirectoryLock:
         """Lock the peer directory until the last of these effects has been written."""
@@ -82,9 +84,20 @@ class NodeShell:
 
     async def connect(self, control: ControlChannel, member: Member) -> None:
         """Listen unless the member is behind NAT, and dial the others."""
-        if not member.is_behind_nat:
-            await control.endpoint.listen(*(self.listen or (bind_host(member.host), member.port)))
+        if address := ListenSetting(self.listen).of_node(member):
+            await control.endpoint.listen(*address)
+        control.endpoint.listen_at_relays(self.run, self._on_relay_notice)
         control.connect_all()
+
+    def _on_relay_notice(self, text: str) -> None:
+        self._recorder.notice(text, logging.WARNING)
+        self._warnings.append(text)
+
+    def new_warnings(self) -> list[str]:
+        """Return what the trainer has not been told of the relays."""
+        warnings = list(self._warnings)
+        self._warnings.clear()
+        return warnings
 
     async def serve_metrics(self) -> None:
         """Serve the metrics, if they have a port."""

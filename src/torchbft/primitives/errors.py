@@ -3,6 +3,9 @@
 from __future__ import annotations
 
 import errno
+import os
+from collections.abc import Iterator
+from contextlib import contextmanager
 
 from torchbft.primitives.printable import printable_lines
 
@@ -106,6 +109,22 @@ def as_storage_error(error: BaseException) -> StorageError | None:
         where = str(error.filename or "disk")
         return StorageError(str(error.strerror), code="disk-error", where=where, hint=hint)
     return error if isinstance(error, StorageError) else None
+
+
+@contextmanager
+def temporary_space() -> Iterator[None]:
+    """Raise StorageError if the block finds the temporary directory full, or finds none."""
+    try:
+        yield
+    except OSError as error:
+        if error.errno not in _DISK_ERRNOS and "temporary directory" not in str(error):
+            raise
+        raise StorageError(
+            f"cannot write a temporary file ({error.strerror})",
+            code="disk-full",
+            where=os.environ.get("TMPDIR") or "the temporary directory",
+            hint="free space there, or set TMPDIR to a larger directory, and start again",
+        ) from error
 
 
 INPUT_ERRORS = (

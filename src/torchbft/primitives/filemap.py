@@ -15,12 +15,16 @@ from io import BufferedReader
 from pathlib import Path
 from typing import NamedTuple
 
+from torchbft.primitives.errors import temporary_space
+
 MIN_MAPPED_BYTES = 4 << 20
 """Smaller data is copied instead: that is as fast, and holds no file open."""
 
 _FAULT_BYTES = 2 << 20
 """A page fault may map the whole aligned range of this size, including pages just evicted."""
 
+_LIBC = ctypes.CDLL(None, use_errno=True)
+_CLOSE_ON_EXEC = 1
 _private_maps: weakref.WeakSet[FileMap] = weakref.WeakSet()
 _lock = threading.Lock()
 
@@ -137,22 +141,29 @@ def _identity(status: os.stat_result) -> str:
     return f"{boot} {status.st_dev} {status.st_ino} {status.st_size}"
 
 
+def has_memory_files() -> bool:
+    """Return whether ``anonymous_file`` uses memory. conda's Python lacks ``os.memfd_create``."""
+    return hasattr(_LIBC, "memfd_create")
+
+
 def anonymous_file() -> int:
     """Return the descriptor of a new file that has no name, in memory where the system allows."""
-    if hasattr(os, "memfd_create"):
-        return os.memfd_create("torchbft", os.MFD_CLOEXEC)
-    with tempfile.TemporaryFile() as file:
-        return os.dup(file.fileno())
+    if not has_memory_files():
+        with tempfile.TemporaryFile() as file:
+            return os.dup(file.fileno())
+    descriptor: int = _LIBC.memfd_create(b"torchbft", _CLOSE_ON_EXEC)
+    if descriptor < 0:
+        raise OSError(ctypes.get_errno(), "cannot create a file in memory")
+    return descriptor
 
 
 def shared_buffer(size: int) -> memoryview:
-    """Return ``size`` > 0 writable bytes that another process can map. Raises OSError."""
-    descriptor = anonymous_file()
-    try:
-        os.ftruncate(descriptor, size)
-        return memoryview(FileMap(descriptor, shared=True))
-    finally:
-        os.close(descriptor)
+    """Return ``size`` > 0 writable bytes that another process can map. Raises StorageError."""
+    with temporary_space(), open(anonymous_file(), "r+b") as file:
+        if not has_memory_files():  # a mapped page for which the disk has no space raises SIGBUS
+            file.writelines(bytes(_FAULT_BYTES) for _ in range(0, size, _FAULT_BYTES))
+        file.truncate(size)
+        return memoryview(FileMap(file.fileno(), shared=True))
 
 
 def descriptor_of(view: memoryview) -> int | None:

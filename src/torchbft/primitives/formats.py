@@ -341,6 +341,7 @@ class Format:
         ("Stop votes wait for a trial of the last model", "no", "yes"),
     )
     has_compact_codec = _addition(5, "[The codec `compact`](docs/protocol/compression.md#compact)")
+    has_relay_servers = _addition(5, "[Relays](docs/protocol/relays.md)")
     has_cooldown = _addition(5, "[A cooldown](docs/guides/learning.md#running-statistics)")
     changes_members_together = Flag(
         5,

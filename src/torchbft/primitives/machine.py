@@ -86,15 +86,14 @@ def _invalid(name: str, expected: str) -> ConfigError:
 
 
 def usable_cores() -> int:
-    """Return the cores that this process may run on, within its container's quota."""
-    has_affinity = hasattr(os, "sched_getaffinity")
-    limits = [len(os.sched_getaffinity(0)) if has_affinity else os.cpu_count() or 1]
-    for group in _cgroups("cpu"):
-        for files in (["cpu.max"], ["cpu.cfs_quota_us", "cpu.cfs_period_us"]):
-            with suppress(OSError, ValueError):  # another version of cgroups, or no limit
-                quota, period = map(int, " ".join((group / x).read_text() for x in files).split())
-                limits += [math.ceil(quota / period)] if quota > 0 else []
-    return min(limits)
+    """Return the cores that this process may run on, within its job's or container's quota."""
+    return min([len(_affinity()), *(cores for _, cores in _core_limits())])
+
+
+def machine_memory() -> int:
+    """Return the bytes of physical memory, or the job's or container's limit if that is lower."""
+    physical = os.sysconf("SC_PAGE_SIZE") * os.sysconf("SC_PHYS_PAGES")
+    return min([physical, *(limit for _, limit in _memory_limits())])
 
 
 def available_memory() -> int:
@@ -103,15 +102,49 @@ def available_memory() -> int:
         limits = [1024 * _fields(PROC / "meminfo")["MemAvailable:"]]
     except (OSError, KeyError, ValueError):
         return 0
-    for group in _cgroups("memory"):
-        for limit, used in (
-            ("memory.max", ("anon", "shmem")),
-            ("memory.limit_in_bytes", ("total_rss", "total_shmem")),
-        ):
-            with suppress(OSError, ValueError):
-                usage = _fields(group / "memory.stat")
-                limits.append(int((group / limit).read_text()) - sum(usage.get(x, 0) for x in used))
+    for group, limit in _memory_limits():
+        with suppress(OSError, ValueError):
+            usage = _fields(group / "memory.stat")
+            used = ("total_rss", "total_shmem") if "total_rss" in usage else ("anon", "shmem")
+            limits.append(limit - sum(usage.get(name, 0) for name in used))
     return max(min(limits), 0)
+
+
+def core_pool() -> str:
+    """Return a name that is equal for the processes which compete for the same cores."""
+    return f"cores {_affinity()} of {_tightest(_core_limits(), usable_cores())}"
+
+
+def memory_pool() -> str:
+    """Return a name that is equal for the processes which compete for the same memory."""
+    return f"memory of {_tightest(_memory_limits(), machine_memory())}"
+
+
+def _tightest(limits: Iterator[tuple[Path, int]], in_effect: int) -> str:
+    """Return the outermost cgroup that sets the limit in effect, if any does."""
+    groups = [str(group) for group, limit in limits if limit == in_effect]
+    return groups[-1] if groups else "the host"
+
+
+def _affinity() -> list[int]:
+    has_affinity = hasattr(os, "sched_getaffinity")
+    return sorted(os.sched_getaffinity(0) if has_affinity else range(os.cpu_count() or 1))
+
+
+def _core_limits() -> Iterator[tuple[Path, int]]:
+    for group in _cgroups("cpu"):
+        for files in (["cpu.max"], ["cpu.cfs_quota_us", "cpu.cfs_period_us"]):
+            with suppress(OSError, ValueError):  # another version of cgroups, or no limit
+                quota, period = map(int, " ".join((group / x).read_text() for x in files).split())
+                if quota > 0:
+                    yield group, math.ceil(quota / period)
+
+
+def _memory_limits() -> Iterator[tuple[Path, int]]:
+    for group in _cgroups("memory"):
+        for name in ("memory.max", "memory.high", "memory.limit_in_bytes"):
+            with suppress(OSError, ValueError):  # another version of cgroups, or no limit
+                yield group, int((group / name).read_text())
 
 
 def _fields(path: Path) -> dict[str, int]:

@@ -25,6 +25,7 @@ from torchbft.primitives.formats import Format
 from torchbft.primitives.ids import PeerId
 from torchbft.primitives.incentives import Credit, Stake
 from torchbft.primitives.keys import SigningKey, verify
+from torchbft.primitives.relay_url import RelayUrls, parse_relay_urls
 from torchbft.primitives.rl import Rl
 from torchbft.primitives.screening import Screening
 from torchbft.primitives.toml import decode_toml, dump_toml, read_text, unicode_forms
@@ -252,6 +253,8 @@ class Transport(_Table, frozen=True):
     """Encrypt payloads between members. Control messages always use TLS."""
     max_payload_bytes: Positive = 2**32
     """The largest accepted payload. ``init`` writes 32 GiB."""
+    relays: RelayUrls | msgspec.UnsetType = msgspec.UNSET
+    """The URLs of up to four relays, for members that cannot reach each other directly."""
 
 
 class Storage(_Table, frozen=True):
@@ -432,8 +435,18 @@ class RunSpec(_Table, frozen=True):
     @property
     def run_id(self) -> bytes:
         """The 32-byte SHA-256 of the canonical encoding of all fields except the signatures."""
+        return run_id_of(self.hashed_bytes)
+
+    @property
+    def hashed_bytes(self) -> bytes:
+        """The canonical encoding from which the run id is computed."""
         bare = msgspec.structs.replace(self, signatures=())
-        return sha256("run/id", wire.encode(msgspec.to_builtins(bare, order="sorted")))
+        return wire.encode(msgspec.to_builtins(bare, order="sorted"))
+
+    @property
+    def relays(self) -> tuple[str, ...]:
+        """``transport.relays``, or an empty tuple."""
+        return self.transport.relays or ()
 
     @property
     def is_gossip(self) -> bool:
@@ -625,6 +638,7 @@ class RunSpec(_Table, frozen=True):
             ("training.adaptive_steps", training.adaptive_steps, Format.has_unequal_steps),
             ("training.local", training.local, Format.has_local_tensors),
             ("training.cooldown", training.cooldown, Format.has_cooldown),
+            ("transport.relays", self.transport.relays, Format.has_relay_servers),
             ("outer.adaptive", outer.adaptive, Format.has_adaptive_outer),
             ("outer.orthogonalize", outer.orthogonalize, Format.has_orthogonalized_outer),
             (
@@ -650,6 +664,7 @@ class RunSpec(_Table, frozen=True):
 
     def _check_addresses(self) -> None:
         """Check that addresses are valid and distinct. In-process peers all have port 0."""
+        parse_relay_urls(self.relays, "transport.relays")
         taken: dict[tuple[str, int], str] = {}
         for member in self.members:
             if re.match(HOST, member.host) is None:
@@ -710,6 +725,11 @@ class RunSpec(_Table, frozen=True):
         others = tuple(item for item in self.signatures if item.member != name)
         ordered = tuple(sorted((*others, mine), key=lambda item: item.member))
         return msgspec.structs.replace(self, signatures=ordered)
+
+
+def run_id_of(hashed_bytes: bytes) -> bytes:
+    """Return the id of the run with these ``RunSpec.hashed_bytes``."""
+    return sha256("run/id", hashed_bytes)
 
 
 def roster_size_error(version: int, members: int, contributors: int, validators: int) -> str | None:

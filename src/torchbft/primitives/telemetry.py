@@ -135,6 +135,18 @@ class MemberRoles(msgspec.Struct, frozen=True):
     host: str
 
 
+class MemberContact(msgspec.Struct, frozen=True):
+    """How to reach a member now. The fields are those of the run file."""
+
+    name: str
+    identity: Annotated[str, msgspec.Meta(pattern=r"^[0-9a-f]{64}\Z")]
+    host: str
+    port: int
+    ledger_port: int
+    validator: bool
+    power: int
+
+
 class RosterChanged(Record, frozen=True, tag="roster"):
     """The present members, after the first block since a start and after every change."""
 

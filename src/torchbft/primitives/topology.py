@@ -20,7 +20,11 @@ class Addressed(Protocol):
         """Whether it votes."""
 
 
-def are_neighbours(one: Addressed, other: Addressed, members: int) -> bool:
+def are_neighbours(
+    one: Addressed, other: Addressed, members: int, *, has_relays: bool = False
+) -> bool:
     """Return whether two of ``members`` members keep a connection."""
-    can_connect = bool(one.host or other.host)
-    return can_connect and (one.validator or other.validator or members <= FULL_MESH_MEMBERS)
+    has_address = bool(one.host or other.host)
+    if one.validator or other.validator:
+        return has_address or has_relays
+    return has_address and members <= FULL_MESH_MEMBERS

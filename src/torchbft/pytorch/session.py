@@ -15,77 +15,53 @@ so mixed precision (a skipped step counts), gradient accumulation, several optim
 
 from __future__ import annotations
 
-import atexit
-import logging
-import sys
-import threading
-from collections.abc import Callable, Generator, Iterable, Iterator, Mapping, Sequence
-from contextlib import ExitStack, closing, contextmanager
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from contextlib import ExitStack
+from functools import partial
 from pathlib import Path
-from typing import Any, Literal
+from typing import Any
 
 import torch
 from torch import Tensor, nn
 from torch.optim import Optimizer
 from torch.optim.lr_scheduler import LRScheduler
-from torch.utils.data import get_worker_info
 
 from torchbft.primitives.errors import MisuseError
-from torchbft.primitives.features import parts
 from torchbft.primitives.runspec import RunSpec, load_run
 from torchbft.primitives.site_metrics import RoundMetrics
 from torchbft.pytorch.data import Batch, MapStyle
 from torchbft.pytorch.data import check_dataset as check_dataset
+from torchbft.pytorch.driver import SCHEDULER_CADENCE_FILE as SCHEDULER_CADENCE_FILE
+from torchbft.pytorch.driver import WAIT_SECONDS as WAIT_SECONDS
+from torchbft.pytorch.driver import LoopDriver
 from torchbft.pytorch.export.configuration import save_configuration
 from torchbft.pytorch.export.model_config import save_model_config
 from torchbft.pytorch.features.extension import (
-    JoinedMember,
-    LoopSource,
     LossFunction,
     LossMeasure,
     TrainerExtension,
-    TrainerExtensions,
 )
 from torchbft.pytorch.features.loop_step import LoopStep, TrainStep
-from torchbft.pytorch.features.observed_loop import DataChoice, ObservedLoop
-from torchbft.pytorch.joining.offer import check_run, offer_model
-from torchbft.pytorch.judging import is_judging
+from torchbft.pytorch.joining import notebooks
 from torchbft.pytorch.links import connect
 from torchbft.pytorch.links.base import NodeLink, RunOver, TrainerHook
-from torchbft.pytorch.links.client import NodeClient
-from torchbft.pytorch.links.ranks import RankClient
-from torchbft.pytorch.loading.member_data import MemberData, RoundReader
-from torchbft.pytorch.loading.prefetch import GuardedBatches, PrefetchGuard, reject_worker_process
+from torchbft.pytorch.loading.member_data import MemberData
+from torchbft.pytorch.loading.prefetch import reject_worker_process
 from torchbft.pytorch.loading.sampling import RoundBatchSampler
 from torchbft.pytorch.loading.streams import Passes
 from torchbft.pytorch.loading.workers import ReadOptions
-from torchbft.pytorch.reporting.notices import Notices
-from torchbft.pytorch.reporting.progress import Metrics, MetricsSink, ProgressBar
-from torchbft.pytorch.round.activity import ActivityHooks, TrainingObserver
-from torchbft.pytorch.round.attacker import hooked_batch, intercept_updates
-from torchbft.pytorch.round.cycle import Reporters, RoundCycle
+from torchbft.pytorch.reporting.progress import Metrics
 from torchbft.pytorch.round.evaluation import Measured
 from torchbft.pytorch.round.local_round import LocalRound
-from torchbft.pytorch.round.opener import RoundOpener
 from torchbft.pytorch.round.script.kept import Stateful
 from torchbft.pytorch.round.script.privacy import without_privacy_wrapper
-from torchbft.pytorch.round.script.state import ScriptState
 from torchbft.pytorch.round.script.visible import script_objects, with_loss_parameters
 from torchbft.pytorch.sharding.job_checks import data_share, unwrap
 from torchbft.pytorch.sharding.ranks import Ranks
-from torchbft.runfile.weaknesses import known_weaknesses
 from torchbft.storage.retention import Mode, load_policy, update_policy
 from torchbft.tensors.files.state_file import START_FILE as START_FILE
 from torchbft.tensors.layout import StateLayout
 from torchbft.tensors.state import AgreedState
-
-WAIT_SECONDS = 10.0
-"""A longer wait for the other members is logged, so that the loop does not seem to hang."""
-
-SCHEDULER_CADENCE_FILE = "schedulers.json"
-"""File in the member's directory that records how often each scheduler steps per round."""
-
-_log = logging.getLogger(__name__)
 
 
 class Swarm:
@@ -161,10 +137,6 @@ class Swarm:
         agreed on round 1
     """
 
-    _loop_style: Literal["batches", "step"] | None = None
-    _has_looped = False
-    _sampler: RoundBatchSampler | None = None
-
     def __init__(
         self,
         run: RunSpec,
@@ -188,172 +160,68 @@ class Swarm:
         ranks: Ranks | None = None,
         keep: Mapping[str, Stateful] | None = None,
     ) -> None:
-        ranks = ranks or Ranks()
-        self.ranks = ranks
-        self._step_arguments = (model, optimizers[0] if len(optimizers) == 1 else optimizers)
-        if run.format.strips_privacy_wrappers:
-            model = without_privacy_wrapper(model)
-        self.run = run
-        self.model = unwrap(model)
-        self.peer = peer
-        self.private = private
-        self.folder = residual_folder or folder
-        self._hook = hook
-        self._thread = threading.get_ident()
-        self._has_seen_script = replayable
-        is_first = ranks.is_first if ranks.size > 1 else share[0] == 0
-        self._notices = _open_notices(run, peer, folder, is_first=is_first)
-
-        with ExitStack() as on_failure:
-            if not callable(link):
-                on_failure.callback(link.leave)
-            # Everything that can be checked locally is, before a node starts.
-            check_run(run, share, private=private, is_task=replayable)
-            self._extensions = _load_extensions(run, extensions, peer, folder, is_task=replayable)
-            warn = self._notices.once
-            initial = offer_model(model, optimizers, schedulers, run, ranks, folder, warn)
-            with ranks.together():
-                script = ScriptState(
-                    run, self.model, optimizers, schedulers, keep or {}, ranks, warn
-                )
-            on_failure.callback(script.close)
-
-            # Before LocalRound: the round must open before its optimizer hooks read gradients.
-            self._opener = RoundOpener(self._open, self.model, warn)
-            self._hooks = ActivityHooks(model, optimizers, self._opener)
-            on_failure.callback(self._hooks.remove)
-
-            is_alone = share == (0, 1) and ranks.size == 1
-            has_cadence_file = is_alone or ranks.size > 1  # or other processes could not read it
-            create_round = self._extensions.round_factory() or local_round
-            self._work = create_round(
-                self.model,
-                optimizers,
-                schedulers,
-                run,
-                start=initial,
-                cadence_path=folder / SCHEDULER_CADENCE_FILE
-                if folder and has_cadence_file
-                else None,
-                residual_folder=self.folder,
-                **({"ranks": ranks} if ranks.size > 1 else {}),
-            )
-            intercept_updates(self._work, hook, run)
-
-            with ranks.together():
-                sink = MetricsSink(metrics if is_first else None)
-                on_failure.callback(sink.close)
-                node = self._connect(link, initial.layout, on_failure)
-            with self._notices.waiting():
-                state = node.start(initial)
-            del initial  # it may be a copy of the whole model
-            self._work.restore()  # only now, since the node has locked the directory
-
-            bar = ProgressBar(run.training.rounds, progress if is_first else False)
-            reporters = Reporters(self._notices, bar, sink)
-            self._cycle = RoundCycle(
-                run,
-                node,
-                self._work,
-                state,
-                reporters,
-                script,
-                rank=share[0],
-                seeded=not replayable,
-            )
-            script.join(self.folder, state.inner_step, share[0], saves_plateaus=is_alone)
-            if keep:  # one of them may hold the model, with this member's own weights
-                self._work.load(state)
-            if not replayable:
-                script.weights.note()
-            self._opener.cycle = self._cycle
-            on_failure.pop_all()
-
-        self.observed = ObservedLoop(run, model, share[1], keep or {})
-        self._attach_extensions(member_data, share)
-        self.replays = self._extensions
-        self.report_evaluation = self._cycle.report_evaluation
-        self.report_measurement = self._cycle.report_measurement
-        self.holding_link = self._cycle.holding_link
-        atexit.register(self.leave)
-
-    def _attach_extensions(
-        self, member_data: Callable[..., MemberData], share: tuple[int, int]
-    ) -> None:
-        cycle = self._cycle
-        create = self._extensions.data_factory() or member_data
-        self._data = create(self.run, cycle, self._notices, peer=self.peer, share=share)
-        self._data.read_seed = self._extensions.read_seed if self._extensions.is_audited else None
-        self._data.ranks = self.ranks
-        member = JoinedMember(
-            cycle.node,
-            self.peer,
-            share,
-            self._notices.once,
-            cycle.script.is_private,
-            cycle.awaits_weights,
-            self._work.note_overwritten,
-            self.observed,
-            self.folder,
-            lambda: cycle.round,
+        driver = LoopDriver(
+            run,
+            link,
+            model,
+            optimizers,
+            schedulers,
+            private=private,
+            peer=peer,
+            hook=hook,
+            share=share,
+            folder=folder,
+            progress=progress,
+            metrics=metrics,
+            replayable=replayable,
+            residual_folder=residual_folder,
+            local_round=local_round,
+            member_data=member_data,
+            extensions=extensions,
+            ranks=ranks,
+            keep=keep,
         )
-        self._extensions.on_join(member)
-
-    def _connect(
-        self,
-        link: NodeLink | Callable[[StateLayout], NodeLink],
-        layout: StateLayout,
-        on_failure: ExitStack,
-    ) -> NodeClient:
-        """Open the link on rank 0, and return the interface through which every rank uses it."""
-        opened: NodeLink | None = None
-        if not callable(link):
-            opened = link
-        elif self.ranks.is_first:
-            opened = link(layout)
-            on_failure.callback(opened.leave)
-        if self.ranks.size > 1:
-            return RankClient(opened, self.ranks, self._work.splits)
-        return NodeClient(opened)
+        self._registered: dict[str, Callable[[LoopDriver], None]] = {}
+        self._join_again: Callable[[], Swarm] | None = None
+        self._adopt(driver)
 
     @property
     def state(self) -> AgreedState:
         """The latest agreed state. With a sharded model, only rank 0 can read its tensors."""
-        return self._cycle.state
+        return self._driver.cycle.state
 
     @property
     def round(self) -> int:
         """The round in progress, from 0. A void round keeps its number."""
-        replayed = self._extensions.position
+        replayed = self._driver.extensions.position
         if replayed is not None:
             return replayed.inner_step // self.run.training.inner_steps
-        return self._cycle.round
+        return self._driver.cycle.round
 
     @property
     def ledger_round(self) -> int:
         """The ledger's number of the round in progress, which counts void rounds too."""
-        return (self._extensions.position or self._cycle).ledger_round
+        return (self._driver.extensions.position or self._driver.cycle).ledger_round
 
     @property
     def inner_step(self) -> int:
         """The optimizer steps of the run before the round in progress, counting full rounds."""
-        return (self._extensions.position or self._cycle).inner_step
+        return (self._driver.extensions.position or self._driver.cycle).inner_step
 
     @property
     def over(self) -> RunOver | None:
         """How the run ended, or None while it is in progress."""
-        return self._cycle.over
+        return self._driver.cycle.over
 
     @property
     def batch_index(self) -> int:
         """The number of batches that the loop has finished in this round."""
-        replayed = self._extensions.position
-        return self._work.batches if replayed is None else replayed.batch_index
+        return self._driver.batch_index
 
     @property
     def is_replaying(self) -> bool:
         """Whether the step function runs for an audit. The counters are then the replay's."""
-        return self._extensions.position is not None
+        return self._driver.extensions.position is not None
 
     def batches(
         self,
@@ -370,8 +238,8 @@ class Swarm:
         """Yield the batches of all remaining rounds, and exchange updates between rounds.
 
         A single loop covers the whole run, so put per-epoch work into ``on_round``. Leaving the
-        loop early, by ``break`` or an exception, leaves the run and loads the agreed weights.
-        ``join`` has an example.
+        loop early, by ``break`` or an exception, leaves the run and loads the agreed weights. In
+        a notebook, another loop then joins again. ``join`` has an example.
 
         Args:
             train_set: A map-style dataset. With private data also a DataLoader, whose batches are
@@ -396,15 +264,9 @@ class Swarm:
                 ``step``, an earlier loop left the run, or a wrapper reads batches ahead.
         """
         reject_worker_process()
-        self._set_loop_style("batches")
+        self._rejoin_if(self._driver.can_loop_no_more)
         options = ReadOptions(collate_fn, num_workers, worker_init_fn, pin_memory, batched, sharded)
-        with self._leaving_on_error():
-            self.see_script()
-            read = self._data.reader(train_set, batch_size, options)
-            self.observed.note_source(train_set, options)
-        guard = PrefetchGuard(self.run.training.accumulate, self._thread, self._notices.once)
-        rounds = self._rounds(read, guard, LoopSource(train_set, collate_fn))
-        return GuardedBatches(rounds, guard, self._cycle.suspend)
+        return self._driver.batches(train_set, batch_size, options)
 
     def begin(self) -> bool:
         """Open a round for a ``step`` loop, unless one is open.
@@ -419,19 +281,8 @@ class Swarm:
         Raises:
             MisuseError: The session uses ``batches``.
         """
-        self._set_loop_style("step")
-        # The script opens its rounds from now on, so ``RoundOpener`` is no longer needed.
-        self._hooks.observer = TrainingObserver()
-        self._hooks.reduce()
-        self._cycle.randomness.resume()
-        if self._work.is_set_aside:
-            self._cycle.script.weights.check("between two rounds")
-        self._work.unsuspend()
-        if not self._cycle.phase.has_left:
-            with self._leaving_on_error():
-                self.see_script()
-                self._extensions.start()
-        return self._open_for_step()
+        self._rejoin_if(self._driver.was_interrupted)
+        return self._driver.begin()
 
     def load_agreed(self) -> None:
         """Between two rounds of a ``step`` loop, keep the agreed weights in the model.
@@ -440,9 +291,7 @@ class Swarm:
         overlap, the codecs ``mask`` and ``sparseloco``, or an optimizer that has a train mode.
         It does nothing once a step of the round has been counted.
         """
-        self._work.unshift()
-        if self._work.is_set_aside:
-            self._cycle.script.weights.note()
+        self._driver.load_agreed()
 
     def step(self, loss: Tensor | float | None = None) -> bool:
         """Count one optimizer step. Call it after ``optimizer.step()`` and ``scheduler.step()``.
@@ -465,34 +314,8 @@ class Swarm:
         Raises:
             MisuseError: The session uses ``batches``.
         """
-        cycle = self._cycle
-        was_open = cycle.phase.is_open
-        if not self.begin():
-            self._work.load(self.state)
-            self._notices.once(
-                "the run is over, so this step was undone and the model holds the agreed weights;"
-                " end the loop when swarm.step() returns False"
-            )
-            return False
-        if not was_open:
-            self._notices.once(
-                "the first step ran before its round was open and was undone; call swarm.begin()"
-                " before the first batch"
-            )
-        is_sampled = self._sampler is not None and self._sampler.served == cycle.ledger_round
-        if not (self.private or is_sampled):
-            self._notices.once(
-                "this run assigns samples to members, but the loop does not train on them, so"
-                " members may train on the same batches; pass swarm.batch_sampler(dataset) to the"
-                " DataLoader as batch_sampler, or create the run with torchbft init --private"
-            )
-        if loss is not None:
-            self.record(loss)
-        if self._cycle.script.end_batch():
-            return True
-        with self._leaving_on_error():
-            cycle.advance(self.run.training.accumulate)
-        return self._open_for_step()
+        self._rejoin_if(self._driver.was_interrupted)
+        return self._driver.step(loss)
 
     def batch_sampler(self, dataset: MapStyle) -> RoundBatchSampler:
         """Return a ``batch_sampler`` for a DataLoader in a ``step`` loop. One pass is one round.
@@ -506,18 +329,10 @@ class Swarm:
             ConfigError: The dataset is empty or is not the run's.
             MisuseError: The dataset is not map-style, or the session uses ``batches``.
         """
-        self._set_loop_style("step")
-        with self._leaving_on_error():
-            feed = self._data.feed(dataset)
-        self.observed.note_dataset(DataChoice(dataset))
-        self._sampler = RoundBatchSampler(
-            self._cycle,
-            feed.batch_size,
-            begin=self.begin,
-            indices=lambda: feed.index_batches(self._data.positions(feed.samples)),
-            trained=lambda: self.batch_index,
-        )
-        return self._sampler
+        self._rejoin_if(self._driver.was_interrupted)
+        sampler = RoundBatchSampler(self.begin)
+        self._register("batch_sampler", lambda driver: driver.feed(sampler, dataset))
+        return sampler
 
     def on_round(
         self, function: Callable[[int], Measured], *, public: bool = False
@@ -539,9 +354,9 @@ class Swarm:
         Returns:
             ``function``, so that this method can be used as a decorator.
         """
-        self._cycle.evaluations.on_round.append(function)
+        self._driver.cycle.evaluations.on_round.append(function)
         if public:
-            self._cycle.evaluations.public.append(function)
+            self._driver.cycle.evaluations.public.append(function)
         return function
 
     def on_finish(self, function: Callable[[int], Measured]) -> Callable[[int], Measured]:
@@ -554,7 +369,7 @@ class Swarm:
         Returns:
             ``function``, so that this method can be used as a decorator.
         """
-        self._cycle.evaluations.on_finish.append(function)
+        self._driver.cycle.evaluations.on_finish.append(function)
         return function
 
     def site_metrics(self, round: int | None = None, timeout: float = 0.0) -> RoundMetrics | None:
@@ -570,7 +385,7 @@ class Swarm:
         Returns:
             The metrics, or None if there are none. In a job, only rank 0 gets them.
         """
-        return self._cycle.evaluations.site_metrics(self.peer, round, timeout)
+        return self._driver.cycle.evaluations.site_metrics(self.peer, round, timeout)
 
     def keep_best(self, metric: str, mode: Mode = "auto") -> None:
         """Keep the checkpoint with the best value of a metric, for ``torchbft export --best``.
@@ -623,7 +438,8 @@ class Swarm:
                 is invalid, or ``public`` comes without a dataset.
             ConfigError: The dataset is empty.
         """
-        with self._leaving_on_error():
+        self._rejoin_if(self._driver.cycle.phase.has_left and self.over is None)
+        with self._driver.leaving_on_error():
             how = LossMeasure(loss_fn, dataset, collate_fn, batch_size)
             if public and dataset is None:
                 raise MisuseError(
@@ -632,8 +448,11 @@ class Swarm:
                     hint="pass data that needs no protection",
                     code="public-without-dataset",
                 )
-            if public or not self._cycle.script.is_private:
-                self._extensions.use_loss(self.model, how, self.state.initial_values)
+            if public or not self._driver.cycle.script.is_private:
+                values = self.state.initial_values
+                self._register(
+                    "loss", lambda driver: driver.extensions.use_loss(driver.model, how, values)
+                )
 
     def audit_with(
         self,
@@ -659,9 +478,10 @@ class Swarm:
             MisuseError: ``train_step`` takes other arguments, or the loop has begun.
             ConfigError: The dataset is not the run's.
         """
-        with self._leaving_on_error():
-            step = LoopStep.of(train_step, self._step_arguments, dataset, collate_fn)
-            self._extensions.use_step(step)
+        self._rejoin_if(self._driver.can_loop_no_more)
+        with self._driver.leaving_on_error():
+            step = LoopStep.of(train_step, self._driver.step_arguments, dataset, collate_fn)
+            self._register("step", lambda driver: driver.extensions.use_step(step))
 
     def record(self, loss: Tensor | float) -> None:
         """Record one batch's training loss. The mean over the round is reported.
@@ -669,12 +489,7 @@ class Swarm:
         Args:
             loss: A number or a scalar tensor. A tensor is copied on its device.
         """
-        if not isinstance(loss, Tensor | float) and hasattr(loss, "item"):
-            loss = loss.item()
-        if isinstance(loss, Tensor):
-            loss = loss.detach().clone()  # a CUDA graph reuses the memory of its outputs
-        if not (self.is_replaying or is_judging()):
-            self._cycle.losses.append(loss)
+        self._driver.record(loss)
 
     def stop(self) -> None:
         """Vote to end the run early; it ends once n - f contributors vote. Does not block.
@@ -687,33 +502,22 @@ class Swarm:
         Raises:
             MisuseError: This member has left, or the run's format has no stop votes.
         """
-        self._cycle.vote_stop()
+        self._driver.cycle.vote_stop()
 
     def leave(self) -> None:
         """Load the agreed weights and leave the run, which continues without this member.
 
         Progress in an unfinished round is discarded. Further calls do nothing.
         """
-        if get_worker_info() is not None:  # a forked worker must not close its parent's link
-            return
-        atexit.unregister(self.leave)
-        self._extensions.close()
-        if self._has_looped:  # its guard may have to reject a later optimizer step
-            self._hooks.remove_from_model()
-        else:
-            self._hooks.remove()
-        with closing(self.ranks):
-            self._cycle.leave()
+        self._driver.leave()
 
     def see_script(self, objects: Mapping[str, Any] | None = None) -> None:
         """For integrations: name the objects to keep or to watch, before the first round opens."""
-        if not self._has_seen_script:
-            self._has_seen_script = True
-            self._cycle.script.see(script_objects() if objects is None else objects)
+        self._driver.see_script(objects)
 
     def keep_position(self, passes: Passes, source: object) -> None:
         """For integrations: save the position in a loader with each round, if it has one."""
-        self._data.keep_position(passes, source)
+        self._driver.data.keep_position(passes, source)
 
     def __enter__(self) -> Swarm:
         return self
@@ -721,120 +525,34 @@ class Swarm:
     def __exit__(self, *exception: object) -> None:
         self.leave()
 
-    @contextmanager
-    def _leaving_on_error(self) -> Iterator[None]:
-        with ExitStack() as failed:
-            failed.callback(self.leave)
-            yield
-            failed.pop_all()
+    def _adopt(self, driver: LoopDriver) -> None:
+        self._driver = driver
+        self.run = driver.run
+        self.model = driver.model
+        self.peer = driver.peer
+        self.private = driver.private
+        self.folder = driver.folder
+        self.ranks = driver.ranks
+        self.observed = driver.observed
+        self.replays = driver.extensions
+        self.report_evaluation = driver.cycle.report_evaluation
+        self.report_measurement = driver.cycle.report_measurement
+        self.holding_link = driver.cycle.holding_link
 
-    def _set_loop_style(self, loop: Literal["batches", "step"]) -> None:
-        if self._loop_style not in (None, loop):
-            raise MisuseError(
-                "swarm.batches() cannot be mixed with swarm.step(), begin() or batch_sampler()",
-                where=f"swarm.{loop}",
-                hint="batches() exchanges by itself: remove swarm.step(), or keep it and loop over"
-                " your own DataLoader",
-                code="mixed-loop-styles",
-            )
-        self._loop_style = loop
+    def _register(self, name: str, apply: Callable[[LoopDriver], None]) -> None:
+        """Pass a setting to the driver, and to any that replaces it."""
+        apply(self._driver)
+        self._registered[name] = apply
 
-    def _open(self) -> bool:
-        """Make sure that a round is open; leaves and returns False once the run is over."""
-        if self._cycle.phase.is_open:
-            return True
-        with self._leaving_on_error():
-            is_open = self._cycle.open() is not None
-        # Without a loop yet, this was only a forward pass, and ``batches`` may still follow.
-        if not is_open and self._loop_style is not None:
-            self.leave()
-        return is_open
-
-    def _open_for_step(self) -> bool:
-        is_open = self._open()
-        if is_open:
-            self._cycle.script.before_batch(self.state.inner_step)
-            self._extensions.before_step()
-        return is_open
-
-    def _rounds(
-        self, read: RoundReader, guard: PrefetchGuard, source: LoopSource
-    ) -> Generator[Batch, None, None]:
-        """Yield all remaining batches. Only the loop's body is observed by ``guard``."""
-        self._check_only_loop()
-        cycle = self._cycle
-        hooks = self._hooks
-        # At exit, ``leave`` has run, and module globals may be gone before the loop is closed.
-        is_exiting = sys.is_finalizing
-        try:
-            hooks.observer = TrainingObserver()  # callbacks and data loading are not training
-            # A forward pass or a warm-up step before the loop has opened the first round.
-            cycle.rewind(optimizers=self._opener.stepped)
-            if not cycle.phase.has_left:
-                self._extensions.start(source)
-            while self._open():
-                for batch in read():
-                    self.observed.note_batch(batch, cycle.ledger_round)
-                    hooks.observer = guard
-                    cycle.script.before_batch(cycle.state.inner_step)
-                    self._extensions.before_batch(self.batch_index, batch)
-                    yield hooked_batch(batch, self._hook)
-                    self._count_batch(guard)
-                    if not cycle.phase.is_open:
-                        break
-                else:
-                    cycle.exchange()  # the data ended before the round did
-        except GeneratorExit:
-            if is_exiting():
-                raise
-            hooks.observer = TrainingObserver()
-            # A loop that counts its own steps breaks after the last, which must still be sent.
-            if guard.stepped and cycle.is_at_last_batch():
-                self._work.unsuspend()
-                cycle.advance(1)
-                cycle.open()
-            raise
-        finally:
-            if not is_exiting():
-                hooks.observer = guard
-                if not guard.close():
-                    hooks.remove()
-                self.leave()
-
-    def _count_batch(self, guard: PrefetchGuard) -> None:
-        """Count the batch that the loop's body has trained on. The round's last one ends it."""
-        self._work.unsuspend()
-        self._hooks.observer = TrainingObserver()
-        if self._cycle.phase.has_left:  # the body called leave()
+    def _rejoin_if(self, is_needed: bool) -> None:
+        """In a notebook, join again. In a script, a second loop is a mistake, and is rejected."""
+        if not (is_needed and self._join_again and notebooks.is_interactive()):
             return
-        if self._cycle.script.end_batch():
-            return
-        script = self._cycle.script
-        accumulate = self.run.training.accumulate
-        count = accumulate if script.is_private else 1
-        if self.batch_index + count >= self._cycle.round_batches:
-            guard.check_round()  # before the update leaves
-            script.steps.end_round(self._cycle.round_batches, accumulate)
-        if not guard.needs_model_hooks:
-            self._hooks.reduce()
-        self._cycle.advance(count)
-
-    def _check_only_loop(self) -> None:
-        """Reject a second loop, which would wait forever for the first one's batches."""
-        if self.over is not None and self._has_looped:
-            _log.warning(
-                "the run is over: one loop over batches() runs through all rounds. Move per-epoch"
-                " work, such as evaluation and scheduler steps, into swarm.on_round"
-            )
-        elif self.over is None and (self._has_looped or self._cycle.phase.has_left):
-            self.leave()
-            raise MisuseError(
-                "an earlier loop over batches() ended early, so this member has left the run",
-                where="swarm.batches",
-                hint="one loop runs through all rounds; to continue, call torchbft.join again",
-                code="left-run",
-            )
-        self._has_looped = True
+        before = self._driver.cycle.evaluations
+        self._adopt(self._join_again()._driver)
+        self._driver.cycle.evaluations.take_callbacks(before)
+        for apply in self._registered.values():
+            apply(self._driver)
 
 
 def join(
@@ -853,12 +571,13 @@ def join(
     data_parallel: tuple[int, int] | None = None,
     keep: Mapping[str, Stateful] | None = None,
     tokenizer: object = None,
+    listen: str = "",
 ) -> Swarm:
     """Join a run: start this member's node and load the agreed weights into ``model``.
 
     The node is a separate process that holds the keys and talks to the other members. It resumes
     from the member's directory, so after a crash, run the same script again. If joining fails, no
-    node is left running.
+    node is left running. Calling it again, as in a notebook, ends the member's earlier session.
 
     Args:
         run: Path of the run file. With ``link``, also a ``RunSpec``.
@@ -882,6 +601,8 @@ def join(
             of the weights. They are saved with each round, and restored after a restart.
         tokenizer: A Hugging Face tokenizer or processor. It is compared with the other members',
             as the configuration of a transformers or peft model is.
+        listen: ``HOST:PORT`` for the node to bind, and after a comma CometBFT's, if the others dial
+            another address. By default the environment variable ``TORCHBFT_LISTEN``.
 
     Returns:
         The session. Loop over ``Swarm.batches``, or call ``Swarm.step`` from your own loop.
@@ -909,6 +630,7 @@ def join(
         >>> swarm.over.status, swarm.state.inner_step
         ('finished', 6)
     """
+    arguments = dict(locals())
     if not isinstance(model, nn.Module):
         raise MisuseError(
             f"model must be an nn.Module, got a {type(model).__name__}",
@@ -928,7 +650,7 @@ def join(
         assert directory is not None
         connect.check_member(spec, directory)
         save_configuration(unwrap(without_privacy_wrapper(model)), tokenizer, directory)
-        node = connect.connect(run, directory)
+        node = connect.connect(run, directory, listen)
         on_failure.callback(connect.stop_node, node)
         return node
 
@@ -944,6 +666,8 @@ def join(
                 )
             if link is None and ranks.is_first:
                 directory = connect.member_directory(run, folder, name)
+            if directory is not None:
+                notebooks.end_earlier_session(directory)
         swarm = Swarm(
             spec,
             open_link,
@@ -962,28 +686,10 @@ def join(
         on_failure.pop_all()
     if directory is not None:
         save_model_config(swarm.model, directory)
+    if directory is not None and process_group is None:
+        notebooks.remember_session(directory, swarm._driver)
+        swarm._join_again = partial(join, **arguments)
     return swarm
-
-
-def _open_notices(run: RunSpec, peer: str, folder: Path | None, *, is_first: bool) -> Notices:
-    notices = Notices(run, peer, folder, WAIT_SECONDS, quiet=not is_first)
-    for weakness in known_weaknesses(run) if is_first else ():
-        notices.once(f"warning: {weakness}")
-    return notices
-
-
-def _load_extensions(
-    run: RunSpec,
-    given: Sequence[TrainerExtension] | None,
-    peer: str,
-    folder: Path | None,
-    *,
-    is_task: bool,
-) -> TrainerExtensions:
-    extensions = given or [create(run) for create in parts("trainer", run)]
-    if not is_task:
-        extensions = [extension.for_loop(peer, folder) for extension in extensions]
-    return TrainerExtensions(run, extensions)
 
 
 def _as_tuple(value: Any) -> tuple[Any, ...]:

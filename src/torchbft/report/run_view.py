@@ -33,6 +33,7 @@ from torchbft.primitives.telemetry import (
     Evaluated,
     Exclusion,
     Gossiped,
+    MemberContact,
     MemberStanding,
     Notice,
     PhaseTimed,
@@ -46,6 +47,7 @@ from torchbft.primitives.time_use import TimeUse
 from torchbft.protocols.abstentions import AbstentionCause
 from torchbft.protocols.round.features.credit.rows import AccountsSummary
 from torchbft.protocols.round.features.screening.counts import ScreeningSummary
+from torchbft.storage.lock import LOCK_NAME, MARKER_NAME, is_in_use
 from torchbft.storage.metrics_file import MetricsReader
 from torchbft.verify.findings import Verdict, VerifiedRound
 from torchbft.verify.run_directory import check_files, check_holds_run, run_folder
@@ -101,6 +103,7 @@ class PeerStatus(msgspec.Struct, frozen=True):
     standings: dict[str, MemberStanding] = {}
     threshold: Threshold | None = None
     validators: tuple[str, ...] = ()
+    contacts: tuple[MemberContact, ...] = ()
 
 
 @dataclass(frozen=True, slots=True)
@@ -154,6 +157,7 @@ class PeerView:
         last_at: Unix time of the newest record.
         phases: Seconds per phase, by round.
         views: Number of failed leaders, by height. Heights without any are omitted.
+        is_running: Whether its node is up, or None if none has run in this directory.
     """
 
     name: str
@@ -170,6 +174,12 @@ class PeerView:
     status: PeerStatus | None = None
     gossip: dict[int, Gossiped] = field(default_factory=dict)
     metrics: dict[int, RoundMetrics] = field(default_factory=dict)
+    is_running: bool | None = None
+
+    @property
+    def is_dead(self) -> bool:
+        """Whether its node is gone without having recorded an end, as after a kill."""
+        return self.is_running is False and self.started is not None and self.ended is None
 
     @property
     def last_evaluation(self) -> Evaluated | None:
@@ -385,11 +395,20 @@ class RunView:
         statuses = [peer.status for peer in self.peers.values() if peer.status]
         return max(statuses, key=lambda status: status.height).votes if statuses else ()
 
+    @property
+    def is_dead(self) -> bool:
+        """Whether a node of this directory has died, and none is running."""
+        peers = self.peers.values()
+        return any(peer.is_dead for peer in peers) and not any(peer.is_running for peer in peers)
+
     def current_phase(self) -> tuple[str, tuple[str, ...], float | None]:
         """Return the phase that most peers are in, whom they wait for, and until what Unix time."""
         if self.end:
             return self.end.status, (), None
-        statuses = [p.status for p in self.peers.values() if p.status and p.status.phase]
+        if self.is_dead:
+            return "not running", (), None
+        alive = [peer for peer in self.peers.values() if not peer.is_dead]
+        statuses = [p.status for p in alive if p.status and p.status.phase]
         if not statuses:
             return ("running" if self.last_round >= 0 else "starting"), (), None
         phase = plurality(statuses, lambda status: status.phase).phase
@@ -400,7 +419,8 @@ class RunView:
 
     def active_peers(self, now: float) -> int:
         """Return how many peers wrote anything in the ``STALE_SECONDS`` before ``now``."""
-        latest = [max(p.last_at, p.status.at if p.status else 0.0) for p in self.peers.values()]
+        alive = [peer for peer in self.peers.values() if not peer.is_dead]
+        latest = [max(p.last_at, p.status.at if p.status else 0.0) for p in alive]
         return sum(now - at < STALE_SECONDS for at in latest)
 
     @property
@@ -657,6 +677,8 @@ class RunFollower:
                 continue
             name, folder = directory.name, folder or directory
             peer = view.peers.setdefault(name, PeerView(name))
+            if (directory / LOCK_NAME).is_file():  # first, since a node writes its end before that
+                peer.is_running = any(is_in_use(directory, x) for x in (LOCK_NAME, MARKER_NAME))
             for record in self.new_records(name, folder / "trace.jsonl"):
                 peer.add(record)
             peer.metrics = self.metrics[name].refresh(folder)

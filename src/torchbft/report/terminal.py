@@ -183,7 +183,7 @@ def _headline(view: RunView, total: int, now: float) -> Text:
         line.append(f" (timeout in {max(0.0, deadline - now):.0f} s)")
     if any(peer.started for peer in view.peers.values()):
         line.append(f"   {_minutes(_elapsed(view, now))} elapsed")
-    if not end and (remaining := _remaining(view, total - done)):
+    if not (end or view.is_dead) and (remaining := _remaining(view, total - done)):
         line.append(f", about {_minutes(remaining)} left")
     return line
 
@@ -193,7 +193,7 @@ def _elapsed(view: RunView, now: float) -> float:
     starts = [peer.started.at for peer in view.peers.values() if peer.started]
     starts += [record.at for peer in view.peers.values() for record in peer.gossip.values()]
     last = max((peer.last_at for peer in view.peers.values()), default=0.0)
-    return max(0.0, (last if view.end else now) - min(starts)) if starts else 0.0
+    return max(0.0, (last if view.end or view.is_dead else now) - min(starts)) if starts else 0.0
 
 
 def _remaining(view: RunView, rounds_left: int) -> float:
@@ -253,7 +253,9 @@ def _partial_view_lines(view: RunView) -> Iterator[Text]:
         statuses = [status for name in local if (status := view.peers[name].status)]
         connected = sorted({name for status in statuses for name in status.connected} - set(local))
         line = f"local traces only: {', '.join(local)}"
-        line += "" if view.end else f"; connected to {', '.join(connected) or 'none'}"
+        line += (
+            "" if view.end or view.is_dead else f"; connected to {', '.join(connected) or 'none'}"
+        )
         yield Text(printable(line), "dim")
 
 

@@ -262,6 +262,8 @@ _GOSSIP_SCREENING = Feature(
 
 
 def _closed(run: RunSpec) -> str:
+    if run.relays:
+        return ""
     return ", ".join(member.name for member in run.members if not (member.host and member.port))
 
 
@@ -322,7 +324,7 @@ _SETTINGS = (
         'contribution = "gradient" or "momentum"',
         lambda run: run.training.contribution != "pseudo_gradient",
     ),
-    Feature("nat", "members without an open port", _closed),
+    Feature("nat", "members without an open port or a relay", _closed),
     Feature("non_contributors", "members that do not contribute", _idle),
 )
 """These add no part to any layer, but some features conflict with them."""

@@ -165,13 +165,14 @@ def _check_addresses(run: RunSpec) -> None:
     """Both ends of a link dial, so a link fails only if neither has an address."""
     hidden = [member for member in run.validators if not (member.host and member.port)]
     powers = sorted(member.power for member in hidden)
-    if sum(powers[:-1]) > run.validator_faults.f:
+    if sum(powers[:-1]) > run.validator_faults.f and not run.relays:
         raise ConfigError(
             f"{', '.join(member.name for member in hidden)} have no host or port 0, so no quorum"
             " can connect",
             code="no-address",
             where="members",
-            hint="give each member the host and port at which the others reach it",
+            hint="give each member the host and port at which the others reach it, or create"
+            " the run with --relay",
         )
 
 
@@ -280,7 +281,7 @@ def run_warnings(run: RunSpec) -> list[str]:
     if len(local) == len(members):
         local = []
     hidden = [m.name for m in members if m.name in local or not (m.host and m.port)]
-    if hidden and len(run.members) > 1:
+    if hidden and len(run.members) > 1 and not run.relays:
         warnings.append(
             f"other machines cannot dial {', '.join(hidden)}: the host is local or empty, or the"
             " port is 0; request again after torchbft init --name NAME --host HOST --port PORT"

@@ -83,6 +83,6 @@ def replace_file(path: Path, fill: Callable[[Path], object]) -> None:
 def prune_by_digest(directory: Path, kept: Collection[bytes]) -> None:
     """Delete the finished files, named by their digest in hex, whose digest is not in ``kept``."""
     names = {digest.hex() for digest in kept}
-    for path in directory.glob("*"):
+    for path in directory.glob("[!.]*"):  # NFS keeps a deleted, open file as .nfsXXXX
         if path.name not in names and not path.suffix:
             path.unlink(missing_ok=True)

@@ -7,6 +7,8 @@ process has the file open.
 A node whose trainer has exited appends the word ``alone``. A new process may stop such a node and
 take the lock over.
 
+Other hosts and containers cannot see the PID. They use the holder's ``heartbeat.py``.
+
 A member takes seconds to load PyTorch before its node locks the directory. Meanwhile a second lock
 file, the start marker, names the process that ``torchbft leave`` has to stop.
 """
@@ -17,11 +19,13 @@ import contextlib
 import fcntl
 import os
 import signal
+import tempfile
 import time
 from pathlib import Path
 
 from torchbft.primitives.errors import StorageError
 from torchbft.storage.fsync import storage_error
+from torchbft.storage.heartbeat import Heartbeat, read_beat, request_signal
 
 LOCK_NAME, MARKER_NAME = "lock", "starting"
 
@@ -64,6 +68,62 @@ def lock_holder(folder: Path, name: str = LOCK_NAME) -> int | None:
     )
 
 
+def is_in_use(folder: Path, name: str = LOCK_NAME) -> bool:
+    """Return whether a process on any host holds one of a directory's locks."""
+    beat = read_beat(folder)
+    is_beating = beat is not None and beat.is_recent
+    try:
+        descriptor = os.open(folder / name, os.O_RDONLY | os.O_NONBLOCK)
+    except OSError:  # it may be another user's
+        return is_beating
+    try:
+        is_locked = not _try_lock(descriptor, fcntl.LOCK_SH)
+    except StorageError:
+        return is_beating
+    finally:
+        os.close(descriptor)
+    return is_locked or (beat is not None and is_beating and beat.is_foreign)
+
+
+def check_locks(folder: Path) -> None:
+    """Raise StorageError unless a file in this directory can be locked."""
+    try:
+        with tempfile.TemporaryFile(dir=folder) as file:
+            _try_lock(file.fileno(), fcntl.LOCK_EX)
+    except OSError as error:
+        raise storage_error(error, folder, "creating a file") from error
+
+
+def visible_holder(folder: Path, name: str = LOCK_NAME) -> int | None:
+    """Return the PID of a lock's holder, if there is one that this process can signal."""
+    with contextlib.suppress(StorageError):
+        return lock_holder(folder, name)
+    return None
+
+
+def signal_holder(folder: Path, number: signal.Signals) -> bool:
+    """Signal the directory's holder, wherever it runs. Return False if there is none."""
+    if (pid := visible_holder(folder)) is not None:
+        with contextlib.suppress(ProcessLookupError):  # it has just exited
+            os.kill(pid, number)
+    elif is_in_use(folder):
+        request_signal(folder, number)
+    else:
+        return False
+    return True
+
+
+def stop_distant_holder(folder: Path, *names: str) -> bool:
+    """Stop a holder whose PID is not visible, and return whether it released the locks in time."""
+    until = time.monotonic() + 2 * LEAVE_SECONDS  # it may still be starting
+    while any(is_in_use(folder, name) for name in names):
+        if time.monotonic() > until:
+            return False
+        request_signal(folder, signal.SIGTERM)
+        time.sleep(0.2)
+    return True
+
+
 def stop_lock_holder(folder: Path, pid: int, name: str = LOCK_NAME) -> bool:
     """Send SIGTERM to the lock holder, and return whether it released the lock in time."""
     with contextlib.suppress(ProcessLookupError):  # it has already exited
@@ -81,6 +141,13 @@ def _try_lock(descriptor: int, kind: int) -> bool:
         fcntl.flock(descriptor, kind | fcntl.LOCK_NB)
     except BlockingIOError:
         return False
+    except OSError as error:
+        raise StorageError(
+            f"the member's file system has no working locks ({error.strerror})",
+            hint="move the run's directory to another one, or have it mounted with locks (Lustre:"
+            " flock; NFS: version 4). Without them, two hosts could sign with one key",
+            code="locks-unsupported",
+        ) from None
     return True
 
 
@@ -121,14 +188,25 @@ class DirectoryLock:
             self._descriptor = os.open(path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
         except OSError as error:
             raise storage_error(error, path, "locking the peer directory") from error
-        if not self._take() and not self._take_over(folder):
+        self._heartbeat: Heartbeat | None = None
+        try:
+            self._acquire(folder)
+        except BaseException:
             self.release()
+            raise
+
+    def _acquire(self, folder: Path) -> None:
+        if not self._take() and not self._take_over(folder):
             raise StorageError(
                 f"the directory is in use by process {_describe_holder(folder)}",
                 where=str(folder),
                 hint="stop it with torchbft leave; two processes with one key could double-sign",
                 code="directory-locked",
             )
+        try:
+            self._heartbeat = Heartbeat(folder)
+        except OSError as error:
+            raise storage_error(error, folder, "locking the peer directory") from error
         with contextlib.suppress(OSError):  # the lock still works on a full disk
             os.ftruncate(self._descriptor, 0)
             os.pwrite(self._descriptor, f"{os.getpid()}\n".encode(), 0)
@@ -148,11 +226,13 @@ class DirectoryLock:
         """Stop a holder that has no trainer and take its lock. Return False for other holders."""
         if ALONE not in os.pread(self._descriptor, 32, 0):
             return False
-        holder = lock_holder(folder)
+        holder = visible_holder(folder)
         if holder is not None:
             if os.pread(self._descriptor, 32, 0).strip() != b"%d %s" % (holder, ALONE):
                 return False  # another process has taken it meanwhile
             stop_lock_holder(folder, holder)
+        elif ALONE in os.pread(self._descriptor, 32, 0):
+            stop_distant_holder(folder, LOCK_NAME)
         return self._take()
 
     def allow_takeover(self) -> None:
@@ -162,6 +242,9 @@ class DirectoryLock:
 
     def release(self) -> None:
         """Release the lock. Idempotent."""
+        if self._heartbeat is not None:
+            self._heartbeat.stop()
+            self._heartbeat = None
         if self._descriptor >= 0:
             os.close(self._descriptor)
             self._descriptor = -1
@@ -212,4 +295,5 @@ def _describe_holder(folder: Path) -> str:
     try:
         return str(lock_holder(folder) or "(it has just exited; try again)")
     except StorageError:
-        return "(unknown)"
+        beat = read_beat(folder)
+        return f"(unknown) on host {beat.host}" if beat else "(unknown)"

@@ -8,7 +8,6 @@ state, never sees it change. A forked process has no lock of its own on what it 
 
 from __future__ import annotations
 
-import ctypes
 import fcntl
 import mmap
 import os
@@ -21,7 +20,12 @@ from typing import TypeVar
 
 import numpy as np
 
-from torchbft.primitives.filemap import descriptor_path, open_shared
+from torchbft.primitives.filemap import (
+    anonymous_file,
+    descriptor_path,
+    has_memory_files,
+    open_shared,
+)
 from torchbft.primitives.filesync import write_pages
 
 MAX_IMAGES = 3
@@ -29,8 +33,6 @@ MAX_IMAGES = 3
 HEADER_SLACK = 1 << 20
 """The header's length varies from round to round."""
 
-_LIBC = ctypes.CDLL(None, use_errno=True)
-_CLOSE_ON_EXEC = 1
 _T = TypeVar("_T")
 
 
@@ -50,7 +52,7 @@ class StateImage:
 
     def __init__(self, capacity: int) -> None:
         self.capacity = capacity
-        self._descriptor = _memory_file()
+        self._descriptor = anonymous_file()
         weakref.finalize(self, os.close, self._descriptor)
         os.posix_fallocate(self._descriptor, 0, capacity)  # an error now, and no signal later
         self._memory = mmap.mmap(self._descriptor, capacity)
@@ -116,14 +118,6 @@ class StateImages:
 def are_supported() -> bool:
     """Return whether this process can make images that the user's other processes can open."""
     with suppress(OSError):  # it belongs to root if this process has gained privileges
-        has_calls = hasattr(_LIBC, "memfd_create") and hasattr(os, "posix_fallocate")
+        has_calls = has_memory_files() and hasattr(os, "posix_fallocate")
         return has_calls and descriptor_path(0).parent.stat().st_uid == os.geteuid()
     return False
-
-
-def _memory_file() -> int:
-    """Return the descriptor of a new file in memory. conda's Python lacks this call."""
-    descriptor: int = _LIBC.memfd_create(b"torchbft", _CLOSE_ON_EXEC)
-    if descriptor < 0:
-        raise OSError(ctypes.get_errno(), "cannot create a file in memory")
-    return descriptor

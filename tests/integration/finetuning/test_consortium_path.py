@@ -1,11 +1,14 @@
 """Both days of the consortium's path, on four hosts in network namespaces, with stand-in GPUs."""
 
+import os
 import re
 import shutil
+from itertools import product
 
 import pytest
 from parts.wan.network import Link, WideAreaNetwork, address, support_error
 
+import site_servers
 from hosts import ROOT, Hosts, blocks
 from torchbft.primitives.runspec import load_run
 from torchbft.pytorch.tasks.lora import DEFAULT_TEXT
@@ -20,7 +23,7 @@ pytestmark = [
 ]
 
 
-def follow_the_path(hosts, options):
+def follow_the_path(hosts, options, relays=None):
     """Type the page's commands. ``options`` are added to the script's."""
     _, found, join, train, export, look, propose, sign, again, stop, final = blocks(
         "docs/paths/consortium.md"
@@ -30,8 +33,13 @@ def follow_the_path(hosts, options):
         shutil.copy(ROOT / "examples" / "finetune_lora.py", hosts.root / name)
         (hosts.root / name / "private.txt").write_text(text[number * 6000 :][:6000])
 
+    if relays:
+        found = found.replace("--host a.example.org", relays.options)
+        join = join.replace("--host b.example.org", "")
     init, invite = found.replace("a.example.org", address(0)).splitlines()
-    hosts.run(FOUNDER, init)
+    (printed,) = hosts.run(FOUNDER, init)
+    if relays:
+        relays.start(printed)
     waiting = [hosts.start(FOUNDER, invite)]
     for number, token in enumerate(waiting[0].tokens(3), 1):
         line = join.replace("TOKEN", token).replace("b.example.org", address(number))
@@ -42,6 +50,9 @@ def follow_the_path(hosts, options):
     doctor, script = train.splitlines()
     hosts.run(FOUNDER, doctor)
     scripts = [hosts.start(name, f"{script} {options}") for name in NAMES]
+    if relays:
+        scripts[0].wait_for("round 0: held-out loss")
+        relays.first.process.kill()
     assert len({re.search(r"agreed root (\w+)", each.finish())[1] for each in scripts}) == 1
     hosts.run(FOUNDER, export)
     first = load_run(hosts.root / FOUNDER / "run.toml")
@@ -74,3 +85,47 @@ def test_a_consortium_trains_continues_and_stops(tmp_path, peft, tiny_gpt2, stan
         follow_the_path(hosts, f"--model {tiny_gpt2}")
     for name, folder in [(FOUNDER, "adapter"), (GUESTS[0], "best"), (GUESTS[1], "final")]:
         peft.AutoPeftModelForCausalLM.from_pretrained(tmp_path / name / folder)
+
+
+class Relays:
+    """The first relay has its own certificate, and the second is behind nginx."""
+
+    options = f"--relay https://{address(4)} --relay https://{address(5)}"
+
+    def __init__(self, hosts, files):
+        self._hosts = hosts
+        self._files = files
+
+    def start(self, printed):
+        hosts, files = self._hosts, self._files
+        first, second = re.findall(r"(torchbft relay \S+ --founder \w+)", printed)
+        hosts.start("proxy", f"squid -N -n test{os.getpid()} -f {files}/squid.conf")
+        hosts.start("relay-2", f"nginx -c {files}/nginx.conf")
+        hosts.start("relay-2", f"{second} --listen 127.0.0.1:7800").wait_for("listens")
+        tls = f"--certificate {files}/chain.pem --key {files}/key.pem"
+        self.first = hosts.start("relay-1", f"{first} {tls}")
+        self.first.wait_for("listens")
+
+
+@pytest.mark.skipif(bool(site_servers.missing_servers()), reason=site_servers.missing_servers())
+def test_a_consortium_needs_only_outbound_https(tmp_path, peft, tiny_gpt2):
+    with (
+        WideAreaNetwork(7, Link(0.005, loss=0.0), behind_nat=range(4)) as net,
+        site_servers.server_files([address(4), address(5)]) as files,
+        Hosts(tmp_path, [*NAMES, "relay-1", "relay-2", "proxy"], net) as hosts,
+    ):
+        hosts.env |= {"SSL_CERT_FILE": f"{files}/public.pem", "https_proxy": "", "no_proxy": ""}
+        proxy = f"http://{site_servers.CREDENTIALS}@{address(6)}"
+        hosts.own_env[FOUNDER] = {"https_proxy": f"{proxy}:{site_servers.PROXY_PORT}"}
+        hosts.own_env[GUESTS[0]] = {
+            "https_proxy": f"{proxy}:{site_servers.INSPECTING_PORT}",
+            "SSL_CERT_FILE": f"{files}/site.pem",
+        }
+        for name, number in product(hosts.own_env, (4, 5)):
+            hosts.run(name, f"ip route add unreachable {address(number)}")
+        follow_the_path(hosts, f"--model {tiny_gpt2}", Relays(hosts, files))
+
+        del hosts.own_env[GUESTS[0]]["SSL_CERT_FILE"]
+        hosts.start(GUESTS[0], "torchbft doctor").wait_for("fail .*certificate of")
+        hosts.own_env[FOUNDER]["https_proxy"] = f"{address(6)}:{site_servers.PROXY_PORT}"
+        hosts.start(FOUNDER, "torchbft doctor").wait_for("fail .*proxy .*407")

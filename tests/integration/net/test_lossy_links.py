@@ -211,7 +211,7 @@ def test_invalid_and_incomplete_groups_are_closed(
     async def scenario() -> None:
         loop = asyncio.get_running_loop()
         async with pair(tmp_path) as (a, b):
-            lanes = [await a.endpoint._dial_with_challenge(B, stripes.STRIPE) for _ in indices]
+            lanes = [await a.endpoint.dial_with_challenge(B, stripes.STRIPE) for _ in indices]
             for lane, index in zip(lanes, indices, strict=True):
                 await loop.sock_sendall(lane, bytes(stripes.ID_BYTES) + bytes([index]))
             for lane in lanes:

@@ -185,10 +185,10 @@ def test_reachability_distinguishes_listening_refused_and_unresolved(
 
 
 def test_a_connection_timeout_fails(monkeypatch: pytest.MonkeyPatch) -> None:
-    def silent(place: object, timeout: float) -> None:
+    async def silent(*_: object) -> None:
         raise TimeoutError
 
-    monkeypatch.setattr(socket, "create_connection", silent)
+    monkeypatch.setattr("torchbft.net.sockets._connect", silent)
     (result,) = check_reachability((member("far", "192.0.2.1", 7700),))
     assert result.state == "fail"
     assert "192.0.2.1:7700" in result.detail

@@ -191,7 +191,7 @@ def test_a_container_limit_counts_as_the_machines_memory(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, limit: str, is_limited: bool
 ) -> None:
     (tmp_path / "memory.max").write_text(limit)
-    monkeypatch.setattr(forecasts, "CGROUP_LIMITS", (tmp_path / "memory.max", tmp_path / "none"))
+    monkeypatch.setattr("torchbft.primitives.machine._cgroups", lambda _: [tmp_path])
     assert (forecasts.machine_memory() == 4096) == is_limited
 
 

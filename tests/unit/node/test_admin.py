@@ -23,10 +23,10 @@ def test_a_void_request_is_signalled_truncated_and_read_once(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     sent: list[tuple[int, int]] = []
-    monkeypatch.setattr(admin, "os", SimpleNamespace(kill=lambda *given: sent.append(given)))
+    monkeypatch.setattr(admin, "signal_holder", lambda *given: sent.append(given))
     assert admin.pop_void_request(tmp_path) is None
-    admin.request_void(tmp_path, 77, "x" * 500)
-    assert sent == [(77, signal.SIGURG)]
+    admin.request_void(tmp_path, "x" * 500)
+    assert sent == [(tmp_path, signal.SIGURG)]
     assert admin.has_void_request(tmp_path)
     assert admin.pop_void_request(tmp_path) == "x" * admin.MAX_REASON
     assert admin.pop_void_request(tmp_path) is None
@@ -53,7 +53,7 @@ def test_a_node_votes_to_void_only_a_round_that_waits_for_its_root(
     async def story(swarm: LocalSwarm) -> None:
         host = swarm.up(A)
         await swarm.until(lambda: swarm.phase(A) != "")
-        admin.request_void(tmp_path / A, os.getpid(), "too early")
+        admin.request_void(tmp_path / A, "too early")
         await swarm.until(lambda: not admin.has_void_request(tmp_path / A))
         await swarm.until(lambda: host._node.model.ready)
         powers = [1, 0]
@@ -63,7 +63,7 @@ def test_a_node_votes_to_void_only_a_round_that_waits_for_its_root(
         monkeypatch.setattr(host._effects, "feed", fed.append)
         # No await until the undo: the node's other tasks must not see this state.
         for reason in ("without a vote", "two versions"):
-            admin.request_void(tmp_path / A, os.getpid(), reason)
+            admin.request_void(tmp_path / A, reason)
             host._on_admin_signal()
             assert not admin.has_void_request(tmp_path / A)
         host._on_admin_signal()  # the request has been consumed

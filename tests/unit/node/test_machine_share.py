@@ -1,7 +1,6 @@
 """The local settings, and how nodes divide a machine."""
 
 import multiprocessing
-import tempfile
 from contextlib import closing
 
 import pytest
@@ -78,7 +77,7 @@ def test_the_limits_of_cgroups_version_1_count(system):
 
 @pytest.mark.usefixtures("system")
 def test_nodes_on_one_machine_share_it_until_one_is_killed(tmp_path, monkeypatch):
-    monkeypatch.setattr(tempfile, "tempdir", str(tmp_path))
+    monkeypatch.setattr("torchbft.node.machine_share.SHARED_DIRECTORY", tmp_path)
     monkeypatch.setattr(machine_share, "RECOUNT_SECONDS", 0.0)
     context = multiprocessing.get_context("fork")
     has_started = context.Event()
@@ -102,7 +101,7 @@ def test_nodes_on_one_machine_share_it_until_one_is_killed(tmp_path, monkeypatch
 
 
 def test_a_machine_with_little_memory_gets_few_threads(system, tmp_path, monkeypatch):
-    monkeypatch.setattr(tempfile, "tempdir", str(tmp_path))
+    monkeypatch.setattr("torchbft.node.machine_share.SHARED_DIRECTORY", tmp_path)
     system({"proc/meminfo": "MemAvailable: 600000 kB\n"})
     with closing(MachineShare(LocalSettings())) as share:
         assert share.threads() == 2

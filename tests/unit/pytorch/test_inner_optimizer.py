@@ -112,7 +112,7 @@ def test_a_void_round_takes_its_scheduler_steps_back(
 
 def test_rounds_that_a_peer_missed_are_caught_up(points: TensorDataset, model: nn.Module) -> None:
     swarm, optimizer, scheduler = session(model, SCHEDULERS["lambda"], rounds=12)
-    real = swarm._cycle.node.link.outcome
+    real = swarm._driver.cycle.node.link.outcome
 
     def late(round: int) -> object:
         outcome = real(round)
@@ -120,11 +120,11 @@ def test_rounds_that_a_peer_missed_are_caught_up(points: TensorDataset, model: n
             return outcome
         assert isinstance(outcome, RoundOutcome)
         behind = _after(outcome.state, 10)
-        node = swarm._cycle.node.link.swarm  # type: ignore[attr-defined]
+        node = swarm._driver.cycle.node.link.swarm  # type: ignore[attr-defined]
         node._state = behind
         return dataclasses.replace(outcome, state=behind)  # a node answers with its newest state
 
-    swarm._cycle.node.link.outcome = late  # type: ignore[method-assign,assignment]
+    swarm._driver.cycle.node.link.outcome = late  # type: ignore[method-assign,assignment]
     used = rates(swarm, model, optimizer, scheduler, points)
     assert used[2 * STEPS] == pytest.approx(0.1 / (1 + 10 * STEPS))
 
@@ -239,7 +239,7 @@ def test_rounds_missed_before_the_cadence_is_known_are_caught_up(
 ) -> None:
     """A member that is voted in starts from the initial state, far behind the others."""
     swarm, optimizer, scheduler = session(model, SCHEDULERS["lambda"], rounds=24)
-    swarm._cycle.node.link.swarm._state = _after(swarm.state, 20)  # type: ignore[attr-defined]
+    swarm._driver.cycle.node.link.swarm._state = _after(swarm.state, 20)  # type: ignore[attr-defined]
     used = once_a_round(swarm, optimizer, scheduler, points)
     assert used[1:] == pytest.approx([0.1 / (1 + n) for n in range(21, 24)])
 

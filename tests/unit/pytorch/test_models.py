@@ -179,7 +179,7 @@ def test_tied_weights_are_sent_once_and_stay_tied() -> None:
         optimizer.step()
     assert model.head.weight.data_ptr() == model.embedding.weight.data_ptr()  # type: ignore[union-attr,operator]
     assert swarm.state.layout.parameter_count == 20
-    assert len(swarm._cycle.node.link.swarm.payloads[0, "peer-00"]) < 2 * 20 * 4  # type: ignore[attr-defined]
+    assert len(swarm._driver.cycle.node.link.swarm.payloads[0, "peer-00"]) < 2 * 20 * 4  # type: ignore[attr-defined]
 
 
 def test_frozen_parameters_stay_and_may_be_unfrozen_later(

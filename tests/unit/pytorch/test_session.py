@@ -77,7 +77,7 @@ def test_a_long_wait_and_a_halted_run_are_logged(
     points: TensorDataset, model: nn.Module, loop: Loop, tmp_path: Path, member: bool,
     monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture,
 ) -> None:  # fmt: skip
-    monkeypatch.setattr("torchbft.pytorch.session.WAIT_SECONDS", 0.0)
+    monkeypatch.setattr("torchbft.pytorch.driver.WAIT_SECONDS", 0.0)
     node, optimizer = Halting(solo().swarm.run), sgd(model)
     node.wait_logged = threading.Event()
     caplog.handler.addFilter(lambda record: node.wait_logged.set() or True)
@@ -343,7 +343,7 @@ def test_a_void_round_changes_nothing_and_its_samples_are_trained_once_more(
     assert torch.equal(at_start[0], start)
     assert rounds == [0, 1]
     assert swarm.state.inner_step == 2 * STEPS
-    codec, layout = swarm._work.codec, swarm.state.layout
+    codec, layout = swarm._driver.work.codec, swarm.state.layout
     first, second = (codec.decode(node.swarm.payloads[r, node.peer], layout) for r in (0, 1))
     assert 0.5 < float(second.parameters_D.norm()) / float(first.parameters_D.norm()) < 1.5
 

@@ -18,6 +18,7 @@ from torchbft.net.control import ControlChannel
 from torchbft.net.endpoint import Contact, Endpoint
 from torchbft.net.metering import Meter
 from torchbft.node.shutdown import PROPOSAL
+from torchbft.primitives.console import print_status
 from torchbft.primitives.errors import TorchbftError
 from torchbft.primitives.ids import PeerId
 from torchbft.primitives.keys import SigningKey
@@ -40,7 +41,7 @@ class ProposalExchange:
     """Talks to the other members from a thread, while the caller asks its user. A context manager.
 
     Args:
-        parent_id: The id of the parent run.
+        parent: The parent run.
         members: Its final members.
         me: This member's name.
         identity: Its identity key.
@@ -55,14 +56,14 @@ class ProposalExchange:
 
     def __init__(
         self,
-        parent_id: bytes,
+        parent: RunSpec,
         members: Sequence[Member],
         me: PeerId,
         identity: SigningKey,
         listen: tuple[str, int] | None,
     ) -> None:
         self.own: RunSpec | None = None
-        self._parent_id = parent_id
+        self._parent = parent
         self._me = me
         self._identity = identity
         self._listen = listen
@@ -100,7 +101,12 @@ class ProposalExchange:
         async with AsyncExitStack() as stack:
             try:
                 endpoint = Endpoint(
-                    self._me, self._identity, self._roster, run_id=self._parent_id, meter=Meter()
+                    self._me,
+                    self._identity,
+                    self._roster,
+                    run_id=self._parent.run_id,
+                    meter=Meter(),
+                    relays=self._parent.relays,
                 )
                 stack.push_async_callback(endpoint.close)
                 control = ControlChannel(endpoint, self._on_message)
@@ -111,6 +117,7 @@ class ProposalExchange:
                 self._opened.set_exception(error)
                 return
             self._opened.set_result(None)
+            endpoint.listen_at_relays(self._parent, print_status)
             control.connect_all()
             is_last = False
             while not is_last:

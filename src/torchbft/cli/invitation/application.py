@@ -23,6 +23,7 @@ from torchbft.cli.options import DEFAULT_RUN_FILE
 from torchbft.cli.output import ExitCode
 from torchbft.cli.stake import own_claim
 from torchbft.net.guests import GuestRejectedError
+from torchbft.net.sockets import describe_failure
 from torchbft.node.invitations.token import PublicToken, Token
 from torchbft.primitives.console import print_status
 from torchbft.primitives.errors import ConfigError
@@ -196,6 +197,7 @@ class _Validators:
         for host, port, key in random.sample(contacts, len(contacts)):
             if key not in known:
                 contact = Token(host, port, key, None, 0, self._token.secret)
+                contact = contact.with_relays(self._token.relays)
                 self._links.append(InviterLink(contact, self._identity, self._token.guest_key))
 
     def _ask(self) -> InviterLink | Exception:
@@ -255,7 +257,7 @@ def _contact_error(error: Exception) -> ConfigError:
             hint="try again in a minute, or ask the founders for their current token",
         )
     return ConfigError(
-        "no validator can be reached",
+        f"no validator can be reached ({describe_failure(error)})",
         code="inviter-unreachable",
         hint="check your connection, and that the run is still going",
     )

@@ -37,6 +37,8 @@ from torchbft.cli.run_summary import (
 )
 from torchbft.net.guests import MAX_REPLY_BYTES, GuestClient, GuestRejectedError
 from torchbft.net.ports import format_address, free_ports, is_loopback
+from torchbft.net.proxy import hop_hint
+from torchbft.net.sockets import describe_failure
 from torchbft.node.invitations.handler import (
     NEW_TOKEN_HINT,
     PROOF_DOMAIN,
@@ -171,6 +173,8 @@ def _own_entry(
     fields: dict[str, Any] = {"port": DEFAULT_PORT}
     if (earlier := own_entry(directory)) and (earlier[0].host or not options.host):
         fields = {k: getattr(earlier[0], k) for k in ("host", "port", "ledger_port", "validator")}
+    elif token.relays and (options.host, options.port, options.ledger_port) == (None, None, None):
+        fields = {"host": "", "port": 0}
     elif is_loopback(token.host) and options.host is None:
         fields["host"] = token.host
         if options.port is None:  # several members share this machine
@@ -178,10 +182,13 @@ def _own_entry(
     given = {"host": options.host, "port": options.port, "ledger_port": options.ledger_port}
     fields |= {k: v for k, v in (*given.items(), ("validator", options.vote)) if v is not None}
     if options.behind_nat:
-        if options.vote or any(value is not None for value in given.values()):
+        if (options.vote and not token.relays) or any(
+            value is not None for value in given.values()
+        ):
             what = "a member behind NAT has no --host, --port, --ledger-port or --vote"
             raise ConfigError(what, code="conflicting-options", hint="omit them, or --behind-nat")
-        fields = {"host": "", "port": 0, "validator": False}
+        has_vote = bool(token.relays) and options.vote is not False
+        fields = {"host": "", "port": 0, "validator": has_vote}
     elif "host" not in fields or options.host == "":
         raise ConfigError(
             "the other members need this machine's address",
@@ -206,10 +213,14 @@ class InviterLink:
 
     def __init__(self, token: Token, identity: SigningKey, guest: SigningKey | None = None) -> None:
         guest = guest or token.guest_key
-        self.token, self.where = token, f"the inviter at {format_address(token.host, token.port)}"
+        self.token = token
+        self.where = "the inviter"
+        if token.host:
+            self.where += f" at {format_address(token.host, token.port)}"
         self.query = Query(identity.public, identity.sign(PROOF_DOMAIN, guest.public))
-        self._client = GuestClient(guest, token.host, token.port, token.inviter)
+        self._client = GuestClient(guest, token.host, token.port, token.inviter, token.relays)
         self._shown = ""
+        self._shown_at = time.monotonic()
 
     def ask(self) -> None:
         """Get the next offer. After the first one, an outage of the inviter is waited out."""
@@ -220,7 +231,7 @@ class InviterLink:
             if self.query.known is None and (is_late or rejections >= MAX_REJECTIONS):
                 raise self._contact_error(error)
             if failures == MAX_REJECTIONS:
-                print_status(f"waiting for {self.where} ({_describe(error)})")
+                print_status(f"waiting for {self.where} ({describe_failure(error)})")
             time.sleep(POLL_SECONDS)
 
     def pause(self) -> None:
@@ -228,7 +239,10 @@ class InviterLink:
         if (waiting_for := " ".join(self.offer.waiting_for.split())) not in ("", self._shown):
             self._shown = waiting_for
             print_status(f"waiting for {waiting_for}")
-        time.sleep(POLL_SECONDS)
+            self._shown_at = time.monotonic()
+        # Each query is a new connection, and a wait for a person may take hours.
+        minutes = (time.monotonic() - self._shown_at) // 60
+        time.sleep(POLL_SECONDS * min(1 + minutes, 5))
 
     def wait_for_votes(self) -> None:
         """Return once the guest is voted in. If the inviter is gone, the node finds out instead."""
@@ -280,11 +294,12 @@ class InviterLink:
             what = "does not know this token: it was altered, or another member listens there"
             return ConfigError(what, code="token-unknown", where=self.where, hint=NEW_TOKEN_HINT)
         return ConfigError(
-            f"cannot be reached ({_describe(error)})",
+            f"cannot be reached ({describe_failure(error)})",
             code="inviter-unreachable",
             where=self.where,
-            hint="a token works only while torchbft invite or the inviter's node is running, with"
-            " its port open; if the run has started without you, someone else used the token",
+            hint=hop_hint(error)
+            or "a token works only while torchbft invite or the inviter's node is running, and"
+            " reachable; if the run has started without you, someone else used the token",
         )
 
 
@@ -296,12 +311,6 @@ def other_run_error(run_file: Path, old: RunSpec) -> ConfigError:
         where=str(run_file),
         hint="pass --dir with another directory, or move this file away",
     )
-
-
-def _describe(error: Exception) -> str:
-    if isinstance(error, ConnectionRefusedError):
-        return "connection refused"
-    return getattr(error, "strerror", None) or str(error) or "timed out"
 
 
 @dataclass(frozen=True)
@@ -324,7 +333,7 @@ class _Enrolment:
         """Become a member or a candidate, and return the run file after saving it."""
         inviter, run, me = self.inviter, self.inviter.run, self.member
         print_status(f"{inviter.entry().name} invites {me.name} to run {run.name!r}")
-        is_founder = any(each.voting == me.voting for each in run.members)
+        is_founder = any(member.voting == me.voting for member in run.members)
         if inviter.offer.stage == "running" and not is_founder:
             return self._apply_for_vote(run)
         self._send_request(run)
@@ -401,9 +410,9 @@ class _Enrolment:
 
     def _check_roster(self, run: RunSpec, signed: RunSpec | None) -> None:
         me, inviter = self.member, self.inviter
-        if all(replace(each, power=me.power) != me for each in run.members):
+        if all(replace(member, power=me.power) != me for member in run.members):
             raise inviter.misbehaviour(f"sent a run file without {me.name!r} as requested")
-        if all(each.identity != inviter.token.inviter.hex() for each in run.members):
+        if all(member.identity != inviter.token.inviter.hex() for member in run.members):
             raise inviter.misbehaviour("sent a run file in which it is not a member")
         if signed is not None and self.yes:
             keys = ", ".join(change.key for change in changed_settings(signed, run)[:8])
@@ -417,7 +426,7 @@ class _Enrolment:
 
     def _check_unanimous(self, run: RunSpec) -> None:
         """A quorum is not enough: a member that has not signed may have signed another file."""
-        if missing := sorted({each.name for each in run.members} - {*run.countersigned_by()}):
+        if missing := sorted({member.name for member in run.members} - {*run.countersigned_by()}):
             raise ConfigError(
                 f"declared the run file final without the signature of {', '.join(missing)}",
                 code="signatures-missing",
@@ -445,6 +454,8 @@ def show_run(run: RunSpec, member: Member, directory: Path) -> None:
     """Print the run that a guest is about to agree to."""
     rows = plain_settings(run)
     place = f"at {format_address(member.host, member.port)}" if member.host else "behind NAT"
+    if run.relays and not member.host:
+        place = "through the relays, with no open port"
     rows["you"] = f"{member.name} {place}{'' if member.validator else ', without a vote'}"
     if download := DOWNLOADS.get(builtin_task(run)):
         rows["downloads"] = f"{download}, once you agree"
@@ -455,7 +466,9 @@ def show_run(run: RunSpec, member: Member, directory: Path) -> None:
         print_status(format_changes(run, previous))
     for warning in run_warnings(run):
         print_status(f"warning: {warning}")
-    if heavy := [f"{each.name} has {each.power}" for each in run.members if each.power != 1]:
+    if heavy := [
+        f"{member.name} has {member.power}" for member in run.members if member.power != 1
+    ]:
         print_status(f"warning: votes are weighted: {', '.join(heavy)}")
 
 

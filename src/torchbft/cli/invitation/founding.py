@@ -135,21 +135,28 @@ class FoundingHandler(InvitationHandler):
         names = [f"{name} (declined)" if name in self._declined else name for name in missing]
         return f"{_list_names(names, 0)} to sign" if names else ""
 
-    async def serve(self, address: tuple[str, int], save: Callable[[RunSpec], None]) -> RunSpec:
+    async def serve(
+        self, address: tuple[str, int] | None, save: Callable[[RunSpec], None]
+    ) -> RunSpec:
         """Answer guests until all have signed, and return the run file after ``save`` has it.
 
         Raises:
             ConfigError: The address is unusable, or a token expired unused.
         """
         me, identity = PeerId(self._own.name), self._identity
-        roster = {me: Contact(*address, identity.public)}
-        endpoint = Endpoint(me, identity, roster, run_id=self.run.run_id, meter=Meter())
+        roster = {me: Contact(self._own.host, self._own.port, identity.public)}
+        endpoint = Endpoint(
+            me, identity, roster, run_id=self.run.run_id, meter=Meter(), relays=self.run.relays
+        )
         server = GuestServer(identity, self)
         endpoint.on_guest = server.accept
+        endpoint.is_guest = self.is_guest
         async with AsyncExitStack() as stack:
             stack.push_async_callback(server.close)
             stack.push_async_callback(endpoint.close)
-            await endpoint.listen(*address)
+            if address is not None:
+                await endpoint.listen(*address)
+            endpoint.listen_at_relays(self.run, print_status)
             run = await self._collect_signatures()
             save(run)
             for invitation in self._invitations.values():

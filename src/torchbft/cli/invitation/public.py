@@ -38,7 +38,7 @@ def issue_public_token(run: RunSpec, me: Member, directory: Path, *, as_json: bo
         f"publish this token; anyone can then run: torchbft join TOKEN{options}\n"
         "to revoke it: torchbft invite --public --revoke"
     )
-    if all(is_loopback(host) for host, _, _ in token.contacts):
+    if not run.relays and all(is_loopback(host) for host, _, _ in token.contacts):
         print_status("note: the validators' hosts are local, so it works only on this machine")
 
 
@@ -77,4 +77,5 @@ def _new_token(run: RunSpec, me: Member) -> PublicToken:
     contacts = tuple((x.host, x.port, bytes.fromhex(x.identity)) for x in members)
     secret = secrets.token_bytes(SECRET_BYTES)
     tokens = (PublicToken(run.run_id, contacts[:n], secret) for n in range(MAX_CONTACTS, 0, -1))
-    return next(token for token in tokens if len(token.text()) <= MAX_TOKEN_CHARS)
+    longest = next(token for token in tokens if len(token.text()) <= MAX_TOKEN_CHARS)
+    return longest.with_relays(run.relays)

@@ -15,6 +15,7 @@ from torchbft.cometbft.adapter import (
     has_no_chain,
 )
 from torchbft.cometbft.binary import find_binary
+from torchbft.cometbft.forwarding import LedgerForwarder
 from torchbft.node.consensus.service import ConsensusService, ConsensusSetup
 from torchbft.node.context import NodeContext
 from torchbft.primitives import telemetry
@@ -69,6 +70,8 @@ class CometBftConsensus(ConsensusService):
 
         setup = self._setup
         self._control = node.control
+        forwarder = LedgerForwarder(node.control.endpoint, setup.ledger_listen)
+        stack.push_async_callback(forwarder.close)
         self._adapter = create_adapter(
             setup.run,
             setup.me,
@@ -84,6 +87,7 @@ class CometBftConsensus(ConsensusService):
             head=setup.head,
             metrics_port=setup.metrics_port and setup.metrics_port + 1,
             engine=setup.engine,
+            forwarder=forwarder,
         )
         stack.push_async_callback(self._adapter.stop)
         stack.callback(node.effects.stop)  # the machine stops before CometBFT does

@@ -32,6 +32,7 @@ class ConsensusSetup:
     engine: ConsensusEngine | None
     head: TrustedHead | None
     metrics_port: int
+    ledger_listen: tuple[str, int] | None = None
 
 
 class ConsensusService(ABC):

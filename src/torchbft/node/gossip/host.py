@@ -212,7 +212,9 @@ class GossipHost:
             PeerId(m.name): Contact(m.host, m.port, bytes.fromhex(m.identity), m.name in near)
             for m in run.members
         }
-        endpoint = _GraphEndpoint(me, key, roster, run_id=run.run_id, meter=self._meter)
+        endpoint = _GraphEndpoint(
+            me, key, roster, run_id=run.run_id, meter=self._meter, relays=run.relays
+        )
         stack.push_async_callback(endpoint.close)
         watch = ConfigurationWatch(lambda peer, message: control.send(peer, message))
         watch.announce(self._folder)

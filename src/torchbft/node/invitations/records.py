@@ -41,6 +41,7 @@ class Invitation(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     seed: Hex32
     run_id: str = ""
     revoked: bool = False
+    relays: tuple[str, ...] = ()
     request: JoinRequest | None = None
 
     @property
@@ -74,7 +75,7 @@ class InvitationStore:
             invitation.name or None,
             invitation.expires,
             secret[:SECRET_BYTES],
-        )
+        ).with_relays(invitation.relays)
 
     def save(self, invitation: Invitation) -> None:
         """Create or replace an invitation durably. Raises StorageError."""

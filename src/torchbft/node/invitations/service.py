@@ -57,6 +57,7 @@ class InvitationService(InvitationHandler):
         self._candidates = load_candidates(node.folder)
         self._server = GuestServer(identity, self)
         node.control.endpoint.on_guest = self._server.accept
+        node.control.endpoint.is_guest = self.is_guest
 
     async def close(self) -> None:
         """Drop the guests' connections."""

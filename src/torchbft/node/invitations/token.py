@@ -12,7 +12,7 @@ import re
 import unicodedata
 from contextlib import suppress
 from itertools import accumulate, product
-from typing import Annotated
+from typing import Annotated, Self, cast
 
 import msgspec
 
@@ -20,6 +20,7 @@ from torchbft.primitives import wire
 from torchbft.primitives.digests import sha256
 from torchbft.primitives.errors import ConfigError, DecodeError
 from torchbft.primitives.keys import SigningKey
+from torchbft.primitives.relay_url import RelayUrls
 from torchbft.primitives.telemetry import MAX_TIMESTAMP
 from torchbft.protocols.round.ledger.changes import Host, Port
 
@@ -27,7 +28,7 @@ PREFIX = "tbft1"
 SECRET_BYTES, CHECKSUM_BYTES = 16, 4
 MAX_CONTACTS = 4
 MAX_TOKEN_CHARS = 1024
-"""Ample for the longest host name."""
+"""Ample for the longest host name. Relays come on top."""
 
 UnixTime = Annotated[int, msgspec.Meta(ge=0, le=int(MAX_TIMESTAMP))]
 Secret = Annotated[bytes, msgspec.Meta(min_length=SECRET_BYTES, max_length=SECRET_BYTES)]
@@ -38,6 +39,18 @@ class _AnyToken(wire.Wire, frozen=True):
     def guest_key(self) -> SigningKey:
         """The key with which the holder connects. It depends on every field."""
         return SigningKey.derive(sha256("invitation/token", wire.encode(self)), "invitation/guest")
+
+    @property
+    def relays(self) -> tuple[str, ...]:
+        """The URLs of the relays through which the holder may connect."""
+        return self.urls if isinstance(self, _RelayedToken | _RelayedPublicToken) else ()
+
+    def with_relays(self, urls: tuple[str, ...]) -> Self:
+        """Add relays to a token that has none. Without any, it keeps its older encoding."""
+        if not urls:
+            return self
+        kind = _RelayedToken if isinstance(self, Token) else _RelayedPublicToken
+        return cast(Self, kind(**msgspec.structs.asdict(self), urls=urls))
 
     def text(self) -> str:
         """Return the token as it is printed."""
@@ -86,6 +99,14 @@ class PublicToken(_AnyToken, frozen=True):
     secret: Secret
 
 
+class _RelayedToken(Token, frozen=True):
+    urls: RelayUrls
+
+
+class _RelayedPublicToken(PublicToken, frozen=True):
+    urls: RelayUrls
+
+
 def is_token(argument: str) -> bool:
     """Return whether a command-line argument is meant as a token, even a damaged one."""
     at_start = rf"^(?:[^\w/.]|_)*(?:{PREFIX}|\w{{80}})"
@@ -110,7 +131,12 @@ def parse_token(text: str) -> Token | PublicToken:
         ConfigError: Its letters and digits are not those that ``Token.text`` returns.
     """
     pieces = accumulate(re.findall(r"[^\W_]+", _visible(text).partition(PREFIX)[2]))
-    kinds: tuple[type[Token | PublicToken], ...] = (Token, PublicToken)
+    kinds: tuple[type[Token | PublicToken], ...] = (
+        Token,
+        PublicToken,
+        _RelayedToken,
+        _RelayedPublicToken,
+    )
     for digits, kind in product(pieces, kinds):
         with suppress(ValueError, DecodeError):
             body = base64.b32decode(digits.upper() + "=" * (-len(digits) % 8))[:-CHECKSUM_BYTES]

@@ -166,10 +166,16 @@ class TelemetrySubscriber:
         )
 
     def _record_roster(self) -> None:
+        members = [member for member in self._machine.application.state.members if not member.left]
+        self._recorder.status["contacts"] = [
+            telemetry.MemberContact(
+                m.name, m.identity.hex(), m.host, m.port, m.ledger_port, m.validator, m.power
+            )
+            for m in members
+        ]
         roster = tuple(
             telemetry.MemberRoles(member.name, member.contributor, member.validator, member.host)
-            for member in self._machine.application.state.members
-            if not member.left
+            for member in members
         )
         if roster != self._roster:
             self._roster = roster

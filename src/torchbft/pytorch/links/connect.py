@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import subprocess
 import time
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from contextlib import closing, suppress
 from pathlib import Path
 
@@ -16,6 +16,7 @@ from torchbft.primitives.site_metrics import RoundMetrics, SiteReport
 from torchbft.primitives.telemetry import Evaluated, TraceWriter
 from torchbft.pytorch.links.base import NodeLink
 from torchbft.pytorch.links.ipc import ProcessLink
+from torchbft.pytorch.links.termination import TerminationWatch
 from torchbft.runfile.runnable import check_runnable, check_trains
 from torchbft.storage.metrics_file import MetricsReader, append_record
 from torchbft.storage.peer_keys import PeerKeys, peer_name
@@ -118,6 +119,11 @@ class _SpawnedLink(ProcessLink):
         super().__init__(endpoint)
         self.process, self._joined, self._trace = process, False, trace
         self._metrics = MetricsReader()
+        self._termination = TerminationWatch(process.terminate)
+
+    def await_reply(self, is_interrupted: Callable[[], bool]) -> bool:
+        with self._termination.waiting():
+            return super().await_reply(is_interrupted)
 
     def start(self, initial: AgreedState) -> AgreedState:
         state = super().start(initial)
@@ -153,6 +159,7 @@ class _SpawnedLink(ProcessLink):
         return self._metrics.refresh(self._trace.parent)
 
     def leave(self) -> None:
+        self._termination.close()
         super().leave()
         if not self._joined:
             launch.terminate(self.process)

@@ -24,17 +24,23 @@ class RoundBatchSampler(Sampler[list[int]]):
         served: The ledger round of the latest pass.
     """
 
-    def __init__(
+    def __init__(self, begin: Callable[[], bool]) -> None:
+        self._begin = begin
+        self.drop_last = False
+
+    def attach(
         self,
         cycle: RoundCycle,
         batch_size: int,
         *,
-        begin: Callable[[], bool],
         indices: Callable[[], list[list[int]]],
         trained: Callable[[], int],
     ) -> None:
-        self._cycle, self._begin, self._indices, self._trained = cycle, begin, indices, trained
-        self.batch_size, self.drop_last = batch_size, False
+        """Follow a session's rounds. A member that joins again calls this again."""
+        self._cycle = cycle
+        self._indices = indices
+        self._trained = trained
+        self.batch_size = batch_size
         self.served: int | None = None
         self._whole_passes = 0
 
@@ -42,8 +48,9 @@ class RoundBatchSampler(Sampler[list[int]]):
         return self._cycle.round_batches
 
     def __iter__(self) -> Iterator[list[int]]:
+        is_open = self._begin()  # first, since it may attach another cycle
         cycle = self._cycle
-        if self._begin() and self.served == cycle.ledger_round and self._whole_passes:
+        if is_open and self.served == cycle.ledger_round and self._whole_passes:
             self._finish_round()
         if not self._begin():
             return iter(())

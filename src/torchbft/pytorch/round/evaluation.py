@@ -85,6 +85,12 @@ class Evaluations:
         self._framework_step = 0
         self._reported_round: int | None = None
 
+    def take_callbacks(self, earlier: Evaluations) -> None:
+        """Continue with the callbacks of an earlier session."""
+        self.public = earlier.public
+        self.on_round = earlier.on_round
+        self.on_finish = earlier.on_finish
+
     def after_round(self, agreed: AgreedRound, train_loss: float | None) -> dict[str, float]:
         """Run the ``on_round`` callbacks, and return their metrics."""
         self.latest_step = agreed.inner_step

@@ -107,8 +107,10 @@ def _connection(
     role, local = roles.get(name), view.peers.get(name)
     others = [other for other in links if other != name]
     is_gossip = view.spec is not None and view.spec.is_gossip  # its graph decides the links
+    has_relays = view.spec is not None and bool(view.spec.relays)
     expects_link = role is not None and any(
-        other in roles and are_neighbours(role, roles[other], len(roles)) for other in others
+        other in roles and are_neighbours(role, roles[other], len(roles), has_relays=has_relays)
+        for other in others
     )
     if local and local.ended:
         text = local.ended.status

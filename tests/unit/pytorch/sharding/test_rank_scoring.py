@@ -102,7 +102,7 @@ def member(kind, request, loss=loss_of, scorers=range(4), job=SCORE_JOB):
     node.jobs = JobRunner(lambda _, result, failure: replies.append(failure or result))
     optimizer = torch.optim.SGD([p for p in model.parameters() if p.requires_grad], lr=0.1)
     swarm = torchbft.join(RUN, wrapped, optimizer, process_group=group, link=None if rank else node)
-    link = swarm._cycle.node
+    link = swarm._driver.cycle.node
     if rank in scorers:
         swarm.score_with(loss, DATA)
     for batch in swarm.batches(DATA):

@@ -14,6 +14,7 @@ from typing import Any, TypeVar, cast
 import torch
 from torch import Tensor
 
+from torchbft.primitives.errors import temporary_space
 from torchbft.primitives.filemap import map_file
 from torchbft.pytorch.features.audit import snapshots
 from torchbft.pytorch.features.audit.snapshots import ROUNDED, TensorSnapshot
@@ -62,7 +63,8 @@ class SnapshotCollectives:
             for name, whole in tensors.items():
                 shape = (whole.size,) if vector_splits[name] else whole.shape
                 entries[name] = tensor_file.TensorEntry(whole.dtype, shape, whole.blocks())
-            with tempfile.TemporaryFile() as file:  # so that no rank needs the memory for it
+            # A file, so that no rank needs the memory for it.
+            with temporary_space(), tempfile.TemporaryFile() as file:
                 file.writelines(tensor_file.encode(entries, {}))
                 file.flush()
                 return tensor_file.decode(map_file(file.fileno()))[0]

@@ -11,7 +11,7 @@ import msgspec
 
 from torchbft.primitives import wire
 from torchbft.primitives.digests import payload_root, sha256
-from torchbft.primitives.errors import ConfigError, DecodeError
+from torchbft.primitives.errors import ConfigError, DecodeError, temporary_space
 from torchbft.primitives.filemap import map_file
 from torchbft.primitives.runspec import RunSpec
 from torchbft.protocols.round.features.audit.records import Claim
@@ -67,7 +67,7 @@ def train_trial(replica: BaseReplica, subject: Subject) -> TrialRound | None:
     """Train a round, and return it with all its states. Return None if the member would abstain."""
     work = replica.work
     replica.begin(subject)
-    with tempfile.TemporaryFile() as file:
+    with temporary_space(), tempfile.TemporaryFile() as file:
         writer = BundleWriter(file)
         for step in range(1, subject.claim.steps + 1):
             writer.add_snapshot(run_to_end(replica.advance(step)))

@@ -11,6 +11,7 @@ from pathlib import Path
 
 from torchbft.node.features.screening import SCREEN_JOB, ScreenRequest
 from torchbft.primitives.digests import sha256
+from torchbft.primitives.errors import temporary_space
 from torchbft.primitives.runspec import RunSpec
 from torchbft.primitives.wire import encode
 from torchbft.protocols.round.features.credit.scores import decode_scores
@@ -150,7 +151,7 @@ class InProcessScreening:
         runners: Mapping[str, JobRunner], payloads: Mapping[str, bytes]
     ) -> Iterator[dict[str, Judge]]:
         """Yield judges that give waiting trainers a node's jobs, and run those on this thread."""
-        with tempfile.TemporaryDirectory(prefix="torchbft-") as name:
+        with temporary_space(), tempfile.TemporaryDirectory(prefix="torchbft-") as name:
             directory = Path(name)
             for author, payload in payloads.items():
                 (directory / f"{author}.payload").write_bytes(payload)

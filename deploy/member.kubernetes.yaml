@@ -1,0 +1,48 @@
+# One member of a run with relays, so it needs no Service: docs/guides/sites.md
+# The volume holds run.toml, peers/ and train.py, and belongs to user 1000.
+apiVersion: batch/v1
+kind: Job
+metadata:
+  name: torchbft-member
+spec:
+  backoffLimit: 20
+  podReplacementPolicy: Failed  # the next pod starts only once the last one has stopped
+  template:
+    spec:
+      restartPolicy: OnFailure
+      securityContext:
+        runAsUser: 1000  # no fsGroup, which would make the keys readable by the group
+      containers:
+        - name: member
+          image: torchbft  # built from the Dockerfile, and pushed to your registry
+          workingDir: /member
+          command:
+            - sh
+            - -c
+            - python train.py && while torchbft status --alive; do sleep 5; done
+          lifecycle:
+            preStop:
+              exec:
+                command: [torchbft, leave, --keep-seat]
+          startupProbe:  # allows half an hour for loading the model
+            exec:
+              command: [torchbft, status, --alive]
+            periodSeconds: 20
+            timeoutSeconds: 15
+            failureThreshold: 90
+          livenessProbe:  # allows ten minutes for saving the model after the run
+            exec:
+              command: [torchbft, status, --alive]
+            periodSeconds: 60
+            timeoutSeconds: 15
+            failureThreshold: 10
+          resources:
+            limits: {cpu: "8", memory: 32Gi, nvidia.com/gpu: "1"}
+          volumeMounts:
+            - {name: member, mountPath: /member}
+            - {name: shared-memory, mountPath: /dev/shm}
+      volumes:
+        - name: member
+          persistentVolumeClaim: {claimName: torchbft-member}
+        - name: shared-memory
+          emptyDir: {medium: Memory}

@@ -1,0 +1,491 @@
+"""The parts behind a ``Swarm``, and how each kind of training loop drives the ``RoundCycle``."""
+
+from __future__ import annotations
+
+import atexit
+import logging
+import sys
+import threading
+from collections.abc import Callable, Generator, Iterable, Iterator, Mapping, Sequence
+from contextlib import ExitStack, closing, contextmanager
+from pathlib import Path
+from typing import Any, Literal
+
+from torch import Tensor, nn
+from torch.optim import Optimizer
+from torch.optim.lr_scheduler import LRScheduler
+from torch.utils.data import get_worker_info
+
+from torchbft.primitives.errors import MisuseError
+from torchbft.primitives.features import parts
+from torchbft.primitives.runspec import RunSpec
+from torchbft.pytorch.data import Batch, MapStyle
+from torchbft.pytorch.features.extension import (
+    JoinedMember,
+    LoopSource,
+    TrainerExtension,
+    TrainerExtensions,
+)
+from torchbft.pytorch.features.observed_loop import DataChoice, ObservedLoop
+from torchbft.pytorch.joining.offer import check_run, offer_model
+from torchbft.pytorch.judging import is_judging
+from torchbft.pytorch.links import connect
+from torchbft.pytorch.links.base import NodeLink, TrainerHook
+from torchbft.pytorch.links.client import NodeClient
+from torchbft.pytorch.links.ranks import RankClient
+from torchbft.pytorch.loading.member_data import MemberData, RoundReader
+from torchbft.pytorch.loading.prefetch import GuardedBatches, PrefetchGuard
+from torchbft.pytorch.loading.sampling import RoundBatchSampler
+from torchbft.pytorch.loading.workers import ReadOptions
+from torchbft.pytorch.reporting.notices import Notices
+from torchbft.pytorch.reporting.progress import Metrics, MetricsSink, ProgressBar
+from torchbft.pytorch.round.activity import ActivityHooks, TrainingObserver
+from torchbft.pytorch.round.attacker import hooked_batch, intercept_updates
+from torchbft.pytorch.round.cycle import Reporters, RoundCycle
+from torchbft.pytorch.round.local_round import LocalRound
+from torchbft.pytorch.round.opener import RoundOpener
+from torchbft.pytorch.round.script.kept import Stateful
+from torchbft.pytorch.round.script.privacy import without_privacy_wrapper
+from torchbft.pytorch.round.script.state import ScriptState
+from torchbft.pytorch.round.script.visible import script_objects
+from torchbft.pytorch.sharding.job_checks import unwrap
+from torchbft.pytorch.sharding.ranks import Ranks
+from torchbft.runfile.weaknesses import known_weaknesses
+from torchbft.tensors.layout import StateLayout
+
+WAIT_SECONDS = 10.0
+"""A longer wait for the other members is logged, so that the loop does not seem to hang."""
+
+SCHEDULER_CADENCE_FILE = "schedulers.json"
+"""File in the member's directory that records how often each scheduler steps per round."""
+
+_log = logging.getLogger("torchbft.pytorch.session")
+
+
+class LoopDriver:
+    """One stay of a member in a run, from joining to leaving. ``Swarm`` documents the arguments.
+
+    Attributes:
+        cycle: The rounds.
+        work: Turns a round's steps into an update.
+        extensions: The features' parts.
+        data: Reads a round's batches.
+        was_interrupted: An exception has made the member leave before the run's end.
+    """
+
+    was_interrupted = False
+    _loop_style: Literal["batches", "step"] | None = None
+    _has_looped = False
+    _sampler: RoundBatchSampler | None = None
+
+    def __init__(
+        self,
+        run: RunSpec,
+        link: NodeLink | Callable[[StateLayout], NodeLink],
+        model: nn.Module,
+        optimizers: Sequence[Optimizer],
+        schedulers: Sequence[LRScheduler],
+        *,
+        private: bool,
+        peer: str,
+        hook: TrainerHook | None,
+        share: tuple[int, int],
+        folder: Path | None,
+        progress: bool | None,
+        metrics: Metrics | None,
+        replayable: bool,
+        residual_folder: Path | None,
+        local_round: Callable[..., LocalRound],
+        member_data: Callable[..., MemberData],
+        extensions: Sequence[TrainerExtension] | None,
+        ranks: Ranks | None,
+        keep: Mapping[str, Stateful] | None,
+    ) -> None:
+        ranks = ranks or Ranks()
+        self.ranks = ranks
+        self.step_arguments = (model, optimizers[0] if len(optimizers) == 1 else optimizers)
+        if run.format.strips_privacy_wrappers:
+            model = without_privacy_wrapper(model)
+        self.run = run
+        self.model = unwrap(model)
+        self.peer = peer
+        self.private = private
+        self.folder = residual_folder or folder
+        self._hook = hook
+        self._thread = threading.get_ident()
+        self._has_seen_script = replayable
+        is_first = ranks.is_first if ranks.size > 1 else share[0] == 0
+        self._notices = _open_notices(run, peer, folder, is_first=is_first)
+
+        with ExitStack() as on_failure:
+            if not callable(link):
+                on_failure.callback(link.leave)
+            # Everything that can be checked locally is, before a node starts.
+            check_run(run, share, private=private, is_task=replayable)
+            self.extensions = _load_extensions(run, extensions, peer, folder, is_task=replayable)
+            warn = self._notices.once
+            initial = offer_model(model, optimizers, schedulers, run, ranks, folder, warn)
+            with ranks.together():
+                script = ScriptState(
+                    run, self.model, optimizers, schedulers, keep or {}, ranks, warn
+                )
+            on_failure.callback(script.close)
+
+            # Before LocalRound: the round must open before its optimizer hooks read gradients.
+            self._opener = RoundOpener(self._open, self.model, warn)
+            self._hooks = ActivityHooks(model, optimizers, self._opener)
+            on_failure.callback(self._hooks.remove)
+
+            is_alone = share == (0, 1) and ranks.size == 1
+            has_cadence_file = is_alone or ranks.size > 1  # or other processes could not read it
+            create_round = self.extensions.round_factory() or local_round
+            self.work = create_round(
+                self.model,
+                optimizers,
+                schedulers,
+                run,
+                start=initial,
+                cadence_path=folder / SCHEDULER_CADENCE_FILE
+                if folder and has_cadence_file
+                else None,
+                residual_folder=self.folder,
+                **({"ranks": ranks} if ranks.size > 1 else {}),
+            )
+            intercept_updates(self.work, hook, run)
+
+            with ranks.together():
+                sink = MetricsSink(metrics if is_first else None)
+                on_failure.callback(sink.close)
+                node = self._connect(link, initial.layout, on_failure)
+            with self._notices.waiting():
+                state = node.start(initial)
+            del initial  # it may be a copy of the whole model
+            self.work.restore()  # only now, since the node has locked the directory
+
+            bar = ProgressBar(run.training.rounds, progress if is_first else False)
+            reporters = Reporters(self._notices, bar, sink)
+            self.cycle = RoundCycle(
+                run,
+                node,
+                self.work,
+                state,
+                reporters,
+                script,
+                rank=share[0],
+                seeded=not replayable,
+            )
+            script.join(self.folder, state.inner_step, share[0], saves_plateaus=is_alone)
+            if keep:  # one of them may hold the model, with this member's own weights
+                self.work.load(state)
+            if not replayable:
+                script.weights.note()
+            self._opener.cycle = self.cycle
+            on_failure.pop_all()
+
+        self.observed = ObservedLoop(run, model, share[1], keep or {})
+        self._attach_extensions(member_data, share)
+        atexit.register(self.leave)
+
+    def _attach_extensions(
+        self, member_data: Callable[..., MemberData], share: tuple[int, int]
+    ) -> None:
+        cycle = self.cycle
+        create = self.extensions.data_factory() or member_data
+        self.data = create(self.run, cycle, self._notices, peer=self.peer, share=share)
+        self.data.read_seed = self.extensions.read_seed if self.extensions.is_audited else None
+        self.data.ranks = self.ranks
+        member = JoinedMember(
+            cycle.node,
+            self.peer,
+            share,
+            self._notices.once,
+            cycle.script.is_private,
+            cycle.awaits_weights,
+            self.work.note_overwritten,
+            self.observed,
+            self.folder,
+            lambda: cycle.round,
+        )
+        self.extensions.on_join(member)
+
+    def _connect(
+        self,
+        link: NodeLink | Callable[[StateLayout], NodeLink],
+        layout: StateLayout,
+        on_failure: ExitStack,
+    ) -> NodeClient:
+        """Open the link on rank 0, and return the interface through which every rank uses it."""
+        opened: NodeLink | None = None
+        if not callable(link):
+            opened = link
+        elif self.ranks.is_first:
+            opened = link(layout)
+            on_failure.callback(opened.leave)
+        if self.ranks.size > 1:
+            return RankClient(opened, self.ranks, self.work.splits)
+        return NodeClient(opened)
+
+    @property
+    def batch_index(self) -> int:
+        """See ``Swarm.batch_index``."""
+        replayed = self.extensions.position
+        return self.work.batches if replayed is None else replayed.batch_index
+
+    @property
+    def can_loop_no_more(self) -> bool:
+        """Whether the run goes on, but a loop over ``batches`` would be rejected."""
+        return self.cycle.over is None and (self._has_looped or self.cycle.phase.has_left)
+
+    def batches(
+        self, train_set: MapStyle | Iterable[Any], batch_size: int | None, options: ReadOptions
+    ) -> Iterator[Batch]:
+        """See ``Swarm.batches``."""
+        self._set_loop_style("batches")
+        with self.leaving_on_error():
+            self.see_script()
+            read = self.data.reader(train_set, batch_size, options)
+            self.observed.note_source(train_set, options)
+        guard = PrefetchGuard(self.run.training.accumulate, self._thread, self._notices.once)
+        rounds = self._rounds(read, guard, LoopSource(train_set, options.collate))
+        return GuardedBatches(rounds, guard, self.cycle.suspend)
+
+    def begin(self) -> bool:
+        """See ``Swarm.begin``."""
+        self._set_loop_style("step")
+        # The script opens its rounds from now on, so ``RoundOpener`` is no longer needed.
+        self._hooks.observer = TrainingObserver()
+        self._hooks.reduce()
+        self.cycle.randomness.resume()
+        if self.work.is_set_aside:
+            self.cycle.script.weights.check("between two rounds")
+        self.work.unsuspend()
+        if not self.cycle.phase.has_left:
+            with self.leaving_on_error():
+                self.see_script()
+                self.extensions.start()
+        return self._open_for_step()
+
+    def load_agreed(self) -> None:
+        """See ``Swarm.load_agreed``."""
+        self.work.unshift()
+        if self.work.is_set_aside:
+            self.cycle.script.weights.note()
+
+    def step(self, loss: Tensor | float | None) -> bool:
+        """See ``Swarm.step``."""
+        cycle = self.cycle
+        was_open = cycle.phase.is_open
+        if not self.begin():
+            self.work.load(self.cycle.state)
+            self._notices.once(
+                "the run is over, so this step was undone and the model holds the agreed weights;"
+                " end the loop when swarm.step() returns False"
+            )
+            return False
+        if not was_open:
+            self._notices.once(
+                "the first step ran before its round was open and was undone; call swarm.begin()"
+                " before the first batch"
+            )
+        is_sampled = self._sampler is not None and self._sampler.served == cycle.ledger_round
+        if not (self.private or is_sampled):
+            self._notices.once(
+                "this run assigns samples to members, but the loop does not train on them, so"
+                " members may train on the same batches; pass swarm.batch_sampler(dataset) to the"
+                " DataLoader as batch_sampler, or create the run with torchbft init --private"
+            )
+        if loss is not None:
+            self.record(loss)
+        if self.cycle.script.end_batch():
+            return True
+        with self.leaving_on_error():
+            cycle.advance(self.run.training.accumulate)
+        return self._open_for_step()
+
+    def feed(self, sampler: RoundBatchSampler, dataset: MapStyle) -> None:
+        """Let a sampler yield this member's indices into a dataset."""
+        self._set_loop_style("step")
+        with self.leaving_on_error():
+            feed = self.data.feed(dataset)
+        self.observed.note_dataset(DataChoice(dataset))
+        self._sampler = sampler
+        sampler.attach(
+            self.cycle,
+            feed.batch_size,
+            indices=lambda: feed.index_batches(self.data.positions(feed.samples)),
+            trained=lambda: self.batch_index,
+        )
+
+    def record(self, loss: Tensor | float) -> None:
+        """See ``Swarm.record``."""
+        if not isinstance(loss, Tensor | float) and hasattr(loss, "item"):
+            loss = loss.item()
+        if isinstance(loss, Tensor):
+            loss = loss.detach().clone()  # a CUDA graph reuses the memory of its outputs
+        if self.extensions.position is None and not is_judging():
+            self.cycle.losses.append(loss)
+
+    def leave(self) -> None:
+        """See ``Swarm.leave``."""
+        if get_worker_info() is not None:  # a forked worker must not close its parent's link
+            return
+        atexit.unregister(self.leave)
+        self.extensions.close()
+        if self._has_looped:  # its guard may have to reject a later optimizer step
+            self._hooks.remove_from_model()
+        else:
+            self._hooks.remove()
+        with closing(self.ranks):
+            self.cycle.leave()
+
+    def make_way(self) -> None:
+        """Leave, and free the model and the member's directory for another ``join``."""
+        self.leave()
+        self._hooks.remove()
+        if self.cycle.node.link is not None:
+            connect.stop_node(self.cycle.node.link)
+
+    def see_script(self, objects: Mapping[str, Any] | None = None) -> None:
+        """See ``Swarm.see_script``."""
+        if not self._has_seen_script:
+            self._has_seen_script = True
+            self.cycle.script.see(script_objects() if objects is None else objects)
+
+    @contextmanager
+    def leaving_on_error(self) -> Iterator[None]:
+        """Leave the run if the block raises."""
+        try:
+            yield
+        except BaseException:
+            self.was_interrupted = self.cycle.over is None
+            self.leave()
+            raise
+
+    def _set_loop_style(self, loop: Literal["batches", "step"]) -> None:
+        if self._loop_style not in (None, loop):
+            raise MisuseError(
+                "swarm.batches() cannot be mixed with swarm.step(), begin() or batch_sampler()",
+                where=f"swarm.{loop}",
+                hint="batches() exchanges by itself: remove swarm.step(), or keep it and loop over"
+                " your own DataLoader",
+                code="mixed-loop-styles",
+            )
+        self._loop_style = loop
+
+    def _open(self) -> bool:
+        """Make sure that a round is open; leaves and returns False once the run is over."""
+        if self.cycle.phase.is_open:
+            return True
+        with self.leaving_on_error():
+            is_open = self.cycle.open() is not None
+        # Without a loop yet, this was only a forward pass, and ``batches`` may still follow.
+        if not is_open and self._loop_style is not None:
+            self.leave()
+        return is_open
+
+    def _open_for_step(self) -> bool:
+        is_open = self._open()
+        if is_open:
+            self.cycle.script.before_batch(self.cycle.state.inner_step)
+            self.extensions.before_step()
+        return is_open
+
+    def _rounds(
+        self, read: RoundReader, guard: PrefetchGuard, source: LoopSource
+    ) -> Generator[Batch, None, None]:
+        """Yield all remaining batches. Only the loop's body is observed by ``guard``."""
+        self._check_only_loop()
+        cycle = self.cycle
+        hooks = self._hooks
+        # At exit, ``leave`` has run, and module globals may be gone before the loop is closed.
+        is_exiting = sys.is_finalizing
+        try:
+            hooks.observer = TrainingObserver()  # callbacks and data loading are not training
+            # A forward pass or a warm-up step before the loop has opened the first round.
+            cycle.rewind(optimizers=self._opener.stepped)
+            if not cycle.phase.has_left:
+                self.extensions.start(source)
+            while self._open():
+                for batch in read():
+                    self.observed.note_batch(batch, cycle.ledger_round)
+                    hooks.observer = guard
+                    cycle.script.before_batch(cycle.state.inner_step)
+                    self.extensions.before_batch(self.batch_index, batch)
+                    yield hooked_batch(batch, self._hook)
+                    self._count_batch(guard)
+                    if not cycle.phase.is_open:
+                        break
+                else:
+                    cycle.exchange()  # the data ended before the round did
+        except GeneratorExit:
+            if is_exiting():
+                raise
+            hooks.observer = TrainingObserver()
+            # A loop that counts its own steps breaks after the last, which must still be sent.
+            if guard.stepped and cycle.is_at_last_batch():
+                self.work.unsuspend()
+                cycle.advance(1)
+                cycle.open()
+            raise
+        finally:
+            if not is_exiting():
+                hooks.observer = guard
+                if not guard.close():
+                    hooks.remove()
+                self.leave()
+
+    def _count_batch(self, guard: PrefetchGuard) -> None:
+        """Count the batch that the loop's body has trained on. The round's last one ends it."""
+        self.work.unsuspend()
+        self._hooks.observer = TrainingObserver()
+        if self.cycle.phase.has_left:  # the body called leave()
+            return
+        if self.cycle.script.end_batch():
+            return
+        script = self.cycle.script
+        accumulate = self.run.training.accumulate
+        count = accumulate if script.is_private else 1
+        if self.batch_index + count >= self.cycle.round_batches:
+            guard.check_round()  # before the update leaves
+            script.steps.end_round(self.cycle.round_batches, accumulate)
+        if not guard.needs_model_hooks:
+            self._hooks.reduce()
+        self.cycle.advance(count)
+
+    def _check_only_loop(self) -> None:
+        """Reject a second loop, which would wait forever for the first one's batches."""
+        if self.cycle.over is not None and self._has_looped:
+            _log.warning(
+                "the run is over: one loop over batches() runs through all rounds. Move per-epoch"
+                " work, such as evaluation and scheduler steps, into swarm.on_round"
+            )
+        elif self.can_loop_no_more:
+            self.leave()
+            raise MisuseError(
+                "an earlier loop over batches() ended early, so this member has left the run",
+                where="swarm.batches",
+                hint="one loop runs through all rounds; to continue, call torchbft.join again",
+                code="left-run",
+            )
+        self._has_looped = True
+
+
+def _open_notices(run: RunSpec, peer: str, folder: Path | None, *, is_first: bool) -> Notices:
+    notices = Notices(run, peer, folder, WAIT_SECONDS, quiet=not is_first)
+    for weakness in known_weaknesses(run) if is_first else ():
+        notices.once(f"warning: {weakness}")
+    return notices
+
+
+def _load_extensions(
+    run: RunSpec,
+    given: Sequence[TrainerExtension] | None,
+    peer: str,
+    folder: Path | None,
+    *,
+    is_task: bool,
+) -> TrainerExtensions:
+    extensions = given or [create(run) for create in parts("trainer", run)]
+    if not is_task:
+        extensions = [extension.for_loop(peer, folder) for extension in extensions]
+    return TrainerExtensions(run, extensions)
