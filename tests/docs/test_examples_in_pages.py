@@ -13,7 +13,6 @@ import torch
 from safetensors.torch import load_file
 
 from torchbft.bench import grid
-from torchbft.cli.main import main
 from torchbft.primitives.runspec import dump_run
 from torchbft.pytorch.links import connect
 from torchbft.pytorch.solo import SoloNode, local_run
@@ -76,11 +75,9 @@ def test_the_example_grid_parses():
 def test_the_tutorial_trains_one_model_with_four_members(tmp_path):
     page = "docs/tutorials/your-own-model.md"
     (tmp_path / "train.py").write_text(block(page, "script"))
-    try:
-        output = run_shell(block(page, "members") + block(page, "train"), tmp_path)
-    finally:
-        for index in range(4):
-            main(["leave", str(tmp_path / "run.toml"), "--name", f"m{index}"])
+    output = run_shell(block(page, "train"), tmp_path)
+    assert output.splitlines()[-1].endswith(b"--samples 2000 --rounds 5")
+    assert b"warning" not in output
     accuracies = re.findall(rb"accuracy (\d\.\d+)", output)
     assert accuracies == accuracies[:1] * 4
     assert float(accuracies[0]) > 0.9

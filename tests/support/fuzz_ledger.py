@@ -125,6 +125,7 @@ def unprompted(run, state, author, c):
         (
             m.Abstention(*head, "no update"),
             m.StopVote(*head),
+            m.StopWithdrawal(*head),
             m.MoveNotice(*head, Move(c.pick((author, "d")), c.pick(("moved", "")), turn, 0)),
             Pace(*head, 1),
             SetStake(*head, c.pick((0, 1000, 10**6))),

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from contextlib import ExitStack
+from contextlib import ExitStack, suppress
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated
 
@@ -22,7 +22,7 @@ from torchbft.primitives.runspec import Member, RunSpec, load_run
 from torchbft.runfile.runnable import check_trains
 from torchbft.storage.lock import DirectoryLock
 from torchbft.storage.peer_keys import PeerKeys
-from torchbft.storage.run_archive import belongs_to_run
+from torchbft.storage.run_archive import STARTED_RUN_FILE, belongs_to_run
 from torchbft.verify.run_directory import check_files, earlier_run_directory
 
 if TYPE_CHECKING:
@@ -156,14 +156,17 @@ def _parent_and_offer(
     if belongs_to_run(directory, run.run_id):
         return run, offered
     earlier = earlier_run_directory(run_file.parent, run.parent.run_id) if run.parent else directory
-    for path in filter(Path.exists, (earlier / "run.toml", directory / LAST_SIGNED_FILE)):
-        parent = load_run(path)
-        if run.parent and belongs_to_run(directory, parent.run_id):
-            return parent, offered or run
+    for path in (earlier / "run.toml", directory / STARTED_RUN_FILE, directory / LAST_SIGNED_FILE):
+        with suppress(ConfigError):
+            parent = load_run(path)
+            parent.check_signed()
+            if run.parent and belongs_to_run(directory, parent.run_id):
+                return parent, offered or run
     raise ConfigError(
         "this member's files belong to another run",
         where=str(run_file),
-        hint="restore the run file that it trained with, and make the changes with --set",
+        hint="restore the previous run file, which every member has. Then pass the new one with"
+        " --file, or make your changes with --set",
         code="run-mismatch",
     )
 

@@ -33,7 +33,7 @@ def _size_option(what: str, field: str) -> Any:
     """Return an option whose default depends on the task."""
     default = getattr(SwarmPlan, field)
     sizes = {task: preset.sizes.get(field) for task, preset in PRESETS.items()}
-    *first, last = (f"{size} with --data {task}" for task, size in sizes.items() if size)
+    *first, last = (f"{size} with --task {task}" for task, size in sizes.items() if size)
     others = f"{', '.join(first)}, or {last}"
     return typer.Option(help=f"{what}. Default: {default}, {others}.", min=1)
 
@@ -42,7 +42,7 @@ def _size_option(what: str, field: str) -> Any:
 def demo(
     *,
     data: Annotated[
-        str, typer.Option("--data", "--task", help=f"Task to train: {TASK_CHOICES}.")
+        str, typer.Option("--task", "--data", help=f"Task to train: {TASK_CHOICES}.")
     ] = "digits",
     attack: Annotated[
         str, typer.Option(help=f"Attack to run: none, {', '.join(attacks.names())}.")
@@ -74,13 +74,13 @@ def demo(
     model: Annotated[
         str | None,
         typer.Option(
-            help="With --data lora: hub name or directory of a causal language model."
+            help="With --task lora: hub name or directory of a causal language model."
             f" Default: {DEFAULT_LANGUAGE_MODEL}."
         ),
     ] = None,
     text: Annotated[
         Path | None,
-        typer.Option(help="With --data lora: text file to train on. Default: the Book of Genesis."),
+        typer.Option(help="With --task lora: text file to train on. Default: the Book of Genesis."),
     ] = None,
     workers: Workers = None,
 ) -> None:
@@ -95,9 +95,9 @@ def demo(
 
     Example: torchbft demo --attack alie --byzantine 2 --json
 
-    To fine-tune a pretrained language model: torchbft demo --data lora --peers 4 --byzantine 1
+    To fine-tune a pretrained language model: torchbft demo --task lora --peers 4 --byzantine 1
 
-    For reinforcement learning: torchbft demo --data rl --attack wrong_model
+    For reinforcement learning: torchbft demo --task rl --attack wrong_model
     """
     preset = PRESETS.get(data, Preset)
     if preset.is_large:  # read when torch loads; spinning threads waste most CPU on a busy machine
@@ -108,10 +108,10 @@ def demo(
         attacks.get(attack)
     if data != "lora" and (model is not None or text is not None):
         raise ConfigError(
-            f"applies only to --data lora, got --data {data}",
+            f"applies only to --task lora, got --task {data}",
             code="conflicting-options",
             where="--model" if model is not None else "--text",
-            hint="add --data lora",
+            hint="add --task lora",
         )
     overrides = {"rounds": rounds, "inner_steps": inner_steps, "batch_size": batch_size}
     sizes = {field: value for field, value in overrides.items() if value is not None}

@@ -17,6 +17,7 @@ from torchbft.cli.options import (
     DEFAULT_RUN_FILE,
     TASK_CHOICES,
     Json,
+    LocalPatterns,
     Role,
     RunFile,
     check_dialable,
@@ -134,14 +135,7 @@ def init(
         ),
     ] = 1,
     role: Role = None,
-    local: Annotated[
-        list[str] | None,
-        typer.Option(
-            metavar="PATTERN",
-            help="Tensors or modules that each member keeps to itself, such as head or"
-            " '*.running_*'. Repeat the option for several.",
-        ),
-    ] = None,
+    local: LocalPatterns = None,
     weights: Annotated[
         Path | None,
         typer.Option(

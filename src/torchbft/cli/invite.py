@@ -30,7 +30,13 @@ from torchbft.cli.join import (
     train_or_explain,
 )
 from torchbft.cli.member_files import find_member, write_atomic
-from torchbft.cli.options import DEFAULT_RUN_FILE, Json, MemberName, install_missing_engine
+from torchbft.cli.options import (
+    DEFAULT_RUN_FILE,
+    Json,
+    MemberName,
+    install_missing_engine,
+    run_file_in,
+)
 from torchbft.cli.output import print_result
 from torchbft.cli.plain_settings import format_rows, plain_settings
 from torchbft.cli.quantities import parse_seconds
@@ -97,7 +103,9 @@ def invite(
         list[str] | None,
         typer.Argument(metavar="[NAME]...", help="The members to invite. Each gets its own token."),
     ] = None,
-    run_file: Annotated[Path, typer.Option("--run", help="The run file.")] = DEFAULT_RUN_FILE,
+    run_file: Annotated[
+        Path, typer.Option("--run", help="The run file, or its directory.", callback=run_file_in)
+    ] = DEFAULT_RUN_FILE,
     count: Annotated[
         int,
         typer.Option(

@@ -24,6 +24,7 @@ from torchbft.cli.options import (
     Role,
     check_role,
     install_missing_engine,
+    run_file_in,
 )
 from torchbft.cli.output import ExitCode, print_result
 from torchbft.net.listening import ListenSetting
@@ -34,10 +35,11 @@ from torchbft.primitives.errors import ConfigError, StorageError
 from torchbft.primitives.ids import PeerId
 from torchbft.primitives.printable import shell_path
 from torchbft.primitives.runspec import Member, RunSpec, load_run
-from torchbft.primitives.telemetry import VOTED_OUT
+from torchbft.primitives.telemetry import SEAT_ENDED, VOTED_OUT
 from torchbft.primitives.trusted_head import parse_head
 from torchbft.primitives.user_code import user_code_errors
 from torchbft.pytorch.pinning.task import check_pinned_task
+from torchbft.pytorch.reporting.contribution import describe_contribution
 from torchbft.report.formatting import without_countdown
 from torchbft.report.run_view import PeerView, RunView
 from torchbft.runfile.builtin_tasks import DOWNLOADS
@@ -73,6 +75,8 @@ ListenAddress = Annotated[
 MetricsPort = Annotated[
     int,
     typer.Option(
+        "--metrics-port",
+        "--metrics",
         help="Serve Prometheus metrics on this loopback port, and CometBFT's on the next one;"
         " 0 disables them.",
         min=0,
@@ -215,7 +219,7 @@ def join(
             code="conflicting-options",
             hint="omit them; the run file already has this member's settings",
         )
-    _train(run_file, name, options, as_json=as_json)
+    _train(run_file_in(run_file), name, options, as_json=as_json)
 
 
 def _pasted_token(first: Path, rest: list[str]) -> Token | PublicToken | None:
@@ -310,6 +314,8 @@ def _train(run_file: Path, name: str, options: TrainingOptions, *, as_json: bool
     result = {"name": me, "status": over.status, "reason": over.reason, "root": root}
     text = f"{over.status}{': ' + over.reason if over.reason else ''}; model root {root[:16]}…"
     print_result(result, as_json=as_json, text=text)
+    if contribution := describe_contribution(directory):
+        print_status(contribution)
     if over.status == "finished":
         print_status(f"checkpoints are in {directory / 'checkpoints'}")
         quoted = shell_path(run_dir)
@@ -318,9 +324,9 @@ def _train(run_file: Path, name: str, options: TrainingOptions, *, as_json: bool
             print_status("waiting for the node, which serves the final model to slower members")
             while is_in_use(directory):
                 time.sleep(0.5)
-    if over.reason == VOTED_OUT and run.stake and run.stake.grants:
+    if over.reason == SEAT_ENDED and run.stake and run.stake.grants:
         print_status(f"see {log} for why the seat ended; to apply again: torchbft join TOKEN")
-    elif over.status == "stopped":
+    elif over.status == "stopped" and over.reason not in (SEAT_ENDED, VOTED_OUT):
         print_status(f"see {log} for details; run torchbft join again to resume")
     if over.reason == NODE_ENDED:
         raise typer.Exit(ExitCode.CHECK_FAILED)

@@ -1,7 +1,7 @@
 """Entry point of ``torchbft``: registers the commands and maps exceptions to exit codes.
 
-Each command is a module of this package with a function or command group of the same name. All of
-them are imported at startup, so they must import heavy packages lazily to keep ``--help`` fast.
+Each command is a module of this package with a function or command group of the same name. Only the
+one that runs is imported. It imports heavy packages lazily, to keep its own ``--help`` fast.
 """
 
 from __future__ import annotations
@@ -14,47 +14,21 @@ import sys
 from collections.abc import Sequence
 from functools import cache
 from keyword import iskeyword
-from typing import Any
 
 import typer
-from typer.core import TyperGroup
 
 from torchbft._version import __version__
+from torchbft.cli.help import ALIASES, COMMANDS, GROUPED_COMMANDS, GroupedCommand, SectionedGroup
 from torchbft.cli.output import ExitCode, configure_logging, exit_code, print_error, print_status
 from torchbft.primitives.console import DEBUG_VARIABLE
 from torchbft.primitives.errors import ConfigError, TorchbftError, as_storage_error
 from torchbft.primitives.platforms import check_platform
 from torchbft.primitives.user_code import as_user_error
 
-SECTIONS = {
-    "Try it on this machine": ("demo", "up"),
-    "Set up a run": ("init", "invite", "request", "admit", "relay", "install", "doctor"),
-    "Train": ("join", "status", "dashboard", "keep", "stop", "leave", "continue"),
-    "Check and use the result": ("export", "report", "verify", "verify-evidence"),
-    "Manage members and stake": ("members", "void", "stake", "accounts", "chain"),
-    "Serve": ("serve", "verify-receipt"),
-    "Test and measure": ("sim", "bench", "calibrate"),
-}
-"""The commands as ``--help`` lists them, in the order in which a new user needs them."""
-COMMANDS = tuple(name for names in SECTIONS.values() for name in names)
-ALIASES = {"vote": "members"}
-
 UsageError: type[Exception] = typer.BadParameter.__mro__[2]
 """Click's base class of usage errors. Not imported, because some typer releases vendor click."""
 
 _PATH_ERRNOS = {errno.ENOENT, errno.EACCES, errno.EPERM, errno.ENOTDIR, errno.EISDIR}
-
-
-class _SectionedGroup(TyperGroup):
-    """Lists the commands by task. Typer's own panels would import rich."""
-
-    def format_commands(self, ctx: Any, formatter: Any) -> None:
-        width = max(map(len, COMMANDS))
-        for title, names in SECTIONS.items():
-            listed = (*names, *(alias for alias, name in ALIASES.items() if name in names))
-            summaries = {name: (self.commands[name].help or "").splitlines()[0] for name in listed}
-            with formatter.section(title):
-                formatter.write_dl([(name.ljust(width), text) for name, text in summaries.items()])
 
 
 def _print_version(requested: bool) -> None:
@@ -64,11 +38,11 @@ def _print_version(requested: bool) -> None:
 
 
 @cache
-def build() -> typer.Typer:
-    """Return the typer application with all commands registered."""
+def build(names: tuple[str, ...] = COMMANDS) -> typer.Typer:
+    """Return the typer application with these commands registered."""
     app = typer.Typer(
         name="torchbft",
-        cls=_SectionedGroup,
+        cls=SectionedGroup,
         help="Train one PyTorch model across machines that do not trust each other.",
         pretty_exceptions_enable=False,
         rich_markup_mode=None,  # plain help loads faster and looks the same in a pipe
@@ -85,7 +59,7 @@ def build() -> typer.Typer:
     ) -> None:
         pass
 
-    modules = {name: f"{name}_" if iskeyword(name) else name.replace("-", "_") for name in COMMANDS}
+    modules = {name: f"{name}_" if iskeyword(name) else name.replace("-", "_") for name in names}
     functions = {
         n: getattr(importlib.import_module(f"torchbft.cli.{m}"), m) for n, m in modules.items()
     }
@@ -93,9 +67,10 @@ def build() -> typer.Typer:
         if isinstance(function, typer.Typer):
             app.add_typer(function, name=name)
         else:
-            app.command(name)(function)
+            app.command(name, cls=GroupedCommand if name in GROUPED_COMMANDS else None)(function)
     for alias, name in ALIASES.items():
-        app.command(alias, help=f"Alias of torchbft {name}.")(functions[name])
+        if name in names:
+            app.command(alias, help=f"Alias of torchbft {name}.")(functions[name])
     return app
 
 
@@ -119,8 +94,10 @@ def main(arguments: Sequence[str] | None = None) -> int:
     configure_logging()
     try:
         check_platform()
-        args = list(sys.argv[1:] if arguments is None else arguments)
-        result = build()(args=args or ["--help"], prog_name="torchbft", standalone_mode=False)
+        args = list(sys.argv[1:] if arguments is None else arguments) or ["--help"]
+        result = build(_needed_commands(args[0]))(
+            args=args, prog_name="torchbft", standalone_mode=False
+        )
         return int(result or 0)
     except (KeyboardInterrupt, typer.Abort):
         print_status("interrupted")
@@ -141,6 +118,14 @@ def main(arguments: Sequence[str] | None = None) -> int:
         hint = f"this is a bug in torchbft; rerun with {DEBUG_VARIABLE}=1 to get a traceback"
         print_error(TorchbftError(what, code="internal-error", hint=hint))
         return ExitCode.INTERNAL
+
+
+def _needed_commands(word: str) -> tuple[str, ...]:
+    """Return the commands to import. A misspelt one needs all, for the suggestion."""
+    if word in ("-h", "--help", "--version"):
+        return ()
+    name = ALIASES.get(word, word)
+    return (name,) if name in COMMANDS else COMMANDS
 
 
 def _as_expected_error(error: Exception) -> TorchbftError | None:

@@ -11,6 +11,7 @@ import msgspec
 from torchbft.primitives.errors import ConfigError, DecodeError
 from torchbft.primitives.filesync import sync_file
 from torchbft.primitives.ids import PeerId, parse_peer_id
+from torchbft.primitives.nearby import wrong_directory_hint
 from torchbft.primitives.toml import dump_toml, read_text
 from torchbft.storage.lock import is_in_use
 from torchbft.storage.peer_keys import KEY_FILES
@@ -32,6 +33,8 @@ def find_member(run_file: Path, name: str = "") -> tuple[PeerId, Path]:
     names = sorted(path.parent.name for path in peers.glob(f"*/{KEY_FILES[0]}"))
     if not names:
         hint = "create keys with torchbft init --name NAME, or restore your identity.key"
+        if not run_file.exists():
+            hint = wrong_directory_hint(run_file.parent)
         raise ConfigError("no member keys found", code="no-keys", where=str(peers), hint=hint)
     if len(names) > 1:
         what, hint = f"found keys of several members: {', '.join(names)}", "select one with --name"

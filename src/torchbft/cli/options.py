@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import re
 from collections.abc import Mapping
 from pathlib import Path
@@ -42,8 +43,19 @@ ROLES: Mapping[str, Mapping[str, bool]] = {
 }
 """The fields of a ``Member`` for each value of ``--role``."""
 
+
+def run_file_in(path: Path) -> Path:
+    """Return the run file that an argument names, which may be its directory."""
+    return path / DEFAULT_RUN_FILE if os.path.isdir(path) else path
+
+
 Json = Annotated[bool, typer.Option("--json", help="Print the result as JSON on stdout.")]
-RunFile = Annotated[Path, typer.Argument(metavar="RUN.TOML", help="The run file.")]
+RunFile = Annotated[
+    Path,
+    typer.Argument(
+        metavar="RUN.TOML", help="The run file, or its directory.", callback=run_file_in
+    ),
+]
 RunDirectory = Annotated[
     Path,
     typer.Argument(
@@ -69,6 +81,14 @@ Workers = Annotated[
         " port. The others learn and generate. Default: 0, or all but 4 in a demo of an attack by"
         " workers.",
         min=0,
+    ),
+]
+LocalPatterns = Annotated[
+    list[str] | None,
+    typer.Option(
+        metavar="PATTERN",
+        help="Tensors or modules that each member keeps to itself, such as head or"
+        " '*.running_*'. Repeat the option for several.",
     ),
 ]
 NewRunDirectory = Annotated[

@@ -17,6 +17,7 @@ from torchbft.report.audits import audit_view
 from torchbft.report.compression import compression_stats
 from torchbft.report.consensus_stats import consensus_stats
 from torchbft.report.gossip import gossip_view
+from torchbft.report.health import health_of
 from torchbft.report.run_view import LEDGER, UNSIGNED, load_run_view
 from torchbft.report.standings import standings_view
 
@@ -57,6 +58,7 @@ def report(
     compression = asdict(compression_stats(view))
     data = {
         "page": str(page),
+        "health": health_of(view),
         "ledger_verified": verdict.ok if verdict else None,
         "ordering": consensus_stats(view, verdict),
         **compression,
@@ -69,6 +71,7 @@ def report(
         "standings": standings_view(view, verdict),
         "gossip": gossip_view(view),
         "sources": {
+            "health": UNSIGNED,
             "gossip": UNSIGNED,
             **dict.fromkeys(("ordering", "rounds", "unverified_reports", *compression), UNSIGNED),
             **dict.fromkeys(("accusations", "model"), LEDGER),

@@ -25,6 +25,7 @@ from torchbft.report.accusations import has_claim_of_proof, ledger_accusations, 
 from torchbft.report.audits import audit_view
 from torchbft.report.consensus_stats import consensus_stats
 from torchbft.report.gossip import describe_checks, gossip_view
+from torchbft.report.health import health_of
 from torchbft.report.metrics import latest_metrics
 from torchbft.report.run_view import LEDGER, UNSIGNED, PeerView, RunView, load_run_view
 from torchbft.report.screening import abstentions, screening_view
@@ -164,6 +165,7 @@ def status_data(view: RunView, now: float, verdict: Verdict | None = None) -> di
     last_round = view.agreed(view.last_round)
     metrics = latest_metrics(view)
     unsigned = {
+        "health": health_of(view),
         "phase": phase,
         "waiting_for": waiting_for,
         "seconds_left": None if deadline is None else max(0.0, deadline - now),

@@ -3,6 +3,9 @@
 from __future__ import annotations
 
 import time
+from typing import Annotated
+
+import typer
 
 from torchbft.cli.member_files import check_node_running, find_member
 from torchbft.cli.membership_view import load_membership
@@ -17,15 +20,19 @@ from torchbft.storage.keystore import member_entry
 
 
 def stop(
-    run_file: RunFile = DEFAULT_RUN_FILE, name: MemberName = "", as_json: Json = False
+    run_file: RunFile = DEFAULT_RUN_FILE,
+    name: MemberName = "",
+    as_json: Json = False,
+    withdraw: Annotated[
+        bool, typer.Option("--withdraw", help="Take back your vote, unless it has already passed.")
+    ] = False,
 ) -> None:
     """Vote to finish the run early.
 
     The run ends once n - f contributors have voted, not counting the guests of a public run.
     The round in progress is dropped, and every member ends with the last agreed model. With
     screening, that model gets a trial first, unless f + 1 members repeat this command. Keep your
-    script running until then. A vote cannot be withdrawn. To stop only your own node, use torchbft
-    leave.
+    script running until then. To stop only your own node, use torchbft leave.
 
     Example: torchbft stop run.toml
     """
@@ -49,14 +56,21 @@ def stop(
         what = f"{me} is a guest, and guests do not vote to stop"
         hint = "to give up your own seat, run torchbft leave"
         raise ConfigError(what, where=str(run_file), hint=hint, code="stop-unsupported")
+    if withdraw and (run.is_gossip or not run.format.withdraws_stop_votes):
+        kind = "a gossip run" if run.is_gossip else f"a run of version {run.version}"
+        what = f"a vote to stop {kind} cannot be withdrawn"
+        hint = "if it passes, go on with torchbft continue"
+        raise ConfigError(what, where=str(run_file), hint=hint, code="stop-unsupported")
 
     check_node_running(directory)
-    admin.request_stop(directory)
+    admin.request_stop(directory, withdraw=withdraw)
     deadline = time.monotonic() + PICKUP_SECONDS
     while admin.has_stop_request(directory) and time.monotonic() < deadline:
         time.sleep(0.05)
-    has_voted = not admin.has_stop_request(directory)
+    is_read = not admin.has_stop_request(directory)
     needed = membership.stop_quorum
-    print_status(f"{needed} votes are needed; torchbft status shows which are missing")
-    text = "voted to stop the run" if has_voted else "the node is starting, and will then vote"
-    print_result({"name": me, "voted": has_voted, "needed": needed}, as_json=as_json, text=text)
+    print_status(f"the run stops with {needed} votes in all; torchbft status shows the count")
+    text = "withdrew any vote to stop" if withdraw else "voted to stop the run"
+    result = {"name": me, "voted": is_read and not withdraw, "needed": needed}
+    text = text if is_read else "the node is starting, and will then do it"
+    print_result(result, as_json=as_json, text=text)

@@ -1,4 +1,4 @@
-"""``torchbft up``: train with several honest members on this machine."""
+"""``torchbft up``: train a script or a task with several members on this machine."""
 
 from __future__ import annotations
 
@@ -11,6 +11,7 @@ from torchbft.cli.options import (
     TASK_CHOICES,
     Json,
     LedgerName,
+    LocalPatterns,
     NewRunDirectory,
     Peers,
     Seed,
@@ -18,11 +19,12 @@ from torchbft.cli.options import (
     installed_engine,
 )
 from torchbft.cli.output import outcome_exit_code, print_result, print_status
-from torchbft.cli.run_options import RunOptions, with_run_options
+from torchbft.cli.run_options import RunOptions, given_options, with_run_options
+from torchbft.cli.up_script import SCRIPT_OPTIONS, up_script
 from torchbft.local.outcome import assess_run, describe_compression
 from torchbft.local.swarm import SwarmPlan, create_local_run, new_run_directory, run_swarm
 from torchbft.primitives.errors import ConfigError
-from torchbft.runfile.new_run import DEFAULT_CODEC
+from torchbft.runfile.new_run import AUTO_CODECS
 
 TIME_LIMIT_SECONDS = 7 * 86_400.0
 """One week, so that a forgotten run stops eventually."""
@@ -30,7 +32,19 @@ TIME_LIMIT_SECONDS = 7 * 86_400.0
 
 @with_run_options
 def up(
+    context: typer.Context,
     *,
+    script: Annotated[
+        Path | None, typer.Argument(metavar="[SCRIPT]", help="Your training script.")
+    ] = None,
+    arguments: Annotated[
+        list[str] | None,
+        typer.Argument(
+            metavar="[-- ARGUMENT...]",
+            help="Its arguments. {name}, {index}, {run} and {each} become the member's name, its"
+            " number from 0, the run file, and its value of --each.",
+        ),
+    ] = None,
     task: Annotated[str, typer.Option(help=f"Task to train: {TASK_CHOICES}.")] = "digits",
     peers: Peers = 4,
     seed: Seed = 0,
@@ -42,16 +56,46 @@ def up(
     out: NewRunDirectory = None,
     as_json: Json = False,
     workers: Workers = None,
+    local: LocalPatterns = None,
+    each: Annotated[
+        list[str] | None,
+        typer.Option(help="One member's own argument, such as its data. Repeat it for each."),
+    ] = None,
+    split: Annotated[
+        bool,
+        typer.Option("--split", help="Give each member a random part of the script's dataset."),
+    ] = False,
+    alpha: Annotated[
+        float,
+        typer.Option(help="Split it by class, with this Dirichlet skew; 0.3 is strong.", min=0),
+    ] = 0.0,
+    attack: Annotated[
+        str, typer.Option(help="Run the script again while one member attacks, as with sign_flip.")
+    ] = "",
+    alone: Annotated[
+        bool, typer.Option("--alone", help="Run the script again as the first member alone.")
+    ] = False,
+    link: Annotated[
+        float, typer.Option(metavar="MBIT/S", help="The link speed for the forecast.", min=0.001)
+    ] = 100.0,
+    samples: Annotated[
+        int, typer.Option(help="Assign the samples of a shared dataset of this size.", min=0)
+    ] = 0,
+    private: Annotated[
+        bool, typer.Option("--private", help="The real run will have private data.")
+    ] = False,
 ) -> None:
-    """Train a task with several honest members on this machine.
+    """Run your script, or a task, as four members on this machine.
 
-    Each member runs in its own processes. One that crashes is restarted and resumes. Press Ctrl-C
-    to stop all members cleanly.
+    A script needs torchbft.join or a SwarmCallback, and no run file or keys. Its members share the
+    cores and GPUs. If one fails, all are stopped. The result compares the script's own metrics,
+    forecasts a round on a real link, and ends with the command that creates the real run.
 
-    Example: torchbft up --task task.py:Digits --peers 4 --out runs/mine
+    Without a script, the members train a --task, and one that crashes is restarted. Press Ctrl-C to
+    stop all members cleanly.
+
+    Example: torchbft up train.py --alpha 0.3 --attack sign_flip --alone -- --lr 0.1
     """
-    from torchbft.verify.run import verify
-
     engine = installed_engine(ledger)
     if voters > peers:
         what, hint = f"must be at most --peers ({peers}), got {voters}", "omit it to let all vote"
@@ -65,20 +109,37 @@ def up(
         kind=engine,
         voters=voters,
         workers=workers or 0,
+        local=tuple(local or ()),
         **options.settings(),
     )
+    if script is not None:
+        raise typer.Exit(up_script(context, plan))
+    if unused := given_options(context, SCRIPT_OPTIONS):
+        hint = "name a script, or compare a task with torchbft demo --task"
+        raise ConfigError(f"only a script can have {unused}", code="conflicting-options", hint=hint)
+    _up_task(plan, as_json=as_json)
+
+
+def _up_task(plan: SwarmPlan, *, as_json: bool) -> None:
+    from torchbft.verify.run import verify
+
     local = create_local_run(plan)
     status, _ = run_swarm(local, local.names, seconds=TIME_LIMIT_SECONDS)
-    settings = {"peers": peers, "folder": str(out), "rounds": plan.rounds, "seed": seed}
-    result = assess_run(local, settings | {"engine": ledger}, (), status, None, verify(plan.out))
+    settings = {
+        "peers": plan.peers,
+        "folder": str(plan.out),
+        "rounds": plan.rounds,
+        "seed": plan.seed,
+    }
+    result = assess_run(local, settings | {"engine": plan.kind}, (), status, None, verify(plan.out))
     text = f"{status}: {result['rounds_counted']} rounds"
     if status == "finished":
-        text += f", same model on all peers: {'yes' if result['honest_roots_equal'] else 'NO'}"
+        text += f", same model on all members: {'yes' if result['honest_roots_equal'] else 'NO'}"
     if result["accuracy"] is not None:
         text += f", accuracy {result['accuracy']:.1f} %"
     if result.get("reward") is not None:
         text += f", reward {result['reward']:.3f}\nrollouts: {result['rollout_result']}"
-    if plan.codec not in (DEFAULT_CODEC, "float32"):
+    if local.run.aggregation.codec not in AUTO_CODECS:
         text += f"\ncompression: {describe_compression(result)}"
     if "audit_result" in result:
         text += f"\naudits: {result['audit_result']}"

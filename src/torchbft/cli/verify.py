@@ -101,5 +101,7 @@ def describe_failure(verdict: Verdict) -> str:
     """Return a one-line summary of a failed verification."""
     if not verdict.problems:
         return "NOT verified: no blocks to check"
+    if verdict.problems[0].code == "not-started":
+        return "nothing to verify yet: the run has not started"
     count, first = len(verdict.problems), verdict.problems[0].where
     return f"NOT verified: {count} problem{'s' if count > 1 else ''}, first in {first}"

@@ -8,7 +8,7 @@ from typing import Annotated, Any
 import msgspec
 import typer
 
-from torchbft.cli.options import Json
+from torchbft.cli.options import Json, run_file_in
 from torchbft.cli.output import ExitCode, print_error, print_result, print_status
 from torchbft.inference.receipts.client import VerifiedAnswer, single_signer_warning, verify_answer
 from torchbft.inference.receipts.contradictions import find_contradiction, is_same_question
@@ -29,7 +29,9 @@ def verify_receipt(
     file: Annotated[
         Path, typer.Argument(metavar="FILE", help='A JSON file with "request" and "response".')
     ],
-    run: Annotated[Path, typer.Option(help="The server's run file.")] = Path("run.toml"),
+    run: Annotated[Path, typer.Option(help="The server's run file.", callback=run_file_in)] = Path(
+        "run.toml"
+    ),
     model: Annotated[
         str, typer.Option(help="Require this model digest, digest of weights or signed root.")
     ] = "",

@@ -25,6 +25,7 @@ from torchbft.pytorch.data import MapStyle
 from torchbft.pytorch.features.extension import LossFunction
 from torchbft.pytorch.features.loop_step import LoopStep
 from torchbft.pytorch.loading.loader_parts import loader_batch_size
+from torchbft.pytorch.loading.rehearsal import Rehearsal, own_data
 from torchbft.pytorch.round.evaluation import Measured
 from torchbft.pytorch.round.measurement import Measurement, numbers_in
 from torchbft.pytorch.round.script.visible import with_loss_parameters
@@ -105,6 +106,8 @@ class BaseSwarmCallback:
 
     def __init__(self, run: str | Path | RunSpec, **options: Any) -> None:
         inspect.signature(join).bind(run, None, None, None, **options)  # fail on a typo now
+        if Rehearsal.active is not None:
+            run = Rehearsal.active.run_file
         self.run = run if isinstance(run, RunSpec) else load_run(Path(run))
         self.swarm: Swarm | None = None
         self._source = run
@@ -204,6 +207,7 @@ class BaseSwarmCallback:
         """
         self._share = self._options.get("data_parallel") or share
         ranks = self._share[1]
+        loader = own_data(loader)
         if not self._private:
             loaders.check_assignable(loader)
         training, size = self.run.training, loader_batch_size(loader)

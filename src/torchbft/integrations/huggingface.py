@@ -29,6 +29,7 @@ from torchbft.integrations.patching import replacing
 from torchbft.integrations.trainer_step import follow_run, trainer_step
 from torchbft.primitives.errors import MisuseError
 from torchbft.pytorch.export.configuration import tokenizer_of
+from torchbft.pytorch.loading.rehearsal import Rehearsal
 from torchbft.pytorch.round.script.visible import stateful_attributes
 from torchbft.pytorch.session import Swarm
 
@@ -233,6 +234,8 @@ class SwarmCallback(BaseSwarmCallback, TrainerCallback):  # type: ignore[misc]
             if self not in trainer.callback_handler.callbacks:
                 return train(*args, **kwargs)
             _check_settings(trainer)
+            if Rehearsal.active is not None:
+                trainer.args.output_dir = str(Rehearsal.active.output_directory)
             resume = args[0] if args else kwargs.pop("resume_from_checkpoint", None)
             args = args and (None, *args[1:])
             run_id = self.run.run_id.hex()

@@ -18,6 +18,7 @@ from torchbft.integrations.callback import (
 )
 from torchbft.integrations.callback import RESUME_HINT as RESUME_HINT
 from torchbft.integrations.lightning_intervals import skipping
+from torchbft.pytorch.loading.rehearsal import Rehearsal
 from torchbft.pytorch.round.script.visible import stateful_attributes
 
 try:
@@ -92,6 +93,9 @@ class SwarmCallback(BaseSwarmCallback, Callback):  # type: ignore[misc]
         if stage != "fit":
             return
         _check_settings(trainer)
+        if Rehearsal.active is not None:
+            for checkpoint in trainer.checkpoint_callbacks:
+                vars(checkpoint)["dirpath"] = str(Rehearsal.active.output_directory)
         self._trainer, self._checkpoint_step = trainer, -1
         self._movable = [x for x in trainer.checkpoint_callbacks if not getattr(x, "dirpath", True)]
         self._patches.enter_context(lightning_state.sparing_optimizers(trainer.strategy))

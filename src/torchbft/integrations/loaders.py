@@ -12,21 +12,10 @@ from torch.utils.data import (
 
 from torchbft.primitives.errors import ConfigError
 from torchbft.pytorch.features.observed_loop import DataChoice
-from torchbft.pytorch.loading.loader_parts import batch_sampler_of, indexing_error
+from torchbft.pytorch.loading.loader_parts import batch_sampler_of, indexing_error, loader_options
 from torchbft.pytorch.loading.seeded import SeededDataset, seeded_indices
 from torchbft.pytorch.loading.streams import Passes, fail_when_exhausted
 from torchbft.pytorch.session import Swarm
-
-_KEPT_OPTIONS = (
-    "collate_fn",
-    "multiprocessing_context",
-    "num_workers",
-    "persistent_workers",
-    "pin_memory",
-    "prefetch_factor",
-    "timeout",
-    "worker_init_fn",
-)
 
 
 def check_assignable(loader: object) -> None:
@@ -46,7 +35,7 @@ def assigned_loader(swarm: Swarm, loader: DataLoader[Any], batch_size: int) -> D
     """Return a copy of ``loader`` whose every pass reads the samples assigned for one round."""
     sampler = _Rebatched(swarm.batch_sampler(loader.dataset), batch_size)  # type: ignore[arg-type]
     swarm.observed.note_dataset(DataChoice(loader.dataset, loader.collate_fn, batch_size))  # type: ignore[arg-type]
-    options = {name: getattr(loader, name) for name in _KEPT_OPTIONS}
+    options = loader_options(loader)
     if swarm.replays.is_audited:
         seeded = _Seeded(sampler, swarm.replays.read_seed)
         return DataLoader(SeededDataset(loader.dataset), batch_sampler=seeded, **options)

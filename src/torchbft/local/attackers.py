@@ -44,7 +44,7 @@ def suspects(plan: SwarmPlan, attack: str, byzantine: int) -> Sequence[PeerId]:
     """
     is_supervised = plan.task != "rl" and ".py:" not in plan.task
     if is_supervised and attacks.get(attack).kind == "rollout":
-        what, hint = f"{attack} attacks reinforcement learning", "add --data rl"
+        what, hint = f"{attack} attacks reinforcement learning", "add --task rl"
         raise ConfigError(what, code="unsupported-attack", where="--attack", hint=hint)
     learners = max(plan.peers - plan.workers, 0)
     wanted = plan.names[learners:] if _is_by_workers(attack) else plan.names[:learners]

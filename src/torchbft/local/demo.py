@@ -153,11 +153,11 @@ def _backdoor_success_rate(
 def format_summary(result: Mapping[str, Any]) -> str:
     """Format a result of ``run_demo`` as an aligned, human-readable table."""
     attackers = f"{', '.join(result['liars'])} ({result['attack']})" if result["liars"] else "none"
-    root = f", on all honest peers (root {result['root'][:16]}…)"
+    root = f", on all honest members (root {result['root'][:16]}…)"
     rows = [
         ("status:", ": ".join(filter(None, (result["status"], result["halted_because"])))),
         ("rounds:", f"{result['rounds_counted']} counted, {result['rounds_void']} void"),
-        ("peers:", f"{result['peers']}; Byzantine: {attackers}"),
+        ("members:", f"{result['peers']}; Byzantine: {attackers}"),
         *preset_of_result(result).rows(result),
     ]
     if result.get("codec", "float32") not in AUTO_CODECS:
@@ -168,7 +168,7 @@ def format_summary(result: Mapping[str, Any]) -> str:
     rows += _screening_rows(result)
     rows += _gossip_rows(result)
     if result["finalized_wrong"]:
-        rows += [("SAFETY FAILURE:", "honest peers finalized different blocks or models")]
+        rows += [("SAFETY FAILURE:", "honest members finalized different blocks or models")]
     rows += [
         ("same model:", f"yes{root}" if result["honest_roots_equal"] else "NO"),
         ("ledger verified:", "yes" if result["ledger_verified"] else "NO"),
@@ -207,7 +207,7 @@ def _gossip_rows(result: Mapping[str, Any]) -> list[tuple[str, str]]:
     spread = "not measured" if distance is None else f"{distance:.3g}"
     return [
         ("gossip:", gossip["description"]),
-        ("", f"{format_bytes(gossip['sent_bytes'] or 0)} sent per peer and round"),
+        ("", f"{format_bytes(gossip['sent_bytes'] or 0)} sent per member and round"),
         ("", f"consensus distance before the closing round: {spread}"),
-        ("", f"mixing rule: {gossip['rule']}; a baseline's plain mean is over all peers at once"),
+        ("", f"mixing rule: {gossip['rule']}; a baseline's plain mean is over all members at once"),
     ]

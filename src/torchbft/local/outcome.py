@@ -188,9 +188,8 @@ def describe_compression(result: Mapping[str, Any]) -> str:
     payload, sent = map(
         format_bytes, (result["median_payload_bytes"], result["sent_bytes_per_member"])
     )
-    text = (
-        f"{result['compression_ratio']:.1f}× ({payload} per update, {sent} sent per peer in total)"
-    )
+    ratio = result["compression_ratio"]
+    text = f"{ratio:.1f}× ({payload} per update, {sent} sent per member in total)"
     return text + ("; bounded influence, not robust" if result["bounded_influence"] else "")
 
 

@@ -24,7 +24,7 @@ BASELINES = {
     "unscreened": "the rule alone, attacked",
     "undefended": "plain mean, same attack",
     "reference": "plain mean, no attack",
-    "honest_only": "plain mean, honest peers only",
+    "honest_only": "plain mean, honest members only",
     "alone": "one member alone",
 }
 """Label of each baseline, by the prefix of its fields in ``References``."""

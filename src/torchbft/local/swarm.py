@@ -12,13 +12,14 @@ from contextlib import nullcontext
 from dataclasses import dataclass, field, replace
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, cast
 
 import msgspec
 
 from torchbft.net.ports import free_ports
 from torchbft.primitives.console import print_status, report_if_slow
 from torchbft.primitives.errors import INPUT_ERRORS, ConfigError
+from torchbft.primitives.features import check_without
 from torchbft.primitives.ids import PeerId
 from torchbft.primitives.runspec import Data, Member, RunSpec, dump_run, load_run, new_member
 from torchbft.primitives.signals import sigterm_interrupts
@@ -26,6 +27,7 @@ from torchbft.primitives.user_code import user_code_errors
 from torchbft.pytorch.pinning.task import pin_task
 from torchbft.report.run_view import read_status
 from torchbft.runfile.new_run import RunSettings, needs_rl_error
+from torchbft.runfile.runnable import check_runnable
 from torchbft.storage.peer_keys import PeerKeys
 
 if TYPE_CHECKING:
@@ -147,9 +149,33 @@ def create_local_run(plan: SwarmPlan) -> LocalRun:
         import torch
 
     torch.set_num_threads(1)  # a thread pool started before the fork would hang the peers
+    _check_directory(plan)
+    task = _load_task(plan)
+    _check_workers(plan, task)
+    keys, members = _new_members(plan)
+    shards = _private_shards(plan, task) if plan.alpha else None
+    data = Data(mode="private" if plan.alpha else "assigned")
+    run = pin_task(_run_spec(plan, members, data), plan.task, task)
+    return LocalRun(plan, _sign_and_save(plan, run, keys), task, keys, shards)
+
+
+def create_script_run(plan: SwarmPlan, data: Data) -> LocalRun:
+    """Like ``create_local_run``, for members that bring their own loop. The run has no task."""
+    _check_directory(plan)
+    keys, members = _new_members(plan)
+    run = _run_spec(plan, members, data)
+    check_without(run, "plain_loop")
+    check_runnable(run)
+    return LocalRun(plan, _sign_and_save(plan, run, keys), cast("Task", None), keys)
+
+
+def _is_replacing(plan: SwarmPlan) -> bool:
+    return plan.replace and (plan.out / "demo.json").exists()
+
+
+def _check_directory(plan: SwarmPlan) -> None:
     run_file = plan.out / "run.toml"
-    replacing = plan.replace and (plan.out / "demo.json").exists()
-    if run_file.exists() and not replacing:
+    if run_file.exists() and not _is_replacing(plan):
         raise ConfigError(
             "the directory already contains a run",
             code="run-exists",
@@ -157,8 +183,9 @@ def create_local_run(plan: SwarmPlan) -> LocalRun:
             hint="choose another --out or delete it; to resume the run, start each peer with"
             f" torchbft join {run_file} --name NAME",
         )
-    task = _load_task(plan)
-    _check_workers(plan, task)
+
+
+def _new_members(plan: SwarmPlan) -> tuple[dict[PeerId, PeerKeys], tuple[Member, ...]]:
     keys = {name: PeerKeys.generate() for name in plan.names}
     learners = plan.names[: plan.peers - plan.workers]
     validators = learners[: plan.voters or plan.peers]
@@ -168,20 +195,23 @@ def create_local_run(plan: SwarmPlan) -> LocalRun:
         else new_member(name, own.identity, own.voting, host="", validator=False, contributor=False)
         for (name, own), ports in zip(keys.items(), _ports(plan), strict=True)
     )
-    shards = _private_shards(plan, task) if plan.alpha else None
-    run = pin_task(_run_spec(plan, members), plan.task, task)
+    return keys, members
+
+
+def _sign_and_save(plan: SwarmPlan, run: RunSpec, keys: Mapping[PeerId, PeerKeys]) -> RunSpec:
     for name, own in keys.items():
         run = run.signed(name, own.identity)
     run.check()
-    if replacing:
+    if _is_replacing(plan):
         shutil.rmtree(plan.out)
     for name, own in keys.items():
         own.save(plan.out / "peers" / name)
-    run_file.write_text(dump_run(run))
-    return LocalRun(plan, run, task, keys, shards)
+    (plan.out / "run.toml").write_text(dump_run(run))
+    return run
 
 
-def _recipe(local: LocalRun) -> Recipe:
+def recipe_of(local: LocalRun) -> Recipe:
+    """Return what another process needs for ``open_local_run``."""
     plan = local.plan
     assert local.attack or not (local.builds or local.hooks), "a new process lacks other hooks"
     text = None if plan.text is None else str(plan.text)
@@ -243,11 +273,10 @@ def _ports(plan: SwarmPlan) -> list[dict[str, int]]:
     return [{"port": port, "ledger_port": next(free)} for port in free]
 
 
-def _run_spec(plan: SwarmPlan, members: tuple[Member, ...]) -> RunSpec:
+def _run_spec(plan: SwarmPlan, members: tuple[Member, ...], data: Data) -> RunSpec:
     if plan.peers - plan.workers <= 3:  # up to three tolerate no faults
         plan = replace(plan, rule="mean")
     name = f"local-{plan.task.rpartition(':')[2].lower().replace('_', '-')}"
-    data = Data(mode="private" if plan.alpha else "assigned")
     run = plan.draft(name, plan.seed.to_bytes(32, "big"), members, data)
     if run.stake and run.is_exact:
         stake = msgspec.structs.replace(run.stake, silence_limit=LOCAL_SILENCE_LIMIT)
@@ -308,7 +337,7 @@ def build_supervisor(local: LocalRun) -> Supervisor:
         preload(local)
         return Supervisor(folders, partial(run_node_of, local), partial(run_trainer_of, local))
     python = [sys.executable, "-P", "-m", "torchbft.local.peer_process"]
-    recipe = msgspec.json.encode(_recipe(local)).decode()
+    recipe = msgspec.json.encode(recipe_of(local)).decode()
     return Supervisor(folders, [*python, "node", recipe], [*python, "trainer", recipe])
 
 
@@ -369,7 +398,7 @@ def run_swarm(
     from torchbft.report.terminal import LiveView
 
     if not quiet:
-        print_status(f"starting {len(local.names)} peers in {local.plan.out / 'peers'}…")
+        print_status(f"starting {len(local.names)} members in {local.plan.out / 'peers'}…")
     supervisor = build_supervisor(local)
     started, status = time.monotonic(), "stopped"
     supervisor.start()
@@ -383,7 +412,7 @@ def run_swarm(
         try:
             status = wait_for_peers(supervisor, local, honest, on_poll, seconds=seconds)
         except KeyboardInterrupt:
-            print_status("stopping the peers…")
+            print_status("stopping the members…")
         finally:
             supervisor.stop()  # before the view's final refresh, so that it sees every record
     return status, time.monotonic() - started

@@ -17,7 +17,7 @@ ADMIN_SIGNAL = signal.SIGURG
 MAX_REASON = 120
 """Longest reason, in characters, that a vote to void carries."""
 _FILE = "prefer-void"
-_STOP_FILE = "prefer-stop"
+_STOP_FILES = {False: "prefer-stop", True: "withdraw-stop"}
 
 
 def wake_node(folder: Path) -> bool:
@@ -50,20 +50,21 @@ def pop_void_request(folder: Path) -> str | None:
     return None
 
 
-def request_stop(folder: Path) -> None:
-    """Ask the node to vote to end the run. A starting node reads it later."""
-    (folder / _STOP_FILE).touch()
+def request_stop(folder: Path, *, withdraw: bool = False) -> None:
+    """Ask the node to vote to end the run, or to take that back. A starting node reads it later."""
+    pop_stop_request(folder, withdraw=not withdraw)
+    (folder / _STOP_FILES[withdraw]).touch()
     wake_node(folder)
 
 
 def has_stop_request(folder: Path) -> bool:
-    """Return whether a request to stop is waiting for the node to read it."""
-    return (folder / _STOP_FILE).exists()
+    """Return whether a request of either kind is waiting for the node to read it."""
+    return any((folder / name).exists() for name in _STOP_FILES.values())
 
 
-def pop_stop_request(folder: Path) -> bool:
-    """Delete a pending request to stop, and return whether there was one."""
+def pop_stop_request(folder: Path, *, withdraw: bool = False) -> bool:
+    """Delete a pending request of one kind, and return whether there was one."""
     with suppress(OSError):
-        (folder / _STOP_FILE).unlink()
+        (folder / _STOP_FILES[withdraw]).unlink()
         return True
     return False

@@ -44,7 +44,7 @@ from torchbft.node.ipc import IpcEndpoint
 from torchbft.node.jobs import JobQueue
 from torchbft.node.lifecycle import NodeLifecycle
 from torchbft.node.machine_share import MachineShare
-from torchbft.node.membership import MembershipService, contacts, is_voted_out
+from torchbft.node.membership import MembershipService, contacts, is_voted_out, removal_reason
 from torchbft.node.model_service import ModelService
 from torchbft.node.model_store import ModelStore
 from torchbft.node.payload_service import PayloadService
@@ -279,6 +279,9 @@ class PeerHost:
         if pop_stop_request(self._folder):
             self._node.notice("this member votes to stop the run")
             self._effects.feed(rounds.StopRequested())
+        if pop_stop_request(self._folder, withdraw=True):
+            self._node.notice("this member withdraws its vote to stop")
+            self._effects.feed(rounds.StopRequested(is_withdrawn=True))
         for service in self._features:
             service.reload()
 
@@ -289,7 +292,7 @@ class PeerHost:
         self._membership.update_roster()
         self._invitations.publish_candidates()
         if is_voted_out(self._node.state, self._member, self._folder):
-            self._lifecycle.voted_out()
+            self._lifecycle.voted_out(removal_reason(self._node, self._member))
         self._node.emit(block)
         self._payloads.on_block(block)
 

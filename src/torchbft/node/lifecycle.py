@@ -74,10 +74,10 @@ class NodeLifecycle:
         if effect.mute:
             self._exit()
 
-    def voted_out(self) -> None:
-        """End this peer's part because the members have removed it."""
+    def voted_out(self, reason: str) -> None:
+        """End this peer's part because it is no longer a member."""
         if not self.is_over:
-            self._end_run("stopped", telemetry.VOTED_OUT, EXIT_FINISHED)
+            self._end_run("stopped", reason, EXIT_FINISHED)
 
     def stop(self, reason: str) -> None:
         """Exit now, at the request of the trainer or the operator."""

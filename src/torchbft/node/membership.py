@@ -12,11 +12,12 @@ from torchbft.node.context import NodeContext
 from torchbft.primitives.errors import TorchbftError
 from torchbft.primitives.ids import PeerId
 from torchbft.primitives.runspec import Member
+from torchbft.primitives.telemetry import SEAT_ENDED, VOTED_OUT
 from torchbft.protocols.peer import EraseKey
 from torchbft.protocols.round.ledger.changes import Move, Proposal, describe_change
 from torchbft.protocols.round.ledger.membership.votes import is_in_force, move_to
 from torchbft.protocols.round.ledger.queries import unknown_members
-from torchbft.protocols.round.ledger.state import LedgerState, RoundPhase
+from torchbft.protocols.round.ledger.state import Guests, LedgerState, RoundPhase, extension
 from torchbft.protocols.round.roles.interface import KeyAdded, ProposalStatus, SetProposals
 from torchbft.storage import keystore
 
@@ -61,6 +62,12 @@ def is_voted_out(state: LedgerState, own: Member, folder: Path) -> bool:
     last = state.previous
     owes_root = last is not None and last.member(me.name) is not None and last.awaits_root
     return not owes_root and me.voting.hex() == newest
+
+
+def removal_reason(node: NodeContext, own: Member) -> str:
+    """Return why a member is out. With stake, a seat can also end without a vote."""
+    is_barred = bytes.fromhex(own.identity) in extension(node.state, Guests).barred
+    return SEAT_ENDED if node.run.stake and not is_barred else VOTED_OUT
 
 
 class MembershipService:

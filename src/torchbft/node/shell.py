@@ -19,7 +19,7 @@ from torchbft.node.telemetry.recorder import TelemetryRecorder
 from torchbft.primitives.ids import PeerId
 from torchbft.primitives.runspec import Member, RunSpec
 from torchbft.storage.lock import DirectoryLock
-from torchbft.storage.run_archive import archive_previous_run
+from torchbft.storage.run_archive import archive_previous_run, save_started_run
 from torchbft.storage.wal import AppendLog
 
 
@@ -69,6 +69,7 @@ class NodeShell:
     def open_trace(self) -> TelemetryRecorder:
         """Set the files of another run aside, and open the trace."""
         archive = archive_previous_run(self.folder, self.run.run_id)
+        save_started_run(self.folder, self.run)
         self._recorder = TelemetryRecorder(self.folder, self.me, self.meter)
         self.stack.callback(self._recorder.close)
         if archive is not None:
@@ -94,8 +95,8 @@ class NodeShell:
         self._warnings.append(text)
 
     def new_warnings(self) -> list[str]:
-        """Return what the trainer has not been told of the relays."""
-        warnings = list(self._warnings)
+        """Return what the trainer has not been told of the relays and of the run's health."""
+        warnings = [*self._warnings, *self._recorder.health.new_warnings()]
         self._warnings.clear()
         return warnings
 

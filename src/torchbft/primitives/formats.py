@@ -342,6 +342,7 @@ class Format:
     )
     has_compact_codec = _addition(5, "[The codec `compact`](docs/protocol/compression.md#compact)")
     has_relay_servers = _addition(5, "[Relays](docs/protocol/relays.md)")
+    withdraws_stop_votes = _addition(5, "A vote to stop can be withdrawn")
     has_cooldown = _addition(5, "[A cooldown](docs/guides/learning.md#running-statistics)")
     changes_members_together = Flag(
         5,

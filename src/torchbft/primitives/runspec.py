@@ -25,6 +25,7 @@ from torchbft.primitives.formats import Format
 from torchbft.primitives.ids import PeerId
 from torchbft.primitives.incentives import Credit, Stake
 from torchbft.primitives.keys import SigningKey, verify
+from torchbft.primitives.nearby import wrong_directory_hint
 from torchbft.primitives.relay_url import RelayUrls, parse_relay_urls
 from torchbft.primitives.rl import Rl
 from torchbft.primitives.screening import Screening
@@ -837,7 +838,7 @@ def read_run_text(path: Path) -> str:
     except DecodeError as error:
         if error.code == "file-too-large":
             raise ConfigError(error.what, where=str(path), code="oversized") from None
-        hint = error.hint or "create a run file with: torchbft init"
+        hint = error.hint or wrong_directory_hint(path.parent)
         where = str(path)
         raise ConfigError(error.what, where=where, hint=hint, code="run-file-unreadable") from None
 

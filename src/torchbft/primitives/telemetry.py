@@ -124,6 +124,8 @@ class RoundEnded(Record, frozen=True, tag="round"):
     """The inner steps assigned to each contributor. Empty unless the run adapts them."""
     train_loss: float | None = None
     """The mean of the losses that this peer's trainer recorded in the round."""
+    suspects: tuple[str, ...] | None = None
+    """The members that screening dropped or that over f judges suspect. None if it did not run."""
 
 
 class MemberRoles(msgspec.Struct, frozen=True):
@@ -205,6 +207,10 @@ class Notice(Record, frozen=True, tag="notice"):
     waiting_for: tuple[str, ...] = ()
 
 
+NOT_JOINED = "not-joined-yet"
+"""The reason for an absence between a member's admission by vote and its first accepted update."""
+SEAT_ENDED = "this member's seat has ended"
+"""``RunEnded.reason`` of a member that gave up its seat, or lost it without a vote."""
 VOTED_OUT = "this member left the run by the members' votes"
 """The ``RunEnded`` reason of a member that was removed while the run continues. Stored traces hold
 this exact text.

@@ -35,6 +35,7 @@ from torchbft.pytorch.links.client import NodeClient
 from torchbft.pytorch.links.ranks import RankClient
 from torchbft.pytorch.loading.member_data import MemberData, RoundReader
 from torchbft.pytorch.loading.prefetch import GuardedBatches, PrefetchGuard
+from torchbft.pytorch.loading.rehearsal import Rehearsal, own_data
 from torchbft.pytorch.loading.sampling import RoundBatchSampler
 from torchbft.pytorch.loading.workers import ReadOptions
 from torchbft.pytorch.reporting.notices import Notices
@@ -243,6 +244,7 @@ class LoopDriver:
         self._set_loop_style("batches")
         with self.leaving_on_error():
             self.see_script()
+            train_set = own_data(train_set)
             read = self.data.reader(train_set, batch_size, options)
             self.observed.note_source(train_set, options)
         guard = PrefetchGuard(self.run.training.accumulate, self._thread, self._notices.once)
@@ -299,6 +301,8 @@ class LoopDriver:
         if self.cycle.script.end_batch():
             return True
         with self.leaving_on_error():
+            if Rehearsal.active is not None:
+                Rehearsal.active.check_split()
             cycle.advance(self.run.training.accumulate)
         return self._open_for_step()
 
@@ -306,13 +310,21 @@ class LoopDriver:
         """Let a sampler yield this member's indices into a dataset."""
         self._set_loop_style("step")
         with self.leaving_on_error():
-            feed = self.data.feed(dataset)
-        self.observed.note_dataset(DataChoice(dataset))
+            own = own_data(dataset)
+            feed = self.data.feed(own)
+
+        def indices() -> list[list[int]]:
+            positions = self.data.positions(feed.samples)
+            if own is not dataset:  # the script's DataLoader reads the whole dataset
+                positions = [own.indices[position] for position in positions]
+            return feed.index_batches(positions)
+
+        self.observed.note_dataset(DataChoice(own))
         self._sampler = sampler
         sampler.attach(
             self.cycle,
             feed.batch_size,
-            indices=lambda: feed.index_batches(self.data.positions(feed.samples)),
+            indices=indices,
             trained=lambda: self.batch_index,
         )
 

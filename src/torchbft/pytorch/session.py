@@ -47,6 +47,7 @@ from torchbft.pytorch.links import connect
 from torchbft.pytorch.links.base import NodeLink, RunOver, TrainerHook
 from torchbft.pytorch.loading.member_data import MemberData
 from torchbft.pytorch.loading.prefetch import reject_worker_process
+from torchbft.pytorch.loading.rehearsal import Rehearsal
 from torchbft.pytorch.loading.sampling import RoundBatchSampler
 from torchbft.pytorch.loading.streams import Passes
 from torchbft.pytorch.loading.workers import ReadOptions
@@ -638,6 +639,12 @@ def join(
             hint="put several modules into one nn.ModuleDict",
             code="not-a-module",
         )
+    if (rehearsal := Rehearsal.active) is not None:
+        rehearsal.on_join(private=private)
+        run = rehearsal.run_file
+        name = rehearsal.name
+        private = load_run(run).data.mode == "private"
+        link = folder = None
     if process_group is None:
         model = with_loss_parameters(model, _as_tuple(optimizer), script_objects())
     ranks = Ranks(process_group)
@@ -678,6 +685,7 @@ def join(
             peer=ranks.broadcast(directory.name if directory is not None else name or ""),
             share=data_parallel or data_share(model, ranks),
             folder=directory,
+            hook=rehearsal.hook if rehearsal else None,
             progress=progress,
             metrics=metrics,
             ranks=ranks,

@@ -7,6 +7,7 @@ members.
 
 from __future__ import annotations
 
+import codecs
 import hashlib
 import importlib.util
 import inspect
@@ -15,6 +16,7 @@ import sys
 from abc import ABC, abstractmethod
 from contextlib import AbstractContextManager, nullcontext, suppress
 from importlib.abc import SourceLoader
+from itertools import product
 from pathlib import Path
 from types import ModuleType
 
@@ -118,8 +120,11 @@ class Task(ABC):
         """
 
 
-def source_digest(task: Task) -> str:
+def source_digest(task: Task, pinned: str = "") -> str:
     """Return the SHA-256 of the task's source file in hex, as ``sha256sum`` prints it.
+
+    If the file differs from the one with the digest ``pinned`` only in its line ends or its byte
+    order mark, that digest is returned. Python ignores both.
 
     Raises:
         ConfigError: The task was not defined in a file.
@@ -132,7 +137,15 @@ def source_digest(task: Task) -> str:
             hint="move the class from the console or notebook into a file of its own",
             code="task-without-file",
         )
-    return hashlib.sha256(Path(file).read_bytes()).hexdigest()
+    return _file_digest(Path(file).read_bytes(), pinned)
+
+
+def _file_digest(source: bytes, pinned: str) -> str:
+    plain = source.removeprefix(codecs.BOM_UTF8).replace(b"\r\n", b"\n")
+    for mark, line_end in product((b"", codecs.BOM_UTF8), (b"\n", b"\r\n")):
+        if hashlib.sha256(mark + plain.replace(b"\n", line_end)).hexdigest() == pinned:
+            return pinned
+    return hashlib.sha256(source).hexdigest()
 
 
 def derive_seed(run: RunSpec, purpose: str, *numbers: int, peer: str = "") -> int:
@@ -366,7 +379,7 @@ def load_task(spec: str, digest: str = "") -> Task:
         if spec in DOWNLOADS:  # a run file can name it
             _log.info("the task %s downloads %s, unless it is cached", spec, DOWNLOADS[spec])
         task = get_task(spec)
-        check_source_digest(source_digest(task), digest, spec)
+        check_source_digest(source_digest(task, digest), digest, spec)
         return task
     file, _, name = spec.rpartition(":")
     path = Path(file).resolve()
@@ -374,7 +387,7 @@ def load_task(spec: str, digest: str = "") -> Task:
         source = path.read_bytes()
     except OSError as error:
         raise ConfigError(f"cannot read {path} ({error.strerror})", code="bad-task-file") from None
-    check_source_digest(hashlib.sha256(source).hexdigest(), digest, str(path))
+    check_source_digest(_file_digest(source, digest), digest, str(path))
     return _find_task_class(import_source(path, source), name, path)()
 
 

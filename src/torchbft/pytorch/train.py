@@ -190,4 +190,6 @@ def train_with(
 
 def check_task(task: Task, run: RunSpec) -> None:
     """Raise ConfigError if the run file pins another source file than the task's."""
-    check_source_digest(source_digest(task), run.task.digest, f"task {type(task).__name__}")
+    check_source_digest(
+        source_digest(task, run.task.digest), run.task.digest, f"task {type(task).__name__}"
+    )

@@ -8,6 +8,7 @@ meaning alone. All labels are HTML-escaped.
 from __future__ import annotations
 
 import math
+import statistics
 from collections.abc import Sequence
 from dataclasses import dataclass
 from html import escape
@@ -18,6 +19,8 @@ MAX_BARS = 120
 """Longer runs are drawn as averages of adjacent rounds, so that a bar stays at least 4 px wide."""
 MAX_POINTS = 400
 TICKS = 5
+OUTLIER_GAP = 20
+"""A value that is so many times farther out than all closer ones is left off a chart's scale."""
 MAX_PLOTTED = 1e30
 """Larger magnitudes are treated as infinite. Up to this value, no scale overflows in float64."""
 
@@ -68,7 +71,9 @@ def line_chart(series: Sequence[Series], *, title: str, y_label: str) -> str:
         return _empty(title)
     xs = [x for s in drawn for x, _ in s.points]
     ys = [y for s in drawn for _, y in s.points]
-    y_ticks = nice_ticks(min(ys), max(ys))
+    y_ticks = nice_ticks(*_usual_range(ys))
+    low, high = y_ticks[0], y_ticks[-1]
+    drawn = [Series(s.name, [(a, min(max(b, low), high)) for a, b in s.points]) for s in drawn]
     x, y = _scales(min(xs), max(xs), y_ticks)
     body = [_axes(x, y, y_ticks, y_label)]
     for index, each in enumerate(drawn):
@@ -79,7 +84,24 @@ def line_chart(series: Sequence[Series], *, title: str, y_label: str) -> str:
         )
         a, b = each.points[-1]
         body.append(f'<circle class="dot c{index % 8}" cx="{x(a):.1f}" cy="{y(b):.1f}" r="3"/>')
-    return _figure(title, "".join(body)) + _legend([s.name for s in drawn], "line")
+    note = ""
+    if beyond := [value for value in ys if not TOP - 1 <= y(value) <= y.start + 1]:
+        farthest = max(beyond, key=abs)
+        note = f'<p class="note">Values off the scale, up to {farthest:.3g}, are at its edge.</p>'
+    return _figure(title, "".join(body)) + _legend([s.name for s in drawn], "line") + note
+
+
+def _usual_range(values: Sequence[float]) -> tuple[float, float]:
+    """Return the range of the values, without a minority that would flatten all the others."""
+    centre = statistics.median_low(values)
+    ordered = sorted(values, key=lambda value: abs(value - centre))
+    count = len(ordered) // 2 + 1
+    while count < len(ordered):
+        reach = max(abs(ordered[count - 1] - centre), abs(centre))
+        if reach and abs(ordered[count] - centre) > OUTLIER_GAP * reach:
+            break
+        count += 1
+    return min(ordered[:count]), max(ordered[:count])
 
 
 def stacked_bars(series: Sequence[Series], *, title: str, y_label: str) -> str:

@@ -7,6 +7,7 @@ from collections.abc import Iterable
 from dataclasses import dataclass
 
 from torchbft.primitives.evidence import ContributionOutcome as Outcome
+from torchbft.primitives.telemetry import NOT_JOINED
 from torchbft.report.accusations import Accusation
 from torchbft.report.run_view import LEDGER, VOID, Matrix, MatrixCell
 
@@ -52,6 +53,7 @@ _STYLES: dict[str, CellStyle] = {
     Outcome.LEAVING: CellStyle("G", "G", "idle", "leaving", "left out: giving up its seat"),
     Outcome.CONVICTED: CellStyle("C", "C", "bad", "convicted", "failed an exact audit"),
     Outcome.REJECTED_BY_RULE: CellStyle("R", "R", "low", "rejected by rule", "given weight 0"),
+    NOT_JOINED: CellStyle("J", "J", "idle", "joining", "admitted, and has not sent an update yet"),
     VOID: CellStyle("∅", "v", "idle", "void round", "too few updates; the model was not changed"),
 }
 _UNKNOWN = CellStyle("?", "?", "bad", "unknown", "an outcome that this version does not know")
@@ -63,6 +65,8 @@ def cell_style(cell: MatrixCell | None) -> CellStyle:
     """Return the style of a matrix cell. None stands for a peer that was not a contributor."""
     if cell is None:
         return _EMPTY
+    if (cell.outcome, cell.reason) == (Outcome.ABSENT, NOT_JOINED):
+        return _STYLES[NOT_JOINED]
     return DOWN_WEIGHTED if cell.down_weighted else _STYLES.get(cell.outcome, _UNKNOWN)
 
 

@@ -24,7 +24,9 @@ from torchbft.report.chart import Series, line_chart, stacked_bars
 from torchbft.report.compression import compression_stats
 from torchbft.report.consensus_stats import consensus_stats
 from torchbft.report.gossip import GossipView, gossip_view
+from torchbft.report.health import health_of
 from torchbft.report.metrics import metric_charts, metrics_table
+from torchbft.report.rehearsal import load_rehearsal
 from torchbft.report.rollouts import rollout_charts
 from torchbft.report.run_view import OVERHEAD_PHASES, RoundCost, RunView, median
 from torchbft.report.screening import screening_view
@@ -63,6 +65,8 @@ def render(
         extra,
         view=view,
         verdict=verdict,
+        health=health_of(view),
+        rehearsal=load_rehearsal(view.run_dir),
         matrix=matrix,
         matrix_rounds=view.rounds()[-MAX_MATRIX_ROUNDS:],
         legend=formatting.legend(matrix),

@@ -25,6 +25,7 @@ from torchbft.primitives.runspec import RunSpec, load_run
 from torchbft.primitives.shares import shares
 from torchbft.primitives.site_metrics import RoundMetrics
 from torchbft.primitives.telemetry import (
+    SEAT_ENDED,
     VOTED_OUT,
     Accused,
     AuditSummary,
@@ -50,7 +51,7 @@ from torchbft.protocols.round.features.screening.counts import ScreeningSummary
 from torchbft.storage.lock import LOCK_NAME, MARKER_NAME, is_in_use
 from torchbft.storage.metrics_file import MetricsReader
 from torchbft.verify.findings import Verdict, VerifiedRound
-from torchbft.verify.run_directory import check_files, check_holds_run, run_folder
+from torchbft.verify.run_directory import check_files, check_holds_run, run_folder, unstarted_error
 
 PHASES = ("train", "wait", "encode", "commit", "reveal", "decide", "fetch", "aggregate", "root")
 """The phases of a round, in order. ``wait`` is the time until the slowest member has trained."""
@@ -555,8 +556,10 @@ class RunView:
         ignored, unless the directory has no other traces.
         """
         ends = [peer.ended for peer in self.peers.values() if peer.ended]
-        if len(ends) < len(self.peers) or any(end.reason != VOTED_OUT for end in ends):
-            ends = [end for end in ends if end.reason != VOTED_OUT]
+        if len(ends) < len(self.peers) or any(
+            end.reason not in (VOTED_OUT, SEAT_ENDED) for end in ends
+        ):
+            ends = [end for end in ends if end.reason not in (VOTED_OUT, SEAT_ENDED)]
         if len(ends) < self._traces_needed and all(end.status != "finished" for end in ends):
             return None
         return plurality(ends, lambda end: (end.status, end.root)) if ends else None
@@ -593,6 +596,8 @@ def _round_record(verified: VerifiedRound, traced: RoundEnded | None) -> RoundEn
         root=verified.root,
         threshold=verified.threshold,
         steps=traced.steps if traced else {},
+        suspects=traced.suspects if traced else None,
+        train_loss=traced.train_loss if traced else None,
     )
 
 
@@ -671,6 +676,8 @@ class RunFollower:
         self._read_demo()
         self._read_spec()
         run_id = view.spec.run_id if view.spec else None
+        if view.spec and unstarted_error(view.run_dir, view.spec):
+            return view
         for directory in self.peer_directories():
             folder = run_folder(directory, run_id) if run_id else None
             if folder is None and self._is_fixed:

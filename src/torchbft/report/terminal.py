@@ -20,7 +20,7 @@ from rich.text import Text
 from torchbft.primitives.evidence import ContributionOutcome, Fault
 from torchbft.primitives.printable import printable
 from torchbft.primitives.runspec import RunSpec
-from torchbft.primitives.telemetry import RoundEnded
+from torchbft.primitives.telemetry import NOT_JOINED, RoundEnded
 from torchbft.report.accounts import describe_unpaid
 from torchbft.report.accusations import Accusation, ledger_accusations, unverified_reports
 from torchbft.report.chart import MAX_PLOTTED
@@ -38,6 +38,7 @@ from torchbft.report.formatting import (
     without_countdown,
 )
 from torchbft.report.gossip import gossip_line
+from torchbft.report.health import health_of
 from torchbft.report.metrics import metrics_table
 from torchbft.report.run_view import VOID, Matrix, RunFollower, RunView, median
 from torchbft.verify.findings import Verdict
@@ -154,6 +155,7 @@ def render_status(
     accused = [_accusation_line(item) for item in ledger_accusations(verdict)]
     return Group(
         _headline(view, total or view.total_rounds, now),
+        *_health_lines(view),
         _quorum_line(view, now),
         *(Text(printable(f"vote   {count}"), "yellow") for count in view.votes),
         *_ledger_lines(view),
@@ -186,6 +188,11 @@ def _headline(view: RunView, total: int, now: float) -> Text:
     if not (end or view.is_dead) and (remaining := _remaining(view, total - done)):
         line.append(f", about {_minutes(remaining)} left")
     return line
+
+
+def _health_lines(view: RunView) -> Iterator[Text]:
+    for line in health_of(view).lines():
+        yield Text(printable(line), "bold yellow" if line.startswith("warning") else "")
 
 
 def _elapsed(view: RunView, now: float) -> float:
@@ -366,7 +373,7 @@ def _fault_lines(view: RunView, matrix: Matrix, verdict: Verdict | None) -> Iter
     excluded: dict[str, list[int]] = {}
     for name, row in matrix.items():
         for number, cell in row.items():
-            if not cell.accepted and cell.outcome != VOID:
+            if not cell.accepted and cell.outcome != VOID and cell.reason != NOT_JOINED:
                 why = ", ".join(dict.fromkeys(filter(None, (cell_style(cell).label, cell.reason))))
                 excluded.setdefault(f"{name}: {why}", []).append(number)
     for what, rounds in excluded.items():
@@ -472,6 +479,6 @@ def round_line(view: RunView, ended: RoundEnded, total: int) -> str:
     rejected = [f"{r.peer} {r.outcome}" for r in ended.refusals if r.outcome not in without_update]
     parts += [f"rejected {', '.join(rejected)}"] if rejected else []
     for outcome in without_update:
-        names = [r.peer for r in ended.refusals if r.outcome == outcome]
+        names = [r.peer for r in ended.refusals if r.outcome == outcome and r.reason != NOT_JOINED]
         parts += [f"{outcome} {', '.join(names)}"] if names else []
     return "  ".join(parts)

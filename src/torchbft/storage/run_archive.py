@@ -9,8 +9,11 @@ move that a crash interrupted.
 from __future__ import annotations
 
 import os
+from contextlib import suppress
 from pathlib import Path
 
+from torchbft.primitives.errors import StorageError
+from torchbft.primitives.runspec import RunSpec, dump_run
 from torchbft.storage.fsync import replace_file, storage_error, sync_directory
 
 RUN_ID_FILE = "run-id"
@@ -19,6 +22,7 @@ move.
 """
 ARCHIVE_DIR = "earlier"
 """Has one subdirectory per archived run."""
+STARTED_RUN_FILE = "last-started.toml"
 LEAVING, RETURNING = "leaving", "returning"
 NOT_ARCHIVED = (
     "*.key",
@@ -36,6 +40,14 @@ NOT_ARCHIVED = (
     RUN_ID_FILE,
     ARCHIVE_DIR,
 )
+
+
+def save_started_run(folder: Path, run: RunSpec) -> None:
+    """Keep a copy of the run file, in case its user saves the next run's over it."""
+    with suppress(StorageError):
+        replace_file(
+            folder / STARTED_RUN_FILE, lambda path: path.write_text(dump_run(run), "utf-8")
+        )
 
 
 def archive_previous_run(folder: Path, run_id: bytes) -> Path | None:

@@ -29,7 +29,8 @@ class Problem:
     Attributes:
         where: The file, with the record and byte if known, or the block or round.
         what: What is wrong.
-        code: ``"fork"`` if two blocks at one height both have a certificate. Otherwise None.
+        code: ``"fork"`` if two blocks at one height both have a certificate, and
+            ``"not-started"`` for a continued run without any. Otherwise None.
     """
 
     where: str

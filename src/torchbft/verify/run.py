@@ -58,7 +58,7 @@ from torchbft.verify.gossip import UNCHECKED, check_gossip, describe_unclosed
 from torchbft.verify.logs import check_payloads, check_statements, check_votes
 from torchbft.verify.replay import LedgerReplay, MergedChain, ModelReplay, PbftChain
 from torchbft.verify.replay import load_chain as load_chain
-from torchbft.verify.run_directory import check_files, member_directories
+from torchbft.verify.run_directory import check_files, member_directories, unstarted_error
 
 __all__ = [
     "CheckedModel",
@@ -134,6 +134,9 @@ def _verify(run_dir: Path, *, with_models: bool) -> Verdict:
         run.check_signed()
         pipeline = UpdatePipeline.from_run(run)
         create_application(run)  # raises if no run can start from this file
+        if unstarted := unstarted_error(run_dir, run):
+            what = f"{unstarted.what}; {unstarted.hint}"
+            return Verdict({}, (Problem(unstarted.where, what, unstarted.code),))
         folders = member_directories(run_dir, run.run_id, report)
     except (ConfigError, PreconditionError) as error:
         report(error)

@@ -4,6 +4,9 @@ from collections.abc import Callable
 from pathlib import Path
 
 from torchbft.primitives.errors import ConfigError
+from torchbft.primitives.nearby import wrong_directory_hint
+from torchbft.primitives.printable import shell_path
+from torchbft.primitives.runspec import RunSpec
 from torchbft.storage.run_archive import ARCHIVE_DIR, RUN_ID_FILE
 
 
@@ -26,15 +29,13 @@ def check_holds_run(run_dir: Path) -> None:
     """Check that a directory holds a run.
 
     Raises:
-        ConfigError: It does not. The hint names the newest run under ``runs/``, if there is one.
+        ConfigError: It does not. The hint names a run nearby, if there is one.
     """
     if not (run_dir / "peers").is_dir() and not (run_dir / "run.toml").is_file():
-        near = sorted(run_dir.glob("runs/*/run.toml"), key=lambda path: path.stat().st_mtime)
         raise ConfigError(
             "holds no run (neither run.toml nor peers/)",
             where=str(run_dir),
-            hint="pass the directory that contains run.toml"
-            + (f", such as {near[-1].parent}" if near else ""),
+            hint=wrong_directory_hint(run_dir),
             code="not-a-run-directory",
         )
 
@@ -73,6 +74,22 @@ def earlier_run_directory(run_dir: Path, run_id: str) -> Path:
     """
     is_earlier = run_dir.resolve().parent.name == ARCHIVE_DIR and (run_dir / "peers").is_symlink()
     return (run_dir.resolve().parent if is_earlier else run_dir / ARCHIVE_DIR) / run_id[:16]
+
+
+def unstarted_error(run_dir: Path, run: RunSpec) -> ConfigError | None:
+    """Return an error if a run continues another, and no member has started it here yet."""
+    folders = list(run_dir.glob("peers/*/")) if run.parent else []
+    if not run.parent or {_stored_run_id(folder) for folder in folders} != {run.parent.run_id}:
+        return None
+    archives = (folder / ARCHIVE_DIR / run.run_id.hex() for folder in folders)
+    if any((archive / "statements.log").exists() for archive in archives):
+        return None
+    earlier = earlier_run_directory(run_dir, run.parent.run_id)
+    hint = f"start your script or torchbft join; the previous run is in {shell_path(earlier)}"
+    if not earlier.is_dir():
+        hint = "run torchbft continue to check it and to take over its initial model"
+    what = "the continued run has not started here yet"
+    return ConfigError(what, where=str(run_dir), hint=hint, code="not-started")
 
 
 def member_directories(

@@ -28,7 +28,7 @@ from torchbft.tensors.pipeline import UpdatePipeline
 from torchbft.tensors.state import AgreedState
 from torchbft.verify.findings import Findings
 from torchbft.verify.replay import ModelReplay, fields_after, load_chain
-from torchbft.verify.run_directory import member_directories, member_name
+from torchbft.verify.run_directory import member_directories, member_name, unstarted_error
 
 
 @dataclass(frozen=True)
@@ -62,6 +62,8 @@ class SignedLedger:
 
     def __init__(self, run: RunSpec, run_dir: Path, name: str = "") -> None:
         run.check_signed()
+        if error := unstarted_error(run_dir, run):
+            raise error
         self.run = run
         self._folders = member_directories(run_dir, run.run_id)
         self.holders = [x for x in self._folders if name in ("", member_name(x))]
@@ -154,8 +156,9 @@ class SignedLedger:
         file = self.holders[0] / "checkpoints" / checkpoint_name(Round(number + 1))
         raise StorageError(
             f"the model after round {number} was not kept, nor all updates that lead to it",
-            hint=f"choose a kept round ({kept}), or copy a member's file to {file}. To keep more,"
-            " use torchbft keep, or create the run with --archive",
+            hint=f"choose a kept round ({kept}). Other members usually keep the same ones; if"
+            f" torchbft keep lists round {number} at one of them, copy its {file.name} to"
+            f" {file.parent}. A run created with --archive can go back to any round",
             code="round-not-kept",
         )
 

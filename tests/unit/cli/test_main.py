@@ -23,6 +23,7 @@ import torchbft.cli.main as entry_point
 from torchbft import __version__, attacks
 from torchbft.cli.chain import chain
 from torchbft.cli.join import TrainingOptions, train_or_explain
+from torchbft.cli.help import GROUPED_COMMANDS, OPTION_GROUPS, SECTIONS
 from torchbft.cli.main import COMMANDS, build, main
 from torchbft.cli.options import RULES, STAGES
 from torchbft.cli.output import ExitCode, exit_code, print_error, print_result, print_status
@@ -136,7 +137,7 @@ def test_help_lists_the_values_that_an_option_takes(torchbft: Torchbft, name: st
 
 def test_help_lists_each_command_once_under_its_task(torchbft: Torchbft) -> None:
     blocks = dict(block.partition(":\n")[::2] for block in torchbft("--help").out.split("\n\n"))
-    listed = {title: re.findall(r"^  (\S+)", blocks[title], re.M) for title in entry_point.SECTIONS}
+    listed = {title: re.findall(r"^  (\S+)", blocks[title], re.M) for title in SECTIONS}
     assert listed["Serve"] == ["serve", "verify-receipt"]
     commands = typer.main.get_command(build()).commands
     assert sorted(name for names in listed.values() for name in names) == sorted(commands)
@@ -316,3 +317,30 @@ def test_the_suggested_command_keeps_the_task_and_data(torchbft, tmp_path, capsy
     options = TrainingOptions("my task.py:T", Path("x.safetensors"), "", "", 0, 1, train=False)
     train_or_explain(tmp_path / "run.toml", "a", options, as_json=False)
     assert "--task 'my task.py:T' --data x.safetensors" in capsys.readouterr().err
+
+
+def test_the_listed_summaries_and_groups_match_the_commands():
+    commands = typer.main.get_command(build()).commands
+    for name, summary in (item for section in SECTIONS.values() for item in section.items()):
+        assert summary == commands[name].help.splitlines()[0]
+    options = {
+        x.name for name in GROUPED_COMMANDS for x in commands[name].params if x.opts[0][0] == "-"
+    }
+    assert sorted(" ".join(OPTION_GROUPS.values()).split()) == sorted({"help", *options})
+
+
+def test_help_imports_no_command():
+    code = (
+        "import sys, torchbft.cli.main as m; m.main([]); assert 'torchbft.net' not in sys.modules"
+    )
+    subprocess.run([sys.executable, "-c", code], check=True, capture_output=True)
+
+
+def test_a_directory_stands_for_its_run_file_and_is_suggested(torchbft, tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    assert torchbft("init", "pilot/run.toml", "--name", "a", "--private").code == 0
+    assert torchbft("keep", "pilot").code == 0
+    for command in ("keep", "leave", "status", "stop", "join", "continue"):
+        hint = torchbft(command).err
+        assert "such as pilot" in hint
+        assert "init" not in hint

@@ -12,6 +12,7 @@ from torchbft.node.context import NodeContext
 from torchbft.node.feature_service import FeatureService
 from torchbft.node.features.job_files import payload_files
 from torchbft.node.model_store import StoredState, round_inputs
+from torchbft.node.telemetry.events import UpdatesJudged
 from torchbft.protocols.peer import BlockCommitted
 from torchbft.protocols.round.features.credit.scores import decode_scores
 from torchbft.protocols.round.features.screening.interface import (
@@ -20,8 +21,8 @@ from torchbft.protocols.round.features.screening.interface import (
     ScreenUpdates,
 )
 from torchbft.protocols.round.features.screening.ledger import is_reviewing, open_place
-from torchbft.protocols.round.features.screening.records import ModelReviewed
-from torchbft.protocols.round.features.screening.summary import notice
+from torchbft.protocols.round.features.screening.records import ModelReviewed, RoundScreened
+from torchbft.protocols.round.features.screening.summary import notice, suspects
 from torchbft.tensors.advance import LedgerFields
 
 SCREEN_JOB = "screen"
@@ -108,7 +109,10 @@ class ScreeningService(FeatureService):
         node.jobs.submit(SCREEN_JOB, job, request.encode(), done, reads=(base, candidate))
 
     def on_block(self, block: BlockCommitted) -> None:
-        """Drop a job whose attempt has ended without it, and note a failed review."""
+        """Drop a job whose attempt has ended without it, and report what the judges found."""
+        for event in block.events:
+            if isinstance(event, RoundScreened):
+                self._node.emit(UpdatesJudged(event.round, suspects(self._node.state, event)))
         reviews = (event for event in block.events if isinstance(event, ModelReviewed))
         self._warnings += filter(None, map(notice, reviews))
         if self._job != open_place(self._node.state):

@@ -346,7 +346,7 @@ class GossipHost:
 
     def _take_warnings(self) -> list[str]:
         warnings, self._warnings = self._warnings, []
-        return warnings
+        return warnings + self._shell.new_warnings()
 
     # The trainer
 

@@ -33,3 +33,10 @@ class StatusChanged(NamedTuple):
 
     fields: dict[str, object]
     urgent: bool = False
+
+
+class UpdatesJudged(NamedTuple):
+    """A round was screened. See ``RoundEnded.suspects``."""
+
+    round: int
+    suspects: tuple[str, ...] | None

@@ -1,12 +1,12 @@
 """Prometheus metrics of a node, served as ``GET /metrics`` on a loopback port.
 
-The values are derived from the trace records and the traffic meter. No label names a peer.
+The values are derived from the trace records and the traffic meter. Only ``finding`` names a peer.
 """
 
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 
 from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, Metric
 from prometheus_client.exposition import generate_latest
@@ -14,6 +14,7 @@ from prometheus_client.registry import Collector
 
 from torchbft.net.http import HttpRequest, HttpResponse
 from torchbft.net.metering import Meter, Plane
+from torchbft.node.telemetry.health import Health
 from torchbft.primitives import telemetry
 
 CONTENT_TYPE = "text/plain; version=0.0.4"
@@ -38,7 +39,8 @@ METRICS = {
 class Metrics(Collector):
     """Collects a node's metrics since it started."""
 
-    def __init__(self, meter: Meter) -> None:
+    def __init__(self, meter: Meter, health: Callable[[], Health | None] = lambda: None) -> None:
+        self._health = health
         self._meter = meter
         self._values: defaultdict[tuple[str, str], float] = defaultdict(float)
         """By metric name and label value, which is empty for a metric without a label."""
@@ -65,6 +67,8 @@ class Metrics(Collector):
 
     def collect(self) -> Iterator[Metric]:
         """Yield the current value of every metric."""
+        if (health := self._health()) is not None:
+            yield from _health_metrics(health)
         for plane in Plane:
             total = self._meter.total(plane)
             self._values["sent_bytes_total", str(plane)] = total.sent
@@ -82,3 +86,15 @@ class Metrics(Collector):
         if (request.method, request.target.partition("?")[0]) != ("GET", "/metrics"):
             return HttpResponse(404, b"", CONTENT_TYPE)
         return HttpResponse(200, generate_latest(self), CONTENT_TYPE)
+
+
+def _health_metrics(health: Health) -> Iterator[Metric]:
+    for name, answer in (("learning", health.learning), ("protected", health.protected)):
+        family = GaugeMetricFamily(f"torchbft_{name}", f"Is the run {name}?", labels=["state"])
+        family.add_metric([answer.state], 1)
+        yield family
+    yield GaugeMetricFamily("torchbft_action_needed", "Is there a warning?", health.needs_action)
+    family = GaugeMetricFamily("torchbft_finding", "A warning or a note", labels=["code", "member"])
+    for finding in health.findings:
+        family.add_metric([finding.code, finding.member], 1)
+    yield family

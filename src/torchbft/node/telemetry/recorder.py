@@ -20,6 +20,7 @@ import msgspec
 
 from torchbft.net.metering import Meter, Plane, Traffic
 from torchbft.node.ipc import Evaluation
+from torchbft.node.telemetry.health_watch import HealthWatch
 from torchbft.node.telemetry.prometheus import Metrics
 from torchbft.primitives import telemetry
 from torchbft.primitives.evidence import ContributionOutcome, Fault
@@ -65,6 +66,7 @@ class _RoundStats:
     accepted: tuple[str, ...] = ()
     outcomes: tuple[events.MemberOutcome, ...] = ()
     advanced: Advanced | None = None
+    suspects: tuple[str, ...] | None = None
 
     def is_complete(self, *, void: bool) -> bool:
         """Return whether this peer observed the whole round, so that its timings are valid."""
@@ -97,15 +99,21 @@ class TelemetryRecorder:
         metrics: The Prometheus counters, fed with every trace record.
         phase_seconds: The totals of the rounds that counted and in which this process trained.
         timed_rounds: The number of those. Round 0, in which members start, is not among them.
+        health: Diagnoses the run.
         height: The height of the last recorded block.
         status: The current fields of the status file.
     """
 
     def __init__(self, folder: Path, peer: str, meter: Meter) -> None:
-        existing = telemetry.read_trace(folder / "trace.jsonl")
-        self._ended_rounds = {r.round for r in existing if isinstance(r, telemetry.RoundEnded)}
+        self.status: dict[str, object] = {}
+        self.health = HealthWatch(self.status)
+        self._ended_rounds: set[int] = set()
+        for record in telemetry.read_trace(folder / "trace.jsonl"):
+            self.health.add(record)
+            if isinstance(record, telemetry.RoundEnded):
+                self._ended_rounds.add(record.round)
         self._writer = telemetry.TraceWriter(folder / "trace.jsonl")
-        self.metrics = Metrics(meter)
+        self.metrics = Metrics(meter, self.health.health)
         self._status_path, self._peer, self._meter = folder / "status.json", peer, meter
         self._rounds: dict[int, _RoundStats] = {}
         self._accusations: set[tuple[str, str, int]] = set()
@@ -114,11 +122,11 @@ class TelemetryRecorder:
         self.phase_seconds = defaultdict[str, float](float)
         self.timed_rounds = 0
         self.height = 0
-        self.status: dict[str, object] = {}
 
     def write(self, record: telemetry.Record) -> None:
         """Append a record to the trace."""
         self.metrics.add(record)
+        self.health.add(record)
         with suppress(OSError):
             self._writer.write(record)
 
@@ -136,6 +144,7 @@ class TelemetryRecorder:
 
     def run_started(self, run: RunSpec, parameters: int) -> None:
         """Record the run's settings and the model's parameter count, which is 0 until known."""
+        self.health.run = run
         self.write(
             telemetry.RunStarted(
                 at=time.time(),
@@ -183,6 +192,10 @@ class TelemetryRecorder:
         stats = self._stats(round_)
         stats.payload_bytes, stats.train_seconds = payload_bytes, train_seconds
         stats.evaluation_seconds, self._evaluation_seconds = self._evaluation_seconds, 0.0
+
+    def judged(self, round_: int, suspects: tuple[str, ...] | None) -> None:
+        """Record whom a round's screening speaks against."""
+        self._stats(round_).suspects = suspects
 
     def train_loss(self, round_: int) -> float | None:
         """Return the training loss that the trainer reported for a recent round."""
@@ -307,6 +320,7 @@ class TelemetryRecorder:
                 threshold=threshold,
                 steps=dict(steps or {}),
                 train_loss=stats.train_loss,
+                suspects=stats.suspects,
             )
         )
 

@@ -12,7 +12,13 @@ from torchbft.net.control import ControlChannel
 from torchbft.node.context import HostedPeer
 from torchbft.node.ipc import Evaluation
 from torchbft.node.model_store import AppliedRound
-from torchbft.node.telemetry.events import NodeNotice, NodeStarted, StatusChanged, UpdateStored
+from torchbft.node.telemetry.events import (
+    NodeNotice,
+    NodeStarted,
+    StatusChanged,
+    UpdatesJudged,
+    UpdateStored,
+)
 from torchbft.node.telemetry.recorder import TelemetryRecorder
 from torchbft.primitives import telemetry
 from torchbft.primitives.errors import MisuseError
@@ -79,6 +85,8 @@ class TelemetrySubscriber:
                 recorder.update_status(phase="train", round=event.round, waiting_for=(), until=None)
             case UpdateStored():
                 recorder.trained(*event, now)
+            case UpdatesJudged():
+                recorder.judged(*event)
             case Evaluation():
                 recorder.evaluated(event)
             case BlockCommitted():

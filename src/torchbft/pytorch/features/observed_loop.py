@@ -18,6 +18,7 @@ from torchbft.pytorch.loading.loader_parts import (
     reads_whole_dataset,
 )
 from torchbft.pytorch.loading.recent_batches import RecentBatches
+from torchbft.pytorch.loading.rehearsal import MemberPart
 from torchbft.pytorch.loading.workers import ReadOptions
 from torchbft.pytorch.round.activity import ActivityHooks, TrainingObserver
 from torchbft.pytorch.round.script.kept import is_data_source
@@ -153,7 +154,8 @@ class ObservedLoop(TrainingObserver):
         return self._training.batch_size or self._run.training.batch_size // self._ranks
 
     def _is_trainings(self, wanted: DataChoice) -> bool:
-        is_same = wanted.dataset is self._training.dataset
+        own = self._training.dataset
+        is_same = wanted.dataset is (own.dataset if isinstance(own, MemberPart) else own)
         return wanted.dataset is None or (
             is_same and wanted.collate in (None, self._training.collate)
         )

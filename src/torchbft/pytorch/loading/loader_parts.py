@@ -14,6 +14,16 @@ from torch.utils.data import (
 )
 
 _LIBRARIES = ("torch", "accelerate", "transformers", "lightning")
+_KEPT_OPTIONS = (
+    "collate_fn",
+    "multiprocessing_context",
+    "num_workers",
+    "persistent_workers",
+    "pin_memory",
+    "prefetch_factor",
+    "timeout",
+    "worker_init_fn",
+)
 
 
 def batch_sampler_of(loader: object) -> object:
@@ -26,6 +36,11 @@ def loader_batch_size(loader: object) -> int | None:
     """Return the batch size of a DataLoader, or None if it does not have a fixed one."""
     size = getattr(batch_sampler_of(loader), "batch_size", None)
     return size if isinstance(size, int) else None
+
+
+def loader_options(loader: object) -> dict[str, Any]:
+    """Return the arguments with which another DataLoader reads samples as this one does."""
+    return {name: getattr(loader, name) for name in _KEPT_OPTIONS}
 
 
 def dataset_and_collate(loader: object) -> tuple[Any, Any]:

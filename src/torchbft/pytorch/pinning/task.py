@@ -84,7 +84,11 @@ def pin_task(
         if data.mode == "assigned":
             data = Data(samples=len(task.train_set), digest=dataset_digest(task.train_set))
     name, root = spec.rpartition(":")[2], state.root().hex()
-    run = replace(run, task=Task(name=name, digest=source_digest(task), start_root=root), data=data)
+    run = replace(
+        run,
+        task=Task(name=name, digest=source_digest(task, run.task.digest), start_root=root),
+        data=data,
+    )
     if run.audit is not UNSET and run.audit.exact:
         run = replace(run, audit=replace(run.audit, exact_version=exact_version()))
     if run.format.has_start_checksum:  # the first release must be able to read version 1

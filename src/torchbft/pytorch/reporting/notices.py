@@ -9,11 +9,14 @@ from pathlib import Path
 
 import msgspec
 
+from torchbft.primitives.console import print_status
 from torchbft.primitives.nesting import decode_json
 from torchbft.primitives.printable import printable_record
 from torchbft.primitives.runspec import RunSpec
+from torchbft.primitives.telemetry import SEAT_ENDED, VOTED_OUT
 from torchbft.primitives.timers import warn_if_slow
 from torchbft.pytorch.links.base import RoundOutcome, RunOver
+from torchbft.pytorch.reporting.contribution import describe_contribution
 from torchbft.runfile.runnable import stake_seat_hint
 
 _LATE = (
@@ -162,6 +165,8 @@ class Notices:
         elif over.status == "finished" and over.reason:
             rounds = self._run.training.rounds
             _log.warning("the run ended after %d of %d rounds: %s", done, rounds, over.reason)
+        elif over.reason in (SEAT_ENDED, VOTED_OUT):
+            _log.warning("%s, after %d rounds; the run goes on without it", over.reason, done)
         elif over.status != "finished":
             why = f" ({over.reason})" if over.reason else ""
             again = ", and start again to resume" if over.status == "stopped" else ""
@@ -179,6 +184,11 @@ class Notices:
                 " the run for all members, call swarm.stop() first",
                 self._peer, done, self._run.training.rounds,
             )  # fmt: skip
+
+    def closed(self) -> None:
+        """Print what this member has contributed. That is no warning, so it is not logged."""
+        if self._folder is not None and (line := describe_contribution(self._folder)):
+            print_status(line)
 
     def _repeated(self, kind: str, message: str) -> None:
         """Log the 1st, 4th, 16th ... occurrence of a kind."""

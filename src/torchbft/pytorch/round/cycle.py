@@ -411,6 +411,8 @@ class RoundCycle:
             return
         self._enter(TrainerEvent.LEAVE)
         with ExitStack() as cleanup:
+            if self.over is not None or self.round:
+                cleanup.callback(self._notices.closed)
             if not (self._holds_link and before is TrainerPhase.OVER):
                 cleanup.callback(self.node.leave)
             cleanup.callback(self._reporters.metrics.close)

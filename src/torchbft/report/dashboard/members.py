@@ -18,6 +18,7 @@ from torchbft.report.accounts import accounts_view
 from torchbft.report.audits import audit_view
 from torchbft.report.dashboard.history import MAX_NAMES
 from torchbft.report.formatting import cell_style
+from torchbft.report.health import health_of
 from torchbft.report.run_view import STALE_SECONDS, RunView, round_cells
 from torchbft.report.standings import standings_view
 
@@ -32,6 +33,12 @@ class Entry:
     text: str = "–"
     note: str = ""
     tone: str = ""
+
+
+_LEFT_OUT = {
+    "harmful": Entry("left out", "looks harmful", "warn"),
+    "different": Entry("left out", "its updates are unusual", "idle"),
+}
 
 
 def without_ended_peers(view: RunView) -> RunView:
@@ -57,13 +64,15 @@ def member_table(
     audits, accounts = audit_view(current).summary, accounts_view(current)
     audited = {one.name: one for one in audits.members} if audits else {}
     steps, links = _steps(view, last), _links(current)
+    found = {finding.member: finding.code for finding in health_of(view).findings}
     table = {}
     for name in sorted({*roles, *standings, *view.members_of(last)})[:MAX_NAMES]:
         role, standing = roles.get(name), standings.get(name)
         has_left = standing is not None and standing.status == "left"
         row = table[name] = {
             "role": Entry(_ROLES.get((role.contributor, role.validator), "–") if role else "–"),
-            "standing": _standing(standing, audited.get(name)),
+            "standing": _LEFT_OUT.get(found.get(name, ""))
+            or _standing(standing, audited.get(name)),
             "connection": Entry() if has_left else _connection(view, name, roles, links),
             "steps": steps.get(name, Entry()),
         }

@@ -13,6 +13,7 @@ from pathlib import Path
 
 from torchbft.primitives.errors import INPUT_ERRORS
 from torchbft.primitives.telemetry import (
+    SEAT_ENDED,
     VOTED_OUT,
     Evaluated,
     RosterChanged,
@@ -119,7 +120,7 @@ def _departed(follower: _BoundedFollower) -> list[str]:
     view, end = follower.view, follower.view.end
     if end is None or end.status == "finished":
         return []
-    if end.reason != VOTED_OUT and follower.directories >= follower.members:
+    if end.reason not in (VOTED_OUT, SEAT_ENDED) and follower.directories >= follower.members:
         return []
     return sorted(n for n, p in view.peers.items() if p.ended and p.ended.status == end.status)
 
@@ -197,7 +198,8 @@ class RunMonitor:
         follower, view, history = self._follower, self._follower.view, self.history
         statuses = [peer.status for peer in view.peers.values() if peer.status]
         metrics = [reader.offset for reader in follower.metrics.values()]
-        shown = dict(follower.offsets), metrics, statuses, view.spec_problem, is_loading
+        running = [peer.is_running for peer in view.peers.values()]
+        shown = dict(follower.offsets), metrics, running, statuses, view.spec_problem, is_loading
         if shown == self._shown:
             return
         self._shown = shown

@@ -34,6 +34,7 @@ from torchbft.protocols.round.ledger.messages import (
     PayloadStatus,
     RootVote,
     StopVote,
+    StopWithdrawal,
 )
 from torchbft.protocols.round.roles.interface import OfferPayload
 from torchbft.sim.pbft.adversaries import ADVERSARIES, PbftAdversary, PbftAdversaryContext
@@ -187,14 +188,15 @@ class Quitter(Agent):
     name = "quitter"
 
     def on_effect(self, effect: Effect, now: float) -> list[Effect]:
-        """Replace this peer's commitment with a stop vote and two conflicting statements."""
+        """Replace a commitment with a stop vote or its withdrawal, and two conflicting ones."""
         parsed = self.own_broadcast(effect)
         if parsed is None or not isinstance(parsed.statement, Commitment):
             return [effect]
         commit = parsed.statement
         head = (commit.version, commit.run_id, commit.epoch, commit.round, commit.author)
         messages = self.signed(Abstention(*head, "")), self.signed(commit)
-        return [Broadcast(self.signed(StopVote(*head))), *equivocate(self.others, *messages)]
+        vote = StopWithdrawal(*head) if commit.round % 2 else StopVote(*head)
+        return [Broadcast(self.signed(vote)), *equivocate(self.others, *messages)]
 
 
 class TwinPeers:

@@ -294,3 +294,36 @@ def test_votes_after_the_last_round_are_no_early_stop() -> None:
     world.block(*(world.stop(name) for name in NAMES), world.rooted(A, 0))
     assert world.state.phase == RoundPhase.FINISHED
     assert not progress.is_stopped(world.state)
+
+
+def test_a_withdrawn_vote_stays_out_after_a_restart_and_can_be_cast_again():
+    run = scenario(*[HONEST] * 4, rounds=60, version=5).begin()
+    run.until(lambda: 1 in run.decided)
+    run.request_stop(A)
+    run.request_stop(B)
+    run.until(lambda: progress.stop_voters(run.state) == (A, B))
+    run.cluster.feed(B, io.StopRequested(is_withdrawn=True))
+    run.until(lambda: progress.stop_voters(run.state) == (A,))
+    run.restart(B)
+    run.request_stop(C)
+    assert progress.stop_voters(run.until(lambda: 12 in run.decided).state) == (A, C)
+    run.request_stop(B)
+    assert {ending.reason for ending in endings(run.finish())} == {STOPPED}
+
+
+def test_a_leader_cannot_bring_a_withdrawn_vote_back():
+    world = World(version=5).start()
+    held_back = world.stop(A, 0)
+    world.play_round(0)
+    world.block(world.stop(A, 1))
+    world.block(world.sign(m.StopWithdrawal(*world.head(A, 1))))
+    world.block(held_back)
+    for number in (1, 2, 3):
+        assert not progress.stop_voters(world.state)
+        world.play_round(number)
+
+
+def test_older_versions_have_no_withdrawal():
+    world = World(version=4).start()
+    world.block(world.stop(A))
+    assert tx_error(world.sign(m.StopWithdrawal(*world.head(A, 0))), world.state)

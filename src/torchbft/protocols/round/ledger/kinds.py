@@ -23,7 +23,7 @@ from torchbft.protocols.round.ledger import messages as m
 from torchbft.protocols.round.ledger.events import RootSigned
 from torchbft.protocols.round.ledger.membership.succession import vote_error
 from torchbft.protocols.round.ledger.membership.votes import move_error
-from torchbft.protocols.round.ledger.progress import stop_voters
+from torchbft.protocols.round.ledger.progress import has_stop_quorum, stop_voters
 from torchbft.protocols.round.ledger.rules import (
     CarryOver,
     EvidenceChecks,
@@ -125,6 +125,12 @@ def _certificate_error(certificate: m.RootCertificate, state: LedgerState) -> st
 
 def _stop_error(vote: m.StopVote, state: LedgerState) -> str | None:
     return f"{vote.author} has already voted to stop" if vote.author in stop_voters(state) else None
+
+
+def _withdrawal_error(withdrawal: m.StopWithdrawal, state: LedgerState) -> str | None:
+    if withdrawal.author not in stop_voters(state):
+        return f"{withdrawal.author} has no vote to stop"
+    return "the vote to stop has already passed" if has_stop_quorum(state) else None
 
 
 def _move_notice_error(notice: m.MoveNotice, state: LedgerState) -> str | None:
@@ -242,6 +248,10 @@ KINDS: Mapping[type[m.Statement], StatementKind] = {
         role=Role.CONTRIBUTOR, needs=Format.has_stop_votes, allows_convicted=False, convicts=False,
         limit=None, tracked=True, carry_over=CarryOver.IF_VALIDATOR, is_late=_never,
         check=_stop_error, verify=None, apply=None),
+    m.StopWithdrawal: StatementKind(
+        role=Role.CONTRIBUTOR, needs=Format.withdraws_stop_votes, allows_convicted=False,
+        convicts=False, limit=None, tracked=True, carry_over=CarryOver.IF_VALIDATOR, is_late=_never,
+        check=_withdrawal_error, verify=None, apply=None),
     m.MoveNotice: StatementKind(
         role=Role.MEMBER, needs=Format.has_moves, allows_convicted=False, convicts=False,
         limit=None, tracked=False, carry_over=CarryOver.IF_VALIDATOR, is_late=_never,

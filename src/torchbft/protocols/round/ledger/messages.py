@@ -62,6 +62,7 @@ Window = Literal["commit", "open"]
 
 ABSTAIN_SLOT = "abstain"
 STOP_SLOT = "stop"
+GO_ON_SLOT = "go-on"
 
 
 class Statement(Wire, frozen=True):
@@ -197,6 +198,10 @@ class StopVote(Statement, frozen=True, tag=STOP_SLOT):
     """A contributor votes to end the run early. The vote also counts in all later rounds."""
 
 
+class StopWithdrawal(Statement, frozen=True, tag=GO_ON_SLOT):
+    """A contributor withdraws its stop votes of this round and of earlier ones."""
+
+
 CoreStatement = (
     Ready
     | Commitment
@@ -210,6 +215,7 @@ CoreStatement = (
     | MembershipVote
     | Abstention
     | StopVote
+    | StopWithdrawal
     | MoveNotice
 )
 

@@ -9,6 +9,7 @@ from collections.abc import Iterable
 
 from torchbft.primitives.evidence import ContributionOutcome, Evidence, Fault
 from torchbft.primitives.ids import PeerId
+from torchbft.primitives.telemetry import NOT_JOINED
 from torchbft.protocols.round.ledger import messages as m
 from torchbft.protocols.round.ledger.events import MemberOutcome
 from torchbft.protocols.round.ledger.kinds import CONVICTABLE
@@ -28,8 +29,6 @@ TRANSFERABLE = "transferable"
 OBSERVATIONS = "f+1 signed observations"
 """``MemberOutcome.proof`` when at least one honest validator attests to the fault."""
 
-NOT_JOINED = "not-joined-yet"
-"""The reason for an absence between a member's admission by vote and its first accepted update."""
 _TWO_OF = {"commit": "two-commitments", "open": "two-openings", "attest": "two-attestations"}
 
 

@@ -7,9 +7,11 @@ voted to stop. See ``docs/protocol/round.md``, "Ending a run".
 
 from __future__ import annotations
 
+from collections.abc import Iterable
+
 from torchbft.primitives.telemetry import VoteCount
 from torchbft.protocols.round.ledger.membership.guests import permanent_jury
-from torchbft.protocols.round.ledger.messages import STOP_SLOT
+from torchbft.protocols.round.ledger.messages import GO_ON_SLOT, STOP_SLOT, Statement
 from torchbft.protocols.round.ledger.state import (
     CountedRounds,
     LedgerState,
@@ -51,9 +53,21 @@ def stop_voters(state: LedgerState) -> tuple[str, ...]:
 def collect_stop_votes(state: LedgerState) -> LedgerState:
     """Copy stop votes out of the per-round slots, so that they outlive their round and epoch."""
     slots = (*(slot for part in state.rounds for slot in part.slots), *state.early)
+    wishes = stop_wishes(x.statement for x in slots if x.kind in (STOP_SLOT, GO_ON_SLOT))
     known = stop_voters(state)
-    new = {slot.author for slot in slots if slot.kind == STOP_SLOT}.difference(known)
-    return with_extension(state, StopVoters(tuple(sorted(new.union(known))))) if new else state
+    voters = {name for name in (*known, *wishes) if wishes.get(name, True)}
+    if has_stop_quorum(state):  # it has passed, and only waits for the last model's review
+        voters.update(known)
+    if voters == set(known):
+        return state
+    return with_extension(state, StopVoters(tuple(sorted(voters))))
+
+
+def stop_wishes(statements: Iterable[Statement]) -> dict[str, bool]:
+    """Return whether each author's latest word is to stop. Within a round, a withdrawal is last."""
+    relevant = [x for x in statements if x.slot in (STOP_SLOT, GO_ON_SLOT)]
+    relevant.sort(key=lambda statement: (statement.round, statement.slot == GO_ON_SLOT))
+    return {statement.author: statement.slot == STOP_SLOT for statement in relevant}
 
 
 def stop_count(state: LedgerState) -> VoteCount | None:

@@ -5,9 +5,9 @@ from __future__ import annotations
 from torchbft.primitives.effects import Effect
 from torchbft.primitives.evidence import PROVABLE_FAULTS, ContributionOutcome, Evidence, Fault
 from torchbft.primitives.ids import Round
+from torchbft.primitives.telemetry import NOT_JOINED
 from torchbft.protocols.round.ledger.events import Convicted, RoundDecided, RoundVoid
 from torchbft.protocols.round.ledger.messages import EvidenceTx
-from torchbft.protocols.round.ledger.outcomes import NOT_JOINED
 from torchbft.protocols.round.ledger.state import LedgerState, RoundPhase
 from torchbft.protocols.round.roles.context import RoundContext
 from torchbft.protocols.round.roles.interface import ReportFault

@@ -5,7 +5,7 @@ from __future__ import annotations
 from torchbft.primitives.effects import Effect
 from torchbft.primitives.ids import Round
 from torchbft.protocols.round.ledger import messages as m
-from torchbft.protocols.round.ledger.progress import stop_voters
+from torchbft.protocols.round.ledger.progress import stop_voters, stop_wishes
 from torchbft.protocols.round.ledger.queries import committed_authors, matching_reveals, reveal_of
 from torchbft.protocols.round.ledger.state import LedgerState, RoundPhase
 from torchbft.protocols.round.roles import interface as io
@@ -20,8 +20,8 @@ class Contributor:
     """Starts this peer's training and turns its results into signed statements.
 
     Attributes:
-        wants_stop: Whether to vote to end the run. The first signed vote makes this survive a
-            restart.
+        wants_stop: Whether to vote to end the run, or None if the user has not said. A signed
+            statement makes this survive a restart.
         stop_requests: How often the user has asked for that since this process started.
     """
 
@@ -29,7 +29,7 @@ class Contributor:
         self._ctx = ctx
         self._skipped: int | None = None
         self.stop_requests = 0
-        self.wants_stop = any(isinstance(own, m.StopVote) for own in ctx.log.statements())
+        self.wants_stop = stop_wishes(ctx.log.statements()).get(ctx.me)
 
     def resume(self, state: LedgerState, now: float) -> list[Effect]:
         """After a restart, sign the commitment of each reveal that was persisted without one."""
@@ -102,18 +102,26 @@ class Contributor:
         to = push_targets(state, ctx.me, length)
         return [io.OfferPayload(Round(reveal.round), reveal.payload_root, length, to)]
 
+    def on_stop_request(self, event: io.StopRequested) -> None:
+        """Note the user's wish, for ``vote_stop``."""
+        self.wants_stop = not event.is_withdrawn
+        self.stop_requests = 0 if event.is_withdrawn else self.stop_requests + 1
+
     def vote_stop(self, state: LedgerState) -> list[Effect]:
-        """Sign a stop vote in each round until one is on the ledger.
+        """Sign a stop vote, or its withdrawal, in each round until the ledger agrees.
 
         One is not enough, because a vote that a lagging peer signs for an old round is invalid.
         """
         ctx = self._ctx
-        can_stop = state.genesis.format.has_stop_votes
-        if not self.wants_stop or not can_stop or state.phase == RoundPhase.FINISHED:
+        format_ = state.genesis.format
+        is_possible = format_.has_stop_votes if self.wants_stop else format_.withdraws_stop_votes
+        if self.wants_stop is None or not is_possible or state.phase == RoundPhase.FINISHED:
             return []
-        if ctx.me in stop_voters(state) or not ctx.is_contributor(state.current):
+        has_voted = ctx.me in stop_voters(state)
+        if has_voted == self.wants_stop or not ctx.is_contributor(state.current):
             return []
-        return ctx.log.sign(m.StopVote(*ctx.header(state.current.number)))
+        kind = m.StopVote if self.wants_stop else m.StopWithdrawal
+        return ctx.log.sign(kind(*ctx.header(state.current.number)))
 
     def _owes_update(self, state: LedgerState, number: int) -> bool:
         log = self._ctx.log

@@ -51,7 +51,13 @@ class Abstained:
 
 @dataclass(frozen=True, slots=True)
 class StopRequested:
-    """This peer's user votes to end the run early. A second request asks to end it at once."""
+    """This peer's user votes to end the run early. A second request asks to end it at once.
+
+    Attributes:
+        is_withdrawn: The user takes its vote back instead.
+    """
+
+    is_withdrawn: bool = False
 
 
 @dataclass(frozen=True, slots=True)

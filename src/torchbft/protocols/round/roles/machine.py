@@ -151,8 +151,7 @@ class RoundMachine:
             case io.Abstained():
                 return self._contributor.on_abstained(event, state, now)
             case io.StopRequested():
-                self._contributor.stop_requests += 1
-                self._contributor.wants_stop = True
+                self._contributor.on_stop_request(event)
             case io.ConnectionsChanged():
                 self._voter.connected = event.peers
             case io.PayloadStored() | io.PayloadRejected():

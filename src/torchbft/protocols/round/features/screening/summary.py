@@ -4,17 +4,39 @@ from __future__ import annotations
 
 from collections import Counter
 
+from torchbft.protocols.round.features.credit.scores import decode_scores
 from torchbft.protocols.round.features.screening.counts import ScreeningSummary
 from torchbft.protocols.round.features.screening.ledger import TOO_FEW_JUDGES, TOO_SLOW
 from torchbft.protocols.round.features.screening.records import (
+    SCORES_SLOT,
     Checks,
     ModelReviewed,
     RoundScreened,
     Screenings,
+    ScreenScores,
+    attempt_slot,
 )
 from torchbft.protocols.round.features.screening.review import is_unconfirmed
 from torchbft.protocols.round.ledger.progress import rounds_used
 from torchbft.protocols.round.ledger.state import LedgerState, extension
+
+
+def suspects(state: LedgerState, event: RoundScreened) -> tuple[str, ...] | None:
+    """Return the members that a round's screening speaks against, or None if it was not judged.
+
+    An update that the rule already ignores is never dropped, so the judges' suspicions count too.
+    A positive one puts an update among that judge's f worst. That is common in a single round.
+    """
+    decided = state.round_of(event.round)
+    if decided is None or event.is_rejected or (event.why_unscreened and not event.dropped):
+        return None
+    authors = [item.author for item in decided.accepted]
+    votes = Counter[str]()
+    for slot in decided.of_kind(attempt_slot(SCORES_SLOT, 0)):
+        if isinstance(statement := slot.statement, ScreenScores):
+            scores = zip(authors, decode_scores(statement.scores)[1:], strict=False)
+            votes.update(name for name, score in scores if score > 0)
+    return tuple(name for name in authors if name in event.dropped or votes[name] > decided.f)
 
 
 def summarize(state: LedgerState) -> ScreeningSummary:

@@ -1,0 +1,101 @@
+"""The layout of ``--help``. Typer's own panels would import rich."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from typer.core import TyperCommand, TyperGroup
+
+SECTIONS = {
+    "Try it on this machine": {
+        "demo": "Train a model on this machine while some members attack.",
+        "up": "Run your script, or a task, as four members on this machine.",
+    },
+    "Set up a run": {
+        "init": "Create this member's keys, and a run file if there is none.",
+        "invite": "Invite members with one-time tokens, or a public one.",
+        "request": "Write this member's signed request to join a run.",
+        "admit": "Add members to a run file and sign it.",
+        "relay": "Connect members that can only dial out, over HTTPS.",
+        "install": "Install CometBFT, the consensus engine between sites.",
+        "doctor": "Check that this member is ready to join a run.",
+    },
+    "Train": {
+        "join": "Join a run, and train until it ends.",
+        "status": "Show the progress of a run and which members it waits for.",
+        "dashboard": "Serve a live, read-only web page about a run.",
+        "keep": "Choose which rounds this member keeps, and list them.",
+        "stop": "Vote to finish the run early.",
+        "leave": "Stop this member's node, even if it is still starting.",
+        "continue": "Start a new run from this one's last, best or any round.",
+    },
+    "Check and use the result": {
+        "export": "Export the trained model for PyTorch, transformers or peft.",
+        "report": "Write a self-contained HTML report of a run.",
+        "verify": "Verify a run offline, without trusting any member.",
+        "verify-evidence": "Decide offline whether an audit's evidence proves a fault.",
+    },
+    "Manage members and stake": {
+        "members": "Add, remove, move or replace a member, or rotate a key.",
+        "void": "Vote to discard a round whose result members disagree on.",
+        "stake": "Apply for a seat, relay an application, or change a stake.",
+        "accounts": "Show each member's credit, reputation, stake and earnings.",
+        "chain": "Settle a run's stakes on an EVM chain.",
+    },
+    "Serve": {
+        "serve": "Serve a model over HTTP, computed jointly by several ranks.",
+        "verify-receipt": "Check that f + 1 members have signed a served answer.",
+    },
+    "Test and measure": {
+        "sim": "Simulate rounds with crashes, network faults and attackers.",
+        "bench": "Benchmark accuracy under attack, or aggregation speed.",
+        "calibrate": "Measure the tolerance for inference, audits or rollouts.",
+    },
+}
+"""The commands in the order in which a new user needs them. The summaries repeat their docstrings,
+so that listing them imports none. A test keeps the two equal."""
+COMMANDS = tuple(name for names in SECTIONS.values() for name in names)
+ALIASES = {"vote": "members"}
+
+GROUPED_COMMANDS = ("demo", "up", "init")
+OPTION_GROUPS = {
+    "Basic options": "name title task data private samples peers out force seed as_json help",
+    "Comparisons": "each split alpha attack byzantine strength alone references link",
+    "Training": "rounds inner_steps batch_size accumulate preset model text weights weights_dtype"
+    " local member_weight share_metrics",
+    "Network": "host port relay behind_nat vote voters ledger ledger_port encrypt",
+    "Speed and storage": "codec overlap adaptive_steps light_members topology disk_budget archive",
+    "Defences and pay": "rule members screening trust_all audit_rate exact audit_tolerances credit"
+    " stake",
+    "Reinforcement learning and serving": "role workers max_staleness serve",
+}
+"""The parameters under each heading, for the commands that have dozens."""
+
+
+class SectionedGroup(TyperGroup):
+    """Lists the commands by task."""
+
+    def format_commands(self, ctx: Any, formatter: Any) -> None:
+        """Write ``SECTIONS``."""
+        width = max(map(len, COMMANDS))
+        for title, summaries in SECTIONS.items():
+            rows = [(name.ljust(width), text) for name, text in summaries.items()]
+            rows += [(x, f"Alias of torchbft {y}.") for x, y in ALIASES.items() if y in summaries]
+            with formatter.section(title):
+                formatter.write_dl(rows)
+
+
+class GroupedCommand(TyperCommand):
+    """Lists the options under headings."""
+
+    def format_options(self, ctx: Any, formatter: Any) -> None:
+        """Write the arguments, and then ``OPTION_GROUPS``."""
+        parameters = {parameter.name: parameter for parameter in self.get_params(ctx)}
+        groups = {
+            title: [parameters.pop(name) for name in names.split() if name in parameters]
+            for title, names in OPTION_GROUPS.items()
+        }
+        for title, group in {"Arguments": list(parameters.values()), **groups}.items():
+            if rows := [row for parameter in group if (row := parameter.get_help_record(ctx))]:
+                with formatter.section(title):
+                    formatter.write_dl(rows)

@@ -1,0 +1,181 @@
+"""The part of ``torchbft up`` that runs the user's own script."""
+
+from __future__ import annotations
+
+import math
+import shlex
+from collections.abc import Iterator
+from dataclasses import fields, replace
+from pathlib import Path
+from typing import Any
+
+import msgspec
+import typer
+
+from torchbft.cli.output import ExitCode, outcome_exit_code, print_result
+from torchbft.cli.run_options import RunOptions, given_options
+from torchbft.local.outcome import assess_run
+from torchbft.local.scripts import comparison
+from torchbft.local.scripts.comparison import ALONE, ATTACKED, TOGETHER, ScriptRun
+from torchbft.local.scripts.launcher import Script
+from torchbft.local.swarm import SwarmPlan
+from torchbft.primitives.console import report_if_slow
+from torchbft.primitives.errors import ConfigError
+from torchbft.primitives.runspec import Data
+from torchbft.primitives.signals import sigterm_interrupts
+from torchbft.report.health import health_of
+from torchbft.report.rehearsal import SUMMARY_FILE, Curves, RehearsalSummary
+
+SCRIPT_OPTIONS = ("each", "split", "alpha", "attack", "alone", "link", "samples", "private")
+
+
+@sigterm_interrupts()
+def up_script(context: typer.Context, plan: SwarmPlan) -> int:
+    """Rehearse the script that the command line names, report on it, and return the exit code."""
+    given = context.params
+    _check_options(context)
+    peers = len(given["each"] or ()) or plan.peers
+    # The script may change its working directory.
+    plan = replace(plan, out=plan.out.absolute(), task="script", peers=peers, alpha=given["alpha"])
+    script = Script(
+        Path(given["script"]),
+        given["arguments"] or (),
+        given["each"] or (),
+        parts=peers if given["split"] or given["alpha"] else 0,
+        uses_stdout=not given["as_json"],
+    )
+    with report_if_slow("loading PyTorch"):
+        from torchbft.report.html import render
+        from torchbft.verify.run import verify
+    if given["attack"]:
+        comparison.check_attack(plan, given["attack"])
+    data = Data(samples=given["samples"]) if given["samples"] else Data(mode="private")
+    runs = comparison.rehearse(plan, script, data, given["attack"], alone=given["alone"])
+
+    main = runs[TOGETHER]
+    curves = comparison.metric_curves(runs)
+    samples = 0 if given["private"] else given["samples"] or _shared_samples(script, main)
+    summary = RehearsalSummary(
+        curves,
+        comparison.forecast_round(main.view, given["link"]),
+        notes=list(_notes(script, runs, curves, is_shared=bool(samples))),
+        init_command=_init_command(context, samples),
+    )
+    (plan.out / SUMMARY_FILE).write_bytes(msgspec.json.encode(summary))
+    with report_if_slow("verifying the run"):
+        verdict = verify(plan.out)
+    (plan.out / "report.html").write_text(render(main.view, verdict), encoding="utf-8")
+    settings = {"peers": peers, "folder": str(plan.out), "rounds": plan.rounds, "seed": plan.seed}
+    result = assess_run(main.local, settings, (), main.status, None, verdict)
+    result |= msgspec.structs.asdict(summary)
+    result["health"] = {label: health_of(run.view) for label, run in runs.items()}
+    print_result(result, as_json=given["as_json"], text="\n".join(_lines(result, summary)))
+    return ExitCode.CHECK_FAILED if main.status == "stopped" else outcome_exit_code(result)
+
+
+def _check_options(context: typer.Context) -> None:
+    given = context.params
+    path = Path(given["script"])
+    if not path.is_file() or path.suffix in (".ipynb", ".toml", ".sh"):
+        hint = "run torchbft up train.py -- ARGUMENTS, or torchbft up --task file.py:Class"
+        raise ConfigError("is not a Python script", code="bad-path", where=str(path), hint=hint)
+    each = given["each"] or ()
+    uses_each = any("{each}" in word for word in given["arguments"] or ())
+    is_other_count = each and given_options(context, ["peers"]) and len(each) != given["peers"]
+    is_private = given["private"] or given["split"] or given["alpha"]
+    for is_wrong, what, hint in (
+        (
+            given_options(context, ["task", "workers"]),
+            "a script has no --task or --workers",
+            "omit them",
+        ),
+        (
+            bool(each) != uses_each,
+            "--each and {each} need each other",
+            "for example: --each a --each b -- --data {each}",
+        ),
+        (is_other_count, f"--each names {len(each)} members, not {given['peers']}", "omit --peers"),
+        (
+            given["samples"] and is_private,
+            "--samples is for data that all members share",
+            "omit it, or --private, --split and --alpha",
+        ),
+        (
+            given["audit_rate"] and not given["samples"],
+            "audits need shared data",
+            "add --samples with the size of the dataset",
+        ),
+        (
+            not math.isfinite(given["alpha"] + given["link"]),
+            "--alpha and --link must be finite",
+            "for example: --alpha 0.3 --link 100",
+        ),
+    ):
+        if is_wrong:
+            raise ConfigError(what, code="conflicting-options", hint=hint)
+
+
+def _has_own_data(script: Script) -> bool:
+    """Return whether the members' data may differ, judging by the command line."""
+    return bool(script.parts) or any(
+        mark in word for word in script.arguments for mark in ("{each}", "{index}", "{name}")
+    )
+
+
+def _shared_samples(script: Script, run: ScriptRun) -> int:
+    """Return the size of the dataset if the script is written for a shared one, or else 0."""
+    first = run.results[0]
+    return 0 if first.is_private or _has_own_data(script) else first.samples
+
+
+def _notes(
+    script: Script, runs: dict[str, ScriptRun], curves: Curves, *, is_shared: bool
+) -> Iterator[str]:
+    first = runs[TOGETHER].results[0]
+    for label, run in runs.items():
+        if run.status != "finished":
+            yield f"the run {label!r} {run.status} early; see torchbft status {run.view.run_dir}"
+    if not first.is_seeded:
+        yield (
+            "the script sets no seed, so it was given one. In a real run, every member needs the"
+            " same initial weights: call torch.manual_seed first, or load them from one file"
+        )
+    if first.is_private == is_shared:
+        yield f"for the real run, pass private={not is_shared} to torchbft.join"
+    if not curves.keys() - {"training loss"}:
+        yield "to compare models, return a held-out metric from swarm.on_round"
+    if ALONE not in runs:
+        yield "to see whether joining pays, add --alone, and --split or --alpha 0.3"
+    elif not _has_own_data(script):
+        yield "the member alone had the whole dataset; --split gives each member a part"
+
+
+def _init_command(context: typer.Context, samples: int) -> str:
+    """Return the command that creates a real run with the given settings."""
+    words = ["torchbft", "init", "--name", "NAME", "--host", "HOST"]
+    words += ["--samples", str(samples)] if samples else ["--private"]
+    for name in (*(field.name for field in fields(RunOptions)), "ledger", "local"):
+        value = context.params[name]
+        if not (option := given_options(context, [name])):
+            continue
+        if isinstance(value, bool):
+            words.append(option if value else option.replace("--", "--no-"))
+            continue
+        for item in value if isinstance(value, list | tuple) else [value]:
+            words += [option, str(item)]
+    return shlex.join(words)
+
+
+def _lines(result: dict[str, Any], summary: RehearsalSummary) -> Iterator[str]:
+    same = "yes" if result["honest_roots_equal"] else "NO"
+    rounds = result["rounds_counted"]
+    yield f"\n{result['status']}: {rounds} rounds, same model on all members: {same}"
+    yield from result["health"][TOGETHER].lines()
+    if ATTACKED in result["health"]:
+        yield from (f"under attack: {x.text}" for x in result["health"][ATTACKED].findings)
+    yield from summary.final_values()
+    if summary.forecast is not None:
+        yield f"forecast: {summary.forecast.describe()}"
+    yield from (f"note: {note}" for note in summary.notes)
+    yield f"report: {result['report']}"
+    yield f"to create the real run: {summary.init_command}"

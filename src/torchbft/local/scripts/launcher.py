@@ -1,0 +1,188 @@
+"""Start a script once for each member, label its output, and stop all of them if one fails."""
+
+from __future__ import annotations
+
+import os
+import re
+import signal
+import subprocess
+import sys
+import threading
+import time
+from collections.abc import Sequence
+from contextlib import suppress
+from dataclasses import dataclass
+from pathlib import Path
+
+import msgspec
+
+from torchbft.local.scripts.member import RESULT_FILE, ScriptOrder, ScriptResult
+from torchbft.local.swarm import POLL_SECONDS, LocalRun, read_peer_phase, recipe_of
+from torchbft.primitives.console import print_status
+from torchbft.primitives.errors import ConfigError
+from torchbft.primitives.ids import PeerId
+from torchbft.primitives.machine import usable_cores
+from torchbft.primitives.nesting import decode_json
+from torchbft.storage.lock import LOCK_NAME, MARKER_NAME, stop_lock_holder, visible_holder
+
+STOP_SECONDS = 10.0
+"""Time for an interrupted script to leave the run, before it is killed."""
+DESERTED_SECONDS = 60.0
+"""Time that the other scripts get once too many have left an unfinished run."""
+MAX_LINE_BYTES = 64 * 1024
+
+
+@dataclass(frozen=True)
+class Script:
+    """The user's command.
+
+    Attributes:
+        arguments: They may contain ``{name}``, ``{index}``, ``{run}`` and ``{each}``.
+        each: The value of ``{each}`` for every member.
+        parts: Into how many parts the dataset is split, or 0.
+        uses_stdout: Whether the members' output may go to stdout. Otherwise it goes to stderr.
+    """
+
+    path: Path
+    arguments: Sequence[str] = ()
+    each: Sequence[str] = ()
+    parts: int = 0
+    uses_stdout: bool = True
+
+    def arguments_of(self, index: int, name: str, run_file: Path) -> list[str]:
+        """Return one member's arguments. Other braces, as in JSON, stay as they are."""
+        values = {"{name}": name, "{index}": str(index), "{run}": str(run_file)}
+        if self.each:
+            values["{each}"] = self.each[index]
+        pattern = "|".join(map(re.escape, values))
+        return [re.sub(pattern, lambda found: values[found[0]], word) for word in self.arguments]
+
+
+def member_environment(index: int, members: int, gpus: int) -> dict[str, str]:
+    """Return an environment with a member's share of the cores, and one of the GPUs."""
+    threads = max(usable_cores() // members, 1)
+    environment = {"OMP_NUM_THREADS": str(threads), **os.environ, "PYTHONUNBUFFERED": "1"}
+    environment.pop("TORCHBFT_LISTEN", None)
+    if gpus:
+        listed = environment.get("CUDA_VISIBLE_DEVICES")
+        devices = listed.split(",") if listed else [str(number) for number in range(gpus)]
+        environment["CUDA_VISIBLE_DEVICES"] = devices[index % gpus]
+    return environment
+
+
+class _RunningScript:
+    """One member's process. It has its own session, so Ctrl-C reaches only the launcher."""
+
+    def __init__(self, local: LocalRun, script: Script, name: PeerId, gpus: int) -> None:
+        index = local.names.index(name)
+        self.name = name
+        self.folder = local.peer_directory(name)
+        self.is_muted = False
+        self._output = sys.stdout if script.uses_stdout else sys.stderr
+        order = ScriptOrder(recipe_of(local), name, (index, script.parts) if script.parts else None)
+        python = [sys.executable, "-P", "-m", "torchbft.local.scripts.member"]
+        arguments = script.arguments_of(index, name, local.plan.out / "run.toml")
+        self.process = subprocess.Popen(
+            [*python, msgspec.json.encode(order), script.path.absolute(), *arguments],
+            env=member_environment(index, len(local.names), gpus),
+            stdin=subprocess.DEVNULL,
+            stdout=subprocess.PIPE,
+            stderr=subprocess.STDOUT,
+            start_new_session=True,
+        )
+        self._reader = threading.Thread(target=self._copy_output, daemon=True)
+        self._reader.start()
+
+    def _copy_output(self) -> None:
+        assert self.process.stdout is not None, "it is a pipe"
+        with self.process.stdout as pipe, (self.folder / "trainer.log").open("ab", 0) as log:
+            while line := pipe.readline(MAX_LINE_BYTES):
+                with suppress(OSError):  # the script would block if nobody read on
+                    log.write(line)
+                    # A progress bar redraws its line, of which only the last state is shown.
+                    text = line.decode(errors="replace").rstrip().rpartition("\r")[2]
+                    text = text.replace("\x1b[A", "")
+                    if text and not self.is_muted:
+                        self._output.write(f"[{self.name}] {text}\n")
+                        self._output.flush()
+
+    def result(self) -> ScriptResult:
+        with suppress(OSError, msgspec.DecodeError):
+            return decode_json((self.folder / RESULT_FILE).read_bytes(), ScriptResult)
+        return ScriptResult()
+
+    def interrupt(self) -> None:
+        if self.process.poll() is None:
+            self.is_muted = True
+            self.process.send_signal(signal.SIGINT)
+
+    def close(self, deadline: float) -> None:
+        """End the script, its DataLoader's workers and its node."""
+        with suppress(subprocess.TimeoutExpired, KeyboardInterrupt):
+            self.process.wait(max(deadline - time.monotonic(), 0))
+        with suppress(OSError):
+            os.killpg(self.process.pid, signal.SIGKILL)
+        self.process.wait()
+        self._reader.join(STOP_SECONDS)
+        for lock in (LOCK_NAME, MARKER_NAME):
+            if pid := visible_holder(self.folder, lock):
+                stop_lock_holder(self.folder, pid, lock)
+
+
+def run_script(local: LocalRun, script: Script) -> list[ScriptResult]:
+    """Run the script as every member, until all have exited.
+
+    Raises:
+        ConfigError: A script has failed, or never joined. Its traceback has been printed.
+    """
+    import torch
+
+    members: list[_RunningScript] = []
+    try:
+        for name in local.names:
+            started = _RunningScript(local, script, name, torch.cuda.device_count())
+            members.append(started)
+        failed = _wait(local, members)
+    finally:
+        for member in members:
+            member.interrupt()
+        deadline = time.monotonic() + STOP_SECONDS
+        for member in members:
+            member.close(deadline)
+    if failed is not None:
+        raise _failure(failed, script)
+    return [member.result() for member in members]
+
+
+def _wait(local: LocalRun, members: Sequence[_RunningScript]) -> _RunningScript | None:
+    """Return the first member that fails, or None once the scripts are done."""
+    deadline = float("inf")
+    while time.monotonic() < deadline:
+        ended = [member for member in members if member.process.poll() is not None]
+        for member in ended:
+            if member.process.returncode or member.result().is_private is None:
+                return member
+        if len(ended) == len(members):
+            break
+        deserters = sum(read_peer_phase(local, member.name) != "finished" for member in ended)
+        if deserters > local.run.contributor_faults.f:
+            deadline = min(deadline, time.monotonic() + DESERTED_SECONDS)
+        time.sleep(POLL_SECONDS)
+    return None
+
+
+def _failure(member: _RunningScript, script: Script) -> ConfigError:
+    code = member.process.returncode
+    where = str(script.path)
+    if not code:
+        hint = "see docs/tutorials/your-own-model.md for the lines to add"
+        what = "it ended without torchbft.join or a SwarmCallback"
+        return ConfigError(what, code="script-failed", where=where, hint=hint)
+    for line in member.result().crash.splitlines():
+        print_status(f"[{member.name}] {line}")
+    how = f"exited with code {code}" if code > 0 else f"died of signal {-code}"
+    hint = f"its output is in {member.folder / 'trainer.log'}"
+    if code == -signal.SIGKILL:
+        hint = "the machine may have too little memory for all members; try a smaller model"
+    what = f"{member.name} {how}, so all members were stopped"
+    return ConfigError(what, code="script-failed", where=where, hint=hint)

@@ -1,0 +1,93 @@
+"""Run the user's script as ``__main__``, with its ``join`` redirected to the local run."""
+
+from __future__ import annotations
+
+import os
+import random
+import runpy
+import signal
+import sys
+import threading
+import time
+import traceback
+from pathlib import Path
+
+import msgspec
+
+from torchbft.local.peer_process import reopen_run
+from torchbft.local.swarm import Recipe
+from torchbft.primitives.ids import PeerId
+from torchbft.primitives.nesting import decode_json
+
+RESULT_FILE = "script.json"
+_SEED_OFFSET = 0x70AC4BF7
+"""Makes the seed one that no script would choose, so that it shows whether the script set one."""
+
+
+class ScriptOrder(msgspec.Struct, frozen=True):
+    """What one member's process does. ``part`` is as in ``Rehearsal``."""
+
+    recipe: Recipe
+    name: PeerId
+    part: tuple[int, int] | None
+
+
+class ScriptResult(msgspec.Struct, frozen=True):
+    """What the script has revealed. ``is_private`` is None if it never joined."""
+
+    is_private: bool | None = None
+    samples: int = 0
+    is_seeded: bool = True
+    crash: str = ""
+
+
+def main(encoded_order: str, script: str, *arguments: str) -> int:
+    """Run the script, leave its result in the member's directory, and return its exit code."""
+    signal.signal(signal.SIGINT, signal.default_int_handler)  # a background job ignores it
+    threading.Thread(target=_interrupt_if_orphaned, args=[os.getppid()], daemon=True).start()
+    import numpy as np
+    import torch
+
+    from torchbft.pytorch.loading.rehearsal import Rehearsal
+
+    order = decode_json(encoded_order, ScriptOrder)
+    threads = torch.get_num_threads()
+    local = reopen_run(order.recipe, with_task=False)
+    torch.set_num_threads(threads)
+    plan = local.plan
+    hook = local.hooks.get(order.name)
+    own = Rehearsal(plan.out / "run.toml", order.name, order.part, plan.alpha, plan.seed, hook)
+    Rehearsal.active = own
+    seed = (plan.seed + _SEED_OFFSET) % 2**32
+    for set_seed in (random.seed, np.random.seed, torch.manual_seed):
+        set_seed(seed)
+    sys.argv = [script, *arguments]
+    sys.path.insert(0, str(Path(script).resolve().parent))
+    crash = ""
+    try:
+        runpy.run_path(script, run_name="__main__")
+    except Exception as error:  # noqa: BLE001  (the launcher prints it, once for all members)
+        crash = _own_traceback(error, script)
+    finally:
+        result = ScriptResult(own.is_private, own.samples, own.torch_seed != seed, crash)
+        (local.peer_directory(order.name) / RESULT_FILE).write_bytes(msgspec.json.encode(result))
+    return 1 if crash else 0
+
+
+def _own_traceback(error: Exception, script: str) -> str:
+    """Format an exception as ``python SCRIPT`` would, without the frames that started it."""
+    frames = error.__traceback__
+    while frames is not None and frames.tb_frame.f_code.co_filename != script:
+        frames = frames.tb_next
+    text = "".join(traceback.format_exception(type(error), error, frames))
+    return text.encode(errors="replace").decode()
+
+
+def _interrupt_if_orphaned(parent: int) -> None:
+    while os.getppid() == parent:
+        time.sleep(1)
+    os.kill(os.getpid(), signal.SIGINT)
+
+
+if __name__ == "__main__":
+    sys.exit(main(*sys.argv[1:]))

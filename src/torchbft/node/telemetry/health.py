@@ -1,0 +1,248 @@
+"""The one diagnosis of a run: is it learning, is it protected, and does anyone need to act?
+
+A node computes it for the script's log and for Prometheus. ``status``, the dashboard and the report
+compute it again from the node's files. It is advice, and proves nothing.
+"""
+
+from __future__ import annotations
+
+import math
+import statistics
+from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import dataclass, field
+from typing import TYPE_CHECKING
+
+import msgspec
+
+from torchbft.primitives.runspec import RunSpec
+from torchbft.primitives.shares import shares
+from torchbft.primitives.telemetry import NOT_JOINED, MemberStanding, RoundEnded, RunEnded
+
+if TYPE_CHECKING:
+    from torchbft.protocols.round.features.screening.counts import ScreeningSummary
+
+WINDOW = 20
+"""The diagnosis covers so many of the latest rounds."""
+STREAK = 3
+"""Something that happens in so many rounds in a row is no accident."""
+MIN_LEFT_OUT = 6
+LEFT_OUT_SHARE = 0.75
+"""The default rule leaves one of four honest updates out of every round, so a member is named only
+if that happens to it far more often."""
+HARMFUL_SHARE = 0.5
+"""A member looks harmful if it is both left out and suspected in this share of its rounds."""
+NO_WEIGHT = 0.5
+"""An update with less than this part of its due weight counts as left out."""
+FLAT_CHANGE = 0.01
+RISE = (0.5, 0.1)
+"""A loss has risen if it has grown by this share and by this amount. Near 0, it is mostly noise."""
+
+
+class Finding(msgspec.Struct, frozen=True):
+    """Something that the user should know. It is a warning if it ``needs_action``."""
+
+    code: str
+    text: str
+    member: str = ""
+    needs_action: bool = True
+
+    def __str__(self) -> str:
+        return f"{'warning' if self.needs_action else 'note'}: {self.text}"
+
+
+class HealthAnswer(msgspec.Struct, frozen=True):
+    """``yes``, ``no``, ``partly`` or ``unknown``, and why."""
+
+    state: str
+    reason: str
+
+    def __str__(self) -> str:
+        return f"{self.state} ({self.reason})"
+
+
+class Health(msgspec.Struct, frozen=True):
+    """A run's health."""
+
+    learning: HealthAnswer
+    protected: HealthAnswer
+    findings: tuple[Finding, ...] = ()
+
+    @property
+    def needs_action(self) -> bool:
+        """Whether there is a warning."""
+        return any(finding.needs_action for finding in self.findings)
+
+    def lines(self) -> list[str]:
+        """Return the three answers, and then the findings."""
+        return [
+            f"learning: {self.learning}",
+            f"protected: {self.protected}",
+            f"action needed: {'yes' if self.needs_action else 'no'}",
+            *map(str, self.findings),
+        ]
+
+
+@dataclass(frozen=True)
+class RunSymptoms:
+    """What a node, or a directory, has seen.
+
+    Attributes:
+        rounds: The latest ``WINDOW`` rounds, oldest first.
+        losses: The agreed model's loss after some rounds. Without any, training losses are used.
+        end: How the run has ended, if it has.
+    """
+
+    run: RunSpec
+    rounds: Sequence[RoundEnded]
+    losses: Mapping[int, float] = field(default_factory=dict)
+    screening: ScreeningSummary | None = None
+    standings: Mapping[str, MemberStanding] = field(default_factory=dict)
+    end: RunEnded | None = None
+
+    @property
+    def is_finished(self) -> bool:
+        """Whether the run has ended normally."""
+        return self.end is not None and self.end.status == "finished"
+
+
+def diagnose(seen: RunSymptoms) -> Health:
+    """Return a run's health."""
+    learning, learning_remedy = _learning(seen)
+    protected, protection_remedy = _protection(seen)
+    findings = []
+    if learning_remedy:
+        text = f"the run is not learning: {learning.reason}. {learning_remedy}"
+        findings.append(Finding("not-learning", text))
+    if protection_remedy:
+        text = f"the run is not fully protected: {protected.reason}. {protection_remedy}"
+        findings.append(Finding("not-screened", text))
+    for name in _current_members(seen):
+        findings += _left_out(seen, name)
+        findings += _missing(seen, name)
+    return Health(learning, protected, tuple(findings))
+
+
+def _learning(seen: RunSymptoms) -> tuple[HealthAnswer, str]:
+    """Return the answer, and a remedy if it calls for one."""
+    if seen.end and seen.end.status == "halted":
+        return HealthAnswer("no", "it has halted"), f"The cause: {seen.end.reason}"
+    latest = seen.rounds[-STREAK:]
+    if sum(ended.void for ended in latest) == STREAK:
+        answer = HealthAnswer("no", f"the last {STREAK} rounds were void")
+        return answer, "Start the members that are missing"
+    rejected = seen.screening.rejected if seen.screening else ()
+    if sum(ended.round in rejected for ended in latest) == STREAK:
+        answer = HealthAnswer("no", f"screening has rejected the last {STREAK} models")
+        return answer, "Lower the learning rate"
+    losses = [seen.losses[ended.round] for ended in seen.rounds if ended.round in seen.losses]
+    losses = losses or [ended.train_loss for ended in seen.rounds if ended.train_loss is not None]
+    if len(losses) < 2:
+        is_early = losses or len(seen.rounds) < 2
+        return HealthAnswer("unknown", "too few rounds" if is_early else "no loss is reported"), ""
+    return _trend(losses, is_reward=bool(seen.run.rl))
+
+
+def _trend(losses: Sequence[float], *, is_reward: bool) -> tuple[HealthAnswer, str]:
+    losses = [loss if math.isfinite(loss) else math.inf for loss in losses]
+    count = STREAK if len(losses) >= 2 * STREAK else 1
+    before = statistics.median_low(losses[:count])
+    after = statistics.median_low(losses[-count:])
+    reason = f"the loss went from {before:.3g} to {after:.3g} in recent rounds"
+    if is_reward:
+        reason = f"the reward went from {0 - before:.3g} to {0 - after:.3g} in recent rounds"
+    has_risen = count == STREAK and after - before > max(RISE[0] * abs(before), RISE[1])
+    if has_risen or after == math.inf:
+        remedy = "Lower the learning rate, and go on with torchbft continue --best"
+        return HealthAnswer("no", reason), remedy
+    return HealthAnswer("yes" if after < before - FLAT_CHANGE * abs(before) else "no", reason), ""
+
+
+def _protection(seen: RunSymptoms) -> tuple[HealthAnswer, str]:
+    run = seen.run
+    screening = seen.screening
+    thresholds = [ended.threshold for ended in seen.rounds if ended.threshold]
+    faults = (thresholds[-1] if thresholds else run.threshold).contributor_faults
+    if not faults.f:
+        return HealthAnswer("no", "every member has to be trusted"), ""
+    if run.aggregation.rule == "mean":
+        return HealthAnswer("no", "one member can move a plain mean anywhere"), ""
+    tolerated = f"{faults.f} of {faults.n} members may cheat"
+    if not run.screening:
+        return HealthAnswer("partly", f"{tolerated}, but screening is off"), ""
+    if run.is_gossip:
+        return HealthAnswer("partly", "each member screens only its own neighbours"), ""
+    if screening is None or not screening.screened + screening.unscreened:
+        return HealthAnswer("unknown", "no round has been screened yet"), ""
+    counts = f"{screening.screened} of {screening.screened + screening.unscreened} rounds screened"
+    if not screening.why_unscreened:
+        return HealthAnswer("yes", f"{tolerated}; {counts}"), ""
+    answer = HealthAnswer("partly", f"{counts}; in the last one, {screening.why_unscreened}")
+    remedy = "Every member has to be running, and its script has to call swarm.score_with"
+    return answer, remedy if screening.unscreened >= STREAK else ""
+
+
+def _current_members(seen: RunSymptoms) -> list[str]:
+    """Return the members that count. The ledger has already dealt with the others."""
+    named = (*seen.rounds[-1].members, *seen.rounds[-1].accepted) if seen.rounds else ()
+    restricted = {name for name, one in seen.standings.items() if one.status != "active"}
+    return sorted(set(named) - restricted)
+
+
+def _has_weight(run: RunSpec, ended: RoundEnded, name: str) -> bool:
+    listed = run.aggregation.member_weights
+    due = (
+        shares(listed, ended.accepted, max(ended.f, 0))[name] if listed else 1 / len(ended.accepted)
+    )
+    due *= ended.steps.get(name, run.training.inner_steps) / run.training.inner_steps
+    return ended.weights[name] >= NO_WEIGHT * due
+
+
+def _left_out(seen: RunSymptoms, name: str) -> Iterator[Finding]:
+    sent = [x for x in seen.rounds if name in x.weights and name in x.accepted]
+    sent = [ended for ended in sent if any(ended.weights.values())]  # or all were rejected
+    unused = [ended for ended in sent if not _has_weight(seen.run, ended, name)]
+    harmful = sum(name in (ended.suspects or ()) for ended in unused)
+    counts = f"{name} was left out of {len(unused)} of its last {len(sent)} rounds"
+    if any(ended.weights[name] for ended in unused):
+        counts += ", wholly or mostly"
+    removal = _removal(seen, name)
+    excluded_for = seen.screening.excluded.get(name, 0) if seen.screening else 0
+    # Only a repeated exclusion lasts that long.
+    if excluded_for >= MIN_LEFT_OUT or harmful >= max(MIN_LEFT_OUT, HARMFUL_SHARE * len(sent)):
+        text = (
+            f"{counts}, and looks harmful: in {harmful} of them, its update did worst on the"
+            f" others' data. Ask it to check its labels and its learning rate. {removal}"
+        )
+        yield Finding("harmful", text, name)
+    elif len(unused) >= max(MIN_LEFT_OUT, LEFT_OUT_SHARE * len(sent)):
+        looks = "Without the judges' scores, nothing shows whether it is harmful or only different"
+        if any(ended.suspects is not None for ended in unused):
+            looks = "In them it looks different rather than harmful. The model lacks its data"
+        yield Finding("different", f"{counts}. {looks}. {removal}", name, needs_action=False)
+
+
+def _missing(seen: RunSymptoms, name: str) -> Iterator[Finding]:
+    if name in seen.standings and seen.standings[name].is_guest:
+        return
+    outcomes = []
+    for ended in reversed(seen.rounds):
+        own = [x for x in ended.refusals if x.peer == name and x.reason != NOT_JOINED]
+        if not own or name in ended.accepted:
+            break
+        outcomes.append(own[0].outcome)
+    if len(outcomes) < (min(STREAK, len(seen.rounds)) if seen.is_finished else STREAK):
+        return
+    text = f"{name} has contributed to none of the last {len(outcomes)} rounds ({outcomes[0]})."
+    if not seen.is_finished:
+        text += f" It should start its script, or run torchbft doctor. {_removal(seen, name)}"
+    yield Finding("missing", text, name)
+
+
+def _removal(seen: RunSymptoms, name: str) -> str:
+    if seen.run.is_gossip:
+        return "A gossip run cannot remove a member, so leave it out of the next run"
+    when = " once a continued run has started" if seen.is_finished else ""
+    text = f"To remove it, each validator runs{when}: torchbft members run.toml remove {name}"
+    if len(seen.rounds[-1].members) == 4:
+        text += " (admit another member first, since three tolerate no attacker)"
+    return text

@@ -1,0 +1,66 @@
+"""Keep a node's recent trace records, and diagnose its run from them."""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Mapping
+from typing import Any
+
+from torchbft.node.telemetry.health import WINDOW, Health, RunSymptoms, diagnose
+from torchbft.primitives import telemetry
+from torchbft.primitives.runspec import RunSpec
+
+
+class HealthWatch:
+    """Follows one node's trace, and the fields of its ``status`` file.
+
+    Attributes:
+        run: The run, once it has started.
+    """
+
+    def __init__(self, status: Mapping[str, Any]) -> None:
+        self.run: RunSpec | None = None
+        self._status = status
+        self._rounds: deque[telemetry.RoundEnded] = deque(maxlen=WINDOW)
+        self._evaluations: deque[telemetry.Evaluated] = deque(maxlen=2 * WINDOW)
+        self._ended: telemetry.RunEnded | None = None
+        self._seen_in: dict[tuple[str, str], int] = {}
+
+    def add(self, record: telemetry.Record) -> None:
+        """Take note of a trace record."""
+        match record:
+            case telemetry.RoundEnded():
+                self._rounds.append(record)
+            case telemetry.Evaluated():
+                self._evaluations.append(record)
+            case telemetry.RunStarted():
+                self._ended = None
+            case telemetry.RunEnded():
+                self._ended = record
+
+    def health(self) -> Health | None:
+        """Return the diagnosis, or None before the run has started."""
+        if self.run is None:
+            return None
+        symptoms = RunSymptoms(
+            self.run,
+            list(self._rounds),
+            {record.round: record.loss for record in self._evaluations},
+            self._status.get("screening"),
+            self._status.get("standings", {}),
+            self._ended,
+        )
+        return diagnose(symptoms)
+
+    def new_warnings(self) -> list[str]:
+        """Return the findings that are new, or are back after ``WINDOW`` rounds without them."""
+        if not self._rounds or (health := self.health()) is None:
+            return []
+        number = self._rounds[-1].round
+        lines = []
+        for finding in health.findings:
+            last = self._seen_in.get((finding.code, finding.member))
+            self._seen_in[finding.code, finding.member] = number
+            if last is None or number > last + WINDOW:
+                lines.append(str(finding))
+        return lines

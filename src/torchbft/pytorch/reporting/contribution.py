@@ -1,0 +1,52 @@
+"""A script's last line: what this member has contributed, and how many rounds were checked."""
+
+from __future__ import annotations
+
+import statistics
+from contextlib import suppress
+from pathlib import Path
+
+import msgspec
+
+from torchbft.primitives.nesting import decode_json
+from torchbft.primitives.telemetry import Gossiped, RoundEnded, read_trace
+
+
+class _ScreenedCount(msgspec.Struct):
+    screened: int = 0
+    unscreened: int = 0
+
+
+class _StatusCounts(msgspec.Struct):
+    screening: _ScreenedCount | None = None
+
+
+def describe_contribution(folder: Path) -> str:
+    """Return the line for a member's directory, or ``""`` if its node has left no files."""
+    with suppress(OSError, msgspec.DecodeError):
+        status = decode_json((folder / "status.json").read_bytes(), _StatusCounts)
+        records = [
+            x for x in read_trace(folder / "trace.jsonl") if isinstance(x, Gossiped | RoundEnded)
+        ]
+        if mixed := [record for record in records if isinstance(record, Gossiped)]:
+            checked = sum(not record.unchecked for record in mixed) if status.screening else 0
+            return f"{folder.name} took part in {len(mixed)} gossip rounds, and screened {checked}"
+        rounds = [x for x in records if isinstance(x, RoundEnded) and not x.void]
+        return f"{_contributed(folder.name, rounds)}; {_checked(status.screening)}"
+    return ""
+
+
+def _contributed(name: str, rounds: list[RoundEnded]) -> str:
+    own = [ended for ended in rounds if name in ended.accepted]
+    if not own:
+        return f"{name} contributed to none of the rounds"
+    text = f"{name} contributed to {len(own)} of {len(rounds)} rounds"
+    if weights := [ended.weights[name] for ended in own if name in ended.weights]:
+        text += f", with {100 * statistics.fmean(weights):.0f} % of the weight on average"
+    return text
+
+
+def _checked(counts: _ScreenedCount | None) -> str:
+    if counts is None:
+        return "no round was checked by screening"
+    return f"screening checked {counts.screened} of {counts.screened + counts.unscreened} rounds"

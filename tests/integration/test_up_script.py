@@ -1,0 +1,125 @@
+"""``torchbft up SCRIPT``, with real processes."""
+
+import json
+import shlex
+from pathlib import Path
+
+import pytest
+import torch
+from torch.utils.data import DataLoader, TensorDataset
+
+from checks import raises
+from torchbft.cli.main import main
+from torchbft.local.scripts.launcher import Script, member_environment
+from torchbft.primitives.errors import ConfigError
+from torchbft.pytorch.loading.rehearsal import Rehearsal
+from torchbft.storage.lock import is_in_use
+
+pytestmark = pytest.mark.integration
+
+LOOP = """
+import sys, torch, torchbft
+from torch.nn.functional import cross_entropy
+x = torch.randn(1500, 10)
+y = x.argmax(1)
+model = torch.nn.Linear(10, 10)
+optimizer = torch.optim.SGD(model.parameters(), lr=0.3)
+swarm = torchbft.join("run.toml", model, optimizer)
+swarm.score_with(lambda model, batch: cross_entropy(model(batch[0]), batch[1]))
+swarm.on_round(lambda _: {"error": (model(x[1000:]).argmax(1) != y[1000:]).float().mean().item()})
+for inputs, labels in swarm.batches(torch.utils.data.TensorDataset(x[:1000], y[:1000])):
+    assert swarm.round < int(sys.argv[1])
+    optimizer.zero_grad()
+    cross_entropy(model(inputs), labels).backward()
+    optimizer.step()
+"""
+FRAMEWORKS = """
+import sys, torch
+from torch.nn.functional import cross_entropy
+data = [{"x": x, "labels": x.argmax()} for x in torch.randn(200, 4)]
+net = torch.nn.Linear(4, 4)
+if sys.argv[1] == "lightning":
+    import lightning
+    from torchbft.integrations.lightning import SwarmCallback
+    class Model(lightning.LightningModule):
+        def training_step(self, batch, _): return cross_entropy(net(batch["x"]), batch["labels"])
+        def configure_optimizers(self): return torch.optim.SGD(self.parameters(), lr=0.1)
+    model = Model()
+    model.net = net
+    trainer = lightning.Trainer(callbacks=[SwarmCallback("run.toml")], logger=False)
+    trainer.fit(model, torch.utils.data.DataLoader(data, 32))
+else:
+    from transformers import Trainer, TrainingArguments
+    from torchbft.integrations.huggingface import SwarmCallback
+    class Model(torch.nn.Module):
+        def forward(self, x, labels): return {"loss": cross_entropy(net(x), labels)}
+    model = Model()
+    model.net = net
+    arguments = TrainingArguments("out", per_device_train_batch_size=32)
+    Trainer(model, arguments, train_dataset=data, callbacks=[SwarmCallback("run.toml")]).train()
+"""
+
+
+@pytest.fixture
+def up(tmp_path, monkeypatch, capfd):
+    monkeypatch.chdir(tmp_path)
+
+    def run(source, options):
+        Path("train.py").write_text(source)
+        code = main(["up", "train.py", "--out", "run", "--json", *options.split()])
+        assert not any(is_in_use(lock.parent) for lock in Path("run").rglob("lock"))
+        out, err = capfd.readouterr()
+        return code, out and json.loads(out), err
+
+    return run
+
+
+@pytest.mark.slow
+def test_a_script_is_compared_together_attacked_and_alone(up):
+    code, result, err = up(LOOP, "--rounds 12 --alpha 0.3 --attack sign_flip --alone -- 99")
+    assert code == 0, err
+    final = {label: points[-1][1] for label, points in result["metrics"]["error"].items()}
+    assert max(final["together"], final["attacked"]) < final["alone"]
+    assert "peer-4" in [finding["member"] for finding in result["health"]["attacked"]["findings"]]
+    assert "[peer-2] peer-2 contributed to" in err
+    assert any("manual_seed" in note for note in result["notes"])
+    assert result["init_command"] in Path(result["report"]).read_text()
+    assert main(shlex.split(result["init_command"].replace("NAME", "a"))[1:]) == 0
+
+
+@pytest.mark.slow
+def test_the_trainer_and_lightning_share_a_split_dataset_and_no_checkpoint(up):
+    code, result, err = up(FRAMEWORKS, "--rounds 2 --alpha 1 --each lightning --each hf -- {each}")
+    assert (code, result and result["rounds_counted"]) == (0, 2), err
+    assert {path.parent.name for path in Path("run/outputs").glob("*/*")} == {"peer-1", "peer-2"}
+
+
+@pytest.mark.slow
+def test_a_crash_is_shown_once_and_stops_everything(up):
+    code, _, err = up(LOOP, "--peers 2 -- 1")
+    assert (code, err.count("Traceback"), err.count("AssertionError")) == (2, 1, 1), err
+    assert "runpy" not in err
+
+
+@pytest.mark.parametrize(
+    "options", ["--each a", "-- {each}", "--task digits", "--attack label_flip", "--alpha nan"]
+)
+def test_bad_options_start_nothing(up, options):
+    assert up(LOOP, options)[0] == 2
+    assert not Path("run").exists()
+
+
+def test_members_get_their_own_arguments_and_take_the_gpus_in_turn(monkeypatch):
+    script = Script(Path("train.py"), ["d/{index}/{each}", '{"a": 1}'], each=["x", "{name}"])
+    assert script.arguments_of(1, "b", Path()) == ["d/1/{name}", '{"a": 1}']
+    monkeypatch.setenv("CUDA_VISIBLE_DEVICES", "5,2")
+    assert [member_environment(i, 3, 2)["CUDA_VISIBLE_DEVICES"] for i in range(3)] == [*"525"]
+
+
+@pytest.mark.parametrize("alpha", [0.0, 0.3])
+def test_the_parts_of_a_loader_hold_each_sample_once(alpha):
+    loader = DataLoader(TensorDataset(torch.arange(90), torch.arange(90) % 9))
+    members = [Rehearsal(Path(), "", (index, 3), alpha, 0, None) for index in range(3)]
+    with raises(ConfigError, "cannot-split"):
+        members[0].check_split()
+    assert sorted(int(x) for one in members for x, _ in one.own_data(loader)) == [*range(90)]

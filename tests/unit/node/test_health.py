@@ -1,0 +1,114 @@
+"""The diagnosis of a run, and its agreement across the views."""
+
+import random
+
+import pytest
+from prometheus_client.exposition import generate_latest
+from rich.console import Console
+
+from torchbft.net.metering import Meter
+from torchbft.node.telemetry.health import RunSymptoms, diagnose
+from torchbft.node.telemetry.recorder import TelemetryRecorder
+from torchbft.primitives.runspec import dump_run
+from torchbft.primitives.telemetry import NOT_JOINED, Exclusion, MemberStanding, RoundEnded
+from torchbft.protocols.round.features.screening.counts import ScreeningSummary
+from torchbft.pytorch.reporting.contribution import describe_contribution
+from torchbft.pytorch.solo import local_run
+from torchbft.report.chart import Series, line_chart
+from torchbft.report.dashboard.monitor import RunMonitor
+from torchbft.report.html import render
+from torchbft.report.run_view import load_run_view
+from torchbft.report.terminal import render_status
+
+RUN = local_run(4, screening={})
+NAMES = FIRST, _, _, LAST = tuple(member.name for member in RUN.members)
+
+
+def ended(number, unused=LAST, **fields):
+    weights = {name: (name != unused) / 3 for name in NAMES}
+    usual = {"void": False, "accepted": NAMES, "weights": weights, "suspects": ()}
+    return RoundEnded(at=1.0, round=number, members=NAMES, **usual | fields)
+
+
+def without_last(number, reason="no-commitment"):
+    return ended(number, accepted=NAMES[:3], refusals=(Exclusion(LAST, "absent", reason, ""),))
+
+
+def findings(rounds, **more):
+    health = diagnose(RunSymptoms(RUN, list(rounds), **more))
+    return [(finding.code, finding.member, finding.needs_action) for finding in health.findings]
+
+
+def test_the_rules_usual_choices_and_one_exclusion_are_no_finding():
+    draw = random.Random(0)
+    rounds = [ended(number, suspects=(LAST,)) for number in range(3)]
+    rounds += [ended(n, draw.choice(NAMES), train_loss=draw.random() / 100) for n in range(3, 20)]
+    assert findings(rounds) == []
+
+
+def test_a_member_that_is_always_left_out_is_harmful_only_if_the_judges_say_so():
+    assert findings(map(ended, range(8))) == [("different", LAST, False)]
+    suspected = [ended(number, suspects=(LAST,)) for number in range(8)]
+    assert findings(suspected) == [("harmful", LAST, True)]
+    assert findings(suspected, standings={LAST: MemberStanding("left", *[False] * 4)}) == []
+
+
+def test_a_member_is_missing_after_three_rounds_unless_it_is_new():
+    assert findings(map(without_last, range(2))) == []
+    assert findings(map(without_last, range(3))) == [("missing", LAST, True)]
+    assert findings(without_last(number, NOT_JOINED) for number in range(9)) == []
+
+
+@pytest.mark.parametrize(
+    ("losses", "state", "needs_action"),
+    [
+        ([], "unknown", False),
+        ([3, 2, 1], "yes", False),
+        ([1] * 6, "no", False),
+        ([1, 1, 1, 2, 3, 4], "no", True),
+        ([1, float("nan")], "no", True),
+    ],
+)
+def test_learning(losses, state, needs_action):
+    health = diagnose(RunSymptoms(RUN, [*map(ended, range(6))], dict(enumerate(losses))))
+    assert (health.learning.state, health.needs_action) == (state, needs_action)
+
+
+def test_a_run_that_nobody_judges_is_not_protected():
+    assert findings([], screening=ScreeningSummary(0, 3, "why")) == [("not-screened", "", True)]
+    assert diagnose(RunSymptoms(RUN, [], screening=ScreeningSummary(9, 3))).protected.state == "yes"
+
+
+def test_all_views_name_a_harmful_member_and_the_command_that_removes_it(tmp_path):
+    (tmp_path / "run.toml").write_text(dump_run(RUN))
+    folder = tmp_path / "peers" / FIRST
+    folder.mkdir(parents=True)
+    recorder = TelemetryRecorder(folder, FIRST, Meter())
+    recorder.run_started(RUN, 1)
+    for number in range(8):
+        recorder.write(ended(number, suspects=(LAST,)))
+    recorder.update_status(force=True, screening=ScreeningSummary(7, 1))
+    recorder.close()
+
+    view = load_run_view(tmp_path)
+    console = Console(record=True, width=1000)
+    console.print(render_status(view))
+    monitor = RunMonitor(tmp_path)
+    monitor.refresh()
+    (logged,) = recorder.health.new_warnings()
+    for text in (logged, console.export_text(), render(view), monitor.snapshot.panels):
+        assert f"{LAST} was left out of 8 of its last 8 rounds, and looks harmful" in text
+        assert f"torchbft members run.toml remove {LAST}" in text
+    assert f'code="harmful",member="{LAST}"' in generate_latest(recorder.metrics).decode()
+    assert recorder.health.new_warnings() == []
+    assert all(part in describe_contribution(folder) for part in ("8 of 8", "33 %", "7 of 8"))
+
+
+@pytest.mark.parametrize(("other", "is_cut"), [(1e20, True), (-1e4, True), (5.0, False)])
+def test_one_sites_huge_metric_does_not_flatten_a_chart(other, is_cut):
+    usual = Series("a", [(x, 3 * 0.7**x) for x in range(20)])
+    chart = line_chart(
+        [usual, usual, Series("b", [(x, other) for x in range(20)])], title="", y_label=""
+    )
+    assert ("off the scale" in chart) == is_cut
+    assert 'end">2</text>' in chart
