@@ -131,7 +131,7 @@ class Member:
         self.work = LocalRound(
             self.model, [self.optimizer], [], run, start=self.state, residual_folder=folder
         )
-        self.work.is_watched = False  # a script without ``on_round``
+        self.work.weights.is_watched = False  # a script without ``on_round``
         self.work.resume(self.state)
         for stage, owner, function in (
             ("save optimizer", self.work.kept, "finish"),

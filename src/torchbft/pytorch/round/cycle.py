@@ -28,6 +28,7 @@ from torchbft.pytorch.round.measurement import Measurement, read_measured
 from torchbft.pytorch.round.overlap import Overlap, SubmittedRound
 from torchbft.pytorch.round.phases import TrainerEvent, TrainerPhase, next_phase
 from torchbft.pytorch.round.script.state import ScriptState
+from torchbft.pytorch.round.weights import WeightState
 from torchbft.tensors.state import AgreedState
 
 STOP_SECONDS = 60.0
@@ -302,7 +303,7 @@ class RoundCycle:
         )
         self.node.give_up(self.ledger_round, self._work.batches // self._run.training.accumulate)
         self.interruptions += 1
-        self._work.kept.copies.hold()  # a side job may now overwrite the weights
+        self._work.weights.hold()  # a side job may now overwrite the weights
         submitted = self._close(time.perf_counter() - self._steps_began, abstained=True)
         self._work.end_steps()
         if (outcome := self._await_outcome(submitted)) is not None:
@@ -330,7 +331,7 @@ class RoundCycle:
         self.round = submitted.round
         self.ledger_round = submitted.start.round
         self.losses = submitted.losses
-        self._work.is_watched = (
+        self._work.weights.is_watched = (
             bool(self.evaluations.on_round) or self._reporters.metrics.is_user_code
         )
         self._work.settle(outcome)
@@ -420,7 +421,7 @@ class RoundCycle:
             cleanup.callback(self.randomness.restore)
             cleanup.callback(self.script.close)
             cleanup.callback(self._work.cooldown.end)
-            if before.has_local_progress or self._work.is_stale:
+            if before.has_local_progress or self._work.weights.state is WeightState.STALE:
                 self._work.load(self.state)
             # A link cannot be polled while it owes an outcome that was not deferred.
             if self._has_voted and before not in (TrainerPhase.SUBMITTED, TrainerPhase.OVER):

@@ -38,17 +38,16 @@ from torchbft.pytorch.round.encoding.encoder import UpdateEncoder
 from torchbft.pytorch.round.encoding.error_feedback import ErrorFeedback
 from torchbft.pytorch.round.encoding.writer import PayloadWriter, UpdateDraft
 from torchbft.pytorch.round.gradients import GradientWatch
-from torchbft.pytorch.round.head_start import HeadStart
 from torchbft.pytorch.round.local_tensors import LocalTensors
 from torchbft.pytorch.round.model_sync import ModelSync, Origin
 from torchbft.pytorch.round.optimizers.cooldown import Cooldown
 from torchbft.pytorch.round.optimizers.inner_optimizer import InnerState
 from torchbft.pytorch.round.optimizers.kept_state import KeptState
 from torchbft.pytorch.round.parameter_use import ParameterUse
+from torchbft.pytorch.round.weights import ModelWeights, WeightState
 from torchbft.pytorch.sharding.ranks import Ranks
 from torchbft.tensors.compression.lowbit import LowBitCodec
 from torchbft.tensors.defaults import standard_tensor_defaults
-from torchbft.tensors.dtensors import local_values
 from torchbft.tensors.layout import StateLayout
 from torchbft.tensors.pipeline import UpdatePipeline
 from torchbft.tensors.state import AgreedState
@@ -86,9 +85,6 @@ class LocalRound:
     ``run_ahead`` and batches of the next round come before ``settle``, and ``begin`` keeps them.
     In a job of several ranks all must make those calls; loading weights needs no other rank.
 
-    Some optimizers keep copies of the weights. Whatever writes weights therefore calls
-    ``kept.copies.hold`` first, and ``release`` once training may go on.
-
     Args:
         model: The model that is trained.
         optimizers: Its inner optimizers.
@@ -107,9 +103,7 @@ class LocalRound:
         local: The tensors that the members do not share.
         feedback: The error-feedback residual.
         writer: Encodes each update.
-        is_watched: Something may read the model between ``settle`` and ``begin``. If not, only
-            ``begin`` loads weights.
-        is_stale: ``settle`` has left the loading to ``begin``, which has not come yet.
+        weights: Which weights the model holds.
 
     Raises:
         ConfigError: The contribution type needs ``inner_steps = 1``, or an update would exceed the
@@ -185,19 +179,11 @@ class LocalRound:
         self.writer = PayloadWriter(self.codec, encoder, self.feedback, is_first=ranks.is_first)
         self._discards = DiscardWarnings(run, self.codec) if ranks.is_first else None
 
-        self.is_watched = True
-        self.is_stale = False
+        self.weights = ModelWeights(self._sync, self.kept.copies, Origin(start))
         self.batches = 0
         self._round = 0
-        self._origin = Origin(start)
-        """The weights that the round's steps start from."""
         self._sent = layout
         """The tensors of the latest update."""
-        self._ahead: HeadStart | None = None
-        """With overlap, the steps that are not yet on top of an agreed model."""
-        self._suspended: dict[str, Tensor] | None = None
-        """The round's progress, while ``suspend`` has set it aside."""
-        self._is_unshifted = False
 
     def _check_settings(self, layout: StateLayout) -> None:
         training = self._training
@@ -219,13 +205,12 @@ class LocalRound:
 
     @property
     def _state(self) -> AgreedState:
-        return self._origin.state
+        return self.weights.origin.state
 
     @standard_tensor_defaults()
     def resume(self, state: AgreedState) -> None:
         """Continue from an agreed state that this process did not help to compute."""
-        self._origin = Origin(state)
-        self._load_weights(self._origin)
+        self.weights.load(Origin(state))
         self.local.load(state.inner_step)
         self._inner.resume(state)
         is_under_way = 0 < state.inner_step < self._training.rounds
@@ -243,13 +228,13 @@ class LocalRound:
     @standard_tensor_defaults()
     def load(self, state: AgreedState) -> None:
         """Load the agreed weights into the model, discarding local progress."""
-        self._load(Origin(state))
+        self._observe(state)
+        self.weights.load(Origin(state))
 
     @standard_tensor_defaults()
     def restart(self) -> None:
         """Load the weights that the open round started from, discarding local progress."""
-        self._load(self._origin)
-        self.kept.copies.release()
+        self.weights.restart()
 
     @standard_tensor_defaults()
     def end(self, over: RunOver) -> None:
@@ -265,62 +250,32 @@ class LocalRound:
         """Between ``finish`` and ``settle``, note that a side job has left other weights behind."""
         self._sync.note_overwritten(names, state)
 
-    def _load(self, origin: Origin) -> None:
-        self._move_to(origin)
-        self._load_weights(origin)
-
-    def _move_to(self, origin: Origin) -> None:
-        if origin.state.round != self._state.round:
-            self.writer.observe(self._state, origin.state)
-        self._origin = origin
-        self._suspended = None
-        self._is_unshifted = False
-
-    def _load_weights(self, origin: Origin) -> None:
-        self.is_stale = False
-        self.kept.copies.hold()
-        self._sync.load(origin)
-        self.kept.copies.follow()
+    def _observe(self, state: AgreedState) -> None:
+        """Show the encoder the outer step that led to ``state``, before the weights move there."""
+        if state.round != self._state.round:
+            self.writer.observe(self._state, state)
 
     @standard_tensor_defaults()
     def suspend(self) -> None:
         """Load the agreed weights into the model, and set the round's progress aside."""
-        self.kept.copies.hold()
-        agreed = Origin(self._state)
-        live = self._sync.live(self._sent)
-        changed = self._sync.changed(agreed)
-        progress = {name: local_values(live[name]).to("cpu", copy=True) for name in changed}
-        self._suspended = (self._suspended or {}) | progress
-        self._load_weights(agreed)
+        self.weights.suspend(self._sent)
 
     @standard_tensor_defaults()
     def unshift(self) -> None:
         """Like ``suspend``, but only before the first batch, where it is usually free."""
-        if self.batches:
-            return
-        if self._ahead is not None:
-            self.suspend()
-        elif self._origin.shifts or self.kept.copies.modal:
-            # No copy is needed, because ``restart`` can compute these weights again.
-            self._load_weights(Origin(self._state))
-            self._is_unshifted = True
+        if not self.batches:
+            self.weights.unshift(self._sent)
 
     @property
     def is_set_aside(self) -> bool:
         """Whether ``unsuspend`` would overwrite the model."""
-        return self._is_unshifted or self._suspended is not None
+        return self.weights.state in (WeightState.UNSHIFTED, WeightState.SUSPENDED)
 
     def unsuspend(self) -> None:
         """Undo ``suspend`` or ``unshift``; does nothing without them."""
-        if self._is_unshifted:
-            self.restart()
-        if self._suspended is not None:
-            self.kept.copies.hold()
-            live = self._sync.live(self._sent)
-            for name, values in self._suspended.items():
-                local_values(live[name]).copy_(values)
-            self._suspended = None
-            self.kept.copies.release()
+        if self.is_set_aside:  # this is called for every batch
+            with standard_tensor_defaults():
+                self.weights.unsuspend(self._sent)
 
     @standard_tensor_defaults()
     def begin(self, start: RoundStart) -> None:
@@ -330,23 +285,22 @@ class LocalRound:
         self._round = start.round
         is_shifted = self._gradients is None and self.writer.is_residual_progress
         shifts = self.feedback.shifts(start.state.layout) if is_shifted else {}
-        self._load(Origin(start.state, shifts))
-        self.cooldown.begin(start.state)
+        self._observe(start.state)
+        with self.weights.training():
+            self.weights.load(Origin(start.state, shifts))
+            self.cooldown.begin(start.state)
+            if self.weights.is_ahead:
+                # The round is under way, so its counters, optimizers and local tensors stay.
+                self.weights.merge_head_start()
+            else:
+                self._prepare_steps(start.state)
 
-        if self._ahead is not None:
-            # The round is under way, so its counters, optimizers and local tensors stay.
-            self._ahead.restore()
-            self._ahead = None
-            self.kept.copies.release()
-            return
-
-        self.local.load(start.state.inner_step)
+    def _prepare_steps(self, state: AgreedState) -> None:
+        self.local.load(state.inner_step)
         self._start_steps()
         # Saved optimizer state is loaded first, since ``InnerState`` must know if there was any.
-        has_saved_state = self.kept.begin(start.state.inner_step)
-        self._inner.begin(start.state, is_restored=has_saved_state or self._gradients is not None)
-        # Last, because loading or resetting an optimizer replaces its copies of the weights.
-        self.kept.copies.release()
+        has_saved_state = self.kept.begin(state.inner_step)
+        self._inner.begin(state, is_restored=has_saved_state or self._gradients is not None)
         if self._gradients is not None:
             self._gradients.clear()
 
@@ -364,8 +318,7 @@ class LocalRound:
     @standard_tensor_defaults()
     def run_ahead(self, start: RoundStart | None = None) -> None:
         """After ``finish``, begin the next round, ``start``, from the model's own weights."""
-        self.kept.copies.hold()
-        self._ahead = HeadStart(self._sync, self._sent)
+        self.weights.run_ahead(self._sent)
         self._start_steps()
         self.cooldown.begin(self._state, rounds_ahead=1)
         self._inner.run_ahead()
@@ -377,15 +330,15 @@ class LocalRound:
 
     def fall_back(self) -> None:
         """Before ``settle``, discard the batches since ``run_ahead``."""
-        self._ahead = None
-        self.kept.copies.hold()
+        self.weights.drop_head_start()
+        self.weights.hold()
         self._inner.fall_back()
 
     @standard_tensor_defaults()
     def revert(self, names: set[str]) -> set[str]:
         """Undo the round's changes to some tensors, and return those that had any."""
-        changed = names & self._sync.changed(self._origin) if names else set()
-        self._sync.load_some(self._origin, changed)
+        changed = names & self._sync.changed(self.weights.origin) if names else set()
+        self._sync.load_some(self.weights.origin, changed)
         return changed
 
     def batch_done(self) -> None:
@@ -402,8 +355,9 @@ class LocalRound:
             return Contribution(b"", fault=reason)
 
         draft = self._draft(layout)
-        was_shifted = bool(self._origin.shifts)
-        self._origin = Origin(self._state)  # its shifts are the residual, which is about to change
+        was_shifted = bool(self.weights.origin.shifts)
+        # The origin's shifts are the residual, which is about to change.
+        self.weights.origin = Origin(self._state)
         written = self.writer.write(draft)
         if written.fault:
             self._discard_invalid_round(was_shifted=was_shifted)
@@ -429,20 +383,17 @@ class LocalRound:
     @standard_tensor_defaults()
     def settle(self, outcome: RoundOutcome) -> None:
         """Load the state that the round ended with, and update the error-feedback residual."""
-        self.kept.copies.hold()
+        self.weights.hold()
         self.feedback.settle(accepted=outcome.accepted)
-        if self._ahead is None:
+        if self.weights.is_ahead:
+            self.weights.measure_head_start()
+        else:
             self._inner.end(void=outcome.void)
             self.local.load(outcome.state.inner_step)
-        else:
-            self._ahead.set_aside()  # before ``load`` overwrites it
         if outcome.accepted and self._discards is not None:
             self._discards.check(self._sent, self._state, outcome.state)
-        if self.is_watched:
-            self.load(outcome.state)
-        else:
-            self._move_to(Origin(outcome.state))
-            self.is_stale = True
+        self._observe(outcome.state)
+        self.weights.defer(Origin(outcome.state))
 
     @standard_tensor_defaults()
     def update(self) -> Update | bytes:
@@ -453,7 +404,7 @@ class LocalRound:
     def _draft(self, layout: StateLayout) -> UpdateDraft:
         live = self._sync.live(layout)
         if self._gradients is None:
-            changes = self._sync.changes(self._origin)
+            changes = self._sync.changes(self.weights.origin)
         else:
             changes = self._gradients.take(layout, self._ranks)
         turn = self._state.inner_step // self._training.inner_steps
@@ -466,12 +417,12 @@ class LocalRound:
         if layout.format.has_partial_updates:
             layout = layout.select(self._names_to_send(layout, live))
         if self._use is not None and self._gradients is None:
-            layout = self._use.mark(layout, self._origin, live, self._ranks)
+            layout = self._use.mark(layout, self.weights.origin, live, self._ranks)
         self._sent = layout
         return layout
 
     def _names_to_send(self, layout: StateLayout, live: dict[str, Tensor]) -> set[str]:
-        changed_here = self._sync.changed(self._origin)
+        changed_here = self._sync.changed(self.weights.origin)
         is_changed = self._ranks.any([name in changed_here for name in layout.specs])
         changed = set(compress(layout.specs, is_changed))
         if self._gradients is not None:

@@ -39,7 +39,6 @@ from torchbft.pytorch.features.audit.snapshots import (
 )
 from torchbft.pytorch.links.base import RoundStart
 from torchbft.pytorch.randomness import seed_torch
-from torchbft.pytorch.round.head_start import HeadStart
 from torchbft.pytorch.round.local_round import Contribution, LocalRound
 from torchbft.pytorch.round.optimizers.optimizer_state import around_gradients, hookable, max_abs
 from torchbft.pytorch.round.optimizers.weight_copies import StateKey
@@ -152,7 +151,7 @@ class AuditedRound(LocalRound):
         self, start: RoundStart, carry: TensorSnapshot, ahead: int | None = None
     ) -> None:
         """Begin a round from a carry. Raises DecodeError if that does not fit the model."""
-        self._ahead = None
+        self.weights.drop_head_start()
         self.ahead = ahead
         weights = self._prepare(start, carry)
         if ahead is not None and not weights:
@@ -162,9 +161,9 @@ class AuditedRound(LocalRound):
             )
         LocalRound.begin(self, start)  # a subclass's ``begin`` calls this method
         if ahead is not None:
-            self._load_model(weights)
-            self._ahead = HeadStart(self._sync, self._sent)
-            self.kept.copies.release()
+            with self.weights.training():
+                self._load_model(weights)
+                self.weights.run_ahead(self._sent)
         self.seed_batch()
 
     @standard_tensor_defaults()
@@ -179,9 +178,8 @@ class AuditedRound(LocalRound):
     @standard_tensor_defaults()
     def merge_if_due(self) -> None:
         """In a replay, move the head start onto the agreed model where the member did."""
-        if self._ahead is not None and self.steps_done >= (self.ahead or 0):
-            self.kept.copies.hold()
-            self._ahead.set_aside()
+        if self.weights.is_ahead and self.steps_done >= (self.ahead or 0):
+            self.weights.measure_head_start()
             LocalRound.begin(self, self.start)
 
     def _prepare(self, start: RoundStart, carry: TensorSnapshot) -> TensorSnapshot:
@@ -303,7 +301,7 @@ class AuditedRound(LocalRound):
         self.carry = {}
         self.gradient = {}
         self.substitute = None
-        self._ahead = None
+        self.weights.drop_head_start()
         self.feedback.forget()
 
     @property

@@ -74,7 +74,7 @@ class LoopRound(MemberRound):
     @property
     def is_ahead(self) -> bool:
         """Whether the round's agreed model has yet to arrive."""
-        return self._ahead is not None
+        return self.weights.is_ahead
 
 
 class LoopAudits(TrainerExtension):

@@ -133,7 +133,7 @@ class MemberRound(AuditedRound):
 
     def begin(self, start: RoundStart) -> None:
         """Begin a round from the carry of the last accepted update, or go on with a head start."""
-        if self._ahead is not None:
+        if self.weights.is_ahead:
             self.start = start
             self.ahead = self.steps_done
             LocalRound.begin(self, start)
