@@ -24,6 +24,7 @@ import torch
 
 from torchbft.node.checkpoint_schedule import CheckpointSchedule
 from torchbft.node.machine_share import MachineShare
+from torchbft.node.payload_readers import PayloadReaders
 from torchbft.node.replay_log import ReplayLog, RoundInputs
 from torchbft.node.start_rounding import differs_only_by_rounding
 from torchbft.primitives.errors import (
@@ -46,7 +47,6 @@ from torchbft.storage.payloads import PayloadStore, check_file
 from torchbft.storage.retention import Retention
 from torchbft.storage.state_images import StateImage, StateImages
 from torchbft.tensors.advance import Advanced, LedgerFields, aggregate_round, step_stream
-from torchbft.tensors.compression.lowbit import LowBitReader
 from torchbft.tensors.compression.reader import PayloadReader
 from torchbft.tensors.files.state_file import START_FILE
 from torchbft.tensors.layout import StateLayout, first_difference
@@ -137,10 +137,7 @@ class ModelStore:
         """The rounds before the newest checkpoint that the current state follows from."""
         self._unsaved: StateImage | None = None
         """The image of the current state, unless that has a checkpoint."""
-        self._validated: dict[bytes, LowBitReader | None] = {}
-        """Payloads that were validated since the state last changed, the small ones parsed."""
-        self._parsed_limit = len(run.contributors)
-        """How many are kept parsed: as many as a round has, so junk costs no more memory."""
+        self._readers = PayloadReaders(run, pipeline, store)
         self._start: StoredState | None = None
         self._previous: StoredState | None = None
         self._current: StoredState | None = None
@@ -182,7 +179,7 @@ class ModelStore:
     def _set_current(self, stored: StoredState) -> None:
         first = self._start if stored.state.layout.format.omits_frozen_tensors else None
         self._current = replace(stored, start=first.file if first else None)
-        self._validated.clear()
+        self._readers.forget()
         self._drop_candidate()
 
     def _set_start(self, start: AgreedState, path: Path) -> None:
@@ -306,34 +303,10 @@ class ModelStore:
     def payload_error(self, root: bytes) -> str | None:
         """Return why a stored payload is malformed, None if it is valid, or ``EVICTED``."""
         try:
-            self._open_payload(root)
+            reader = self._readers.open(root, self.current().layout)
         except DecodeError as error:
             return error.what
-        except StorageError:
-            if self._store.has(root):
-                raise
-            return EVICTED
-        return None
-
-    def _open_payload(self, root: bytes) -> PayloadReader:
-        """Raises DecodeError for a malformed payload, and StorageError for a damaged file."""
-        if (parsed := self._validated.get(root)) is not None and self._store.has(root):
-            self._store.make_permanent(root)
-            return parsed
-        layout, codec = self.current().layout, self._pipeline.codec
-        limit = min(self._run.transport.max_payload_bytes, self.max_payload_bytes)
-        if self._store.length(root) > limit:
-            raise DecodeError("oversized")
-        self._store.chunks(root)  # hashes a file that was stored before this process started
-        try:
-            reader = codec.open(self._store.path(root), layout, validated=root in self._validated)
-        except DecodeError:
-            self._store.check(root)  # do not blame the author for damage on the local disk
-            raise
-        self._store.make_permanent(root)
-        has_room = sum(map(bool, self._validated.values())) < self._parsed_limit
-        self._validated[root] = reader if has_room and isinstance(reader, LowBitReader) else None
-        return reader
+        return EVICTED if reader is None else None
 
     def by_root(self, root: bytes) -> AgreedState | None:
         """Return the current, previous or start state if it has this root, else None."""
@@ -470,18 +443,17 @@ class ModelStore:
         updates = []
         for peer, root in inputs.accepted:
             try:
-                updates.append((peer, self._open_payload(root)))
+                reader = self._readers.open(root, before.layout)
             except DecodeError as error:
                 raise HaltError(
                     f"the accepted payload of {peer} is malformed: {error.what}",
                     where="node",
                     code="accepted-payload-malformed",
                 ) from None
-            except StorageError:
-                if self._store.has(root):
-                    raise
+            if reader is None:
                 return None
-        self._parsed_limit = max(self._parsed_limit, len(updates))
+            updates.append((peer, reader))
+        self._readers.make_room(len(updates))
         aggregate = self._aggregate(updates, inputs)
         rounded = None
         if (rounding := self._pipeline.rounding) is not None:

@@ -22,12 +22,11 @@ from torchbft.primitives.runspec import RunSpec
 from torchbft.protocols.round.features.audit.commitments import encode_witness, witness_batches
 from torchbft.pytorch.features.audit import carry as carries
 from torchbft.pytorch.features.audit import snapshots
-from torchbft.pytorch.features.audit.gathering import SnapshotCollectives, like_parameter
+from torchbft.pytorch.features.audit.gathering import SnapshotCollectives
 from torchbft.pytorch.features.audit.opening import Transcript
 from torchbft.pytorch.features.audit.sketches import sketch
 from torchbft.pytorch.features.audit.snapshots import (
     BUFFER,
-    GRADIENT,
     MOMENTUM,
     OFFSET,
     OPTIMIZER,
@@ -37,6 +36,7 @@ from torchbft.pytorch.features.audit.snapshots import (
     TensorSnapshot,
     tensor_name,
 )
+from torchbft.pytorch.features.audit.step_gradient import StepGradient, gradients_of, set_gradients
 from torchbft.pytorch.links.base import RoundStart
 from torchbft.pytorch.randomness import seed_torch
 from torchbft.pytorch.round.local_round import Contribution, LocalRound
@@ -77,8 +77,7 @@ class AuditedRound(LocalRound):
         carry_digest: Its digest.
         sketch: Its sketch. Empty in version 2 and the exact tier.
         ahead: The steps that the round took from the carried weights, or None without a head start.
-        keeps_gradient: Copy each step's gradient to ``gradient``, whole.
-        substitute: A gradient that the optimizer gets instead of the computed one.
+        gradient: The gradient of the latest step.
         forms: The types and shapes that loaded optimizer state must have. It is set before any
             that another member opened is loaded.
     """
@@ -129,16 +128,12 @@ class AuditedRound(LocalRound):
         """``steps_done`` when an optimizer last stepped in this round."""
         self.step_digests: list[bytes] = []
         self._losses: list[Tensor | float] = []
-        self._empty_digest = snapshots.digest({})
-        self._gradient_digest = self._empty_digest
         self.transcript: Transcript | None = None
         self.carry: TensorSnapshot = {}
         self.carry_digest = b""
         self.sketch = b""
         self.ahead: int | None = None
-        self.gradient: TensorSnapshot = {}
-        self.substitute: TensorSnapshot | None = None
-        self.keeps_gradient = False
+        self.gradient = StepGradient(self.collectives, has_several_optimizers=len(optimizers) > 1)
         self.forms: snapshots.Forms | None = None
 
     @property
@@ -299,8 +294,8 @@ class AuditedRound(LocalRound):
     def release(self) -> None:
         """Free the memory of a finished replay."""
         self.carry = {}
-        self.gradient = {}
-        self.substitute = None
+        self.gradient.whole = {}
+        self.gradient.substitute = None
         self.weights.drop_head_start()
         self.feedback.forget()
 
@@ -336,11 +331,10 @@ class AuditedRound(LocalRound):
     def _record_step(self, step: int, *, is_digested: bool) -> None:
         """Add the step that has just ended, counted from 0, to the transcript."""
         if not self.commits_steps and self._stepped_at != step:  # an attacker skips it
-            self._gradient_digest = self._empty_digest
-            self.gradient = {}
+            self.gradient.clear()
         if is_digested:
             state = self.collectives.digest(self.snapshot())
-            self.step_digests.append(snapshots.join_digests(self._gradient_digest, state))
+            self.step_digests.append(snapshots.join_digests(self.gradient.digest, state))
         if not self._is_task:
             # A step that is not part of the witness gets a placeholder.
             self._losses += [0.0] * (step + 1 - len(self._losses))
@@ -393,17 +387,9 @@ class AuditedRound(LocalRound):
         self.batches = step * self._training.accumulate
         if self._gradients is not None:
             self._gradients.clear()
-            self._set_gradient(state, self._parameters)
+            set_gradients(self._parameters, state)
             for optimizer in self.optimizers:
                 self._gradients.read(optimizer)
-
-    def _set_gradient(self, state: TensorSnapshot, parameters: TensorSnapshot) -> None:
-        """Give each parameter its gradient in ``state``, or none if that does not fit it."""
-        for name, parameter in parameters.items():
-            parameter.grad = None
-            found = state.get(GRADIENT + name)
-            if found is not None and TensorForm.of(found) == TensorForm.of(parameter):
-                parameter.grad = found.to(parameter.device, copy=True)
 
     def _on_gradients(self, optimizer: Optimizer) -> None:
         """Note the gradients that an optimizer is about to step with."""
@@ -411,21 +397,15 @@ class AuditedRound(LocalRound):
         is_first_call = self._stepped_at != step
         self._stepped_at = step
         is_witness = not self._is_task and step in witness_batches(self.steps)
-        if not (self._is_digested() or self.keeps_gradient or is_witness):
+        if not (self._is_digested() or self.gradient.is_kept or is_witness):
             return
         parameters = self._parameters_of(optimizer)
-        gradients = {
-            GRADIENT + name: like_parameter(parameter.grad, parameter)
-            for name, parameter in parameters.items()
-            if parameter.grad is not None
-        }
+        gradients = gradients_of(parameters)
         if is_witness and is_first_call:
             self._losses[step:] = [self._witness_value(gradients)]
-        whole = self._gather_gradient(gradients, is_first_call=is_first_call)
-        if self._is_digested():
-            self._gradient_digest = self.collectives.decide(lambda: snapshots.digest(whole))
-        if self.substitute is not None:
-            self._set_gradient(self.substitute, parameters)
+        self.gradient.read(gradients, is_first=is_first_call, is_digested=self._is_digested())
+        if self.gradient.substitute is not None:
+            set_gradients(parameters, self.gradient.substitute)
 
     def _parameters_of(self, optimizer: Optimizer) -> TensorSnapshot:
         """Return the parameters of one of several optimizers, or all for a sole optimizer."""
@@ -441,17 +421,6 @@ class AuditedRound(LocalRound):
         own = max((max_abs(each) for each in sampled if each.is_floating_point()), default=0.0)
         largest: float = max(self._ranks.gather(own))
         return largest
-
-    def _gather_gradient(self, gradients: TensorSnapshot, *, is_first_call: bool) -> TensorSnapshot:
-        """Set ``gradient``, and return the step's whole gradient so far if it is needed."""
-        # One digest covers the gradients of all optimizers, so those of the earlier ones are kept.
-        has_several = len(self.optimizers) > 1
-        if self.keeps_gradient or (has_several and self._is_digested()):
-            earlier = self.gradient if has_several and not is_first_call else {}
-            self.gradient = earlier | self.collectives.copy(gradients)
-            return self.gradient
-        self.gradient = {}
-        return self.collectives.view(gradients) if self._is_digested() else {}
 
     def finish(self) -> Contribution:
         """Return the round's contribution, and set ``transcript``, ``carry`` and ``sketch``."""

@@ -114,8 +114,8 @@ class BaseReplica(ABC):
         self._positions = subject.positions or assigned
         self._open(hook)
         work.digests_steps = work.commits_steps
-        work.keeps_gradient = False
-        work.substitute = None
+        work.gradient.is_kept = False
+        work.gradient.substitute = None
         self._has_opened_state = bool(subject.carry)
         with self.evaluating():
             start = RoundStart(claim.round, self._positions, subject.state)
@@ -132,10 +132,10 @@ class BaseReplica(ABC):
         """Take a round's first step from the agreed state alone, and note its gradient's norm."""
         work = self.work
         self.begin(subject.without_carry())
-        work.keeps_gradient = True
+        work.gradient.is_kept = True
         run_to_end(self.step())
-        found = work.collectives.decide(lambda: reachable.norm(work.gradient.values()))
-        work.gradient = {}
+        found = work.collectives.decide(lambda: reachable.norm(work.gradient.whole.values()))
+        work.gradient.whole = {}
         if math.isfinite(found):
             self.gradient_norm = max(self.gradient_norm, found)
 
@@ -176,7 +176,7 @@ class BaseReplica(ABC):
             DecodeError: The step raises on a state that the member supplied.
             ConfigError: It draws from an accelerator that the run does not pin.
         """
-        self.work.substitute = substitute
+        self.work.gradient.substitute = substitute
         if substitute is not None:
             self._has_opened_state = True
         with self.evaluating():
@@ -186,9 +186,9 @@ class BaseReplica(ABC):
     def advance(self, step: int) -> Steps[TensorSnapshot]:
         """Train up to a step, and return the whole state after it."""
         while self.work.steps_done < step:
-            self.work.keeps_gradient = self.work.steps_done == step - 1
+            self.work.gradient.is_kept = self.work.steps_done == step - 1
             yield from self.step()
-        return self.work.collectives.copy(self.work.snapshot()) | self.work.gradient
+        return self.work.collectives.copy(self.work.snapshot()) | self.work.gradient.whole
 
     def replay(self, subject: Subject) -> Steps[Contribution]:
         """Replay a whole round, and return what an honest member sends for it."""

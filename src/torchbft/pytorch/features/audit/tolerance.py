@@ -212,7 +212,7 @@ class Dispute:
         try:
             start = self._jump(step - 1)
             followed = yield from self._take(claimed_gradient)
-            own_gradient = self._work.gradient
+            own_gradient = self._work.gradient.whole
             is_same_gradient = partial(_are_equal, claimed_gradient, own_gradient)
             if decide(lambda: _are_equal(claimed, followed) and is_same_gradient()):
                 return 0.0
@@ -259,7 +259,7 @@ class Dispute:
 
     def _take(self, gradient: TensorSnapshot) -> Steps[TensorSnapshot]:
         """Take the next step with a whole gradient, and return that with the whole state."""
-        self._work.keeps_gradient = True  # a jump resets it
+        self._work.gradient.is_kept = True  # a jump resets it
         yield from self._replica.step(self._collectives.scatter(gradient))
         return self._collectives.copy(self._work.snapshot()) | gradient
 
@@ -279,10 +279,10 @@ class Dispute:
         """Return a step's result if its gradient comes from weights with rounding errors."""
         self._replica.jump(self._subject, step - 1, self._local(step - 1))
         self._perturb_weights(seed, sign)
-        self._work.keeps_gradient = True
+        self._work.gradient.is_kept = True
         threads = torch.get_num_threads() if _is_forked() else 2**seed
         yield from with_threads(threads, self._replica.step())
-        return (yield from self._take_from(step - 1, self._work.gradient))
+        return (yield from self._take_from(step - 1, self._work.gradient.whole))
 
     def _perturb_weights(self, seed: int, sign: int) -> None:
         audit = self._work.run.audit
