@@ -22,7 +22,7 @@ import torch
 from msgspec.structs import replace
 from torch import Tensor
 
-from torchbft.attacks.protocol.agent import Screened, equivocate
+from torchbft.attacks.protocol.agent import Intercepted, equivocate
 from torchbft.primitives.digests import sha256
 from torchbft.primitives.effects import Broadcast, Effect, Received, Send
 from torchbft.primitives.errors import DecodeError
@@ -45,7 +45,7 @@ from torchbft.protocols.allreduce.state import RankGroup, WindowKind
 from torchbft.protocols.collective_peer import CALLS, TRANSACTION, CollectivePeer
 
 
-class ByzantineCollectivePeer(Screened, CollectivePeer):
+class ByzantineCollectivePeer(Intercepted, CollectivePeer):
     """An honest member that orders its own transactions only if ``screen`` allows it."""
 
     def _order(self, tx: bytes, now: float) -> list[Effect]:

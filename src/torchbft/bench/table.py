@@ -14,7 +14,7 @@ from torchbft.bench.setting import NO_ATTACK, varying_fields
 
 
 @dataclass(frozen=True)
-class Measured:
+class MeanAccuracy:
     """Accuracy over several seeds, in percent.
 
     Attributes:
@@ -44,22 +44,22 @@ class AccuracyCell:
 
     row: str
     gamma: float
-    attacks: dict[str, Measured]
+    attacks: dict[str, MeanAccuracy]
     worst: dict[str, str]
 
-    def worst_case(self, group: str) -> Measured | None:
+    def worst_case(self, group: str) -> MeanAccuracy | None:
         """Return the accuracy under the group's worst attack, or None if results are missing."""
         return self.attacks[self.worst[group]] if group in self.worst else None
 
 
-def summarize(lines: Iterable[Mapping[str, Any]]) -> Measured:
+def summarize(lines: Iterable[Mapping[str, Any]]) -> MeanAccuracy:
     """Summarize the results of one setting over its seeds."""
     results = list(lines)
     values = [100.0 * line["accuracy"] for line in results]
     error = statistics.stdev(values) / math.sqrt(len(values)) if len(values) > 1 else None
     rates = [line["attack_success_rate"] for line in results]
     known = [100.0 * rate for rate in rates if rate is not None]
-    return Measured(
+    return MeanAccuracy(
         statistics.fmean(values), error, len(values), statistics.fmean(known) if known else None
     )
 
@@ -113,7 +113,7 @@ def format_table(grid: Grid, table: list[AccuracyCell]) -> str:
     return "\n".join(parts)
 
 
-def format_success_rate(value: Measured) -> str:
+def format_success_rate(value: MeanAccuracy) -> str:
     """Return a suffix with a backdoor's success rate, which accuracy alone does not show."""
     rate = value.attack_success_rate
     return "" if rate is None else f" (succeeds {rate:.1f} %)"

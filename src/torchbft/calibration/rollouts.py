@@ -43,7 +43,7 @@ class SampledGroup(msgspec.Struct, frozen=True):
 
 
 @dataclass(frozen=True)
-class Drift:
+class RolloutDrift:
     """The largest error of a log-probability, and the largest margin, among ``tokens`` tokens."""
 
     tokens: int
@@ -56,7 +56,7 @@ class RolloutCalibration:
     """A value for ``rl.tolerance``, which is never below the default, and what it rests on."""
 
     tolerance: float
-    honest: dict[str, Drift]
+    honest: dict[str, RolloutDrift]
 
 
 def _prompt(task: Task, model: nn.Module, index: int) -> PromptBatch:
@@ -81,7 +81,7 @@ def sample_group(task: Task, model: nn.Module, index: int, seed: bytes) -> Sampl
     return SampledGroup(index, seed, completions, rows)
 
 
-def measure_drift(task: Task, model: nn.Module, groups: list[SampledGroup]) -> Drift:
+def measure_drift(task: Task, model: nn.Module, groups: list[SampledGroup]) -> RolloutDrift:
     """Check sampled groups as a learner does."""
     errors, margin = list[float](), 0.0
     for group in groups:
@@ -91,7 +91,7 @@ def measure_drift(task: Task, model: nn.Module, groups: list[SampledGroup]) -> D
         margin = max(margin, float(margins_BL.max()))
         for own, theirs in zip(own_BL.tolist(), group.log_probs, strict=True):
             errors += (abs(one - other) for one, other in zip(own, theirs, strict=False))
-    return Drift(len(errors), max(errors), margin)
+    return RolloutDrift(len(errors), max(errors), margin)
 
 
 def _load(spec: str, state: Path | None) -> tuple[Task, nn.Module]:
@@ -119,7 +119,7 @@ def calibrate_rollouts(
     Raises:
         ConfigError: The task is not for reinforcement learning, or a process failed.
     """
-    (task, model), honest = _load(spec, state), dict[str, Drift]()
+    (task, model), honest = _load(spec, state), dict[str, RolloutDrift]()
     with tempfile.TemporaryDirectory() as scratch:
         out = Path(scratch) / "groups.json"
         if state is None:  # another vector width would build a slightly different model

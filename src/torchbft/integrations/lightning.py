@@ -172,7 +172,10 @@ class SwarmCallback(BaseSwarmCallback, Callback):  # type: ignore[misc]
         swarm = self._joined()
         if isinstance(outputs, Mapping) and outputs.get("loss") is not None:
             swarm.record(outputs["loss"] * trainer.accumulate_grad_batches)
-        if (index + 1) % self._accumulate or not self._step():
+        if (index + 1) % self._accumulate:
+            return  # gradients are still accumulating
+        has_round_ended = self._step()
+        if not has_round_ended:
             return
         passed = swarm.inner_step - self._first_step
         skipped = max(passed - (index + 1) // self._accumulate, 0)

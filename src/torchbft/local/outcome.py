@@ -130,8 +130,13 @@ def _rl_results(view: RunView, verdict: Verdict, honest: Sequence[PeerId]) -> di
         return {}
     latest = (view.peers[name].last_evaluation for name in honest if name in view.peers)
     losses = [(one.round, one.loss) for one in latest if one and one.loss is not None]
+    reward = None
+    if losses:
+        _, latest_loss = max(losses)
+        # RL tasks report the negated reward. Adding zero avoids "-0.0".
+        reward = -latest_loss + 0.0
     return {
-        "reward": -max(losses)[1] + 0.0 if losses else None,
+        "reward": reward,
         "suspended": list(record.suspended),
         "max_staleness": record.max_staleness,
         "max_staleness_seen": record.max_staleness_seen,

@@ -112,7 +112,9 @@ class TrainerSession:
             case ipc.Evaluation():
                 node.emit(message)
             case ipc.NamedMetrics() if message.is_public and node.run.shares_metrics:
-                node.effects.feed(rounds.Measured(message.round, message.values, message.samples))
+                node.effects.feed(
+                    rounds.MetricsReported(message.round, message.values, message.samples)
+                )
             case ipc.NamedMetrics():
                 append_record(node.folder, message.as_report(node.me))
             case ipc.JobDone():

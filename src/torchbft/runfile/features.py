@@ -89,7 +89,7 @@ _OVERLAP = Feature(
     needs=Format.has_overlap,
     check=tables.check_overlap,
     conflicts=(_NEEDS_STEPS,),
-    parts=_PACING | {"simulator": "torchbft.sim.round.features.pacing:Overlap"},
+    parts=_PACING | {"simulator": "torchbft.sim.round.features.pacing:OverlapPart"},
 )
 _CREDIT = Feature(
     "credit",

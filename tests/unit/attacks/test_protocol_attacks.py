@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 
 from torchbft import attacks
-from torchbft.attacks.protocol.agent import MAX_SCHEDULED, Agent, Screened
+from torchbft.attacks.protocol.agent import MAX_SCHEDULED, Agent, Intercepted
 from torchbft.attacks.protocol.contribution import OVERSIZED_LENGTH
 from torchbft.attacks.protocol.delivery import REMEMBERED
 from torchbft.primitives.effects import Broadcast, Effect, Persist, Received, Send, Tick
@@ -52,7 +52,7 @@ AGENTS = [name for name, attack in attacks.known().items() if attack.kind == "ag
 
 
 @dataclass
-class Script(Screened):
+class Script(Intercepted):
     """A machine that returns preset effects and records its inputs."""
 
     effects: list[Effect] = field(default_factory=list)

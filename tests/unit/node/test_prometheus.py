@@ -11,7 +11,7 @@ from prometheus_client import generate_latest
 
 from torchbft.net.http import HttpServer
 from torchbft.net.metering import Meter
-from torchbft.node.telemetry.prometheus import METRICS, Metrics
+from torchbft.node.telemetry.prometheus import METRICS, NodeCollector
 from torchbft.primitives import telemetry
 
 RECORDS: Sequence[telemetry.Record] = (
@@ -39,8 +39,8 @@ EXPECTED = {
 SAMPLE = re.compile(r'([a-z_]+)(\{[a-z]+="[a-z]+"\})? ([0-9.e+-]+)')
 
 
-def counted() -> Metrics:
-    metrics = Metrics(Meter())
+def counted() -> NodeCollector:
+    metrics = NodeCollector(Meter())
     for record in RECORDS:
         metrics.add(record)
     return metrics

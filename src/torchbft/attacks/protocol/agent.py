@@ -39,7 +39,7 @@ class WrappedMachine(Protocol):
         """Return when the machine next needs a ``Tick``, or None."""
 
 
-class Screened:
+class Intercepted:
     """A machine that asks ``screen`` before submitting its own transaction to its own engine."""
 
     screen: Callable[[bytes], bool] = staticmethod(lambda tx: True)
@@ -89,7 +89,7 @@ class Agent(Attack):
         self._key = keys
         self._scheduled: list[tuple[float, int, Effect]] = []
         self._ticket = count()
-        if isinstance(machine, Screened):
+        if isinstance(machine, Intercepted):
             machine.screen = self.should_submit
 
     def start(self, now: float) -> list[Effect]:

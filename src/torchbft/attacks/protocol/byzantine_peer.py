@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Mapping, Sequence
 
-from torchbft.attacks.protocol.agent import Agent, Screened
+from torchbft.attacks.protocol.agent import Agent, Intercepted
 from torchbft.primitives.effects import Effect
 from torchbft.primitives.ids import PeerId
 from torchbft.primitives.keys import SigningKey
@@ -24,7 +24,7 @@ class _UncheckedRound(RoundMachine):
         return []
 
 
-class _ByzantinePeer(Screened, BasePeer):
+class _ByzantinePeer(Intercepted, BasePeer):
     """An honest peer that submits its own transactions only if ``screen`` allows it."""
 
     _round_class = _UncheckedRound

@@ -36,7 +36,7 @@ METRICS = {
 """
 
 
-class Metrics(Collector):
+class NodeCollector(Collector):
     """Collects a node's metrics since it started."""
 
     def __init__(self, meter: Meter, health: Callable[[], Health | None] = lambda: None) -> None:

@@ -21,7 +21,7 @@ import msgspec
 from torchbft.net.metering import Meter, Plane, Traffic
 from torchbft.node.ipc import Evaluation
 from torchbft.node.telemetry.health_watch import HealthWatch
-from torchbft.node.telemetry.prometheus import Metrics
+from torchbft.node.telemetry.prometheus import NodeCollector
 from torchbft.primitives import telemetry
 from torchbft.primitives.evidence import ContributionOutcome, Fault
 from torchbft.primitives.faults import Threshold
@@ -113,7 +113,7 @@ class TelemetryRecorder:
             if isinstance(record, telemetry.RoundEnded):
                 self._ended_rounds.add(record.round)
         self._writer = telemetry.TraceWriter(folder / "trace.jsonl")
-        self.metrics = Metrics(meter, self.health.health)
+        self.metrics = NodeCollector(meter, self.health.health)
         self._status_path, self._peer, self._meter = folder / "status.json", peer, meter
         self._rounds: dict[int, _RoundStats] = {}
         self._accusations: set[tuple[str, str, int]] = set()

@@ -213,7 +213,8 @@ class LowBitCodec(BaseCodec):
                 if len(idle_E) and (idle_B := covered_span(idle_E, at)) is not None:
                     total_B = np.where(idle_B, np.float32(0), total_B)
                 found = self._select(total_B, spec, span, turn)
-                sent = slice(end, end := end + len(found))
+                sent = slice(end, end + len(found))
+                end = sent.stop
                 total_B.take(found, out=values_M[sent], mode="clip")  # "raise" buffers
                 np.add(found, at.start, out=positions_M[sent])
             counts.append(end - first)

@@ -61,7 +61,7 @@ class StopRequested:
 
 
 @dataclass(frozen=True, slots=True)
-class Measured:
+class MetricsReported:
     """This peer's metrics of the model after a round, for a run that shares them."""
 
     round: int

@@ -15,7 +15,7 @@ from torchbft.primitives.wire import encode
 from torchbft.protocols.peer import ROUND
 from torchbft.protocols.round.features.metrics.messages import Reports, signed
 from torchbft.protocols.round.features.metrics.role import StoreRecord
-from torchbft.protocols.round.roles.interface import Measured, RootAgreed
+from torchbft.protocols.round.roles.interface import MetricsReported, RootAgreed
 from torchbft.sim.round.harness import FeaturePart, key_of
 
 EVALUATION_SECONDS = 0.05
@@ -55,7 +55,7 @@ class SimulatedSites(FeaturePart):
 
     def _evaluate(self, peer: PeerId, number: int) -> None:
         loss = self._losses[number].setdefault(peer, 1.0 + self._random.random())
-        measured = Measured(number, {"loss": loss}, self._random.choice([0, 30, 20_000]))
+        measured = MetricsReported(number, {"loss": loss}, self._random.choice([0, 30, 20_000]))
         self.harness.cluster.feed(peer, measured, EVALUATION_SECONDS)
 
     def _attack(self, attacker: PeerId, number: int) -> None:

@@ -39,7 +39,7 @@ class AdaptiveSteps(FeaturePart):
         return False
 
 
-class Overlap(FeaturePart):
+class OverlapPart(FeaturePart):
     """Checks that a round has the samples with which its trainer began it ahead of time."""
 
     def __init__(self) -> None:

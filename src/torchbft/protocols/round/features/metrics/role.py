@@ -28,7 +28,7 @@ from torchbft.protocols.round.ledger.state import LedgerState
 from torchbft.protocols.round.roles.context import RoundContext
 from torchbft.protocols.round.roles.contributor import Contributor
 from torchbft.protocols.round.roles.feature_role import FeatureRole
-from torchbft.protocols.round.roles.interface import Measured, StateAdvanced
+from torchbft.protocols.round.roles.interface import MetricsReported, StateAdvanced
 
 FIRST_GAP, MAX_GAP = 1.0, 60.0
 """Seconds between requests. The gap doubles, and starts over with each round and new report."""
@@ -54,7 +54,7 @@ class StoreRecord:
 class MetricsRole(FeatureRole):
     """Holds the reports on the rounds in the window."""
 
-    inputs = (Measured, RecordsRestored)
+    inputs = (MetricsReported, RecordsRestored)
 
     def __init__(self, ctx: RoundContext, contributor: Contributor) -> None:
         super().__init__(ctx, contributor)
@@ -81,7 +81,7 @@ class MetricsRole(FeatureRole):
         self._request_soon(now)
 
     def on_input(
-        self, event: Measured | RecordsRestored, state: LedgerState, now: float
+        self, event: MetricsReported | RecordsRestored, state: LedgerState, now: float
     ) -> list[Effect]:
         """Sign and send this site's metrics, or take back the stored records."""
         if isinstance(event, RecordsRestored):
