@@ -25,7 +25,7 @@ EXTRAS := $(addprefix --extra=,accelerate bench chain docs huggingface lightning
 # These tests only compute: none has a short timeout, so they also pass with little of a core.
 COMPUTE := tests/conformance $(filter-out %/pytorch %/__pycache__,$(wildcard tests/property/*)) \
 	$(addprefix tests/unit/,attacks bench exact protocols sim tensors verify) \
-	$(wildcard tests/unit/pytorch/test_audit*.py)
+	$(wildcard tests/unit/pytorch/features/test_audit*.py)
 # .ci/run sets this, because it runs test-compute beside the other tiers.
 OTHERS := $(if $(WITHOUT_COMPUTE),$(addprefix --ignore=,$(COMPUTE)))
 # The tests' processes already use every core, and spinning threads slow them down.

@@ -19,6 +19,13 @@ if "--accelerator" not in sys.argv:  # many tests fork, which a process that has
 signal.signal(signal.SIGINT, signal.default_int_handler)
 
 
+def pytest_configure(config: pytest.Config) -> None:
+    if path := os.environ.get("TEST_CPU_TIMES"):
+        from cpu_times import CpuTimes
+
+        config.pluginmanager.register(CpuTimes(path))
+
+
 @pytest.hookimpl(wrapper=True)
 def pytest_collection() -> Iterator[None]:
     """Collect without the garbage collector, which would scan the imports dozens of times."""

@@ -14,6 +14,10 @@ concurrency:
 
 jobs:
   test:
+    strategy:
+      fail-fast: false
+      matrix:
+        part: [lint, compute, processes, oldest]
     runs-on: ubuntu-24.04
     timeout-minutes: 90
     # .ci/run installs Debian's packages as root, and the NAT tests create network namespaces.
@@ -33,7 +37,7 @@ jobs:
       - uses: actions/setup-node@v6
         with:
           node-version: 22
-      - run: bash .ci/run
+      - run: bash .ci/run ${{ matrix.part }}
 
   platform:
     strategy:

@@ -78,7 +78,7 @@ def test_commands_read_a_stored_run(stored_run, capsys, name, command):
     [
         (
             "audited-staked-stopped",
-            ["raises f", "avoid audits", "false accusations", "keeps its stake"],
+            ["raises f", "avoid audits", "false accusations", "keeps its stake", "forged"],
         ),
         ("rollouts-stopped", ["suspend honest workers"]),
         ("mask-overlap-stopped", []),
@@ -89,7 +89,7 @@ def test_the_weaknesses_of_a_stored_runs_settings_are_named(stored_run, capsys, 
     run = load_run(directory / "run.toml")
     weaknesses = known_weaknesses(run)
     assert all(part in text for part, text in zip(named, weaknesses, strict=True))
-    assert known_weaknesses(replace(run, version=3)) == []
+    assert known_weaknesses(replace(run, version=5)) == []
     assert main(["verify", str(directory), "--json"]) == 0
     shown = capsys.readouterr()
     assert json.loads(shown.out)["weaknesses"] == weaknesses

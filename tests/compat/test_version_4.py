@@ -19,6 +19,7 @@ from torchbft.primitives import formats
 from torchbft.primitives.errors import ConfigError
 from torchbft.primitives.runspec import dump_run, load_run, parse_run
 from torchbft.protocols.round.ledger.kinds import all_kinds
+from torchbft.runfile.weaknesses import known_weaknesses, missing_additions, upgrade_settings
 from torchbft.storage.wal import read_log
 from torchbft.verify.parent import checked_start
 from torchbft.verify.run import verify
@@ -69,6 +70,18 @@ def test_a_run_continues_in_the_latest_version(stored_run):
     assert checked_start(child, ledger, directory).root().hex() == child.task.start_root
     with raises(ConfigError, "bad-parent"):
         checked_start(replace(child, version=4), ledger, directory)
+
+
+@pytest.mark.parametrize("name", ["gossip-finished", "v3-loop", "v4-loop", "embedded-finished"])
+def test_doctor_names_what_a_run_lacks_and_a_continued_run_lacks_nothing(stored_run, capsys, name):
+    directory = stored_run(name)
+    main(["doctor", str(directory), "--json"])
+    assert "relays, a signed model configuration" in capsys.readouterr().out
+    run = load_run(directory / "run.toml")
+    ledger = SignedLedger(run, directory)
+    child = propose(ledger, directory, RoundChoice(), upgrade_settings(run), "").run
+    assert child.screening
+    assert known_weaknesses(child) + missing_additions(child) == []
 
 
 def test_a_server_derives_the_same_run_from_its_secret():

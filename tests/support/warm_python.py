@@ -107,13 +107,20 @@ def _serve(descriptor):
     gc.enable()
     listener = socket.socket(fileno=int(descriptor))
     _fork_nodes_from(listener.getsockname())
-    signal.signal(signal.SIGCHLD, signal.SIG_IGN)  # reaps the monitors
+    signal.signal(signal.SIGCHLD, _reap_monitors)
     while sys.stdin not in select.select([listener, sys.stdin], [], [])[0]:  # until the tests end
         with listener.accept()[0] as client:
             if os.fork() == 0:
                 listener.close()
                 signal.signal(signal.SIGCHLD, signal.SIG_DFL)
                 _monitor(client)
+
+
+def _reap_monitors(*_):
+    """Ignoring SIGCHLD would reap them too, but would not count their CPU time."""
+    with suppress(ChildProcessError):
+        while os.waitpid(-1, os.WNOHANG)[0]:
+            pass
 
 
 def _fork_nodes_from(address):

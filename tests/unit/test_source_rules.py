@@ -246,3 +246,10 @@ def test_protocol_tests_use_virtual_time():
     paths = [path for name in directories for path in (ROOT / "tests" / name).rglob("*.py")]
     assert paths
     assert [path for path in paths if re.search(r"(time|asyncio)\.sleep\(", path.read_text())] == []
+
+
+def test_every_module_that_inspects_frames_is_listed():
+    section = (ROOT / "ARCHITECTURE.md").read_text().partition("## Hidden coupling")[2]
+    listed = re.findall(r"(?m)^\| `([\w/]+\.py)` \|", section)
+    inspecting = files_matching(r"_getframe|currentframe|inspect\.stack|f_locals|f_back")
+    assert sorted(inspecting) == sorted(listed)

@@ -53,6 +53,7 @@ from torchbft.runfile.runnable import (
     run_warnings,
     stake_seat_hint,
 )
+from torchbft.runfile.weaknesses import missing_additions, upgrade_advice
 from torchbft.runfile.weight_advice import describe_shares
 from torchbft.storage.heartbeat import has_local_locks
 from torchbft.storage.keystore import member_entry
@@ -288,6 +289,9 @@ def _check_settings(run: RunSpec) -> list[CheckResult]:
     rule = f"{run.aggregation.rule} supports {run.m_min} updates with {faults.f} Byzantine"
     warnings = [CheckResult("settings", WARN, warning) for warning in run_warnings(run)]
     results = [CheckResult("rule", OK, rule), *(warnings or [CheckResult("settings", OK, "valid")])]
+    if not run.serve and (missing := missing_additions(run)):
+        detail = f"this run has version {run.version}, which lacks {', '.join(missing)}"
+        results.append(CheckResult("format", WARN, detail, upgrade_advice(run)))
     if weights := describe_shares(run):
         results.append(CheckResult("weights", OK, f"shares of the aggregate: {weights}"))
     if run.is_gossip:

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 from torchbft.primitives.formats import Format
 from torchbft.primitives.runspec import LATEST_VERSION, RunSpec
+from torchbft.runfile.new_run import NEW_GOSSIP_RULE
 
 
 def known_weaknesses(run: RunSpec) -> list[str]:
@@ -67,7 +68,51 @@ def known_weaknesses(run: RunSpec) -> list[str]:
             run.screening,
             "screening forgets harmful members, and cannot drop an update while f are missing",
         ),
+        (
+            Format.screens_gossip,
+            run.is_gossip,
+            "gossip members do not screen their neighbours, so one attacker can ruin the model",
+        ),
+        (
+            Format.restarts_failed_carries,
+            run.audit,
+            "a member that fails an audit keeps its forged optimizer state",
+        ),
+        (
+            Format.changes_members_together,
+            stake and stake.admission == "stake",
+            "newcomers that go away still count as members, and can stall the run",
+        ),
     )
     found = (what for fix, applies, what in weaknesses if applies and not run.format.has(fix))
-    remedy = f"a new run of version {LATEST_VERSION} fixes that"
-    return [f"this run has version {run.version}, in which {what}; {remedy}" for what in found]
+    return [
+        f"this run has version {run.version}, in which {what}; {upgrade_advice(run)}"
+        for what in found
+    ]
+
+
+def missing_additions(run: RunSpec) -> list[str]:
+    """Return the main things that a run cannot use because of its version."""
+    additions = (
+        (Format.has_stop_votes, "votes to stop"),
+        (Format.has_adaptive_outer, "the adaptive outer step"),
+        (Format.has_screening, "screening"),
+        (Format.has_replacements, "replacing or moving a member"),
+        (Format.has_compact_codec, "the codec compact"),
+        (Format.has_relay_servers, "relays"),
+        (Format.signs_configuration, "a signed model configuration"),
+    )
+    return [name for flag, name in additions if not run.format.has(flag)]
+
+
+def upgrade_settings(run: RunSpec) -> list[str]:
+    """Return the defences that a continuation must set, since it keeps its parent's settings."""
+    if run.is_gossip and not run.format.screens_gossip:
+        return ["screening={}", f"aggregation.rule={NEW_GOSSIP_RULE}"]
+    return [] if run.format.has_screening else ["screening={}"]
+
+
+def upgrade_advice(run: RunSpec) -> str:
+    """Return how a run's model gets to the latest version."""
+    options = "".join(f" --set {setting}" for setting in upgrade_settings(run))
+    return f"torchbft continue{options} moves its model to a run of version {LATEST_VERSION}"

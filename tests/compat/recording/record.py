@@ -47,9 +47,11 @@ def output_of(line):
 
 
 def found(port, options, names=MEMBERS, rounds=8):
-    cli(f"init --name m0 --port {port} --rounds {rounds} --inner-steps 4 --batch-size 8 {options}")
-    for index, name in enumerate(names[1:], 1):
-        cli(f"init --name {name} --port {port + 2 * index}")
+    """Create and sign a run. With port 0, its members have no address."""
+    addresses = [f"--port {port + 2 * index}" if port else "" for index in range(len(names))]
+    cli(f"init --name m0 {addresses[0]} --rounds {rounds} --inner-steps 4 --batch-size 8 {options}")
+    for name, address in zip(names[1:], addresses[1:], strict=True):
+        cli(f"init --name {name} {address}")
         cli(f"request --name {name}")
         cli(f"admit run.toml {name}.request.toml --name m0")
     amend(names)
@@ -185,6 +187,20 @@ def sites():
         assert any(Path("peers/m2").glob("keep-average-*")), "the successor has trained"
 
 
+def relayed():
+    """The defaults behind a relay, with a cooldown, an excluded member and a withdrawn vote."""
+    url = "http://127.0.0.1:24430"
+    found(0, f"--private --relay {url}", rounds=10)
+    with running(f"{CLI} relay --run run.toml", [url]), ExitStack() as stack:
+        stack.enter_context(running("member.py site", MEMBERS[3:], CHEAT="-1"))
+        honest = stack.enter_context(running("member.py site", MEMBERS[:3], STEP_SECONDS="0.5"))
+        wait_until(has_ended(1), honest)
+        cli("stop --name m1")
+        wait_until(has_ended(3), honest)
+        cli("stop --withdraw --name m1")
+        wait_until(has_ended(6), honest)
+
+
 def sharded():
     """Two ranks, each with files of its own."""
     found(24400, "--samples 256 --codec mask", MEMBERS[:1])
@@ -291,6 +307,6 @@ def record(make):
 
 if __name__ == "__main__":
     runs = (public, chain, loop, sites, sharded, private, rollouts, gossip, trainer, lightning)
-    for make in (*runs, serving, receipts, ledgers):
+    for make in (*runs, relayed, serving, receipts, ledgers):
         if make.__name__ in (sys.argv[1:] or [make.__name__]):
             record(make)

@@ -228,12 +228,24 @@ def test_stalling_at_every_probe_uses_one_allowance():
     assert (silent(harness), harness.closed("failed")) == (set(), [])
 
 
-def test_a_slow_accuser_does_not_use_up_the_time_of_a_busy_member():
-    harness, part = start(0, "accuse", steps=16, rounds=99, window=8)
-    delays = {io.Duty.OPEN_STATE: PROBE_ROUNDS - 1, io.Duty.LOCATE: 7}
-    part.holds = slowly(harness, lambda peer, task: delays.get(task.duty, 0))
-    assert left_out(harness, 50) == []
-    assert len(max(part.probes.values(), key=len)) >= 4
+@pytest.mark.parametrize(("answer_rounds", "is_late"), [(PROBE_ROUNDS - 1, False), (10, True)])
+def test_only_the_members_own_delays_use_up_its_time(answer_rounds, is_late):
+    harness, _ = start(6, rounds=99, window=8)
+    assert harness.cluster.run(60.0, lambda: queries.marks(harness.state).bisections)
+    state = harness.state
+    (number,) = (case.number for case in queries.audits(state).cases if case.is_disputed)
+
+    def after(rounds):
+        return replace(state, current=replace(state.current, number=state.current.number + rounds))
+
+    missed = []
+    for _ in range(5):
+        state = queries.with_deadline(state, number, is_owed=True)
+        state = after(answer_rounds)
+        missed.append(state.current.number >= dict(queries.marks(state).deadlines)[number])
+        state = queries.with_deadline(state, number, is_owed=False)
+        state = after(50)  # the accuser's turn
+    assert any(missed) == is_late
 
 
 def test_one_failure_ends_the_other_disputes_and_the_rest_of_their_auditors():

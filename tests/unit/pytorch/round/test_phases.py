@@ -102,7 +102,7 @@ def test_an_event_that_the_table_lacks_is_rejected_unless_the_member_has_left():
 
 
 def test_the_architecture_page_draws_every_phase_and_event():
-    page = (Path(__file__).parents[3] / "ARCHITECTURE.md").read_text()
+    page = (Path(__file__).parents[4] / "ARCHITECTURE.md").read_text()
     diagram = page.partition("## The trainer's round")[2].split("```")[1]
     assert set(re.findall(r"[A-Z]+", diagram)) == {phase.name for phase in TrainerPhase}
     assert all(event.name.lower() in diagram for event in TrainerEvent)
