@@ -209,7 +209,7 @@ class _TaskCohort(Cohort):
     def _plain_mean(self, decoded: Sequence[tuple[str, Update]]) -> AgreedState:
         layouts = [update.layout or self.state.layout for _, update in decoded]
         before = self.state.select(
-            {n for each in (self.state.layout, *layouts) for n in each.slices}
+            {n for candidate in (self.state.layout, *layouts) for n in candidate.slices}
         )
         rows = [(update, layout) for (_, update), layout in zip(decoded, layouts, strict=True)]
         updates_ND = UpdateRows(rows, before.layout)[:, :]

@@ -87,7 +87,11 @@ def ratio_map(results: list[dict[str, Any]], field: str, directory: Path) -> lis
     prepare_plots(directory)
     from matplotlib import colors, pyplot
 
-    known = {(each["rule"], (each["d"], each["n"])): each[field] for each in results if each[field]}
+    known = {
+        (result["rule"], (result["d"], result["n"])): result[field]
+        for result in results
+        if result[field]
+    }
     if not known:
         return []
     rules, sizes = [*dict.fromkeys(rule for rule, _ in known)], sorted({size for _, size in known})

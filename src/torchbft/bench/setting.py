@@ -128,7 +128,7 @@ def varying_fields(settings: Sequence[Setting]) -> list[str]:
     """Return the fields in which the settings differ, except those that tables always show."""
     always = ("rule", "gamma", "attack", "seed")
     names = [name for name in Setting.__struct_fields__ if name not in always]
-    return [name for name in names if len({getattr(each, name) for each in settings}) > 1]
+    return [name for name in names if len({getattr(setting, name) for setting in settings}) > 1]
 
 
 def parse_setting(values: dict[str, Any]) -> Setting:

@@ -225,7 +225,7 @@ def _interleave(
     find its code in the CPU caches and run about 20 % faster on small updates.
     """
     before: dict[str, Call] = {READ: torch.sum, **others}
-    order = [each for mode in ours.items() for each in (*before.items(), mode)]
+    order = [option for mode in ours.items() for option in (*before.items(), mode)]
     times: dict[str, list[float]] = {}
     failed: dict[str, str] = {}
     start, turns = time.process_time(), 0
@@ -258,7 +258,7 @@ def measure(point: Point) -> dict[str, Any]:
     times, failed = _interleave(
         ours, libraries(COUNTERPARTS.get(name, name), n, f), updates_ND, point.repetitions
     )
-    best = {key: min(each) for key, each in times.items()}
+    best = {key: min(seconds) for key, seconds in times.items()}
     others = [key for key in times if key not in (READ, *ours)]
     fastest = min(others, key=best.__getitem__, default=None)
     matrix = updates_ND.numel() * updates_ND.element_size()
@@ -337,7 +337,7 @@ if __name__ == "__main__":
     torch.set_num_threads(1)
     _limit_memory()
     try:
-        for each in msgspec.json.decode(sys.argv[1], type=list[Point]):
-            print(json.dumps(measure(each)), flush=True)
+        for requested in msgspec.json.decode(sys.argv[1], type=list[Point]):
+            print(json.dumps(measure(requested)), flush=True)
     except INPUT_ERRORS as failure:
         print(json.dumps({"error": _reason(failure)}))

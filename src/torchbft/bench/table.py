@@ -72,7 +72,9 @@ def build_cells(grid: Grid, lines: Mapping[str, Mapping[str, Any]]) -> list[Accu
     """
     fields = varying_fields(grid.settings)
     results: dict[tuple[str, float], dict[str, list[Mapping[str, Any]]]] = {}
-    wanted = Counter((each.row(fields), each.gamma, each.label) for each in grid.settings)
+    wanted = Counter(
+        (setting.row(fields), setting.gamma, setting.label) for setting in grid.settings
+    )
     for setting in grid.settings:
         by_label = results.setdefault((setting.row(fields), setting.gamma), {})
         if setting.key in lines:

@@ -232,7 +232,9 @@ class _Training:
             self._momentum_PD.mul_(beta).add_(honest_PD, alpha=1.0 - beta)
             honest_PD = self._momentum_PD.clone()
         self._set_rule_inputs(honest_PD, round)
-        honest_PD, poisoned_PD = (each[: self._setting.honest] for each in (honest_PD, poisoned_PD))
+        honest_PD, poisoned_PD = (
+            updates_PD[: self._setting.honest] for updates_PD in (honest_PD, poisoned_PD)
+        )
         if self._attack is None or not bool(torch.isfinite(honest_PD).all()):
             return honest_PD  # a diverged model needs no further attack
         own_D = poisoned_PD.mean(dim=0) if self._is_poisoning() else honest_PD[0]

@@ -152,7 +152,7 @@ class DeviceTrial:
     def _check_codec(self, codec: str) -> str:
         run = _trial_run(codec)
         start_D = start_state(_TrialTask(CPU), run).parameters_D
-        own_D, expected_D = (_train(each, run).parameters_D for each in (self.device, CPU))
+        own_D, expected_D = (_train(device, run).parameters_D for device in (self.device, CPU))
         distance = float((own_D - expected_D).norm() / (expected_D - start_D).norm())
         found = f"after two rounds, the relative distance from the CPU's model is {distance:.1e}"
         if not distance <= MAX_DISTANCE:
@@ -223,11 +223,13 @@ def _gradients(device: torch.device, precision: str) -> list[Tensor]:
     model = _Model().to(device, torch.float64 if precision == "float64" else torch.float32)
     with _computing_in(precision, device):
         loss = model(_TrialTask.tokens_BT.to(device))
-        return [each.cpu() for each in torch.autograd.grad(loss, [*model.parameters()])]
+        return [gradient.cpu() for gradient in torch.autograd.grad(loss, [*model.parameters()])]
 
 
 def _digest(gradients: list[Tensor]) -> str:
-    return sha256("doctor/gradients", *(each.numpy().tobytes() for each in gradients)).hex()[:12]
+    return sha256(
+        "doctor/gradients", *(gradient.numpy().tobytes() for gradient in gradients)
+    ).hex()[:12]
 
 
 def _worst_row_error(found: Tensor, exact: Tensor) -> float:

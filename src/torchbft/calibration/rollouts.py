@@ -140,7 +140,7 @@ def _sample_with_each_thread_count(out: str, width: str, spec: str, state: str, 
         torch.set_num_threads(threads)
         name = f"{width}, {threads} thread{'s' * (threads > 1)}"
         seeds = (f"{name}/{index}".encode() for index in range(int(count)))
-        found[name] = [sample_group(task, model, *each) for each in enumerate(seeds)]
+        found[name] = [sample_group(task, model, *seed) for seed in enumerate(seeds)]
     Path(out).write_bytes(msgspec.json.encode(found))
 
 

@@ -116,7 +116,9 @@ def calibrate(
         if name.split()[0] not in dtypes:
             cheats[name] = with_tokens(outputs(loaded, cheat, samples, 1, torch.float32))
     mixed = [Tolerance("text_and_logits", alpha=alpha) for alpha in ALPHAS]
-    best = max((fit_tolerance(each, baseline, variants, cheats) for each in mixed), key=separation)
+    best = max(
+        (fit_tolerance(result, baseline, variants, cheats) for result in mixed), key=separation
+    )
     del cheats["another word"]  # the other distances use only the logits
     return [best, *(fit_tolerance(Tolerance(name), baseline, variants, cheats) for name in NUMERIC)]
 

@@ -165,7 +165,7 @@ def run_checks(run_file: Path, name: str = "", task: str = "") -> Iterator[Check
         yield _failure("roster", error)
     else:
         yield from _check_member(run, me, directory)
-    if (task := task or builtin_task(run)) and all(each.state != FAIL for each in settings):
+    if (task := task or builtin_task(run)) and all(setting.state != FAIL for setting in settings):
         yield _check_task(run, task)
     if me is None:
         yield from check_reachability(run.members, run.ledger.kind)

@@ -153,7 +153,7 @@ def invite(
 
     Example: torchbft invite bank-b lab-c shop-d --task task.py:Digits
     """
-    guests = [str(parse_peer_id(each)) for each in names or ()]
+    guests = [str(parse_peer_id(given)) for given in names or ()]
     lifetime = parse_seconds(expires, "--expires", MAX_LIFETIME_SECONDS)
     run, (me, directory) = load_run(run_file), find_member(run_file, name)
     keys = PeerKeys.load(directory)
@@ -221,8 +221,11 @@ def _check_guests(inviter: _Inviter, guests: Sequence[str]) -> None:
 
 def _have_founded(inviter: _Inviter, guests: Sequence[str]) -> bool:
     """Return whether this is the command that set up the run, repeated to resume training."""
-    run, requests = inviter.run, ((each, each.request) for each in inviter.store.load_all())
-    founders = [each.name for each, used in requests if used and used.member in run.members]
+    run, requests = (
+        inviter.run,
+        ((invitation, invitation.request) for invitation in inviter.store.load_all()),
+    )
+    founders = [request.name for request, used in requests if used and used.member in run.members]
     return sorted(founders) == sorted(guests) and not is_in_use(inviter.directory)
 
 
@@ -314,21 +317,21 @@ def _issue(inviter: _Inviter, guests: Sequence[str], lifetime: int) -> list[Invi
 def _print_tokens(inviter: _Inviter, invitations: Sequence[Invitation], *, as_json: bool) -> None:
     rows = [
         {
-            "name": each.holder or None,
-            "token": inviter.store.token(each).text(),
-            "expires": each.expires,
-            "used": each.request is not None,
+            "name": invitation.holder or None,
+            "token": inviter.store.token(invitation).text(),
+            "expires": invitation.expires,
+            "used": invitation.request is not None,
         }
-        for each in invitations
+        for invitation in invitations
     ]
     if as_json:
         print_result({"invitations": rows}, as_json=True)
-    for each, row in () if as_json else zip(invitations, rows, strict=True):
-        state = "used" if each.request else f"valid until {format_time(each.expires)}"
-        print_status(f"token for {each.holder or 'any name'} ({state}):")
+    for issued, row in () if as_json else zip(invitations, rows, strict=True):
+        state = "used" if issued.request else f"valid until {format_time(issued.expires)}"
+        print_status(f"token for {issued.holder or 'any name'} ({state}):")
         print_result(row, as_json=False, text=str(row["token"]))
     is_local = is_loopback(inviter.entry.host) and not inviter.run.relays
-    options = "" if all(each.name for each in invitations) else " --name NAME"
+    options = "" if all(invitation.name for invitation in invitations) else " --name NAME"
     options += "" if is_local or inviter.run.relays else " --host HOST"
     if inviter.run.task.name and not builtin_task(inviter.run):
         options += f" --task FILE.py:{task_class(inviter.run)}"
@@ -354,8 +357,10 @@ def _revoke(inviter: _Inviter, names: Sequence[str], *, as_json: bool) -> None:
     store = inviter.store
     if not names and (inviter.directory / TOKEN_FILE).exists():
         print_status("note: the public token stays valid; to revoke it, add --public")
-    chosen = [each for each in store.load_all() if not names or each.holder in names]
-    if unknown := sorted({*names} - {each.holder for each in chosen}):
+    chosen = [
+        invitation for invitation in store.load_all() if not names or invitation.holder in names
+    ]
+    if unknown := sorted({*names} - {invitation.holder for invitation in chosen}):
         what = f"there is no token for {', '.join(unknown)}"
         raise ConfigError(what, code="token-unknown", hint="omit the names to revoke all tokens")
     for invitation in chosen:
@@ -365,7 +370,7 @@ def _revoke(inviter: _Inviter, names: Sequence[str], *, as_json: bool) -> None:
                 f"note: {invitation.holder} has already used its token; to keep it out, see"
                 " torchbft members --help"
             )
-    revoked = [each.holder or None for each in chosen]
+    revoked = [invitation.holder or None for invitation in chosen]
     text = f"revoked: {', '.join(name or 'any name' for name in revoked) or 'nothing'}"
     print_result({"revoked": revoked}, as_json=as_json, text=text)
 

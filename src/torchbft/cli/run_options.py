@@ -197,12 +197,12 @@ def with_run_options(command: Callable[..., None]) -> Callable[..., None]:
         command(options=RunOptions(**values), **given)
 
     parameters = [
-        each.replace(kind=kind)
+        option.replace(kind=kind)
         for name, parameter in {"context": context, **own}.items()
-        for each in (shared.values() if name == "options" else [parameter])
+        for option in (shared.values() if name == "options" else [parameter])
     ]
     wrapper.__signature__ = inspect.Signature(parameters)  # type: ignore[attr-defined]
-    wrapper.__annotations__ = {each.name: each.annotation for each in parameters}
+    wrapper.__annotations__ = {parameter.name: parameter.annotation for parameter in parameters}
     return wrapper
 
 

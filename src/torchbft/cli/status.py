@@ -77,7 +77,7 @@ def status(
     if view.spec_problem:
         print_status(f"warning: {view.spec_problem}")
     statuses = {name: peer.status for name, peer in view.peers.items() if peer.status}
-    uses = {name: each.time_use for name, each in statuses.items() if each.time_use}
+    uses = {name: status.time_use for name, status in statuses.items() if status.time_use}
     if as_json:
         data = status_data(view, now, _check_claims(view)) | {"abstaining": abstentions(view)}
         data["time_use"] = msgspec.to_builtins(uses)

@@ -167,7 +167,7 @@ class CollectiveHost:
         if into_D is not None:
             self._outputs[number] = into_D
         self._specs[number], self._futures[number] = spec, future
-        in_flight = sum(not each.done() for each in self._futures.values())
+        in_flight = sum(not future.done() for future in self._futures.values())
         self._max_in_flight = max(self._max_in_flight, in_flight)
 
         def prepare() -> tuple[list[Tensor], bytes, tuple[bool, ...]]:

@@ -76,7 +76,7 @@ def decode_object(data: bytes, trusted: Sequence[Any] = ()) -> Any:
 class _Machine:
     def __init__(self, budget: int, trusted: Sequence[Any] = (), is_storage: bool = False) -> None:
         self._budget, self._is_storage = budget, is_storage
-        self._trusted = {f"{each.__module__}.{each.__qualname__}": each for each in trusted}
+        self._trusted = {f"{kind.__module__}.{kind.__qualname__}": kind for kind in trusted}
         self._stack: list[Any] = []
         self._marks: list[int] = []
         self._memo: dict[int, Any] = {}
@@ -150,7 +150,7 @@ class _Machine:
             return self._read_storage(*arguments)
         if isinstance(target, Global):
             made = object_types.construct(target, arguments)
-        elif any(target is each for each in self._trusted.values()):
+        elif any(target is kind for kind in self._trusted.values()):
             _data(arguments)
             made = target(*arguments) if is_call else target.__new__(target, *arguments)
         else:
@@ -179,9 +179,9 @@ class _Machine:
 def _data(values: Any) -> Any:
     """Return the values, unless one of them is or holds a bare name."""
     for value in values:
-        for each in value if isinstance(value, _Arguments) else (value,):
-            if isinstance(each, Global):
-                raise object_types.untrusted_error(each)
+        for item in value if isinstance(value, _Arguments) else (value,):
+            if isinstance(item, Global):
+                raise object_types.untrusted_error(item)
     return values
 
 

@@ -36,14 +36,22 @@ _RECORDS = {
     "traceback.FrameSummary": FrameSummary,
     "traceback.StackSummary": StackSummary,
 }
-_DTYPES = {str(each): each for each in vars(torch).values() if isinstance(each, torch.dtype)}
+_DTYPES = {
+    str(attribute): attribute
+    for attribute in vars(torch).values()
+    if isinstance(attribute, torch.dtype)
+}
 _STORAGE_DTYPES = {
     **{
         f"torch.{name}": dtype for dtype, name in torch.storage._dtype_to_storage_type_map().items()
     },
     "torch.storage.UntypedStorage": torch.uint8,
 }
-_LAYOUTS = {str(each): each for each in vars(torch).values() if isinstance(each, torch.layout)}
+_LAYOUTS = {
+    str(attribute): attribute
+    for attribute in vars(torch).values()
+    if isinstance(attribute, torch.layout)
+}
 _FACTORIES: dict[str, Any] = {
     f"builtins.{cls.__name__}": cls for cls in (dict, float, int, list, set)
 }
@@ -94,7 +102,7 @@ def construct(target: Global, arguments: tuple[Any, ...]) -> Any:
         (value,) = arguments
         return cls(value if isinstance(value, int | str) else None)
     if issubclass(cls, BaseException):
-        for bare in (each for each in arguments if isinstance(each, Global)):
+        for bare in (argument for argument in arguments if isinstance(argument, Global)):
             raise untrusted_error(bare)
         return cls(*arguments)
     return cls.__new__(cls)

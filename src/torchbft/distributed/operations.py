@@ -60,7 +60,7 @@ class Operations(CollectiveCalls):
 
     def allreduce_coalesced(self, tensors: list[Tensor], opts: Any = None) -> dist.Work:
         """See ``torch.distributed.all_reduce_coalesced``."""
-        return Work([self.reductions.all_reduce(each, _op(opts)) for each in tensors], tensors)
+        return Work([self.reductions.all_reduce(tensor, _op(opts)) for tensor in tensors], tensors)
 
     def reduce(self, tensors: list[Tensor], opts: Any) -> dist.Work:
         """See ``torch.distributed.reduce``. The other ranks' tensors are left unchanged."""

@@ -139,7 +139,7 @@ class Transfers:
         return self._names.index(sender), _as_tensor(data)
 
     def _seconds(self, tensors: Sequence[Tensor]) -> float:
-        return self._timeout + sum(each.nbytes for each in tensors) // SLOWEST_BYTES_PER_SECOND
+        return self._timeout + sum(tensor.nbytes for tensor in tensors) // SLOWEST_BYTES_PER_SECOND
 
     def _check(self, operation: str, rank: int | None, tag: int) -> None:
         self._group.check_open()

@@ -84,7 +84,7 @@ class Work(dist.Work):
     def exception(self) -> BaseException | None:
         """Return the operation's error, or None if it has none so far."""
         done = [pending for pending in self._pending if pending.done()]
-        errors = (TimeoutError() if each.cancelled() else each.exception() for each in done)
+        errors = (TimeoutError() if future.cancelled() else future.exception() for future in done)
         return next(filter(None, errors), None)
 
     def result(self) -> list[Tensor]:

@@ -81,7 +81,7 @@ def is_converted(model: nn.Module) -> bool:
 
 
 def _check_layer(module: nn.Module, name: str) -> None:
-    layer = next(each for each in type(module).__mro__ if each.__module__.startswith("torch."))
+    layer = next(base for base in type(module).__mro__ if base.__module__.startswith("torch."))
     if layer.__name__ not in LAYERS:
         raise ConfigError(
             f"exact arithmetic does not support the layer {layer.__name__}",

@@ -88,7 +88,7 @@ def find_handler(op: Any) -> Handler | None:
     if key_in(UNCHANGED):
         return partial(_run_unchanged, op)
     handler: Handler | None = None
-    if (key := key_in(KERNELS)) and not any(each.is_out for each in op._schema.arguments):
+    if (key := key_in(KERNELS)) and not any(argument.is_out for argument in op._schema.arguments):
         if packet.endswith("_"):
             functional = getattr(torch.ops.aten, name)
             functional = getattr(functional, overload, functional)

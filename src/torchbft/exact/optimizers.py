@@ -73,7 +73,7 @@ def _step(optimizer: Optimizer, closure: Callable[[], Any] | None = None) -> Any
 def _to_float32(option: Any) -> Any:
     """Round away the last bits of a scheduled value, which depend on the C library's ``cos``."""
     if isinstance(option, tuple | list):
-        return [_to_float32(each) for each in option]
+        return [_to_float32(item) for item in option]
     return float(np.float32(float(option))) if isinstance(option, float | Tensor) else option
 
 

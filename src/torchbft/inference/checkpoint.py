@@ -332,7 +332,7 @@ def _attach_weights(model: Any, folder: Path) -> str:
     for name, tensor in tensors.items():
         name = name.removeprefix(prefix)
         old = [name.replace(new, old) for new, old in _OLD_NAMES.items()]
-        if key := next((stored.pop(each) for each in (name, *old) if each in stored), None):
+        if key := next((stored.pop(alias) for alias in (name, *old) if alias in stored), None):
             if (shape := _read(places[key], key).shape) != tensor.shape:
                 return f"{key} is stored with the shape {[*shape]}"
             if (tied := readers.get(id(tensor))) and not tied().equal(_read(places[key], key)):

@@ -166,7 +166,7 @@ class FrontWorker:
                 if piece := choice.accept(int(tokens_BS[row]), generator):
                     job.emit(TextPiece(number, piece))
             decoding.advance(tokens_BS, torch.tensor([not x.finish_reason for _, x in live]))
-            live = [each for each in live if not each[1].finish_reason]
+            live = [rank for rank in live if not rank[1].finish_reason]
             yield True
 
     def _score(self, job: Job, model: Any, *, signs: bool) -> Iterator[bool]:
@@ -219,6 +219,8 @@ class FrontWorker:
         for rank, reason in found.rejections.items():
             self._log.append("outlier", rank, detail=reason, mode="receipt", requests=(job.id,))
         signed = {0: seat.key.sign(SIGN_DOMAIN, found.digest)} | found.signatures
-        by_name = {seat.member_name(rank): each.hex() for rank, each in signed.items()}
+        by_name = {
+            seat.member_name(rank): signed_part.hex() for rank, signed_part in signed.items()
+        }
         job.receipt = msgspec.structs.replace(receipt, signatures=by_name)
         job.assurance.add(Assurance(0.0, {*signed}, found.rejections))

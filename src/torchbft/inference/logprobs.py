@@ -19,7 +19,7 @@ def chat_logprobs(choice: Choice, generator: Generator) -> dict[str, Any]:
         return {"token": text, "logprob": value, "bytes": data}
 
     content = [
-        entry(*own) | {"top_logprobs": [entry(*each) for each in top]}
+        entry(*own) | {"top_logprobs": [entry(*candidate) for candidate in top]}
         for token, _, own, top in _tokens(choice, generator)
         if token not in generator.end_tokens
     ]

@@ -209,7 +209,7 @@ def parse(body: bytes, kind: type[_R]) -> _R:
             fields["prompt"] = ""
         known = {field.name for field in msgspec.structs.fields(kind)}
         for name, value in fields.items():
-            allowed = [(type(each), each) for each in (None, *NEUTRAL.get(name, ()))]
+            allowed = [(type(neutral), neutral) for neutral in (None, *NEUTRAL.get(name, ()))]
             if name not in known and (type(value), value) not in allowed:
                 message = f"{name[:80]!r} is not supported; use only {', '.join(sorted(known))}"
                 raise _invalid("unsupported_parameter", message, name[:80])

@@ -187,7 +187,9 @@ class SessionGroup(ProcessGroupBFT):
             for name, ticket in zip(self._names, self.session.tickets, strict=True)
         }
         me = self._names[self._rank]
-        group = RankGroup(self.session.id, {name: each.public for name, each in contacts.items()})
+        group = RankGroup(
+            self.session.id, {name: contact.public for name, contact in contacts.items()}
+        )
         self._endpoint = Endpoint(me, self._key, contacts, run_id=group.id, meter=Meter())
         await self._endpoint.listen(bind_host(contacts[me].host), contacts[me].port)
         secret = secrets.token_bytes(32)

@@ -206,7 +206,7 @@ def _settings(path: Path, type_: type[_T], fixed: Mapping[str, object], *also: s
 
     A key that is not a field of ``type_`` or in ``also`` must be empty or have its ``fixed`` value.
     """
-    known = {*also, *(each.name for each in msgspec.structs.fields(type_))}  # type: ignore[arg-type]
+    known = {*also, *(field.name for field in msgspec.structs.fields(type_))}  # type: ignore[arg-type]
     for key, value in _read(path, dict[str, Any]).items():
         if key not in known and value and value != fixed.get(key):
             only = f"only {key} = {fixed[key]!r}" if key in fixed else f"models without {key}"

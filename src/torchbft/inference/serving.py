@@ -107,7 +107,9 @@ class ServingRank:
 
     def __init__(self, served: Served, group: SessionGroup, *, shards_only: bool = False) -> None:
         self._served, self.group, self._shards_only = served, group, shards_only
-        self._stored = [each for each in served.model.modules() if isinstance(each, StoredLinear)]
+        self._stored = [
+            module for module in served.model.modules() if isinstance(module, StoredLinear)
+        ]
         self._excluded = group.session.excluded
 
     @cached_property

@@ -101,6 +101,8 @@ def describe_served(served: Served, *, shards_only: bool = False) -> str:
     template = getattr(getattr(served.generator, "tokenizer", None), "chat_template", None)
     routes = {"chat": template, "completions": served.generator, "embeddings": served.encoder}
     modes = {"tensor parallelism": not served.sharding_error, "redundancy": not shards_only}
-    what, how = (", ".join(filter(each.__getitem__, each)) or "none" for each in (routes, modes))
+    what, how = (
+        ", ".join(filter(choices.__getitem__, choices)) or "none" for choices in (routes, modes)
+    )
     reason = f" (cannot be sharded: {served.sharding_error})" if served.sharding_error else ""
     return f"routes: {what}; dtype: {served.dtype}; modes: {how}{reason}"

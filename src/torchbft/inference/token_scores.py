@@ -44,7 +44,9 @@ class TokenScore(Wire, frozen=True):
         """Return whether rounding can explain the difference from ``TokenScore.of``."""
         values_V, listed = _log_probs(logits_V), dict(self.top)
         best, values = values_V.topk(min(count, len(values_V)))[0].tolist(), [*listed.values()]
-        pairs = [(value, float(values_V[each])) for each, value in (*self.top, (token, self.value))]
+        pairs = [
+            (value, float(values_V[entry])) for entry, value in (*self.top, (token, self.value))
+        ]
         return (
             len(self.top) == len(listed) == len(best)
             and values == sorted(values, reverse=True)
@@ -66,7 +68,7 @@ class WholeModel:
     """
 
     def __init__(self, served: Served, *, shards_only: bool = False) -> None:
-        stored = [each for each in served.model.modules() if isinstance(each, StoredLinear)]
+        stored = [module for module in served.model.modules() if isinstance(module, StoredLinear)]
         shared = {id(x): x for x in (*served.model.parameters(), *served.model.buffers(), *stored)}
         self._model, self._served = copy.deepcopy(served.model, shared), served
         self._stored, self._users = [] if shards_only else stored, 0

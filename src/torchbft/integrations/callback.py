@@ -119,7 +119,9 @@ class BaseSwarmCallback:
         self._loader: Any = None
         self._holds_agreed = False
         self._repeated: Generator[Any, None, None] | None = None
-        self._batch_size, self._accumulate, self._share = 0, 1, (0, 1)
+        self._batch_size = 0
+        self._accumulate = 1
+        self._share = (0, 1)
 
     def on_round(
         self, function: Callable[[int], Measured], *, public: bool = False
@@ -210,17 +212,22 @@ class BaseSwarmCallback:
         loader = own_data(loader)
         if not self._private:
             loaders.check_assignable(loader)
-        training, size = self.run.training, loader_batch_size(loader)
-        self._loader, self._batch_size, self._accumulate = loader, size or 0, accumulate
+        training = self.run.training
+        size = loader_batch_size(loader)
+        self._loader = loader
+        self._batch_size = size or 0
+        self._accumulate = accumulate
         wanted = training.batch_size * training.accumulate
         if self.run.audit and accumulate != training.accumulate:  # each batch has its own seed
-            self._batch_size, self._accumulate = training.batch_size // ranks, training.accumulate
+            self._batch_size = training.batch_size // ranks
+            self._accumulate = training.accumulate
         if size is None or (samples := size * accumulate * ranks) == wanted:
             return
         if self._private:
             outcome = "With private data, this member keeps its own settings"
         else:
-            self._batch_size, self._accumulate = training.batch_size // ranks, training.accumulate
+            self._batch_size = training.batch_size // ranks
+            self._accumulate = training.accumulate
             outcome = "Using the run's settings; any others with the same product are kept"
         _log.warning(
             "an optimizer step takes %d samples (batch size %d x accumulation %d x %d data-parallel"
@@ -294,7 +301,8 @@ class BaseSwarmCallback:
 
     def _before_step(self) -> None:
         """Undo ``Swarm.load_agreed``, which lets an epoch end with the agreed model."""
-        swarm, self._holds_agreed = self._joined(), False
+        swarm = self._joined()
+        self._holds_agreed = False
         if swarm.over is None and not swarm.batch_index:
             swarm.begin()
 
@@ -313,7 +321,8 @@ class BaseSwarmCallback:
                 hint="do not skip the rest of an epoch; to end the run, call the callback's stop()",
                 code="epoch-cut-short",
             )
-        training, stream = self.run.training, self._repeated
+        training = self.run.training
+        stream = self._repeated
         can_end_early = training.is_adaptive or training.is_overlapped
         batches = self._loader if stream is None else islice(stream, self._round_length)
         for count, batch in enumerate(batches, 1):

@@ -125,7 +125,8 @@ class SwarmCallback(BaseSwarmCallback, TrainerCallback):  # type: ignore[misc]
                 " callback.attach(trainer) instead of trainer.add_callback(callback)",
                 code="callback-not-attached",
             )
-        optimizer, scheduler = parts["optimizer"], parts["lr_scheduler"]
+        optimizer = parts["optimizer"]
+        scheduler = parts["lr_scheduler"]
         step = functools.partial(trainer_step, self._trainer)
         objects: dict[str, Any] = {}
         trainer = self._trainer
@@ -191,9 +192,9 @@ class SwarmCallback(BaseSwarmCallback, TrainerCallback):  # type: ignore[misc]
         self._file.save(capture_state(self._trainer))
         self._leave(
             stopped_early=any(
-                each.early_stopping_patience_counter >= each.early_stopping_patience
-                for each in self._trainer.callback_handler.callbacks
-                if isinstance(each, EarlyStoppingCallback)
+                callback.early_stopping_patience_counter >= callback.early_stopping_patience
+                for callback in self._trainer.callback_handler.callbacks
+                if isinstance(callback, EarlyStoppingCallback)
             )
         )
 
@@ -207,18 +208,22 @@ class SwarmCallback(BaseSwarmCallback, TrainerCallback):  # type: ignore[misc]
 
     def _catch_up(self, state: Any, control: Any) -> None:
         """Log, evaluate and save now if that was due at a step that this member did not take."""
-        agreed, is_stopping = self._joined().inner_step, control.should_training_stop
-        probe, flow = copy.copy(state), DefaultFlowCallback()
+        agreed = self._joined().inner_step
+        is_stopping = control.should_training_stop
+        probe = copy.copy(state)
+        flow = DefaultFlowCallback()
         for step in (*self._missed, *range(state.global_step + 1, agreed + 1)):
             probe.global_step = step
             flow.on_step_end(self._trainer.args, probe, control)
-        self._missed, control.should_training_stop = range(0), is_stopping
+        self._missed = range(0)
+        control.should_training_stop = is_stopping
         if agreed == self._handled:
             control.should_evaluate = False
 
     def _follow_run(self, state: Any, control: Any) -> None:
         """Set the Trainer's counters after a restart, a void round or missed rounds."""
-        swarm, trainer = self._joined(), self._trainer
+        swarm = self._joined()
+        trainer = self._trainer
         shift = swarm.inner_step - state.global_step
         state.global_step += shift
         state.epoch = state.global_step / self.run.training.inner_steps
@@ -246,7 +251,8 @@ class SwarmCallback(BaseSwarmCallback, TrainerCallback):  # type: ignore[misc]
             self._set_length(trainer.args)
             with ExitStack() as stack:
                 stack.callback(self._leave)
-                load, step = trainer.get_train_dataloader, trainer.training_step
+                load = trainer.get_train_dataloader
+                step = trainer.training_step
                 load_best = trainer._load_best_model
                 for name, method in (
                     ("get_train_dataloader", lambda: self._epochs(load())),
@@ -288,7 +294,8 @@ class _RoundEpochs:
     """One pass is one round. Without a length, the Trainer runs as many epochs as are needed."""
 
     def __init__(self, batches: Callable[[], Iterator[Any]], dataset: object) -> None:
-        self._batches, self.dataset = batches, dataset
+        self._batches = batches
+        self.dataset = dataset
 
     def __iter__(self) -> Iterator[Any]:
         return self._batches()

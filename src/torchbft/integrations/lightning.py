@@ -96,15 +96,19 @@ class SwarmCallback(BaseSwarmCallback, Callback):  # type: ignore[misc]
         if Rehearsal.active is not None:
             for checkpoint in trainer.checkpoint_callbacks:
                 vars(checkpoint)["dirpath"] = str(Rehearsal.active.output_directory)
-        self._trainer, self._checkpoint_step = trainer, -1
+        self._trainer = trainer
+        self._checkpoint_step = -1
         self._movable = [x for x in trainer.checkpoint_callbacks if not getattr(x, "dirpath", True)]
         self._patches.enter_context(lightning_state.sparing_optimizers(trainer.strategy))
-        rounds, loop = self.run.training.rounds, trainer.fit_loop
+        rounds = self.run.training.rounds
+        loop = trainer.fit_loop
         if trainer.max_steps not in (-1, self._total_steps):
             self._report_length(f"max_steps={trainer.max_steps}")
         if trainer.max_epochs not in (*_UNSET_EPOCHS, rounds):
             self._report_length(f"max_epochs={trainer.max_epochs}")
-        loop.min_epochs, loop.epoch_loop.min_steps, loop.max_epochs = 0, None, rounds
+        loop.min_epochs = 0
+        loop.epoch_loop.min_steps = None
+        loop.max_epochs = rounds
         # Under manual optimization, global_step counts the steps of every optimizer.
         loop.epoch_loop.max_steps = self._total_steps if pl_module.automatic_optimization else -1
         source = copy.copy(loop._data_source)
@@ -114,7 +118,8 @@ class SwarmCallback(BaseSwarmCallback, Callback):  # type: ignore[misc]
 
     def on_save_checkpoint(self, trainer: Trainer, pl_module: Any, checkpoint: Any) -> None:
         """Mark the checkpoint as this run's."""
-        checkpoint[RUN_KEY], self._has_checkpointed = self.run.run_id.hex(), True
+        checkpoint[RUN_KEY] = self.run.run_id.hex()
+        self._has_checkpointed = True
 
     def on_load_checkpoint(self, trainer: Trainer, *rest: Any) -> None:
         """Leave out the counters, optimizers and schedulers, which follow the agreed step."""
@@ -184,7 +189,8 @@ class SwarmCallback(BaseSwarmCallback, Callback):  # type: ignore[misc]
         if swarm.over is not None:
             trainer.should_stop = True
         else:  # a void round takes an epoch of its own
-            left, loop = self.run.training.rounds - swarm.round, trainer.fit_loop
+            left = self.run.training.rounds - swarm.round
+            loop = trainer.fit_loop
             loop.max_epochs = max(loop.max_epochs, trainer.current_epoch + 1 + left)
             if pl_module.automatic_optimization:
                 steps = trainer.global_step + left * self.run.training.inner_steps
@@ -199,7 +205,9 @@ class SwarmCallback(BaseSwarmCallback, Callback):  # type: ignore[misc]
         self._patches.close()
         self._save_states(trainer.callbacks)
         self._leave(
-            stopped_early=any(each.stopped_epoch for each in trainer.early_stopping_callbacks)
+            stopped_early=any(
+                callback.stopped_epoch for callback in trainer.early_stopping_callbacks
+            )
         )
 
     def on_exception(self, trainer: Trainer, *_: Any) -> None:
@@ -239,7 +247,8 @@ class _RoundEpochs:
     def __init__(
         self, load: Callable[[], tuple[Any, int]], batches: Callable[[], Iterator[Any]]
     ) -> None:
-        self._load, self._batches = functools.cache(load), batches
+        self._load = functools.cache(load)
+        self._batches = batches
 
     @property
     def dataset(self) -> Any:
@@ -267,8 +276,10 @@ def _prepare_private(trainer: Trainer, loader: Any) -> Any:
     is_combined = isinstance(loader, CombinedLoader)
     combined = loader if is_combined else CombinedLoader(loader, "max_size_cycle")
     combined.flattened = [
-        trainer._data_connector._prepare_dataloader(each, shuffle=True, mode=RunningStage.TRAINING)
-        for each in combined.flattened
+        trainer._data_connector._prepare_dataloader(
+            loader, shuffle=True, mode=RunningStage.TRAINING
+        )
+        for loader in combined.flattened
     ]
     is_single = combined.iterables is combined.flattened[0]
     return combined.iterables if is_single else _CombinedBatches(combined)
@@ -278,10 +289,11 @@ def _check_settings(trainer: Trainer) -> None:
     supported = (
         strategies.SingleDeviceStrategy | strategies.DDPStrategy | strategies.ModelParallelStrategy
     )
-    strategy, limit = trainer.strategy, trainer.limit_train_batches
+    strategy = trainer.strategy
+    limit = trainer.limit_train_batches
     is_deepspeed = isinstance(strategy, strategies.DeepSpeedStrategy)  # a DDPStrategy
     one_epoch = "remove it: one epoch is one round, whose length the run file sets"
-    kinds = {kind.__name__ for each in trainer.callbacks for kind in type(each).__mro__}
+    kinds = {kind.__name__ for callback in trainer.callbacks for kind in type(callback).__mro__}
     reject_conflicts(
         [
             (

@@ -19,7 +19,8 @@ class _DueInterval(int):
 @contextmanager
 def skipping(trainer: Any, steps: int, batches: int, epochs: int) -> Iterator[None]:
     """Advance the counters after a round's last batch. The intervals that they pass are due."""
-    loop, progress = trainer.fit_loop.epoch_loop, trainer.fit_loop.epoch_progress.current
+    loop = trainer.fit_loop.epoch_loop
+    progress = trainer.fit_loop.epoch_progress.current
     before = _counts(trainer, loop.batch_progress.current.ready)
     for tracker, count in (
         (loop.automatic_optimization.optim_progress.optimizer.step.total, steps),
@@ -40,7 +41,8 @@ def skipping(trainer: Any, steps: int, batches: int, epochs: int) -> Iterator[No
 
 def _counts(trainer: Any, batches: int) -> dict[str, int]:
     """Return the count that Lightning divides by each interval, after ``batches`` of the epoch."""
-    loop, epochs = trainer.fit_loop.epoch_loop, trainer.current_epoch + 1
+    loop = trainer.fit_loop.epoch_loop
+    epochs = trainer.current_epoch + 1
     is_by_epoch = trainer.check_val_every_n_epoch is not None
     return {
         "log_every_n_steps": loop._batches_that_stepped + 1,

@@ -21,7 +21,8 @@ from torchbft.pytorch.session import Swarm
 
 def follow_run(trainer: Any, swarm: Swarm, index: int) -> None:
     """Make ``current_epoch`` and ``global_step`` depend only on the place in the run."""
-    fit, step = trainer.fit_loop, swarm.inner_step + index // swarm.run.training.accumulate
+    fit = trainer.fit_loop
+    step = swarm.inner_step + index // swarm.run.training.accumulate
     fit.epoch_progress.current.processed = fit.epoch_progress.current.completed = swarm.round
     fit.epoch_loop.automatic_optimization.optim_progress.optimizer.step.total.completed = step
     manual = fit.epoch_loop.manual_optimization.optim_step_progress
@@ -30,9 +31,11 @@ def follow_run(trainer: Any, swarm: Swarm, index: int) -> None:
 
 def lightning_step(trainer: Any, swarm: Swarm, loader: Any) -> LoopStep:
     """Return the step that Lightning takes, without its callbacks and logging."""
-    module, fit = trainer.lightning_module, trainer.fit_loop
+    module = trainer.lightning_module
+    fit = trainer.fit_loop
     loop = fit.epoch_loop
-    automatic, manual = loop.automatic_optimization, loop.manual_optimization
+    automatic = loop.automatic_optimization
+    manual = loop.manual_optimization
 
     def step_arguments(given: Batch, index: int) -> Any:
         batch = trainer.precision_plugin.convert_input(given)

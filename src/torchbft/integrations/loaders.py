@@ -55,7 +55,8 @@ class _Seeded:
     """A batch sampler for a ``SeededDataset``."""
 
     def __init__(self, batches: Iterable[list[int]], seed: Callable[[int], int]) -> None:
-        self._batches, self._seed = batches, seed
+        self._batches = batches
+        self._seed = seed
 
     def __iter__(self) -> Iterator[list[int]]:
         return seeded_indices(iter(self._batches), self._seed)
@@ -65,7 +66,8 @@ class _Rebatched:
     """The indices of a batch sampler, in batches of another size."""
 
     def __init__(self, batches: Iterable[list[int]], size: int) -> None:
-        self._batches, self._size = batches, size
+        self._batches = batches
+        self._size = size
 
     def __iter__(self) -> Iterator[list[int]]:
         indices = chain.from_iterable(iter(self._batches))

@@ -10,7 +10,8 @@ from contextlib import contextmanager
 def replacing(owner: object, name: str, value: object) -> Iterator[None]:
     """Give an instance an attribute, which may hide a method, for the duration of the block."""
     attributes = vars(owner)
-    was_own, before = name in attributes, attributes.get(name)
+    was_own = name in attributes
+    before = attributes.get(name)
     attributes[name] = value
     try:
         yield

@@ -19,7 +19,7 @@ _log = logging.getLogger(__name__)
 def is_storable(value: object) -> bool:
     """Return whether ``value`` consists of JSON values and scalar tensors."""
     if isinstance(value, dict):
-        return all(isinstance(key, str) and is_storable(each) for key, each in value.items())
+        return all(isinstance(key, str) and is_storable(item) for key, item in value.items())
     if isinstance(value, list):
         return all(map(is_storable, value))
     is_scalar = isinstance(value, Tensor) and not value.ndim
@@ -35,7 +35,8 @@ class FrameworkStateFile:
     """A checksummed JSON file, or nothing without a path. A failure is logged, not raised."""
 
     def __init__(self, path: Path | None) -> None:
-        self._path, self._has_warned = path, False
+        self._path = path
+        self._has_warned = False
 
     def save(self, state: dict[str, Any]) -> None:
         """Replace the file atomically."""

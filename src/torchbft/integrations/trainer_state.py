@@ -31,7 +31,7 @@ def latest_checkpoint(output_dir: str, resume: Any, run_id: str) -> dict[str, An
     for folder in [Path(resume)] if is_named else Path(output_dir).glob("checkpoint-*"):
         with suppress(OSError, ValueError):  # a crash left it incomplete
             states.append(json.loads((folder / TRAINER_STATE_NAME).read_bytes()))
-    own = [each for each in states if each.get("stateful_callbacks", {}).get(RUN_KEY) == run_id]
+    own = [state for state in states if state.get("stateful_callbacks", {}).get(RUN_KEY) == run_id]
     if is_named or (resume and states):
         check_checkpoint(f"resume_from_checkpoint={resume}", is_own=bool(own))
     return max(own, key=lambda each: each["global_step"], default=None)
@@ -63,10 +63,10 @@ def restore_state(trainer: Any, saved: Any, checkpoint: Any, step: int) -> int:
     for name, callbacks in _stateful(trainer).items():
         stored = saved["stateful_callbacks"].get(name, [])
         stored = stored[-len(callbacks) :] if isinstance(stored, list) else [stored]
-        for callback, each in zip(callbacks, stored, strict=False):
+        for callback, exported in zip(callbacks, stored, strict=False):
             if trainer.args.restore_callback_states_from_checkpoint:
-                callback.__init__(**each.get("args", {}))
-            for attribute, value in each.get("attributes", {}).items():
+                callback.__init__(**exported.get("args", {}))
+            for attribute, value in exported.get("attributes", {}).items():
                 setattr(callback, attribute, value)
     return min(int(saved["global_step"]), step)
 

@@ -30,7 +30,8 @@ def follow_run(state: Any, swarm: Swarm) -> None:
 
 def trainer_step(trainer: Any, swarm: Swarm, loader: Any) -> LoopStep:
     """Return the step that a Trainer takes, without its callbacks, logging and saving."""
-    accelerator, args = trainer.accelerator, trainer.args
+    accelerator = trainer.accelerator
+    args = trainer.args
 
     def take(batches: Sequence[Batch], enter: Callable[[int], None]) -> None:
         model = trainer.model_wrapped

@@ -152,7 +152,7 @@ def _screening_results(
     if (summary := screening_view(view, verdict)) is None:
         return {}
     rounds = verdict.rounds[-KEPT_ROUNDS:]  # the ledger forgets earlier drops
-    accepted = [name for each in rounds for name in each.accepted]
+    accepted = [name for record in rounds for name in record.accepted]
     byzantine_updates = sum(name in attackers for name in accepted)
     byzantine_dropped = sum(summary.dropped.get(name, 0) for name in attackers)
     counts = {
@@ -201,14 +201,14 @@ def describe_compression(result: Mapping[str, Any]) -> str:
 def final_accuracy(view: RunView, peers: Sequence[PeerId]) -> float | None:
     """Return the median of the last accuracy that each of ``peers`` measured, in percent."""
     latest = [view.peers[name].last_evaluation for name in peers]
-    accuracies = [each.accuracy for each in latest if each and each.accuracy is not None]
+    accuracies = [record.accuracy for record in latest if record and record.accuracy is not None]
     return PERCENT * statistics.median_high(accuracies) if accuracies else None
 
 
 def final_loss(view: RunView, peers: Sequence[PeerId]) -> float | None:
     """Return the median of the last held-out loss that each of ``peers`` measured."""
     latest = [view.peers[name].last_evaluation for name in peers]
-    losses = [finite_loss(each.loss) for each in latest if each and each.loss is not None]
+    losses = [finite_loss(record.loss) for record in latest if record and record.loss is not None]
     return statistics.median_low(losses) if losses else None
 
 

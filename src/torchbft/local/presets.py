@@ -110,7 +110,9 @@ class FineTuningPreset(LanguagePreset):
         evaluation = SLOWDOWN * len(local.names) * (time.monotonic() - started)  # on one core
         # Forward and backward together cost at most three forward passes.
         training = 3 * evaluation * round_samples(local.run) / len(task.held_out)
-        self._trainable = sum(each.nbytes for each in model.parameters() if each.requires_grad)
+        self._trainable = sum(
+            parameter.nbytes for parameter in model.parameters() if parameter.requires_grad
+        )
         local.evaluation_seconds = evaluation
         self.extra_seconds = local.plan.rounds * (training + evaluation)
 

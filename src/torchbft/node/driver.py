@@ -119,8 +119,12 @@ class PeerHost:
         ledger_listen: tuple[str, int] | None = None,
     ) -> None:
         self._share = share
-        self._run, self._me, self._folder = run, me, folder
-        self._identity, self._voting, self._secret = identity, voting, secret
+        self._run = run
+        self._me = me
+        self._folder = folder
+        self._identity = identity
+        self._voting = voting
+        self._secret = secret
         self._link = link
         self._build = build
         self._shell = NodeShell(run, me, folder, listen, metrics_port)
@@ -151,7 +155,8 @@ class PeerHost:
 
     def _open_storage(self) -> None:
         """Open the trace and the logs, and restore the machine from them."""
-        run, folder = self._run, self._folder
+        run = self._run
+        folder = self._folder
         self._recorder = self._shell.open_trace()
         self._logs = {name: self._shell.open_log(name) for name in self._consensus.logs}
         records = {**self._logs, **self._consensus.restore()}
@@ -160,7 +165,10 @@ class PeerHost:
         self._machine = self._build(run, self._me, keys, self._secret, records)
 
     def _create_services(self, stack: AsyncExitStack, lock: DirectoryLock) -> None:
-        run, me, folder, machine = self._run, self._me, self._folder, self._machine
+        run = self._run
+        me = self._me
+        folder = self._folder
+        machine = self._machine
         store = PayloadStore(folder / "payloads", budget=run.payload_budget, kept=run.audit_rounds)
         model = ModelStore(run, self._pipeline, folder, store, self._share)
         roster = contacts(machine.application.state, self._member, load_contacts(folder))
@@ -247,7 +255,8 @@ class PeerHost:
         }
 
     async def _start(self, stack: AsyncExitStack) -> None:
-        node, loop = self._node, asyncio.get_running_loop()
+        node = self._node
+        loop = asyncio.get_running_loop()
         self._model.resume()  # first, since a replay would stall the connections
         await self._shell.connect(node.control, self._member)
         loop.add_signal_handler(signal.SIGTERM, self._lifecycle.stop, "received SIGTERM")
@@ -347,7 +356,8 @@ class PeerHost:
     def _on_admin_signal(self) -> None:
         """Pick up what a command such as ``torchbft void`` left in the peer directory."""
         self._reload()
-        reason, unsigned = pop_void_request(self._folder), self._node.state.unsigned_round
+        reason = pop_void_request(self._folder)
+        unsigned = self._node.state.unsigned_round
         if reason is None:
             return
         if unsigned is None:

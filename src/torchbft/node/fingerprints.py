@@ -54,7 +54,8 @@ class Fingerprints:
     """Holds each member's latest fingerprints, and this process's first update."""
 
     def __init__(self, node: NodeContext) -> None:
-        self._node, self._me = node, node.me
+        self._node = node
+        self._me = node.me
         self._prints: defaultdict[str, dict[Subject, bytes]] = defaultdict(dict)
         self._announced: set[str] = set()
         """The members whose ``Setup`` is known."""
@@ -72,7 +73,8 @@ class Fingerprints:
 
     def announce_setup(self, prints: SetupPrints) -> None:
         """Record and send the trainer's fingerprints. Its next update waits for the others'."""
-        node, own = self._node, self._prints[self._me]
+        node = self._node
+        own = self._prints[self._me]
         if not node.run.format.has_loop_audits or self._me in self._announced:
             return
         own.update(prints)
@@ -99,7 +101,8 @@ class Fingerprints:
             return
         if not self._node.run.format.has_loop_audits:
             return
-        is_new, self._prints[sender] = sender not in self._announced, dict(setup.prints)
+        is_new = sender not in self._announced
+        self._prints[sender] = dict(setup.prints)
         self._announced.add(sender)
         if setup.asks:
             self._send([sender])
@@ -135,7 +138,8 @@ class Fingerprints:
     def _poll(self) -> None:
         if self._held is None or self._hold_until is None or self._node.effects.stopped:
             return
-        loop, awaited = asyncio.get_running_loop(), self._judge().awaited
+        loop = asyncio.get_running_loop()
+        awaited = self._judge().awaited
         if not awaited or (left := self._hold_until - loop.time()) <= 0:
             self._release()
             return
@@ -153,7 +157,10 @@ class Fingerprints:
         return judge_setup(self._me, setups, judges.members, judges.f, self._tolerance)
 
     def _release(self) -> None:
-        then, verdict, self._held, self._hold_until = self._held, self._judge(), None, None
+        then = self._held
+        verdict = self._judge()
+        self._held = None
+        self._hold_until = None
         assert then is not None, "an update is held"
         if (error := verdict.error) is not None and "model" in verdict.subjects:
             stored = f"first delete {self._node.model.start_path} and any checkpoints"

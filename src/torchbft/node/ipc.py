@@ -249,7 +249,8 @@ def startup_failure(error: BaseException) -> EndRun:
 
 def stopped_while_starting() -> HaltError:
     """Return the error for a trainer whose node was stopped before it answered ``TrainerHello``."""
-    what, hint = "the node was stopped while it was starting", "join again to take part"
+    what = "the node was stopped while it was starting"
+    hint = "join again to take part"
     return HaltError(what, hint=hint, code="node-stopped")
 
 

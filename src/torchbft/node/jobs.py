@@ -36,7 +36,8 @@ class JobQueue:
     """
 
     def __init__(self, endpoint: ipc.IpcEndpoint | None, current_round: Callable[[], int]) -> None:
-        self._endpoint, self._round = endpoint, current_round
+        self._endpoint = endpoint
+        self._round = current_round
         self._pending: defaultdict[str, dict[Hashable, _QueuedJob]] = defaultdict(dict)
         self._running: dict[str, tuple[Hashable, _QueuedJob]] = {}
         self._is_open = False

@@ -109,7 +109,8 @@ def run_node(
         if not run.is_gossip:
             return await host(peer_keys, link)
         if link is None:
-            what, hint = "the node of a gossip run needs a trainer", "start it with torchbft join"
+            what = "the node of a gossip run needs a trainer"
+            hint = "start it with torchbft join"
             raise ConfigError(what, hint=hint, code="gossip-unsupported")
         from torchbft.node.gossip.host import GossipHost
 
@@ -226,7 +227,8 @@ def main(arguments: list[str]) -> int:
     Usage: ``python -P -m torchbft.node RUN DIRECTORY [FD|-] [HOST:PORT|-] [HEAD|-] [METRICS]``,
     where ``FD`` is the file descriptor of the trainer socket, and ``METRICS`` a port.
     """
-    run_path, folder = Path(arguments[0]), Path(arguments[1])
+    run_path = Path(arguments[0])
+    folder = Path(arguments[1])
     run = load_run(run_path)
     descriptor, address, head, port = (*arguments[2:6], *("-", "-", "-", "0")[len(arguments) - 2 :])
     sock = None if descriptor == "-" else socket.socket(fileno=os.dup(int(descriptor)))

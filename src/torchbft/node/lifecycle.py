@@ -42,7 +42,9 @@ class NodeLifecycle:
     def __init__(
         self, node: NodeContext, link: IpcEndpoint | None, warnings: Callable[[], Sequence[str]]
     ) -> None:
-        self._node, self._code, self.is_over = node, EXIT_FINISHED, False
+        self._node = node
+        self._code = EXIT_FINISHED
+        self.is_over = False
         peers = tuple(sorted(member.name for member in node.run.members))
         self.trainer = TrainerPort(
             link, peers, node.model.saved, node.machine.round_result, warnings
@@ -115,7 +117,9 @@ class NodeLifecycle:
     def _end_run(
         self, status: str, reason: str, code: int, used: int | None = None, cause: str = ""
     ) -> None:
-        node, self._code, self.is_over = self._node, code, True
+        node = self._node
+        self._code = code
+        self.is_over = True
         root = node.model.current().root().hex() if node.model.ready else ""
         used = node.state.current.number if used is None else used
         node.emit(

@@ -79,7 +79,9 @@ class MembershipService:
     """
 
     def __init__(self, node: NodeContext, own: Member) -> None:
-        self._node, self._own, self._extra = node, own, keystore.load_contacts(node.folder)
+        self._node = node
+        self._own = own
+        self._extra = keystore.load_contacts(node.folder)
         self._proposals: tuple[Proposal, ...] = ()
         # Only the address that this node has bound is announced, so a move needs a restart.
         has_moved = own.host and own in keystore.changed_entry(node.run, node.folder)
@@ -121,8 +123,10 @@ class MembershipService:
 
     def update_roster(self) -> None:
         """Connect to new members and addresses, and disconnect from removed and replaced keys."""
-        node, endpoint = self._node, self._node.control.endpoint
-        roster, before = contacts(node.state, self._own, self._extra), endpoint.roster
+        node = self._node
+        endpoint = self._node.control.endpoint
+        roster = contacts(node.state, self._own, self._extra)
+        before = endpoint.roster
         if roster == before:
             return
         changed = {name for name in roster.keys() & before.keys() if roster[name] != before[name]}
@@ -132,7 +136,8 @@ class MembershipService:
             node.control.connect_all()
         endpoint.update_roster(roster)
         node.control.connect_all()
-        removed, admitted = before.keys() - roster.keys(), roster.keys() - before.keys()
+        removed = before.keys() - roster.keys()
+        admitted = roster.keys() - before.keys()
         for name in removed | replaced:
             node.data.disconnect(name)
         how = "" if node.run.stake else " by vote"  # stake also takes and gives up seats
@@ -140,6 +145,7 @@ class MembershipService:
             if names:
                 node.notice(f"{verb}{how}: {', '.join(sorted(names))}")
         for name in sorted(changed):
-            old, new = before[name], roster[name]
+            old = before[name]
+            new = roster[name]
             if new.host and (old.host, old.port) != (new.host, new.port):
                 node.notice(f"{name} is now at {format_address(new.host, new.port)}")

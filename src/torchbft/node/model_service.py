@@ -27,7 +27,9 @@ class ModelService:
     """
 
     def __init__(self, node: NodeContext, payloads: PayloadService) -> None:
-        self._node, self._model, self._payloads = node, node.model, payloads
+        self._node = node
+        self._model = node.model
+        self._payloads = payloads
         self._pending: rounds.Advance | None = None
         """A round that was decided before the model was loaded."""
         self._aggregates: dict[Round, rounds.FetchAggregate] = {}
@@ -39,7 +41,8 @@ class ModelService:
 
     def new_warnings(self) -> list[str]:
         """Return what the trainer has not been warned of yet."""
-        warnings, self._warnings = self._warnings, []
+        warnings = self._warnings
+        self._warnings = []
         return warnings
 
     def _warn(self, text: str) -> None:
@@ -73,7 +76,8 @@ class ModelService:
         self.publish_state()
 
     def _on_adopted(self) -> None:
-        then, self._on_start = self._on_start or self.publish_state, None
+        then = self._on_start or self.publish_state
+        self._on_start = None
         then()
 
     def publish_state(self) -> None:
@@ -112,7 +116,8 @@ class ModelService:
 
     def fetch_aggregate(self, effect: rounds.FetchAggregate) -> None:
         """Download a round's aggregate."""
-        self._aggregates[effect.round], label = effect, (effect.round, effect.holders[0])
+        self._aggregates[effect.round] = effect
+        label = (effect.round, effect.holders[0])
         self._node.data.fetch(
             effect.root, effect.length, effect.holders, label, transient=True, decided=True
         )
@@ -125,7 +130,8 @@ class ModelService:
 
     def follow_round(self) -> Round | None:
         """Keep what is still to be applied, and return the oldest round that catching up needs."""
-        current, state = Round(self._node.state.current.number), self._model.state
+        current = Round(self._node.state.current.number)
+        state = self._model.state
         first = max(state.round if state else 0, current - MAX_BACKLOG - 1)
         self._aggregates = {number: x for number, x in self._aggregates.items() if number >= first}
         for wanted in self._aggregates.values():
@@ -153,7 +159,8 @@ class ModelService:
         fields = inputs.ledger
 
         def apply() -> AppliedRound | None:
-            model, number = self._model, effect.round
+            model = self._model
+            number = effect.round
             if effect.aggregate:
                 return model.apply_aggregate(number, effect.from_root, effect.aggregate, fields)
             return model.apply(number, effect.from_root, inputs.accepted, effect.f, fields)

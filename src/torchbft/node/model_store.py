@@ -125,7 +125,9 @@ class ModelStore:
         store: PayloadStore,
         share: MachineShare | None = None,
     ) -> None:
-        self._run, self._pipeline, self._store = run, pipeline, store
+        self._run = run
+        self._pipeline = pipeline
+        self._store = store
         self.start_path = folder / START
         self.retention = Retention(run, folder)
         self._checkpoints = CheckpointStore(folder / "checkpoints", choose=self.retention.choose)
@@ -212,7 +214,8 @@ class ModelStore:
 
     def _restore(self, last: float, on_replay: Callable[[int], None]) -> None:
         """Continue from the newest state of at most ``last`` rounds that the disk can give."""
-        saved, recorded = self._saved_states(last), self._log.rounds()
+        saved = self._saved_states(last)
+        recorded = self._log.rounds()
         if (newest := next(saved, None)) is None:
             return
         if recorded and recorded[-1] < newest.state.round:  # they lead to the state before it
@@ -243,7 +246,8 @@ class ModelStore:
 
     def _replay(self, inputs: RoundInputs) -> None:
         """Repeat a recorded round. Raises StorageError or DecodeError if a file is damaged."""
-        before, pipeline = self.current(), self._pipeline
+        before = self.current()
+        pipeline = self._pipeline
 
         def checked(root: bytes) -> Path:
             check_file(path := self._log.payload(inputs.round, root), root)
@@ -293,7 +297,8 @@ class ModelStore:
         That state must then be fetched: equal seeds give bitwise identical weights only on the same
         type of CPU.
         """
-        named, state = self._run.task.start_root, self.state
+        named = self._run.task.start_root
+        state = self.state
         if state is None:
             return bytes.fromhex(named) if named and self.expected else None
         if not named or state.round or state.root().hex() == named:
@@ -318,7 +323,7 @@ class ModelStore:
         if not root:
             return self._start
         known = (self._current, self._previous, self._start)
-        return next((each for each in known if each and each.state.root() == root), None)
+        return next((entry for entry in known if entry and entry.state.root() == root), None)
 
     def adopt(self, state: AgreedState) -> None:
         """Continue from a state whose root the caller has checked against a signed one.
@@ -372,7 +377,8 @@ class ModelStore:
             )
         if self.missing_start_root or self._start is None:
             return
-        own, agreed = self._start.state.layout, state.layout
+        own = self._start.state.layout
+        agreed = state.layout
         for spec in agreed.frozen:
             if not own.is_initial(spec, agreed.initial_digest[spec.name]):
                 raise HaltError(
@@ -472,7 +478,8 @@ class ModelStore:
         self, round_: int, from_root: bytes, root: bytes, ledger: LedgerFields
     ) -> AppliedRound | None:
         """Like ``apply``, for a light member that has fetched the aggregate with this root."""
-        before, rounding = self.current(), self._pipeline.rounding
+        before = self.current()
+        rounding = self._pipeline.rounding
         assert rounding is not None, "only runs with light members have aggregates"
         if before.root() != from_root or not self._store.has(root):
             return None
@@ -488,7 +495,8 @@ class ModelStore:
     def _aggregate(
         self, updates: Sequence[tuple[PeerId, PayloadReader]], inputs: RoundInputs
     ) -> RoundAggregate:
-        rule, outer = self._pipeline.rule, self._pipeline.outer
+        rule = self._pipeline.rule
+        outer = self._pipeline.outer
         return aggregate_round(
             self.current(), updates, rule=rule, f=inputs.f, outer=outer, ledger=inputs.ledger
         )

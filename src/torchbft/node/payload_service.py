@@ -22,7 +22,9 @@ class PayloadService:
     """
 
     def __init__(self, node: NodeContext) -> None:
-        self._node, self._store, self._data = node, node.payloads, node.data
+        self._node = node
+        self._store = node.payloads
+        self._data = node.data
         self._oldest = node.state.current.number - 1
         self._missed: dict[tuple[int, str], PayloadRef] = {}
         """Requested payloads of rounds that the ledger state no longer holds."""
@@ -36,7 +38,9 @@ class PayloadService:
 
     def fetch(self, effect: rounds.FetchPayload) -> None:
         """Download a payload that was revealed on the ledger, unless it is already stored."""
-        round_, author, root = effect.round, effect.author, effect.payload_root
+        round_ = effect.round
+        author = effect.author
+        root = effect.payload_root
         known = self._node.state.round_of(round_)
         if known is None:
             self._missed[round_, author] = PayloadRef(author, root, effect.length, bytes(32))
@@ -81,7 +85,8 @@ class PayloadService:
         Args:
             retain_from: While this peer is catching up, the oldest round that it needs.
         """
-        current, self._data.retain_from = self._node.state.current.number, retain_from
+        current = self._node.state.current.number
+        self._data.retain_from = retain_from
         self._data.advance(Round(current))
         oldest = current - 1 if retain_from is None else min(current - 1, retain_from)
         for settled in range(max(self._oldest, 0), oldest):
@@ -105,7 +110,8 @@ class PayloadService:
                 self._report_item(number, item)
 
     def _report_item(self, number: int, item: PayloadRef) -> None:
-        author, root = PeerId(item.author), item.payload_root
+        author = PeerId(item.author)
+        root = item.payload_root
         reason = self.verdicts[root]
         if item.payload_length != self._store.length(root):
             reason = "wrong-length"  # timeouts are computed from the claimed length

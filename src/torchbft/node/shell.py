@@ -30,7 +30,8 @@ class _ShieldedStack(AsyncExitStack):
     """
 
     async def __aexit__(self, *exception: Any) -> bool:
-        task, cancellation = asyncio.ensure_future(super().__aexit__(*exception)), None
+        task = asyncio.ensure_future(super().__aexit__(*exception))
+        cancellation = None
         while not task.done():
             try:
                 await asyncio.wait([task])

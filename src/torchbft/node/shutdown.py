@@ -32,7 +32,8 @@ class GracefulShutdown:
     """
 
     def __init__(self, node: NodeContext, on_done: Callable[[], None]) -> None:
-        self._node, self._on_done = node, on_done
+        self._node = node
+        self._on_done = on_done
         self._finished: set[PeerId] = set()
         self._timer: asyncio.TimerHandle | None = None
         self._restarted_after_end = node.state.phase == RoundPhase.FINISHED
@@ -84,7 +85,8 @@ class GracefulShutdown:
         return LATE_SECONDS + sum(item.payload_length for item in last) / SLOWEST_LINK
 
     def _linger(self, periods: int) -> None:
-        node, late = self._node, self._lagging()
+        node = self._node
+        late = self._lagging()
         if node.me in self._finished:
             node.control.broadcast(FINISHED)  # the previous one may have been lost
         node.emit(StatusChanged({"late": late}, urgent=True))

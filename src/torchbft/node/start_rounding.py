@@ -41,7 +41,8 @@ def differs_only_by_rounding(own: AgreedState, other: AgreedState) -> bool:
 
 def _is_close(mine: torch.Tensor, theirs: torch.Tensor, tolerance: float) -> bool:
     """Compare flat tensors in blocks, relative to the largest of ``mine``, or as integers."""
-    errors, largest = [], []
+    errors = []
+    largest = []
     for span in spans(len(mine), STREAMED_VALUES):
         if tolerance:
             errors.append((mine[span].float() - theirs[span]).abs().max())

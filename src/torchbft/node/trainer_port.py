@@ -61,8 +61,11 @@ class TrainerPort:
         result_of: Callable[[int], RoundResult],
         warnings: Callable[[], Sequence[str]] = tuple,
     ) -> None:
-        self._endpoint, self._peers = endpoint, peers
-        self._state, self._result_of, self._warnings = state, result_of, warnings
+        self._endpoint = endpoint
+        self._peers = peers
+        self._state = state
+        self._result_of = result_of
+        self._warnings = warnings
         self._training: int | None = None
         """The round that the trainer was last given, until it is closed."""
         self._next: TrainingAssignment | None = None
@@ -132,7 +135,8 @@ class TrainerPort:
         completed all its rounds without it, it first gets the result of its own round. A finished
         run with a ``reason`` was stopped early, which drops the round that was open.
         """
-        self._end, self._next = ipc.EndRun(status, reason[: ipc.MAX_TEXT_CHARS], "", code), None
+        self._end = ipc.EndRun(status, reason[: ipc.MAX_TEXT_CHARS], "", code)
+        self._next = None
         early = status == "finished" and bool(reason)
         training = self._training
         dropped = early and training is not None and training >= self._state().state.round
@@ -142,7 +146,8 @@ class TrainerPort:
 
     def dismiss(self, error: ConfigError) -> None:
         """Have the trainer raise an error instead of waiting for its round. It gets no other."""
-        self._end, self._training = ipc.startup_failure(error), None
+        self._end = ipc.startup_failure(error)
+        self._training = None
         self._send_pending()
 
     def disconnected(self) -> None:
@@ -154,13 +159,16 @@ class TrainerPort:
             return
         state: bytes | BufferedReader = self._state().file
         if self._training is not None and self._submitted and self._has_ended(self._training):
-            round_, result = self._training, self._result_of(self._training)
+            round_ = self._training
+            result = self._result_of(self._training)
             reason = result.reason[: ipc.MAX_TEXT_CHARS]
             self._send_warnings()
             self._send(
                 ipc.CloseRound(round_, result.accepted, result.void, reason, result.members), state
             )
-            self._training, self._submitted, state = None, False, UNCHANGED
+            self._training = None
+            self._submitted = False
+            state = UNCHANGED
         if self._training is not None:
             return
         if self._end is not None:
@@ -168,7 +176,8 @@ class TrainerPort:
             self._send_warnings()
             self._send(self._end, state)
         elif (work := self._next) is not None:
-            later, ahead = (work.ahead and work.ahead.positions) or (), None
+            later = (work.ahead and work.ahead.positions) or ()
+            ahead = None
             if work.ahead is not None:
                 ahead = ipc.NextRound(
                     work.ahead.steps, work.ahead.offset, work.ahead.seed, len(later)
@@ -187,7 +196,9 @@ class TrainerPort:
                 ahead,
                 work.batches,
             )
-            self._training, self._submitted, self._next = work.round, False, None
+            self._training = work.round
+            self._submitted = False
+            self._next = None
             self._send_warnings()
             self._send(message, state, positions)
             self._send_cut()

@@ -44,8 +44,12 @@ class TrainerSession:
         lock: DirectoryLock,
         secret: bytes,
     ) -> None:
-        self._node, self._model, self._lifecycle = node, model, lifecycle
-        self._fingerprints, self._lock, self._secret = fingerprints, lock, secret
+        self._node = node
+        self._model = model
+        self._lifecycle = lifecycle
+        self._fingerprints = fingerprints
+        self._lock = lock
+        self._secret = secret
         self._abstentions = abstentions
         self._port = lifecycle.trainer
 
@@ -68,7 +72,8 @@ class TrainerSession:
         self._port.cut(effect.round)
 
     def _plan(self, number: int, assignment: Assignment) -> TrainingAssignment:
-        run, training = self._node.run, self._node.run.training
+        run = self._node.run
+        training = self._node.run.training
         seed = derive_secret(self._secret, "trainer-seed", run.run_id, number)
         steps = sample_count(assignment) // (training.accumulate * training.batch_size)
         if run.data.mode == "private":
@@ -78,7 +83,8 @@ class TrainerSession:
         return TrainingAssignment(number, positions, seed, steps)
 
     def _on_delivery(self, delivery: ipc.IpcDelivery | None) -> None:
-        node, lifecycle = self._node, self._lifecycle
+        node = self._node
+        lifecycle = self._lifecycle
         if node.effects.stopped:
             return
         if delivery is None:
@@ -158,7 +164,8 @@ class TrainerSession:
             self._port.dismiss(error)
             self._submitted(rounds.Abstained(Round(message.round), "its setup differs"))
             return
-        round_, payload = Round(message.round), delivery.view()
+        round_ = Round(message.round)
+        payload = delivery.view()
         length = len(payload)
 
         def stored(root: bytes) -> None:

@@ -22,7 +22,9 @@ class TransientBlobs:
     """
 
     def __init__(self, node: NodeContext, directory: Path, noun: str) -> None:
-        self._node, self._directory, self._noun = node, directory, noun
+        self._node = node
+        self._directory = directory
+        self._noun = noun
         self._storing: set[bytes] = set()
 
     def path(self, root: bytes) -> Path:
@@ -38,7 +40,8 @@ class TransientBlobs:
         on_stored: Callable[[], None],
     ) -> None:
         """Fetch a blob, or keep serving it in round ``number``. Call it again once it arrives."""
-        node, path = self._node, self.path(root)
+        node = self._node
+        path = self.path(root)
 
         def store() -> None:
             if not node.payloads.has(root):

@@ -159,4 +159,4 @@ def _cgroups(controller: str) -> Iterator[Path]:
             if not controllers or controller in controllers.split(","):
                 own = Path(path.lstrip("/"))
                 top = CGROUPS / controller if controllers else CGROUPS
-                yield from (top / each for each in (own, *own.parents))
+                yield from (top / group for group in (own, *own.parents))

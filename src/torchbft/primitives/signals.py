@@ -8,7 +8,7 @@ from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
 
 _NAMES = ("SIGINT", "SIGTERM", "SIGHUP", "SIGUSR1", "SIGUSR2")
-_NOTICES = [each for each in signal.Signals if each.name in _NAMES]
+_NOTICES = [number for number in signal.Signals if number.name in _NAMES]
 
 
 @contextmanager

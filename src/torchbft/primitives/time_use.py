@@ -42,7 +42,9 @@ class TimeUse(msgspec.Struct, frozen=True):
     def describe(self, *, has_ended: bool = False) -> str:
         """Return the shares, and the commands that apply the settings."""
         total = sum(self.seconds.values()) or 1.0
-        shares = ", ".join(f"{name} {each / total:.0%}" for name, each in self.seconds.items())
+        shares = ", ".join(
+            f"{name} {seconds / total:.0%}" for name, seconds in self.seconds.items()
+        )
         text = f"a round takes {total:,.1f} s: {shares}. "
         if not self.settings:
             return text + "See docs/guides/wide-area.md for compression and overlap"

@@ -151,7 +151,7 @@ def _explain(message: str, value: Any, root: inspect.Type) -> DecodeError:
         if "unknown field" in problem and (key := _unknown_key(value, kind)) is not None:
             return DecodeError(f"{at}unknown key {_show(key)}", hint=_key_hint(key, kind, root))
         if isinstance(kind, inspect.LiteralType):
-            hint = choices_hint(_show(value).strip("'"), [str(each) for each in kind.values])
+            hint = choices_hint(_show(value).strip("'"), [str(item) for item in kind.values])
             return DecodeError(f"{at}invalid value {_show(value)}", hint=hint)
         if isinstance(kind, inspect.StrType) and kind.pattern in _PATTERNS:
             problem = f"expected a string of {_PATTERNS[kind.pattern]}"

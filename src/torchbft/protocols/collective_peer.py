@@ -117,7 +117,7 @@ class CollectivePeer(Multiplexer):
                 return [Broadcast(TRANSACTION + effect.tx)], self._order(effect.tx, now)
             case Finalized():
                 events = effect.result.events
-                return [], [each for event in events for each in self._feed(CALLS, event, now)]
+                return [], [effect for event in events for effect in self._feed(CALLS, event, now)]
             case PbftAccusation():
                 return [interface.CallAccusation(effect.evidence)], []
             case PbftSuspicion():

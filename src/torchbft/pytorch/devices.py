@@ -50,8 +50,8 @@ def offloaded_shards(model: nn.Module) -> set[Tensor]:
             # Older versions of torch have at most one group for each module.
             has_several = hasattr(state, "_fsdp_param_groups")
             groups += state._fsdp_param_groups if has_several else [state._fsdp_param_group]
-    parameters = (each for group in filter(None, groups) for each in group.fsdp_params)
-    return {each.sharded_param for each in parameters if each.offload_to_cpu}
+    parameters = (parameter for group in filter(None, groups) for parameter in group.fsdp_params)
+    return {parameter.sharded_param for parameter in parameters if parameter.offload_to_cpu}
 
 
 def raise_device_errors() -> None:

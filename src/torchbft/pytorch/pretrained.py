@@ -132,6 +132,8 @@ def date_options(tokenizer: Any, day: date) -> dict[str, Any]:
     if not uses_date(tokenizer):
         return {}
     # A macro, since transformers passes no function to a template.
-    filters = "".join(f"|replace('%{each}', '{day:%{each}}')" for each in _DATE_DIRECTIVES)
+    filters = "".join(
+        f"|replace('%{directive}', '{day:%{directive}}')" for directive in _DATE_DIRECTIVES
+    )
     macro = "{% macro strftime_now(format) %}{{ format" + filters + " }}{% endmacro %}\n"
     return {"chat_template": macro + tokenizer.get_chat_template()}

@@ -90,7 +90,11 @@ class RoundRandomness:
         backends: dict[torch.device, Any] = {
             device: getattr(torch, device.type, None) for device in devices if device.type != "cpu"
         }
-        return {device: each for device, each in backends.items() if hasattr(each, "manual_seed")}
+        return {
+            device: backend
+            for device, backend in backends.items()
+            if hasattr(backend, "manual_seed")
+        }
 
 
 def seed_torch(seed: int) -> None:
@@ -103,26 +107,30 @@ def seed_torch(seed: int) -> None:
 def reseed(generators: Iterable[OwnGenerator], seed: int) -> None:
     """Give each of a script's own generators another seed, derived from one."""
     seeds = np.random.default_rng(seed)
-    for each in generators:
-        if isinstance(each, random.Random | np.random.RandomState):
-            each.seed(int(seeds.integers(2**32)))
-        elif isinstance(each, torch.Generator):
-            each.manual_seed(int(seeds.integers(2**63)))
+    for generator in generators:
+        if isinstance(generator, random.Random | np.random.RandomState):
+            generator.seed(int(seeds.integers(2**32)))
+        elif isinstance(generator, torch.Generator):
+            generator.manual_seed(int(seeds.integers(2**63)))
         else:
-            each.bit_generator.state = type(each.bit_generator)(seeds.integers(2**63)).state
+            generator.bit_generator.state = type(generator.bit_generator)(
+                seeds.integers(2**63)
+            ).state
 
 
 @contextmanager
 def seeding(seed: int, generators: Collection[OwnGenerator]) -> Iterator[None]:
     """Seed the global generators, and for the duration of the block a script's own."""
     with ExitStack() as stack:
-        for each in generators:
-            if isinstance(each, random.Random):
-                stack.callback(each.setstate, each.getstate())
-            elif isinstance(each, np.random.Generator):
-                stack.callback(setattr, each.bit_generator, "state", each.bit_generator.state)
+        for generator in generators:
+            if isinstance(generator, random.Random):
+                stack.callback(generator.setstate, generator.getstate())
+            elif isinstance(generator, np.random.Generator):
+                stack.callback(
+                    setattr, generator.bit_generator, "state", generator.bit_generator.state
+                )
             else:
-                stack.callback(each.set_state, each.get_state())  # type: ignore[arg-type]
+                stack.callback(generator.set_state, generator.get_state())  # type: ignore[arg-type]
         reseed(generators, seed)
         seed_all(seed)
         yield

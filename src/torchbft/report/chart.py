@@ -76,13 +76,13 @@ def line_chart(series: Sequence[Series], *, title: str, y_label: str) -> str:
     drawn = [Series(s.name, [(a, min(max(b, low), high)) for a, b in s.points]) for s in drawn]
     x, y = _scales(min(xs), max(xs), y_ticks)
     body = [_axes(x, y, y_ticks, y_label)]
-    for index, each in enumerate(drawn):
-        path = " ".join(f"{x(a):.1f},{y(b):.1f}" for a, b in _downsample(each.points))
+    for index, sample in enumerate(drawn):
+        path = " ".join(f"{x(a):.1f},{y(b):.1f}" for a, b in _downsample(sample.points))
         body.append(
             f'<polyline class="line c{index % 8} dash{index % 4}" points="{path}">'
-            f"<title>{escape(each.name)}</title></polyline>"
+            f"<title>{escape(sample.name)}</title></polyline>"
         )
-        a, b = each.points[-1]
+        a, b = sample.points[-1]
         body.append(f'<circle class="dot c{index % 8}" cx="{x(a):.1f}" cy="{y(b):.1f}" r="3"/>')
     note = ""
     if beyond := [value for value in ys if not TOP - 1 <= y(value) <= y.start + 1]:

@@ -114,7 +114,9 @@ def gossip_view(view: RunView, without: Collection[str] = ()) -> GossipView | No
             EdgeTraffic(a, b, topology.weight(a, b), traffic[frozenset((a, b))])
             for a, b in topology.edges
         ],
-        consensus_distance=[(n, far) for n, each in rounds if (far := _spread(each)) is not None],
+        consensus_distance=[
+            (n, far) for n, record in rounds if (far := _spread(record)) is not None
+        ],
         neighbour_distance=[
             (number, statistics.median(distances))
             for number, records in rounds

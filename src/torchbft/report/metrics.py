@@ -52,8 +52,8 @@ def latest_metrics(view: RunView) -> RoundMetrics | None:
     A Byzantine site can report on a round before anybody else has.
     """
     recent = [round_metrics(view, number) for number in _round_numbers(view)[-RECENT_ROUNDS:]]
-    local = [each for each in recent if each.sites.keys() & view.peers.keys()]
-    candidates = [each for each in recent if each.summary] or local or recent
+    local = [record for record in recent if record.sites.keys() & view.peers.keys()]
+    candidates = [record for record in recent if record.summary] or local or recent
     return candidates[-1] if candidates else None
 
 
@@ -106,7 +106,7 @@ def metric_charts(view: RunView) -> list[Markup]:
     if latest is None or not _is_worth_showing(view, latest):
         return []
     rounds = [round_metrics(view, number) for number in _round_numbers(view)]
-    tables = {each.round: {SUMMARY: each.summary, **each.sites} for each in rounds}
+    tables = {record.round: {SUMMARY: record.summary, **record.sites} for record in rounds}
     labels = [SUMMARY, *(latest.sites if len(latest.sites) <= MAX_SERIES else ())]
     trusted = {
         name for label in (SUMMARY, *view.peers) for name in tables[latest.round].get(label, ())

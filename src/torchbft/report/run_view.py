@@ -312,7 +312,7 @@ class RunView:
         first = statistics.median_high(latest) + 1 - count if latest else 0
         for peer in self.peers.values():
             peer.rounds = {number: r for number, r in peer.rounds.items() if number >= first}
-            for records in (getattr(peer, each.name) for each in fields(peer)):
+            for records in (getattr(peer, part.name) for part in fields(peer)):
                 if isinstance(records, list):
                     del records[:-count]
                 for key in list(records)[:-count] if isinstance(records, dict) else ():
@@ -383,7 +383,7 @@ class RunView:
         if reported and self.ledger is None and not self.end:
             return plurality(reported, lambda threshold: threshold)
         rounds = map(self.agreed, sorted(self._round_numbers(), reverse=True))
-        ended = next((each for each in rounds if each and each.members), None)
+        ended = next((record for record in rounds if record and record.members), None)
         if ended and ended.threshold:
             return ended.threshold
         powers = {m.name: m.power * m.validator for m in (self.spec.members if self.spec else ())}
@@ -488,7 +488,7 @@ class RunView:
                 peer.gossip[number].factors.items() if number in peer.gossip else ()
             ):
                 factors.setdefault(name, []).append(factor)
-        weights = {name: statistics.fmean(each) / len(factors) for name, each in factors.items()}
+        weights = {name: statistics.fmean(given) / len(factors) for name, given in factors.items()}
         accepted = tuple(sorted(weights))
         return RoundEnded(at=at, round=number, void=False, accepted=accepted, weights=weights)
 
@@ -525,8 +525,10 @@ class RunView:
         if ended is None or not records:
             return None
         times = [peer.phases[number] for peer in self.peers.values() if number in peer.phases]
-        names = [name for name in PHASES if any(name in each for each in times)]
-        phases = {name: median(each.get(name, 0.0) for each in times) or 0.0 for name in names}
+        names = [name for name in PHASES if any(name in seconds for seconds in times)]
+        phases = {
+            name: median(seconds.get(name, 0.0) for seconds in times) or 0.0 for name in names
+        }
         settings = self.spec.training if self.spec else self.started
         return RoundCost(
             round=number,

@@ -140,7 +140,9 @@ def exclusions(matrix: Matrix, verdict: Verdict | None) -> list[ExclusionGroup]:
     For a malformed payload, the verifier's diagnosis replaces the reason from the traces.
     """
     rounds = verdict.rounds if verdict else ()
-    details = {(r.peer, each.round): r.detail for each in rounds for r in each.results if r.detail}
+    details = {
+        (r.peer, record.round): r.detail for record in rounds for r in record.results if r.detail
+    }
     groups: dict[tuple[str, str, str], dict[int, str]] = {}
     for name, row in matrix.items():
         for number, cell in row.items():

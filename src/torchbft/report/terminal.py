@@ -206,7 +206,7 @@ def _elapsed(view: RunView, now: float) -> float:
 def _remaining(view: RunView, rounds_left: int) -> float:
     """Estimate the seconds for ``rounds_left`` more rounds, or return 0 if that is not possible."""
     records = (view.round_records(ended.round) for ended in view.rounds())
-    times = [min(record.at for record in each) for each in records if each]
+    times = [min(record.at for record in of_round) for of_round in records if of_round]
     if len(times) < 2 or rounds_left <= 0:
         return 0.0
     return (max(times) - min(times)) / (len(times) - 1) * rounds_left
@@ -469,9 +469,9 @@ def round_line(view: RunView, ended: RoundEnded, total: int) -> str:
     parts = [f"round {number} ({view.rounds_used(number)}/{total or '?'})"]
     parts.append(f"void: {ended.reason}" if ended.void else f"accepted {len(ended.accepted)}/{n}")
     evaluations = [p.evaluations[number] for p in view.peers.values() if number in p.evaluations]
-    if (loss := median(each.loss for each in evaluations)) is not None:
+    if (loss := median(evaluation.loss for evaluation in evaluations)) is not None:
         parts.append(f"reward {0 - loss:.4f}" if view.has_rewards else f"loss {loss:.4f}")
-    if (accuracy := median(each.accuracy for each in evaluations)) is not None:
+    if (accuracy := median(evaluation.accuracy for evaluation in evaluations)) is not None:
         parts.append(f"accuracy {format_percent(accuracy)}")
     if (cost := view.cost(number)) and cost.consensus is not None:
         parts.append(f"consensus {format_seconds(cost.consensus)}")

@@ -99,7 +99,7 @@ class PeerKeys:
             if what == "voting" and folder is not None and is_erased(folder / VOTING_KEY):
                 continue
             rotated = rotated_keys(folder) if what == "voting" and folder is not None else []
-            if listed not in (each.public.hex() for each in (key, *rotated)):
+            if listed not in (known.public.hex() for known in (key, *rotated)):
                 new = f"torchbft init --name {name if what == 'voting' else 'ANOTHER'}"
                 lost = f"; for keys lost during the run: torchbft members run.toml replace {name}"
                 raise ConfigError(

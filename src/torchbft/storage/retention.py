@@ -116,8 +116,8 @@ def rank_rounds(rounds: Mapping[int, RoundMetrics], site: str, metric: str, mode
         names = {number: find_metric(table, metric) for number, table in tables.items()}
         return {number: tables[number][name] for number, name in names.items() if name}
 
-    summaries = pick({number: each.summary for number, each in rounds.items()})
-    own = pick({number: each.sites.get(site, {}) for number, each in rounds.items()})
+    summaries = pick({number: record.summary for number, record in rounds.items()})
+    own = pick({number: record.sites.get(site, {}) for number, record in rounds.items()})
     wants_least = is_minimized(metric, mode)
     sign = 1 if wants_least else -1
 

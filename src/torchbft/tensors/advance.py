@@ -196,7 +196,9 @@ def step_stream(
 ) -> StateStream:
     """Do the second half of ``advance``: take the outer step as the next state is consumed."""
     refuse_flushed_subnormals("advance")
-    layout, moving, followers = state.layout, aggregate.moving, aggregate.followers
+    layout = state.layout
+    moving = aggregate.moving
+    followers = aggregate.followers
     if moving is not layout or followers:  # keep the tensors that were trained earlier
         changed = {*moving.slices, *(followers[0].places if followers else ())}
         layout = layout.select(state.trained() | changed)
@@ -367,5 +369,6 @@ def integer_median(rows_NI: Tensor) -> Tensor:
     if rows_NI.numel() == 0:
         return rows_NI.new_zeros(rows_NI.shape[1])
     sorted_NI = rows_NI.sort(dim=0).values
-    low_I, high_I = sorted_NI[(len(rows_NI) - 1) // 2], sorted_NI[len(rows_NI) // 2]
+    low_I = sorted_NI[(len(rows_NI) - 1) // 2]
+    high_I = sorted_NI[len(rows_NI) // 2]
     return (low_I & high_I) + ((low_I ^ high_I) >> 1)  # low + high could overflow

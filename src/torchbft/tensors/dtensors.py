@@ -25,7 +25,8 @@ def with_local_values(like: Any, values: Tensor) -> Tensor:
         return values
     from torch.distributed.tensor import DTensor
 
-    mesh, placements = like.device_mesh, like.placements
+    mesh = like.device_mesh
+    placements = like.placements
     return DTensor.from_local(values, mesh, placements, shape=like.shape, stride=like.stride())
 
 

@@ -53,7 +53,8 @@ def _level_edges(device: torch.device) -> Tensor:
     """Return the noise at which each level of the top bits begins, and at which the last ends."""
     with torch.inference_mode(False):
         edges = gumbel(np.arange(LEVELS + 1, dtype=np.uint64) << np.uint64(48))
-        edges[0], edges[-1] = -MAX_NOISE, MAX_NOISE
+        edges[0] = -MAX_NOISE
+        edges[-1] = MAX_NOISE
         return edges.float().to(device)
 
 

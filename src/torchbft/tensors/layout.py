@@ -67,7 +67,8 @@ INT_DTYPES = {
     "bool": torch.bool,
 }
 
-_COMPILED, _CHECKPOINTED = "_orig_mod", "_checkpoint_wrapped_module"
+_COMPILED = "_orig_mod"
+_CHECKPOINTED = "_checkpoint_wrapped_module"
 
 MAX_TENSORS = 1 << 16
 """Limit on the names in an untrusted layout: ten times as many as the largest public models have.
@@ -419,7 +420,9 @@ class StateLayout:
 @lru_cache(maxsize=1 << 16)
 def is_local_name(name: str, patterns: tuple[str, ...]) -> bool:
     """Return whether a tensor's name, or that of a module above it, matches a pattern."""
-    return any(fnmatchcase(name, each) or fnmatchcase(name, f"{each}.*") for each in patterns)
+    return any(
+        fnmatchcase(name, pattern) or fnmatchcase(name, f"{pattern}.*") for pattern in patterns
+    )
 
 
 def local_tensors(model: nn.Module, patterns: tuple[str, ...]) -> dict[str, Tensor]:

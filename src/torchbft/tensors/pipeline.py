@@ -127,7 +127,8 @@ def outer_optimizer_for(run: RunSpec) -> OuterSGD:
     """
     if run.training.contribution != "pseudo_gradient":
         return OuterSGD(run.outer.learning_rate)
-    outer, training = run.outer, run.training
+    outer = run.outer
+    training = run.training
     settings = outer.learning_rate, outer.momentum, outer.nesterov and outer.momentum > 0
     if not (outer.adaptive and outer.momentum):
         return OuterSGD(*settings)

@@ -228,7 +228,8 @@ class AgreedState:
             MisuseError: The model has a different layout, or a frozen tensor cannot be restored.
                 The model is then left unmodified.
         """
-        layout, live = self.layout, self.layout.tensors_of(model)
+        layout = self.layout
+        live = self.layout.tensors_of(model)
         unknown = (spec for spec in layout.frozen if spec.name not in skip)
         stale = [s for s in unknown if not layout.is_initial(s, _digest_of(s, live[s.name]))]
         sources = [(spec, self.value(spec.name)) for spec in (*layout.tensors, *stale)]
@@ -249,7 +250,8 @@ class AgreedState:
         layout = self.layout.select(names)
         if layout is self.layout:
             return self
-        stored, other = self.layout.slices, source or self
+        stored = self.layout.slices
+        other = source or self
         parameters_D, float_buffers_B, int_buffers_I = (
             layout.gather(kind, lambda name: (self if name in stored else other).value(name))
             for kind in AGREED_DTYPES
@@ -266,7 +268,8 @@ class AgreedState:
 
     def trained(self) -> set[str]:
         """Return the names of tensors that differ from their initial values (version 2 on)."""
-        digests, layout = self._value_digests, self.layout
+        digests = self._value_digests
+        layout = self.layout
         return {s.name for s in layout.tensors if not layout.is_initial(s, digests[s.name])}
 
     def root(self) -> bytes:
@@ -295,7 +298,8 @@ class AgreedState:
             ("int_buffers", "int_buffer", self.int_buffers_I),
         )
         for group, kind, values in groups:
-            flat, size = tensor_view(values), values.element_size()
+            flat = tensor_view(values)
+            size = values.element_size()
             for spec, place in self.layout.group(kind):
                 piece = flat[place.start * size : place.stop * size]
                 yield root_of_bytes(f"{group}/{spec.name}", piece, values.dtype, spec.shape)
@@ -513,7 +517,8 @@ def _from_content(
     def own(values: Tensor) -> Tensor:
         return values.clone() if clone else values  # another process may rewrite a mapped file
 
-    header, layout = content.header, content.header.layout
+    header = content.header
+    layout = content.header.layout
     parameters_D, float_buffers_B, int_buffers_I, momentum_D = map(own, content.fixed)
     state = AgreedState(
         layout,

@@ -78,11 +78,9 @@ def difference(
     if out_D is None:
         out_D = torch.empty(layout.parameter_count, dtype=torch.float32, device="cpu")
     for spec, place in layout.group("parameter"):
-        before, after, out = (
-            start.value(spec.name),
-            live[spec.name].detach().reshape(-1),
-            out_D[place],
-        )
+        before = start.value(spec.name)
+        after = live[spec.name].detach().reshape(-1)
+        out = out_D[place]
         for span in spans(spec.size, STREAMED_VALUES):
             seen = before[span].to(spec.torch_dtype).float()
             torch.sub(seen, after[span].to("cpu", torch.float32), out=out[span])
@@ -116,7 +114,8 @@ def buffers_error(layout: StateLayout, read: Callable[[Kind, slice], Tensor]) ->
         return NEGATIVE_VARIANCE
     for spec, place in layout.group("int_buffer"):
         if spec.size and spec.dtype != "int64":
-            (low, high), values = spec.integer_range, read("int_buffer", place)
+            (low, high) = spec.integer_range
+            values = read("int_buffer", place)
             if int(values.min()) < low or int(values.max()) > high:
                 return INTEGER_RANGE
     return None

@@ -84,7 +84,8 @@ class _Lease:
     """Owns a block while any array or tensor refers to it, then returns it to the pool."""
 
     def __init__(self, block: NDArray[np.uint8]) -> None:
-        self._block, self.__array_interface__ = block, block.__array_interface__
+        self._block = block
+        self.__array_interface__ = block.__array_interface__
 
     def __del__(self) -> None:
         if _free is None:  # the interpreter is exiting, and has cleared this module

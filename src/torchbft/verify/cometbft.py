@@ -53,7 +53,8 @@ from torchbft.verify.logs import LogRecord
 def with_cometbft_powers(result: FinalizeResult) -> FinalizeResult:
     """Return ``result`` with its validator updates scaled to CometBFT's voting power."""
     updates = [
-        replace(each, power=each.power * VOTING_POWER_SCALE) for each in result.validator_updates
+        replace(update, power=update.power * VOTING_POWER_SCALE)
+        for update in result.validator_updates
     ]
     return replace(result, validator_updates=tuple(updates))
 

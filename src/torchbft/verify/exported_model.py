@@ -193,7 +193,9 @@ def _sources(
     others = {name for name in stored if name.startswith(config.module)} - {*keys.values()}
     if config.library == "peft":  # it also loads base weights that were trained beside an adapter
         omitted: set[str | None] = {spec.name for spec in layout.frozen}
-        omitted |= {stored.get(name) for each in adapters for name in each.adapter_keys.values()}
+        omitted |= {
+            stored.get(name) for adapter in adapters for name in adapter.adapter_keys.values()
+        }
         others = {
             name
             for name in others

@@ -189,7 +189,9 @@ class VerifiedAudits:
 
     def describe(self) -> str:
         """Return the audits as one line, and one more for each exposure."""
-        return "\n".join([self.summary.describe(), *(each.describe() for each in self.exposures)])
+        return "\n".join(
+            [self.summary.describe(), *(exposure.describe() for exposure in self.exposures)]
+        )
 
 
 @dataclass(frozen=True, slots=True)

@@ -75,7 +75,7 @@ class Crasher(Agent):
             return []
         missed, self._queued = self._queued, []
         handle = super().handle
-        return [effect for each in (*missed, event) for effect in handle(each, now)]
+        return [effect for queued in (*missed, event) for effect in handle(queued, now)]
 
     def deadline(self) -> float | None:
         """Return the next time to go down or come up, or the machine's deadline if earlier."""

@@ -30,7 +30,7 @@ RESEND_SECONDS = 1.0
 def with_signatures(run: RunSpec, copies: Sequence[RunSpec]) -> RunSpec:
     """Return ``run`` with the valid signatures of itself and of those copies that equal it."""
     valid = {}
-    for copy in (each for each in (*copies, run) if each.run_id == run.run_id):
+    for copy in (variant for variant in (*copies, run) if variant.run_id == run.run_id):
         for item in copy.signatures[: len(run.members)]:
             if item.member not in valid and replace(run, signatures=(item,)).countersigned_by():
                 valid[item.member] = item

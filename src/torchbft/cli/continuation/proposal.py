@@ -54,7 +54,7 @@ def propose(
     members = final_members(parent, ledger.state)
     run = child_of(parent, members, checkpoint.state.round - 1, checkpoint.state.root())
     run = with_settings(run, settings)
-    is_inherited = not any(each.strip().startswith("training.cooldown") for each in settings)
+    is_inherited = not any(setting.strip().startswith("training.cooldown") for setting in settings)
     if is_inherited and run.training.rounds < MIN_COOLED_ROUNDS:
         run = replace(run, training=replace(run.training, cooldown=UNSET))
     if task:

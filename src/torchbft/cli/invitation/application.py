@@ -71,7 +71,7 @@ def apply_with_token(
     run = validators.fetch_run()
     if run_file.exists() and (old := load_run(run_file)).run_id != run.run_id:
         raise enrolment.other_run_error(run_file, old)
-    if any(each.name == name for each in run.members):
+    if any(member.name == name for member in run.members):
         raise ConfigError(f"{name} is a founder", code="name-taken", hint="choose another --name")
     check(run, member)
     enrolment.show_run(run, member, directory)

@@ -74,11 +74,15 @@ class FoundingHandler(InvitationHandler):
     def admit(self, invitation: Invitation, request: JoinRequest) -> None:
         """Add the guest to the roster. A changed entry discards the signatures so far."""
         member, used = request.member, replace(invitation, request=request)
-        others = [each for each in self._invitations.values() if each.nonce != used.nonce]
+        others = [
+            invitation
+            for invitation in self._invitations.values()
+            if invitation.nonce != used.nonce
+        ]
         if self.final is not None:
             what, hint = "the run file is already signed", "join with the same options as before"
             raise ConfigError(what, code="token-used", hint=hint)
-        if member.name in (self._own.name, *(each.holder for each in others)):
+        if member.name in (self._own.name, *(other.holder for other in others)):
             what = f"the name {member.name!r} belongs to another member"
             raise ConfigError(what, code="name-taken", hint="choose another --name")
         roster = self._build_roster([*others, used])
@@ -92,7 +96,10 @@ class FoundingHandler(InvitationHandler):
         self._signatures.clear()
 
     def _build_roster(self, invitations: Sequence[Invitation]) -> RunSpec | None:
-        run, requests = self.run, [each.request for each in invitations if each.request]
+        run, requests = (
+            self.run,
+            [invitation.request for invitation in invitations if invitation.request],
+        )
         for request in requests:
             run = with_member(run, request.member, "request")
         try:
@@ -128,10 +135,10 @@ class FoundingHandler(InvitationHandler):
         """Describe the missing requests or, once there are none, the missing signatures."""
         guests = self._invitations.values()
         if self.roster is None:
-            names = sorted(each.name for each in guests if each.request is None and each.name)
-            unnamed = sum(not each.holder for each in guests)
+            names = sorted(guest.name for guest in guests if guest.request is None and guest.name)
+            unnamed = sum(not guest.holder for guest in guests)
             return f"{_list_names(names, unnamed)} to join"
-        missing = sorted({each.holder for each in guests} - self._signatures.keys())
+        missing = sorted({guest.holder for guest in guests} - self._signatures.keys())
         names = [f"{name} (declined)" if name in self._declined else name for name in missing]
         return f"{_list_names(names, 0)} to sign" if names else ""
 
@@ -164,7 +171,9 @@ class FoundingHandler(InvitationHandler):
             self.final, end = run, time.monotonic() + LINGER_SECONDS
             while len(self._served) < len(self._invitations) and time.monotonic() < end:
                 await asyncio.sleep(POLL_SECONDS)
-        if late := sorted({each.holder for each in self._invitations.values()} - self._served):
+        if late := sorted(
+            {invitation.holder for invitation in self._invitations.values()} - self._served
+        ):
             names = _list_names(late, 0)
             print_status(f"note: {names} did not fetch the run file; if their join fails, send it")
         return run

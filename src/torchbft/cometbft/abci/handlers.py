@@ -222,10 +222,12 @@ class AbciHandlers:
         self._block = CommitBlock(len(request.txs), size, seconds, result.events)
         return pb.ResponseFinalizeBlock(
             tx_results=[
-                pb.ExecTxResult(code=each.code, data=each.data, log=each.log)
-                for each in result.tx_results
+                pb.ExecTxResult(code=tx_result.code, data=tx_result.data, log=tx_result.log)
+                for tx_result in result.tx_results
             ],
-            validator_updates=[self._to_comet_update(each) for each in result.validator_updates],
+            validator_updates=[
+                self._to_comet_update(update) for update in result.validator_updates
+            ],
             app_hash=result.app_hash,
         )
 
@@ -235,9 +237,9 @@ class AbciHandlers:
             address_of(member.voting): member.voting for member in self._application.state.members
         }
         return tuple(
-            Misbehaviour(keys[each.validator.address], Height(each.height))
-            for each in reported
-            if each.type == DUPLICATE_VOTE and each.validator.address in keys
+            Misbehaviour(keys[report.validator.address], Height(report.height))
+            for report in reported
+            if report.type == DUPLICATE_VOTE and report.validator.address in keys
         )
 
     def _to_comet_update(self, update: ValidatorUpdate) -> pb.ValidatorUpdate:
@@ -296,22 +298,22 @@ class AbciHandlers:
         return pb.ResponseListSnapshots(
             snapshots=[
                 pb.Snapshot(
-                    height=each.height,
+                    height=offer.height,
                     format=SNAPSHOT_FORMAT,
-                    chunks=each.chunks,
-                    hash=each.digest,
+                    chunks=offer.chunks,
+                    hash=offer.digest,
                 )
-                for each in offered
+                for offer in offered
             ]
         )
 
     def _retain(self, offered: Sequence[AppSnapshot]) -> None:
         """Keep the chunks of listed snapshots for peers that request them later."""
         now, load = asyncio.get_running_loop().time(), self._application.load_snapshot_chunk
-        for each in offered:
-            _, chunks = self._offered.pop(each.height, (now, None))
-            chunks = chunks or [load(each.height, index) for index in range(each.chunks)]
-            self._offered[each.height] = now, chunks
+        for offer in offered:
+            _, chunks = self._offered.pop(offer.height, (now, None))
+            chunks = chunks or [load(offer.height, index) for index in range(offer.chunks)]
+            self._offered[offer.height] = now, chunks
         for height, (since, _) in list(self._offered.items()):
             if since < now - OFFER_SECONDS or len(self._offered) > MAX_OFFERED:
                 del self._offered[height]
@@ -362,10 +364,10 @@ def init_chain_request(document: Mapping[str, Any]) -> pb.RequestInitChain:
         ),
         validators=[
             pb.ValidatorUpdate(
-                pub_key=pb.PublicKey(ed25519=base64.b64decode(each["pub_key"]["value"])),
-                power=int(each["power"]),
+                pub_key=pb.PublicKey(ed25519=base64.b64decode(validator["pub_key"]["value"])),
+                power=int(validator["power"]),
             )
-            for each in document["validators"]
+            for validator in document["validators"]
         ],
         app_state_bytes=json.dumps(document["app_state"]).encode(),
     )
@@ -380,7 +382,7 @@ def _normalize_genesis(genesis: pb.RequestInitChain) -> tuple[object, ...]:
         genesis.chain_id,
         genesis.initial_height,
         params.SerializeToString(deterministic=True),
-        sorted((each.pub_key.ed25519, each.power) for each in genesis.validators),
+        sorted((validator.pub_key.ed25519, validator.power) for validator in genesis.validators),
         _genesis_config_bytes(genesis.app_state_bytes),
     )
 

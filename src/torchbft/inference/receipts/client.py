@@ -156,9 +156,9 @@ def _to_json(value: Any, depth: int) -> Any:
     if hasattr(value, "model_dump"):
         value = value.model_dump(exclude_unset=True, warnings=False)
     if isinstance(value, Mapping):
-        return {str(key): _to_json(each, depth - 1) for key, each in value.items()}
+        return {str(key): _to_json(item, depth - 1) for key, item in value.items()}
     if isinstance(value, Iterable):
-        return [_to_json(each, depth - 1) for each in value]
+        return [_to_json(item, depth - 1) for item in value]
     if type(value).__name__ in ("NotGiven", "Omit", "Timeout"):
         return None
     raise TypeError(f"a {type(value).__name__} is not JSON")

@@ -53,9 +53,9 @@ def _question(answer: VerifiedAnswer) -> object:
 def _is_close(x: Any, y: Any, limit: float, key: str = "") -> bool:
     if isinstance(x, dict) and isinstance(y, dict):
         keys = {*x, *y} - {"top_logprobs"}  # rounding may change which tokens it lists
-        return all(_is_close(x.get(each), y.get(each), limit, each) for each in keys)
+        return all(_is_close(x.get(key), y.get(key), limit, key) for key in keys)
     if isinstance(x, list) and isinstance(y, list) and len(x) == len(y):
-        if key == "embedding" and all(isinstance(each, int | float) for each in x + y):
+        if key == "embedding" and all(isinstance(item, int | float) for item in x + y):
             # Normalizing a shortened vector can double its relative error.
             return math.dist(x, y) <= 2 * limit * max(math.hypot(*x), math.hypot(*y))
         return all(_is_close(*pair, limit, key) for pair in zip(x, y, strict=True))

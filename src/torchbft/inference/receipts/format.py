@@ -148,5 +148,5 @@ def _without_empty(value: Any) -> Any:
         return [*map(_without_empty, value)]
     if not isinstance(value, dict):
         return value
-    members = ((key, _without_empty(each)) for key, each in value.items())
-    return {key: each for key, each in members if each not in (None, "", [], {})}
+    members = ((key, _without_empty(item)) for key, item in value.items())
+    return {key: member for key, member in members if member not in (None, "", [], {})}

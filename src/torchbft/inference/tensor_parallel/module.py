@@ -185,7 +185,7 @@ class GroupPeers:
         data = as_bytes(joined).tobytes() if sent else None
         senders, seconds = [names[rank] for rank in live], self._group.pace.timeout / 3
         found = self._group.broadcasts.swap(data, senders, seconds)
-        if found is None or any(len(each) != joined.nbytes for each in found.values()):
+        if found is None or any(len(candidate) != joined.nbytes for candidate in found.values()):
             return None
         flat = [torch.frombuffer(bytearray(found[name]), dtype=joined.dtype) for name in senders]
         return {rank: _split_like(pieces, row) for rank, row in zip(live, flat, strict=True)}
@@ -583,7 +583,7 @@ class TensorParallelRank:
     def weight_bytes(self) -> int:
         """Return the memory of this rank's shards and secret vectors."""
         held = [(*layer.parts.values(), *layer.checks.values()) for layer in self._layers.values()]
-        values = tree_leaves([vars(each) for group in held for each in group])
+        values = tree_leaves([vars(item) for group in held for item in group])
         return sum(value.nbytes for value in values if isinstance(value, Tensor))
 
     def agree_on_seed(self) -> int:
@@ -854,7 +854,7 @@ class Parallel(nn.Module):
         own[self._output_rank] = kwargs  # only one rank appends to the caller's cache
         with ThreadPoolExecutor(len(self._members)) as pool:
             calls = zip(self._members, own, strict=True)
-            jobs = [pool.submit(self._run_rank, member, args, each) for member, each in calls]
+            jobs = [pool.submit(self._run_rank, member, args, call) for member, call in calls]
         errors = [error for job in jobs if (error := job.exception())]
         for error in sorted(errors, key=lambda error: isinstance(error, BrokenBarrierError)):
             raise error

@@ -59,7 +59,8 @@ class AuditService(FeatureService):
 
     def resume(self) -> None:
         """Keep the agreed state for replays, and act on the plan."""
-        node, plan = self._node, self._plan
+        node = self._node
+        plan = self._plan
         if plan is None or not node.model.ready or node.model.missing_start_root:
             return
         try:
@@ -82,7 +83,8 @@ class AuditService(FeatureService):
 
     def _report_progress(self) -> None:
         """Report how far each download is, since the timeouts follow the bytes."""
-        node, plan = self._node, self._plan
+        node = self._node
+        plan = self._plan
         assert plan is not None, "a plan started the timer"
         missing = [x for x in plan.openings if (x.root, x.length) not in self._reported]
         later = asyncio.get_running_loop().call_later
@@ -116,11 +118,13 @@ class AuditService(FeatureService):
         self._node.jobs.submit(JOB_KIND, task, request, done, list(io.Duty).index(task.duty))
 
     def _obtain(self, opening: io.WantedOpening, number: Round) -> None:
-        node, root = self._node, opening.root
+        node = self._node
+        root = opening.root
         disputed = (x for x in audits(node.state).cases if x.is_disputed)
         full = (x.opening_root for x in disputed if not bisection_of(node.state, x.number))
         has_states = root in full and not settings_of(node.state).exact
-        layout, steps = node.model.current().layout, node.run.training.inner_steps
+        layout = node.model.current().layout
+        steps = node.run.training.inner_steps
         if opening.length > max_opening_bytes(layout, steps, has_states=has_states):
             self._report(opening, is_stored=False)
         else:
@@ -146,10 +150,12 @@ class AuditService(FeatureService):
 
     def _prune(self, plan: io.AuditPlan) -> None:
         """Once per round, delete what no open or undrawn audit can need."""
-        node, state = self._node, self._node.state
+        node = self._node
+        state = self._node.state
         if self._pruned == plan.round:
             return
-        self._pruned, known = plan.round, audits(state)
+        self._pruned = plan.round
+        known = audits(state)
         claims = [*known.undrawn, *(case.claim for case in known.cases)]
         signed = state.signed.root if state.signed else settings_of(state).start_root
         starts = {signed, node.model.current().root(), *(claim.start_root for claim in claims)}

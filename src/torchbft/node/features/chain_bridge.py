@@ -47,11 +47,13 @@ WARN_SECONDS = 600.0
 
 def load_key(node: NodeContext) -> PrivateKey | None:
     """Return the member's chain key. Only a validator must have one."""
-    path, member = node.folder / wallet.KEY_FILE, node.state.member(node.me)
+    path = node.folder / wallet.KEY_FILE
+    member = node.state.member(node.me)
     is_validator = member is not None and member.validator
     if not is_validator and not path.exists():
         return None
-    key, listed = wallet.load_key(path), address_of(node.state, node.me)
+    key = wallet.load_key(path)
+    listed = address_of(node.state, node.me)
     if is_validator and listed and listed != key.public_key.to_canonical_address():
         raise ConfigError(
             f"has the address {key.public_key.to_checksum_address()}, but the run lists"
@@ -73,16 +75,21 @@ class ChainBridge(FeatureService):
 
     def __init__(self, node: NodeContext, key: PrivateKey | None) -> None:
         super().__init__(node)
-        self._key, self._deployment = key, Deployment(node.run)
+        self._key = key
+        self._deployment = Deployment(node.run)
         self._saved = load_checkpoints(node.folder, self._deployment.run_id)
         self._pool = SignaturePool(self._deployment, node.me, key, self._saved)
-        self._loop, self._anchored = asyncio.get_running_loop(), 0
+        self._loop = asyncio.get_running_loop()
+        self._anchored = 0
         self._events: tuple[ChainEvent, ...] = ()
         self._warned: dict[str, float] = {}
-        self._wake, self._is_closed = threading.Event(), False
+        self._wake = threading.Event()
+        self._is_closed = False
         self._timer: asyncio.TimerHandle | None = None
         # The thread reads these three, which are replaced and never mutated.
-        self._kept, self._next_event, self._is_validator = self._saved, 0, False
+        self._kept = self._saved
+        self._next_event = 0
+        self._is_validator = False
 
     def start(self) -> None:
         """Catch up with the ledger, and start following the chain."""
@@ -114,7 +121,8 @@ class ChainBridge(FeatureService):
             events: The block's events.
             catch_up: Also sign the settlement in the ledger state, which can be ahead of the block.
         """
-        node, before = self._node, self._kept[-1].settlement.number if self._kept else 0
+        node = self._node
+        before = self._kept[-1].settlement.number if self._kept else 0
         self._next_event = next_chain_event(node.state)
         validators = {member.name for known in node.state.rounds for member in known.validators}
         self._is_validator = node.me in validators
@@ -208,7 +216,8 @@ class ChainBridge(FeatureService):
         return url, contract, Anchorer(contract, self._key)
 
     def _poll(self, contract: Contract, anchorer: Anchorer) -> None:
-        status, first = contract.status(), self._next_event
+        status = contract.status()
+        first = self._next_event
         is_behind = status.event_count > first and not status.is_closed
         events = contract.confirmed_events(first, EVENTS_PER_POLL) if is_behind else ()
         self._post(self._on_status, status, tuple(events))

@@ -55,7 +55,8 @@ class CreditService(FeatureService):
 
     def score(self, effect: ScoreUpdates) -> None:
         """Have the trainer score a round. Decline if a file is gone or there is no trainer."""
-        node, number = self._node, effect.round
+        node = self._node
+        number = effect.round
 
         def done(result: bytes | None) -> None:
             self._scoring.discard(number)
@@ -67,14 +68,13 @@ class CreditService(FeatureService):
 
         steps = self._audited_steps(effect)
         items = tuple(dict.fromkeys((*effect.updates, *effect.reference)))
-        base, updates = node.model.stored_by_root(effect.base), payload_files(node, items)
+        base = node.model.stored_by_root(effect.base)
+        updates = payload_files(node, items)
         if base is None or len(updates) < len(items):
             done(None)
             return
-        previous, reference = (
-            payload_files(node, effect.previous),
-            tuple(x.author for x in effect.reference),
-        )
+        previous = payload_files(node, effect.previous)
+        reference = tuple(x.author for x in effect.reference)
         request = ScoreRequest(
             str(base.path), updates, previous, effect.trained, effect.seed, reference
         )
@@ -83,7 +83,8 @@ class CreditService(FeatureService):
 
     def _audited_steps(self, effect: ScoreUpdates) -> list[int]:
         """Return each update's steps, or nothing unless they can differ and are audited."""
-        run, state = self._node.run, self._node.state
+        run = self._node.run
+        state = self._node.state
         if not (run.format.scores_per_step and run.audit):
             return []
         if (known := state.round_of(effect.round)) is None:

@@ -23,8 +23,10 @@ from torchbft.protocols.round.features.rollouts import interface as io
 from torchbft.protocols.round.features.rollouts.records import Finding, Order
 from torchbft.storage.fsync import link_file, prune_by_digest, sync_directory
 
-GENERATE_JOB, CHECK_JOB = "generate", "check-rollouts"
-POLICIES, BATCHES = "policies", "rollouts"
+GENERATE_JOB = "generate"
+CHECK_JOB = "check-rollouts"
+POLICIES = "policies"
+BATCHES = "rollouts"
 
 
 class RolloutJob(wire.Wire, frozen=True):
@@ -58,7 +60,9 @@ class RolloutService(FeatureService):
 
     def on_plan(self, plan: io.RolloutPlan) -> None:
         """Start the new work of a plan, and cancel what it no longer lists."""
-        node, before, self._plan = self._node, self._plan, plan
+        node = self._node
+        before = self._plan
+        self._plan = plan
         try:
             self._keep_files(plan, is_first=before is None)
         except (OSError, StorageError) as error:

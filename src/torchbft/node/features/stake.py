@@ -89,7 +89,8 @@ class StakeService(FeatureService):
             raise ConfigError("the run has finished", code="run-finished")
         if not query.request:
             return ""
-        claim, queue = _read_claim(query.request), stake_state(state).queue
+        claim = _read_claim(query.request)
+        queue = stake_state(state).queue
         assert claim.admit is not None, "_read_claim has passed"
         if claim.admit in pending_changes(state) or is_in_force(state, claim.admit):
             return ""
@@ -106,7 +107,8 @@ class StakeService(FeatureService):
         return self._relay(Seat(claim, sponsored=False))
 
     def _relay(self, order: Seat) -> str:
-        node, state = self._node, self._node.state
+        node = self._node
+        state = self._node.state
         request = SeatRequest(0, state.genesis.run_id, 0, 0, node.me, order.claim, sponsored=False)
         if error := staking.seat_error(request, state) or staking.applicant_error(request, state):
             raise ConfigError(f"no seat: {error}", code="not-admissible")

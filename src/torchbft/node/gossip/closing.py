@@ -48,7 +48,8 @@ def contribute(
         from_round: Abstain in earlier rounds. A starved member does so once: its model would spoil
             the mean, but after f crashes the round is void without it.
     """
-    state, closed = start, None
+    state = start
+    closed = None
     with suppress(HaltError):  # the node has exited
         link.send(ipc.TrainerHello(start.root()), start.mapped or start.encode())
         while (delivery := link.receive()) is not None:

@@ -113,8 +113,12 @@ class GossipHost:
         listen: tuple[str, int] | None = None,
         metrics_port: int = 0,
     ) -> None:
-        self._run, self._me, self._folder = run, me, folder
-        self._keys, self._run_closing, self._build = keys, run_closing, build or GossipMachine
+        self._run = run
+        self._me = me
+        self._folder = folder
+        self._keys = keys
+        self._run_closing = run_closing
+        self._build = build or GossipMachine
         self._shell = NodeShell(run, me, folder, listen, metrics_port)
         self._config, self._meter = io.GossipConfig.from_run(run), self._shell.meter
         self._loop, self._effects = asyncio.get_running_loop(), EffectLoop(self._fail)
@@ -124,7 +128,8 @@ class GossipHost:
         self._result = RoundResult(True, False, "")
         self._warnings: list[str] = []
         self._closing_link: ipc.IpcEndpoint | None = None
-        self._has_trainer, self._is_closed = True, False
+        self._has_trainer = True
+        self._is_closed = False
         self._jobs = JobQueue(link, lambda: self._stored.state.round)
         self._losses = TrainerLosses(folder, self._jobs, self._effects)
         peers = tuple(member.name for member in run.members)
@@ -161,13 +166,15 @@ class GossipHost:
             self._effects.feed(io.StopWanted())
 
     def _open_storage(self, hello: ipc.IpcDelivery) -> tuple[GossipMachine, AppendLog]:
-        run, me = self._run, self._me
+        run = self._run
+        me = self._me
         consensus_class(run).check_installed(run, me)  # fail now, and not after the last round
         recorder = self._shell.open_trace()
         self._trace = GossipTrace(recorder, me, self._meter)
         self._start = start = AgreedState.decode(hello.view(), trusted=True)
         saved = self._load()
-        codec, outer = get_codec(run.aggregation.codec), outer_optimizer_for(run)
+        codec = get_codec(run.aggregation.codec)
+        outer = outer_optimizer_for(run)
         is_pinned = bool(run.task.start_root)
         self._replica = GossipReplica(self._config, start, codec, outer, saved, is_pinned=is_pinned)
         self._screen = NeighbourScreen(self._config, self._replica, os.urandom(32))
@@ -175,12 +182,14 @@ class GossipHost:
         recorder.run_started(run, start.layout.parameter_count)
         recorder.update_status(force=True, phase="ready", round=self._stored.state.round)
         log = self._shell.open_log(LOG)
-        info, number = self._replica.info, self._stored.state.round
+        info = self._replica.info
+        number = self._stored.state.round
         return self._build(self._config, me, self._keys.voting, info, log, number), log
 
     def _load(self) -> AgreedState | None:
         """Return the saved model, or None if training has not changed it yet."""
-        path, start = self._folder / MODEL_FILE, self._start
+        path = self._folder / MODEL_FILE
+        start = self._start
         if not path.exists():
             return None
         try:
@@ -206,8 +215,11 @@ class GossipHost:
         return StoredState(state, path.open("rb"), path)
 
     async def _connect(self, stack: AsyncExitStack) -> ControlChannel:
-        run, me, recorder = self._run, self._me, self._trace.recorder
-        near, key = self._config.topology.neighbours[me], self._keys.identity
+        run = self._run
+        me = self._me
+        recorder = self._trace.recorder
+        near = self._config.topology.neighbours[me]
+        key = self._keys.identity
         roster = {
             PeerId(m.name): Contact(m.host, m.port, bytes.fromhex(m.identity), m.name in near)
             for m in run.members
@@ -292,7 +304,8 @@ class GossipHost:
             self._trace.payload_bytes = len(payload)  # the delta comes last
 
     def _fetch(self, effect: io.FetchModel) -> None:
-        author, effects = PeerId(effect.announcement.author), self._effects
+        author = PeerId(effect.announcement.author)
+        effects = self._effects
 
         def arrived(payload: memoryview) -> None:
             self._trace.received[author] += effect.length
@@ -345,7 +358,8 @@ class GossipHost:
             self._warnings.append(f"{effect.peer}: {effect.reason}; gossip goes on without it")
 
     def _take_warnings(self) -> list[str]:
-        warnings, self._warnings = self._warnings, []
+        warnings = self._warnings
+        self._warnings = []
         return warnings + self._shell.new_warnings()
 
     # The trainer
@@ -402,7 +416,8 @@ class GossipHost:
         if self._outcome.done():
             self._forward(ipc.Leave())
             return
-        recorder, rounds = self._trace.recorder, self._stored.state.round
+        recorder = self._trace.recorder
+        rounds = self._stored.state.round
         self._resolve(code)
         recorder.write(
             telemetry.RunEnded(at=time.time(), status=status, reason=reason, rounds=rounds)
@@ -431,14 +446,16 @@ class GossipHost:
     async def _report_closing(self, over: io.GossipOver) -> None:
         """Contribute this member's model, and give the trainer the final one."""
         assert self._closing_link is not None
-        link, first = self._closing_link, 0 if over.has_mixed else self._config.rounds
+        link = self._closing_link
+        first = 0 if over.has_mixed else self._config.rounds
         last = self._config.rounds - 1
         if (train_loss := self._trace.recorder.train_loss(last)) is not None:
             self._forward(ipc.Evaluation(last, None, None, train_loss, 0.0))
         relay = self._relay_job
         result = await asyncio.to_thread(contribute, link, self._start, self._replica, relay, first)
         end = result.end or ipc.EndRun("halted", "the closing round failed; see node.log", "")
-        status, reason = end.status, "; ".join(filter(None, (end.reason, end.hint)))
+        status = end.status
+        reason = "; ".join(filter(None, (end.reason, end.hint)))
         if status == "finished":
             reason = STOPPED_EARLY if over.early else ""
             self._stored = await asyncio.to_thread(self._save, result.state)

@@ -33,7 +33,8 @@ WAITS = {
 def sketch(values_D: Tensor, seed: bytes) -> tuple[float, ...]:
     """Return a count sketch: a linear map to ``SKETCH_VALUES`` that preserves norms on average."""
     stream = np.frombuffer(blake3(seed).digest(len(values_D) // 8 + 1), np.uint8)
-    is_flipped_D, own_D = np.unpackbits(stream)[: len(values_D)], values_D.numpy()
+    is_flipped_D = np.unpackbits(stream)[: len(values_D)]
+    own_D = values_D.numpy()
     signed_D = np.pad(np.where(is_flipped_D, -own_D, own_D), (0, -len(own_D) % SKETCH_VALUES))
     sums = signed_D.reshape(-1, SKETCH_VALUES).sum(axis=0, dtype=np.float64)
     return tuple(float(f"{value:.7g}") for value in sums) if np.isfinite(sums).all() else ()
@@ -49,7 +50,9 @@ class GossipTrace:
     """
 
     def __init__(self, recorder: TelemetryRecorder, me: PeerId, meter: Meter) -> None:
-        self.recorder, self._me, self._meter = recorder, me, meter
+        self.recorder = recorder
+        self._me = me
+        self._meter = meter
         self.received: Counter[str] = Counter()
         self.sketch: tuple[float, ...] = ()
         self.payload_bytes = 0
@@ -67,7 +70,8 @@ class GossipTrace:
 
     def trained(self, round_: int, seconds: float) -> None:
         """Record that the trainer submitted a round whose local steps took ``seconds``."""
-        self._train_seconds, self._trained_at = seconds, time.monotonic()
+        self._train_seconds = seconds
+        self._trained_at = time.monotonic()
         self.phase("gossip", round_)
 
     def waiting(self, effect: io.GossipWaiting) -> None:
@@ -102,8 +106,10 @@ class GossipTrace:
 
     def round_mixed(self, effect: io.RoundMixed, *, is_last: bool) -> None:
         """Record a round. The closing round writes the ``RoundEnded`` record of the last one."""
-        mixed, seconds = effect.mixed, time.monotonic() - self._trained_at
-        received, self.received = self.received, Counter()
+        mixed = effect.mixed
+        seconds = time.monotonic() - self._trained_at
+        received = self.received
+        self.received = Counter()
         self.recorder.write(
             telemetry.Gossiped(
                 at=time.time(),
@@ -118,8 +124,10 @@ class GossipTrace:
             )
         )
         self._unchecked = ""
-        control, data = self._meter.total(Plane.CONTROL), self._meter.total(Plane.PAYLOAD)
-        (control_before, data_before), self._traffic = self._traffic, (control, data)
+        control = self._meter.total(Plane.CONTROL)
+        data = self._meter.total(Plane.PAYLOAD)
+        (control_before, data_before) = self._traffic
+        self._traffic = (control, data)
         if not is_last:
             self.recorder.write(
                 telemetry.RoundEnded(

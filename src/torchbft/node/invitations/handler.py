@@ -107,7 +107,9 @@ class InvitationHandler(ABC):
     """
 
     def __init__(self, store: InvitationStore, run: RunSpec, own: Member) -> None:
-        self.store, self.run, self._own = store, run, own
+        self.store = store
+        self.run = run
+        self._own = own
         self._dumped: tuple[RunSpec, str, bytes] | None = None
 
     @abstractmethod

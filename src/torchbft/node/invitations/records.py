@@ -63,7 +63,8 @@ class InvitationStore:
     """
 
     def __init__(self, folder: Path, identity: SigningKey) -> None:
-        self._directory, self._identity = folder / INVITATIONS_DIR, identity
+        self._directory = folder / INVITATIONS_DIR
+        self._identity = identity
 
     def token(self, invitation: Invitation) -> Token:
         """Return the token of an invitation."""
@@ -96,18 +97,26 @@ class InvitationStore:
 def load_invitations(folder: Path) -> list[Invitation]:
     """Return a member's readable invitations that are not revoked, in a stable order."""
     paths = filter(Path.is_file, sorted((folder / INVITATIONS_DIR).glob("*.toml")))
-    return [each for each in map(_read, paths) if each is not None and not each.revoked]
+    return [
+        invitation
+        for invitation in map(_read, paths)
+        if invitation is not None and not invitation.revoked
+    ]
 
 
 def describe_open_invitations(run_dir: Path, now: float) -> list[str]:
     """Return a line for each token that can still be used, or that is founding the run."""
     lines = []
-    for each in (one for folder in run_dir.glob("peers/*/") for one in load_invitations(folder)):
-        if each.request is not None and not each.run_id:
-            lines.append(f"{each.holder} has joined; the run starts once all have signed")
-        elif each.request is None and not each.is_expired(now):
-            until = format_time(each.expires)
-            lines.append(f"waiting for {each.name or 'a guest'} to use its token, until {until}")
+    for log_path in (
+        one for folder in run_dir.glob("peers/*/") for one in load_invitations(folder)
+    ):
+        if log_path.request is not None and not log_path.run_id:
+            lines.append(f"{log_path.holder} has joined; the run starts once all have signed")
+        elif log_path.request is None and not log_path.is_expired(now):
+            until = format_time(log_path.expires)
+            lines.append(
+                f"waiting for {log_path.name or 'a guest'} to use its token, until {until}"
+            )
     return sorted(lines)
 
 

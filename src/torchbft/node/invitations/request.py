@@ -52,7 +52,8 @@ class JoinRequest(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_on
                 hint="ask the member to replace their run file with yours and rerun torchbft"
                 " request",
             )
-        identity, signature = bytes.fromhex(self.member.identity), bytes.fromhex(self.signature)
+        identity = bytes.fromhex(self.member.identity)
+        signature = bytes.fromhex(self.signature)
         forms = (msgspec.structs.replace(self, run=title) for title in unicode_forms(self.run))
         if not any(verify(identity, REQUEST_DOMAIN, form.body, signature) for form in forms):
             raise ConfigError(

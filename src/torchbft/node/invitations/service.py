@@ -53,7 +53,9 @@ class InvitationService(InvitationHandler):
         features: Sequence[FeatureService],
     ) -> None:
         super().__init__(InvitationStore(node.folder, identity), node.run, own)
-        self._node, self._on_proposal, self._features = node, on_proposal, features
+        self._node = node
+        self._on_proposal = on_proposal
+        self._features = features
         self._candidates = load_candidates(node.folder)
         self._server = GuestServer(identity, self)
         node.control.endpoint.on_guest = self._server.accept
@@ -85,7 +87,8 @@ class InvitationService(InvitationHandler):
             what = "the token was already used, with another address, role or voting key"
             hint = f"join with the same options as before, or {NEW_TOKEN_HINT}"
             raise ConfigError(what, code="token-used", hint=hint)
-        node, change = self._node, request.to_change(self.run, "request")
+        node = self._node
+        change = request.to_change(self.run, "request")
         if error := self._admission_error(change):
             what = f"{change.name!r} cannot be admitted: {error}"
             raise ConfigError(what, code="not-admissible", hint="the token is still unused")
@@ -112,7 +115,8 @@ class InvitationService(InvitationHandler):
         self, invitation: Invitation, query: Query
     ) -> tuple[InvitationStage, RunSpec, str]:
         """See ``InvitationHandler``. The guest waits for the votes that are still missing."""
-        state, request = self._node.state, invitation.request
+        state = self._node.state
+        request = invitation.request
         if request is None or request.member in self.run.members:
             return "running", self.run, ""
         change = request.to_change(self.run, "request")
@@ -129,16 +133,19 @@ class InvitationService(InvitationHandler):
 
     def publish_candidates(self) -> None:
         """After a block, save the admissions that have a vote, and log those that are new."""
-        node, state = self._node, self._node.state
+        node = self._node
+        state = self._node.state
         slots = (*state.current.slots, *(state.previous.slots if state.previous else ()))
         changes = {s.statement.change for s in slots if isinstance(s.statement, MembershipVote)}
         pending = (c for c in changes if isinstance(c, Admit) and not is_in_force(state, c))
-        before, self._candidates = self._candidates, tuple(sorted(pending, key=candidate_id))
+        before = self._candidates
+        self._candidates = tuple(sorted(pending, key=candidate_id))
         if before == self._candidates:
             return
         with suppress(StorageError):  # the next change is written again
             save_candidates(node.folder, self._candidates)
-        me, seen = state.current.member(node.me), {*before, *load_proposals(node.folder)}
+        me = state.current.member(node.me)
+        seen = {*before, *load_proposals(node.folder)}
         for change in self._candidates if me is not None and me.validator else ():
             if change not in seen:
                 command = f"torchbft members run.toml admit {candidate_id(change)}"

@@ -25,7 +25,8 @@ from torchbft.primitives.telemetry import MAX_TIMESTAMP
 from torchbft.protocols.round.ledger.changes import Host, Port
 
 PREFIX = "tbft1"
-SECRET_BYTES, CHECKSUM_BYTES = 16, 4
+SECRET_BYTES = 16
+CHECKSUM_BYTES = 4
 MAX_CONTACTS = 4
 MAX_TOKEN_CHARS = 1024
 """Ample for the longest host name. Relays come on top."""

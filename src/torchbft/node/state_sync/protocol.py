@@ -98,7 +98,9 @@ class StateSyncProtocol:
         store: PayloadStore,
         has_honest: Callable[[Set[str]], bool] = lambda names: False,
     ) -> None:
-        self._model, self._store, self._has_honest = model, store, has_honest
+        self._model = model
+        self._store = store
+        self._has_honest = has_honest
         self.oversized: set[PeerId] = set()
         """The members that have offered a state too large for this peer's model."""
         self._request: _Request | None = None
@@ -109,7 +111,8 @@ class StateSyncProtocol:
 
     def want(self, round_: int, root: bytes, holders: Sequence[PeerId]) -> None:
         """Look for the state with this root, unless an earlier one is known to be available."""
-        request, active = _Request(Round(max(round_, 0)), root, tuple(holders), {}), self._request
+        request = _Request(Round(max(round_, 0)), root, tuple(holders), {})
+        active = self._request
         self._recent = [*(self._recent if active else ()), request][-REQUESTS_KEPT:]
         is_useful = active and active.round < request.round < active.round + MAX_BACKLOG
         if not (active and active.vouched and is_useful):
@@ -166,7 +169,8 @@ class StateSyncProtocol:
             return None  # a full or damaged disk must not let a request stop this node
 
     def _on_offer(self, sender: PeerId, offered: StateOffered) -> StateOffered | None:
-        active, wanted = self._request, (offered.round, offered.root)
+        active = self._request
+        wanted = (offered.round, offered.root)
         if active is None:
             return None
         if offered.length > self._max_state_bytes():
@@ -192,7 +196,8 @@ class StateSyncProtocol:
         return (os.fstat(saved.file.fileno()).st_size + 8 * frozen) * GROWTH + HEADER_SLACK
 
     def _offer(self, wanted: StateWanted) -> bytes | None:
-        known, now = self._offers.get(wanted.root, (b"", 0))[:2], time.monotonic()
+        known = self._offers.get(wanted.root, (b"", 0))[:2]
+        now = time.monotonic()
         if not self._store.has(known[0]):
             state = self._model.by_root(wanted.root)
             if state is None:

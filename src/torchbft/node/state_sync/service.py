@@ -38,7 +38,8 @@ class StateSyncService:
     """
 
     def __init__(self, node: NodeContext, on_adopted: Callable[[], None]) -> None:
-        self._node, self._on_adopted = node, on_adopted
+        self._node = node
+        self._on_adopted = on_adopted
         self._protocol = StateSyncProtocol(node.model, node.payloads, self._has_honest)
         self._copier = ThreadPoolExecutor(1, thread_name_prefix="state-copy")
         self._retry: asyncio.TimerHandle | None = None
@@ -72,7 +73,8 @@ class StateSyncService:
 
     def follow_round(self) -> Round | None:
         """Keep what is being copied, and return the oldest round that catching up still needs."""
-        current, state = self._node.state.current.number, self._node.model.state
+        current = self._node.state.current.number
+        state = self._node.model.state
         self._protocol.pin(Round(current))
         oldest = self._protocol.oldest_round
         if oldest is None and self._is_replaying and state is not None:
@@ -148,7 +150,8 @@ class StateSyncService:
             self._retry = asyncio.get_running_loop().call_later(RETRY_SECONDS, self._send_requests)
 
     def _watch_progress(self) -> None:
-        offer, self._retries = self._protocol.vouched(), self._retries + 1
+        offer = self._protocol.vouched()
+        self._retries = self._retries + 1
         received = self._node.data.received(offer.payload_root, offer.length) if offer else 0
         if offer is None or received != self._received or received == offer.length:
             self._received, self._received_at = received, self._retries

@@ -114,7 +114,9 @@ class TelemetryRecorder:
                 self._ended_rounds.add(record.round)
         self._writer = telemetry.TraceWriter(folder / "trace.jsonl")
         self.metrics = NodeCollector(meter, self.health.health)
-        self._status_path, self._peer, self._meter = folder / "status.json", peer, meter
+        self._status_path = folder / "status.json"
+        self._peer = peer
+        self._meter = meter
         self._rounds: dict[int, _RoundStats] = {}
         self._accusations: set[tuple[str, str, int]] = set()
         self._evaluation_seconds = self._status_written = 0.0
@@ -190,8 +192,10 @@ class TelemetryRecorder:
         """Record that this peer's payload was stored after ``train_seconds`` of inner steps."""
         self.mark(round_, "trained", now)
         stats = self._stats(round_)
-        stats.payload_bytes, stats.train_seconds = payload_bytes, train_seconds
-        stats.evaluation_seconds, self._evaluation_seconds = self._evaluation_seconds, 0.0
+        stats.payload_bytes = payload_bytes
+        stats.train_seconds = train_seconds
+        stats.evaluation_seconds = self._evaluation_seconds
+        self._evaluation_seconds = 0.0
 
     def judged(self, round_: int, suspects: tuple[str, ...] | None) -> None:
         """Record whom a round's screening speaks against."""
@@ -290,8 +294,10 @@ class TelemetryRecorder:
             for name, seconds in phases.items():
                 self.phase_seconds[name] += seconds
         overhead = sum(phases.get(name, 0.0) for name in CONSENSUS_PHASES)
-        control, data = self._meter.total(Plane.CONTROL), self._meter.total(Plane.PAYLOAD)
-        (control_before, data_before), self._traffic_before = self._traffic_before, (control, data)
+        control = self._meter.total(Plane.CONTROL)
+        data = self._meter.total(Plane.PAYLOAD)
+        (control_before, data_before) = self._traffic_before
+        self._traffic_before = (control, data)
         accepted = stats.accepted or tuple(i.author for i in (ledger.accepted if ledger else ()))
         weights = stats.advanced.weights if stats.advanced else {}
         if stats.advanced:  # an accepted update that the rule did not get has no weight

@@ -55,7 +55,10 @@ class TelemetrySubscriber:
         machine: HostedPeer,
         control: ControlChannel,
     ) -> None:
-        self._recorder, self._run, self._machine, self._control = recorder, run, machine, control
+        self._recorder = recorder
+        self._run = run
+        self._machine = machine
+        self._control = control
         self._round = machine.application.state.current.number
         """The round that was current before the next block."""
         self._votes: tuple[telemetry.VoteCount, ...] = ()
@@ -71,7 +74,8 @@ class TelemetrySubscriber:
         Raises:
             MisuseError: The event's type is unknown.
         """
-        recorder, state = self._recorder, self._machine.application.state
+        recorder = self._recorder
+        state = self._machine.application.state
         now = asyncio.get_running_loop().time()
         match event:
             case NodeNotice():
@@ -141,10 +145,13 @@ class TelemetrySubscriber:
             self._unapplied.pop(number)()
 
     def _on_block(self, block: BlockCommitted, now: float) -> None:
-        recorder, state = self._recorder, self._machine.application.state
-        round_, self._round = self._round, state.current.number
+        recorder = self._recorder
+        state = self._machine.application.state
+        round_ = self._round
+        self._round = state.current.number
         recorder.block(block, round_, self._machine.last_commitment(round_), now)
-        before, self._votes = self._votes, vote_counts(state)
+        before = self._votes
+        self._votes = vote_counts(state)
         for count in self._votes:
             if count not in before:
                 recorder.notice(str(count))
@@ -191,7 +198,8 @@ class TelemetrySubscriber:
             self._recorder.write(record)
 
     def _on_waiting(self, event: rounds.Waiting, now: float) -> None:
-        current, connected = self._machine.application.state.current, self._control.connected()
+        current = self._machine.application.state.current
+        connected = self._control.connected()
         whom = ", ".join(event.for_whom) or "the ledger"
         away = sorted({*event.for_whom} - connected - {self._control.endpoint.me})
         if event.are_needed:

@@ -96,12 +96,15 @@ def holders(state: GroupState, call: Call, part_id: PartId) -> tuple[PeerId, ...
         if part_id in window.shared_parts:
             reports = hold_reports(state, call, index, len(window.shared_parts))
             position = window.shared_parts.index(part_id)
-            found += [peer for peer, each in reports.items() if each[position] is HoldStatus.HELD]
+            found += [
+                peer for peer, report in reports.items() if report[position] is HoldStatus.HELD
+            ]
         elif not window.shared_parts:
             duties = window.duties
             found += [
                 peer
-                for peer, each in sorted(reports_by_author(state, call, index).items())
-                if each[author] is HoldStatus.HELD and (not duties or part in duties.get(peer, ()))
+                for peer, report in sorted(reports_by_author(state, call, index).items())
+                if report[author] is HoldStatus.HELD
+                and (not duties or part in duties.get(peer, ()))
             ]
     return tuple(dict.fromkeys(found))

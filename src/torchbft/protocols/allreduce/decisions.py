@@ -119,7 +119,7 @@ def _after_hold(state: GroupState, call: Call) -> None:
     """Accept each contribution that f+1 members hold, since an honest one will then serve it."""
     reports = reports_by_author(state, call, call.index)
     for author in contributors(call):
-        statuses = [each[author] for each in reports.values()]
+        statuses = [report[author] for report in reports.values()]
         if author in state.convicted:
             call.exclude(author, EQUIVOCATED)
         elif statuses.count(HoldStatus.HELD) < state.group.faults.one_honest:

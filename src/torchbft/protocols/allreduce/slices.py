@@ -101,7 +101,7 @@ def _after_sharing(state: GroupState, call: Call) -> None:
     shared_parts, before = call.window.shared_parts, call.accepted
     reports = hold_reports(state, call, call.index, len(shared_parts))
     for position, (author, _) in enumerate(shared_parts):
-        statuses = [each[position] for each in reports.values()]
+        statuses = [report[position] for report in reports.values()]
         if statuses.count(HoldStatus.HELD) < state.group.faults.one_honest:
             call.exclude(author, exclusion_reason(state, statuses))
     call.distributed |= set(shared_parts)

@@ -287,7 +287,7 @@ class GossipMachine:
         neighbour.excluded, ours = OTHER_MODEL, self._info.origin
         same = (beat.origin[at : at + 8] == ours[at : at + 8] for at in range(0, len(ours), 8))
         what = next(part for part, is_equal in zip(io.ORIGIN, same, strict=True) if not is_equal)
-        differing = [name for name, each in self._others.items() if each.excluded == OTHER_MODEL]
+        differing = [name for name, other in self._others.items() if other.excluded == OTHER_MODEL]
         near = sum(name in self.neighbours for name in differing)
         is_credible = len(self._others) + 1 - len(differing) < self._config.quorum  # more than f
         if 2 * near > len(self.neighbours) and (is_credible or not self._config.quorum):
@@ -408,7 +408,9 @@ class GossipMachine:
     def _leave(self, done: m.GossipDone) -> io.GossipOver:
         """End gossip, and judge whether b + 1 neighbours' models were mixed in recently."""
         self.phase, config = GossipPhase.OVER, self._config
-        mixed = sorted(each.used for each in self.neighbours.values())[-1 - config.byzantine]
+        mixed = sorted(neighbour.used for neighbour in self.neighbours.values())[
+            -1 - config.byzantine
+        ]
         last = self.round if done.early else config.rounds - 1
         slack = max(RECENT_ROUNDS, last // 10) + self._staleness
         return io.GossipOver(done.early, self._has_signed and mixed // self._steps >= last - slack)

@@ -114,8 +114,8 @@ def _of_model(model: nn.Module) -> Configuration:
     inner: dict[str, Any] = dict(library_models(model))
     found = _of_files(SavedForm(model).config) if inner else {}
     # A config file leaves out some defaults, and an adapter's says nothing of its base model.
-    for path, each in inner.items():
-        if hasattr(config := getattr(each, "config", None), "to_json_string"):
+    for path, item in inner.items():
+        if hasattr(config := getattr(item, "config", None), "to_json_string"):
             whole = decode_python_json(config.to_json_string(use_diff=False))  # type: ignore[union-attr]
             found = {**found, **dict(_settings(f"{path}config.json: ", whole)), **found}
     return found

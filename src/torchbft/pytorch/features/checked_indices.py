@@ -46,7 +46,7 @@ def _check_operands(operator: Any, args: Sequence[Any]) -> None:
 
 def _has_valid_values(name: str, args: Sequence[Any]) -> bool:
     if name == "binary_cross_entropy":
-        return all(((each >= 0) & (each <= 1)).all() for each in args[:2])
+        return all(((argument >= 0) & (argument <= 1)).all() for argument in args[:2])
     if name == "bernoulli" and len(args) == 1:
         return bool(((args[0] >= 0) & (args[0] <= 1)).all())
     if name == "multinomial":

@@ -203,40 +203,40 @@ class TrainerExtensions(TrainerExtension):
     def __init__(self, run: RunSpec, extensions: Sequence[TrainerExtension]) -> None:
         super().__init__(run)
         self._all = tuple(extensions)
-        self._auditing = next((each for each in self._all if each.is_audited), None)
+        self._auditing = next((item for item in self._all if item.is_audited), None)
         self.is_audited = self._auditing is not None
 
     def round_factory(self) -> Callable[..., LocalRound] | None:
         """Return the first extension's that has one."""
-        return next(filter(None, (each.round_factory() for each in self._all)), None)
+        return next(filter(None, (item.round_factory() for item in self._all)), None)
 
     def data_factory(self) -> Callable[..., MemberData] | None:
         """Return the first extension's that has one."""
-        return next(filter(None, (each.data_factory() for each in self._all)), None)
+        return next(filter(None, (item.data_factory() for item in self._all)), None)
 
     def on_join(self, member: JoinedMember) -> None:
         """Call each extension."""
-        for each in self._all:
-            each.on_join(member)
+        for item in self._all:
+            item.on_join(member)
 
     def use_loss(
         self, model: nn.Module, how: LossMeasure, initial_values: Mapping[str, Tensor]
     ) -> None:
         """Call each extension."""
-        for each in self._all:
-            each.use_loss(model, how, initial_values)
+        for item in self._all:
+            item.use_loss(model, how, initial_values)
 
     def use_step(self, step: LoopStep) -> None:
         """Call each extension."""
-        for each in self._all:
-            each.use_step(step)
+        for item in self._all:
+            item.use_step(step)
 
     use = use_step  # released name
 
     def start(self, source: LoopSource | None = None) -> None:
         """Call each extension."""
-        for each in self._all:
-            each.start(source)
+        for item in self._all:
+            item.start(source)
 
     def read_seed(self, index: int) -> int:
         """Ask the extension that replays the loop."""
@@ -245,13 +245,13 @@ class TrainerExtensions(TrainerExtension):
 
     def before_batch(self, index: int, batch: Batch = None) -> None:
         """Call each extension."""
-        for each in self._all:
-            each.before_batch(index, batch)
+        for item in self._all:
+            item.before_batch(index, batch)
 
     def before_step(self) -> None:
         """Call each extension."""
-        for each in self._all:
-            each.before_step()
+        for item in self._all:
+            item.before_step()
 
     @property
     def position(self) -> ReplayPosition | None:
@@ -260,5 +260,5 @@ class TrainerExtensions(TrainerExtension):
 
     def close(self) -> None:
         """Call each extension."""
-        for each in self._all:
-            each.close()
+        for item in self._all:
+            item.close()

@@ -166,8 +166,8 @@ class ObjectGraph:
             self.namespaces.append(module._buffers)
             self.registries += (*hooks, module._modules, module._parameters)
         self.tensors += (*module._parameters.values(), *module._buffers.values())
-        for each in filter(None, hooks):
-            self._follow(each.values(), depth, is_state=False)
+        for hook in filter(None, hooks):
+            self._follow(hook.values(), depth, is_state=False)
         for child in module.children():
             self._add_owner(child, depth)
 
@@ -212,8 +212,8 @@ def _items(container: Any) -> list[Any]:
 def _slots(kind: type) -> list[MemberDescriptorType]:
     if not getattr(kind, "__slots__", None):
         return []
-    members = (each for base in kind.__mro__ for each in vars(base).values())
-    return [each for each in members if type(each) is MemberDescriptorType]
+    members = (attribute for base in kind.__mro__ for attribute in vars(base).values())
+    return [member for member in members if type(member) is MemberDescriptorType]
 
 
 def _attributes(value: object) -> dict[str, Any]:
@@ -254,8 +254,8 @@ def _names(code: CodeType) -> Iterator[str]:
 
 
 def _own_methods(value: object) -> list[object]:
-    classes = (each for each in type(value).__mro__ if is_script(each.__module__))
-    return [method for each in classes for method in vars(each).values()]
+    classes = (base for base in type(value).__mro__ if is_script(base.__module__))
+    return [method for base in classes for method in vars(base).values()]
 
 
 @cache

@@ -61,7 +61,7 @@ class ObservedLoop(TrainingObserver):
         self._training = DataChoice()
         self._recent: RecentBatches | None = None
         self._wanted: DataChoice | None = None
-        self.objects = [each for each in keep.values() if not is_data_source(each)]
+        self.objects = [kept for kept in keep.values() if not is_data_source(kept)]
         self.why_no_loss = ""
         self.first_module: nn.Module | None = None
         self.autocast: dict[str, torch.dtype] = {}

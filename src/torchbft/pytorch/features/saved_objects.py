@@ -14,10 +14,12 @@ class SavedObjects:
     """The attributes and items of a graph's objects, and of some more containers."""
 
     def __init__(self, graph: ObjectGraph, containers: Iterable[Any]) -> None:
-        self._namespaces = [(each, dict(each)) for each in graph.namespaces]
-        self._registries = [(each, {*each}) for each in graph.registries]
+        self._namespaces = [(namespace, dict(namespace)) for namespace in graph.namespaces]
+        self._registries = [(registry, {*registry}) for registry in graph.registries]
         self._slots = [(owner, slot, slot.__get__(owner)) for owner, slot in graph.slots]
-        self._containers = [(each, _contents(each)) for each in (*graph.containers, *containers)]
+        self._containers = [
+            (container, _contents(container)) for container in (*graph.containers, *containers)
+        ]
 
     def restore(self) -> None:
         """Put them back. An unchanged container is not touched, which keeps its iterators valid."""

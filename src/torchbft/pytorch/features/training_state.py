@@ -44,7 +44,7 @@ class SavedValues:
     """Copies of some tensors, on the host."""
 
     def __init__(self, tensors: Iterable[Tensor]) -> None:
-        self._values = [(each, local_values(each).to("cpu", copy=True)) for each in tensors]
+        self._values = [(tensor, local_values(tensor).to("cpu", copy=True)) for tensor in tensors]
 
     def restore(self) -> None:
         """Write them back, without counting that as a change that autograd would reject."""
@@ -112,10 +112,13 @@ class TrainingState:
         self._moving = SavedValues(moving)
         possible = {*watched, *model.buffers(), *_changeable_tensors(graph, model)}
         self._watched = _WatchedValues(possible.difference(moving))
-        self._arrays = [(each, each.copy()) for each in graph.tensors if _is_small_array(each)]
+        self._arrays = [
+            (tensor, tensor.copy()) for tensor in graph.tensors if _is_small_array(tensor)
+        ]
         self._objects = SavedObjects(graph, _optimizer_dicts(optimizers))
         self._schedulers = [
-            (each, copy.deepcopy(each.state_dict())) for each in map(unwrap_scheduler, schedulers)
+            (scheduler, copy.deepcopy(scheduler.state_dict()))
+            for scheduler in map(unwrap_scheduler, schedulers)
         ]
 
     def restore(self) -> None:
@@ -143,7 +146,11 @@ def changeable_parameters(model: nn.Module) -> list[Tensor]:
     """Return the parameters that a loss may write, as far as that is known before a round."""
     reshard(model)
     shapes = _trained_shapes(model)
-    return [each for each in model.parameters() if _is_plain(each) and _may_change(each, shapes)]
+    return [
+        parameter
+        for parameter in model.parameters()
+        if _is_plain(parameter) and _may_change(parameter, shapes)
+    ]
 
 
 def _changeable_tensors(graph: ObjectGraph, model: nn.Module) -> Iterator[Tensor]:
@@ -152,7 +159,7 @@ def _changeable_tensors(graph: ObjectGraph, model: nn.Module) -> Iterator[Tensor
     shapes = _trained_shapes(model)
     count = len(known) + len([*model.buffers()])
     # A moving average may be a state_dict, in which tied tensors appear more than once.
-    averages = (each for listed in graph.listed if len(listed) <= 2 * count for each in listed)
+    averages = (item for listed in graph.listed if len(listed) <= 2 * count for item in listed)
     for tensor in (*graph.tensors, *averages):
         is_other = isinstance(tensor, Tensor) and tensor not in known
         if is_other and _is_plain(tensor) and _may_change(tensor, shapes):
@@ -182,7 +189,7 @@ def _may_change(tensor: Tensor, trained_shapes: set[torch.Size]) -> bool:
 
 def _optimizer_dicts(optimizers: Sequence[Optimizer]) -> list[dict[Any, Any]]:
     """Return each ``state``, once even if a wrapper forwards it, and each param group."""
-    chain = [each for optimizer in optimizers for each in optimizer_chain(optimizer)]
-    states = {id(each.state): each.state for each in chain}
+    chain = [wrapped for optimizer in optimizers for wrapped in optimizer_chain(optimizer)]
+    states = {id(wrapped.state): wrapped.state for wrapped in chain}
     groups = [group for optimizer in optimizers for group in param_groups(optimizer)]
     return [*states.values(), *groups]

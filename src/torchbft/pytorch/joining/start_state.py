@@ -239,7 +239,7 @@ def materialize_(inventory: ModelInventory, run: RunSpec) -> None:
 
 def _is_offloaded_by_accelerate(module: nn.Module) -> bool:
     hook = vars(module).get("_hf_hook")
-    return any(getattr(each, "offload", False) for each in getattr(hook, "hooks", [hook]))
+    return any(getattr(inner, "offload", False) for inner in getattr(hook, "hooks", [hook]))
 
 
 def _no_values(name: str, hint: str) -> MisuseError:

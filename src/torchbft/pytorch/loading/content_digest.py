@@ -93,7 +93,7 @@ def _digest(dataset: MapStyle, randomness: RoundRandomness, deadline: float) -> 
 def _fields(sample: Any) -> list[tuple[str, Any]]:
     """Split a sample into its top-level parts, such as image and label."""
     if dataclasses.is_dataclass(sample):
-        return [(each.name, getattr(sample, each.name)) for each in dataclasses.fields(sample)]
+        return [(field.name, getattr(sample, field.name)) for field in dataclasses.fields(sample)]
     if _has_dict(sample):
         return _fields(sample.to_dict())
     if isinstance(sample, Mapping):

@@ -227,7 +227,7 @@ class MemberData:
 
     def _check_unbatched(self, batch: Batch) -> None:
         size = self._batch_size
-        shapes = [tuple(each.shape) for each in tensors_in(batch)]
+        shapes = [tuple(tensor.shape) for tensor in tensors_in(batch)]
         if size > 1 and len(shapes) > 1 and all(shape[:2] == (size, size) for shape in shapes):
             self._notices.once(
                 f"the source's items look like batches of {size}, and are batched again into"

@@ -263,9 +263,9 @@ def tensors_in(value: object, depth: int = 4) -> Iterator[Tensor]:
 
 
 def _addresses(value: object) -> set[int]:
-    plain = (each for each in tensors_in(value) if type(each) is Tensor)
-    dense = (each for each in plain if each.layout == torch.strided and not each.is_nested)
-    return {each.data_ptr() for each in dense if not _is_functorch(each)} - {0}
+    plain = (tensor for tensor in tensors_in(value) if type(tensor) is Tensor)
+    dense = (tensor for tensor in plain if tensor.layout == torch.strided and not tensor.is_nested)
+    return {tensor.data_ptr() for tensor in dense if not _is_functorch(tensor)} - {0}
 
 
 def _is_functorch(tensor: Tensor) -> bool:

@@ -62,7 +62,7 @@ class RecentBatches:
     def offer(self, batch: Batch, round: int) -> None:
         """Keep a batch if there is room, or if it is among its round's first."""
         kept = self._kept
-        is_large = len(kept) >= MIN_BATCHES and sum(each.size for each in kept) >= MAX_BYTES
+        is_large = len(kept) >= MIN_BATCHES and sum(sample.size for sample in kept) >= MAX_BYTES
         if is_large or len(kept) >= MAX_BATCHES:
             if kept[-RENEWAL].round == round:
                 return
@@ -74,4 +74,4 @@ class RecentBatches:
         """Return random batches. The latest round's come last, as they favour its own update."""
         drawn = random.Random(seed).sample(self._kept, len(self._kept))
         drawn.sort(key=lambda each: each.round == self._kept[-1].round)
-        return [each.batch for each in drawn[:count]]
+        return [sample.batch for sample in drawn[:count]]

@@ -66,7 +66,12 @@ class GradientWatch:
     def trainable(self) -> set[str]:
         """Return the names of the parameters that an optimizer steps."""
         groups = [group for optimizer in self._optimizers for group in optimizer.param_groups]
-        own = {id(each) for group in groups for each in group["params"] if each.requires_grad}
+        own = {
+            id(parameter)
+            for group in groups
+            for parameter in group["params"]
+            if parameter.requires_grad
+        }
         live = self._sync.live(self._layout)
         return {name for name in self._layout.specs if id(live[name]) in own}
 
@@ -103,7 +108,7 @@ class GradientWatch:
         found_inf = getattr(optimizer, "found_inf", None)
         if found_inf is not None and float(found_inf) > 0:
             return
-        own = {id(each) for group in optimizer.param_groups for each in group["params"]}
+        own = {id(parameter) for group in optimizer.param_groups for parameter in group["params"]}
         live: dict[str, Any] = self._sync.live(self._layout)
         for name in self._layout.specs:
             parameter = live[name]

@@ -89,7 +89,7 @@ class RoundFiles:
         for (key, tensor), split in zip(tensors.items(), splits, strict=True):
             shards[key] = Shard.over(split, substitutes.get(tensor, tensor))
         kept = self._ranks.broadcast(self._newest(start))
-        name = next(each for each in self._names if each != kept)
+        name = next(name for name in self._names if name != kept)
         try:
             self._files.write(name, RoundHeader(self._run_id, end, body), shards)
             self._steps[name] = end

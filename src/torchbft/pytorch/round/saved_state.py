@@ -257,9 +257,9 @@ class SavedFiles:
     def delete(self, name: str) -> None:
         """Delete what is saved, and any draft that a crash left. Not collective."""
         if self._folder is not None:
-            for each in (name, name + _DRAFT):
+            for variant in (name, name + _DRAFT):
                 with suppress(OSError):
-                    _remove(self._folder / each)
+                    _remove(self._folder / variant)
 
 
 def is_reachable(file: str) -> bool:

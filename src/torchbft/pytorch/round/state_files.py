@@ -62,7 +62,7 @@ def write_tensors(
 
     def chunks() -> Iterator[memoryview]:
         """Return the file, whose first chunk has the checksum of the blocks read before."""
-        digest = _digest(kind, header, {key: each.digest() for key, each in hashers.items()})
+        digest = _digest(kind, header, {key: hasher.digest() for key, hasher in hashers.items()})
         tapped = {key: replace(entry, parts=hashed(key)) for key, entry in entries.items()}
         return tensor_file.encode(tapped, {"header": header, "digest": digest})
 

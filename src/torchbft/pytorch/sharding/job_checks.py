@@ -95,7 +95,7 @@ def _check_shards(sharded: Mapping[str, Any], ranks: Ranks) -> None:
         raise _job_error(what, f"apply fully_shard along the mesh's other dimension; {_PIPELINE}")
     splits = ranks.splits([*sharded.values()])
     for (name, tensor), split in zip(sharded.items(), splits, strict=True):
-        if any(each.is_partial() for each in tensor.placements) or not split.is_tiling():
+        if any(placement.is_partial() for placement in tensor.placements) or not split.is_tiling():
             raise ConfigError(
                 f"tensor {name!r} is not split into blocks: its placements are {tensor.placements}",
                 where="join",
@@ -109,7 +109,9 @@ def _first_difference(ranks: Ranks, own: Mapping[str, object]) -> str:
     first = ranks.broadcast(own)
     names = sorted(name for name in {*own, *first} if own.get(name) != first.get(name))
     found = enumerate(ranks.gather(names[:1]))
-    return next((f"on rank {rank}, tensor {each[0]!r}" for rank, each in found if each), "")
+    return next(
+        (f"on rank {rank}, tensor {candidate[0]!r}" for rank, candidate in found if candidate), ""
+    )
 
 
 def _job_error(what: str, hint: str) -> ConfigError:

@@ -144,7 +144,7 @@ class FlatVector:
 
     def __init__(self, tensors: Sequence[WholeTensor], dtype: torch.dtype = torch.float32) -> None:
         self._tensors, self._dtype = tensors, dtype
-        self._edges = [*accumulate((each.size for each in tensors), initial=0)]
+        self._edges = [*accumulate((tensor.size for tensor in tensors), initial=0)]
         self.size = self._edges[-1]
 
     def read(self, span: slice) -> Tensor:

@@ -91,10 +91,12 @@ class RunHistory:
         """Take a round from the view, unless more traces had it when it was last taken."""
         self._has_rewards = view.has_rewards
         found = [p.evaluations[number] for p in view.peers.values() if number in p.evaluations]
-        trained = [each for each in view.round_records(number) if each.train_loss is not None]
+        trained = [record for record in view.round_records(number) if record.train_loss is not None]
         if (count := len(found) + len(trained)) >= self._evaluations.get(number, (1,))[0]:
             sources = zip(EVALUATIONS, (found, found, trained or found), strict=True)
-            values = (median(getattr(each, key) for each in records) for key, records in sources)
+            values = (
+                median(getattr(record, key) for record in records) for key, records in sources
+            )
             self._evaluations[number] = count, tuple(values)
         old, traces = self._rounds.get(number), len(view.round_records(number))
         if (old and traces < old.traces) or (ended := view.agreed(number)) is None:

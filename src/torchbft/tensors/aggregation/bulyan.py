@@ -27,7 +27,8 @@ class RepeatedKrum(PreAggregation):
 
     def select(self, gram_PP: Float64s, *, n: int, f: int, refs: Mapping[str, int]) -> Float64s:
         """Return a one-hot row for each selected update, in input order."""
-        distances_NN, left = squared_distances(gram_PP[:n, :n]), list(range(n))
+        distances_NN = squared_distances(gram_PP[:n, :n])
+        left = list(range(n))
         while len(left) > 2 * f:
             among_LL = distances_NN[np.ix_(left, left)]
             scores = krum_scores(among_LL, max(1, len(left) - f - 2))

@@ -109,7 +109,8 @@ class Compose(Rule):
             raise MisuseError(
                 "only pre-aggregations may precede the rule", code="invalid-composition"
             )
-        self._last, self.stretches = last, any(part.stretches for part in parts)
+        self._last = last
+        self.stretches = any(part.stretches for part in parts)
         self.name = "+".join(part.name for part in (*self.stages, last))
 
     @property
@@ -295,7 +296,7 @@ def describe(name: str) -> Description:
         facts.get(key, "") for key in ("Requires", "Cost", "Source", "Guarantee")
     )
     signature = inspect.signature(cls).parameters.values()
-    parameters = ", ".join(str(each.replace(annotation=each.empty)) for each in signature)
+    parameters = ", ".join(str(part.replace(annotation=part.empty)) for part in signature)
     inputs = getattr(cls, "inputs", ())
     return Description(name, need, cost, source, text, inputs, proven, parameters)
 

@@ -151,7 +151,8 @@ class CoordinateRule(Rule):
 
     def carry_out(self, work: AggregationCall, plan: Plan) -> AggregationInfo:
         """Mix and combine the updates block by block, repeating exactly if a sum overflows."""
-        n, mixing_MN = work.rows_ND.shape[0], plan.mixing_MT
+        n = work.rows_ND.shape[0]
+        mixing_MN = plan.mixing_MT
         if mixing_MN is not None:
             mixing_MN = mixing_MN[:, :n]
         counts_M = self._combine_all(work, mixing_MN, plan.f, exact=work.exact)
@@ -174,7 +175,8 @@ class CoordinateRule(Rule):
             _block_width(m, d, _UNMIXED_BLOCK_VALUES) if mixing_MN is None else PLAIN_COLUMNS
         )
         width = _block_width(m, d) if work.exact else fast_width
-        out_D, every = as_block(work.out_D), -(-d // SHARE_COLUMNS)
+        out_D = as_block(work.out_D)
+        every = -(-d // SHARE_COLUMNS)
         mixed = _mixed_blocks(mixing_MN, work.rows_ND, width, exact=work.exact)
 
         def combine_span(wide: slice) -> list[RowBlock]:
@@ -216,8 +218,10 @@ class CoordinateRule(Rule):
     ) -> bool:
         """Write the result with the fused mix-and-rank C kernels. Return False if they cannot."""
         n, d = work.rows_ND.shape
-        kernels, m = kernels_for(work.rows_ND), n if mixing_MN is None else len(mixing_MN)
-        wanted, width = self.ranks(m, f), _block_width(m, d)
+        kernels = kernels_for(work.rows_ND)
+        m = n if mixing_MN is None else len(mixing_MN)
+        wanted = self.ranks(m, f)
+        width = _block_width(m, d)
         if kernels is None or wanted is None:
             return False
         mixture = picked = None
@@ -226,7 +230,8 @@ class CoordinateRule(Rule):
         first, last, nearest = wanted
         network = kernel_comparators(m, first, last)
         for span, read in float32_blocks(work.rows_ND, width):
-            rows, out_B = read.picked(picked) if picked else read, work.out_D[span].numpy()
+            rows = read.picked(picked) if picked else read
+            out_B = work.out_D[span].numpy()
             if mixture is not None:
                 kernels.mixed_ranks(rows, mixture, network, (first, last), out_B, nearest=nearest)
             elif not kernels.ranks(
@@ -242,7 +247,9 @@ def _ranks_within_bounds(work: AggregationCall, first: int, last: int) -> bool:
     Returns:
         False if it stopped early at NaN, Inf or a value that could make a sum overflow.
     """
-    (n, d), blocks, out_D = work.rows_ND.shape, Blocks(work.rows_ND), work.out_D.numpy()
+    (n, d) = work.rows_ND.shape
+    blocks = Blocks(work.rows_ND)
+    out_D = work.out_D.numpy()
     limit = _LARGEST_SUM / n
     for span in spans(d, -(-_block_width(n, d, _UNMIXED_BLOCK_VALUES) // _LINE) * _LINE):
         *kept, low_B, high_B = order_statistics(
@@ -267,7 +274,8 @@ def _block_width(m: int, d: int, values: int = _BLOCK_VALUES) -> int:
 
 def _selected_rows(mixing_MN: Float64s) -> list[int]:
     """Return the indices that a mixing selects, or [] unless it only selects unmodified rows."""
-    rows_M, ones = mixing_MN.argmax(1), np.ones(len(mixing_MN))
+    rows_M = mixing_MN.argmax(1)
+    ones = np.ones(len(mixing_MN))
     is_selection = np.count_nonzero(mixing_MN) == len(ones) and np.array_equal(
         mixing_MN.max(1), ones
     )
@@ -277,7 +285,8 @@ def _selected_rows(mixing_MN: Float64s) -> list[int]:
 def _kept_within(block_MS: RowBlock, kept: list[RowBlock]) -> list[int]:
     """Count, for each row, the coordinates at which it lies within the range of ``kept``."""
     namespace = namespace_of(block_MS)
-    low_S, high_S = reduce(namespace.minimum, kept), reduce(namespace.maximum, kept)
+    low_S = reduce(namespace.minimum, kept)
+    high_S = reduce(namespace.maximum, kept)
     return [int(namespace.count_nonzero((x_S >= low_S) & (x_S <= high_S))) for x_S in block_MS]
 
 
@@ -285,7 +294,8 @@ def _mixed_blocks(
     mixing_MN: Float64s | None, rows_ND: RowSource, width: int, *, exact: bool
 ) -> Callable[[slice], Iterator[RowBlock]]:
     """Return a function that yields a span's mixed rows in blocks, each valid until the next."""
-    dtype, device = working_dtype(rows_ND.dtype), "cpu" if exact else rows_ND.device
+    dtype = working_dtype(rows_ND.dtype)
+    device = "cpu" if exact else rows_ND.device
 
     def read(span: slice) -> tuple[torch.Tensor, ...]:
         return torch.split(rows_ND[:, span].to(device, dtype), width, 1)
@@ -295,7 +305,8 @@ def _mixed_blocks(
     if not exact:
         weights_MN = torch.from_numpy(mixing_MN).to(device, dtype)
         return lambda span: (as_block(plain_product(weights_MN, x_NB)) for x_NB in read(span))
-    mixer, m = Mixer(mixing_MN), len(mixing_MN)
+    mixer = Mixer(mixing_MN)
+    m = len(mixing_MN)
 
     def mixed(span: slice) -> Iterator[RowBlock]:
         buffer = torch.empty(m * width, dtype=dtype, device=device)
@@ -417,10 +428,12 @@ class ClosestToMedian(CoordinateRule):
         m = block_NB.shape[0]
         count = self.count(m, f)
         rows = order_statistics(block_NB, 0, m)
-        middle, where = rows[(m - 1) // 2 : m // 2 + 1], namespace_of(block_NB).where
+        middle = rows[(m - 1) // 2 : m // 2 + 1]
+        where = namespace_of(block_NB).where
         with np.errstate(over="ignore"):  # Inf still compares as the larger distance
             for low in reversed(range(m - count)):  # downwards, so that swaps can cascade
-                below_B, above_B = rows[low], rows[low + count]
+                below_B = rows[low]
+                above_B = rows[low + count]
                 # Compare against the middle values: for even m, their mean is rounded.
                 up_B = reduce(add, [above_B - middle_B for middle_B in middle])
                 down_B = reduce(add, [middle_B - below_B for middle_B in middle])
@@ -472,8 +485,6 @@ class SignMajority(CoordinateRule):
 
     def behind(self, block_NB: RowBlock, f: int) -> list[RowBlock]:
         """Return the bounds of the values that have the majority sign."""
-        result_B, limits = (
-            self.combine(block_NB, f, exact=True),
-            np.finfo(f"f{block_NB.dtype.itemsize}"),
-        )
+        result_B = self.combine(block_NB, f, exact=True)
+        limits = np.finfo(f"f{block_NB.dtype.itemsize}")
         return [result_B * float(limits.tiny), result_B * float(limits.max)]

@@ -115,8 +115,10 @@ def _exact_gram(rows_ND: RowSource, references: list[Tensor], *, about_zero: boo
     median so far away that the honest norms would be lost to rounding.
     """
     n, d = rows_ND.shape
-    size, width = n + len(references), block_columns(d)
-    blocks, sources = Blocks(rows_ND), [Blocks(vector_D[None]) for vector_D in references]
+    size = n + len(references)
+    width = block_columns(d)
+    blocks = Blocks(rows_ND)
+    sources = [Blocks(vector_D[None]) for vector_D in references]
     together = width * max(1, WORK_VALUES // (size * width))
 
     def terms(span: slice) -> Float64s:
@@ -154,11 +156,14 @@ def _kernel_exact_gram(
 ) -> Float64s | None:
     """Compute ``_exact_gram`` with the C kernels, or None if a value is too large for float32."""
     n, d = rows_ND.shape
-    size, width = n + 1 + len(references), block_columns(d)
-    total_TT, network = np.zeros((size, size)), kernel_comparators(n, (n - 1) // 2, n // 2 + 1)
+    size = n + 1 + len(references)
+    width = block_columns(d)
+    total_TT = np.zeros((size, size))
+    network = kernel_comparators(n, (n - 1) // 2, n // 2 + 1)
 
     def add_(span: slice, rows: RowPointers, to: Float64s) -> bool:
-        points, columns = rows.with_references(references, span), span.stop - span.start
+        points = rows.with_references(references, span)
+        columns = span.stop - span.start
         return kernels.add_gram_(points, n, columns, width, network, to, border=border)
 
     if not isinstance(rows_ND, RoundRows):
@@ -215,7 +220,8 @@ def _kernel_fast_gram(
     """Compute ``_torch_gram`` with ``median_of_three``, using the C kernels."""
     total_TT = None
     for span, rows in float32_blocks(rows_ND):
-        points, columns = rows.with_references(references, span), span.stop - span.start
+        points = rows.with_references(references, span)
+        columns = span.stop - span.start
         part_TT = kernels.gram_fast(points, rows.count, columns, border=border)
         total_TT = part_TT if total_TT is None else total_TT + part_TT
     assert total_TT is not None
@@ -235,7 +241,8 @@ def _torch_gram(
     points_TB = torch.empty(size, min(d, PLAIN_COLUMNS), dtype=dtype, device=rows_ND.device)
     for span in spans(d, PLAIN_COLUMNS):
         block_NB = rows_ND[:, span].to(working_dtype(rows_ND.dtype))
-        centre_B, filled_TB = centre_of(block_NB).to(dtype), points_TB[:, : span.stop - span.start]
+        centre_B = centre_of(block_NB).to(dtype)
+        filled_TB = points_TB[:, : span.stop - span.start]
         torch.sub(block_NB, centre_B, out=filled_TB[:n])
         torch.neg(centre_B, out=filled_TB[n])
         for point_B, vector_D in zip(filled_TB[n + 1 :], references, strict=True):
@@ -260,8 +267,11 @@ def _true_median(block_NB: Tensor) -> Tensor:
 
 def median_of_three(block_NB: Tensor) -> Tensor:
     """Return a centre at a fifth of the median's cost. Two attackers can move it."""
-    first_B, middle_B, last_B = block_NB[0], block_NB[len(block_NB) // 2], block_NB[-1]
-    low_B, high_B = torch.minimum(first_B, middle_B), torch.maximum(first_B, middle_B)
+    first_B = block_NB[0]
+    middle_B = block_NB[len(block_NB) // 2]
+    last_B = block_NB[-1]
+    low_B = torch.minimum(first_B, middle_B)
+    high_B = torch.maximum(first_B, middle_B)
     return torch.maximum(low_B, torch.minimum(high_B, last_B))
 
 
@@ -295,7 +305,9 @@ def squared_distances(gram_TT: Float64s) -> Float64s:
 def squared_distances_from(gram_TT: Float64s, point: int, n: int) -> list[float]:
     """Return ``squared_distances(gram_TT)[point, :n]`` for a reference vector, in O(n)."""
     squares_T = gram_TT.diagonal().tolist()  # lists beat NumPy at this size
-    own, row_T, column_T = squares_T[point], gram_TT[point].tolist(), gram_TT[:, point].tolist()
+    own = squares_T[point]
+    row_T = gram_TT[point].tolist()
+    column_T = gram_TT[:, point].tolist()
     found_N = []
     for i in range(n):
         square = own + squares_T[i] - (row_T[i] + column_T[i])

@@ -37,14 +37,17 @@ class MixedUpdates:
     """
 
     def __init__(self, gram_TT: Float64s, case: GramContext) -> None:
-        n, f, stages = case.n, case.f, case.stages
+        n = case.n
+        f = case.f
+        stages = case.stages
         self.norms_N = distances_from(gram_TT, n, n) if case.info else []
         equalised = stages and stages[0].levels_lengths
         # A Byzantine majority controls the median, so it cannot serve to find outliers.
         self.refused = norm_outliers(gram_TT, n, f) if 2 * f < n and not equalised else ()
         self.m, self.f = n - len(self.refused), f - len(self.refused)
         self.coefficients_MT: Float64s | None = None
-        self._names, self._gram_before = case.names, gram_TT
+        self._names = case.names
+        self._gram_before = gram_TT
         self._step_PP: Float64s | None = None  # applied lazily: coordinate rules never need it
         if self.refused:
             kept = [index for index in range(len(gram_TT)) if index not in self.refused]

@@ -71,7 +71,8 @@ def _scaled(factors_N: list[float], gram_PP: Float64s, zero: int) -> Float64s:
     """Return the mixing matrix that multiplies each update by its factor."""
     mixing_NP = np.zeros((len(factors_N), len(gram_PP)))
     for row, factor in enumerate(factors_N):
-        mixing_NP[row, row], mixing_NP[row, zero] = factor, 1.0 - factor
+        mixing_NP[row, row] = factor
+        mixing_NP[row, zero] = 1.0 - factor
     return mixing_NP
 
 
@@ -208,7 +209,8 @@ class NormScaling(PreAggregation):
 
     def select(self, gram_PP: Float64s, *, n: int, f: int, refs: Mapping[str, int]) -> Float64s:
         """Give each update its scaling factor, and the zero vector the remaining weight."""
-        zero, factors_N = refs[ZERO], [1.0] * n
+        zero = refs[ZERO]
+        factors_N = [1.0] * n
         if f > 0:
             norms_N = distances_from(gram_PP, zero, n)
             length = kth_smallest(norms_N, (n + 1) // 2)
@@ -253,7 +255,9 @@ class Bucketing(PreAggregation):
                 f"bucketing requires size >= 1 and seed >= 0, got size={size}, seed={seed}",
                 code="invalid-rule-parameter",
             )
-        self.size, self.seed, self.from_rows = size, seed, from_rows
+        self.size = size
+        self.seed = seed
+        self.from_rows = from_rows
 
     def fits(self, n: int, f: int) -> bool:
         """Return whether the corrupted buckets are a minority."""

@@ -44,7 +44,8 @@ class Piece(Protocol):
 class _InMemory:
     def __init__(self, values: Tensor) -> None:
         check_dense("an update", values)
-        self._values, self.size = values.detach().reshape(-1), values.numel()
+        self._values = values.detach().reshape(-1)
+        self.size = values.numel()
 
     def read(self, start: int, stop: int, into_B: Tensor) -> None:
         into_B.copy_(self._values[start:stop])
@@ -60,8 +61,10 @@ class _InFile:
                 code="invalid-update-file",
                 hint="load it memory-mapped and pass the tensors to Rows.of",
             )
-        self._path, self._dtype = path, dtype
-        self._bytes, length = dtype.itemsize, path.stat().st_size
+        self._path = path
+        self._dtype = dtype
+        self._bytes = dtype.itemsize
+        length = path.stat().st_size
         if length % self._bytes:
             raise MisuseError(
                 f"{path} has {length} bytes, not a multiple of the size of {dtype}",
@@ -72,7 +75,8 @@ class _InFile:
 
     def read(self, start: int, stop: int, into_B: Tensor) -> None:
         buffer = into_B.view(torch.uint8).numpy().data
-        done, at = 0, start * self._bytes
+        done = 0
+        at = start * self._bytes
         while done < len(buffer):
             count = os.preadv(self._file, [buffer[done:]], at + done)
             if count == 0:
@@ -117,9 +121,11 @@ class Rows:
             raise MisuseError(
                 f"cannot aggregate updates of dtype {dtype}", code="unsupported-dtype"
             )
-        self._pieces, self._ends = pieces, np.cumsum(sizes[0]).tolist()
+        self._pieces = pieces
+        self._ends = np.cumsum(sizes[0]).tolist()
         self.shape = torch.Size((len(pieces), self._ends[-1] if self._ends else 0))
-        self.dtype, self.device = dtype, torch.device("cpu")
+        self.dtype = dtype
+        self.device = torch.device("cpu")
 
     @staticmethod
     def of(updates: Sequence[Tensor] | Sequence[Parameters]) -> Rows:
@@ -165,19 +171,24 @@ class Rows:
 
     def __getitem__(self, at: tuple[slice, slice]) -> Tensor:
         """Return a copy of a block. Raise ``MisuseError`` for NaN, Inf or a column step."""
-        chosen, columns = self._pieces[at[0]], range(*at[1].indices(self.shape[1]))
+        chosen = self._pieces[at[0]]
+        columns = range(*at[1].indices(self.shape[1]))
         if columns.step != 1:
             raise MisuseError(
                 f"the column step must be 1, got {columns.step}", code="invalid-option"
             )
-        start, stop = columns.start, max(columns.start, columns.stop)
+        start = columns.start
+        stop = max(columns.start, columns.stop)
         block_NB = torch.empty(len(chosen), stop - start, dtype=self.dtype, device=self.device)
-        place, low = bisect_right(self._ends, start), start
+        place = bisect_right(self._ends, start)
+        low = start
         while low < stop:
-            first, high = self._ends[place - 1] if place else 0, min(stop, self._ends[place])
+            first = self._ends[place - 1] if place else 0
+            high = min(stop, self._ends[place])
             for pieces, into_B in zip(chosen, block_NB[:, low - start : high - start], strict=True):
                 pieces[place].read(low - first, high - first, into_B)
-            place, low = place + 1, high
+            place = place + 1
+            low = high
         check_finite(block_NB, start)
         return block_NB
 

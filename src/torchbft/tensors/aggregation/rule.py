@@ -154,7 +154,8 @@ class AggregationCall:
 
     def gram(self, *, border: bool = False) -> Float64s:
         """Return the ``centred_gram`` of the updates, zero and the state. It implies ``check``."""
-        references, precise = list(self.state.values()), self.precise
+        references = list(self.state.values())
+        precise = self.precise
         return centred_gram(
             self.rows_ND, references, self.f, exact=self.exact, precise=precise, border=border
         )
@@ -214,9 +215,11 @@ class Stage(ABC):
         Finiteness is checked only for user-defined classes; tests cover the built-in ones.
         """
         if (got := getattr(result, "shape", type(result))) != shape:
-            what, hint = f"{got} instead of an array of shape {tuple(shape)}", f"return {wanted}"
+            what = f"{got} instead of an array of shape {tuple(shape)}"
+            hint = f"return {wanted}"
         elif finite and self._by_user and not (abs(result) < math.inf).all():  # array or tensor
-            what, hint = "NaN or Inf", "look for a division by zero, such as when updates are equal"
+            what = "NaN or Inf"
+            hint = "look for a division by zero, such as when updates are equal"
         else:
             return result
         raise MisuseError(
@@ -479,10 +482,12 @@ class Rule(Stage):
         device = home = rows_ND.device
         if device != _CPU and (exact or not has_float64(device)):
             exact = exact or not isinstance(rows_ND, Tensor)  # only it copies blocks to the CPU
-            rows_ND, device = rows_ND.cpu() if isinstance(rows_ND, Tensor) else rows_ND, _CPU
+            rows_ND = rows_ND.cpu() if isinstance(rows_ND, Tensor) else rows_ND
+            device = _CPU
         d = rows_ND.shape[1]
         out_D = output_buffer(result, (d,), device, rows_ND)
-        state, precise = self._validate_state(state, d, device), self.last.precise
+        state = self._validate_state(state, d, device)
+        precise = self.last.precise
         return AggregationCall(
             rows_ND, f, self.stages, state, exact, want_info, out_D, precise, home
         ), result
@@ -664,7 +669,8 @@ def output_buffer(
 
 def _overlap(one: Tensor, other: Tensor) -> bool:
     """Return whether two storages overlap, as those of two slices of a NumPy array can."""
-    first, second = one.untyped_storage(), other.untyped_storage()
+    first = one.untyped_storage()
+    second = other.untyped_storage()
     return -second.nbytes() < second.data_ptr() - first.data_ptr() < first.nbytes()
 
 

@@ -58,8 +58,10 @@ class MDA(SpanRule):
     def select(self, gram_PP: Float64s, *, n: int, f: int, refs: Mapping[str, int]) -> Float64s:
         """Give equal weights to the subset with the smallest diameter."""
         distances_NN = squared_distances(gram_PP[:n, :n])
-        levels, everyone = sorted(set(distances_NN.flatten().tolist())), (1 << n) - 1
-        low, high = 0, len(levels) - 1
+        levels = sorted(set(distances_NN.flatten().tolist()))
+        everyone = (1 << n) - 1
+        low = 0
+        high = len(levels) - 1
         while low < high:
             middle = (low + high) >> 1
             if has_cover(_conflict_graph(distances_NN, levels[middle]), everyone, f):
@@ -178,7 +180,8 @@ def _greedy_subset(gram_NN: Float64s, f: int) -> Float64s:
         index, spread = min_spread_subset(gram_NN, without_KN)
         kept_N = without_KN[index]
         if spread < least:
-            best_N, least = kept_N, spread
+            best_N = kept_N
+            least = spread
     return best_N
 
 
@@ -322,11 +325,13 @@ class CAF(SpanRule):
         # each iteration zeroes at least one weight
         while float(sum_in_order(counts_N)) > n - 2 * f:
             weights_N = counts_N / sum_in_order(counts_N)
-            centred_NN, roots_N = gram_about(gram_PP[:n, :n], weights_N), sqrt(weights_N)
+            centred_NN = gram_about(gram_PP[:n, :n], weights_N)
+            roots_N = sqrt(weights_N)
             scaled_NN = centred_NN * (roots_N[:, None] * roots_N)
             (value,), (vector_N,) = top_eigenpairs(scaled_NN[None])
             if value < least:
-                best_N, least = counts_N, value
+                best_N = counts_N
+                least = value
             squares_N = np.square(sum_in_order(centred_NN * (roots_N * vector_N)))
             squares_N[counts_N == 0.0] = 0.0
             if float(squares_N.max()) == 0.0:

@@ -61,7 +61,8 @@ def _merges(n: int) -> Iterator[tuple[int, int]]:
 
 def _sorted_pairs(wires: range) -> Network:
     """Order adjacent pairs, then sort the smaller values and the larger values separately."""
-    lows, highs = wires[::2], wires[1::2]
+    lows = wires[::2]
+    highs = wires[1::2]
     return [*zip(lows, highs, strict=False), *pairwise_sort(lows), *pairwise_sort(highs)]
 
 
@@ -72,7 +73,8 @@ def pairwise_sort(wires: range) -> Network:
     """
     if len(wires) < 2:
         return []
-    network, reach = _sorted_pairs(wires), len(wires) // 2
+    network = _sorted_pairs(wires)
+    reach = len(wires) // 2
     while reach > 1:
         network += zip(wires[1::2], wires[reach::2], strict=False)
         reach //= 2
@@ -89,7 +91,8 @@ def _split(rank: int) -> Network:
 
 def _prune_ordering(network: Network, wires: Iterable[int]) -> Network:
     """Remove the comparators that only reorder the final values on these wires."""
-    final, kept = set(wires), []
+    final = set(wires)
+    kept = []
     for pair in reversed(network):
         if not final.issuperset(pair):
             kept.append(pair)
@@ -107,7 +110,8 @@ def _without_extremes(n: int, f: int) -> Network:
     for dropped in range(f):
         some = [*range(dropped, n - f), n - 1 - dropped]
         network += zip(some[::2], some[1::2], strict=False)
-        lows, highs = some[::2], some[1::2] + some[len(some) // 2 * 2 :]
+        lows = some[::2]
+        highs = some[1::2] + some[len(some) // 2 * 2 :]
         network += [(lows[0], low) for low in lows[1:]] + [(high, highs[-1]) for high in highs[:-1]]
     return network
 
@@ -118,15 +122,18 @@ def candidate_networks(n: int, first: int, last: int, *, ordered: bool) -> Itera
     Unless ``ordered``, those ranks may end up in any order.
     """
     size = 1 << (n - 1).bit_length()
-    whole, halves = pairwise_sort(range(size)), _sorted_pairs(range(size))
+    whole = pairwise_sort(range(size))
+    halves = _sorted_pairs(range(size))
     trims = not ordered and 0 < first == n - last
     # Unused wires before and after the rows act as infinities, which no comparator moves.
-    for before in (each for each in _PADDINGS if each == 0 or n + each <= size <= _MAX_SEARCHED):
+    for before in (
+        padding for padding in _PADDINGS if padding == 0 or n + padding <= size <= _MAX_SEARCHED
+    ):
         padded = [whole]
         if trims and 2 * first <= last:  # otherwise the two splits would overlap
             padded.append(halves + _split(before + first) + _split(before + last))
-        for each in padded:
-            yield [(a - before, b - before) for a, b in each if before <= a and b < before + n]
+        for part in padded:
+            yield [(a - before, b - before) for a, b in part if before <= a and b < before + n]
     if trims and first <= size.bit_length():  # its size grows as n·f
         yield _without_extremes(n, first)
 
@@ -134,7 +141,8 @@ def candidate_networks(n: int, first: int, last: int, *, ordered: bool) -> Itera
 @cache
 def kernel_comparators(n: int, first: int, last: int) -> Int32s:
     """Return the merge network for the C kernels, which sort runs of SORTED_ROWS themselves."""
-    wanted, found = set(range(first, last)), []
+    wanted = set(range(first, last))
+    found = []
     for low, high in reversed([*_merges(n)]):
         if which := (low in wanted) + 2 * (high in wanted):
             found.append((low, high, which))
@@ -165,7 +173,8 @@ def _steps(
     lows, highs = set(slots), set(slots)  # slots that may hold the minimum, the maximum
     for low, high in network:
         both = slots[low], slots[high]
-        slots[low], slots[high] = step(False, *both), step(True, *both)
+        slots[low] = step(False, *both)
+        slots[high] = step(True, *both)
         for open_, slot in ((lows, slots[low]), (highs, slots[high])):
             if open_.issuperset(both):
                 open_.difference_update(both)
@@ -174,10 +183,10 @@ def _steps(
     if extremes:
         results += reduce(partial(step, False), lows), reduce(partial(step, True), highs)
     wanted = set(results)
-    for each in reversed(steps):
-        if each.out in wanted:
-            wanted |= {each.left, each.right}
-    return [each for each in steps if each.out in wanted], results
+    for comparison in reversed(steps):
+        if comparison.out in wanted:
+            wanted |= {comparison.left, comparison.right}
+    return [step for step in steps if step.out in wanted], results
 
 
 @cache
@@ -200,7 +209,9 @@ def compile_network(
     )
     steps, results = min(found, key=lambda each: len(each[0]))
     last_reader = {slot: step for step in steps for slot in (step.left, step.right)}
-    slots, held, used = {row: row for row in range(n)}, {*range(n), *results}, n
+    slots = {row: row for row in range(n)}
+    held = {*range(n), *results}
+    used = n
     free: list[int] = []
     for step in steps:
         read = (step.left, step.right)
@@ -230,7 +241,8 @@ def order_statistics(
     n, width = block_NB.shape
     steps, used, kept = compile_network(n, first, last, ordered=ordered, extremes=extremes)
     on_cpu = isinstance(block_NB, np.ndarray)
-    minimum, maximum = namespace_of(block_NB).minimum, namespace_of(block_NB).maximum
+    minimum = namespace_of(block_NB).minimum
+    maximum = namespace_of(block_NB).maximum
     if on_cpu:
         slots = [*block_NB, *workspace("network", used - n, width, dtype=block_NB.dtype)]
     else:

@@ -98,12 +98,10 @@ class SpanRule(Rule):
 def combine_rows(work: AggregationCall, plan: Plan) -> AggregationInfo:
     """Write the plan's weighted sum of the updates and the rule state to ``work.out_D``."""
     assert plan.mixing_MT is not None
-    rows_ND, out_D, n, weights_T = (
-        work.rows_ND,
-        work.out_D,
-        work.rows_ND.shape[0],
-        plan.mixing_MT[0],
-    )
+    rows_ND = work.rows_ND
+    out_D = work.out_D
+    n = work.rows_ND.shape[0]
+    weights_T = plan.mixing_MT[0]
     weighted_sum(weights_T[:n], rows_ND, out_D, exact=work.exact)
     for place, vector_D in enumerate(work.state.values(), n + 1):
         if weight := weights_T.item(place):
@@ -169,7 +167,8 @@ class Mean(SpanRule):
 
     def in_one_pass(self, work: AggregationCall) -> bool:
         """Validate through the sum itself, in which NaN and Inf show up if no weight is zero."""
-        kernels, weights_N = kernels_for(work.rows_ND), self.weights(work.rows_ND.shape[0])
+        kernels = kernels_for(work.rows_ND)
+        weights_N = self.weights(work.rows_ND.shape[0])
         if kernels is None or 0.0 in weights_N.tolist():
             return False
         return all(
@@ -186,7 +185,8 @@ class Mean(SpanRule):
 
 def equal_weights(chosen: range | list[int], size: int) -> Float64s:
     """Return ``size`` weights that sum to 1: equal at the chosen indices, and zero elsewhere."""
-    weights, share = np.zeros(size), 1.0 / len(chosen)
+    weights = np.zeros(size)
+    share = 1.0 / len(chosen)
     for row in chosen:
         weights[row] = share
     return weights
@@ -287,7 +287,8 @@ class MultiKrum(SpanRule):
                 f" {', '.join(_KRUM_EXCLUDED)}",
                 code="invalid-rule-parameter",
             )
-        self.m, self.variant = m, variant
+        self.m = m
+        self.variant = variant
 
     def _max_m(self, n: int, f: int) -> int:
         return n - f - 2 if self.variant == "blanchard" else n - f
@@ -370,7 +371,8 @@ class GeometricMedian(SpanRule):
             return weights_P
         # Convergence is slow if f is near n/2 and the attackers cluster at the starting point.
         for _ in range(WEISZFELD_STEPS * (1 + f // (n - 2 * f))):
-            before_P, weights_P = weights_P, np.zeros_like(weights_P)
+            before_P = weights_P
+            weights_P = np.zeros_like(weights_P)
             inverse_N = 1.0 / np.maximum(distances_N, smoothing)
             weights_P[:n] = inverse_N / sum_in_order(inverse_N)
             if float(np.abs(weights_P - before_P).max()) < WEISZFELD_TOLERANCE:
@@ -429,7 +431,9 @@ class CentredClipping(SpanRule):
                 f" got {threshold=}, {iterations=}",
                 code="invalid-rule-parameter",
             )
-        self.threshold, self.iterations, self.history = threshold, iterations, history
+        self.threshold = threshold
+        self.iterations = iterations
+        self.history = history
 
     def init(self, d: int, device: torch.device | str | None = None) -> RuleState:
         """Return a float32 zero centre, or no state if ``history`` is False."""

@@ -36,9 +36,11 @@ class SparseRows:
         _check_finite(rows_E, coordinates_E, entries.values())
         self.columns_U, positions_E = torch.unique(coordinates_E, return_inverse=True)
         self._positions_E, order_E = torch.sort(positions_E, stable=True)
-        self._rows_E, self._values_E = rows_E[order_E], entries.values()[order_E]
+        self._rows_E = rows_E[order_E]
+        self._values_E = entries.values()[order_E]
         self.shape = torch.Size((updates_ND.shape[0], len(self.columns_U)))
-        self.dtype, self.device = updates_ND.dtype, updates_ND.device
+        self.dtype = updates_ND.dtype
+        self.device = updates_ND.device
 
     def __getitem__(self, at: tuple[slice, slice]) -> Tensor:
         """Return a dense block of consecutive columns."""

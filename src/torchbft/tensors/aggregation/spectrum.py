@@ -55,19 +55,20 @@ def min_spread_subset(gram_NN: Float64s, sets_SN: Float64s) -> tuple[int, float]
     gram_NN = _rounded(gram_about(gram_NN, np.full(n, 1.0 / n)), _EXACT_BITS - 2 * n.bit_length())
     sizes_S = sets_SN.sum(axis=1)
     bounds_S = _mean_variances(gram_NN, sets_SN, sizes_S)
-    best, least, left_S = 0, np.inf, np.arange(len(sets_SN))
+    best = 0
+    least = np.inf
+    left_S = np.arange(len(sets_SN))
     solved = 0
     while len(left_S):
         order = np.lexsort((bounds_S[left_S],))
         count = min(max(MIN_BATCH, solved // 4), MAX_BATCH)
-        batch, left_S, solved = (
-            left_S[order[:count]],
-            np.sort(left_S[order[count:]]),
-            solved + count,
-        )
+        batch = left_S[order[:count]]
+        left_S = np.sort(left_S[order[count:]])
+        solved = solved + count
         values_B, projections_NB = _top_directions(gram_NN, sets_SN[batch])
         if float(values_B.min()) < least:
-            best, least = int(batch[values_B.argmin()]), float(values_B.min())
+            best = int(batch[values_B.argmin()])
+            least = float(values_B.min())
         left_S = left_S[bounds_S[left_S] < least * (1.0 - TIE_TOLERANCE)]
         if len(left_S):
             found_S = _variances(projections_NB, sets_SN[left_S], sizes_S[left_S]).max(axis=1)

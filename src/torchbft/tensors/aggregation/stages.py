@@ -74,7 +74,8 @@ def pre_aggregate(
         tensor([ 1.,  2., -2.])
     """
     stage = stage if isinstance(stage, PreAggregation) else get_stage(str(stage))
-    updates, exact = validate_call(updates_ND, mode, stage.name), mode == "deterministic"
+    updates = validate_call(updates_ND, mode, stage.name)
+    exact = mode == "deterministic"
     rows_ND = as_rows(updates) if isinstance(updates, Tensor) else updates
     n, d = rows_ND.shape
     stage.check(n=n, f=f)

@@ -119,7 +119,8 @@ def aggregate(
     absent = _absent_peers(by_peer, f) if non_finite == "absent" else {}
     present = [update for peer, update in by_peer.items() if peer not in absent]
     rule.check(n=len(present), f=f - len(absent))
-    outcome, like = Outcome({}, {}, {}, absent, (*by_peer,)), present[0]
+    outcome = Outcome({}, {}, {}, absent, (*by_peer,))
+    like = present[0]
 
     supplied = {name: _as_entries(update) for name, update in (inputs or {}).items()}
     _check_inputs(supplied, like)
@@ -161,7 +162,8 @@ def _run_groups(
     """Return the flat result of each float entry, in the dtype of its group."""
     found: dict[str, Tensor] = {}
     for key, names in _groups(updates[0], per).items():
-        rows, sizes = _rows_of(updates, names), [updates[0][name].numel() for name in names]
+        rows = _rows_of(updates, names)
+        sizes = [updates[0][name].numel() for name in names]
         blocks = spans(rows.shape[1], per) if isinstance(per, int) else ()
         parts = [run(f"{span.start}:{span.stop}", rows[:, span], names, span) for span in blocks]
         result_D = torch.cat(parts) if parts else run(key, rows, names, slice(None))
@@ -260,9 +262,11 @@ def _group_state(
 def _expand_info(info: AggregationInfo, outcome: Outcome) -> AggregationInfo:
     """Reindex ``info`` to include the absent peers, with weight 0 and an infinite norm."""
     indices = [index for index, peer in enumerate(outcome.peers) if peer not in outcome.absent]
-    weights_N, norms_N = [0.0] * len(outcome.peers), [torch.inf] * len(outcome.peers)
+    weights_N = [0.0] * len(outcome.peers)
+    norms_N = [torch.inf] * len(outcome.peers)
     for index, weight, norm in zip(indices, info.weights_N, info.norms_N, strict=True):
-        weights_N[index], norms_N[index] = weight, norm
+        weights_N[index] = weight
+        norms_N[index] = norm
     return AggregationInfo(weights_N, tuple(indices[row] for row in info.refused_by_norm), norms_N)
 
 

@@ -57,7 +57,8 @@ class FLTrust(SpanRule):
 
     def select(self, gram_PP: Float64s, *, n: int, f: int, refs: Mapping[str, int]) -> Float64s:
         """Give each update its scaled trust score, and the zero vector the remaining weight."""
-        zero, root = refs[ZERO], refs["root"]
+        zero = refs[ZERO]
+        root = refs["root"]
         about_zero_PP = gram_PP - (gram_PP[zero][:, None] + gram_PP[zero]) + gram_PP[zero, zero]
         norms_P = sqrt(np.maximum(about_zero_PP.diagonal(), 0.0))
         least = max(MIN_NORM, MIN_RELATIVE_NORM * float(norms_P[root]))
@@ -103,7 +104,8 @@ class Zeno(Rule):
                 f" {penalty}",
                 code="invalid-rule-parameter",
             )
-        self.score, self.penalty = score, penalty
+        self.score = score
+        self.penalty = penalty
 
     def fits(self, n: int, f: int) -> bool:
         """Return whether at least one update remains."""
@@ -131,7 +133,8 @@ class Zeno(Rule):
         if work.stages:
             raise MisuseError("zeno cannot follow a pre-aggregation", code="invalid-composition")
         work.check()
-        n, squares_N = work.rows_ND.shape[0], row_squares(work.rows_ND)
+        n = work.rows_ND.shape[0]
+        squares_N = row_squares(work.rows_ND)
         rows = (work.rows_ND[row : row + 1, :][0].to(work.home, copy=True) for row in range(n))
         scores_N = np.array([float(self.score(row_D)) for row_D in rows])
         losses_N = self.penalty * squares_N - scores_N

@@ -58,7 +58,8 @@ def _value_error(values: Tensor, first: int = 0) -> str | None:
         return None
     if values.device.type == "cpu":
         block = values.to(working_dtype(values.dtype)).numpy()
-        smallest, largest = float(block.min()), float(block.max())
+        smallest = float(block.min())
+        largest = float(block.max())
     else:
         smallest, largest = (float(bound) for bound in torch.aminmax(values))
     if not (math.isfinite(smallest) and math.isfinite(largest)):
@@ -174,7 +175,8 @@ def as_rows(updates: Tensor) -> Tensor:
             code="unsupported-dtype",
             hint="convert them to float32 first",
         )
-    rows_ND, shape = materialise("updates", updates), updates.shape
+    rows_ND = materialise("updates", updates)
+    shape = updates.shape
     if not shape or shape[0] == 0:
         raise MisuseError(f"updates must have shape (N > 0, ...), got {shape}", code="no-updates")
     if len(shape) != 2:

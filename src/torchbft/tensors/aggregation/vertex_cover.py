@@ -31,7 +31,8 @@ def _cover_of_paths_and_cycles(conflicts: list[int], remaining: int) -> int:
     """Return the minimum cover of a graph of degree at most 2: half of each component's edges."""
     least = 0
     while remaining:
-        component, grown = 0, remaining & -remaining
+        component = 0
+        grown = remaining & -remaining
         while grown != component:
             component = grown
             for row in set_bits(component):
@@ -47,7 +48,8 @@ def first_independent_set(conflicts: list[int], budget: int) -> list[int]:
 
     ``has_cover`` must hold for all updates and this budget.
     """
-    remaining, chosen = (1 << len(conflicts)) - 1, []
+    remaining = (1 << len(conflicts)) - 1
+    chosen = []
     for row, conflict in enumerate(conflicts):
         if not remaining >> row & 1:
             continue
@@ -55,7 +57,8 @@ def first_independent_set(conflicts: list[int], budget: int) -> list[int]:
         left = budget - (conflict & remaining).bit_count()
         if left >= 0 and has_cover(conflicts, remaining & ~conflict, left):
             chosen.append(row)
-            remaining, budget = remaining & ~conflict, left
+            remaining = remaining & ~conflict
+            budget = left
         else:
             budget -= 1
     return chosen

@@ -100,7 +100,8 @@ class Codec(BaseCodec):
         self, buffer: memoryview, update: Update, residual: Residual | None = None
     ) -> tuple[memoryview, PendingResidual]:
         """Encode like ``encode``, block by block, into a buffer of ``payload_bytes`` bytes."""
-        update_D, size = update.parameters_D, len(update.parameters_D)
+        update_D = update.parameters_D
+        size = len(update.parameters_D)
         before_D = lazy_zeros(size) if residual is None else residual.values_D
         if before_D.shape != update_D.shape:
             raise MisuseError("the residual and the update differ in size", where="codec")
@@ -128,14 +129,17 @@ class Codec(BaseCodec):
     def _write_section(self, stream: SectionStream, size: int) -> tuple[int, bool]:
         """Return the section's length, and whether its values are finite."""
         # Dense codes go straight to their known offset. Other columns are written at the end.
-        end, columns, is_finite = self._section.scale_bytes(size), [], True
+        end = self._section.scale_bytes(size)
+        columns = []
+        is_finite = True
         for span in spans(size, self._section.block_values):
             parts, sent_B = self._section.encode(stream.read(span))
             is_finite = is_finite and all_finite(sent_B)
             if not self.lossless:
                 stream.on_sent(span, sent_B)
             if self.selector is None:
-                end, parts = _write_parts(stream.write, end, parts[-1:]), parts[:-1]
+                end = _write_parts(stream.write, end, parts[-1:])
+                parts = parts[:-1]
             columns.append(parts)
         rest = chain.from_iterable(zip(*columns, strict=True))
         return max(end, _write_parts(stream.write, 0, rest)), is_finite
@@ -202,7 +206,8 @@ def get_codec(name: str) -> BaseCodec:
             code="unknown-codec",
             hint=f"{guess}use one of {', '.join(CODEC_NAMES)}",
         )
-    chunk, k = int(parts[1]), int(parts[2])
+    chunk = int(parts[1])
+    k = int(parts[2])
     if not 1 <= k <= chunk <= MAX_CHUNK or k == MAX_CHUNK:
         raise PreconditionError(
             f"codec {name} requires 1 <= k <= chunk <= {MAX_CHUNK} and k < {MAX_CHUNK}",

@@ -173,7 +173,7 @@ class CompactReader(PayloadReader):
         self._first_blocks = _first_blocks(self.layout)
         count = self._first_blocks[-1]
         self._scales_K = np.asarray(self._bytes(section.start, min(count, len(section))))
-        lengths = (WIDTH * self._count_sent(each) for each in spans(count, _INDEXED_BLOCKS))
+        lengths = (WIDTH * self._count_sent(span) for span in spans(count, _INDEXED_BLOCKS))
         self._offsets = [*accumulate(lengths, initial=section.start + count)]
         if self._offsets[-1] != section.stop:
             expected = self._offsets[-1] - section.start

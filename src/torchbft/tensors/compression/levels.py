@@ -41,7 +41,8 @@ def group_count(counts: Iterable[int]) -> int:
 
 def group_edges(counts: Iterable[int], width: int = GROUP) -> Array:
     """Return where each group of consecutive tensors starts, and then the total count."""
-    starts, total = [], 0
+    starts = []
+    total = 0
     for count in counts:
         starts.append(np.arange(total, total + count, width))
         total += count
@@ -65,7 +66,8 @@ def _count_per_group(packed: Array, edges_E: Array) -> Array:
         return kernels.round.count_per_group(packed, edges_E)
     counts_G = np.zeros(len(edges_E) - 1, np.int64)
     for span in spans(len(counts_G), _BLOCK_GROUPS):
-        start, stop = edges_E[span.start], edges_E[span.stop]
+        start = edges_E[span.start]
+        stop = edges_E[span.stop]
         bits_B = unpack(packed, start, stop)
         counts_G[span] = np.add.reduceat(bits_B, edges_E[span] - start, dtype=np.int16)
     return counts_G
@@ -148,10 +150,13 @@ class Levels:
 
     def validate(self) -> None:
         """Raise ``DecodeError`` unless the values are finite and have no other encoding."""
-        codes_G, edges_E, spare = self.codes_G, self.edges_E, self.count % 8
+        codes_G = self.codes_G
+        edges_E = self.edges_E
+        spare = self.count % 8
         if (codes_G & _INFINITE_SCALE == _INFINITE_SCALE).any():
             raise DecodeError(NON_FINITE_PARAMETERS, code="payload-invalid-values")
-        zero_G, used_G = codes_G == 0, _used_per_group(self.idle, edges_E)
+        zero_G = codes_G == 0
+        used_G = _used_per_group(self.idle, edges_E)
         bits = self.negative | self.outer if self.has_outer else self.negative
         if (~zero_G & ((codes_G < _SMALLEST_SCALE) | (codes_G > _LARGEST_SCALE))).any():
             reason = "a scale is negative, subnormal or above 2^120"
@@ -185,7 +190,8 @@ def quantise(
     """
     used_G = np.maximum(_used_per_group(idle, edges_E), 1)
     codes_G = np.zeros(len(edges_E) - 1, np.uint16)
-    negative_M, outer_M = values_M < 0, np.zeros(len(values_M), np.bool_)
+    negative_M = values_M < 0
+    outer_M = np.zeros(len(values_M), np.bool_)
     for span in spans(len(codes_G), _BLOCK_GROUPS):
         edges = edges_E[span.start : span.stop + 1]
         block = slice(edges[0], edges[-1])
@@ -201,7 +207,8 @@ def _fit(
     values_B: Array, edges_E: Array, used_G: Array, outer_quarters: int | None, outer_B: Array
 ) -> Array:
     """Return the scale codes of some groups, and mark their outer values in ``outer_B``."""
-    starts_G, counts_G = edges_E[:-1], np.diff(edges_E)
+    starts_G = edges_E[:-1]
+    counts_G = np.diff(edges_E)
     magnitudes_B = np.abs(values_B)
     factors_G = step_factors(np.maximum.reduceat(magnitudes_B.view(np.int32), starts_G))
     magnitudes_B *= np.repeat(factors_G, counts_G)

@@ -150,7 +150,8 @@ class LowBitCodec(BaseCodec):
         """
         layout, update_D, before_D = self._operands(update, residual)
         total_D = pooled_bytes(4 * len(update_D)).view(np.float32)
-        before, change = _float32s(before_D), _float32s(update_D)
+        before = _float32s(before_D)
+        change = _float32s(update_D)
 
         def read(spec: TensorSpec, at: slice) -> Array | None:
             decay = self.decay_of(spec.name, layout)
@@ -202,14 +203,17 @@ class LowBitCodec(BaseCodec):
         most = sum(self._max_counts(layout))
         positions_M = pooled_bytes(8 * most).view(np.int64)
         values_M = pooled_bytes(4 * most).view(np.float32)
-        counts, end, is_finite = [], 0, True
+        counts = []
+        end = 0
+        is_finite = True
         idle_E = value_edges(layout, idle_rows(layout))
         for spec, place in layout.group("parameter"):
             first = end
             for span in spans(spec.size, self._block_values):
                 at = slice(place.start + span.start, place.start + span.stop)
                 if (total_B := read(spec, at)) is None:
-                    total_B, is_finite = np.ones(at.stop - at.start, np.float32), False
+                    total_B = np.ones(at.stop - at.start, np.float32)
+                    is_finite = False
                 if len(idle_E) and (idle_B := covered_span(idle_E, at)) is not None:
                     total_B = np.where(idle_B, np.float32(0), total_B)
                 found = self._select(total_B, spec, span, turn)

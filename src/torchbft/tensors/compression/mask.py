@@ -105,13 +105,15 @@ class MaskCodec(LowBitCodec):
         """Return a part's values in a tensor, for the C kernels."""
         if self.parts == 1 or self.is_dense(spec.size):
             return all_values(spec)
-        count, width = len(range(part, spec.size, self.parts)), spec.size // spec.rows
+        count = len(range(part, spec.size, self.parts))
+        width = spec.size // spec.rows
         return Stripes(self.stripe_offsets(spec, part), count, self.parts, spec.rows, width)
 
     def stripe_offsets(self, spec: TensorSpec, part: int) -> Array:
         """Return a part's place in each stripe of a tensor, and then in a last, short one."""
         offsets_S = np.full(spec.size // self.parts + 1, part, np.uint8)
-        kernels, table = active(), self._offsets(part)
+        kernels = active()
+        table = self._offsets(part)
         for span in spans(len(offsets_S) - 1, BLOCK_VALUES):
             stream = _rotations(spec, span.start, span.stop - span.start)
             if kernels is None:
@@ -182,7 +184,8 @@ class MaskReader(LowBitReader):
     def __init__(self, codec: MaskCodec, source: Source, layout: StateLayout) -> None:
         super().__init__(codec.header_fields, source, layout)
         section = np.frombuffer(self._parameter_section(), np.uint8)
-        self.codec, self.part = codec, int(section[0]) if len(section) else 0
+        self.codec = codec
+        self.part = int(section[0]) if len(section) else 0
         if self.part >= codec.parts:
             raise DecodeError(
                 f"payload holds part {self.part} of {codec.parts}", code="payload-bad-index"
@@ -210,7 +213,8 @@ class PartColumns(Columns):
 
     def __init__(self, codec: MaskCodec, layout: StateLayout, part: int) -> None:
         super().__init__(layout, codec.counts(layout, part))
-        self._codec, self.part = codec, part
+        self._codec = codec
+        self.part = part
 
     def locate(self, spec: TensorSpec, span: slice) -> tuple[slice, Array | None]:
         """See ``Columns.locate``. The span may begin and end inside a stripe."""
@@ -221,7 +225,8 @@ class PartColumns(Columns):
         stripes = slice(span.start - before, min(span.stop + -span.stop % parts, spec.size))
         indices_S = self._codec.indices(spec, stripes, self.part)
         low, high = map(int, np.searchsorted(indices_S, (before, span.stop - stripes.start)))
-        first, indices_S = self.places[spec.name].start + stripe, indices_S[low:high]
+        first = self.places[spec.name].start + stripe
+        indices_S = indices_S[low:high]
         return slice(first + low, first + high), indices_S - before if before else indices_S
 
     def stripes(self, spec: TensorSpec) -> Stripes:

@@ -53,7 +53,8 @@ class MaskRows(RoundRows):
 
     def __getitem__(self, at: tuple[slice, slice]) -> Tensor:
         """Return a block, which is valid until this thread reads the next."""
-        rows, span = range(self.shape[0])[at[0]], slice(*at[1].indices(self.shape[1])[:2])
+        rows = range(self.shape[0])[at[0]]
+        span = slice(*at[1].indices(self.shape[1])[:2])
         block_NB = self.buffer(len(rows), span.stop - span.start)
         if (kernels := active()) is not None and rows.step == 1:
             kernels.round.decode(self._payloads, rows, span, block_NB.numpy())
@@ -71,7 +72,8 @@ class MaskRows(RoundRows):
         kernels = active()
         if kernels is None:
             return False
-        weights_N, out = np.ascontiguousarray(weights_N, np.float64), out_M.numpy()
+        weights_N = np.ascontiguousarray(weights_N, np.float64)
+        out = out_M.numpy()
 
         def write(span: slice) -> None:
             kernels.round.weighted_sum(self._payloads, weights_N, span, out[span])
@@ -152,7 +154,8 @@ def _moved(reader: MaskReader, columns: PartColumns, edges_E: Array) -> Levels:
     pairs += [(own.outer, moved.outer)] if own.has_outer else []
     sources = PartColumns(reader.codec, reader.layout, reader.part).places
     for name in sources.keys() & columns.places.keys():
-        source, target = sources[name].start, columns.places[name].start
+        source = sources[name].start
+        target = columns.places[name].start
         count = sources[name].stop - source
         groups = np.arange(group_count([count]))
         codes_G[edges_E.searchsorted(target) + groups] = own.codes_G[

@@ -56,7 +56,9 @@ def with_codec_preset(run: RunSpec) -> RunSpec:
         return run
     if not isinstance(codec, LowBitCodec):
         return run
-    rule, outer, chosen = run.aggregation.rule, run.outer, dict[str, Any]()
+    rule = run.aggregation.rule
+    outer = run.outer
+    chosen = dict[str, Any]()
     if rule == Aggregation().rule and not codec.robust_compatible:
         rule = BOUNDED_RULE
     if run.training.contribution == "pseudo_gradient":

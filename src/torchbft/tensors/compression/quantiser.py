@@ -65,7 +65,10 @@ NO_SCALES = torch.zeros(0, dtype=torch.uint8)
 class Float32:
     """The float32 bit pattern itself."""
 
-    name, ident, code_dtype, row_width = "float32", 1, torch.int32, 0
+    name = "float32"
+    ident = 1
+    code_dtype = torch.int32
+    row_width = 0
 
     def codes(self, values_RW: Tensor) -> Codes:
         """Return the bit patterns, with −0 replaced by +0."""
@@ -92,7 +95,10 @@ class BFloat16:
     and others do not.
     """
 
-    name, ident, code_dtype, row_width = "bfloat16", 2, torch.int16, 0
+    name = "bfloat16"
+    ident = 2
+    code_dtype = torch.int16
+    row_width = 0
 
     def codes(self, values_RW: Tensor) -> Codes:
         """Round to bfloat16, with −0 replaced by +0."""
@@ -121,7 +127,10 @@ class Int8Blocks:
     contained NaN, Inf or a magnitude above 2^128 − 2^120. Rounding is to nearest, ties to even.
     """
 
-    name, ident, code_dtype, row_width = "int8", 3, torch.int8, 256
+    name = "int8"
+    ident = 3
+    code_dtype = torch.int8
+    row_width = 256
 
     LARGEST_SCALE = 247
     NON_FINITE = 255
@@ -157,7 +166,8 @@ class Int8Blocks:
 
     def codes_error(self, codes: Codes) -> str | None:
         """Return an error if a code is −128 or a scale is not minimal, and None otherwise."""
-        codes_RW, scales_R = codes.codes_RW.numpy(), codes.scales_R.numpy()
+        codes_RW = codes.codes_RW.numpy()
+        scales_R = codes.scales_R.numpy()
         least_R = codes_RW.min(axis=1, initial=0)
         if (least_R == -128).any():
             return "it stores the int8 code -128"

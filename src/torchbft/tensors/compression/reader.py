@@ -56,7 +56,8 @@ class FileSource:
                 raise self._error(error.strerror) from error
             if not count:
                 raise self._error("the file was truncated")
-            into, offset = into[count:], offset + count
+            into = into[count:]
+            offset = offset + count
 
     def _error(self, cause: str | None) -> StorageError:
         return StorageError(
@@ -137,8 +138,10 @@ class SectionReader(PayloadReader):
     def __init__(self, form: SectionFormat, source: Source, layout: StateLayout) -> None:
         super().__init__(form.header_fields, source, layout)
         self._format = form
-        section, size = self._sections["parameter"], self.layout.parameter_count
-        rows, scales = form.rows(size), form.scale_bytes(size)
+        section = self._sections["parameter"]
+        size = self.layout.parameter_count
+        rows = form.rows(size)
+        scales = form.scale_bytes(size)
         code = form.quantiser.code_dtype.itemsize
         if form.selector is None:
             widths = [scales, size * code]
@@ -181,13 +184,16 @@ class SectionReader(PayloadReader):
 
     def _decode(self, start: int, stop: int, *, check: bool = False) -> Tensor:
         """Decode the values from ``start`` to ``stop``, which must lie on row boundaries."""
-        form, code = self._format, self._format.quantiser.code_dtype.itemsize
-        first, last = start // form.row_width, form.rows(stop)
+        form = self._format
+        code = self._format.quantiser.code_dtype.itemsize
+        first = start // form.row_width
+        last = form.rows(stop)
         scales = (first, last) if form.quantiser.row_width else (0, 0)
         if form.selector is None:
             ranges = [scales, (start * code, stop * code)]
         else:
-            low, high = int(self._offsets_R[first]), int(self._offsets_R[last])
+            low = int(self._offsets_R[first])
+            high = int(self._offsets_R[last])
             ranges = [(2 * first, 2 * last), scales, (2 * low, 2 * high), (low * code, high * code)]
         columns = [
             self._bytes(at + a, b - a) for at, (a, b) in zip(self._columns, ranges, strict=True)

@@ -34,7 +34,8 @@ def encode(positions_K: Array, universe: int) -> bytes:
     count = len(positions_K)
     if not count:
         return b""
-    shift, gaps_K = _shift(count, universe), np.diff(positions_K, prepend=-1) - 1
+    shift = _shift(count, universe)
+    gaps_K = np.diff(positions_K, prepend=-1) - 1
     ends_K = np.cumsum((gaps_K >> shift) + 1)
     bits_S = np.zeros(shift * count + int(ends_K[-1]), np.uint8)
     narrow_K = gaps_K.astype(np.min_scalar_type((1 << shift) - 1))  # keeps the low bits

@@ -83,7 +83,8 @@ class SparseLoCoCodec(LowBitCodec):
         return [n if n <= self.dense else self._quota(n) for n in parameter_sizes(layout)]
 
     def _max_section_bytes(self, layout: StateLayout) -> int:
-        sizes, counts = parameter_sizes(layout), self._max_counts(layout)
+        sizes = parameter_sizes(layout)
+        counts = self._max_counts(layout)
         selected = sum(self._quota(size) for size in sizes if size > self.dense)
         values = 2 * group_count(counts) + self.bits * -(-sum(counts) // 8)
         return _COUNTS.size + rice.max_bytes(selected, layout.parameter_count) + values
@@ -106,7 +107,8 @@ class SparseLoCoCodec(LowBitCodec):
         sizes = np.array(parameter_sizes(layout), np.int64)
         counts = np.diff(np.searchsorted(positions_M, np.cumsum(sizes)), prepend=0)
         selected_K = positions_M[np.repeat(sizes > self.dense, counts)]
-        indices, outer = rice.encode(selected_K, layout.parameter_count), levels.outer_indices()
+        indices = rice.encode(selected_K, layout.parameter_count)
+        outer = levels.outer_indices()
         head = _COUNTS.pack(len(selected_K), len(indices), len(outer))
         columns = levels.codes_G.tobytes(), levels.negative.tobytes()
         return b"".join((head, indices, *columns, rice.encode(outer, levels.count)))
@@ -161,15 +163,18 @@ class SparseLoCoReader(LowBitReader):
             raise DecodeError("a 1-bit payload has outer values", code="payload-not-canonical")
         outer_M = np.zeros(sum(counts), np.bool_)
         outer_M[rice.decode(section, outer_count, len(outer_M))] = True
-        codes_G, signs = np.frombuffer(codes, "<u2").copy(), np.frombuffer(negative, np.uint8)
+        codes_G = np.frombuffer(codes, "<u2").copy()
+        signs = np.frombuffer(negative, np.uint8)
         idle = idle_bits(self.layout, self.positions)
         self.levels = Levels(group_edges(counts), codes_G, signs, pack(outer_M), idle)
         self._counts = counts
 
     def _place(self, selected_K: Array) -> list[int]:
         """Add the positions of the dense tensors, and return each tensor's number of values."""
-        codec, sizes = self.codec, np.array(parameter_sizes(self.layout), np.int64)
-        ends, is_dense = np.cumsum(sizes), sizes <= codec.dense
+        codec = self.codec
+        sizes = np.array(parameter_sizes(self.layout), np.int64)
+        ends = np.cumsum(sizes)
+        is_dense = sizes <= codec.dense
         counts = np.diff(np.searchsorted(selected_K, ends), prepend=0)
         edges_E = self.chunk_edges()
         quotas_R = -(-np.diff(edges_E) * codec.k // codec.chunk)
@@ -216,7 +221,9 @@ def clipped_rows(readers: Sequence[SparseLoCoReader], layout: StateLayout, f: in
     The limit is the (f + 1)-th largest norm of that chunk, which no attacker can raise above the
     largest honest one.
     """
-    values, chunks, norms = [], [], []
+    values = []
+    chunks = []
+    norms = []
     for reader in readers:
         values_M = reader.levels.values(reader.levels.scales()).astype(np.float64)
         counts_R = np.diff(np.searchsorted(reader.positions(), reader.chunk_edges()))

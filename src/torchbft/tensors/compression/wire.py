@@ -59,7 +59,9 @@ from torchbft.tensors.matrix.idle_rows import idle_rows, with_idle_rows
 from torchbft.tensors.update import Update
 
 MAGIC = b"TBUP"
-WHOLE, PARTIAL, MARKED = 1, 2, 3
+WHOLE = 1
+PARTIAL = 2
+MARKED = 3
 HEADER = struct.Struct("<4sBBBBIIQQQQ")
 _IDLE_COUNTS = struct.Struct("<QQ")
 DENSE, SPARSE, MASK, CODED_TOP_K, BLOCKS = range(5)

@@ -61,9 +61,11 @@ class RowList:
     """
 
     def __init__(self, rows: Sequence[Tensor]) -> None:
-        self.rows, self._block = rows, rows[0].new_empty(0)
+        self.rows = rows
+        self._block = rows[0].new_empty(0)
         self.shape = torch.Size((len(rows), len(rows[0])))
-        self.dtype, self.device = rows[0].dtype, rows[0].device
+        self.dtype = rows[0].dtype
+        self.device = rows[0].device
 
     def __getitem__(self, at: tuple[slice, slice]) -> Tensor:
         """Return a block, which is valid until the next one is read."""
@@ -86,7 +88,8 @@ class RoundRows(ABC):
         d: The number of columns.
     """
 
-    dtype, device = torch.float32, torch.device("cpu")
+    dtype = torch.float32
+    device = torch.device("cpu")
 
     def __init__(self, n: int, d: int) -> None:
         self.shape = torch.Size((n, d))

@@ -57,9 +57,11 @@ class Mixer:
         self.by_product = on_grid and np.count_nonzero(mixing_MN) > _DENSE * mixing_MN.shape[1]
         if not self.by_product:
             return
-        chosen_MN, column_N = mixing_MN != 0, mixing_MN.max(0)
+        chosen_MN = mixing_MN != 0
+        column_N = mixing_MN.max(0)
         self.by_product = bool((mixing_MN == chosen_MN * column_N).all())
-        self._weight_N, self._chosen_MN = column_N, chosen_MN
+        self._weight_N = column_N
+        self._chosen_MN = chosen_MN
         self._bits = _EXACT_BITS - (len(column_N) - 1).bit_length()
 
     def __call__(self, block_NB: Array, out_MB: Array) -> None:
@@ -137,7 +139,9 @@ def weighted_sum(
             ):
                 kernels.weighted(rows, weights_N, out_D, span, exact=True)
     elif exact:
-        blocks, weights, filled_D = Blocks(rows_ND), weights_N.tolist(), out_D.numpy()
+        blocks = Blocks(rows_ND)
+        weights = weights_N.tolist()
+        filled_D = out_D.numpy()
         for span in spans(len(out_D), WORK_COLUMNS):
             np.copyto(filled_D[span], _weighted(weights, blocks[span]), casting="same_kind")
     else:
@@ -173,11 +177,14 @@ def scale_rows_(factors_N: Float64s, rows_ND: Tensor) -> None:
         factors_N: One factor per row. Rows with factor 1 are not written.
         rows_ND: A contiguous float32 matrix on the CPU.
     """
-    kernels, rows, d = active(), RowPointers.of_matrix(rows_ND), rows_ND.shape[1]
+    kernels = active()
+    rows = RowPointers.of_matrix(rows_ND)
+    d = rows_ND.shape[1]
     for row, factor in enumerate(factors_N.tolist()):
         if factor == 1.0:
             continue
-        one_row, place = slice(row, row + 1), slice(row * d, (row + 1) * d)
+        one_row = slice(row, row + 1)
+        place = slice(row * d, (row + 1) * d)
         if kernels is None:
             weighted_sum(factors_N[one_row], rows_ND[one_row], rows_ND[row])
         else:

@@ -106,7 +106,8 @@ def rounder(magnitude: Array, bits: int) -> Array:
 def to_grid_(values: Array, rounders: Array) -> Tensor:
     """Round ``values`` in place with broadcast ``rounder`` constants, and return a tensor view."""
     # torch adds a scalar to a row three times faster than NumPy
-    rounded, broadcast = torch.from_numpy(values), torch.from_numpy(rounders)
+    rounded = torch.from_numpy(values)
+    broadcast = torch.from_numpy(rounders)
     return rounded.add_(broadcast).sub_(broadcast)
 
 

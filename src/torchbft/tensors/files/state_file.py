@@ -34,7 +34,8 @@ START_FILE = "start.safetensors"
 """The file in a member's directory that holds the state before round 0."""
 FIXED_TENSORS = ("parameters", "float_buffers", "int_buffers", "outer_momentum")
 """The tensors in every state file, in the order of the fields of ``AgreedState``."""
-RULE, FROZEN = "rule/", "frozen/"
+RULE = "rule/"
+FROZEN = "frozen/"
 MAX_RULE_TENSORS = 64
 """Limit on the tensors of an untrusted rule state. Built-in rules have at most three."""
 MAX_RULE_KEY_BYTES = 256
@@ -139,7 +140,8 @@ def decode(data: memoryview) -> StateFileContent:
     if metadata.keys() != {"torchbft"}:
         raise DecodeError("the file has no torchbft metadata")
     header = _header(metadata["torchbft"])
-    rule_state, frozen = _take(tensors, RULE), _take(tensors, FROZEN)
+    rule_state = _take(tensors, RULE)
+    frozen = _take(tensors, FROZEN)
     too_long = any(len((RULE + key).encode()) > MAX_RULE_KEY_BYTES for key in rule_state)
     if len(rule_state) > MAX_RULE_TENSORS or too_long:
         raise DecodeError("the rule state has too many tensors, or a name that is too long")
@@ -182,5 +184,6 @@ def _header(text: str) -> StateHeader:
     if isinstance(metadata, _MetadataV3):
         layout = replace(layout, local=metadata.local)
         statistics = wire.decode(metadata.statistics, RoundStatistics, limit=len(text))
-    membership, credit = bytes.fromhex(metadata.membership), bytes.fromhex(metadata.credit)
+    membership = bytes.fromhex(metadata.membership)
+    credit = bytes.fromhex(metadata.credit)
     return StateHeader(layout, metadata.counters, membership, credit, statistics)

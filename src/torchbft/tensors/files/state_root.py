@@ -55,7 +55,8 @@ def _pieces(
     if len(shape) != 2:
         yield from (flat[start : start + CHUNK_BYTES] for start in range(0, len(flat), CHUNK_BYTES))
         return
-    width, tile = shape[1] * dtype.itemsize, TILE * dtype.itemsize
+    width = shape[1] * dtype.itemsize
+    tile = TILE * dtype.itemsize
     matrix = np.frombuffer(flat, np.uint8).reshape(shape[0], width)
     for row in range(0, shape[0], TILE):
         for start in range(0, width, tile):

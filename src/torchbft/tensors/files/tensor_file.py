@@ -97,12 +97,14 @@ def encode_head(
     order = list(_NAMES)
     names = sorted(entries, key=lambda name: (order.index(entries[name].dtype), name))
     header: dict[str, object] = {_METADATA: metadata}
-    offset, starts = 0, {}
+    offset = 0
+    starts = {}
     for name in names:
         entry = entries[name]
         end = offset + math.prod(entry.shape) * entry.dtype.itemsize
         header[name] = _Stored(_NAMES[entry.dtype], entry.shape, (offset, end))
-        starts[name], offset = offset, end
+        starts[name] = offset
+        offset = end
     text = msgspec.json.encode(header)
     text += b" " * (-len(text) % 8)
     head = len(text).to_bytes(8, "little") + text
@@ -124,9 +126,12 @@ def decode(data: memoryview) -> tuple[dict[str, Tensor], dict[str, str]]:
         stored = {name: decode_json(raw, _Stored) for name, raw in header.items()}
     except msgspec.MsgspecError as error:
         raise DecodeError(f"invalid safetensors header: {error}") from None
-    body, tensors, offset = data[8 + size :], {}, 0
+    body = data[8 + size :]
+    tensors = {}
+    offset = 0
     for name, entry in sorted(stored.items(), key=lambda item: item[1].data_offsets):
-        dtype, count = _DTYPES.get(entry.dtype), math.prod(entry.shape)
+        dtype = _DTYPES.get(entry.dtype)
+        count = math.prod(entry.shape)
         if dtype is None:
             raise DecodeError(f"tensor {name[:80]!r} has the unknown dtype {entry.dtype[:20]!r}")
         if math.prod(size or 1 for size in entry.shape) > MAX_EXTENT:

@@ -63,10 +63,14 @@ _MIN_THREAD_VALUES = 1 << 18
 """The same threshold in values, for kernels that split the rows among threads."""
 _BUFFERED_PRODUCTS = 1 << 18
 """Entries of per-block Gram matrices that are buffered before being added in order: 2 MiB."""
-_CPU, _FLOAT32 = torch.device("cpu"), torch.float32
+_CPU = torch.device("cpu")
+_FLOAT32 = torch.float32
 _BYTES = 4
 """The size of a float32."""
-_P, _I, _L, _D = ctypes.c_void_p, ctypes.c_int32, ctypes.c_int64, ctypes.c_double
+_P = ctypes.c_void_p
+_I = ctypes.c_int32
+_L = ctypes.c_int64
+_D = ctypes.c_double
 
 
 def _threads_for(count: int, least: int = _MIN_THREAD_COLUMNS) -> int:
@@ -86,12 +90,15 @@ class RowPointers:
     """The addresses of float32 rows, with their owner kept alive. Address 0 is the zero vector."""
 
     def __init__(self, addresses: Sequence[int], keep: object) -> None:
-        self._addresses, self._keep, self.count = addresses, keep, len(addresses)
+        self._addresses = addresses
+        self._keep = keep
+        self.count = len(addresses)
 
     @staticmethod
     def of(rows_ND: NDArray[Any]) -> RowPointers | None:
         """Point to the rows of an array. Return None unless it is float32 with unit stride."""
-        (n, d), (step, along) = rows_ND.shape, rows_ND.strides
+        (n, d) = rows_ND.shape
+        (step, along) = rows_ND.strides
         if rows_ND.dtype != np.float32 or (along != _BYTES and d > 1):
             return None
         first = rows_ND.__array_interface__["data"][0]
@@ -100,7 +107,9 @@ class RowPointers:
     @staticmethod
     def of_matrix(rows_ND: Tensor) -> RowPointers:
         """Point to the rows of a float32 CPU matrix with unit stride."""
-        first, step, n = rows_ND.data_ptr(), _BYTES * rows_ND.stride()[0], rows_ND.shape[0]
+        first = rows_ND.data_ptr()
+        step = _BYTES * rows_ND.stride()[0]
+        n = rows_ND.shape[0]
         return RowPointers(range(first, first + n * step, step) if step else [first] * n, rows_ND)
 
     @staticmethod
@@ -114,11 +123,14 @@ class RowPointers:
 
     def with_references(self, references: Sequence[Tensor], span: slice) -> RowPointers:
         """Append the zero vector and a slice of each reference vector, which must be on the CPU."""
-        addresses, kept = [*self._addresses, 0], [self._keep]
+        addresses = [*self._addresses, 0]
+        kept = [self._keep]
         for vector_D in references:
-            held, start = vector_D, span.start
+            held = vector_D
+            start = span.start
             if held.dtype is not _FLOAT32 or not held.is_contiguous():
-                held, start = vector_D[span].float().contiguous(), 0
+                held = vector_D[span].float().contiguous()
+                start = 0
             addresses.append(held.data_ptr() + _BYTES * start)
             kept.append(held)
         return RowPointers(addresses, kept)
@@ -220,10 +232,12 @@ class Kernels:
 
         ``exact``, ``guarded`` and the result are as in ``ranks``. Rows of weight 0 are not read.
         """
-        weights, first = _float64_bytes(weights_N), out_D.data_ptr() + _BYTES * span.start
+        weights = _float64_bytes(weights_N)
+        first = out_D.data_ptr() + _BYTES * span.start
 
         def run_share(start: int, stop: int) -> Any:
-            at, to = rows.at(start), first + _BYTES * start
+            at = rows.at(start)
+            to = first + _BYTES * start
             return self._weighted(
                 self.level, at, weights, rows.count, stop - start, exact, guarded, to
             )
@@ -295,12 +309,16 @@ class Kernels:
         out: int,
         d: int,
     ) -> None:
-        n, m, width = rows.count, mixture.sums, mixture.width
-        weights, excluded = _float64_bytes(mixture.weights), mixture.excluded
+        n = rows.count
+        m = mixture.sums
+        width = mixture.width
+        weights = _float64_bytes(mixture.weights)
+        excluded = mixture.excluded
         listed = None if excluded is None else excluded.tobytes()
 
         def run_share(start: int, stop: int) -> None:
-            at, end = start * width, min(d, stop * width)
+            at = start * width
+            end = min(d, stop * width)
             call(
                 *(self.level, rows.at(at), n, end - at, weights, listed, m, width, mixture.bits),
                 *(*more, scratch(self._mixed_scratch(n, m, width)), out + _BYTES * at),
@@ -316,7 +334,8 @@ class Kernels:
         size = rows.count
 
         def run_share(start: int, stop: int) -> Float64s:
-            total, buffer = _matrix_type(size)(), scratch(self._gram_scratch(size))
+            total = _matrix_type(size)()
+            buffer = scratch(self._gram_scratch(size))
             self._fast(self.level, rows.at(start), size, n, stop - start, border, buffer, total)
             return np.ndarray((size, size), buffer=total)
 
@@ -328,7 +347,8 @@ class Kernels:
 
     def product(self, left_MK: Float64s, right_KN: Float64s) -> Float64s:
         """Compute ``matmul_in_order`` for matrices of matching shapes."""
-        m, (k, n) = len(left_MK), right_KN.shape
+        m = len(left_MK)
+        (k, n) = right_KN.shape
         out_MN = np.empty((m, n))
         self._product(
             self.level,
@@ -376,7 +396,8 @@ class Kernels:
     def top_k(self, rows_ND: Float32s, k: int, least: int) -> NDArray[np.int64]:
         """Compute ``sparseloco.top_k``. ``least`` is the bit pattern of the smallest magnitude."""
         n, d = rows_ND.shape
-        found, buffer = np.empty(n * k + 1, np.int64), scratch(9 * d + 2 * _ALIGNMENT)
+        found = np.empty(n * k + 1, np.int64)
+        buffer = scratch(9 * d + 2 * _ALIGNMENT)
         return found[
             : self._top_k(
                 self.level, address_of(rows_ND), n, d, k, least, buffer, address_of(found)
@@ -418,7 +439,8 @@ class Kernels:
         size = rows.count
 
         def add(start: int, stop: int, to: Float64s) -> bool:
-            buffer, per_block = scratch(self._gram_scratch(size)), to.ndim > 2
+            buffer = scratch(self._gram_scratch(size))
+            per_block = to.ndim > 2
             sizes = (size, n, min(d, stop) - start, width, pairs.tobytes(), len(pairs))
             return bool(
                 self._exact(
@@ -484,7 +506,8 @@ def _float32_address(values: Tensor) -> int:
         return 0
     if values.dtype is not _FLOAT32 or not values.is_cpu or not values.is_contiguous():
         return 0
-    address, before = values.data_ptr(), _BYTES * values.storage_offset()
+    address = values.data_ptr()
+    before = _BYTES * values.storage_offset()
     whole = before < address and before + values.nbytes <= values.untyped_storage().nbytes()
     return address if whole and not values.is_neg() else 0
 
@@ -527,7 +550,8 @@ def active() -> Kernels | None:
     Raises:
         MisuseError: The variable has an unknown value.
     """
-    wanted, choices = os.environ.get(SWITCH, LEVELS[-1]), (OFF, *LEVELS)
+    wanted = os.environ.get(SWITCH, LEVELS[-1])
+    choices = (OFF, *LEVELS)
     if wanted not in choices:
         raise MisuseError(
             f"{SWITCH} must be one of {choices}, got {wanted!r}", code="unknown-kernel-level"

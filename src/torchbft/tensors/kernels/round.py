@@ -23,7 +23,10 @@ Array = NDArray[Any]
 
 BLOCK_SIDE, BLOCK_LINES, GROUP = 64, 4096, 256
 """As ``BLOCK_SIDE``, ``BLOCK_COLUMNS`` and ``GROUP`` in the C code."""
-_P, _I, _L, _F = ctypes.c_void_p, ctypes.c_int32, ctypes.c_int64, ctypes.c_float
+_P = ctypes.c_void_p
+_I = ctypes.c_int32
+_L = ctypes.c_int64
+_F = ctypes.c_float
 
 
 def address_of(array: Array | None) -> int:
@@ -97,10 +100,11 @@ class Payloads(_Struct):
         edges_E: Array,
         hidden: Array | None = None,
     ) -> None:
-        groups, n = len(edges_E) - 1, len(bits)
+        groups = len(edges_E) - 1
+        n = len(bits)
         assert (scales_GN.nbytes, edges_E.itemsize) == (4 * groups * n, 8), "float32 and int64"
-        packed = (each for own in (*bits, [hidden]) for each in own if each is not None)
-        assert all(8 * len(each) >= edges_E[-1] for each in packed), "a bit for every value"
+        packed = (tensor for own in (*bits, [hidden]) for tensor in own if tensor is not None)
+        assert all(8 * len(part) >= edges_E[-1] for part in packed), "a bit for every value"
         pointers = np.array([[*map(address_of, own)] for own in bits], np.uintp).T.copy()
         super().__init__(*pointers, hidden, scales_GN, edges_E, n, groups)
         self.bits = bits
@@ -128,7 +132,8 @@ class RoundKernels:
         def bind(name: str, returns: Any, *takes: Any) -> Any:
             return ctypes.CFUNCTYPE(returns, *takes)((f"tb_{name}", library))
 
-        payloads, step = ctypes.POINTER(Payloads), ctypes.POINTER(TensorStep)
+        payloads = ctypes.POINTER(Payloads)
+        step = ctypes.POINTER(TensorStep)
         self._decode = bind("decode", None, _I, payloads, _L, _L, _L, _L, _P)
         self._count = bind("count_per_group", None, _I, _P, _P, _L, _P)
         self._bits_scratch = bind("bits_scratch", _L, _L)
@@ -167,14 +172,16 @@ class RoundKernels:
     def weighted_sum(self, payloads: Payloads, weights_N: Array, span: slice, out_B: Array) -> None:
         """Write the exact float32 sum of the payloads in a span, given float64 weights."""
         buffer = scratch(self._bits_scratch(payloads.n))
-        weights, out = address_of(weights_N), address_of(out_B)
+        weights = address_of(weights_N)
+        out = address_of(out_B)
         self._weighted(self._level, payloads, weights, span.start, span.stop, buffer, out)
 
     def block_grams(
         self, payloads: Payloads, span: slice, width: int, *, is_centred: bool
     ) -> Array | None:
         """Return the Gram matrices (K, T, T) of a span, or None if it needs the general kernel."""
-        size, buffer = payloads.n + 1, scratch(self._bits_scratch(payloads.n))
+        size = payloads.n + 1
+        buffer = scratch(self._bits_scratch(payloads.n))
         grams_KTT = np.empty((-(-(span.stop - span.start) // width), size, size))
         where = (span.start, span.stop, width)
         is_done = self._gram(

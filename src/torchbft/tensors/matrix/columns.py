@@ -37,7 +37,8 @@ class Columns:
         self.specs = [spec for spec, _ in layout.group("parameter")]
         edges = [0, *accumulate([spec.size for spec in self.specs] if counts is None else counts)]
         pairs = zip(self.specs, pairwise(edges), strict=True)
-        self.places, self.count = {spec.name: slice(*pair) for spec, pair in pairs}, edges[-1]
+        self.places = {spec.name: slice(*pair) for spec, pair in pairs}
+        self.count = edges[-1]
 
     def locate(self, spec: TensorSpec, span: slice) -> tuple[slice, Array | None]:
         """Return the columns in a span of a tensor, and their indices in it (None for all)."""

@@ -47,12 +47,14 @@ class UpdateRows(RoundRows):
 
     def __getitem__(self, at: tuple[slice, slice]) -> Tensor:
         """Return a block, which is valid until this thread reads the next."""
-        rows, (start, stop, _) = self._rows[at[0]], at[1].indices(self.shape[1])
+        rows = self._rows[at[0]]
+        (start, stop, _) = at[1].indices(self.shape[1])
         block_NB = self.buffer(len(rows), stop - start)
         for (update, segments), row_B in zip(rows, block_NB, strict=True):
             first = bisect_right(segments, start, key=lambda segment: segment.stop)
             for segment in segments[first:]:
-                low, high = max(start, segment.start), min(stop, segment.stop)
+                low = max(start, segment.start)
+                high = min(stop, segment.stop)
                 if low >= high:
                     break
                 into_B = row_B[low - start : high - start]

@@ -37,7 +37,8 @@ def agreement(rows_ND: RowSource) -> float:
     n, d = rows_ND.shape
     if n < 2:
         return 1.0
-    blocks, gram_NN = -(-d // BLOCK_COLUMNS), np.zeros((n, n))
+    blocks = -(-d // BLOCK_COLUMNS)
+    gram_NN = np.zeros((n, n))
     count = min(blocks, max(SAMPLED_VALUES // (n * BLOCK_COLUMNS), 1))
     starts = (index * blocks // count * BLOCK_COLUMNS for index in range(count))
     sampled = (slice(start, min(start + BLOCK_COLUMNS, d)) for start in starts)

@@ -67,7 +67,8 @@ class LeftOutWatch:
         factor = 1 / self._run.training.inner_steps if self._run.training.is_adaptive else 1.0
         if advanced.weights[me] >= LEFT_OUT_SHARE * factor * due:
             return ""
-        norm, typical = advanced.norms[me], statistics.median(advanced.norms.values())
+        norm = advanced.norms[me]
+        typical = statistics.median(advanced.norms.values())
         if norm > NORM_FACTOR * typical:
             return _LARGE
         return _SMALL if NORM_FACTOR * norm < typical else _UNUSUAL

@@ -63,7 +63,8 @@ def apply_weights_(
     """
     if len(set(weights)) < 2 or not rows_ND.shape[1]:
         return info
-    least, total = min(weights), sum(weights)
+    least = min(weights)
+    total = sum(weights)
     pulls_N = np.array([(weight - least) / total for weight in weights])
     offsets_ND = _HalfOffsets(rows_ND, result_D)
     if f:

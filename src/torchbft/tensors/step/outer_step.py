@@ -77,14 +77,17 @@ class OuterStep:
     """
 
     def __init__(self, state: AgreedState, aggregate: Aggregate, outer: OuterOptimizer) -> None:
-        self._state, self._aggregate, self._outer = state, aggregate, outer
+        self._state = state
+        self._aggregate = aggregate
+        self._outer = outer
         self._stepped: tuple[Tensor, Tensor] | None = None
         if type(outer) is not OuterSGD and not isinstance(outer, AdaptiveOuterSGD):
             self._stepped = self._step_at_once()
 
     def _step_at_once(self) -> tuple[Tensor, Tensor]:
         """A user's optimizer need not be elementwise, so it gets whole vectors."""
-        state, columns = self._state, self._aggregate.columns
+        state = self._state
+        columns = self._aggregate.columns
         stepped = self._outer.step(
             columns.gather(state.value),
             columns.gather(partial(history_of, state, state.outer_momentum_D)),
@@ -99,7 +102,8 @@ class OuterStep:
 
     def jobs(self, spec: TensorSpec, jobs: Jobs) -> Iterator[BlockJob]:
         """Yield the jobs that give a parameter's new values, momentum and rule state."""
-        state, outer = self._state, self._outer
+        state = self._state
+        outer = self._outer
         old = state.value(spec.name), history_of(state, state.outer_momentum_D, spec.name)
         if isinstance(outer, AdaptiveOuterSGD):
             yield from self._adaptive_jobs(outer, spec, old, jobs)
@@ -149,7 +153,8 @@ class OuterStep:
     def _adaptive_jobs(
         self, outer: AdaptiveOuterSGD, spec: TensorSpec, old: _Vectors, jobs: Jobs
     ) -> Iterable[BlockJob]:
-        aggregate, state = self._aggregate, self._state
+        aggregate = self._aggregate
+        state = self._state
         factors = outer.factors(aggregate.agreement, state.inner_step)
         rare_R = None
         if outer.orthogonalize and factors[0] and is_matrix(spec):

@@ -81,7 +81,9 @@ class RoundUpdates:
     ) -> None:
         self._state = state
         self.rows = [(update, update.layout or state.layout) for _, update in updates]
-        self._peers, self._rule, self._f = [peer for peer, _ in updates], rule, f
+        self._peers = [peer for peer, _ in updates]
+        self._rule = rule
+        self._f = f
         self._steps = [steps[peer] for peer in self._peers if steps]
         self._weights = weights
         self._kept = [row for row, peer in enumerate(self._peers) if peer not in left_out]
@@ -91,7 +93,8 @@ class RoundUpdates:
 
     def moving_tensors(self) -> tuple[StateLayout, set[str]]:
         """Return the trained parameters and the buffers that move, and the followers that do."""
-        layout, f = self._state.layout, self._f
+        layout = self._state.layout
+        f = self._f
         if not layout.format.stops_frozen_tensors:
             return layout, set()
         if not self._kept:
@@ -118,7 +121,8 @@ class RoundUpdates:
         self, layout: StateLayout, outer: OuterOptimizer
     ) -> tuple[Aggregate, RoundStatistics, AggregationInfo]:
         """Apply the rule to the parameters that ``layout`` stores."""
-        state, f = self._state, self._f
+        state = self._state
+        f = self._f
         has_marks = layout.format.has_marks
         columns, rows_NP = self.matrix(layout, f)
         rare_R, rare_E = self.rare(columns)
@@ -186,7 +190,8 @@ class RoundUpdates:
     ) -> tuple[AggregationInfo, dict[str, float]]:
         """Fill in the rare columns. Return the info with whole norms, and the norms to keep."""
         layout = columns.layout
-        norms_N, before = info.norms_N, dict(self._state.statistics.norms)
+        norms_N = info.norms_N
+        before = dict(self._state.statistics.norms)
         if len(rare_E):
             rows_NP = self.matrix(layout, 0)[1]  # the codecs' defences erase them too
             norms_N = rare_signals.whole_norms(rows_NP, rare_E, norms_N)

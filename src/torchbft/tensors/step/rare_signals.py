@@ -62,7 +62,9 @@ class SomeColumns(RoundRows):
 
     def __init__(self, rows_ND: RoundRows, edges_E: Array, *, inside: bool) -> None:
         super().__init__(*rows_ND.shape)
-        self._rows_ND, self._edges_E, self._inside = rows_ND, edges_E, inside
+        self._rows_ND = rows_ND
+        self._edges_E = edges_E
+        self._inside = inside
         self._direct = None if inside else rows_ND.shortcuts_without(edges_E)
 
     def is_zero(self, span: slice) -> bool:

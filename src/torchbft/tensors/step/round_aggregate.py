@@ -109,11 +109,9 @@ class AggregateCodec:
 
     def encode(self, aggregate: RoundAggregate) -> memoryview:
         """Return the encoding, which is bitwise identical on every CPU."""
-        parameters, advanced, followers = (
-            aggregate.parameters,
-            aggregate.advanced,
-            aggregate.followers,
-        )
+        parameters = aggregate.parameters
+        advanced = aggregate.advanced
+        followers = aggregate.followers
         motions = dict.fromkeys(aggregate.moving.specs, _STILL)
         motions |= dict.fromkeys(aggregate.moving.slices, _MOVES)
         motions |= dict.fromkeys(followers[0].places if followers else (), _FOLLOWS)
@@ -121,7 +119,8 @@ class AggregateCodec:
             (peer, float(weight), float(advanced.norms[peer]), peer in advanced.refused_by_norm)
             for peer, weight in advanced.weights.items()
         )
-        columns, keys = parameters.columns, tuple(parameters.rule_state)
+        columns = parameters.columns
+        keys = tuple(parameters.rule_state)
         part = columns.part if isinstance(columns, PartColumns) else 0
         head = wire.encode(
             _Header(bytes(motions.values()), part, aggregate.statistics, keys, members)
@@ -148,11 +147,13 @@ class AggregateCodec:
         Raises:
             DecodeError: The bytes are not an aggregate for this model.
         """
-        data, layout = np.frombuffer(encoded, np.uint8), state.layout
+        data = np.frombuffer(encoded, np.uint8)
+        layout = state.layout
         length = int.from_bytes(data[:4].tobytes(), "little")
         header = wire.decode(data[4 : 4 + length].data, _Header, limit=MAX_HEADER_BYTES)
         moving, following = _selections(header, layout)
-        columns, others = self._columns(moving, header.part), self._columns(following, header.part)
+        columns = self._columns(moving, header.part)
+        others = self._columns(following, header.part)
         buffers = moving_buffers(state, moving)
         sizes = [
             4 + length,

@@ -84,7 +84,8 @@ def _steps(halves_G: Array) -> Array:
 
 def _blocks(columns: Columns, bits: int, data: Array) -> Iterator[tuple[slice, Array]]:
     """Yield spans of the columns, each within one tensor, and a view of their records."""
-    records_GR, first = data.reshape(-1, record_bytes(bits)), 0
+    records_GR = data.reshape(-1, record_bytes(bits))
+    first = 0
     for place in columns.places.values():
         for span in spans(place.stop - place.start, BLOCK_VALUES):
             count = -(-(span.stop - span.start) // GROUP)

@@ -32,7 +32,8 @@ class _CompletedRows(RoundRows):
         super().__init__(*rows_ND.shape)
         norms = row_norms(rows_ND)
         typical = sorted(norms)[len(norms) // 2]
-        self._rows_ND, self._centre_D = rows_ND, centre_D
+        self._rows_ND = rows_ND
+        self._centre_D = centre_D
         self._factors = [
             (share * typical / norm if norm > share * typical else 1.0, 1.0 - share)
             for share, norm in zip(shares, norms, strict=True)

@@ -50,7 +50,8 @@ def fit_singular_vectors_(weight: Tensor, u_H: Tensor, v_W: Tensor) -> None:
     singular = 0.0
     for _ in range(MAX_ITERATIONS):
         _normalize_into(v_W, _product(u_H, matrix_HW))
-        before, singular = singular, _normalize_into(u_H, _product(v_W, transposed_WH))
+        before = singular
+        singular = _normalize_into(u_H, _product(v_W, transposed_WH))
         if singular <= before * (1 + TOLERANCE):
             break
 

@@ -84,8 +84,11 @@ class StateStream:
         initial_values: Mapping[str, Tensor],
         tensors: Callable[[Jobs], TensorJobs],
     ) -> None:
-        self._header, self._initial_values, self._tensors = header, initial_values, tensors
-        self._rule_keys, layout = list(rule_dtypes), header.layout
+        self._header = header
+        self._initial_values = initial_values
+        self._tensors = tensors
+        self._rule_keys = list(rule_dtypes)
+        layout = header.layout
         histories = {MOMENTUM: torch.float32} | {RULE + k: v for k, v in rule_dtypes.items()}
         self._vectors = {
             VALUES[kind]: TensorEntry(dtype, (layout.count(kind),), ())
@@ -180,7 +183,8 @@ class StateStream:
     def _with_digests(self, state: AgreedState) -> AgreedState:
         """From version 2 on, let the state's root cost no further pass over its values."""
         if state.layout.format.has_tensor_leaves:
-            found, specs = self._digests, state.layout.tensors
+            found = self._digests
+            specs = state.layout.tensors
             cache_digests(
                 state,
                 {spec.name: found[VALUES[spec.kind], spec.name]() for spec in specs},
@@ -257,7 +261,9 @@ class _Digest:
     """An incremental ``values_digest``. Leading zeros are hashed only if that is needed."""
 
     def __init__(self) -> None:
-        self._hasher, self._zero_bytes, self._is_zero = values_hasher(), 0, True
+        self._hasher = values_hasher()
+        self._zero_bytes = 0
+        self._is_zero = True
 
     def update(self, data: memoryview) -> None:
         if self._is_zero:

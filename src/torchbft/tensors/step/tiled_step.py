@@ -58,7 +58,8 @@ class TiledStep:
 
     def orthogonalizing_jobs(self, jobs: Jobs) -> Iterator[BlockJob]:
         """Yield the jobs of a matrix, after starting those that they wait for."""
-        rows, width = self._spec.rows, self._spec.size // self._spec.rows
+        rows = self._spec.rows
+        width = self._spec.size // self._spec.rows
         shared = Mixings.empty(-(-width // BLOCK_SIDE), rows) if rows > width else None
 
         def find(blocks: slice, out: Mixings) -> None:

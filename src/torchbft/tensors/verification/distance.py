@@ -41,7 +41,8 @@ def relative_l2(one: Tensor, other: Tensor) -> float:
     """Return ‖a − b‖₂ / max(‖a‖₂, ‖b‖₂), in [0, 2], for real tensors."""
     if one.shape != other.shape:
         return math.inf
-    a, b = _flat_float64(one), _flat_float64(other)
+    a = _flat_float64(one)
+    b = _flat_float64(other)
     return _ratio((a - b).norm().item(), max(a.norm().item(), b.norm().item()))
 
 
@@ -60,7 +61,8 @@ def cosine(one: Tensor, other: Tensor) -> float:
     """Return 1 − a·b / (‖a‖₂‖b‖₂), in [0, 2], for real tensors. It ignores their norms."""
     if one.shape != other.shape:
         return math.inf
-    a, b = _flat_float64(one), _flat_float64(other)
+    a = _flat_float64(one)
+    b = _flat_float64(other)
     norms = a.norm().item(), b.norm().item()
     if 0.0 in norms:
         return 0.0 if norms == (0.0, 0.0) else 1.0
@@ -83,15 +85,21 @@ def edit(one: Sequence[Hashable], other: Sequence[Hashable]) -> float:
     positions: dict[Hashable, int] = {}
     for place, token in enumerate(one):
         positions[token] = positions.get(token, 0) | 1 << place
-    full, last, distance = (1 << len(one)) - 1, 1 << (len(one) - 1), len(one)
-    up, down = full, 0
+    full = (1 << len(one)) - 1
+    last = 1 << (len(one) - 1)
+    distance = len(one)
+    up = full
+    down = 0
     for token in other:
         match = positions.get(token, 0)
         level = (((match & up) + up) ^ up) | match | down
-        right_up, right_down = down | (full & ~(level | up)), up & level
+        right_up = down | (full & ~(level | up))
+        right_down = up & level
         distance += bool(right_up & last) - bool(right_down & last)
-        right_up, right_down = (right_up << 1 | 1) & full, (right_down << 1) & full
-        up, down = right_down | (full & ~(level | right_up)), right_up & level
+        right_up = (right_up << 1 | 1) & full
+        right_down = (right_down << 1) & full
+        up = right_down | (full & ~(level | right_up))
+        down = right_up & level
     return distance / max(len(one), len(other))
 
 
@@ -126,10 +134,12 @@ def text_and_logits(
     never exceeds 1, so both terms have the same range. A position that only one output has counts
     as 1.
     """
-    (text, a_TV), (other_text, b_TV) = one, other
+    (text, a_TV) = one
+    (other_text, b_TV) = other
     if a_TV.dim() != 2 or b_TV.dim() != 2 or a_TV.shape[1] != b_TV.shape[1]:
         return math.inf
-    shared, longest = min(len(a_TV), len(b_TV)), max(len(a_TV), len(b_TV), 1)
+    shared = min(len(a_TV), len(b_TV))
+    longest = max(len(a_TV), len(b_TV), 1)
     near = float(shared)
     if a_TV.shape[1]:  # with V = 0, an attacker can claim any T for free
         near = torch.exp(-_divergence(a_TV[:shared], b_TV[:shared])).sum().item()

@@ -132,7 +132,8 @@ class FloatWeight:
         weight_OI = self.weight_OI.double()
         bias_O = torch.zeros(outputs) if self.bias_O is None else self.bias_O
         shift_M1 = vectors_MO @ bias_O.double()[:, None]
-        image_MI, norm = vectors_MO @ weight_OI, float(weight_OI.norm())
+        image_MI = vectors_MO @ weight_OI
+        norm = float(weight_OI.norm())
         return FloatVerifier(vectors_MO.float(), image_MI.float(), shift_M1.float(), norm)
 
     def is_product(self, x: Tensor, y: Tensor) -> bool:
@@ -150,7 +151,8 @@ class FloatWeight:
 
     def scale(self, x: Tensor, y: Tensor) -> Tensor:
         """Return the rounding scale s of each row, as float64."""
-        x_size, y_size = x.double().norm(dim=-1), y.double().norm(dim=-1)
+        x_size = x.double().norm(dim=-1)
+        y_size = y.double().norm(dim=-1)
         found: Tensor = _scale(x_size, y_size, float(self.weight_OI.double().norm()))
         return found
 
@@ -175,7 +177,8 @@ class FloatVerifier:
 
     def suspicious(self, x: Tensor, y: Tensor) -> Tensor:
         """Return a bool mask (T,) of the rows that fail the check by more than ``SUSPICIOUS``."""
-        x_TI, y_TO = x.reshape(-1, x.shape[-1]), y.reshape(-1, y.shape[-1])
+        x_TI = x.reshape(-1, x.shape[-1])
+        y_TO = y.reshape(-1, y.shape[-1])
         gap_MT = torch.addmm(self.shift_M1, self.image_MI, x_TI.t())
         gaps_MT = gap_MT.numpy()  # a view; small NumPy calls cost a third of torch's
         size_T = x_TI.norm(dim=-1).numpy()
@@ -270,8 +273,10 @@ class ExactVerifier:
 
     def suspicious(self, x: Tensor, y: Tensor) -> Tensor:
         """Return a bool mask (T,) of the rows that are not integers or fail for some prime."""
-        x_TI, y_TO = x.reshape(-1, x.shape[-1]), y.reshape(-1, y.shape[-1])
-        fixed_TI, largest_T = _to_fixed_point(x_TI), torch.maximum(y_TO.amax(-1), -y_TO.amin(-1))
+        x_TI = x.reshape(-1, x.shape[-1])
+        y_TO = y.reshape(-1, y.shape[-1])
+        fixed_TI = _to_fixed_point(x_TI)
+        largest_T = torch.maximum(y_TO.amax(-1), -y_TO.amin(-1))
         wrong_T = (y_TO != y_TO.round()).any(-1) | ~(largest_T <= LARGEST_SUM)
         for prime, vectors_OM, image_IM, shift_M in self.keys:
             wanted_TM = (fixed_TI @ image_IM).remainder(prime) + shift_M  # below 2²¹ · 2²⁰ · 4096
@@ -298,7 +303,8 @@ def _shard(
 ) -> tuple[Tensor, Tensor | None]:
     kept = bias_O if bias else None
     if outputs is not None:
-        weight_OI, kept = weight_OI[outputs], None if kept is None else kept[outputs]
+        weight_OI = weight_OI[outputs]
+        kept = None if kept is None else kept[outputs]
     return weight_OI if inputs is None else weight_OI[:, inputs].contiguous(), kept
 
 

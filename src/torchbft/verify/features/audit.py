@@ -84,7 +84,11 @@ class AuditLog(FeatureLog):
         passed = {one.round for one in own if one.outcome in _PASSES} - {audited}
         passed -= {one.round for one in own if one.outcome in _FAILURES}  # by an accomplice
         decided = self.findings.rounds.values()
-        counted = (each.round for each in decided if member in each.accepted and not each.void)
+        counted = (
+            decision.round
+            for decision in decided
+            if member in decision.accepted and not decision.void
+        )
         rounds = tuple(sorted(set(counted) - passed))
         clean = max((count for count in models if rounds and count <= rounds[0]), default=None)
         return Exposure(member, rounds, audited, is_refuted, "" if clean is None else models[clean])

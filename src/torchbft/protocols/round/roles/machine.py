@@ -145,7 +145,7 @@ class RoundMachine:
         match event:
             case io.LedgerAdvanced():
                 self._observe_ledger(event.events, now)
-                return [effect for each in event.events for effect in self._on_ledger_event(each)]
+                return [effect for item in event.events for effect in self._on_ledger_event(item)]
             case io.Trained():
                 return self._contributor.on_trained(event, state, now)
             case io.Abstained():

@@ -53,7 +53,7 @@ class MembershipProposals:
         if isinstance(change, Move):
             error = move_error(state, change)
         else:
-            approved = [each for each in self._reported if not isinstance(each, Move)]
+            approved = [report for report in self._reported if not isinstance(report, Move)]
             error = change_error(state, change, approved)
         if error is None:
             return self._ctx.log.sign(vote)

@@ -411,14 +411,18 @@ class AuditedRound(LocalRound):
         """Return the parameters of one of several optimizers, or all for a sole optimizer."""
         if len(self.optimizers) == 1:
             return self._parameters
-        stepped = {each for group in optimizer.param_groups for each in group["params"]}
-        return {name: each for name, each in self._parameters.items() if each in stepped}
+        stepped = {parameter for group in optimizer.param_groups for parameter in group["params"]}
+        return {
+            name: parameter for name, parameter in self._parameters.items() if parameter in stepped
+        }
 
     def _witness_value(self, gradients: TensorSnapshot) -> float:
         """Return the largest magnitude in some evenly spaced gradients. Collective."""
         stride = len(gradients) // _WITNESS_TENSORS + 1
         sampled = [*gradients.values()][::stride]
-        own = max((max_abs(each) for each in sampled if each.is_floating_point()), default=0.0)
+        own = max(
+            (max_abs(gradient) for gradient in sampled if gradient.is_floating_point()), default=0.0
+        )
         largest: float = max(self._ranks.gather(own))
         return largest
 
@@ -431,7 +435,9 @@ class AuditedRound(LocalRound):
         carry = self._live_carry()
         if self.run.format.has_bfloat16_carries:
             carry = carries.shrink(carry, self._parameters, self._round)
-            self.carry = {name: each.cpu() for name, each in self.collectives.view(carry).items()}
+            self.carry = {
+                name: tensor.cpu() for name, tensor in self.collectives.view(carry).items()
+            }
         else:
             self.carry = carry
         self.carry_digest, self.sketch = self.collectives.decide(self._digest_and_sketch)
@@ -446,9 +452,11 @@ class AuditedRound(LocalRound):
         """Return this rank's part of what the round leaves for the next, without copying it."""
         carry: TensorSnapshot = {}
         if not self.codec.lossless:
-            carry |= {f"{RESIDUAL}/{name}": each for name, each in self.feedback.values.items()}
+            carry |= {f"{RESIDUAL}/{name}": tensor for name, tensor in self.feedback.values.items()}
         if self._gradients is not None:
-            carry |= {f"{MOMENTUM}/{name}": each for name, each in self._gradients.average.items()}
+            carry |= {
+                f"{MOMENTUM}/{name}": tensor for name, tensor in self._gradients.average.items()
+            }
         if self._training.inner_state == "keep":
             carry |= self._optimizer_carry()
         if self._training.is_overlapped:

@@ -196,11 +196,11 @@ def _has_few_flips(
     def sums(values: Tensor) -> Tensor:
         return torch.bincount(numbers.flatten(), values.double().nan_to_num(0).abs().flatten())
 
-    related = (each for each in own if tensor_name(each) == tensor_name(name))
+    related = (tensor for tensor in own if tensor_name(tensor) == tensor_name(name))
     changes_B = {
-        each: sums(_difference(own[each], before.get(each)))
-        for each in related
-        if own[each].shape == error.shape and own[each].is_floating_point()
+        candidate: sums(_difference(own[candidate], before.get(candidate)))
+        for candidate in related
+        if own[candidate].shape == error.shape and own[candidate].is_floating_point()
     }
     flips_B = FREE_FLIPS + sums(torch.ones_like(error)).sqrt() / 2
     budgets_B = flips_B * largest + CHANGE_ULPS * NARROW_ROUNDING * changes_B[name]

@@ -104,7 +104,7 @@ def measure_drift(
             share = codec_loss if kind == RESIDUAL and codec_loss else 1.0
             found.append(Drift(*(share * carries.drift(x, carries.BFLOAT16_LOSS) for x in errors)))
     inflation = _inflation(work, subject.whole_carry, layout, ours, gradient_norm)
-    return Drift(*(max(each) and max(each) * inflation for each in zip(*found, strict=True)))
+    return Drift(*(max(column) and max(column) * inflation for column in zip(*found, strict=True)))
 
 
 def _units(fresh: blocks.BlockSizes | None, scales: blocks.BlockSizes) -> blocks.BlockSizes:

@@ -45,7 +45,7 @@ class ModelFlags:
 
     def __init__(self, model: nn.Module) -> None:
         reshard(model)
-        self.trained = [(each, each.requires_grad) for each in model.parameters()]
+        self.trained = [(parameter, parameter.requires_grad) for parameter in model.parameters()]
         self.modes = [(module, module.training) for module in model.modules()]
 
     def note_modes(self) -> None:
@@ -58,7 +58,7 @@ class ModelFlags:
 
     def are_trained_alike(self) -> bool:
         """Return whether the same parameters are still frozen."""
-        return all(each.requires_grad == flag for each, flag in self.trained)
+        return all(parameter.requires_grad == flag for parameter, flag in self.trained)
 
 
 class LoopReplica(BaseReplica):
@@ -126,8 +126,8 @@ class LoopReplica(BaseReplica):
             stack.enter_context(self._step.quiet())
             stack.callback(setattr, self, "position", None)
             for optimizer in self._member.optimizers:
-                for each in optimizer_chain(optimizer):
-                    each.state.clear()
+                for wrapped in optimizer_chain(optimizer):
+                    wrapped.state.clear()
             if self._paused is not None:
                 self._paused.restore()
             for parameter, is_trained in self._flags.trained:
@@ -150,8 +150,10 @@ class LoopReplica(BaseReplica):
         layout = member.state.layout
         live = layout.find(member.model)
         moving = {live[spec.name] for spec in layout.tensors if spec.kind == "parameter"}
-        moving.update(each for each, is_trained in self._flags.trained if is_trained)
-        moving.update(each for each in member.model.parameters() if each.requires_grad)
+        moving.update(parameter for parameter, is_trained in self._flags.trained if is_trained)
+        moving.update(
+            parameter for parameter in member.model.parameters() if parameter.requires_grad
+        )
         return TrainingState(member.model, member.optimizers, self._schedulers, moving)
 
     def _note_options(self, *_: Any) -> None:

@@ -109,7 +109,7 @@ class LoopWatch:
         self._gradient_writes: set[int] = set()
         self._checksums: list[int] = []
         """Those of the weights after the optimizers' step, in a round's last step."""
-        self._weights = [each for each, is_trained in self._flags.trained if is_trained]
+        self._weights = [parameter for parameter, is_trained in self._flags.trained if is_trained]
         self._buffers: list[Tensor] = []
         for module, _ in self._flags.modes:
             for buffer in module._buffers.values():
@@ -203,12 +203,16 @@ def _version(tensor: Tensor) -> int:
 
 def _write_counts(tensors: Sequence[Tensor], versions: Sequence[int]) -> frozenset[int]:
     """Return the numbers of in-place changes that tensors have had since these versions."""
-    return frozenset(_version(each) - old for each, old in zip(tensors, versions, strict=True))
+    return frozenset(_version(tensor) - old for tensor, old in zip(tensors, versions, strict=True))
 
 
 def _defaults_of(function: Callable[..., Any]) -> dict[str, Any]:
     parameters = inspect.signature(function).parameters.values()
-    return {each.name: each.default for each in parameters if each.default is not each.empty}
+    return {
+        parameter.name: parameter.default
+        for parameter in parameters
+        if parameter.default is not parameter.empty
+    }
 
 
 def _code_of(function: Any) -> CodeType | None:

@@ -240,7 +240,7 @@ class AuditDuties:
         """
         if task.low == 0 or self._hook is not None:
             return {}
-        root = next((each.root for each in task.opened if each.step == task.low), None)
+        root = next((opened.root for opened in task.opened if opened.step == task.low), None)
         if root is None:
             return {}
         try:
@@ -306,7 +306,7 @@ class AuditDuties:
     def _read_openings(self, task: AuditTask, layout: StateLayout) -> Opening:
         """On rank 0: check a task's openings, and merge them into one."""
         if _is_bisection(task):
-            roots = {each.step: each.root for each in task.opened}
+            roots = {opened.step: opened.root for opened in task.opened}
         else:
             roots = {OPENING_STEP: task.opening_root}
         files = {step: self._opened(root) for step, root in roots.items() if root}

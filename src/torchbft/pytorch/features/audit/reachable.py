@@ -49,7 +49,7 @@ _ADAMS = (torch.optim.Adam, torch.optim.AdamW, torch.optim.NAdam, torch.optim.RA
 
 def norm(tensors: Iterable[Tensor]) -> float:
     """Return the Euclidean norm of all values."""
-    chunks = (chunk for each in tensors for chunk in torch.split(each.flatten(), _CHUNK_VALUES))
+    chunks = (chunk for tensor in tensors for chunk in torch.split(tensor.flatten(), _CHUNK_VALUES))
     return math.hypot(*(float(chunk.abs().to("cpu", torch.float64).norm()) for chunk in chunks))
 
 
@@ -59,8 +59,8 @@ def kind_norm(carry: TensorSnapshot, *kinds: str) -> float:
 
 
 def _of_kinds(carry: TensorSnapshot, *kinds: str) -> list[Tensor]:
-    plain = {name.removeprefix(snapshots.ROUNDED): each for name, each in carry.items()}
-    return [each for name, each in plain.items() if kind_of(name) in kinds]
+    plain = {name.removeprefix(snapshots.ROUNDED): tensor for name, tensor in carry.items()}
+    return [tensor for name, tensor in plain.items() if kind_of(name) in kinds]
 
 
 def average_norm(carry: TensorSnapshot) -> float:
@@ -96,7 +96,7 @@ def check_reachable(
         if plain.startswith(OPTIMIZER) and tensor_name(plain) in states:
             states[tensor_name(plain)][kind_of(plain).removeprefix(OPTIMIZER)] = values
     names = {parameter: name for name, parameter in parameters.items()}
-    for optimizer in (inner for each in optimizers for inner in optimizer_chain(each)):
+    for optimizer in (inner for outer in optimizers for inner in optimizer_chain(outer)):
         if not type(optimizer).__module__.startswith("torch.optim."):
             continue
         for group in optimizer.param_groups:
@@ -109,12 +109,12 @@ def check_reachable(
 def _root_of_squares(carry: TensorSnapshot) -> float:
     """Return the norm of the gradient that would leave a carry's second moments."""
     squares = _of_kinds(carry, f"{OPTIMIZER}exp_avg_sq")
-    return norm(each.abs().sqrt() for each in squares)
+    return norm(square.abs().sqrt() for square in squares)
 
 
 def _state_error(state: TensorSnapshot, betas: Sequence[float] | None) -> str | None:
     """Return what is wrong with one parameter's state, or None. Only Adam has ``betas``."""
-    state = {key: each for key, each in state.items() if each.is_floating_point()}
+    state = {key: tensor for key, tensor in state.items() if tensor.is_floating_point()}
     for key in (*_SQUARES, "step"):
         if key in state and (state[key] < 0).any():
             return f"{key} is negative"

@@ -58,11 +58,13 @@ class Schedule:
         self._optimizers = optimizers
         self._steps = steps
         self._schedulers = [*map(unwrap_scheduler, schedulers)]
-        for each in self._schedulers:
-            if plateau.needs_metric(each) or step_count(each) > 0:
-                why = "follows a metric" if plateau.needs_metric(each) else "has already stepped"
+        for scheduler in self._schedulers:
+            if plateau.needs_metric(scheduler) or step_count(scheduler) > 0:
+                why = (
+                    "follows a metric" if plateau.needs_metric(scheduler) else "has already stepped"
+                )
                 raise ConfigError(
-                    f"{type(each).__name__} {why}, so other members cannot replay this one",
+                    f"{type(scheduler).__name__} {why}, so other members cannot replay this one",
                     where="[audit]",
                     hint="join with a new scheduler that depends only on the step",
                     code="not-replayable",

@@ -181,9 +181,9 @@ class SelfCheck:
         return f"if a value changes during the run, {where}"
 
     def _remedy(self, signatures: set[Signature]) -> str:
-        if not all(each.has_first_modes() for each in signatures):
+        if not all(signature.has_first_modes() for signature in signatures):
             return "keep the modules' train modes as they were in the first step"
-        if not all(each.has_scheduled_options() for each in signatures):
+        if not all(signature.has_scheduled_options() for signature in signatures):
             return (
                 "set the learning rate only within the step, or with a scheduler that steps once"
                 " after each optimizer step or each round"

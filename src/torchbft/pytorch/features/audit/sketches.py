@@ -129,7 +129,7 @@ def is_sketch_of(claimed: bytes, carry: TensorSnapshot, digest: bytes, flags: Fo
     """Return whether a sketch is that of the carry with this digest."""
 
     def without_median(scales: blocks.BlockSizes) -> blocks.BlockSizes:
-        return {name: each.clamp(min=_UNDERFLOW) for name, each in scales.items()}
+        return {name: scale.clamp(min=_UNDERFLOW) for name, scale in scales.items()}
 
     errors = sketch_errors(claimed, carry, digest, flags, without_median).values()
     return all(max(error) <= SKETCH_ROUNDING for error in errors)
@@ -142,7 +142,9 @@ def _project_blocks(tensors: Iterable[Tensor], key: bytes) -> Array:
     coefficients_BP = (drawn_BP + np.float32(0.5)) / np.float32(_PROJECTION_DIVISOR)
     parts = [np.empty((0, PROJECTIONS), np.float32)]
     with np.errstate(all="ignore"):
-        for values in (chunk.float().cpu().numpy() for each in tensors for chunk in _chunks(each)):
+        for values in (
+            chunk.float().cpu().numpy() for tensor in tensors for chunk in _chunks(tensor)
+        ):
             whole = len(values) - len(values) % BLOCK_VALUES
             parts.append(values[:whole].reshape(-1, BLOCK_VALUES) @ coefficients_BP)
             if whole < len(values):

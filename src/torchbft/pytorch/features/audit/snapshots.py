@@ -203,7 +203,11 @@ def load_optimizer_state(
 
 
 def _with_option(optimizers: Sequence[Optimizer], option: str) -> list[Optimizer]:
-    return [each for each in optimizers if any(group.get(option) for group in each.param_groups)]
+    return [
+        optimizer
+        for optimizer in optimizers
+        if any(group.get(option) for group in optimizer.param_groups)
+    ]
 
 
 def _fits_fused_kernel(key: str, tensor: Tensor, weight: Tensor) -> bool:

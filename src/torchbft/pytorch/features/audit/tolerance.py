@@ -72,7 +72,7 @@ class _StepErrors:
             self._scales |= blocks.differences(snapshots.part(own, OPTIMIZER), before)
         # With 16 bits, a step without momentum may round to nothing, and so sets no limit.
         narrow = _narrow_names(own)
-        wide = {name: each for name, each in self._scales.items() if name not in narrow}
+        wide = {name: scale for name, scale in self._scales.items() if name not in narrow}
         self._scales |= blocks.capped(wide, fresh)
         self._errors: blocks.BlockSizes | None = None
         if blocks.have_same_forms(claimed, own):
@@ -102,7 +102,7 @@ class _StepErrors:
 def _narrow_names(state: TensorSnapshot) -> set[str]:
     """Return the entries that belong to 16-bit weights, with Adam's direction."""
     weights = snapshots.part(state, WEIGHT)
-    narrow = {tensor_name(name) for name, each in weights.items() if blocks.is_narrow(each)}
+    narrow = {tensor_name(name) for name, weight in weights.items() if blocks.is_narrow(weight)}
     entries = {name for name in state if tensor_name(name) in narrow}
     return entries | {f"direction/{name}" for name in narrow}
 

@@ -338,7 +338,7 @@ class ErrorFeedback:
                 terms = torch.stack([before_B, update_B, before_B + update_B])
                 squares += terms.double().square().sum(1)
         by_rank = zip(*self._ranks.gather(squares.tolist()), strict=True)
-        residual_norm, update_norm, sum_norm = (math.sqrt(sum(each)) for each in by_rank)
+        residual_norm, update_norm, sum_norm = (math.sqrt(sum(part)) for part in by_rank)
         limit = max(residual_norm, update_norm)
         factor = limit / sum_norm if sum_norm > limit else 1.0
         for _, residual_B, update_B in blocks():

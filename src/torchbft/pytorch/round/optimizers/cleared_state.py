@@ -44,4 +44,4 @@ def is_cleared(state: object) -> bool:
 def _is_standard(state: Any) -> bool:
     if not isinstance(state, dict) or "step" not in state or not state.keys() <= _STANDARD_KEYS:
         return False
-    return all(isinstance(each, Tensor) and not each.is_inference() for each in state.values())
+    return all(isinstance(item, Tensor) and not item.is_inference() for item in state.values())

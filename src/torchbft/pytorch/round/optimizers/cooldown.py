@@ -40,7 +40,9 @@ class Cooldown:
         if not any(name.endswith("running_var") for name in state.layout.specs):
             return
         modules = self._model.modules()
-        self._layers = [each for each in modules if getattr(each, "running_var", None) is not None]
+        self._layers = [
+            module for module in modules if getattr(module, "running_var", None) is not None
+        ]
         for optimizer in self._optimizers:
             for target in hookables(optimizer):
                 self._hooks.append(target.register_step_pre_hook(self._lower))

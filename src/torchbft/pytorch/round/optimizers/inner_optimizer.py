@@ -89,8 +89,12 @@ class InnerState:
         self._steps = steps
         self._reset = reset
         self._cadence_path = cadence_path
-        self._states = [OptimizerState(each, is_kept=not reset) for each in self.optimizers]
-        self._plateaus = [each for each in self.schedulers if plateau.needs_metric(each)]
+        self._states = [
+            OptimizerState(optimizer, is_kept=not reset) for optimizer in self.optimizers
+        ]
+        self._plateaus = [
+            scheduler for scheduler in self.schedulers if plateau.needs_metric(scheduler)
+        ]
         self._plateau_file: Path | None = None
         if cadence_path is not None and self._plateaus and self._ranks.size == 1:
             self._plateau_file = cadence_path.with_name(plateau.PLATEAU_FILE)
@@ -115,7 +119,7 @@ class InnerState:
         data = self._ranks.broadcast(read_cadences(cadence_path)) if schedulers else b""
         self._saved = decode_cadences(data, len(schedulers))
         """What an earlier process saved, until the schedulers have been moved there."""
-        self.cadences = [_assumed_cadence(each, steps) for each in schedulers]
+        self.cadences = [_assumed_cadence(scheduler, steps) for scheduler in schedulers]
         if self._saved is not None:
             self.cadences = [*self._saved.cadences]
         self._usual_cadences = [*self.cadences]
@@ -231,7 +235,7 @@ class InnerState:
         self._awaiting_step = False
         if not (is_first and self._start):
             return
-        if self._counts() != [each.count for each in self._start]:
+        if self._counts() != [start.count for start in self._start]:
             self._save_plateaus()
         taken = self._taken()
         if self._early_steps is None:
@@ -294,7 +298,7 @@ class InnerState:
             self._late_steps = [0] * len(taken)
         if self.cadences != assumed:
             cadences = zip(self.schedulers, self.cadences, strict=True)
-            if any(has_step_count(each) and not cadence for each, cadence in cadences):
+            if any(has_step_count(scheduler) and not cadence for scheduler, cadence in cadences):
                 _log.warning(NEVER_STEPPED)
             if initial:  # otherwise the file has a position, which the next step renews
                 self._save_cadences(self.cadences, 0, [0] * len(taken))

@@ -186,8 +186,8 @@ class KeptState:
         if image is not None:
             shapes = [tuple(values.shape) for values in image.tensors.values()]
         found = self._ranks.gather([problem, str(shapes)])
-        return all(each == found[0] for each in found)
+        return all(candidate == found[0] for candidate in found)
 
 
 def _size(image: OptimizerImage) -> int:
-    return sum(each.numel() * each.itemsize for each in image.tensors.values())
+    return sum(tensor.numel() * tensor.itemsize for tensor in image.tensors.values())

@@ -50,14 +50,14 @@ class OptimizerImages:
     def __init__(self, model: nn.Module, optimizers: list[Optimizer], copies: WeightCopies) -> None:
         self._optimizers = optimizers
         self._copies = copies
-        self._chain = [each for outer in optimizers for each in optimizer_chain(outer)]
+        self._chain = [wrapped for outer in optimizers for wrapped in optimizer_chain(outer)]
         stepped = (parameter for group in self._groups() for parameter in group["params"])
         self._known = [*dict.fromkeys([*model.parameters(), *copies.mirrors, *stepped])]
         """The tensors that an image refers to by their index, such as the keys of ``state``."""
         self._indices = {tensor: index for index, tensor in enumerate(self._known)}
         self._initial_groups = [_entries(group) for group in self._groups()]
-        self._initial_counters = [_counters(each) for each in self._chain]
-        self._signature = [_signature(each) for each in copies.owners]
+        self._initial_counters = [_counters(wrapped) for wrapped in self._chain]
+        self._signature = [_signature(owner) for owner in copies.owners]
 
     def capture(self) -> OptimizerImage | None:
         """Return the state without copying it, or None if there is none.
@@ -67,7 +67,7 @@ class OptimizerImages:
         Raises:
             TypeError: The state cannot be saved.
         """
-        if any(hasattr(each, "consolidate_state_dict") for each in self._chain):
+        if any(hasattr(wrapped, "consolidate_state_dict") for wrapped in self._chain):
             raise TypeError("the optimizer shards it across ranks, and only rank 0 can save")
         states = [_used_state(owner) for owner in self._copies.owners]
         groups = self._changed_groups()
@@ -81,7 +81,7 @@ class OptimizerImages:
             "states": self._pack(states, tensors),
             "groups": self._pack(groups, tensors),
             "counters": self._pack(counters, tensors),
-            "mirrors": [self._pack_tensor(each, tensors) for each in self._copies.mirrors],
+            "mirrors": [self._pack_tensor(mirror, tensors) for mirror in self._copies.mirrors],
             "signature": self._signature,
             "copies": sorted(self._copies.keys),
         }
@@ -169,21 +169,21 @@ class OptimizerImages:
             return self._pack_tensor(value, tensors) if index is None else ["known", index]
         if isinstance(value, dict):
             items = [
-                [self._pack(key, tensors), self._pack(each, tensors)] for key, each in value.items()
+                [self._pack(key, tensors), self._pack(item, tensors)] for key, item in value.items()
             ]
             return ["dict", *items]
         if type(value) in _SEQUENCES.values():
-            return [type(value).__name__, *(self._pack(each, tensors) for each in value)]
+            return [type(value).__name__, *(self._pack(item, tensors) for item in value)]
         raise TypeError(f"it contains a {type(value).__name__}")
 
     def _pack_tensor(self, value: Tensor, tensors: dict[str, Tensor]) -> list[Any]:
-        is_partial = any(each.is_partial() for each in getattr(value, "placements", ()))
+        is_partial = any(placement.is_partial() for placement in getattr(value, "placements", ()))
         is_plain = type(getattr(value, "_local_tensor", value)) in (Tensor, nn.Parameter)
         if is_partial or not is_plain or value.dtype not in _DTYPES:
             raise TypeError(f"it contains a {type(value).__name__} of dtype {value.dtype}")
         if value.is_sparse:
             parts = [value._indices(), value._values(), list(value.shape)]
-            return ["sparse", *(self._pack(each, tensors) for each in parts)]
+            return ["sparse", *(self._pack(part, tensors) for part in parts)]
         name = str(len(tensors))
         tensors[name] = value
         return ["tensor", name, value.is_cpu]
@@ -206,7 +206,7 @@ class _ImageReader:
         self._taken = set(known)
         """The tensors that must not be overwritten, or not again."""
         on_device = (group for group in groups if group.get("fused") or group.get("capturable"))
-        self._counts_on_device = {each for group in on_device for each in group["params"]}
+        self._counts_on_device = {parameter for group in on_device for parameter in group["params"]}
 
     def unpack(self, node: Any, parameter: Tensor | None, current: Any) -> Any:
         """Return a node's value. It belongs to ``parameter``, and replaces ``current``."""
@@ -231,7 +231,7 @@ class _ImageReader:
                 return unpacked
             case [kind, *items]:
                 live = dict(enumerate(current)) if isinstance(current, list | tuple) else {}
-                values = [self.unpack(each, parameter, live.get(i)) for i, each in enumerate(items)]
+                values = [self.unpack(item, parameter, live.get(i)) for i, item in enumerate(items)]
                 if kind == "sparse":
                     return torch.sparse_coo_tensor(*values, check_invariants=True)
                 return _SEQUENCES[kind](values)

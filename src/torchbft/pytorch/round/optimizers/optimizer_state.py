@@ -58,7 +58,7 @@ def attributes(value: object) -> dict[str, Any]:
     state = object.__getstate__(value)
     # With slots, the state is a pair of dictionaries. Any of them may be None.
     parts: Iterable[Any] = state if isinstance(state, tuple) else (state,)
-    return {name: each for part in parts for name, each in (part or {}).items()}
+    return {name: item for part in parts for name, item in (part or {}).items()}
 
 
 def param_groups(optimizer: Optimizer) -> list[dict[str, Any]]:
@@ -78,10 +78,10 @@ def hookables(optimizer: Optimizer) -> list[Optimizer]:
     """
     found = []
     covered: set[int] = set()
-    for each in optimizer_chain(optimizer):
-        if id(each) not in covered and "_optimizer_step_pre_hooks" in attributes(each):
-            found.append(each)
-            covered.update(map(id, optimizer_chain(each)))
+    for wrapped in optimizer_chain(optimizer):
+        if id(wrapped) not in covered and "_optimizer_step_pre_hooks" in attributes(wrapped):
+            found.append(wrapped)
+            covered.update(map(id, optimizer_chain(wrapped)))
     return found
 
 
@@ -158,7 +158,7 @@ class OptimizerState:
         self._chain = optimizer_chain(optimizer)
         self.name = type(self._chain[-1]).__name__
         # A wrapper that forwards ``state`` is represented by the optimizer that owns it.
-        owners = {id(each.state): each for each in self._chain}
+        owners = {id(wrapped.state): wrapped for wrapped in self._chain}
         self._initial = [(owner, _initial_state(owner)) for owner in owners.values()]
         self._before_step: list[dict[str, _GroupEntry]] = []
         self._group_state: dict[tuple[int, str], Any] = {}
@@ -299,7 +299,7 @@ def _filled(like: Tensor, value: float) -> Tensor:
 
 def _saved(value: Any) -> Any:
     if isinstance(value, dict):
-        return {key: _saved(each) for key, each in value.items()}
+        return {key: _saved(item) for key, item in value.items()}
     if type(value) is Tensor and value.layout == torch.strided and not value.any():
         return _filled(value, 0)
     return copy.deepcopy(value)
@@ -309,7 +309,7 @@ def _restored(saved: Any, current: Any) -> Any:
     """A value equal to ``saved``, which reuses the memory of ``current`` where it can."""
     if isinstance(saved, dict):
         old = current if isinstance(current, dict) else {}
-        return {key: _restored(each, old.get(key)) for key, each in saved.items()}
+        return {key: _restored(item, old.get(key)) for key, item in saved.items()}
     if not isinstance(saved, Tensor):
         return copy.deepcopy(saved)
     if isinstance(current, Tensor) and current.shape == saved.shape:

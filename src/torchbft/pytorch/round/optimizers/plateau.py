@@ -82,19 +82,19 @@ def load_plateaus(path: Path, schedulers: Sequence[LRScheduler]) -> SavedPlateau
     except (OSError, ValueError, msgspec.MsgspecError):
         return None
     kinds = [type(scheduler).__name__ for scheduler in schedulers]
-    return saved if kinds == [each.kind for each in saved.schedulers] else None
+    return saved if kinds == [scheduler.kind for scheduler in saved.schedulers] else None
 
 
 def restore_plateaus(saved: SavedPlateaus, schedulers: Sequence[LRScheduler]) -> None:
     """Load the saved state into the schedulers, and the learning rates into their optimizers."""
-    for scheduler, each in zip(schedulers, saved.schedulers, strict=True):
+    for scheduler, entry in zip(schedulers, saved.schedulers, strict=True):
         groups = scheduler.optimizer.param_groups
         state = scheduler.state_dict()
-        stored = each.state
-        if len(groups) != len(each.learning_rates):  # per-group lists no longer line up
+        stored = entry.state
+        if len(groups) != len(entry.learning_rates):  # per-group lists no longer line up
             stored = {key: value for key, value in stored.items() if not isinstance(value, list)}
         scheduler.load_state_dict({**state, **stored})
-        for group, rate in zip(groups, each.learning_rates, strict=False):
+        for group, rate in zip(groups, entry.learning_rates, strict=False):
             if isinstance(group["lr"], Tensor):
                 group["lr"].fill_(rate)
             else:

@@ -52,12 +52,16 @@ def find_mirrors(model: nn.Module, optimizers: Sequence[Optimizer]) -> dict[Tens
     owned = set(model.parameters())
     mirrors: dict[Tensor, Tensor] = {}
     for optimizer in optimizers:
-        stepped = [each for each in _stepped(param_groups(optimizer)) if each in owned]
-        trained = stepped or [each for each in model.parameters() if each.requires_grad]
+        stepped = [
+            parameter for parameter in _stepped(param_groups(optimizer)) if parameter in owned
+        ]
+        trained = stepped or [
+            parameter for parameter in model.parameters() if parameter.requires_grad
+        ]
         for candidate in _mirror_candidates(optimizer):
-            copies = [each for each in _tensors(candidate) if each not in owned]
+            copies = [tensor for tensor in _tensors(candidate) if tensor not in owned]
             pairs = _paired(copies, trained)
-            are_more_precise = all(copy.itemsize > each.itemsize for copy, each in pairs.items())
+            are_more_precise = all(copy.itemsize > pair.itemsize for copy, pair in pairs.items())
             # Otherwise the optimizer was built for a copy of the model, by mistake.
             if stepped or are_more_precise:
                 mirrors = pairs | mirrors
@@ -100,16 +104,16 @@ class WeightCopies:
     """
 
     def __init__(self, model: nn.Module, optimizers: Sequence[Optimizer]) -> None:
-        chain = {id(each): each for outer in optimizers for each in optimizer_chain(outer)}
+        chain = {id(wrapped): wrapped for outer in optimizers for wrapped in optimizer_chain(outer)}
         # A wrapper that forwards ``state`` is represented by the optimizer that owns it.
-        owners = {id(each.state): each for each in chain.values()}
+        owners = {id(wrapped.state): wrapped for wrapped in chain.values()}
         self.owners = [*owners.values()]
         self.mirrors = find_mirrors(model, optimizers)
         self._parameters = set(model.parameters())
         self.keys: set[StateKey] = set()
         self.offsets: dict[Tensor, Tensor] | None = None
         self.modal: list[Any] = [
-            each for each in chain.values() if is_in_train_mode(each) is not None
+            wrapped for wrapped in chain.values() if is_in_train_mode(wrapped) is not None
         ]
         self._paused: dict[int, Any] = {}
         """The optimizers that ``hold`` has switched to eval mode, by id."""
@@ -251,7 +255,7 @@ def _paired(copies: Sequence[Tensor], weights: Sequence[Tensor]) -> dict[Tensor,
     unpaired = dict.fromkeys(weights)
     pairs = {}
     for copy in copies:
-        weight = next((each for each in unpaired if _rounds_to(copy, each)), None)
+        weight = next((tensor for tensor in unpaired if _rounds_to(copy, tensor)), None)
         if weight is None:
             return {}
         pairs[copy] = weight

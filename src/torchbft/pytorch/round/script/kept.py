@@ -118,8 +118,10 @@ class KeptObject:
         """Describe what all ranks must have alike, since only one copy of it is saved."""
         if self._ranks.size == 1:
             return ""
-        shapes = [tuple(each.shape) for each in packed.tensors.values()]
-        replicated = {key: each for key, each in packed.tensors.items() if not is_dtensor(each)}
+        shapes = [tuple(tensor.shape) for tensor in packed.tensors.values()]
+        replicated = {
+            key: tensor for key, tensor in packed.tensors.items() if not is_dtensor(tensor)
+        }
         return str((shapes, PackedState("", replicated).fingerprint()))
 
     @standard_tensor_defaults()
@@ -161,7 +163,7 @@ class KeptObjects:
         self._has_trained = False
 
     def __contains__(self, value: object) -> bool:
-        return any(each.value is value for each in self._kept.values())
+        return any(kept.value is value for kept in self._kept.values())
 
     def add(self, name: str, value: Stateful) -> None:
         """Keep an object from now on, and give it the state that an earlier process saved."""

@@ -54,12 +54,12 @@ def pack(state: object) -> PackedState:
             return _describe_tensor(value.detach(), tensors)
         if isinstance(value, Mapping):
             items = [
-                [describe(key, path), describe(each, f"{path}[{key!r:.40}]")]
-                for key, each in value.items()
+                [describe(key, path), describe(item, f"{path}[{key!r:.40}]")]
+                for key, item in value.items()
             ]
             return ["dict", describe(getattr(value, "_metadata", None), path), *items]
         if type(value) in _CONTAINERS.values():
-            return [type(value).__name__, *(describe(each, path) for each in value)]
+            return [type(value).__name__, *(describe(item, path) for item in value)]
         raise TypeError(f"{path} holds a {type(value).__name__}")
 
     return PackedState(json.dumps(describe(state, "state_dict()")), tensors)
@@ -102,8 +102,8 @@ def unpack(text: str, saved: SavedRound, current: object) -> Any:
                 return saved.copy_to(name, torch.empty(shape, dtype=dtype, device=device))
             case ["dict", metadata, *items]:
                 known = like if isinstance(like, Mapping) else {}
-                keyed = [(build(key, None), each) for key, each in items]
-                built = {key: build(each, known.get(key)) for key, each in keyed}
+                keyed = [(build(key, None), item) for key, item in items]
+                built = {key: build(item, known.get(key)) for key, item in keyed}
                 return built if metadata is None else _versioned(built, build(metadata, None))
             case [kind, *items]:
                 likes = dict(enumerate(like)) if isinstance(like, list | tuple) else {}

@@ -39,7 +39,7 @@ NOT_POISSON = (
 
 def adds_noise(optimizer: Optimizer) -> bool:
     """Return whether an optimizer, or one that it wraps, is differentially private."""
-    return any("noise_multiplier" in attributes(each) for each in optimizer_chain(optimizer))
+    return any("noise_multiplier" in attributes(wrapped) for wrapped in optimizer_chain(optimizer))
 
 
 def is_accountant(value: object) -> bool:
@@ -94,7 +94,7 @@ class BufferGuard:
 
     def _buffers(self) -> dict[str, Tensor]:
         tensors = named_tensors(self._model).items()
-        return {name: each for name, each in tensors if not isinstance(each, nn.Parameter)}
+        return {name: tensor for name, tensor in tensors if not isinstance(tensor, nn.Parameter)}
 
     def before_batch(self) -> None:
         """Copy the buffers, unless that has been done for this batch."""
@@ -114,16 +114,24 @@ class BufferGuard:
 def tensors_without_noise(model: nn.Module, optimizers: Sequence[Optimizer]) -> set[str]:
     """Return the buffers, and the parameters that no optimizer steps."""
     groups = (group for optimizer in optimizers for group in param_groups(optimizer))
-    noisy = {each for group in groups for each in group["params"] if each.requires_grad}
+    noisy = {
+        parameter for group in groups for parameter in group["params"] if parameter.requires_grad
+    }
     return {name for name, tensor in named_tensors(model).items() if tensor not in noisy}
 
 
 def find_accountants(optimizers: Sequence[Optimizer], listed: Iterable[object]) -> list[Any]:
     """Return the accountants that the optimizers' hooks refer to, and those among ``listed``."""
-    chain = (each for optimizer in optimizers for each in optimizer_chain(optimizer))
+    chain = (wrapped for optimizer in optimizers for wrapped in optimizer_chain(optimizer))
     values = [value for optimizer in chain for value in attributes(optimizer).values()]
-    candidates = [*values, *(each for value in values for each in _captured_by(value)), *listed]
-    return [*{id(each): each for each in candidates if is_accountant(each)}.values()]
+    candidates = [
+        *values,
+        *(captured for value in values for captured in _captured_by(value)),
+        *listed,
+    ]
+    return [
+        *{id(candidate): candidate for candidate in candidates if is_accountant(candidate)}.values()
+    ]
 
 
 def _captured_by(function: object) -> Iterator[object]:
@@ -200,7 +208,7 @@ class PrivacyLedger:
         if self._path is None:
             return ""
         try:
-            packed = pack([each.state_dict() for each in self._accountants])
+            packed = pack([accountant.state_dict() for accountant in self._accountants])
             if packed.tensors:
                 raise TypeError("its state holds large tensors")
             save_value(self._path, self._run_id + packed.text.encode())

@@ -90,7 +90,9 @@ class KeptScheduler:
 
     def state_dict(self) -> dict[str, Any]:
         """See ``Stateful``."""
-        counters = {method: (each.last, each.stride) for method, each in self._counters.items()}
+        counters = {
+            method: (counter.last, counter.stride) for method, counter in self._counters.items()
+        }
         if not self._with_state:
             return {"counters": counters}
         own = {key: x for key, x in self._scheduler.state_dict().items() if _is_packable(x)}

@@ -67,7 +67,7 @@ class SecretGenerators:
 
     def include(self, samplers: Sequence[object]) -> None:
         """Also cover the samplers of the loader that the script trains on, whatever their class."""
-        self._shown = [each for each in samplers if not isinstance(each, DataLoader)]
+        self._shown = [sampler for sampler in samplers if not isinstance(sampler, DataLoader)]
         self.renew(self._index)
 
     def samplers(self) -> list[Any]:
@@ -98,8 +98,8 @@ class SecretGenerators:
 
 
 def _noisy(optimizers: Sequence[Optimizer]) -> Iterator[Optimizer]:
-    chain = (each for optimizer in optimizers for each in optimizer_chain(optimizer))
-    return (each for each in chain if "noise_multiplier" in attributes(each))
+    chain = (wrapped for optimizer in optimizers for wrapped in optimizer_chain(optimizer))
+    return (wrapped for wrapped in chain if "noise_multiplier" in attributes(wrapped))
 
 
 def _poisson_samplers() -> list[Any]:
@@ -108,8 +108,8 @@ def _poisson_samplers() -> list[Any]:
     for kind in kinds:
         kinds += kind.__subclasses__()
     wanted = {*map(id, kinds)}
-    samplers = (each for each in gc.get_objects() if id(type(each)) in wanted)
-    return [each for each in samplers if "sample_rate" in attributes(each)]
+    samplers = (candidate for candidate in gc.get_objects() if id(type(candidate)) in wanted)
+    return [sampler for sampler in samplers if "sample_rate" in attributes(sampler)]
 
 
 def _frozen_samplers() -> list[Any]:
@@ -133,7 +133,9 @@ def _replacement(old: OwnGenerator | None, owner: Any, key: bytes) -> OwnGenerat
         return old if _is_stateless(old) else fill_generator(_SecretGenerator(old.device), key)
     devices = {torch.device("cpu")}
     if "noise_multiplier" in attributes(owner):
-        devices = {each.device for group in param_groups(owner) for each in group["params"]}
+        devices = {
+            parameter.device for group in param_groups(owner) for parameter in group["params"]
+        }
     if len(devices) > 1:  # each device's global generator is seeded with every round
         return None
     return fill_generator(_SecretGenerator(*devices), key)

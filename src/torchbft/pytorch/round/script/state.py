@@ -126,7 +126,7 @@ class ScriptState:
 
     def _is_joined(self, value: object) -> bool:
         """The run itself decides the state of what was passed to ``join``."""
-        return any(value is each for each in (self._model, *self._optimizers, *self._schedulers))
+        return any(value is owner for owner in (self._model, *self._optimizers, *self._schedulers))
 
     def see(self, objects: Mapping[str, Any]) -> None:
         """Keep the ``GradScaler`` among a script's objects, and watch the others. Call it once."""
@@ -234,5 +234,9 @@ def _trains(value: object, weights: set[nn.Parameter]) -> bool:
     if isinstance(value, nn.Module):
         own = set(value.parameters())
     else:
-        own = {each for group in getattr(value, "param_groups", ()) for each in group["params"]}
+        own = {
+            parameter
+            for group in getattr(value, "param_groups", ())
+            for parameter in group["params"]
+        }
     return bool(own) and own <= weights

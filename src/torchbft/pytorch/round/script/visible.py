@@ -69,7 +69,7 @@ def with_loss_parameters(
     model: nn.Module, optimizers: Sequence[Optimizer], visible: Mapping[str, Any]
 ) -> nn.Module:
     """Return the model, together with one visible module's parameters that train with it."""
-    groups = (group for each in optimizers for group in getattr(each, "param_groups", ()))
+    groups = (group for optimizer in optimizers for group in getattr(optimizer, "param_groups", ()))
     stepped = {parameter for group in groups for parameter in group["params"]}
     foreign = stepped.difference(model.parameters())
     if not foreign or foreign == stepped or hasattr(model, "loss"):

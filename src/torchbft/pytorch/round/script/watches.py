@@ -60,8 +60,8 @@ class StepWatch:
 
     def __init__(self, optimizers: Sequence[Optimizer], warn: Warn) -> None:
         self._warn = warn
-        targets = [each for each in map(hookable, optimizers) if each is not None]
-        self._handles = [each.register_step_post_hook(self._after_step) for each in targets]
+        targets = [optimizer for optimizer in map(hookable, optimizers) if optimizer is not None]
+        self._handles = [target.register_step_post_hook(self._after_step) for target in targets]
         self.has_stepped = False
         self._batches = 0
         self._gaps: list[int] = []

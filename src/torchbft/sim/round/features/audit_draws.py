@@ -67,14 +67,16 @@ class DrawObserver:
     def _unsettled(self, state: LedgerState, closed: Sequence[AuditClosed]) -> set[str]:
         """Return who may not have been in good standing, or free to audit, in this block."""
         names = {event.case.member for event in closed if event.outcome in ("failed", "convicted")}
-        for each in (self._before, state):
-            known = audits(each)
+        for ledger in (self._before, state):
+            known = audits(ledger)
             load = Counter(case.auditor for case in known.cases)
             names.update(name for name, count in load.items() if count >= MAX_OPEN_AUDITS)
             names.update(case.member for case in known.cases if case.is_silent)
             names.update(one.name for one in known.standings if one.owed)
-            names.update(name for name, _ in marks(each).accusers if self._audit.exact)
-            names.update(member.name for member in each.members if member.convicted or member.left)
+            names.update(name for name, _ in marks(ledger).accusers if self._audit.exact)
+            names.update(
+                member.name for member in ledger.members if member.convicted or member.left
+            )
         return names
 
     def _check_draw(
