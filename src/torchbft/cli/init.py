@@ -248,7 +248,8 @@ def _print_new_run(run: RunSpec, run_file: Path, *, is_engine_chosen: bool) -> N
         )
     for url in run.relays:
         tls = " --certificate CHAIN.pem --key KEY.pem" if url.startswith("https") else ""
-        print_status(f"on its host, start: torchbft relay {url} --founder {me.identity}{tls}")
+        command = f"torchbft relay {url} --founder {me.identity}{tls}"
+        print_status(f"before you invite, start this on the relay's host: {command}")
 
 
 def _reject_training_options(context: typer.Context) -> None:

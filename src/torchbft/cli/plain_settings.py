@@ -164,12 +164,15 @@ def plain_settings(run: RunSpec) -> dict[str, str]:
     if run.is_serving:
         usual = signed_settings(serving_run(run.name, run.seed, run.members))
         tables = {key: table for key, table in tables.items() if table != usual.get(key)}
+    if run.relays:
+        tables["transport"]["relays"] = ", ".join(run.relays)
     rows: defaultdict[str, list[str]] = defaultdict(list)
     for key, table in {"": settings, **tables}.items():
         rows[_LABELS.get(key, key)] += _clauses(key, table) if table else ["enabled"]
     for name, member in members.items():
         host, port = member.pop("host"), member.pop("port")
-        place = f"at {format_address(host, port)}" if host or port else "behind NAT"
+        unlisted = "through the relays" if run.relays else "behind NAT"
+        place = f"at {format_address(host, port)}" if host or port else unlisted
         rows[f"member {name}"] += [place, *_clauses("member", member)]
     rows["tolerates"] += _tolerance(run)
     return {label: "; ".join(filter(None, clauses)) for label, clauses in rows.items()}

@@ -10,6 +10,7 @@ from torchbft.cli.check_result import FAIL, OK, WARN, CheckResult
 from torchbft.net import proxy
 from torchbft.net.ports import format_address
 from torchbft.net.relay.client import RelayClient, RelayRejectedError
+from torchbft.net.relay.messages import RelayResult
 from torchbft.net.routes import DIRECT, PROXIED, Routes
 from torchbft.net.sockets import AttemptsError, describe_failure
 from torchbft.primitives.keys import SigningKey
@@ -32,12 +33,16 @@ def check_relays(run: RunSpec, identity: SigningKey) -> list[CheckResult]:
 
     outcomes = asyncio.run(test_all())
     has_spare = any(isinstance(outcome, float) for outcome in outcomes)
+    is_newcomer = all(member.identity != identity.public.hex() for member in run.members)
     results = []
     for relay, outcome in zip(relays, outcomes, strict=True):
         check = f"relay {relay.url}"
         if isinstance(outcome, proxy.HopError):
             detail = str(outcome).removeprefix(f"{check}: ")
-            results.append(CheckResult(check, WARN if has_spare else FAIL, detail, outcome.hint))
+            is_expected = is_newcomer and getattr(outcome, "result", None) == RelayResult.NOT_SERVED
+            results.append(
+                CheckResult(check, WARN if has_spare or is_expected else FAIL, detail, outcome.hint)
+            )
             continue
         through = proxy.proxy_for(*relay_address(relay.url))
         route = f"through the {proxy.describe_proxy(through)}" if through else DIRECT

@@ -6,6 +6,7 @@ import asyncio
 import re
 import resource
 import signal
+import socket
 import ssl
 from contextlib import AsyncExitStack
 from pathlib import Path
@@ -80,7 +81,7 @@ def relay(
         stopped = asyncio.Event()
         asyncio.get_running_loop().add_signal_handler(signal.SIGTERM, stopped.set)
         async with AsyncExitStack() as stack:
-            for sock in await listening_sockets(*address):
+            for sock in await _bind(*address):
                 await stack.enter_async_context(await server.serve(sock, tls))
             bound = format_address(address[0], sock.getsockname()[1])
             data = {"url": url, "listen": bound, "max_connections": max_connections}
@@ -89,6 +90,14 @@ def relay(
             await stopped.wait()
 
     asyncio.run(serve())
+
+
+async def _bind(host: str, port: int) -> list[socket.socket]:
+    try:
+        return await listening_sockets(host, port)
+    except ConfigError as error:
+        error.hint = "choose a free address of this machine with --listen; port 443 may need root"
+        raise
 
 
 def _founders(identities: list[str], run_files: list[Path]) -> set[bytes]:

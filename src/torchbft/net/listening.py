@@ -20,9 +20,10 @@ class ListenSetting(NamedTuple):
     @staticmethod
     def parse(text: str = "") -> ListenSetting:
         """Read ``HOST:PORT[,HOST:PORT]``, by default from the environment. Raises ConfigError."""
+        where = "listen" if text else LISTEN_VARIABLE
         text = text or os.environ.get(LISTEN_VARIABLE, "")
         parts = [part.strip() for part in text.split(",", 1)]
-        return ListenSetting(*(parse_address(part) if part else None for part in parts))
+        return ListenSetting(*(parse_address(part, where) if part else None for part in parts))
 
     def of_node(self, member: Member) -> tuple[str, int] | None:
         """Return the address that a member's node binds, or None if it only dials out."""

@@ -37,7 +37,7 @@ _ADDRESS = re.compile(r"(?:\[(?P<v6>[^\]]*)\]|(?P<host>[^:\[\]]*)):(?P<port>\d{1
 _LISTEN_STATE = "0A"
 
 
-def parse_address(text: str) -> tuple[str, int]:
+def parse_address(text: str, where: str = "") -> tuple[str, int]:
     """Split ``host:port``. An empty host or ``*`` means all IPv4 and IPv6 interfaces.
 
     Raises:
@@ -51,8 +51,9 @@ def parse_address(text: str) -> tuple[str, int]:
     if match is None or int(match["port"]) > 65535:
         raise ConfigError(
             f"expected an address as host:port, got {text[:80]!r}",
+            where=where,
             code="bad-address",
-            hint="put an IPv6 address in brackets, as in [::1]:7700",
+            hint="use a port up to 65535, and put an IPv6 address in brackets, as in [::1]:7700",
         )
     return match["v6"] if match["v6"] is not None else match["host"], int(match["port"])
 

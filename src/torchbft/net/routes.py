@@ -82,8 +82,16 @@ class Routes:
         forgiven = time.monotonic() - PENALTY_SECONDS
         failed_at = {name: self._failed_at.get((member, name), forgiven) for name in attempts}
         names = sorted(attempts, key=lambda name: max(failed_at[name], forgiven))
+        # A relay that was replaced so soon must not win again only because it answers quickly.
+        urls = {relay.url for relay in self.relays}
+        last_resorts = [
+            index
+            for index, name in enumerate(names)
+            if {name, names[index - 1]} <= urls
+            and self._used_at.get((member, service, name), forgiven) > forgiven
+        ]
         try:
-            index, sock = await first_connected([attempts[name] for name in names])
+            index, sock = await first_connected([attempts[name] for name in names], last_resorts)
         except AttemptsError as failure:
             raise (failure if len(names) > 1 else failure.errors[0]) from None
         route = self.taken[member] = names[index]

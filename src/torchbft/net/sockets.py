@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import socket
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Awaitable, Callable, Collection, Sequence
 from contextlib import suppress
 from functools import partial
 from typing import Any
@@ -17,6 +17,7 @@ CONNECT_SECONDS = 5.0
 
 HEAD_START_SECONDS = 1.5
 """How long an attempt runs alone before the next one starts. It covers one lost SYN."""
+LAST_RESORT_SECONDS = 10.0
 
 COPY_BYTES = 256 * 1024
 
@@ -42,8 +43,12 @@ def describe_failure(error: BaseException) -> str:
     return getattr(error, "strerror", None) or str(error) or "the connection was closed"
 
 
-async def first_connected(attempts: Sequence[Attempt]) -> tuple[int, socket.socket]:
+async def first_connected(
+    attempts: Sequence[Attempt], last_resorts: Collection[int] = ()
+) -> tuple[int, socket.socket]:
     """Start the attempts one after another, as in RFC 8305, and return the first that succeeds.
+
+    The attempts whose indices are in ``last_resorts`` give the earlier ones much more time.
 
     Raises:
         AttemptsError: Each has raised an OSError.
@@ -55,8 +60,9 @@ async def first_connected(attempts: Sequence[Attempt]) -> tuple[int, socket.sock
             if len(started) < len(attempts):
                 started.append(asyncio.ensure_future(attempts[len(started)]()))
             running = [task for index, task in enumerate(started) if index not in errors]
+            patience = LAST_RESORT_SECONDS if len(started) in last_resorts else HEAD_START_SECONDS
             done, _ = await asyncio.wait(
-                running, timeout=HEAD_START_SECONDS, return_when=asyncio.FIRST_COMPLETED
+                running, timeout=patience, return_when=asyncio.FIRST_COMPLETED
             )
             for index in sorted(map(started.index, done)):
                 if not isinstance(error := started[index].exception(), OSError):

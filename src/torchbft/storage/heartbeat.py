@@ -118,29 +118,36 @@ class Heartbeat:
                     self._path.unlink()
 
     def _claim(self) -> None:
+        is_unguarded = has_local_locks(self._folder)
         try:
             self._path.touch(exist_ok=False)  # atomic across hosts, even where locks are not
         except FileExistsError:
             if read_beat(self._folder) is None:  # its creator may be about to write
                 time.sleep(BEAT_SECONDS)
-            if (beat := read_beat(self._folder)) is not None and beat.is_foreign:
-                self._take_over(beat)
+            beat = read_beat(self._folder)
+            if is_unguarded and (beat is None or beat.is_foreign):
+                holder = f"host {beat.host}" if beat else "another host"
+                raise self._error(f"{holder} has not released the directory") from None
+            if beat is not None and beat.is_foreign:
+                self._await_silence(beat)
+                is_unguarded = True
+        if not is_unguarded:
+            with suppress(OSError):  # the lock suffices, so a full disk is no obstacle
+                self._write()
+            return
+        # A live holder notices this and exits. Of two new ones, only the last to write goes on.
         self._write()
+        time.sleep(2 * BEAT_SECONDS)
+        if self._is_superseded():
+            raise self._error("another host has just taken the directory")
 
-    def _take_over(self, last: Beat) -> None:
-        if has_local_locks(self._folder):
-            raise self._error(f"host {last.host} has not released the directory")
+    def _await_silence(self, last: Beat) -> None:
         _log.warning("waiting %.0f s to be sure that host %s has stopped", LEASE_SECONDS, last.host)
         deadline = time.monotonic() + LEASE_SECONDS
         while time.monotonic() < deadline:
             time.sleep(BEAT_SECONDS)
             if (beat := read_beat(self._folder)) not in (last, None):
                 raise self._error(f"the directory is in use on host {(beat or last).host}")
-        # Of two hosts that have waited together, only the last to write goes on.
-        self._write()
-        time.sleep(2 * BEAT_SECONDS)
-        if self._is_superseded():
-            raise self._error("another host has just taken the directory")
 
     def _error(self, what: str) -> StorageError:
         return StorageError(
@@ -158,17 +165,17 @@ class Heartbeat:
     def _write(self) -> None:
         """Overwrite in place, which works on a full disk. On NFS, closing publishes it."""
         beat = Beat(socket.gethostname(), _kernel_id(), time.time())
-        with suppress(OSError):
-            self._path.touch()
-            with self._path.open("r+b") as file:
-                file.write(msgspec.json.encode(beat).ljust(_RECORD_BYTES))
+        self._path.touch()
+        with self._path.open("r+b") as file:
+            file.write(msgspec.json.encode(beat).ljust(_RECORD_BYTES))
 
     def _run(self) -> None:
         while not self._stopped.wait(BEAT_SECONDS):
             if self._is_superseded():
                 _log.error("another host has taken over %s, so this process exits", self._folder)
                 os._exit(4)  # a clean shutdown would write to the other host's logs
-            self._write()
+            with suppress(OSError):
+                self._write()
             with suppress(OSError):
                 present = set(self._folder.iterdir())  # a listing refreshes NFS's cache
                 for number in _SIGNALS:

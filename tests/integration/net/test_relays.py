@@ -7,11 +7,13 @@ from contextlib import AsyncExitStack
 import pytest
 from msgspec.structs import replace
 
+from torchbft.net import sockets
 from torchbft.net.control import ControlChannel
 from torchbft.net.endpoint import Contact, Endpoint
 from torchbft.net.metering import Meter
 from torchbft.net.payloads.plane import DataPlane
 from torchbft.net.ports import free_ports
+from torchbft.net.proxy import HopError
 from torchbft.net.relay import client, messages, pipe
 from torchbft.net.relay.client import Callee, RelayClient, RelayRejectedError
 from torchbft.net.relay.messages import RelayResult, receive_bytes
@@ -162,8 +164,8 @@ def test_a_payload_passes_and_is_unreadable_unless_the_run_says_so(tmp_path, enc
             )
             world.push_async_callback(planes[-1].close)
         root = stores[0].put(DATA, 0)
-        await planes[1].fetch(root, len(DATA), ["a"], (0, "a"))
-        assert stores[1].has(root)
+        planes[1].fetch(root, len(DATA), ["a"], (0, "a"))
+        await until(lambda: stores[1].has(root))
 
     play(scenario)
     assert (DATA[:512] in b"".join(seen)) != encrypt
@@ -266,6 +268,74 @@ def test_neither_strangers_nor_a_member_with_accomplices_crowd_others_out():
         assert len(relay._accounts._owners) <= 16
         assert await carries(near, await accepted.get())
 
+    play(scenario)
+
+
+def test_a_newcomer_does_not_crowd_out_another(impatient):
+    async def scenario(world):
+        relay = await world.relay(limit=12)
+        accepted = await world.listener("a", knows="axy")
+        near = await world.dial("x", "a")
+        for _ in range(12):
+            await world.dial("y", "a")
+        assert await carries(near, await accepted.get())
+        assert len(relay._accounts._owners) <= 12
+
+    play(scenario)
+
+
+def test_a_relay_that_withholds_does_not_win_by_answering_first(impatient, monkeypatch):
+    monkeypatch.setattr(sockets, "HEAD_START_SECONDS", 0.01)
+
+    class Distant(RelayServer):
+        async def _dial(self, *arguments):
+            await asyncio.sleep(0.3)
+            await super()._dial(*arguments)
+
+    async def scenario(world):
+        (await world.relay(FaultyRelay)).passes = lambda message: len(message) < 4000
+        second = await world.relay(Distant)
+        a, b = [await world.member(name) for name in "ab"]
+        a.connect_all()
+        await deliver(a, b, bytes(8000))
+        assert any(second.url in member.endpoint.routes.taken.values() for member in (a, b))
+
+    play(scenario)
+
+
+@pytest.mark.parametrize("frame", [b"\x89\x00", b"\x8a\x00"], ids=["pings", "pongs"])
+def test_a_relay_that_floods_is_cut_off(frame):
+    class Flooding(RelayServer):
+        count = 1
+
+        async def _listen(self, connection, *arguments):
+            connection.admit()
+            connection.transport.write(frame * self.count)
+            await super()._listen(connection, *arguments)
+
+    async def scenario(world):
+        relay = await world.relay(Flooding)
+        await world.client("a").test(RUN)
+        relay.count = 1000
+        with pytest.raises(HopError, match="broke"):
+            await world.client("a").test(RUN)
+
+    play(scenario)
+
+
+def test_a_malformed_redirect_is_an_ordinary_failure(monkeypatch):
+    def redirect(connection, _):
+        response = connection.respond(302, "")
+        response.headers["Location"] = "/a"
+        response.headers["Location"] = "/b"
+        return response
+
+    async def scenario(world):
+        await world.relay()
+        with pytest.raises(HopError, match="WebSocket"):
+            await world.client("a").test(RUN)
+
+    monkeypatch.setattr("torchbft.net.relay.server._answer_plain_request", redirect)
     play(scenario)
 
 

@@ -60,6 +60,10 @@ def test_with_local_locks_only_the_user_declares_a_host_dead(tmp_path, monkeypat
     heartbeat.MOUNTS.write_text(f"disk / ext4 rw 0 0\nserver {tmp_path} {mount} 0 0\n")
     (tmp_path / "heartbeat").write_bytes(msgspec.json.encode(heartbeat.Beat("n7", "another", 0)))
     assert not lock.is_in_use(tmp_path)
+    monkeypatch.setattr(heartbeat, "BEAT_SECONDS", 0.01)
+    with raises(StorageError, "directory-locked"):
+        lock.DirectoryLock(tmp_path)
+    (tmp_path / "heartbeat").write_bytes(b"")  # as on a full disk
     with raises(StorageError, "directory-locked"):
         lock.DirectoryLock(tmp_path)
     (tmp_path / "heartbeat").unlink()

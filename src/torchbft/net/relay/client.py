@@ -19,6 +19,7 @@ from torchbft.net import proxy
 from torchbft.net.metering import TokenBucket
 from torchbft.net.proxy import HopError
 from torchbft.net.relay import messages
+from torchbft.net.relay.guard import GuardedConnection
 from torchbft.net.relay.messages import CONNECTION_ERRORS, STEP_SECONDS, RelayResult, receive
 from torchbft.net.relay.pipe import RelayPipe
 from torchbft.net.sockets import connect_directly, describe_failure
@@ -35,7 +36,7 @@ ANSWERS_BURST = 32.0
 """Calls taken from one key at one relay. The relay could make them up."""
 
 _REJECTIONS = {
-    RelayResult.WRONG_URL: ("it was started with another URL", "give torchbft relay this one"),
+    RelayResult.WRONG_URL: ("it was started with another URL", "use the same one everywhere"),
     RelayResult.NOT_SERVED: (
         "it does not serve this member",
         "a newcomer must first be admitted; otherwise start the relay with --run run.toml",
@@ -44,6 +45,10 @@ _REJECTIONS = {
     RelayResult.DECLINED: ("the member does not know our key", ""),
     RelayResult.BUSY: ("we have too many tunnels to the member", ""),
 }
+
+
+class _GuardedClient(GuardedConnection, ClientConnection):
+    pass
 
 
 class RelayRejectedError(HopError):
@@ -101,6 +106,7 @@ class RelayClient:
         while True:
             try:
                 async with self._request(request) as connection:
+                    connection.admit()
                     if reported:
                         callee.notice(f"relay {self.url}: connected")
                     await TaskSet.race(
@@ -132,6 +138,7 @@ class RelayClient:
         async with self._request(request) as connection, asyncio.timeout(STEP_SECONDS):
             pipe = RelayPipe(connection, self._key, other)
             await pipe.open()
+            connection.admit()
             inner, outer = socket.socketpair()
         inner.setblocking(False)
         outer.setblocking(False)
@@ -144,7 +151,7 @@ class RelayClient:
         return inner
 
     @asynccontextmanager
-    async def _request(self, request: messages.RelayRequest) -> AsyncIterator[ClientConnection]:
+    async def _request(self, request: messages.RelayRequest) -> AsyncIterator[_GuardedClient]:
         """Yield a connection whose request was granted. It stays open unless the block raises."""
         connection = await self._connect()
         try:
@@ -165,7 +172,7 @@ class RelayClient:
             cause = "timed out" if isinstance(error, TimeoutError) else "the connection broke"
             raise HopError(f"relay {self.url}", cause) from None
 
-    async def _connect(self) -> ClientConnection:
+    async def _connect(self) -> _GuardedClient:
         host, port = relay_address(self.url)
         context = proxy.https_context() if self.url.startswith("https") else None
         if through := proxy.proxy_for(host, port):
@@ -178,9 +185,17 @@ class RelayClient:
                 raise HopError(f"relay {self.url}", describe_failure(error), hint) from None
         uri = f"ws{self.url.removeprefix('http')}/"  # without the slash, nginx would redirect
         try:
-            return await connect(uri, sock=sock, ssl=context, **messages.SOCKET_OPTIONS)
-        except (*CONNECTION_ERRORS, ValueError) as error:  # ValueError: a redirect
+            connection = await connect(
+                uri,
+                sock=sock,
+                ssl=context,
+                create_connection=_GuardedClient,
+                **messages.SOCKET_OPTIONS,
+            )
+        except Exception as error:  # the library raises several unrelated types for bad headers
             raise _handshake_error(self.url, error) from None
+        assert isinstance(connection, _GuardedClient)
+        return connection
 
 
 async def _keep_alive(

@@ -14,6 +14,7 @@ from contextlib import suppress
 
 from websockets.asyncio.connection import Connection
 
+from torchbft.net.relay.guard import SMALL_FRAME_BYTES, SMALL_FRAMES_RATE
 from torchbft.net.relay.messages import CONNECTION_ERRORS, receive
 from torchbft.net.tasks import TaskSet
 from torchbft.primitives import wire
@@ -75,7 +76,8 @@ class RelayPipe:
                 await self.connection.send(wire.encode(block))
             if self._sent - self._reported >= BLOCK_BYTES:
                 await self._report()
-            await asyncio.sleep(0)  # a socket that is ready never yields, which would delay votes
+            # A socket that is ready never yields, which would delay votes.
+            await asyncio.sleep(2 / SMALL_FRAMES_RATE if len(block) < SMALL_FRAME_BYTES else 0)
         await self.connection.close()
 
     async def _report_regularly(self) -> None:

@@ -3,8 +3,9 @@
 A key may *listen* if it is a founder's, is in a run file that a founder has signed, or is vouched
 for by such a member. Anyone may ask for a tunnel, but gets one only if the listener answers.
 
-Each connection is charged to an *account*, of which a member cannot create more than two. When the
-relay is full, the largest account loses a connection, so nobody can crowd out the others.
+Each connection is charged to a key and to an *account*: that of a member, of a member's guests, or
+of all strangers. When the relay is full, the key with the most connections in the largest account
+loses one, so that neither many connections nor many keys crowd out the members.
 """
 
 from __future__ import annotations
@@ -27,6 +28,7 @@ from websockets.http11 import Request, Response
 
 from torchbft.net.metering import BBR, set_congestion_control
 from torchbft.net.relay import messages
+from torchbft.net.relay.guard import GuardedConnection
 from torchbft.net.relay.messages import STEP_SECONDS, RelayResult, receive, receive_bytes
 from torchbft.net.tasks import TaskSet
 from torchbft.primitives import wire
@@ -40,22 +42,25 @@ _STRANGERS = b""
 
 
 class _Accounts:
-    """The open connections by account, oldest first."""
+    """The open connections by account, oldest first, each with its key."""
 
     def __init__(self, limit: int) -> None:
         self._limit = limit
-        self._held = defaultdict[bytes, dict[ServerConnection, None]](dict)
+        self._held = defaultdict[bytes, dict[ServerConnection, bytes]](dict)
         self._owners: dict[ServerConnection, bytes] = {}
 
-    def charge(self, connection: ServerConnection, account: bytes) -> None:
+    def charge(self, connection: ServerConnection, account: bytes, key: bytes = b"") -> None:
         self.release(connection)
         if connection.transport.is_closing():
             return
-        self._held[account][connection] = None
+        self._held[account][connection] = key
+        if key and isinstance(connection, GuardedConnection):
+            connection.admit()
         self._owners[connection] = account
         if len(self._owners) > self._limit:
             largest = max(self._held.values(), key=len)
-            oldest = next(iter(largest))
+            counts = Counter(largest.values())
+            oldest = max(largest, key=lambda held: counts[largest[held]])
             self.release(oldest)
             oldest.transport.abort()
 
@@ -64,7 +69,7 @@ class _Accounts:
             del self._held[self._owners.pop(connection)][connection]
 
 
-class _ChargedConnection(ServerConnection):
+class _ChargedConnection(GuardedConnection, ServerConnection):
     """Counts against the limits from before its HTTP request."""
 
     def __init__(self, accounts: _Accounts, *arguments: Any, **options: Any) -> None:
@@ -76,12 +81,6 @@ class _ChargedConnection(ServerConnection):
         with suppress(OSError):
             transport.get_extra_info("socket").setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
         self._accounts.charge(self, _STRANGERS)
-
-    def data_received(self, data: bytes) -> None:
-        super().data_received(data)
-        # The library answers every ping, even of a client that reads nothing.
-        if self.transport.get_write_buffer_size() > 2 * messages.MAX_MESSAGE_BYTES:
-            self.transport.abort()
 
     def connection_lost(self, exc: Exception | None) -> None:
         self._accounts.release(self)
@@ -175,7 +174,7 @@ class RelayServer:
     ) -> None:
         if (sponsor := self._sponsor(key, request)) is None:
             return await _reply(connection, RelayResult.NOT_SERVED)
-        self._accounts.charge(connection, self._account(key, sponsor))
+        self._accounts.charge(connection, self._account(key, sponsor), key)
         await _reply(connection, RelayResult.OK)
         if request.is_test:
             async with asyncio.timeout(STEP_SECONDS):
@@ -205,7 +204,7 @@ class RelayServer:
         if listener.tunnels[caller] >= messages.TUNNELS_PER_PAIR:
             return await _reply(near, RelayResult.BUSY)
         if caller in self._members:
-            self._accounts.charge(near, caller)
+            self._accounts.charge(near, caller, caller)
         ticket = secrets.token_bytes(32)
         answer = listener.calls[ticket] = asyncio.get_running_loop().create_future()
         listener.tunnels[caller] += 1
@@ -216,7 +215,7 @@ class RelayServer:
             if not answer.done() or (far := answer.result()) is None:
                 return await _reply(near, RelayResult.DECLINED)
             for end in (near, far):
-                self._accounts.charge(end, self._account(caller, listener.sponsor))
+                self._accounts.charge(end, self._account(caller, listener.sponsor), caller)
                 await _reply(end, RelayResult.OK)
             await TaskSet.race(self._forward(near, far), self._forward(far, near))
         finally:
