@@ -13,6 +13,7 @@ from torchbft.cli.main import main
 from torchbft.local.scripts.launcher import Script, member_environment
 from torchbft.primitives.errors import ConfigError
 from torchbft.pytorch.loading.rehearsal import Rehearsal
+from torchbft.report.run_view import load_run_view
 from torchbft.storage.lock import is_in_use
 
 pytestmark = pytest.mark.integration
@@ -80,7 +81,9 @@ def test_a_script_is_compared_together_attacked_and_alone(up):
     assert code == 0, err
     final = {label: points[-1][1] for label, points in result["metrics"]["error"].items()}
     assert max(final["together"], final["attacked"]) < final["alone"]
-    assert "peer-4" in [finding["member"] for finding in result["health"]["attacked"]["findings"]]
+    attacked = load_run_view(Path("run/attacked")).rounds()
+    assert sum(ended.weights.get("peer-4", 0) for ended in attacked) < 0.2 * len(attacked)
+    assert result["health"]["attacked"]["protected"]["state"] == "yes"
     assert "[peer-2] peer-2 contributed to" in err
     assert any("manual_seed" in note for note in result["notes"])
     assert result["init_command"] in Path(result["report"]).read_text()
@@ -99,6 +102,13 @@ def test_a_crash_is_shown_once_and_stops_everything(up):
     code, _, err = up(LOOP, "--peers 2 -- 1")
     assert (code, err.count("Traceback"), err.count("AssertionError")) == (2, 1, 1), err
     assert "runpy" not in err
+
+
+@pytest.mark.slow
+def test_ctrl_c_stops_everything_without_a_traceback(up):
+    interrupt = "    if swarm.round == 1 and swarm.batch_index == 0: os.kill(os.getppid(), 2)\n"
+    code, _, err = up(f"import os{LOOP}{interrupt}", "--peers 1 --rounds 9999 -- 9999")
+    assert (code, err.count("Traceback")) == (130, 0), err
 
 
 @pytest.mark.parametrize(

@@ -135,7 +135,10 @@ def _as_expected_error(error: Exception) -> TorchbftError | None:
     if isinstance(error, UsageError):
         what = error.format_message()  # type: ignore[attr-defined]
         command = getattr(getattr(error, "ctx", None), "command_path", "torchbft")
-        return ConfigError(what, code="usage", hint=f"see {command} --help")
+        hint = f"see {command} --help"
+        if command.endswith(" up") and what.startswith("No such option"):
+            hint += "; a script's own arguments go after --"
+        return ConfigError(what, code="usage", hint=hint)
     if isinstance(error, OSError) and error.errno in _PATH_ERRNOS and error.filename:
         where, hint = str(error.filename), "check the path and its permissions"
         return ConfigError(str(error.strerror), code="bad-path", where=where, hint=hint)

@@ -70,7 +70,7 @@ def stop(
     is_read = not admin.has_stop_request(directory)
     needed = membership.stop_quorum
     print_status(f"the run stops with {needed} votes in all; torchbft status shows the count")
-    text = "withdrew any vote to stop" if withdraw else "voted to stop the run"
+    text = "withdrew the vote, unless it has passed" if withdraw else "voted to stop the run"
     result = {"name": me, "voted": is_read and not withdraw, "needed": needed}
     text = text if is_read else "the node is starting, and will then do it"
     print_result(result, as_json=as_json, text=text)

@@ -78,7 +78,8 @@ def _check_options(context: typer.Context) -> None:
     path = Path(given["script"])
     if not path.is_file() or path.suffix in (".ipynb", ".toml", ".sh"):
         hint = "run torchbft up train.py -- ARGUMENTS, or torchbft up --task file.py:Class"
-        raise ConfigError("is not a Python script", code="bad-path", where=str(path), hint=hint)
+        what = "is not a Python script" if path.exists() else "no such file"
+        raise ConfigError(what, code="bad-path", where=str(path), hint=hint)
     each = given["each"] or ()
     uses_each = any("{each}" in word for word in given["arguments"] or ())
     is_other_count = each and given_options(context, ["peers"]) and len(each) != given["peers"]

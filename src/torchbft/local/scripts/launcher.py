@@ -181,7 +181,7 @@ def _failure(member: _RunningScript, script: Script) -> ConfigError:
     for line in member.result().crash.splitlines():
         print_status(f"[{member.name}] {line}")
     how = f"exited with code {code}" if code > 0 else f"died of signal {-code}"
-    hint = f"its output is in {member.folder / 'trainer.log'}"
+    hint = f"its earlier output is in {member.folder / 'trainer.log'}"
     if code == -signal.SIGKILL:
         hint = "the machine may have too little memory for all members; try a smaller model"
     what = f"{member.name} {how}, so all members were stopped"

@@ -154,7 +154,9 @@ def _trend(losses: Sequence[float], *, is_reward: bool) -> tuple[HealthAnswer, s
     if has_risen or after == math.inf:
         remedy = "Lower the learning rate, and go on with torchbft continue --best"
         return HealthAnswer("no", reason), remedy
-    return HealthAnswer("yes" if after < before - FLAT_CHANGE * abs(before) else "no", reason), ""
+    if after < before - FLAT_CHANGE * abs(before):
+        return HealthAnswer("yes", reason), ""
+    return HealthAnswer("no", f"it has levelled off: {reason}"), ""
 
 
 def _protection(seen: RunSymptoms) -> tuple[HealthAnswer, str]:
@@ -166,7 +168,7 @@ def _protection(seen: RunSymptoms) -> tuple[HealthAnswer, str]:
         return HealthAnswer("no", "every member has to be trusted"), ""
     if run.aggregation.rule == "mean":
         return HealthAnswer("no", "one member can move a plain mean anywhere"), ""
-    tolerated = f"{faults.f} of {faults.n} members may cheat"
+    tolerated = f"tolerates {faults.f} Byzantine of {faults.n} members"
     if not run.screening:
         return HealthAnswer("partly", f"{tolerated}, but screening is off"), ""
     if run.is_gossip:
@@ -206,9 +208,7 @@ def _left_out(seen: RunSymptoms, name: str) -> Iterator[Finding]:
     if any(ended.weights[name] for ended in unused):
         counts += ", wholly or mostly"
     removal = _removal(seen, name)
-    excluded_for = seen.screening.excluded.get(name, 0) if seen.screening else 0
-    # Only a repeated exclusion lasts that long.
-    if excluded_for >= MIN_LEFT_OUT or harmful >= max(MIN_LEFT_OUT, HARMFUL_SHARE * len(sent)):
+    if harmful >= max(MIN_LEFT_OUT, HARMFUL_SHARE * len(sent)):
         text = (
             f"{counts}, and looks harmful: in {harmful} of them, its update did worst on the"
             f" others' data. Ask it to check its labels and its learning rate. {removal}"
@@ -217,7 +217,7 @@ def _left_out(seen: RunSymptoms, name: str) -> Iterator[Finding]:
     elif len(unused) >= max(MIN_LEFT_OUT, LEFT_OUT_SHARE * len(sent)):
         looks = "Without the judges' scores, nothing shows whether it is harmful or only different"
         if any(ended.suspects is not None for ended in unused):
-            looks = "In them it looks different rather than harmful. The model lacks its data"
+            looks = "There is no clear sign of harm, so its data may only be different"
         yield Finding("different", f"{counts}. {looks}. {removal}", name, needs_action=False)
 
 
@@ -241,8 +241,8 @@ def _missing(seen: RunSymptoms, name: str) -> Iterator[Finding]:
 def _removal(seen: RunSymptoms, name: str) -> str:
     if seen.run.is_gossip:
         return "A gossip run cannot remove a member, so leave it out of the next run"
-    when = " once a continued run has started" if seen.is_finished else ""
-    text = f"To remove it, each validator runs{when}: torchbft members run.toml remove {name}"
+    when = " from a continued run" if seen.is_finished else ""
+    text = f"To remove it{when}, each validator runs: torchbft members run.toml remove {name}"
     if len(seen.rounds[-1].members) == 4:
         text += " (admit another member first, since three tolerate no attacker)"
     return text

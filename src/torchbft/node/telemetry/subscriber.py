@@ -30,7 +30,7 @@ from torchbft.protocols.round.ledger.events import MembershipChanged
 from torchbft.protocols.round.ledger.jury import threshold_of
 from torchbft.protocols.round.ledger.membership.guests import permanent_jury
 from torchbft.protocols.round.ledger.membership.votes import vote_counts
-from torchbft.protocols.round.ledger.rules import enabled_rules, is_light, steps_of
+from torchbft.protocols.round.ledger.rules import enabled_rules, steps_of
 from torchbft.protocols.round.ledger.standing import standings
 from torchbft.protocols.round.ledger.state import RoundPhase
 from torchbft.protocols.round.roles import interface as rounds
@@ -66,7 +66,7 @@ class TelemetrySubscriber:
         self._ended = False
         self._applied = -1
         self._unapplied: dict[int, Callable[[], None]] = {}
-        """By round, the call that writes its trace record once this light member has applied it."""
+        """By round, the call that writes its trace record once this member has applied it."""
 
     def handle(self, event: object) -> None:
         """Record one event.
@@ -84,6 +84,9 @@ class TelemetrySubscriber:
                 recorder.update_status(force=event.urgent, **event.fields)
             case NodeStarted():
                 recorder.run_started(self._run, event.parameters)
+                # A ledger that is finished or stalled has no further block.
+                for rules in enabled_rules(state) if state.signed else ():
+                    recorder.status.update(rules.summary(state))
             case rounds.StartTraining():
                 recorder.mark(event.round, "start", now)
                 recorder.update_status(phase="train", round=event.round, waiting_for=(), until=None)
@@ -137,8 +140,7 @@ class TelemetrySubscriber:
         write = partial(self._recorder.round_ended, number, ended, root=root, void=void)
         self._unapplied[number] = partial(write, threshold=threshold, steps=steps)
         is_early = bool(root) and number > self._applied
-        waits = is_early and is_light(state, ended or state.current, self._control.endpoint.me)
-        self._write_unapplied(number if waits else number + 1)
+        self._write_unapplied(number if is_early else number + 1)
 
     def _write_unapplied(self, before: int) -> None:
         for number in sorted(number for number in self._unapplied if number < before):

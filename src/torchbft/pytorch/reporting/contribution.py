@@ -43,6 +43,8 @@ def _contributed(name: str, rounds: list[RoundEnded]) -> str:
     text = f"{name} contributed to {len(own)} of {len(rounds)} rounds"
     if weights := [ended.weights[name] for ended in own if name in ended.weights]:
         text += f", with {100 * statistics.fmean(weights):.0f} % of the weight on average"
+    if unused := weights.count(0.0):
+        text += f" (left out of {unused})"
     return text
 
 

@@ -311,6 +311,21 @@ def test_a_withdrawn_vote_stays_out_after_a_restart_and_can_be_cast_again():
     assert {ending.reason for ending in endings(run.finish())} == {STOPPED}
 
 
+@pytest.mark.parametrize("changes", [2, 3, 4])
+def test_the_last_wish_survives_a_restart_while_the_ledger_stalls(changes):
+    run = scenario(*[HONEST] * 4, rounds=8, version=5).begin()
+    run.until(lambda: 1 in run.decided)
+    run.cluster.crash(C)
+    run.cluster.crash(D)
+    for change in range(changes):
+        run.cluster.feed(B, io.StopRequested(is_withdrawn=change % 2 == 1))
+        run.cluster.run(1.0)
+    run.restart(B)
+    run.start(C, D)
+    run.until(lambda: 6 in run.decided)
+    assert progress.stop_voters(run.state) == ((B,) if changes == 3 else ())
+
+
 def test_a_leader_cannot_bring_a_withdrawn_vote_back():
     world = World(version=5).start()
     held_back = world.stop(A, 0)

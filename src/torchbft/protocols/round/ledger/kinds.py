@@ -23,7 +23,7 @@ from torchbft.protocols.round.ledger import messages as m
 from torchbft.protocols.round.ledger.events import RootSigned
 from torchbft.protocols.round.ledger.membership.succession import vote_error
 from torchbft.protocols.round.ledger.membership.votes import move_error
-from torchbft.protocols.round.ledger.progress import has_stop_quorum, stop_voters
+from torchbft.protocols.round.ledger.progress import has_stop_quorum, is_stopped, stop_voters
 from torchbft.protocols.round.ledger.rules import (
     CarryOver,
     EvidenceChecks,
@@ -128,9 +128,9 @@ def _stop_error(vote: m.StopVote, state: LedgerState) -> str | None:
 
 
 def _withdrawal_error(withdrawal: m.StopWithdrawal, state: LedgerState) -> str | None:
-    if withdrawal.author not in stop_voters(state):
-        return f"{withdrawal.author} has no vote to stop"
-    return "the vote to stop has already passed" if has_stop_quorum(state) else None
+    """The vote need not be on the ledger, since it may still be on its way."""
+    has_passed = has_stop_quorum(state) or is_stopped(state)
+    return "the vote to stop has already passed" if has_passed else None
 
 
 def _move_notice_error(notice: m.MoveNotice, state: LedgerState) -> str | None:

@@ -117,11 +117,20 @@ class Contributor:
         is_possible = format_.has_stop_votes if self.wants_stop else format_.withdraws_stop_votes
         if self.wants_stop is None or not is_possible or state.phase == RoundPhase.FINISHED:
             return []
-        has_voted = ctx.me in stop_voters(state)
-        if has_voted == self.wants_stop or not ctx.is_contributor(state.current):
+        if not ctx.is_contributor(state.current):
             return []
-        kind = m.StopVote if self.wants_stop else m.StopWithdrawal
-        return ctx.log.sign(kind(*ctx.header(state.current.number)))
+        has_voted = ctx.me in stop_voters(state)
+        has_signed = stop_wishes(ctx.log.statements()).get(ctx.me, has_voted)
+        if has_voted == has_signed == self.wants_stop:
+            return []
+        # Within a round, a withdrawal overrides a vote. A renewed vote is therefore for the next
+        # round, and so is its own withdrawal.
+        number = state.current.number
+        if self.wants_stop:
+            number += bool(ctx.log.get(number, m.GO_ON_SLOT))
+            return ctx.log.sign(m.StopVote(*ctx.header(number)))
+        number += bool(ctx.log.get(number + 1, m.STOP_SLOT))
+        return ctx.log.sign(m.StopWithdrawal(*ctx.header(number)))
 
     def _owes_update(self, state: LedgerState, number: int) -> bool:
         log = self._ctx.log

@@ -49,8 +49,33 @@ const legendValue = (format) => (plot, value, series, index) => {
   return shown == null ? "–" : format(shown);
 };
 
+// The range of the values, without a minority that would flatten all the others. As in chart.py.
+const OUTLIER_GAP = 20;
+function usualRange(plot) {
+  const columns = plot.data.filter((_, index) => plot.series[index].scale === "y");
+  const values = columns.flat().filter((value) => value != null).sort((a, b) => a - b);
+  if (!values.length) return [1, 1];
+  const centre = values[(values.length - 1) >> 1];
+  const distance = (value) => Math.abs(value - centre);
+  values.sort((a, b) => distance(a) - distance(b));
+  let count = (values.length >> 1) + 1;
+  for (; count < values.length; count++) {
+    const reach = Math.max(distance(values[count - 1]), Math.abs(centre));
+    if (reach && distance(values[count]) > OUTLIER_GAP * reach) break;
+  }
+  const usual = values.slice(0, count);
+  return [Math.min(...usual), Math.max(...usual)];
+}
+
+const LINEAR_SCALE = { range: (plot) => uPlot.rangeNum(...usualRange(plot), 0.1, true) };
 // The defaults of uPlot span whole powers of ten, which would flatten a loss that falls from 3 to 2.
-const LOG_SCALE = { distr: 3, range: (_, low, high) => [(low ?? 1) / 1.06, (high ?? 1) * 1.06] };
+const LOG_SCALE = {
+  distr: 3,
+  range(plot) {
+    const [low, high] = usualRange(plot);
+    return [low / 1.06, high * 1.06];
+  },
+};
 const LOG_AXIS = {
   filter: (_, ticks) => ticks,
   splits(plot, index, low, high) {
@@ -92,7 +117,7 @@ function create(element, format, lines, isLog, onSelect) {
     height: HEIGHT,
     cursor: { y: false, drag: { setScale: false }, sync: { key: "rounds", filters: { pub: (type) => !/down|up/.test(type) } } },
     legend: { markers: { width: 0, fill: (plot, index) => plot.series[index].stroke?.(plot, index) } },
-    scales: { x: { time: false }, y: isLog ? LOG_SCALE : format === short ? {} : { range: fromZero }, share: { range: [0, 1] } },
+    scales: { x: { time: false }, y: isLog ? LOG_SCALE : format === short ? LINEAR_SCALE : { range: fromZero }, share: { range: [0, 1] } },
     axes: [
       axis((round) => round.toLocaleString("en"), { size: 24, incrs: ROUND_STEPS, grid: { show: false } }),
       axis(format, isLog ? LOG_AXIS : format === bytes ? { incrs: BYTE_STEPS } : {}),
