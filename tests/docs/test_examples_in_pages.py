@@ -45,7 +45,7 @@ def node(tmp_path, monkeypatch):
     (tmp_path / "peers" / "peer-00" / "identity.key").touch()
     solo = SoloNode(run)
     monkeypatch.setattr(connect, "check_member", lambda run, directory: None)
-    monkeypatch.setattr(connect, "connect", lambda path, directory: solo)
+    monkeypatch.setattr(connect, "connect", lambda path, directory, listen: solo)
     monkeypatch.chdir(tmp_path)
     return solo
 

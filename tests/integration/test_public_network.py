@@ -14,6 +14,7 @@ import pytest
 from torchbft.cli.invitation import enrolment
 from torchbft.cli.main import main
 from torchbft.net.ports import free_ports
+from torchbft.primitives.telemetry import VOTED_OUT
 from torchbft.report.accounts import accounts_view
 from torchbft.report.run_view import load_run_view
 from warm_python import warm_python
@@ -73,6 +74,8 @@ def test_a_newcomer_with_the_public_token_is_paid_and_can_vanish_return_and_leav
         wait_for_status(name, "active")
         assert printed("leave", guest)["gave_up_seat"]
         wait_for_status(name, "left")
+        traces = [path.read_text() for path in guest.parent.glob("peers/*/trace.jsonl")]
+        assert [VOTED_OUT in trace for trace in traces] == [False]
         members.pop(guest).kill()
         assert printed("invite", "--public", "--revoke", "--run", founder)["done"]
         monkeypatch.setattr(enrolment, "CONTACT_SECONDS", 0.0)

@@ -46,6 +46,8 @@ class Page(HTMLParser):
             self._open.append(tag)
 
     def handle_endtag(self, tag: str) -> None:
+        if tag == "section":
+            self._section = ""
         if tag not in VOID_ELEMENTS:
             assert self._open.pop() == tag, f"</{tag}> closes another tag"
 

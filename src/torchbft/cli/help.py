@@ -9,7 +9,7 @@ from typer.core import TyperCommand, TyperGroup
 SECTIONS = {
     "Try it on this machine": {
         "demo": "Train a model on this machine while some members attack.",
-        "up": "Run your script, or a task, as four members on this machine.",
+        "up": "Run your script or a task as four members on this machine.",
     },
     "Set up a run": {
         "init": "Create this member's keys, and a run file if there is none.",

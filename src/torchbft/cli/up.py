@@ -85,7 +85,7 @@ def up(
         bool, typer.Option("--private", help="The real run will have private data.")
     ] = False,
 ) -> None:
-    """Run your script, or a task, as four members on this machine.
+    """Run your script or a task as four members on this machine.
 
     A script needs torchbft.join or a SwarmCallback, and no run file or keys. Its members share the
     cores and GPUs. If one fails, all are stopped. The result compares the script's own metrics,

@@ -142,7 +142,7 @@ def _identity(status: os.stat_result) -> str:
 
 
 def has_memory_files() -> bool:
-    """Return whether ``anonymous_file`` uses memory. conda's Python lacks ``os.memfd_create``."""
+    """Return whether ``anonymous_file`` uses memory. conda's Python has no wrapper of this call."""
     return hasattr(_LIBC, "memfd_create")
 
 

@@ -108,7 +108,7 @@ def missing_additions(run: RunSpec) -> list[str]:
 def upgrade_settings(run: RunSpec) -> list[str]:
     """Return the defences that a continuation must set, since it keeps its parent's settings."""
     if run.is_gossip and not run.format.screens_gossip:
-        return ["screening={}", f"aggregation.rule={NEW_GOSSIP_RULE}"]
+        return ["screening={}", f"gossip.rule={NEW_GOSSIP_RULE}"]
     return [] if run.format.has_screening else ["screening={}"]
 
 

@@ -19,6 +19,7 @@ from pathlib import Path
 import msgspec
 
 from torchbft.primitives.errors import StorageError
+from torchbft.primitives.nesting import decode_json
 
 HEARTBEAT_NAME = "heartbeat"
 BEAT_SECONDS = 1.0
@@ -63,7 +64,7 @@ def read_beat(folder: Path) -> Beat | None:
     with suppress(OSError, ValueError, msgspec.DecodeError):
         if path.is_file():
             with path.open("rb") as file:
-                return msgspec.json.decode(file.read(_RECORD_BYTES), type=Beat)
+                return decode_json(file.read(_RECORD_BYTES), Beat)
     return None
 
 

@@ -188,7 +188,7 @@ def sites():
 
 
 def relayed():
-    """The defaults behind a relay, with a cooldown, an excluded member and a withdrawn vote."""
+    """The defaults behind a relay, with a cooldown, an attacker and a withdrawn vote."""
     url = "http://127.0.0.1:24430"
     found(0, f"--private --relay {url}", rounds=10)
     with running(f"{CLI} relay --run run.toml", [url]), ExitStack() as stack:

@@ -424,9 +424,9 @@ def test_a_flood_of_non_members_does_not_evict_a_members_handshake(
         port = endpoint.roster[PeerId("a")].port
         in_flight = await asyncio.open_connection("127.0.0.1", port)
         in_flight[1].write(replayed_preamble("b", "a"))
-        while not endpoint._limiter._by_member.get(key_of("b").public):
+        while not endpoint._limiters.direct._by_member.get(key_of("b").public):
             await asyncio.sleep(0)
-        (slot,) = endpoint._limiter._by_member[key_of("b").public]
+        (slot,) = endpoint._limiters.direct._by_member[key_of("b").public]
         outsiders = []
         for _ in range(40):
             outsiders.append(await asyncio.open_connection("127.0.0.1", port))
@@ -435,8 +435,8 @@ def test_a_flood_of_non_members_does_not_evict_a_members_handshake(
         b = members["b"]
         await until(lambda: "a" in b.channel.connected(), b.peers.get)
         assert not slot.done(), "the first handshake keeps its slot"
-        assert len(endpoint._limiter._anonymous) <= 4
-        assert all(len(slots) <= 2 for slots in endpoint._limiter._by_member.values())
+        assert len(endpoint._limiters.direct._anonymous) <= 4
+        assert all(len(slots) <= 2 for slots in endpoint._limiters.direct._by_member.values())
         for _, writer in [in_flight, *outsiders]:
             writer.close()
         await close_all(members)
@@ -455,7 +455,7 @@ def test_silent_connections_do_not_lock_members_out(monkeypatch: pytest.MonkeyPa
         for member in members.values():
             member.channel.connect_all()
         assert await members["a"].peers.get() == ("b", True)
-        assert len(members["a"].endpoint._limiter._anonymous) <= 4
+        assert len(members["a"].endpoint._limiters.direct._anonymous) <= 4
         for _, writer in silent:
             writer.close()
         await close_all(members)

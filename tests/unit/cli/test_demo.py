@@ -556,14 +556,14 @@ def test_the_summary_shows_the_outcome() -> None:
     assert summary_rows(RESULT) == {
         "status": ["finished"],
         "rounds": ["40 counted, 0 void"],
-        "peers": ["7; Byzantine: peer-2, peer-5 (alie)"],
+        "members": ["7; Byzantine: peer-2, peer-5 (alie)"],
         "accuracy": [
             "95.2 % torchbft",
             "96.0 % plain mean, no attack",
-            "95.5 % plain mean, honest peers only",
+            "95.5 % plain mean, honest members only",
             "94.0 % one member alone",
         ],
-        "same model": [f"yes, on all honest peers (root {ROOT[:16]}…)"],
+        "same model": [f"yes, on all honest members (root {ROOT[:16]}…)"],
         "ledger verified": ["yes"],
         "proven faulty": ["none"],
         "suspected": ["peer-2"],
@@ -610,7 +610,7 @@ def test_the_summary_shows_failures() -> None:
         "finalized_wrong": True,
     }
     rows = summary_rows(bad)
-    assert (rows["status"], rows["peers"]) == (["halted: no quorum"], ["7; Byzantine: none"])
+    assert (rows["status"], rows["members"]) == (["halted: no quorum"], ["7; Byzantine: none"])
     assert rows["same model"] == rows["ledger verified"] == ["NO"]
     assert "SAFETY FAILURE" in rows
     without = {k: v for k, v in RESULT.items() if not k.endswith("_accuracy")}

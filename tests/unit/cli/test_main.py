@@ -22,8 +22,8 @@ import typer
 import torchbft.cli.main as entry_point
 from torchbft import __version__, attacks
 from torchbft.cli.chain import chain
-from torchbft.cli.join import TrainingOptions, train_or_explain
 from torchbft.cli.help import GROUPED_COMMANDS, OPTION_GROUPS, SECTIONS
+from torchbft.cli.join import TrainingOptions, train_or_explain
 from torchbft.cli.main import COMMANDS, build, main
 from torchbft.cli.options import RULES, STAGES
 from torchbft.cli.output import ExitCode, exit_code, print_error, print_result, print_status
@@ -59,7 +59,7 @@ def failing(monkeypatch: pytest.MonkeyPatch) -> Callable[[BaseException], None]:
         def fail() -> None:
             raise error
 
-        monkeypatch.setattr(entry_point, "build", lambda: app)
+        monkeypatch.setattr(entry_point, "build", lambda *_: app)
 
     return install
 
@@ -126,6 +126,8 @@ def test_help_lists_the_values_that_an_option_takes(torchbft: Torchbft, name: st
     assert sorted(self_contained) == sorted((*RULES, *STAGES))
     values: dict[str, Sequence[str]] = {"--rule": self_contained, "--codec": CODEC_NAMES}
     values |= {"--attack": ("none", *attacks.names()), "--data": tasks.names()}
+    if name == "up":  # a script can run only some attacks, and the error lists those
+        values["--attack"] = ["sign_flip"]
     values |= {"--task": tasks.names()}
     for option, known in values.items():
         option_help = text.partition(f"{option}<str>")[2].split("--")[0]

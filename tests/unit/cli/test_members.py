@@ -5,12 +5,10 @@ from __future__ import annotations
 import json
 from collections.abc import Callable
 from pathlib import Path
-from types import SimpleNamespace
 
 import pytest
 from msgspec.structs import replace
 
-from torchbft.cli import members as module
 from torchbft.node import admin
 from torchbft.primitives.runspec import dump_run, load_run
 from torchbft.protocols.round.ledger.changes import Admit, Remove, Rotate, is_certified
@@ -216,8 +214,8 @@ def test_a_running_node_is_signalled(
     torchbft: Callable, run_files: list[Path], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     sent: list[tuple[int, int]] = []
-    monkeypatch.setattr(module, "lock_holder", lambda directory: 4711)
-    monkeypatch.setattr(module, "os", SimpleNamespace(kill=lambda *given: sent.append(given)))
+    monkeypatch.setattr("torchbft.storage.lock.visible_holder", lambda directory: 4711)
+    monkeypatch.setattr("os.kill", lambda *given: sent.append(given))
     ran = torchbft("members", run_files[0], "remove", "lab-2", "--json")
     assert ran.data["node"]
     assert sent == [(4711, admin.ADMIN_SIGNAL)]

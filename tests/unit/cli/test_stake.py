@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import os
 from pathlib import Path
 
 import pytest
@@ -110,17 +109,13 @@ def test_the_answer_to_an_old_order_does_not_remove_a_newer_one(tmp_path: Path) 
 
 @pytest.mark.parametrize("answers", [True, False])
 def test_the_answer_of_a_node_that_exits_right_away_is_read(tmp_path, monkeypatch, answers) -> None:
-    pids = [os.getpid()]
-
-    def lock_holder(directory: Path) -> int | None:
-        if pids:
-            return pids.pop()
+    def is_in_use(directory: Path) -> bool:
         if answers:
             end_order(directory, 0, "")
-        return None
+        return False
 
-    monkeypatch.setattr(command, "lock_holder", lock_holder)
-    monkeypatch.setattr(command, "ADMIN_SIGNAL", 0)
+    monkeypatch.setattr(command, "is_in_use", is_in_use)
+    monkeypatch.setattr(command, "wake_node", lambda directory: True)
     assert command.submit_order(tmp_path, 0) == answers
 
 

@@ -241,7 +241,7 @@ def test_an_edited_or_missing_run_file_is_rejected(
     file.write_text(file.read_text().replace("rounds = 2", "rounds = 3"))
     assert_rejected(torchbft("join", file, "--task", task), "not-signed", "torchbft admit")
     assert_rejected(
-        torchbft("join", tmp_path / "none.toml"), "run-file-unreadable", "torchbft init"
+        torchbft("join", tmp_path / "none.toml"), "run-file-unreadable", "pass its path"
     )
     assert node == []
 
@@ -435,14 +435,15 @@ def test_void_signals_the_node_and_reports_whether_it_responded(
     torchbft: Torchbft, lock: DirectoryLock, run_file: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     directory, expected = run_file.parent / "peers" / "lab-0", []
-    looks = SimpleNamespace(
-        kill=lambda pid, number: expected.append((pid, number, pop_void_request(directory)))
-    )
-    monkeypatch.setattr("torchbft.node.admin.os", looks)
+
+    def looks(pid, number):
+        expected.append((pid, number, pop_void_request(directory)))
+
+    monkeypatch.setattr("os.kill", looks)
     ran = torchbft("void", run_file, "--reason", "two versions", "--json")
     assert (ran.code, ran.data) == (0, {"name": "lab-0", "asked": True})
     assert expected == [(os.getpid(), signal.SIGURG, "two versions")]
-    monkeypatch.setattr("torchbft.node.admin.os", SimpleNamespace(kill=lambda *given: None))
+    monkeypatch.setattr("os.kill", lambda *given: None)
     monkeypatch.setattr(void_command, "time", VirtualClock())
     ran = torchbft("void", run_file)
     assert ran.code == 1
@@ -489,7 +490,7 @@ def staged(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> SimpleNamespace:
 
     def create(plan: SwarmPlan) -> Any:
         stage.plans.append(plan)
-        return SimpleNamespace(names=plan.names, plan=plan)
+        return SimpleNamespace(names=plan.names, plan=plan, run=local_run(1))
 
     def assess_run(
         local: Any, facts: Any, attackers: Any, status: str, references: Any, verdict: Any
@@ -527,12 +528,12 @@ def test_up_prints_the_outcome_and_the_next_step(
 ) -> None:
     printed = torchbft("up", "--out", tmp_path / "x").out
     assert printed == (
-        "finished: 5 rounds, same model on all peers: yes, accuracy 91.5 %\n"
+        "finished: 5 rounds, same model on all members: yes, accuracy 91.5 %\n"
         f"next: torchbft report {tmp_path / 'x'}\n"
     )
     staged.result = {**RESULT, "accuracy": None, "honest_roots_equal": False}
     ran = torchbft("up", "--out", tmp_path / "x")
-    assert "on all peers: NO\n" in ran.out
+    assert "on all members: NO\n" in ran.out
     assert ran.code == 1
 
 
@@ -565,7 +566,7 @@ def test_ctrl_c_stops_the_peers_and_prints_the_outcome(
     staged.ends = interrupted
     ran = torchbft("up", "--out", tmp_path / "x")
     assert staged.running.did == ["start", "stop"]
-    assert "stopping the peers" in ran.err
+    assert "stopping the members" in ran.err
     assert ran.out.startswith("stopped: 5 rounds")
     assert ran.code == 3
 

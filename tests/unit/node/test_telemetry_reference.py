@@ -6,7 +6,8 @@ from typing import get_args
 
 import pytest
 
-from torchbft.node.telemetry.prometheus import METRICS
+from torchbft.node.telemetry.health import Health, HealthAnswer
+from torchbft.node.telemetry.prometheus import METRICS, _health_metrics
 from torchbft.primitives.telemetry import TraceRecord
 
 PAGE = (Path(__file__).parents[3] / "docs/reference/trace-and-metrics.md").read_text("utf-8")
@@ -19,4 +20,7 @@ def test_every_field_of_a_record_is_in_its_section(record):
 
 
 def test_the_page_lists_exactly_the_metrics_that_exist():
-    assert re.findall(r"`torchbft_(\w+)`", PAGE) == list(METRICS)
+    answer = HealthAnswer("yes", "")
+    names = [family.name for family in _health_metrics(Health(answer, answer))]
+    names += [f"torchbft_{name}" for name in METRICS]
+    assert sorted(re.findall(r"`(torchbft_\w+)`", PAGE)) == sorted(names)

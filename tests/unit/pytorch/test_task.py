@@ -101,6 +101,13 @@ def test_a_users_file_is_loaded_and_its_digest_is_that_of_sha256sum(tmp_path: Pa
     assert len(task.train_set) == 8
 
 
+@pytest.mark.parametrize(("pinned", "saved"), [("\n", "\r\n"), ("\r\n", "\n")])
+def test_a_file_may_have_other_line_ends_than_the_pinned_one(tmp_path, pinned, saved):
+    digest = hashlib.sha256(USERS.replace("\n", pinned).encode()).hexdigest()
+    (tmp_path / "task.py").write_text(USERS, newline=saved)
+    assert type(load_task(f"{tmp_path / 'task.py'}:Mine", digest)).__name__ == "Mine"
+
+
 def test_a_file_that_was_edited_is_rejected_before_its_code_runs(tmp_path: Path) -> None:
     file, mark = tmp_path / "task.py", tmp_path / "it-ran"
     file.write_text(f"open({str(mark)!r}, 'w')\n" + USERS)

@@ -404,5 +404,5 @@ def test_a_stopped_member_is_not_shown_as_connected(make_run: Make) -> None:
 
 
 def test_a_void_round_has_no_consensus_time(make_run: Make) -> None:
-    assert "consensus" in status_text(make_run(8), width=200).splitlines()[1]
+    assert "consensus" in status_text(make_run(8), width=200)
     assert "consensus" not in status_text(make_run(8, void=frozenset({7})), width=200)

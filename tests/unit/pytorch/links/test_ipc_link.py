@@ -9,6 +9,7 @@ import dataclasses
 import threading
 from collections.abc import Callable, Iterator
 from pathlib import Path
+from unittest import mock
 
 import pytest
 import torch
@@ -454,9 +455,9 @@ def test_connect_spawns_the_node_with_absolute_paths(
 
     def spawn(
         run: Path, folder: Path, listen: str, head: str, metrics_port: int
-    ) -> tuple[ipc.IpcEndpoint, None]:
+    ) -> tuple[ipc.IpcEndpoint, mock.Mock]:
         spawned.extend((run, folder, listen, metrics_port))
-        return peer.link._endpoint, None
+        return peer.link._endpoint, mock.Mock()
 
     monkeypatch.setattr("torchbft.node.launch.spawn", spawn)
     monkeypatch.chdir(tmp_path)

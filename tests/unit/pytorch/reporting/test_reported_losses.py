@@ -28,7 +28,7 @@ def test_each_round_reports_its_training_loss_and_its_first_evaluation():
 
 @pytest.mark.parametrize("end", ["left", "node exited"])
 def test_an_evaluation_that_the_node_cannot_get_is_appended(end, tmp_path, monkeypatch):
-    (near, far), process = ipc.endpoint_pair(), SimpleNamespace(poll=lambda: None)
+    (near, far), process = ipc.endpoint_pair(), SimpleNamespace(poll=lambda: None, terminate=None)
     monkeypatch.setattr(launch, "spawn", lambda *_: (near, process))
     monkeypatch.setattr(launch, "terminate", lambda _: None)
     link = connect("run.toml", tmp_path)
