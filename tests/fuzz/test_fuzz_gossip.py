@@ -3,6 +3,7 @@
 from dataclasses import replace
 from functools import cache
 
+import pytest
 import torch
 from hypothesis import given, settings
 from hypothesis import strategies as st
@@ -100,6 +101,7 @@ def config():
     return replace(counting_world(SETTINGS, 4).config, byzantine=0)
 
 
+@pytest.mark.slow
 @settings(seeded, max_examples=400)
 @given(
     codec=st.sampled_from(CODECS),

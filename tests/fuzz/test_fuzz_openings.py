@@ -20,6 +20,7 @@ def test_the_unchanged_opening_passes(name):
     assert not forger(name).check(*forger(name).forged([]))
 
 
+@pytest.mark.slow
 @every_setting
 @seeded
 @given(st.lists(edits, min_size=1, max_size=3))
@@ -27,6 +28,7 @@ def test_no_committed_tensor_stops_a_judge(name, changes):
     forger(name).check_made_up(changes)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", ["tolerance", "exact"])
 @seeded
 @given(st.integers(0, 2**20), st.binary(min_size=1, max_size=4))

@@ -1,6 +1,5 @@
 """Models with frozen weights of bitsandbytes and torchao train, and their exports load."""
 
-import bitsandbytes
 import pytest
 import torch
 from torch import nn
@@ -59,6 +58,8 @@ def test_a_whole_model_is_exported_with_its_scales(trained, torchbft, tmp_path, 
 
 @pytest.mark.parametrize("has_joined", [False, True])
 def test_a_forward_pass_in_another_precision_keeps_the_layout(has_joined):
+    import bitsandbytes
+
     layer = bitsandbytes.nn.Linear4bit(64, 64).to("cpu")
     if has_joined:
         check_model(ModelInventory.of(layer), (), ())

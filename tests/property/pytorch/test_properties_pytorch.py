@@ -132,6 +132,7 @@ def _play(
     return [sessions[index] for index in range(4)], swarm
 
 
+@pytest.mark.slow
 @FEW
 @given(
     void=st.sets(st.integers(0, 3)),

@@ -279,6 +279,7 @@ def test_an_early_vote_is_a_new_statement_after_a_conviction_shifts_its_bitmap(
     assert _differs((7, 5), range(2506, 2507))
 
 
+@pytest.mark.slow
 def test_the_random_ledgers_reach_every_kind_of_event() -> None:
     """The generator produces decided and void rounds, convictions and inactive members."""
     found: set[str] = set()

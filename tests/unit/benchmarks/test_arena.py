@@ -64,6 +64,7 @@ def test_the_summary_names_the_worst_attack(is_accuracy, worst):
     assert summary["worst"]["attack"] == summary["worst_screened"]["attack"] == worst
 
 
+@pytest.mark.slow
 def test_a_setting_can_give_each_member_its_steps():
     unequal = arena.parse_setting("mlp/4/dense/iid/1:5:5:5")
     equal = replace(unequal, steps=(5, 5, 5, 5))

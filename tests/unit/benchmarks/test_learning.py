@@ -76,12 +76,14 @@ def test_a_diverged_run_has_no_loss() -> None:
     assert train(replace(alone, members=4, settings=settings))["loss"] is None
 
 
+@pytest.mark.slow
 def test_overlap_changes_the_loss_only_slightly() -> None:
     plain, overlapped = (wan_overlap.final_loss("float32", delay, 0, rounds=2) for delay in (0, 1))
     assert overlapped != plain
     assert overlapped == pytest.approx(plain, rel=0.2)
 
 
+@pytest.mark.slow
 def test_every_cell_is_reported_and_only_changed_settings_are_trained_again(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:

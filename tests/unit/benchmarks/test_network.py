@@ -80,6 +80,7 @@ def test_a_defect_fails_its_check_and_no_other(name, defective):
     assert failed(defective) == [name]
 
 
+@pytest.mark.slow
 def test_the_history_follows_the_ledger():
     class Recorder(Stakes):
         def on_block(self, events, state):

@@ -76,6 +76,7 @@ LIGHT = [
 """Commands that need no tensors. Each uses the files that the previous ones wrote."""
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("commands", "heavy"),
     [

@@ -76,6 +76,7 @@ def test_a_single_seed_prints_its_scenario(
     assert "4 rounds signed, 1 void" in out
 
 
+@pytest.mark.slow
 def test_sim_is_safe_live_and_repeatable(torchbft: Callable[..., Any]) -> None:
     first, second = (
         torchbft("sim", "--seeds", "2", "--peers", 4, "--byzantine", 1, "--json", "--jobs", jobs)

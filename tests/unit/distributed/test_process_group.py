@@ -309,6 +309,7 @@ def test_all_reduce_reports_excluded_ranks(each: Each) -> None:
         assert f"rank 2 does not count: {NOT_FINITE}" in str(result)
 
 
+@pytest.mark.slow
 def test_calls_beyond_the_in_flight_limit_are_queued(each: Each) -> None:
     def act(group: ProcessGroupBFT) -> list[int]:
         tensors = [torch.tensor(number) for number in range(2 * process_group.CALLS_AT_ONCE + 5)]

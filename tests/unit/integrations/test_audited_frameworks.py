@@ -58,6 +58,7 @@ def test_an_honest_script_passes_and_its_replays_leave_no_trace(framework, overl
     assert found[0] == found[1]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "framework", ["trainer", pytest.param("lightning", marks=pytest.mark.slow)]
 )

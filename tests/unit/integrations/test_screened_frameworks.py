@@ -66,6 +66,7 @@ def test_a_member_that_trains_from_a_stream_judges_on_its_batches(framework, tmp
     assert found == train(framework, run, SoloNode(run), data=members.Stream())
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("framework", FRAMEWORKS)
 @pytest.mark.parametrize("private", [False, True])
 def test_a_judges_batches_are_no_larger_than_the_frameworks(framework, private, tmp_path):

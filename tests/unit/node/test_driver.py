@@ -181,6 +181,7 @@ def test_malformed_payloads_are_attributed_to_their_author_and_stop_nobody(tmp_p
     assert not any(closed.accepted for closed in swarm.trainees[D].closed)
 
 
+@pytest.mark.slow
 def test_a_peer_with_differently_rounded_initial_weights_fetches_the_start_state(
     tmp_path: Path,
 ) -> None:
@@ -219,6 +220,7 @@ def test_a_node_keeps_voting_after_its_trainer_dies(tmp_path: Path) -> None:
     assert swarm.rounds(A)[2].accepted == ("peer-a", "peer-b", "peer-c")
 
 
+@pytest.mark.slow
 def test_a_restarted_peer_resumes_and_its_trainer_gets_the_current_round(
     tmp_path: Path,
 ) -> None:

@@ -3,6 +3,7 @@
 import shutil
 from functools import cache
 
+import pytest
 import torch
 from msgspec.structs import replace
 from torch import nn
@@ -75,6 +76,7 @@ def test_a_light_member_gets_the_signed_model_from_aggregates_alone(tmp_path):
     assert verify(tmp_path).ok
 
 
+@pytest.mark.slow
 def test_a_light_member_that_was_away_applies_the_aggregates_that_it_missed(tmp_path):
     async def story(swarm):
         up(swarm, *swarm.names)

@@ -81,6 +81,7 @@ def test_pruned_rounds_are_covered_and_replay_resumes_at_a_signed_checkpoint(
     assert verdict.checked["rounds aggregated again"] == 2
 
 
+@pytest.mark.slow
 def test_the_command_reports_pruned_rounds(
     finished: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:

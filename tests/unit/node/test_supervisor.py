@@ -98,6 +98,7 @@ def test_each_peer_has_two_processes_connected_by_a_socket(start: Start, tmp_pat
         assert running.peers[name].codes == {"node": EXIT_FINISHED, "trainer": EXIT_FINISHED}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("role", ["node", "trainer"])
 def test_killing_one_process_restarts_both(start: Start, role: str) -> None:
     running = start(stay, wait, A, B)
@@ -110,6 +111,7 @@ def test_killing_one_process_restarts_both(start: Start, role: str) -> None:
     assert running.peers[B].pids == others, "another peer is left alone"
 
 
+@pytest.mark.slow
 def test_a_trainer_is_killed_with_its_node(start: Start) -> None:
     running = start(wait, stay)
     before = dict(running.peers[A].pids)
@@ -118,6 +120,7 @@ def test_a_trainer_is_killed_with_its_node(start: Start) -> None:
     assert not alive(before["trainer"])
 
 
+@pytest.mark.slow
 def test_stop_kills_a_suspended_process(start: Start, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(supervisor, "STOP_GRACE", 0.1)
     running = start(stay, stay)
@@ -170,6 +173,7 @@ def aborting(name: PeerId, sock: socket.socket) -> int:
     return EXIT_FINISHED
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("node", "cause"), [(raising, "no such call"), (aborting, f"signal {signal.SIGUSR1:d}")]
 )
@@ -189,6 +193,7 @@ def test_a_node_that_keeps_crashing_stays_down_with_the_cause(
     assert cause in error
 
 
+@pytest.mark.slow
 def test_simulated_crashes_do_not_count(start: Start, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(supervisor, "MAX_BACKOFF", 0.0)
     running = start(exiting(EXIT_RESTART), wait)
@@ -196,6 +201,7 @@ def test_simulated_crashes_do_not_count(start: Start, monkeypatch: pytest.Monkey
     assert running.running == [A]
 
 
+@pytest.mark.slow
 def test_a_node_keeps_running_after_its_trainer_fails(start: Start) -> None:
     running = start(stay, exiting(EXIT_FAILED))
     until(running, lambda: "trainer" in running.peers[A].codes)
@@ -204,6 +210,7 @@ def test_a_node_keeps_running_after_its_trainer_fails(start: Start) -> None:
     assert running.running == [A]
 
 
+@pytest.mark.slow
 def test_an_expected_error_is_logged_with_its_hint_and_a_bug_with_a_traceback(
     start: Start, tmp_path: Path
 ) -> None:
@@ -265,6 +272,7 @@ def test_stop_sends_sigterm_first_and_leaves_no_child(start: Start, tmp_path: Pa
     assert running.running == [], "what was stopped stays stopped"
 
 
+@pytest.mark.slow
 def test_kill_returns_false_for_a_process_that_is_not_running(start: Start) -> None:
     running = start(exiting(EXIT_FINISHED), exiting(EXIT_FINISHED))
     until(running, lambda: not running.running)

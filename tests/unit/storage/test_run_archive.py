@@ -44,6 +44,7 @@ def crashing(after: int) -> pytest.MonkeyPatch:
     return patch
 
 
+@pytest.mark.slow
 @given(st.lists(st.tuples(st.sampled_from(RUNS), st.integers(0, 12)), min_size=1, max_size=8))
 def test_every_run_finds_its_own_files_after_any_crashes(starts: list[tuple[bytes, int]]) -> None:
     folder = Path(tempfile.mkdtemp())

@@ -71,6 +71,7 @@ def test_a_failed_audit_returns_the_escrow_and_leaves_the_stake():
     assert (cheat.earned, cheat.balance, cheat.stake) == (0, 0, 10_000)
 
 
+@pytest.mark.slow
 def test_a_granted_member_is_paid_and_takes_only_its_pay_with_it():
     harness = RoundHarness(granting(14, unbonding_rounds=3), joiners=["e"])
     play(harness, in_round(harness, 1))
@@ -89,6 +90,7 @@ def test_a_granted_member_is_paid_and_takes_only_its_pay_with_it():
     )
 
 
+@pytest.mark.slow
 def test_a_newcomer_learns_why_it_has_no_pay_yet():
     def is_paid_out():
         if row := accounts_of(harness).get("e"):

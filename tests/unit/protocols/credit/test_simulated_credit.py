@@ -149,6 +149,7 @@ def test_signing_twice_costs_the_stake_and_pays_a_reporter(attack: str, reported
     assert funds_violations(harness.state, NAMES) == ["d is honest but was slashed"]
 
 
+@pytest.mark.slow
 def test_stake_buys_a_seat_and_a_new_key_starts_at_the_bottom() -> None:
     run = staked_run(14, admission="stake", balances=funds("e", "e-again"), unbonding_rounds=3)
     harness = credit_harness(run, joiners=["e", "e-again"])

@@ -26,6 +26,7 @@ from vote_driver import SILENT, TIMEOUT, decide, names, number_apart, vote
 RIGHT, WRONG = "right", "wrong"
 
 
+@pytest.mark.slow
 @settings(max_examples=400, deadline=None)
 @given(st.data())
 def test_2f_plus_1_workers_are_always_right(data: st.DataObject) -> None:

@@ -220,6 +220,7 @@ def left_out(harness, last):
     return [number for number, names in harness.sets.decided.items() if len(names) < 4]
 
 
+@pytest.mark.slow
 def test_stalling_at_every_probe_uses_one_allowance():
     """Each answer alone would be in time."""
     harness, part = start(6, rounds=99, window=8)
@@ -248,6 +249,7 @@ def test_only_the_members_own_delays_use_up_its_time(answer_rounds, is_late):
     assert any(missed) == is_late
 
 
+@pytest.mark.slow
 def test_one_failure_ends_the_other_disputes_and_the_rest_of_their_auditors():
     harness, part = start(6, rounds=20, rate=1.0)
     part.cheats = lambda claim: claim.member == "d"

@@ -52,6 +52,7 @@ class ForgesOnce(Audits):
         return claim.member == "b" and (claim.round == 1 or bool(is_unchained))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("version", "is_stubborn", "fails_again"),
     [(4, True, False), (5, True, True), (5, False, False)],

@@ -149,6 +149,7 @@ def test_an_outage_below_the_limit_costs_no_stake():
     assert accounts_of(harness)["d"].status == "active"
 
 
+@pytest.mark.slow
 def test_leaving_does_not_end_a_silence():
     run = exact_and_staked(inner_state="keep", silence_limit=LIMIT, names=tuple("abcde"))
     members = tuple(replace(x, validator=x.name != "d") for x in run.members)
@@ -228,6 +229,7 @@ def test_a_false_accuser_opens_few_disputes(version, exact, withdraws):
     assert harness.violations() == []
 
 
+@pytest.mark.slow
 def test_an_accomplice_cannot_overrule_an_auditor_that_was_made_to_rest():
     """The first rounds are honest, but their replays drift, so that every auditor rests."""
 
@@ -246,6 +248,7 @@ def test_an_accomplice_cannot_overrule_an_auditor_that_was_made_to_rest():
     assert harness.violations() == []
 
 
+@pytest.mark.slow
 @both_versions
 def test_falling_silent_for_its_draw_does_not_exempt_an_update(version):
     run = audited_run("abcd", rounds=24, version=version, rate=1.0, timeout=3.0)
@@ -257,6 +260,7 @@ def test_falling_silent_for_its_draw_does_not_exempt_an_update(version):
     assert (max(counted) in audited) == (version == 3)
 
 
+@pytest.mark.slow
 def test_an_accuser_that_stalls_does_not_keep_an_honest_member_out():
     class Stalling(Audits):
         def finish(self, peer, task):
@@ -301,6 +305,7 @@ def test_settings_that_would_weaken_slashing_are_rejected(stake, version, code):
         staked_run(4, version=version, **stake)
 
 
+@pytest.mark.slow
 def test_a_timeout_that_shrinks_leaves_the_validators_time_to_fetch_the_opening():
     """It falls from 16 rounds to 6 when training ends. An audit by d is then 7 rounds old."""
     run = audited_run("abcdefg", rounds=9, rate=1e-6, probation=1, timeout=0.1)

@@ -78,6 +78,7 @@ def test_newcomers_and_the_last_round_are_all_audited_and_honest_members_pass(co
     assert decode_state(encode(state)) == state
 
 
+@pytest.mark.slow
 def test_a_cheater_is_suspended_and_returns_by_passing_audits():
     # The draws follow the run id. With these, the dispute ends early enough for the probation.
     harness = start(rounds=17, cheats=cheating("b", until=1), byzantine="b", window=2, version=4)
@@ -115,6 +116,7 @@ def test_more_than_f_false_accusers_are_reported_by_the_checker():
     assert "a failed an audit of its honest round 0" in harness.violations()
 
 
+@pytest.mark.slow
 def test_a_lazy_auditor_is_flagged_and_shields_no_cheater():
     harness = start("abcdefg", 1, cheating(*"abdefg"), "c", "lazy_auditor")
     finish(harness)
@@ -128,6 +130,7 @@ def test_a_member_that_never_answers_is_suspended_and_does_not_hold_up_the_end()
     assert not state.member("b").convicted
 
 
+@pytest.mark.slow
 def test_silence_ends_with_the_answer_and_training_never_waits():
     harness = start(rounds=100, codec="int8")
     harness.part(Audits).stalled.add("b")

@@ -121,6 +121,7 @@ def test_a_newcomer_cannot_be_the_only_contributor_left(version):
     assert error == ("no contributor would be left" if version == 3 else None)
 
 
+@pytest.mark.slow
 def test_a_probation_that_ends_during_a_round_counts_from_the_next():
     balances = {identity_of("e").public.hex(): 10_000}
     run = staked_run(10, admission="stake", balances=balances)
@@ -148,6 +149,7 @@ class SlowPanels(Audits):
         super().carry_out(peer, io.AuditPlan(plan.round, tasks, plan.openings))
 
 
+@pytest.mark.slow
 @both_versions
 def test_a_panel_does_not_widen_to_a_member_admitted_since(version):
     settings = {"rate": 1e-6, "probation": 1, "exact": True, "timeout": 3.0}

@@ -326,6 +326,7 @@ def test_a_slashed_validator_that_the_committee_needs_leaves_once_it_can():
     assert [x.name for x in harness.state.members if x.left] == ["a", "b", "f"]
 
 
+@pytest.mark.slow
 def test_half_of_the_seats_can_neither_frame_a_member_nor_shield_one_nor_decide_its_credit():
     """The contributors' bound is broken, and only the validators' holds."""
     attackers, audits, scores = "afgh", Audits(), Scores()
@@ -353,6 +354,7 @@ def test_harmful_updates_from_half_of_the_seats_do_not_shrink_an_honest_credit()
     assert credit_of_e(replace(run, aggregation=Aggregation())) == 0
 
 
+@pytest.mark.slow
 def test_without_validators_that_train_the_jury_scores_a_sample_and_judges(monkeypatch):
     monkeypatch.setattr(rating, "SCORED_UPDATES", 3)
     run = light_run(9, 4, committee_trains=False, audit=Audit(rate=1.0), credit=Credit())

@@ -48,6 +48,7 @@ def test_a_newcomer_on_probation_lengthens_a_round_by_at_most_the_grace(version,
     assert max(durations) < 1.3 * TRAINING_SECONDS
 
 
+@pytest.mark.slow
 def test_without_the_grace_it_would_set_the_pace(monkeypatch):
     monkeypatch.setattr(window_voter, "GRACE_SHARE", 100.0)
     assert statistics.median(with_newcomer(2.8)[1]) > 2.5 * TRAINING_SECONDS

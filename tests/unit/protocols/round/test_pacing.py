@@ -130,6 +130,7 @@ def counted(harness: RoundHarness, name: str) -> int:
     return sum(name in authors for authors in harness.sets.decided.values())
 
 
+@pytest.mark.slow
 def test_a_ten_times_slower_member_counts_and_costs_the_others_little() -> None:
     equal, unequal = (simulate(12, slow, adaptive_steps=True) for slow in ({}, {"d": 10.0}))
     assert set(map(tuple, finish(equal).values())) == {(100,) * 12}

@@ -18,6 +18,7 @@ def run_with_crash(after_effects: int) -> Scenario:
     return run.finish()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "offset", [0, *(pytest.param(offset, marks=pytest.mark.slow) for offset in range(1, 5))]
 )

@@ -62,6 +62,7 @@ class ChainRun:
         play(self.harness, in_round(self.harness, number))
 
 
+@pytest.mark.slow
 def test_an_applicant_cannot_stand_in_for_a_slashed_contributor():
     run = chain_run("abcdefg", 7, aggregation=KRUM, f=1)
     chain = ChainRun(run, "b", joiners="z")
@@ -120,6 +121,7 @@ def test_two_slashed_validators_lose_their_seats_even_if_the_rule_needs_them(ver
     assert "".join(member.name for member in chain.harness.state.current.members) == left
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("unstaked", "seed"), [("", "01"), ("b", "02")])  # b audits h
 def test_a_slashed_validator_that_still_audits_gets_no_reporters_share(unstaked, seed):
     tables = {"aggregation": Aggregation(aggregate_bits=4), "audit": Audit(rate=1.0, exact=True)}

@@ -1,5 +1,6 @@
 """One query says whether a member counts, and the ledger and the views agree with it."""
 
+import pytest
 from msgspec.structs import replace
 
 from credit_runs import accounts_of, play, staked_run
@@ -24,6 +25,7 @@ def test_a_member_without_a_restriction_has_every_right():
     assert describe_standings(found) == []
 
 
+@pytest.mark.slow
 def test_a_suspended_worker_is_not_active_in_the_accounts():
     run = replace(rollout_run(4, 3, rounds=6), credit=Credit())
     part = SimulatedRollouts(
@@ -44,6 +46,7 @@ def cheated(**audit):
     return harness
 
 
+@pytest.mark.slow
 def test_the_ledger_leaves_out_whom_the_standing_does_not_aggregate():
     harness = cheated()
     assert rights(standing(harness.state, "d")) == (True, False, False, False)
@@ -53,6 +56,7 @@ def test_the_ledger_leaves_out_whom_the_standing_does_not_aggregate():
     assert line.startswith("d: suspended (not aggregated, not paid, not a judge): it failed an")
 
 
+@pytest.mark.slow
 def test_a_convicted_member_has_no_right():
     one = standing(cheated(exact=True).state, "d")
     assert (one.status, rights(one)) == ("convicted", (False,) * 4)

@@ -11,6 +11,7 @@ from torchbft.protocols.round.ledger.state import next_round_members
 from torchbft.runfile import continuation
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("most", [3, pytest.param(6, marks=pytest.mark.slow)])
 def test_no_membership_breaks_an_invariant(most):
     visited = {}

@@ -153,6 +153,7 @@ class BiasBeforeNorm(Tokens):
         return nn.Sequential(*layers[0], *layers[1], nn.Flatten(), nn.Linear(8 * 12 * 12, 3))
 
 
+@pytest.mark.slow
 def test_an_honest_gradient_of_pure_noise_passes_with_other_threads(tmp_path):
     run = tiny_run(inner_state="keep")
     member = SoloMember(BiasBeforeNorm(), run, tmp_path)

@@ -149,6 +149,7 @@ def test_a_loop_that_trains_otherwise_fails(change, overlap, tmp_path):
     assert all(replay and any(steps) for replay, *steps in verdicts)
 
 
+@pytest.mark.slow
 def test_replays_leave_no_trace_in_the_auditors_training(tmp_path):
     run = make_run(accumulate=2)
     member, auditor = Script(run), Script(run)
@@ -283,6 +284,7 @@ def test_a_hidden_change_is_found_by_the_reference_step(tmp_path, monkeypatch):
     assert len(node.claims) == 1
 
 
+@pytest.mark.slow
 def test_fingerprints_differ_exactly_where_the_scripts_do(tmp_path):
     def setup(**settings):
         Script(run, **settings)(node := AuditedNode(run, tmp_path))

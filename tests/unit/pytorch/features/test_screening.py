@@ -396,6 +396,7 @@ def train_in_threads(harmful="", judging=True, **tables):
         return nodes, [*pool.map(member, nodes.peers)][-1]
 
 
+@pytest.mark.slow
 def test_a_local_swarm_screens(caplog):
     nodes, screened = train_in_threads("peer-01", screening={})
     assert nodes.screening.latest.dropped == ("peer-01",)

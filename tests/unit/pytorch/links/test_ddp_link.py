@@ -207,6 +207,7 @@ def sharded_rank(rank: int, folder: Path, points: TensorDataset, run: RunSpec) -
     dist.destroy_process_group()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("main", [restarting_rank, sharded_rank])
 def test_all_ranks_agree_on_what_is_restored(
     main: Callable[..., None], points: TensorDataset, tmp_path: Path

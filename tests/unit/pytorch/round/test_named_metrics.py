@@ -86,6 +86,7 @@ def test_metrics_stay_at_their_site_unless_the_run_file_shares_them():
     assert (list(seen[2].sites), seen[2].summary) == (["peer-02"], {})
 
 
+@pytest.mark.slow
 def test_a_private_member_shares_only_what_it_declares_public(monkeypatch, caplog):
     monkeypatch.setattr(privacy, "adds_noise", lambda optimizer: True)
     monkeypatch.setattr(privacy, "check_private", lambda run, optimizers: None)

@@ -2,7 +2,6 @@
 
 import re
 import subprocess
-import sys
 from pathlib import Path
 
 import pytest
@@ -17,6 +16,7 @@ from torchbft.primitives.errors import MisuseError
 from torchbft.pytorch.round import cycle
 from torchbft.pytorch.round.phases import TRANSITIONS, TrainerEvent, TrainerPhase, next_phase
 from torchbft.pytorch.solo import SoloNode, local_run
+from warm_python import warm_python
 
 DATA = TensorDataset(torch.linspace(-1, 1, 256).reshape(64, 4), torch.ones(64, 1))
 
@@ -154,6 +154,7 @@ print("torchbft.exact" in sys.modules)
 """
 
 
+@pytest.mark.slow
 def test_only_a_run_with_exact_audits_imports_exact_arithmetic():
-    output = subprocess.check_output([sys.executable, "-c", TRAIN_A_TASK], text=True)
+    output = subprocess.check_output([*warm_python(), "-c", TRAIN_A_TASK], text=True)
     assert output.split() == ["finished", "False", "True"]

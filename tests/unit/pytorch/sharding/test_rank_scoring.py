@@ -153,6 +153,7 @@ def weights(model):
     return {name: local_values(x).clone() for name, x in named_tensors(model).items()}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "kind", [pytest.param(kind, marks=[pytest.mark.slow] * (RANKS[kind] > 2)) for kind in RANKS]
 )
@@ -178,6 +179,7 @@ def test_ranks_get_the_scores_of_one_process_and_train_on_as_before(kind, tmp_pa
         assert size == {"tp": 8, "hsdp": 2}.get(kind, 4)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", ["ddp", "fsdp"])
 def test_a_local_error_on_one_rank_fails_the_job_and_blames_nobody(kind, tmp_path):
     request = write_request(tmp_path, is_harmful=False)
@@ -217,6 +219,7 @@ def test_rank_0_scores_alone_unless_the_model_is_sharded(tmp_path, caplog):
     assert "sharded" in log
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", ["ddp", "fsdp"])
 def test_no_rank_waits_in_a_collective_of_the_loss(kind, tmp_path, caplog):
     request = write_request(tmp_path, is_harmful=True)

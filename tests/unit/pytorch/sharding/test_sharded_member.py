@@ -197,6 +197,7 @@ def test_a_job_sends_the_bytes_of_one_process(kind, tmp_path):
         assert {each[name][1] for each in others} == {root}
 
 
+@pytest.mark.slow
 def test_a_job_overlaps_as_one_process_does():
     run = run_of(overlap=True)
 
@@ -236,6 +237,7 @@ class MappingNode(SoloNode):
         return self._latest[1]
 
 
+@pytest.mark.slow
 @pytest.mark.skipif(sys.platform != "linux", reason="ranks find each other's files in /proc")
 @pytest.mark.parametrize("remote", [None, 1])
 @pytest.mark.parametrize("kind", ["columns", "ddp"])
@@ -276,6 +278,7 @@ def test_one_process_saves_after_a_job_was_killed_while_saving(tmp_path):
     assert [path.is_file() for path in tmp_path.glob("optimizer-*")] == [True, True]
 
 
+@pytest.mark.slow
 def test_a_damaged_file_of_one_rank_is_dropped_by_all(tmp_path):
     run = run_of()
 
@@ -292,6 +295,7 @@ def test_a_damaged_file_of_one_rank_is_dropped_by_all(tmp_path):
     assert [root for _, root, _ in run_ranks(2, session(3, state))] == [without_files] * 2
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("remote", [None, 1])
 def test_a_member_restarts_with_other_world_sizes(tmp_path, monkeypatch, remote):
     """With ``remote``, the second job cannot read the files that the first one's ranks wrote."""
@@ -333,6 +337,7 @@ def trained(kind, *, make=torch.optim.AdamW, prepare=lambda model: None, folder=
     return losses, samples[0], [*swarm.state.layout.specs]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("kind", "shares"),
     [
@@ -350,6 +355,7 @@ def test_ranks_divide_batches_and_train_as_one_process(kind, shares):
         assert samples == batch[rank // (RANKS[kind] // shares) :: shares]
 
 
+@pytest.mark.slow
 def test_wrappers_and_mixed_precision_keep_the_layout():
     def wrap(model):
         model.block = checkpoint_wrapper(model.block)
@@ -381,6 +387,7 @@ class Lookahead(torch.optim.SGD):
             parameter.copy_(slow.sub_(parameter.grad, alpha=10 * self.defaults["lr"]))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("make", [Lookahead, torch.optim.Adagrad])
 def test_other_optimizers_work_on_shards(make):
     for found, _, _ in run_ranks(2, lambda _: trained("fsdp", make=make)):
@@ -426,6 +433,7 @@ def test_a_model_on_the_meta_device_receives_the_pinned_weights(kind):
         torch.testing.assert_close(found, dict(build().state_dict()), atol=0, rtol=0)
 
 
+@pytest.mark.slow
 def test_saved_weights_do_not_depend_on_the_sharding(tmp_path):
     torchbft.save_weights(build(), tmp_path / "plain")
     run_ranks(
@@ -475,6 +483,7 @@ def test_a_wait_outlasts_every_timeout(monkeypatch):
     assert roots == [scripted(run, "plain", SoloNode(run))[1]] * 2
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("victim", [0, 2])
 def test_the_others_exit_if_a_rank_dies_while_they_wait(victim, monkeypatch):
     monkeypatch.setattr(ranks, "HEARTBEAT_SECONDS", 0.05)

@@ -40,6 +40,7 @@ def test_a_short_sweep_runs_every_feature_and_finds_nothing(capsys):
     assert min(data["features"].values()) > 0
 
 
+@pytest.mark.slow
 def test_a_seed_repeats_and_draws_only_the_listed_features(capsys):
     options = "--features", "overlap,adaptive-steps", "--seeds", "2", "--peers=2", "--byzantine=0"
     code, data = sim(capsys, *options)
@@ -54,6 +55,7 @@ def test_an_unknown_feature_is_rejected(text):
         parse_features(text)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("feature", "seed", "peers", "fault"),
     [
@@ -114,6 +116,7 @@ PLANTED_BUGS = [
 ]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("plant", "seed", "fault"), PLANTED_BUGS)
 def test_it_finds_planted_bugs_in_draws_pay_and_admission(plant, seed, fault, monkeypatch):
     """After a change to what a seed draws, look for new seeds with the bug planted."""
@@ -172,6 +175,7 @@ def test_moves_and_replacements_are_drawn_from_version_4_on():
     assert "successor" in {member.host for member in fuzzer.harness.state.members}
 
 
+@pytest.mark.slow
 def test_a_silence_during_the_faults_may_last_until_a_slow_auditor_has_judged_the_answer():
     features = "audits,adaptive_steps,overlap,credit,stake,rollouts,light_members,screening"
     result = run(473, 4, 1, parse_features(features), FOUND_IN)
