@@ -11,6 +11,13 @@ from parts.finetuning.sites import Case, Row, mean_rows
 
 CPU_PARTS = ("training", "judging", "exchange", "node")
 SMOOTHED_ROUNDS = 3
+LABELS = {
+    "pooled": "One machine with all the data",
+    "one_site": "One site alone",
+    "FedAvg": "Flower, FedAvg",
+    "FedAvgM": "Flower, FedAvgM",
+    "MultiKrum": "Flower, Multi-Krum",
+}
 
 Curves = dict[str, dict[str, list[Row]]]
 """The mean rows of the seeds, by setting and method."""
@@ -72,6 +79,7 @@ def summarize(methods: Mapping[str, Sequence[Row]]) -> dict[str, Any]:
 
 def plot(curves: Curves, path: Path) -> None:
     """Draw quality against seconds, with one panel for each setting."""
+    from matplotlib import rc_context
     from matplotlib.figure import Figure
 
     lines = -(-len(curves) // 2)
@@ -83,10 +91,12 @@ def plot(curves: Curves, path: Path) -> None:
             method, is_attacked, _ = name.partition(",")
             colour = colours.setdefault(method, f"C{len(colours)}")
             points = [*map(cpu_seconds, rows)], [row["quality"] for row in rows]
-            axes.plot(*points, ".--" if is_attacked else ".-", color=colour, label=name)
+            label = name.replace(method, LABELS.get(method, method))
+            axes.plot(*points, ".--" if is_attacked else ".-", color=colour, label=label)
         target = final_score(methods["pooled"])
         axes.axhline(abs(target), color="grey", linestyle=":")
         quality = "Accuracy in %" if target > 0 else "Loss"
         axes.set(title=setting, xlabel="CPU seconds per member", ylabel=quality)
         axes.legend(fontsize="small")
-    figure.savefig(path)
+    with rc_context({"svg.fonttype": "none"}):
+        figure.savefig(path, metadata={"Date": None})
