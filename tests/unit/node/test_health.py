@@ -53,6 +53,13 @@ def test_a_member_that_is_always_left_out_is_harmful_only_if_the_judges_say_so()
     assert findings(suspected, standings={LAST: MemberStanding("left", *[False] * 4)}) == []
 
 
+@pytest.mark.parametrize(("slope", "code"), [(0.0, "left-out"), (-0.01, "harmful")])
+def test_exclusions_need_no_action_once_the_loss_only_fluctuates(slope, code):
+    losses = {number: 2 + slope * number + number % 3 / 50 for number in range(50, 70)}
+    rounds = [ended(number, suspects=(LAST,)) for number in losses]
+    assert findings(rounds, losses=losses) == [(code, LAST, code == "harmful")]
+
+
 def test_a_member_is_missing_after_three_rounds_unless_it_is_new():
     assert findings(map(without_last, range(2))) == []
     assert findings(map(without_last, range(3))) == [("missing", LAST, True)]

@@ -134,12 +134,26 @@ def _learning(seen: RunSymptoms) -> tuple[HealthAnswer, str]:
     if sum(ended.round in rejected for ended in latest) == STREAK:
         answer = HealthAnswer("no", f"screening has rejected the last {STREAK} models")
         return answer, "Lower the learning rate"
-    losses = [seen.losses[ended.round] for ended in seen.rounds if ended.round in seen.losses]
-    losses = losses or [ended.train_loss for ended in seen.rounds if ended.train_loss is not None]
+    losses = _losses(seen)
     if len(losses) < 2:
         is_early = losses or len(seen.rounds) < 2
         return HealthAnswer("unknown", "too few rounds" if is_early else "no loss is reported"), ""
     return _trend(losses, is_reward=bool(seen.run.rl))
+
+
+def _losses(seen: RunSymptoms) -> list[float]:
+    losses = [seen.losses[ended.round] for ended in seen.rounds if ended.round in seen.losses]
+    return losses or [ended.train_loss for ended in seen.rounds if ended.train_loss is not None]
+
+
+def _has_converged(seen: RunSymptoms) -> bool:
+    """Return whether the loss of a run past its first window only fluctuates."""
+    losses = _losses(seen)
+    third = len(losses) // 3
+    if third < STREAK or not seen.rounds[0].round:
+        return False
+    lowest = min(losses[:third])
+    return max(losses[-third:]) >= lowest - FLAT_CHANGE * abs(lowest)
 
 
 def _trend(losses: Sequence[float], *, is_reward: bool) -> tuple[HealthAnswer, str]:
@@ -208,10 +222,14 @@ def _left_out(seen: RunSymptoms, name: str) -> Iterator[Finding]:
     if any(ended.weights[name] for ended in unused):
         counts += ", wholly or mostly"
     removal = _removal(seen, name)
-    if harmful >= max(MIN_LEFT_OUT, HARMFUL_SHARE * len(sent)):
+    is_suspected = harmful >= max(MIN_LEFT_OUT, HARMFUL_SHARE * len(sent))
+    if is_suspected and _has_converged(seen):
+        looks = "It may be harmful, but once the loss is flat, this also happens to honest members"
+        yield Finding("left-out", f"{counts}. {looks}. {removal}", name, needs_action=False)
+    elif is_suspected:
         text = (
-            f"{counts}, and looks harmful: in {harmful} of them, its update did worst on the"
-            f" others' data. Ask it to check its labels and its learning rate. {removal}"
+            f"{counts}, and looks harmful: in {harmful} of them, screening dropped or"
+            f" suspected its update. Ask it to check its labels and its learning rate. {removal}"
         )
         yield Finding("harmful", text, name)
     elif len(unused) >= max(MIN_LEFT_OUT, LEFT_OUT_SHARE * len(sent)):
