@@ -3,7 +3,6 @@
 import pytest
 import torch
 from torch import nn
-from torchao import quantization
 from transformers import AutoModelForCausalLM, BitsAndBytesConfig, TorchAoConfig
 
 from checks import raises
@@ -19,9 +18,16 @@ METHODS = {
     "nf4": lambda: BitsAndBytesConfig(**NF4, bnb_4bit_use_double_quant=True),
     "nf4-in-floats": lambda: BitsAndBytesConfig(**NF4, bnb_4bit_quant_storage="float32"),
     "int8": lambda: BitsAndBytesConfig(load_in_8bit=True),
-    "torchao-int8": lambda: TorchAoConfig(quantization.Int8WeightOnlyConfig()),
-    "torchao-float8": lambda: TorchAoConfig(quantization.Float8WeightOnlyConfig()),
+    "torchao-int8": lambda: TorchAoConfig(torchao().Int8WeightOnlyConfig()),
+    "torchao-float8": lambda: TorchAoConfig(torchao().Float8WeightOnlyConfig()),
 }
+
+
+def torchao():
+    """Importing it takes seconds, which collecting the tests should not."""
+    from torchao import quantization
+
+    return quantization
 
 
 def load(path, **options):
@@ -70,7 +76,7 @@ def test_a_forward_pass_in_another_precision_keeps_the_layout(has_joined):
 
 
 def int8_layer():
-    quantization.quantize_(layer := nn.Linear(8, 8), quantization.Int8WeightOnlyConfig())
+    torchao().quantize_(layer := nn.Linear(8, 8), torchao().Int8WeightOnlyConfig())
     return layer
 
 
