@@ -21,6 +21,7 @@ from pathlib import Path
 import member
 import psutil
 import tomlkit
+from msgspec.structs import replace
 
 from chain_runs import local_chain
 from stored_runs import MEMBERS, replay_ledger, summarize
@@ -29,13 +30,17 @@ from torchbft.chain.contract import Contract
 from torchbft.chain.encoding import Deployment
 from torchbft.cli.main import main
 from torchbft.primitives.runspec import LATEST_VERSION, dump_run, load_run
+from torchbft.primitives.screening import Screening
 from torchbft.report.run_view import load_run_view
 from torchbft.sim.round.feature_fuzz import FeatureFuzzer, fuzzable
+from torchbft.sim.round.features.screening import SimulatedJudges
+from torchbft.sim.round.harness import RoundHarness, simulated_run
 from torchbft.storage.wal import AppendLog
 
 DATA = Path(__file__).resolve().parents[1] / "data"
 CLI = "-m torchbft.cli.main"
-SEEDS, SECONDS = 80, 600
+SEEDS = 25
+SECONDS = 600
 
 
 def cli(line):
@@ -190,7 +195,7 @@ def sites():
 def relayed():
     """The defaults behind a relay, with a cooldown, an attacker and a withdrawn vote."""
     url = "http://127.0.0.1:24430"
-    found(0, f"--private --relay {url}", rounds=10)
+    found(0, f"--private --relay {url}", rounds=16)
     with running(f"{CLI} relay --run run.toml", [url]), ExitStack() as stack:
         stack.enter_context(running("member.py site", MEMBERS[3:], CHEAT="-1"))
         honest = stack.enter_context(running("member.py site", MEMBERS[:3], STEP_SECONDS="0.5"))
@@ -273,18 +278,38 @@ def receipts():
         shutil.rmtree("logs")
 
 
-def ledgers():
-    """Simulated ledgers. A seed is kept if it adds a kind of statement or event."""
-    seen = set()
+def hurried_stop():
+    """Return a simulation whose members repeat their stop votes, and so skip the last trial."""
+    run = simulated_run("abcd", rounds=20, version=LATEST_VERSION)
+    judges = SimulatedJudges()
+    harness = RoundHarness(replace(run, screening=Screening()), parts=[judges])
+    harness.start()
+    assert harness.cluster.run(SECONDS, lambda: len(judges.results) == 4)
+    judges.seconds = dict.fromkeys("abcd", 8.0)
+    for name in "abcab":
+        harness.request_stop(name)
+    assert harness.cluster.run(SECONDS, lambda: len(harness.finished) == 4)
+    return harness
+
+
+def simulations():
+    yield "stop", hurried_stop()
     for seed in range(SEEDS):
         fuzzer = FeatureFuzzer(seed, 4, 1, list(fuzzable()), LATEST_VERSION)
         fuzzer.play()
-        disks = [fuzzer.cluster.nodes[name].disk.read() for name in fuzzer.harness.honest]
+        yield seed, fuzzer.harness
+
+
+def ledgers():
+    """Simulated ledgers. A seed is kept if it adds a kind of statement or event."""
+    seen = set()
+    for seed, harness in simulations():
+        disks = [harness.cluster.nodes[name].disk.read() for name in harness.honest]
         blocks = max((disk.get("blocks", []) for disk in disks), key=len)
-        if new := replay_ledger(fuzzer.harness.run, blocks) - seen:
+        if new := replay_ledger(harness.run, blocks) - seen:
             print(f"seed {seed} adds {', '.join(sorted(new))}", flush=True)
             seen |= new
-            Path(f"{seed}.toml").write_text(dump_run(fuzzer.harness.run))
+            Path(f"{seed}.toml").write_text(dump_run(harness.run))
             log = AppendLog(Path(f"{seed}.log"))
             for block in blocks:
                 log.append(block)
