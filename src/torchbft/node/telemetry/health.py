@@ -149,11 +149,11 @@ def _losses(seen: RunSymptoms) -> list[float]:
 def _has_converged(seen: RunSymptoms) -> bool:
     """Return whether the loss of a run past its first window only fluctuates."""
     losses = _losses(seen)
-    third = len(losses) // 3
-    if third < STREAK or not seen.rounds[0].round:
+    count = 2 * STREAK
+    if len(losses) < 2 * count or not seen.rounds[0].round:
         return False
-    lowest = min(losses[:third])
-    return max(losses[-third:]) >= lowest - FLAT_CHANGE * abs(lowest)
+    lowest = min(losses[:count])
+    return max(losses[-count:]) >= lowest - FLAT_CHANGE * abs(lowest)
 
 
 def _trend(losses: Sequence[float], *, is_reward: bool) -> tuple[HealthAnswer, str]:
