@@ -28,6 +28,7 @@ pinger_enable off
 pid_filename none
 visible_hostname proxy
 dns_nameservers 127.0.0.1
+dns_timeout 1 seconds
 shutdown_lifetime 0 seconds
 access_log stdio:{0}/access.log
 cache_log {0}/cache.log

@@ -115,6 +115,7 @@ def test_a_consortium_needs_only_outbound_https(tmp_path, peft, tiny_gpt2):
         Hosts(tmp_path, [*NAMES, "relay-1", "relay-2", "proxy"], net) as hosts,
     ):
         hosts.env |= {"SSL_CERT_FILE": f"{files}/public.pem", "https_proxy": "", "no_proxy": ""}
+        hosts.env["HF_HUB_OFFLINE"] = "1"  # or importing bitsandbytes waits for the proxy
         proxy = f"http://{site_servers.CREDENTIALS}@{address(6)}"
         hosts.own_env[FOUNDER] = {"https_proxy": f"{proxy}:{site_servers.PROXY_PORT}"}
         hosts.own_env[GUESTS[0]] = {
