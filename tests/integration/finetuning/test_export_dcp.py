@@ -20,7 +20,6 @@ from torchbft.storage import distributed_checkpoint
 from torchbft.tensors import state as state_module
 from torchbft.tensors.state import AgreedState
 from torchbft.verify import signed_checkpoint as signed
-from warm_python import warm_python
 
 pytestmark = pytest.mark.filterwarnings("ignore:torch.distributed is")
 
@@ -79,7 +78,7 @@ def test_two_fsdp_ranks_load_it(torchbft, run_dir):
     environment = inherited_imports() | {
         "GLOO_SOCKET_IFNAME": "lo" if sys.platform == "linux" else "lo0"
     }
-    commands = ([*warm_python(), __file__, run_dir, rank] for rank in "01")
+    commands = ([sys.executable, __file__, run_dir, rank] for rank in "01")
     ranks = [subprocess.Popen(command, env=environment) for command in commands]
     try:
         assert [rank.wait(120) for rank in ranks] == [0, 0]
