@@ -33,7 +33,9 @@ AXES = {
     "ONEDNN_MAX_CPU_ISA": (None, "SSE41", "AVX2"),
 }
 NUMPY = "NPY_DISABLE_CPU_FEATURES"
-WITHOUT = (None, "X86_V4 AVX512_ICL AVX512_SPR", "X86_V3 X86_V4 AVX512_ICL AVX512_SPR")
+# NumPy ignores names that it does not dispatch on, so these cover its old and its new ones.
+AVX512 = "X86_V4 AVX512F AVX512CD AVX512_SKX AVX512_CLX AVX512_CNL AVX512_ICL AVX512_SPR"
+WITHOUT = (None, AVX512, f"X86_V3 AVX2 FMA3 {AVX512}")
 """The SIMD instructions that are disabled in NumPy: none, AVX-512, and AVX2 as well."""
 KERNELS = "TORCHBFT_KERNELS"
 KERNEL_LEVELS = ("off", "avx2", None)
