@@ -10,7 +10,7 @@ from msgspec.structs import replace
 from safetensors.torch import load_file
 
 from chain_runs import local_chain
-from stored_runs import MEMBERS, replay_ledger, resume, summarize
+from stored_runs import MEMBERS, replay_ledger, resume, starts_nodes, summarize
 from torchbft.chain.contract import Contract
 from torchbft.chain.encoding import Deployment
 from torchbft.cli.main import main
@@ -21,10 +21,6 @@ from torchbft.pytorch.task import exact_version
 from torchbft.storage.wal import read_log
 
 LEDGERED = ("public", "chain", "loop", "rollouts", "trainer", "lightning")
-
-
-def starts_nodes(test):
-    return pytest.mark.slow(pytest.mark.integration(pytest.mark.xdist_group("features")(test)))
 
 
 @pytest.mark.parametrize("name", [*LEDGERED, "gossip"])

@@ -10,7 +10,7 @@ import pytest
 from msgspec.structs import replace
 
 from checks import raises
-from stored_runs import MEMBERS, replay_ledger, resume, summarize
+from stored_runs import MEMBERS, replay_ledger, resume, starts_nodes, summarize
 from torchbft.cli.continuation.proposal import propose
 from torchbft.cli.main import main
 from torchbft.cli.round_choice import RoundChoice
@@ -29,10 +29,6 @@ LEDGERED = (
     *("public", "chain", "loop", "sites", "sharded", "private"),
     *("rollouts", "trainer", "lightning"),
 )
-
-
-def starts_nodes(test):
-    return pytest.mark.slow(pytest.mark.integration(pytest.mark.xdist_group("features")(test)))
 
 
 @pytest.mark.parametrize("name", [*LEDGERED, "gossip"])

@@ -7,7 +7,7 @@ import json
 
 import pytest
 
-from stored_runs import MEMBERS, replay_ledger, resume, summarize
+from stored_runs import MEMBERS, replay_ledger, resume, starts_nodes, summarize
 from torchbft.cli.main import main
 from torchbft.primitives import formats
 from torchbft.primitives.runspec import dump_run, load_run, parse_run
@@ -19,10 +19,6 @@ LEDGERED = (
     *("public", "chain", "loop", "sites", "sharded", "private"),
     *("rollouts", "trainer", "lightning", "relayed"),
 )
-
-
-def starts_nodes(test):
-    return pytest.mark.slow(pytest.mark.integration(pytest.mark.xdist_group("features")(test)))
 
 
 @pytest.mark.parametrize("name", [*LEDGERED, "gossip"])

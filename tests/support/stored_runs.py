@@ -3,6 +3,8 @@
 import json
 import subprocess
 
+import pytest
+
 from torchbft.cli.main import main
 from torchbft.protocols.pbft.messages import decode_finalized
 from torchbft.protocols.peer import create_application
@@ -11,6 +13,10 @@ from torchbft.verify.run import verify
 from warm_python import warm_python
 
 MEMBERS = ("m0", "m1", "m2", "m3")
+
+
+def starts_nodes(test):
+    return pytest.mark.slow(pytest.mark.integration(pytest.mark.xdist_group("features")(test)))
 
 
 def summarize(directory):

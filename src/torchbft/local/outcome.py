@@ -12,6 +12,7 @@ from typing import Any
 from msgspec import structs, to_builtins
 
 from torchbft.local.swarm import LocalRun, read_peer_phase
+from torchbft.node.telemetry.health import DOWN_WEIGHT_THRESHOLD
 from torchbft.primitives.faults import FaultModel
 from torchbft.primitives.ids import PeerId
 from torchbft.protocols.round.features.screening.counts import KEPT_ROUNDS
@@ -19,7 +20,7 @@ from torchbft.report.accusations import unverified_reports
 from torchbft.report.compression import compression_stats
 from torchbft.report.formatting import format_bytes
 from torchbft.report.gossip import gossip_view
-from torchbft.report.run_view import DOWN_WEIGHT_THRESHOLD, RunView, load_run_view
+from torchbft.report.run_view import RunView, load_run_view
 from torchbft.report.screening import screening_view
 from torchbft.verify.findings import FORK, Verdict
 

@@ -17,6 +17,7 @@ from typing import Any, TypeVar
 
 import msgspec
 
+from torchbft.node.telemetry.health import DOWN_WEIGHT_THRESHOLD
 from torchbft.primitives.errors import PreconditionError, TorchbftError
 from torchbft.primitives.evidence import ContributionOutcome
 from torchbft.primitives.faults import FaultModel, Threshold
@@ -61,8 +62,6 @@ LEDGER, UNSIGNED = "ledger", "unsigned"
 """Where a statement comes from: the verified ledger, or files that their holder can forge."""
 VOID = "void"
 """Outcome of a valid update in a round that did not count."""
-DOWN_WEIGHT_THRESHOLD = 0.5
-"""An accepted update is down-weighted if it got less than this fraction of an equal weight."""
 STALE_SECONDS = 30.0
 """A peer that has written nothing for this long is no longer counted as active."""
 MAX_READ_BYTES = 256 * 1024 * 1024

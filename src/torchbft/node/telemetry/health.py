@@ -31,8 +31,8 @@ LEFT_OUT_SHARE = 0.75
 if that happens to it far more often."""
 HARMFUL_SHARE = 0.5
 """A member looks harmful if it is both left out and suspected in this share of its rounds."""
-NO_WEIGHT = 0.5
-"""An update with less than this part of its due weight counts as left out."""
+DOWN_WEIGHT_THRESHOLD = 0.5
+"""An update with less than this part of its due weight is down-weighted, or "left out"."""
 FLAT_CHANGE = 0.01
 RISE = (0.5, 0.1)
 """A loss has risen if it has grown by this share and by this amount. Near 0, it is mostly noise."""
@@ -210,7 +210,7 @@ def _has_weight(run: RunSpec, ended: RoundEnded, name: str) -> bool:
         shares(listed, ended.accepted, max(ended.f, 0))[name] if listed else 1 / len(ended.accepted)
     )
     due *= ended.steps.get(name, run.training.inner_steps) / run.training.inner_steps
-    return ended.weights[name] >= NO_WEIGHT * due
+    return ended.weights[name] >= DOWN_WEIGHT_THRESHOLD * due
 
 
 def _left_out(seen: RunSymptoms, name: str) -> Iterator[Finding]:

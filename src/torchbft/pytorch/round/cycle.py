@@ -28,7 +28,6 @@ from torchbft.pytorch.round.measurement import Measurement, read_measured
 from torchbft.pytorch.round.overlap import Overlap, SubmittedRound
 from torchbft.pytorch.round.phases import TrainerEvent, TrainerPhase, next_phase
 from torchbft.pytorch.round.script.state import ScriptState
-from torchbft.pytorch.round.weights import WeightState
 from torchbft.tensors.state import AgreedState
 
 STOP_SECONDS = 60.0
@@ -331,7 +330,7 @@ class RoundCycle:
         self.round = submitted.round
         self.ledger_round = submitted.start.round
         self.losses = submitted.losses
-        self._work.weights.is_watched = (
+        self._work.is_watched = (
             bool(self.evaluations.on_round) or self._reporters.metrics.is_user_code
         )
         self._work.settle(outcome)
@@ -421,7 +420,7 @@ class RoundCycle:
             cleanup.callback(self.randomness.restore)
             cleanup.callback(self.script.close)
             cleanup.callback(self._work.cooldown.end)
-            if before.has_local_progress or self._work.weights.state is WeightState.STALE:
+            if before.has_local_progress or self._work.is_stale:
                 self._work.load(self.state)
             # A link cannot be polled while it owes an outcome that was not deferred.
             if self._has_voted and before not in (TrainerPhase.SUBMITTED, TrainerPhase.OVER):

@@ -267,6 +267,20 @@ class LocalRound:
             self.weights.unshift(self._sent)
 
     @property
+    def is_watched(self) -> bool:
+        """Whether something may read the model between ``settle`` and ``begin``."""
+        return self.weights.is_watched
+
+    @is_watched.setter
+    def is_watched(self, value: bool) -> None:
+        self.weights.is_watched = value
+
+    @property
+    def is_stale(self) -> bool:
+        """Whether ``settle`` has left the loading to ``begin``, which has not come yet."""
+        return self.weights.state is WeightState.STALE
+
+    @property
     def is_set_aside(self) -> bool:
         """Whether ``unsuspend`` would overwrite the model."""
         return self.weights.state in (WeightState.UNSHIFTED, WeightState.SUSPENDED)

@@ -16,12 +16,12 @@ import msgspec
 import numpy as np
 from numpy.typing import NDArray
 
+from torchbft.node.telemetry.health import DOWN_WEIGHT_THRESHOLD
 from torchbft.primitives.evidence import ContributionOutcome
 from torchbft.primitives.telemetry import RoundEnded
 from torchbft.report.dashboard.throughput import accepted_samples
 from torchbft.report.formatting import LEGEND, CellStyle, cell_style, describe_cell
 from torchbft.report.run_view import (
-    DOWN_WEIGHT_THRESHOLD,
     MatrixCell,
     RunView,
     median,

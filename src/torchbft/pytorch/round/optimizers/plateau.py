@@ -82,7 +82,7 @@ def load_plateaus(path: Path, schedulers: Sequence[LRScheduler]) -> SavedPlateau
     except (OSError, ValueError, msgspec.MsgspecError):
         return None
     kinds = [type(scheduler).__name__ for scheduler in schedulers]
-    return saved if kinds == [scheduler.kind for scheduler in saved.schedulers] else None
+    return saved if kinds == [entry.kind for entry in saved.schedulers] else None
 
 
 def restore_plateaus(saved: SavedPlateaus, schedulers: Sequence[LRScheduler]) -> None:

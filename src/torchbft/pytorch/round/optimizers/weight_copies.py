@@ -61,7 +61,9 @@ def find_mirrors(model: nn.Module, optimizers: Sequence[Optimizer]) -> dict[Tens
         for candidate in _mirror_candidates(optimizer):
             copies = [tensor for tensor in _tensors(candidate) if tensor not in owned]
             pairs = _paired(copies, trained)
-            are_more_precise = all(copy.itemsize > pair.itemsize for copy, pair in pairs.items())
+            are_more_precise = all(
+                copy.itemsize > weight.itemsize for copy, weight in pairs.items()
+            )
             # Otherwise the optimizer was built for a copy of the model, by mistake.
             if stepped or are_more_precise:
                 mirrors = pairs | mirrors
