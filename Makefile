@@ -30,6 +30,8 @@ COMPUTE := tests/conformance $(filter-out %/pytorch %/__pycache__,$(wildcard tes
 OTHERS := $(if $(WITHOUT_COMPUTE),$(addprefix --ignore=,$(COMPUTE)))
 # The tests' processes already use every core, and spinning threads slow them down.
 test test-slow test-compute test-gpu test-oldest test-arm: export OMP_NUM_THREADS ?= 1
+# Only tests in .venv record their CPU time: another environment may lack psutil.
+test-contract test-oldest test-arm: export TEST_CPU_TIMES :=
 unexport PYTHONDONTWRITEBYTECODE  # or each of the tests' many processes compiles the package again
 
 .PHONY: demo environments test test-slow test-compute test-gpu test-contract test-oldest test-arm oldest-pins lint lint-workflows docs bench libraries flower minilm attacks cometbft chain contract proto clean
