@@ -15,7 +15,10 @@ from torchbft.protocols.pbft.outbox import Outbox
 from torchbft.protocols.pbft.state import HeightState
 
 HISTORY_BYTES = 16 * 1024 * 1024
-"""Size of the in-memory cache of finalized blocks. Older blocks are read from the host's log."""
+"""Largest size of the in-memory cache of finalized blocks."""
+
+RECENT_BLOCKS = 64
+"""Blocks that stay cached although the host's log has them. Older ones are read from that log."""
 
 EARLY_MESSAGES = 16
 """Messages for the next height buffered per sender: a proposal, votes and a few resends."""
@@ -36,11 +39,15 @@ class BlockHistory:
         self._log = log
 
     def append(self, height: Height, encoded: bytes) -> None:
-        """Cache a block, evicting the oldest ones if the cache is full."""
+        """Cache a block, and evict old ones."""
         self._recent[height] = encoded
         self._bytes += len(encoded)
-        while self._bytes > HISTORY_BYTES and len(self._recent) > 1:
-            self._bytes -= len(self._recent.popitem(last=False)[1])
+        last_unneeded = min(len(self._log), height - RECENT_BLOCKS)
+        while len(self._recent) > 1:
+            oldest = next(iter(self._recent))
+            if oldest > last_unneeded and self._bytes <= HISTORY_BYTES:
+                break
+            self._bytes -= len(self._recent.pop(oldest))
 
     def get(self, height: Height) -> bytes | None:
         """Return the block at a height, or None if this peer does not have it."""

@@ -14,6 +14,7 @@ from torchbft.protocols.pbft import mempool as mempool_module
 from torchbft.protocols.pbft.block_sync import (
     EARLY_MESSAGES,
     HISTORY_BYTES,
+    RECENT_BLOCKS,
     REQUEST_INTERVAL,
     SERVES_PER_SECOND,
     BlockHistory,
@@ -210,6 +211,16 @@ def test_evicted_blocks_are_read_from_the_log() -> None:
     assert [history.get(Height(height)) for height in (1, 2, 40)] == [log[0], log[1], log[39]]
     assert history.get(Height(0)) is history.get(Height(41)) is None
     assert BlockHistory(()).get(Height(1)) is None
+
+
+@pytest.mark.parametrize(("logged", "cached"), [(1000, RECENT_BLOCKS), (300, 700), (0, 1000)])
+def test_old_blocks_stay_cached_only_if_the_log_lacks_them(logged, cached) -> None:
+    blocks = {Height(height): height.to_bytes(2, "big") for height in range(1, 1001)}
+    history = BlockHistory([*blocks.values()][:logged])
+    for height, block in blocks.items():
+        history.append(height, block)
+    assert len(history._recent) == cached
+    assert {height: history.get(height) for height in blocks} == blocks
 
 
 def test_early_messages_are_bounded_per_sender() -> None:
