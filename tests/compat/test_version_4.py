@@ -17,34 +17,13 @@ from torchbft.cli.round_choice import RoundChoice
 from torchbft.inference.rendezvous import RankIdentity
 from torchbft.primitives import formats
 from torchbft.primitives.errors import ConfigError
-from torchbft.primitives.runspec import dump_run, load_run, parse_run
+from torchbft.primitives.runspec import load_run
 from torchbft.protocols.round.ledger.kinds import all_kinds
 from torchbft.runfile.weaknesses import known_weaknesses, missing_additions, upgrade_settings
 from torchbft.storage.wal import read_log
 from torchbft.verify.parent import checked_start
 from torchbft.verify.run import verify
 from torchbft.verify.signed_ledger import SignedLedger
-
-LEDGERED = (
-    *("public", "chain", "loop", "sites", "sharded", "private"),
-    *("rollouts", "trainer", "lightning"),
-)
-
-
-@pytest.mark.parametrize("name", [*LEDGERED, "gossip"])
-def test_a_run_keeps_its_id_and_replays_to_the_same_roots(stored_run, name):
-    directory = stored_run(f"v4-{name}")
-    expected = json.loads((directory / "expected.json").read_text())
-    assert summarize(directory) == expected
-    assert expected["gossip_signatures"] or (expected["ok"] and any(expected["roots"]))
-    run = parse_run(dump_run(load_run(directory / "run.toml")))
-    assert (run.version, run.run_id.hex()) == (4, expected["run_id"])
-
-
-@pytest.mark.parametrize("name", ["public", "sites", "serving"])
-def test_status_reads_a_run(stored_run, capsys, name):
-    assert main(["status", str(stored_run(f"v4-{name}")), "--json"]) == 0
-    assert json.loads(capsys.readouterr().out)
 
 
 @pytest.mark.parametrize(
@@ -85,18 +64,6 @@ def test_a_server_derives_the_same_run_from_its_secret():
     assert seat.run.run_id.hex()[:16] == "a0a80c7187744439"
 
 
-def test_a_run_for_serving_keeps_its_signature(stored_run):
-    run = load_run(stored_run("v4-serving") / "run.toml")
-    assert run.serve is True
-    assert run.countersigned_by() == ("m0",)
-
-
-def test_a_continued_run_has_its_parent_and_its_signed_metrics(stored_run):
-    checked = verify(stored_run("v4-sites")).checked
-    assert checked["links to a parent run"] == 1
-    assert checked["signed metrics"] > 0
-
-
 @pytest.mark.parametrize("name", ["private", "sites"], ids=["from updates", "from aggregates"])
 def test_a_round_without_a_checkpoint_is_exported_after_pruning(stored_run, capsys, name):
     directory = stored_run(f"v4-{name}")
@@ -126,12 +93,6 @@ def test_the_ledgers_replay_and_hold_every_kind_of_statement(stored_run):
 
 
 @starts_nodes
-def test_a_continued_run_resumes_between_two_saves(stored_run):
-    results = resume(stored_run("v4-sites"), "member.py", "site", rounds=10)
-    assert all(result["averaged"] > 0 for result in results)
-
-
-@starts_nodes
 def test_a_run_that_dropped_an_update_resumes_and_keeps_screening(stored_run):
     directory = stored_run("v4-rollouts")
     before = verify(directory).summaries["screening"]
@@ -148,9 +109,3 @@ def test_one_process_resumes_from_the_files_of_two_ranks(stored_run):
     assert list(directory.glob("peers/m0/optimizer-*/rank-1.safetensors"))
     (result,) = resume(directory, "member.py", "sharded", names=MEMBERS[:1])
     assert result["adam_steps"] > 0
-
-
-@starts_nodes
-def test_a_private_member_resumes_with_its_accountant(stored_run):
-    (result,) = resume(stored_run("v4-private"), "member.py", "private", names=MEMBERS[:1])
-    assert result["accounted_steps"] >= 3 * 4, "every round that was sent"

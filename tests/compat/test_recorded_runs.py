@@ -1,0 +1,62 @@
+"""The runs that ``recording/record.py`` stores for each release verify and resume."""
+
+import json
+from itertools import product
+
+import pytest
+
+from stored_runs import MEMBERS, resume, starts_nodes, summarize
+from torchbft.cli.main import main
+from torchbft.primitives.runspec import dump_run, load_run, parse_run
+from torchbft.verify.run import verify
+
+VERSIONS = (4, 5)
+RUNS = (
+    *("public", "chain", "loop", "sites", "sharded", "private"),
+    *("rollouts", "trainer", "lightning", "gossip"),
+)
+
+
+@pytest.fixture(params=VERSIONS)
+def version(request):
+    return request.param
+
+
+@pytest.mark.parametrize(("version", "name"), [*product(VERSIONS, RUNS), (5, "relayed")])
+def test_a_run_keeps_its_id_and_replays_to_the_same_roots(stored_run, version, name):
+    directory = stored_run(f"v{version}-{name}")
+    expected = json.loads((directory / "expected.json").read_text())
+    assert summarize(directory) == expected
+    assert expected["gossip_signatures"] or (expected["ok"] and any(expected["roots"]))
+    run = parse_run(dump_run(load_run(directory / "run.toml")))
+    assert (run.version, run.run_id.hex()) == (version, expected["run_id"])
+
+
+def test_a_run_for_serving_keeps_its_signature(stored_run, version):
+    run = load_run(stored_run(f"v{version}-serving") / "run.toml")
+    assert run.serve is True
+    assert run.countersigned_by() == ("m0",)
+
+
+@starts_nodes
+def test_a_continued_run_resumes_between_two_saves(stored_run, version):
+    results = resume(stored_run(f"v{version}-sites"), "member.py", "site", rounds=10)
+    assert all(result["averaged"] > 0 for result in results)
+
+
+@starts_nodes
+def test_a_private_member_resumes_with_its_accountant(stored_run, version):
+    (result,) = resume(stored_run(f"v{version}-private"), "member.py", "private", names=MEMBERS[:1])
+    assert result["accounted_steps"] >= 3 * 4, "every round that was sent"
+
+
+@pytest.mark.parametrize("name", ["public", "sites", "serving"])
+def test_status_reads_a_run(stored_run, version, capsys, name):
+    assert main(["status", str(stored_run(f"v{version}-{name}")), "--json"]) == 0
+    assert json.loads(capsys.readouterr().out)
+
+
+def test_a_continued_run_has_its_parent_and_its_signed_metrics(stored_run, version):
+    checked = verify(stored_run(f"v{version}-sites")).checked
+    assert checked["links to a parent run"] == 1
+    assert checked["signed metrics"] > 0
