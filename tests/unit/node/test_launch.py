@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import subprocess
-import sys
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
@@ -23,6 +22,7 @@ from torchbft.primitives.ids import PeerId
 from torchbft.primitives.runspec import RunSpec, Training, dump_run
 from torchbft.storage.lock import DirectoryLock, lock_holder
 from torchbft.storage.peer_keys import PeerKeys, peer_name
+from warm_python import warm_python
 
 A, B = PeerId("peer-a"), PeerId("peer-b")
 LIMIT = 60.0
@@ -158,7 +158,7 @@ def test_the_node_program_logs_a_startup_error_with_its_hint(
 ) -> None:
     run_file = tmp_path / "run.toml"
     run_file.write_text(dump_run(edited(swarm.run)))
-    command = [sys.executable, "-m", "torchbft.node", str(run_file), str(tmp_path / A)]
+    command = [*warm_python(), "-m", "torchbft.node", str(run_file), str(tmp_path / A)]
     done = subprocess.run(command, capture_output=True, text=True, timeout=LIMIT)
     assert done.returncode == EXIT_REJECTED
     error, hint = done.stderr.splitlines()
