@@ -53,6 +53,13 @@ def test_a_member_that_is_always_left_out_is_harmful_only_if_the_judges_say_so()
     assert findings(suspected, standings={LAST: MemberStanding("left", *[False] * 4)}) == []
 
 
+@pytest.mark.parametrize("mode", ["private", "assigned"])
+def test_only_private_data_can_explain_unusual_updates(mode):
+    run = local_run(4, screening={}, data={"mode": mode, "samples": 1000 * (mode == "assigned")})
+    (finding,) = diagnose(RunSymptoms(run, [*map(ended, range(8))])).findings
+    assert ("its data may" in finding.text) == (mode == "private")
+
+
 @pytest.mark.parametrize(("slope", "code"), [(0.0, "left-out"), (-0.01, "harmful")])
 def test_exclusions_need_no_action_once_the_loss_only_fluctuates(slope, code):
     losses = {number: 2 + slope * number + number % 3 / 50 for number in range(50, 70)}

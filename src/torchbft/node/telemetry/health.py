@@ -233,10 +233,17 @@ def _left_out(seen: RunSymptoms, name: str) -> Iterator[Finding]:
         )
         yield Finding("harmful", text, name)
     elif len(unused) >= max(MIN_LEFT_OUT, LEFT_OUT_SHARE * len(sent)):
-        looks = "Without the judges' scores, nothing shows whether it is harmful or only different"
-        if any(ended.suspects is not None for ended in unused):
-            looks = "There is no clear sign of harm, so its data may only be different"
+        looks = _possible_cause(seen.run, unused)
         yield Finding("different", f"{counts}. {looks}. {removal}", name, needs_action=False)
+
+
+def _possible_cause(run: RunSpec, unused: Sequence[RoundEnded]) -> str:
+    """Explain updates that were left out without clear evidence of harm."""
+    if run.data.mode == "assigned":
+        return "All members have the same data, so it probably trains differently or attacks"
+    if all(ended.suspects is None for ended in unused):
+        return "Without the judges' scores, nothing shows whether it is harmful or only different"
+    return "There is no clear sign of harm, so its data may only be different"
 
 
 def _missing(seen: RunSymptoms, name: str) -> Iterator[Finding]:
