@@ -8,6 +8,7 @@ from __future__ import annotations
 from collections import OrderedDict
 from collections.abc import Sequence
 
+from torchbft.primitives.errors import CorruptLogError, StorageError
 from torchbft.primitives.ids import Height, PeerId
 from torchbft.primitives.wire import MAX_CONTROL_BYTES
 from torchbft.protocols.pbft import messages as m
@@ -50,11 +51,16 @@ class BlockHistory:
             self._bytes -= len(self._recent.pop(oldest))
 
     def get(self, height: Height) -> bytes | None:
-        """Return the block at a height, or None if this peer does not have it."""
+        """Return the block at a height, or None if this peer cannot read it."""
         recent = self._recent.get(height)
-        if recent is None and 0 < height <= len(self._log):
+        if recent is not None or not 0 < height <= len(self._log):
+            return recent
+        try:
             return self._log[height - 1]
-        return recent
+        except CorruptLogError:
+            raise
+        except StorageError:  # such as too many open files; the requester asks again
+            return None
 
     def batch(self, start: Height, end: Height) -> tuple[bytes, ...]:
         """Return as many consecutive blocks in ``[start, end)`` as fit in one response."""

@@ -1,5 +1,7 @@
 """The mempool, leader schedule, block sync, configuration, height state and outbox."""
 
+from contextlib import closing
+
 import pytest
 
 from checks import raises
@@ -7,7 +9,7 @@ from pbft_scripted import ScriptedValidators
 from pbft_toy_app import ToyApplication
 from torchbft.primitives.abci import TxResult
 from torchbft.primitives.effects import Broadcast, Persist, Send
-from torchbft.primitives.errors import MisuseError, PreconditionError
+from torchbft.primitives.errors import CorruptLogError, MisuseError, PreconditionError
 from torchbft.primitives.ids import Height, PeerId, View
 from torchbft.primitives.keys import SigningKey
 from torchbft.protocols.pbft import mempool as mempool_module
@@ -35,6 +37,7 @@ from torchbft.protocols.pbft.messages import (
 )
 from torchbft.protocols.pbft.outbox import Outbox
 from torchbft.protocols.pbft.state import MAX_BODIES, HeightState, PbftConfig, Tip
+from torchbft.storage.wal import AppendLog
 
 # -- mempool
 
@@ -221,6 +224,20 @@ def test_old_blocks_stay_cached_only_if_the_log_lacks_them(logged, cached) -> No
         history.append(height, block)
     assert len(history._recent) == cached
     assert {height: history.get(height) for height in blocks} == blocks
+
+
+def test_a_failed_read_serves_nothing_but_a_damaged_log_is_an_error(tmp_path) -> None:
+    path = tmp_path / "blocks.log"
+    with closing(AppendLog(path)) as log:
+        log.append(b"first")
+        log.append(b"second")
+        history = BlockHistory(log)
+        stored = path.read_bytes()
+        path.unlink()
+        assert history.get(Height(1)) is None
+        path.write_bytes(stored.replace(b"first", b"wrong"))
+        with pytest.raises(CorruptLogError):
+            history.get(Height(1))
 
 
 def test_early_messages_are_bounded_per_sender() -> None:
