@@ -131,6 +131,8 @@ def run_seeds(
         results, reported_at = [], time.monotonic()
         for result in running:
             results.append(result)
+            if len(seeds) > 1 and (result.safety_violations or result.liveness_failures):
+                print_status(f"seed {result.seed} failed; the details follow at the end")
             if time.monotonic() > reported_at + PROGRESS_SECONDS:
                 failed = sum(bool(x.safety_violations or x.liveness_failures) for x in results)
                 print_status(f"{len(results):,} of {len(seeds):,} seeds done, {failed:,} failed")

@@ -105,7 +105,7 @@ def _light_majority(run: RunSpec) -> dict[PeerId, Member]:
 def _open_to_guests(run: RunSpec) -> RunSpec:
     assert run.stake, "stake was enabled first"
     balances = {identity_of(name).public.hex(): run.stake.minimum for name in GUESTS}
-    stake = replace(run.stake, admission="stake", balances=balances, silence_limit=UNSET)
+    stake = replace(run.stake, admission="stake", balances=balances)
     training = replace(run.training, rounds=CHURN_ROUNDS)
     return replace(run, stake=stake, credit=Credit(probation_rounds=1), training=training)
 

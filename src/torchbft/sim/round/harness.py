@@ -356,7 +356,7 @@ class RoundHarness(ClusterObserver):
         self._height = 0
         self.history = history = ValidatorHistory(genesis.current.members)
         self.sets, self.roots = OneSetPerRound(), OneRootPerRound()
-        self.accusations = HonestAreNotNamed(self.honest)
+        self.accusations = HonestAreNotNamed(self.honest, self.switched_off)
         self.items = TimelyItemsAreAccepted(history.members, self.honest, self.round_of)
         self._certificates = CertificatesAreValid(self.run.run_id, history.validators)
         self.halts = HaltsAfterVoidRounds()
@@ -506,7 +506,8 @@ class RoundHarness(ClusterObserver):
             for record in self.cluster.nodes[name].disk.read().get("blocks", ()):
                 self._certificates.check(name, decode_finalized(record))
         found = [checker.violations for checker in self.checkers]
-        return [text for texts in found + [x.violations for x in self.parts] for text in texts]
+        found += [part.violations for part in self.parts]
+        return [*dict.fromkeys(text for texts in found for text in texts)]
 
     def _on_effect(
         self, peer: PeerId, effect: Effect, now: float

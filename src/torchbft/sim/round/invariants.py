@@ -6,11 +6,12 @@ wire format, signature verification and event types with the protocol, but none 
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Container, Iterable, Sequence
 from dataclasses import dataclass, field
 
 from torchbft.primitives.effects import Effect
 from torchbft.primitives.errors import DecodeError
+from torchbft.primitives.evidence import Fault
 from torchbft.primitives.ids import Height, PeerId
 from torchbft.primitives.wire import encode
 from torchbft.protocols.pbft.messages import FinalizedBlock
@@ -268,14 +269,20 @@ class RuleToleratesAttackers(Checker):
 class HonestAreNotNamed(Checker):
     """No honest peer is ever named with evidence or convicted.
 
+    Args:
+        honest: The honest peers.
+        switched_off: The peers that are away at the moment. They may lose an audit by silence.
+
     Attributes:
         named: The faults of each peer that was named with evidence.
         suspected: The faults of each peer that was suspected without evidence.
     """
 
-    def __init__(self, honest: Iterable[PeerId]) -> None:
+    def __init__(self, honest: Iterable[PeerId], switched_off: Container[PeerId] = ()) -> None:
         super().__init__()
         self._honest = frozenset(honest)
+        self._switched_off = switched_off
+        self._forfeited: set[PeerId] = set()
         self.named: dict[PeerId, set[str]] = {}
         self.suspected: dict[PeerId, set[str]] = {}
 
@@ -291,7 +298,13 @@ class HonestAreNotNamed(Checker):
                 self._check(peer, event.peer, event.evidence.fault)
 
     def _check(self, peer: PeerId, accused: PeerId, fault: str) -> None:
-        if accused in self._honest:
+        if accused not in self._honest:
+            return
+        # Other peers may learn of the conviction after the accused has returned.
+        was_away = accused in self._switched_off or accused in self._forfeited
+        if fault == Fault.FAILED_AUDIT and was_away:
+            self._forfeited.add(accused)
+        else:
             self.violations.append(f"{peer} names {accused}, which is honest: {fault}")
 
 

@@ -4,16 +4,20 @@ import pytest
 from msgspec.structs import replace
 
 from credit_runs import NAMES, in_round, play, staked_run
+from torchbft.primitives.evidence import Fault
+from torchbft.protocols.round.features.audit import cases
 from torchbft.protocols.round.features.credit.bridge import stake_state
 from torchbft.protocols.round.features.credit.seats import PATIENT_ROUNDS
 from torchbft.protocols.round.ledger.changes import Remove
 from torchbft.protocols.round.ledger.membership.succession import automatic_error, change_error
 from torchbft.protocols.round.ledger.standing import standing
-from torchbft.protocols.round.roles.interface import Abstained, StartTraining
+from torchbft.protocols.round.roles.interface import Abstained, ReportFault, StartTraining
 from torchbft.runfile.continuation import final_members
+from torchbft.sim.round import feature_fuzz
 from torchbft.sim.round.churn import Churn, Visit
 from torchbft.sim.round.features.credit import Stakes, application_of
 from torchbft.sim.round.harness import RoundHarness, identity_of
+from torchbft.sim.round.invariants import HonestAreNotNamed
 
 
 def visited(guests, version=5, founders=NAMES):
@@ -125,3 +129,25 @@ def test_a_successor_inherits_the_account():
     assert funds.find(before.identity) is None
     assert funds.get(change.successor.identity).stake == before.stake
     assert funds.get(change.successor.identity).earned > before.earned > 0
+
+
+@pytest.mark.slow
+def test_a_run_ends_once_a_vanished_guest_has_forfeited_its_audit():
+    result = feature_fuzz.run(20075, 4, 1, feature_fuzz.parse_features("all"))
+    assert (result.safety_violations, result.liveness_failures) == ([], [])
+    assert {*result.named} & {*feature_fuzz.GUESTS}
+
+
+@pytest.mark.slow
+def test_the_simulator_notices_a_conviction_before_the_silence_limit(monkeypatch):
+    monkeypatch.setattr(cases, "_after_silence", cases._fail)
+    result = feature_fuzz.run(20075, 4, 1, feature_fuzz.parse_features("all"))
+    assert any("long silence" in text for text in result.safety_violations)
+
+
+@pytest.mark.parametrize("fault", [Fault.FAILED_AUDIT, Fault.EQUIVOCATION])
+@pytest.mark.parametrize("name", ["away", "running"])
+def test_the_simulator_accepts_no_other_conviction_of_an_honest_peer(name, fault):
+    checker = HonestAreNotNamed(["away", "running"], switched_off={"away"})
+    checker.on_effect("a", ReportFault(name, 0, fault, named=True, reason=""))
+    assert (not checker.violations) == ((name, fault) == ("away", Fault.FAILED_AUDIT))

@@ -22,11 +22,12 @@ from torchbft.protocols.round.features.audit.events import (
     AuditOutcome,
     AuditUnanswered,
 )
-from torchbft.protocols.round.features.audit.queries import audits, bisection_of, marks
+from torchbft.protocols.round.features.audit.queries import audits, bisection_of, marks, settings_of
 from torchbft.protocols.round.features.audit.records import AuditStage, Case, Claim
 from torchbft.protocols.round.features.audit.role import PATIENCE_ROUNDS
+from torchbft.protocols.round.features.credit.records import SilenceSettings
 from torchbft.protocols.round.ledger.events import RoundDecided
-from torchbft.protocols.round.ledger.state import LedgerState
+from torchbft.protocols.round.ledger.state import LedgerState, feature
 from torchbft.sim.round.features.audit_draws import DrawObserver
 from torchbft.sim.round.features.credit import SILENCE_LIMIT
 from torchbft.sim.round.harness import simulated_run
@@ -90,6 +91,8 @@ class Audits(JobPart):
         self._plans: dict[PeerId, io.AuditPlan] = {}
         self._failed: dict[str, int] = {}
         self._disputed: dict[str, int] = {}
+        self._unanswered_at: dict[int, float] = {}
+        """When each audit was first found unanswered."""
         self._silent: dict[str, int] = {}
         """The round from which a member must be left out, until it passes, is judged or answers."""
         self._excused: dict[str, int] = {}
@@ -273,6 +276,7 @@ class Audits(JobPart):
                 elif event.outcome in (AuditOutcome.PASSED, AuditOutcome.CLEARED):
                     self._failed.pop(event.case.member, None)
             elif isinstance(event, AuditUnanswered):
+                self._unanswered_at.setdefault(event.case.number, self.harness.cluster.clock.now)
                 name, number = event.case.member, event.case.round
                 if self.tricks.get(name, set()) & {"stall", "postpone"} == {"stall"}:
                     self._silent.setdefault(name, now + 1)
@@ -333,6 +337,15 @@ class Audits(JobPart):
             if is_honest and one.outcome == "suspended" and not is_excused:
                 self.violations.append(f"{one.peer} is honest, but is left out of round {number}")
 
+    def _is_forfeited(self, case: Case) -> bool:
+        """Return whether the member has owed an opening for ``stake.silence_limit``."""
+        state = self.harness.state
+        limit = feature(state, SilenceSettings)
+        if limit is None or not case.needs_opening(settings_of(state)):
+            return False
+        now = self.harness.cluster.clock.now
+        return now >= self._unanswered_at.get(case.number, now) + limit.seconds
+
     def _check_verdict(self, closed: AuditClosed) -> None:
         case, has_cheated = closed.case, self.cheats(closed.case.claim)
         has_failed = closed.outcome in (AuditOutcome.FAILED, AuditOutcome.CONVICTED)
@@ -341,6 +354,8 @@ class Audits(JobPart):
             self.violations.append(
                 f"{case.member} failed an audit of its honest round {case.round}"
             )
+        if has_failed and not is_refuted and not self._is_forfeited(case):
+            self.violations.append(f"{case.member} lost an audit without a verdict or long silence")
         is_shielded = case.number in self._steered or (
             closed.outcome == AuditOutcome.PASSED and case.auditor not in self.harness.honest
         )

@@ -30,6 +30,7 @@ from torchbft.protocols.round.features.credit.scores import (
     normalize_gains,
 )
 from torchbft.protocols.round.ledger.changes import Admit
+from torchbft.protocols.round.ledger.events import Convicted
 from torchbft.protocols.round.ledger.state import LedgerState
 from torchbft.sim.round.features.stake_observers import AdmissionObserver, PayObserver
 from torchbft.sim.round.harness import FeaturePart, certificate_of, identity_of, key_of
@@ -151,6 +152,7 @@ class Stakes(FeaturePart):
     def __init__(self) -> None:
         super().__init__()
         self.rejected: dict[StakeOrder, str] = {}
+        self._convicted: set[PeerId] = set()
 
     @staticmethod
     def enable(run: RunSpec, random: Random) -> RunSpec:
@@ -211,7 +213,9 @@ class Stakes(FeaturePart):
 
     def on_block(self, events: Sequence[object], state: LedgerState) -> None:
         """Check the accounts."""
-        found = funds_violations(state, self.harness.honest)
+        # HonestAreNotNamed checks the convictions themselves.
+        self._convicted.update(event.peer for event in events if isinstance(event, Convicted))
+        found = funds_violations(state, {*self.harness.honest} - self._convicted)
         found += self.pay.violations(events, state)
         found += self.admission.violations(events, state)
         self.violations += [text for text in found if text not in self.violations]
