@@ -3,7 +3,7 @@
 import json
 import subprocess
 import time
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from pathlib import Path
 
 import pytest
@@ -36,7 +36,7 @@ def create(plan, **changes):
 
 
 @contextmanager
-def running(run_file, commands):
+def running(run_file, commands, code=0):
     """Start Python for each member. Yield a list that then gets what each has printed."""
     pipes = {"stdout": subprocess.PIPE, "stderr": subprocess.PIPE, "text": True}
     members = [subprocess.Popen([*warm_python(), *words], **pipes) for words in commands.values()]
@@ -48,7 +48,7 @@ def running(run_file, commands):
         for name, member in zip(commands, members, strict=True):
             member.kill()
             main(["leave", str(run_file), "--name", name])
-    assert [member.returncode for member in members] == [0] * len(members), printed
+    assert [member.returncode for member in members] == [code] * len(members), printed
     outputs += [json.loads(stdout) for stdout, _ in printed]
 
 
@@ -147,3 +147,33 @@ def test_an_audited_task_is_stopped_and_continued_with_a_rotated_key(tmp_path):
     outcomes = {audit.outcome for audit in verdict.audits.audits}
     assert "passed" in outcomes
     assert outcomes <= {"passed", "open"}
+
+
+def test_a_continued_run_that_is_stopped_in_its_first_round_can_be_replaced(tmp_path, capsys):
+    plan = SwarmPlan(out=tmp_path / "run", peers=2, rounds=1, inner_steps=2)
+    run_file, names = create(plan)
+    joins = {name: [*COMMAND, "join", run_file, "--json", "--name", name] for name in names}
+    run_all(run_file, joins)
+    endless = ("--set", "training.inner_steps=100000", "--set", "training.batch_size=1")
+    stopped, _ = continue_all(run_file, names, *endless)
+
+    def all_report(**wanted):
+        with suppress(FileNotFoundError):
+            files = (plan.out / "peers" / name / "status.json" for name in names)
+            return all(wanted.items() <= json.loads(file.read_text()).items() for file in files)
+        return False
+
+    with running(run_file, joins, code=3):
+        wait_until(lambda: all_report(phase="commit"))
+        assert [main(["stop", str(run_file), "--name", name]) for name in names] == [0, 0]
+        wait_until(lambda: all_report(phase="halted", late=[]))
+
+    equal, _ = continue_all(run_file, names, *endless)
+    assert equal["run_id"] != stopped["run_id"]
+    assert main(["export", str(plan.out)]) == 2
+    assert "not-started" in capsys.readouterr().err
+    corrected, _ = continue_all(run_file, names, "--rounds", "1")
+    assert corrected["parent"] == stopped["parent"]
+    assert {end["status"] for end in run_all(run_file, joins)} == {"finished"}
+    verdict = verify(plan.out)
+    assert (verdict.ok, verdict.checked["links to a parent run"]) == (True, 1), verdict.problems

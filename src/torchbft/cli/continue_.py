@@ -26,6 +26,7 @@ from torchbft.storage.run_archive import STARTED_RUN_FILE, belongs_to_run
 from torchbft.verify.run_directory import check_files, earlier_run_directory
 
 if TYPE_CHECKING:
+    from torchbft.cli.continuation.agreement import Signer
     from torchbft.cli.continuation.proposal import Proposal
     from torchbft.verify.signed_ledger import SignedLedger
 
@@ -95,7 +96,7 @@ def continue_(
         what, hint = f"--from names this member, {me}", "to propose a run, pass --rounds instead"
         raise ConfigError(what, code="conflicting-options", hint=hint)
     keys = PeerKeys.load(directory)
-    parent, offered = _parent_and_offer(run_file, directory, file)
+    latest, offered = _latest_and_offer(run_file, directory, file)
     _check_options(is_proposing, proposer, file, is_blind=yes and offered is None)
     with ExitStack() as stack:
         stack.callback(_lock(directory).release)
@@ -103,16 +104,15 @@ def continue_(
             from torchbft.cli.continuation import agreement, proposal
             from torchbft.cli.continuation.exchange import ProposalExchange, with_signatures
             from torchbft.runfile.continuation import final_members
-            from torchbft.verify.signed_ledger import SignedLedger
 
-            check_files(run_file.parent)
-            ledger = SignedLedger(parent, run_file.parent, me)
+            ledger, abandoned = _read_ledger(latest, run_file.parent, me)
+        parent = ledger.run
         members = final_members(parent, ledger.state)
         address = _address(members, me, proposer, listen)
-        signer = agreement.Signer(ledger, directory, yes)
+        signer = agreement.Signer(ledger, directory, yes, abandoned)
         chosen = None
         if is_proposing:
-            chosen = proposal.propose(ledger, directory, choice, changes, task)
+            chosen = proposal.propose(ledger, directory, choice, changes, task, abandoned)
         elif offered is not None and not proposer:
             if file is None and me in offered.countersigned_by():
                 print_status(
@@ -130,7 +130,7 @@ def continue_(
         run = with_signatures(chosen.run.signed(me, keys.identity), ())
         is_late = not is_proposing and offered is not None and agreement.has_quorum(run)
         run = agreement.collect_signatures(exchange, run, 0.0 if is_late else grace)
-        _finish(run_file, directory, ledger, chosen, run, as_json=as_json)
+        _finish(run_file, signer, chosen, run, as_json=as_json)
 
 
 def _check_options(is_proposing: bool, proposer: str, file: Path | None, *, is_blind: bool) -> None:
@@ -143,7 +143,7 @@ def _check_options(is_proposing: bool, proposer: str, file: Path | None, *, is_b
         raise ConfigError(what, code="conflicting-options", hint=hint)
 
 
-def _parent_and_offer(
+def _latest_and_offer(
     run_file: Path, directory: Path, file: Path | None
 ) -> tuple[RunSpec, RunSpec | None]:
     """Return the run whose files this member holds, and a continuation of it that is on disk.
@@ -165,10 +165,33 @@ def _parent_and_offer(
     raise ConfigError(
         "this member's files belong to another run",
         where=str(run_file),
-        hint="restore the previous run file, which every member has. Then pass the new one with"
-        " --file, or make your changes with --set",
+        hint="use the run file with which this member last trained, which every member has. Then"
+        " pass a new one with --file, or make your changes with --set",
         code="run-mismatch",
     )
+
+
+def _read_ledger(latest: RunSpec, run_dir: Path, me: str) -> tuple[SignedLedger, RunSpec | None]:
+    """Return the ledger to continue, and the run that this abandons, if any.
+
+    A continued run without a signed round has no model of its own, so its parent is continued.
+    """
+    from torchbft.verify.signed_ledger import SignedLedger
+
+    check_files(run_dir)
+    try:
+        return SignedLedger(latest, run_dir, me), None
+    except ConfigError as error:
+        if error.code != "no-signed-round" or not latest.parent:
+            raise
+        earlier = earlier_run_directory(run_dir, latest.parent.run_id)
+        if not earlier.is_dir():
+            raise
+    print_status(
+        f"note: this member has no signed round of run {latest.run_id.hex()[:16]}…, so the run"
+        f" before it, {shell_path(earlier)}, is continued, with that run's settings and members"
+    )
+    return SignedLedger(load_run(earlier / "run.toml"), run_dir, me), latest
 
 
 def _lock(directory: Path) -> DirectoryLock:
@@ -195,8 +218,7 @@ def _address(
 
 def _finish(
     run_file: Path,
-    directory: Path,
-    ledger: SignedLedger,
+    signer: Signer,
     chosen: Proposal,
     run: RunSpec,
     *,
@@ -204,7 +226,8 @@ def _finish(
 ) -> None:
     from torchbft.cli.continuation.handover import hand_over
 
-    earlier = hand_over(run_file, directory, ledger, run, chosen.start)
+    ledger = signer.ledger
+    earlier = hand_over(run_file, signer.directory, ledger, run, chosen.start, signer.abandoned)
     signers = run.countersigned_by()
     print_status(f"signed by {len(signers)} of {len(run.members)} members; wrote {run_file}")
     print_status(f"the previous run is now {shell_path(earlier)}, for export, report and verify")

@@ -19,6 +19,7 @@ from torchbft.node.shutdown import GracefulShutdown
 from torchbft.node.trainer_port import TrainerPort
 from torchbft.primitives import telemetry
 from torchbft.primitives.errors import HaltError, StorageError, as_storage_error
+from torchbft.protocols.round.ledger.state import RoundPhase
 from torchbft.protocols.round.roles import interface as rounds
 
 _log = logging.getLogger(__name__)
@@ -72,6 +73,9 @@ class NodeLifecycle:
     def halt(self, effect: rounds.Halt) -> None:
         """End a run that cannot continue safely. A peer that must not sign again exits at once."""
         _log.error("halted: %s", effect.reason)
+        state = self._node.state
+        if state.phase == RoundPhase.FINISHED and state.signed is None:
+            self.shutdown.on_finished(self._node.me)  # there is no final model to wait for
         self._end_run("halted", effect.reason, EXIT_HALTED)
         if effect.mute:
             self._exit()

@@ -79,7 +79,10 @@ def earlier_run_directory(run_dir: Path, run_id: str) -> Path:
 def unstarted_error(run_dir: Path, run: RunSpec) -> ConfigError | None:
     """Return an error if a run continues another, and no member has started it here yet."""
     folders = list(run_dir.glob("peers/*/")) if run.parent else []
-    if not run.parent or {_stored_run_id(folder) for folder in folders} != {run.parent.run_id}:
+    stored = {_stored_run_id(folder) for folder in folders}
+    if not run.parent or not stored or stored & {"", run.run_id.hex()}:
+        return None
+    if not all(run_folder(folder, bytes.fromhex(run.parent.run_id)) for folder in folders):
         return None
     archives = (folder / ARCHIVE_DIR / run.run_id.hex() for folder in folders)
     if any((archive / "statements.log").exists() for archive in archives):

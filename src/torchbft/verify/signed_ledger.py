@@ -28,7 +28,12 @@ from torchbft.tensors.pipeline import UpdatePipeline
 from torchbft.tensors.state import AgreedState
 from torchbft.verify.findings import Findings
 from torchbft.verify.replay import ModelReplay, fields_after, load_chain
-from torchbft.verify.run_directory import member_directories, member_name, unstarted_error
+from torchbft.verify.run_directory import (
+    earlier_run_directory,
+    member_directories,
+    member_name,
+    unstarted_error,
+)
 
 
 @dataclass(frozen=True)
@@ -87,10 +92,13 @@ class SignedLedger:
                 " peers/",
                 code="ledger-damaged",
             )
+        hint = f"check the run's progress with torchbft status {shell_path(run_dir)}"
+        if run.parent and (earlier := earlier_run_directory(run_dir, run.parent.run_id)).is_dir():
+            hint += f"; the model that it starts from is in {shell_path(earlier)}"
         raise ConfigError(
             "no round has been completed and signed yet, so there is no agreed model",
             where=str(run_dir),
-            hint=f"check the run's progress with torchbft status {shell_path(run_dir)}",
+            hint=hint,
             code="no-signed-round",
         )
 

@@ -34,6 +34,7 @@ from torchbft.tensors.state import AgreedState
 from torchbft.verify.findings import Findings
 from torchbft.verify.parent import check_parent
 from torchbft.verify.signed_checkpoint import read_ledger
+from torchbft.verify.signed_ledger import SignedLedger
 
 LOSSES = [3.0, 1.0, 2.0]
 MARKUP = "<script>[red]\x1b[2J"
@@ -326,3 +327,13 @@ def test_the_privacy_accountant_carries_over(place):
     archive_previous_run(folder, chosen.run.run_id)
     assert PrivacyLedger([restored], chosen.run, folder, Ranks()).restore()
     assert restored.get_epsilon(1e-5) == spent.get_epsilon(1e-5) > 0
+
+    restored.step(noise_multiplier=1.0, sample_rate=0.1)
+    assert not PrivacyLedger([restored], chosen.run, folder, Ranks()).save()
+    ledger = SignedLedger(ledger.run, place)
+    again = propose(ledger, folder, RoundChoice(0), [], "", abandoned=chosen.run)
+    hand_over(place / "run.toml", folder, ledger, again.run, again.start, abandoned=chosen.run)
+    archive_previous_run(folder, again.run.run_id)
+    total = accountant()
+    assert PrivacyLedger([total], again.run, folder, Ranks()).restore()
+    assert total.get_epsilon(1e-5) == restored.get_epsilon(1e-5) > spent.get_epsilon(1e-5)

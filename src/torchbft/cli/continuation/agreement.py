@@ -28,14 +28,19 @@ class Signer:
         ledger: The parent's.
         directory: The member's.
         yes: Sign without asking.
+        abandoned: An earlier continuation of the same parent, which has no signed round.
     """
 
     ledger: SignedLedger
     directory: Path
     yes: bool
+    abandoned: RunSpec | None = None
 
     def agrees(self, proposal: Proposal) -> bool:
         """Show a proposal, and return whether the user wants to sign it."""
+        if self.abandoned and proposal.run.run_id == self.abandoned.run_id:
+            print_status("this member has already started that run")
+            return False
         print_status(describe(proposal.run, self.ledger))
         return self.yes or is_confirmed("Sign this run?")
 

@@ -19,11 +19,17 @@ from torchbft.verify.signed_ledger import SignedLedger
 
 
 def hand_over(
-    run_file: Path, directory: Path, ledger: SignedLedger, child: RunSpec, start: AgreedState
+    run_file: Path,
+    directory: Path,
+    ledger: SignedLedger,
+    child: RunSpec,
+    start: AgreedState,
+    abandoned: RunSpec | None = None,
 ) -> Path:
     """Store what the child starts from, and make it the run file. Idempotent.
 
-    The run file is replaced last, so a crash leaves the parent as it was.
+    The run file is replaced last, so a crash leaves the parent as it was. The privacy that
+    ``abandoned``, an earlier continuation, has spent stays spent.
 
     Returns:
         The directory in which the parent can still be verified, reported and exported.
@@ -37,9 +43,9 @@ def hand_over(
     number = child.parent.round
     inner_step = (list(ledger.rounds).index(number) + 1) * parent.training.inner_steps
     inner_step *= parent.rounds_per_ledger_round
-    if hand_over_accountant(directory, parent, seeded, child):
+    if hand_over_accountant(directory, abandoned or parent, seeded, child):
         print_status("the privacy accountant carries over, so epsilon covers both runs")
-    hand_over_local_tensors(directory, parent, inner_step, seeded, child)
+    hand_over_local_tensors(ledger.holders[0], parent, inner_step, seeded, child)
 
     earlier = earlier_run_directory(run_file.parent, parent.run_id.hex())
     is_current = load_run(run_file).run_id == parent.run_id

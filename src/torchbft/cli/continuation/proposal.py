@@ -12,6 +12,7 @@ from msgspec.structs import replace
 from torchbft.cli.round_choice import RoundChoice
 from torchbft.cli.run_summary import changed_settings
 from torchbft.primitives.console import report_if_slow
+from torchbft.primitives.digests import sha256
 from torchbft.primitives.errors import ConfigError
 from torchbft.primitives.runspec import RunSpec, Task
 from torchbft.primitives.user_code import user_code_errors
@@ -41,9 +42,16 @@ class Proposal:
 
 
 def propose(
-    ledger: SignedLedger, directory: Path, choice: RoundChoice, settings: Sequence[str], task: str
+    ledger: SignedLedger,
+    directory: Path,
+    choice: RoundChoice,
+    settings: Sequence[str],
+    task: str,
+    abandoned: RunSpec | None = None,
 ) -> Proposal:
     """Derive a run from the parent. Equal arguments give the same one at every member.
+
+    It differs from ``abandoned``, an earlier continuation, even if their settings are equal.
 
     Raises:
         TorchbftError: The round is not available, or the settings are invalid.
@@ -53,6 +61,8 @@ def propose(
     checkpoint = choice.checkpoint(ledger)
     members = final_members(parent, ledger.state)
     run = child_of(parent, members, checkpoint.state.round - 1, checkpoint.state.root())
+    if abandoned:
+        run = replace(run, seed=sha256("run/continued-seed", abandoned.run_id).hex())
     run = with_settings(run, settings)
     is_inherited = not any(setting.strip().startswith("training.cooldown") for setting in settings)
     if is_inherited and run.training.rounds < MIN_COOLED_ROUNDS:
