@@ -64,7 +64,7 @@ def held_out_loss() -> float:
     return loss
 
 
-print(f"before: held-out loss {held_out_loss():.4f}")
+print(f"base model: held-out loss {held_out_loss():.4f}")
 
 run, link = args.run, None
 if run is None:

@@ -69,7 +69,7 @@ def stop(
         time.sleep(0.05)
     is_read = not admin.has_stop_request(directory)
     needed = membership.stop_quorum
-    print_status(f"the run stops with {needed} votes in all; torchbft status shows the count")
+    print_status(f"{needed} votes are needed to stop the run; torchbft status shows the count")
     text = "withdrew the vote, unless it has passed" if withdraw else "voted to stop the run"
     result = {"name": me, "voted": is_read and not withdraw, "needed": needed}
     text = text if is_read else "the node is starting, and will then do it"

@@ -213,7 +213,12 @@ def _remaining(view: RunView, rounds_left: int) -> float:
 
 
 def _minutes(seconds: float) -> str:
-    return f"{int(seconds // 60)}:{int(seconds % 60):02d}"
+    hours, minutes = divmod(int(seconds // 60), 60)
+    return f"{hours} h {minutes} min" if hours else f"{minutes}:{int(seconds % 60):02d}"
+
+
+def _overhead_label(view: RunView) -> str:
+    return "screening and consensus" if view.spec and view.spec.screening else "consensus"
 
 
 def _quorum_line(view: RunView, now: float) -> Text:
@@ -235,7 +240,8 @@ def _quorum_line(view: RunView, now: float) -> Text:
     if now and not view.end and view.peers and view.peers.keys() >= {*members}:  # all are local
         line.append(f"   active {view.active_peers(now)}/{len(members)}")
     if (cost := view.cost(view.last_round)) and not cost.void and cost.consensus is not None:
-        line.append(f"   consensus {format_seconds(cost.consensus)} ({format_percent(cost.share)})")
+        label = _overhead_label(view)
+        line.append(f"   {label} {format_seconds(cost.consensus)} ({format_percent(cost.share)})")
     return line
 
 
@@ -378,7 +384,7 @@ def _fault_lines(view: RunView, matrix: Matrix, verdict: Verdict | None) -> Iter
                 excluded.setdefault(f"{name}: {why}", []).append(number)
     for what, rounds in excluded.items():
         detail = printable(f"{what} (round {format_rounds(rounds)})")
-        yield Text.assemble(("excluded ", "magenta"), detail)
+        yield Text.assemble(("not counted ", "magenta"), detail)
 
 
 class _LineLog:
@@ -474,7 +480,7 @@ def round_line(view: RunView, ended: RoundEnded, total: int) -> str:
     if (accuracy := median(evaluation.accuracy for evaluation in evaluations)) is not None:
         parts.append(f"accuracy {format_percent(accuracy)}")
     if (cost := view.cost(number)) and cost.consensus is not None:
-        parts.append(f"consensus {format_seconds(cost.consensus)}")
+        parts.append(f"{_overhead_label(view)} {format_seconds(cost.consensus)}")
     without_update = (ContributionOutcome.ABSENT, ContributionOutcome.ABSTAINED)
     rejected = [f"{r.peer} {r.outcome}" for r in ended.refusals if r.outcome not in without_update]
     parts += [f"rejected {', '.join(rejected)}"] if rejected else []

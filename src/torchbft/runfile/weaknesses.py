@@ -115,4 +115,8 @@ def upgrade_settings(run: RunSpec) -> list[str]:
 def upgrade_advice(run: RunSpec) -> str:
     """Return how a run's model gets to the latest version."""
     options = "".join(f" --set {setting}" for setting in upgrade_settings(run))
-    return f"torchbft continue{options} moves its model to a run of version {LATEST_VERSION}"
+    return (
+        f"once it has ended, torchbft continue --rounds {run.training.rounds}{options} moves its"
+        f" model to a run of version {LATEST_VERSION} with the same codec; the other members sign"
+        " that with torchbft continue"
+    )

@@ -356,7 +356,7 @@ def test_control_characters_of_a_peer_never_reach_the_terminal(make_run: Make) -
 
 def test_excluded_updates_are_grouped_by_peer_and_reason(make_run: Make) -> None:
     lines = status_text(make_run(8)).splitlines()
-    assert "excluded peer-c: unrevealed, committed, did not open (round 0–7)" in lines
+    assert "not counted peer-c: unrevealed, committed, did not open (round 0–7)" in lines
 
 
 @pytest.mark.parametrize(

@@ -44,7 +44,7 @@ def _contributed(name: str, rounds: list[RoundEnded]) -> str:
     if weights := [ended.weights[name] for ended in own if name in ended.weights]:
         text += f", with {100 * statistics.fmean(weights):.0f} % of the weight on average"
     if unused := weights.count(0.0):
-        text += f" (left out of {unused})"
+        text += f" (and no weight in {unused} of them)"
     return text
 
 
