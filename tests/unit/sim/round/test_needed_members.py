@@ -1,8 +1,10 @@
 """A run waits for a connected member without which no round can count, and for no other."""
 
 import pytest
+from msgspec.structs import replace
 
 from torchbft.protocols.round.roles.interface import Abstained, Waiting
+from torchbft.sim.round.adversaries import ATTACKERS
 from torchbft.sim.round.harness import RoundHarness, simulated_run
 
 HOUR = 3600.0
@@ -69,3 +71,15 @@ def test_a_silent_member_cannot_stall_a_round_in_which_another_abstains():
     assert list(harness.sets.void) == [2]
     assert harness.cluster.clock.now < 120.0
     assert not any(wait.are_needed for _, wait in waits)
+
+
+@pytest.mark.parametrize("attack", ["bad_opener", "withholder"])
+@pytest.mark.parametrize("slowness", [5.0, 8.0])
+def test_a_member_with_one_slow_step_does_not_give_way_to_useless_commitments(attack, slowness):
+    run = simulated_run("abcd", rounds=3, version=5)
+    run = replace(run, training=replace(run.training, inner_steps=3, adaptive_steps=True))
+    harness = RoundHarness(run, byzantine={"d": ATTACKERS[attack](bytes(32), ["d"])})
+    harness.slowness["c"] = slowness
+    harness.start()
+    finish(harness, "abc")
+    assert len(harness.roots.roots) == 3

@@ -161,7 +161,10 @@ class Pacer(FeatureRole):
         if self._target is None or count <= current.f or not is_divisible:
             return False
         start, factor = attempt.start, GIVE_UP
-        if count < current.m_min:
+        # After a void round, the others' commitments are not enough: some may never be revealed.
+        if count < current.m_min or state.void_streak:
+            if attempt.steps == 1:  # it could not be faster in the next round
+                return False
             start, factor = attempt.ready_at, GIVE_UP_IF_NEEDED
         allowed = max(factor * self._target, self._target + GRACE_SECONDS)
         return not self._ctx.wait_until(start + allowed, now)
