@@ -343,8 +343,10 @@ class Audits(JobPart):
         limit = feature(state, SilenceSettings)
         if limit is None or not case.needs_opening(settings_of(state)):
             return False
-        now = self.harness.cluster.clock.now
-        return now >= self._unanswered_at.get(case.number, now) + limit.seconds
+        cluster = self.harness.cluster
+        elapsed = cluster.clock.now - self._unanswered_at.get(case.number, cluster.clock.now)
+        fastest_rate = max(node.rate for node in cluster.nodes.values())  # the clocks drift
+        return elapsed * fastest_rate >= limit.seconds
 
     def _check_verdict(self, closed: AuditClosed) -> None:
         case, has_cheated = closed.case, self.cheats(closed.case.claim)
