@@ -296,11 +296,10 @@ class Audits(JobPart):
             # An answer ends a silence only once it is judged, which can take a whole turn.
             is_recent = not self.is_after_healing(now - PATIENCE_ROUNDS)
             is_overdue = now > dict(marks(state).deadlines).get(case.number, now)
-            if (
-                (case.is_silent or is_overdue)
-                and is_recent
-                and not self.is_after_healing(case.round)
-            ):
+            was_disturbed = is_recent and not self.is_after_healing(case.round)
+            lost_in = self.harness.lost_in.get(case.member, -1)
+            was_away = case.round <= lost_in and now <= lost_in + PATIENCE_ROUNDS
+            if (case.is_silent or is_overdue) and (was_disturbed or was_away):
                 self._excused[case.member] = now
             self._check_bisection(state, case, window)
             is_full = case.is_disputed and case.step == exhaustive_step(case.claim.steps)
