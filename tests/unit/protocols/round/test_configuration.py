@@ -1,8 +1,10 @@
 """A quorum signs one configuration of the model, and a member with another does not train."""
 
 import pytest
+from msgspec.structs import replace
 
 from torchbft.primitives.configuration import entries_of
+from torchbft.primitives.runspec import Aggregation
 from torchbft.protocols.round.features.configuration.role import Configured
 from torchbft.protocols.round.features.configuration.rules import signed_configuration
 from torchbft.sim.round.features.configuration import HONEST, SimulatedConfigurations
@@ -45,6 +47,18 @@ def test_without_a_majority_nobody_trains_until_one_side_is_corrected(half):
         harness.cluster.feed(name, Configured(HONEST))
     assert harness.cluster.run(60.0, lambda: signed_configuration(harness.state) is not None)
     assert signed_configuration(harness.state) == entries_of(HONEST)
+
+
+def test_a_majority_of_light_members_cannot_overrule_the_committee():
+    light = "tuvwxyz"
+    own = dict.fromkeys("abc", HONEST) | dict.fromkeys("d" + light, OTHER)
+    part = SimulatedConfigurations(own)
+    run = simulated_run(own, rounds=2, version=5, validators=4)
+    harness = RoundHarness(replace(run, aggregation=Aggregation(aggregate_bits=4)), parts=[part])
+    harness.start()
+    harness.cluster.run(20.0, lambda: len(part.rejected) > len(light))
+    assert signed_configuration(harness.state) == entries_of(HONEST)
+    assert {*part.rejected} == {"d", *light}
 
 
 def test_plain_modules_sign_nothing():

@@ -17,6 +17,7 @@ from torchbft.protocols.round.features.configuration.rules import (
     Configure,
     needed_statements,
     signed_configuration,
+    signers,
     stated_configurations,
 )
 from torchbft.protocols.round.ledger.messages import parse
@@ -82,7 +83,7 @@ class ConfigurationRole(FeatureRole):
         if not own or state.phase != RoundPhase.COMMIT:
             return effects
         ctx = self._ctx
-        jurors = ctx.jury(state.current).members
+        jurors = signers(state).members
         if self._hold_until is None:
             seconds = min(HOLD_SECONDS, ctx.timeouts.timeout("commit") / 2)
             self._hold_until = now + seconds
@@ -94,7 +95,7 @@ class ConfigurationRole(FeatureRole):
         differing = [
             x for x, entries in others.items() if not are_compatible(self._entries, entries)
         ]
-        if len(differing) > max(len(jurors) - needed_statements(state), ctx.jury(state.current).f):
+        if len(differing) > max(len(jurors) - needed_statements(state), signers(state).f):
             name = differing[0]  # this one can no longer get a quorum
             effects += self._conclude(describe_differences(own, stated[name], f"at {name}"))
         return effects
@@ -107,7 +108,7 @@ class ConfigurationRole(FeatureRole):
     def _state_own(self, state: LedgerState, stated: dict[str, Entries]) -> list[Effect]:
         ctx = self._ctx
         number = state.current.number
-        if stated.get(ctx.me) == self._entries or ctx.me not in ctx.jury(state.current).members:
+        if stated.get(ctx.me) == self._entries or ctx.me not in signers(state).members:
             return []
         latest = None
         for revision in range(MAX_REVISIONS):

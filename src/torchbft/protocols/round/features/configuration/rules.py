@@ -17,10 +17,10 @@ from torchbft.primitives.configuration import Entries, are_compatible
 from torchbft.primitives.formats import Format
 from torchbft.primitives.wire import Count, Name, Wire
 from torchbft.protocols.round.ledger.events import Event
-from torchbft.protocols.round.ledger.jury import jury_of
+from torchbft.protocols.round.ledger.jury import committee_of, jury_of
 from torchbft.protocols.round.ledger.messages import Statement
 from torchbft.protocols.round.ledger.rules import FeatureRules, Role, Step, feature_statement
-from torchbft.protocols.round.ledger.state import LedgerState, extension, with_extension
+from torchbft.protocols.round.ledger.state import Jury, LedgerState, extension, with_extension
 
 MAX_REVISIONS = 16
 """How often a member can correct its configuration within one round."""
@@ -62,25 +62,34 @@ def signed_configuration(state: LedgerState) -> Entries | None:
     return extension(state, Configurations).signed
 
 
+def signers(state: LedgerState) -> Jury:
+    """Return the present committee, or else the jury.
+
+    A majority of light members could otherwise sign a configuration that stops every founder.
+    """
+    jury = jury_of(state, state.current)
+    return committee_of(state, state.current, jury) or jury
+
+
 def stated_configurations(state: LedgerState) -> dict[str, Entries]:
-    """Return the latest statement of each member of the present jury."""
-    jurors = jury_of(state, state.current).members
+    """Return the latest statement of each present signer."""
+    jurors = signers(state).members
     return {
         x.author: x.entries for x in extension(state, Configurations).stated if x.author in jurors
     }
 
 
 def needed_statements(state: LedgerState) -> int:
-    """Return the quorum: a majority of the jury, and more than 2f."""
-    jury = jury_of(state, state.current)
+    """Return the quorum: a majority of the signers, and more than 2f."""
+    jury = signers(state)
     return max(len(jury.members) // 2, 2 * jury.f) + 1
 
 
 def _configure_error(statement: Configure, state: LedgerState) -> str | None:
     if signed_configuration(state) is not None or statement.round != state.current.number:
         return f"round {statement.round} takes no configuration"
-    if statement.author not in jury_of(state, state.current).members:
-        return f"{statement.author} is not on the jury"
+    if statement.author not in signers(state).members:
+        return f"{statement.author} is not asked to sign the configuration"
     names = [name for name, _ in statement.entries]
     return None if names == sorted({*names}) else "the settings must be sorted and distinct"
 
@@ -110,7 +119,7 @@ def _agreeing(stated: Sequence[Entries], *, more_than: int) -> list[Entries]:
 def _tally(state: LedgerState, events: Sequence[Event]) -> Step:
     if not extension(state, Configurations).stated:
         return state, []
-    f = jury_of(state, state.current).f
+    f = signers(state).f
     # A statement that is outvoted in one setting must not decide a tie in another.
     plausible = _agreeing([*stated_configurations(state).values()], more_than=f)
     agreeing = _agreeing(plausible, more_than=0)
