@@ -7,7 +7,8 @@ learning rate is tuned first, at the members' number of steps, and all runs use 
 * ``muon``: one machine with Muon for the matrices, since torchbft's outer step orthogonalizes too.
 * ``synchronous``: data parallelism, with the better of that rate and twice that rate.
 * ``diloco``: a plain mean and kept inner state, with the better of two fixed outer settings.
-* ``dense``, ``mask``, ``sparseloco``: torchbft, untuned, with what ``torchbft init`` writes.
+* ``dense``, ``compact``, ``mask``, ``sparseloco``: torchbft, untuned, with the settings that
+  ``torchbft init`` writes for that codec. ``dense`` is ``float32``.
 
 Each figure comes from one seed, and seeds differ by about 0.02 in loss. The model
 ``gpt`` needs Debian's bible-kjv. Finished runs are kept in ``--out``
@@ -47,7 +48,8 @@ from torchbft.primitives.errors import ConfigError
 from torchbft.pytorch.solo import local_run
 from torchbft.tensors.pipeline import UpdatePipeline
 
-REFERENCES, SCHEMES = ("muon", "synchronous", "diloco"), ("dense", "mask", "sparseloco")
+REFERENCES = ("muon", "synchronous", "diloco")
+SCHEMES = ("dense", "compact", "mask", "sparseloco")
 STEPS = {"gpt": 800, "llama": 400}
 """The optimizer steps of each member, by model."""
 LENGTHS = (0.5, 1, 1.5, 2, 3, 4, 6)
