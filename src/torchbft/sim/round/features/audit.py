@@ -93,6 +93,8 @@ class Audits(JobPart):
         self._disputed: dict[str, int] = {}
         self._unanswered_at: dict[int, float] = {}
         """When each audit was first found unanswered."""
+        self._last_away_in: dict[str, int] = {}
+        """The last round in which each peer was switched off."""
         self._silent: dict[str, int] = {}
         """The round from which a member must be left out, until it passes, is judged or answers."""
         self._excused: dict[str, int] = {}
@@ -261,6 +263,7 @@ class Audits(JobPart):
         assert isinstance(self.harness.run.audit, Audit)
         window, now = self.harness.run.audit.window, state.current.number
         self.violations += self.draws.violations(events, state)
+        self._last_away_in.update(dict.fromkeys(self.harness.switched_off, now))
         for one in audits(state).standings if state.genesis.format.restarts_failed_carries else ():
             failed_in = one.rests_until - window
             if one.owed and one.links and state.signed and state.signed.round > failed_in:
@@ -297,8 +300,8 @@ class Audits(JobPart):
             is_recent = not self.is_after_healing(now - PATIENCE_ROUNDS)
             is_overdue = now > dict(marks(state).deadlines).get(case.number, now)
             was_disturbed = is_recent and not self.is_after_healing(case.round)
-            lost_in = self.harness.lost_in.get(case.member, -1)
-            was_away = case.round <= lost_in and now <= lost_in + PATIENCE_ROUNDS
+            away_in = self._last_away_in.get(case.member, -1)
+            was_away = case.round <= away_in and now <= away_in + PATIENCE_ROUNDS
             if (case.is_silent or is_overdue) and (was_disturbed or was_away):
                 self._excused[case.member] = now
             self._check_bisection(state, case, window)
