@@ -14,7 +14,7 @@ from torchbft.pytorch.round.script.privacy import hand_over_accountant
 from torchbft.storage.peer_keys import WEIGHTS_FILE
 from torchbft.storage.run_archive import ARCHIVE_DIR
 from torchbft.tensors.state import AgreedState
-from torchbft.verify.run_directory import earlier_run_directory
+from torchbft.verify.run_directory import earlier_run_directory, run_folder
 from torchbft.verify.signed_ledger import SignedLedger
 
 
@@ -45,7 +45,8 @@ def hand_over(
     inner_step *= parent.rounds_per_ledger_round
     if hand_over_accountant(directory, abandoned or parent, seeded, child):
         print_status("the privacy accountant carries over, so epsilon covers both runs")
-    hand_over_local_tensors(ledger.holders[0], parent, inner_step, seeded, child)
+    parent_files = run_folder(directory, parent.run_id) or directory
+    hand_over_local_tensors(parent_files, parent, inner_step, seeded, child)
 
     earlier = earlier_run_directory(run_file.parent, parent.run_id.hex())
     is_current = load_run(run_file).run_id == parent.run_id
