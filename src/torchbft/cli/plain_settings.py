@@ -66,7 +66,7 @@ _CLAUSES: Mapping[str, str | Mapping[Any, str]] = {
     "aggregation.rule": "updates are combined by the rule {}",
     "aggregation.codec": "they travel as {}",
     "aggregation.m_min": {
-        0: "a round needs all of them, less the tolerated faults",
+        0: "a round needs one from every member, minus the number that may fail",
         ...: "a round needs {} of them",
     },
     "aggregation.aggregate_bits": "members without a vote get only the result, at {} bits",

@@ -184,9 +184,9 @@ def _headline(view: RunView, total: int, now: float) -> Text:
     if deadline is not None and now:
         line.append(f" (timeout in {max(0.0, deadline - now):.0f} s)")
     if any(peer.started for peer in view.peers.values()):
-        line.append(f"   {_minutes(_elapsed(view, now))} elapsed")
+        line.append(f"   {_format_duration(_elapsed(view, now))} elapsed")
     if not (end or view.is_dead) and (remaining := _remaining(view, total - done)):
-        line.append(f", about {_minutes(remaining)} left")
+        line.append(f", about {_format_duration(remaining)} left")
     return line
 
 
@@ -212,7 +212,7 @@ def _remaining(view: RunView, rounds_left: int) -> float:
     return (max(times) - min(times)) / (len(times) - 1) * rounds_left
 
 
-def _minutes(seconds: float) -> str:
+def _format_duration(seconds: float) -> str:
     hours, minutes = divmod(int(seconds // 60), 60)
     return f"{hours} h {minutes} min" if hours else f"{minutes}:{int(seconds % 60):02d}"
 

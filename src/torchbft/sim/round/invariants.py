@@ -267,7 +267,7 @@ class RuleToleratesAttackers(Checker):
 
 
 class HonestAreNotNamed(Checker):
-    """No honest peer is ever named with evidence or convicted.
+    """No honest peer is named with evidence or convicted, unless it is away during its audit.
 
     Args:
         honest: The honest peers.

@@ -83,11 +83,13 @@ class ConfigurationRole(FeatureRole):
         if not own or state.phase != RoundPhase.COMMIT:
             return effects
         ctx = self._ctx
-        jurors = signers(state).members
+        signer_names = signers(state).members
         if self._hold_until is None:
             seconds = min(HOLD_SECONDS, ctx.timeouts.timeout("commit") / 2)
             self._hold_until = now + seconds
-            effects.append(ConfigurationAwaited(tuple(x for x in jurors if x != ctx.me), seconds))
+            effects.append(
+                ConfigurationAwaited(tuple(x for x in signer_names if x != ctx.me), seconds)
+            )
         if ctx.wait_until(self._hold_until, now):
             return effects
         self._may_train = True
@@ -95,7 +97,7 @@ class ConfigurationRole(FeatureRole):
         differing = [
             x for x, entries in others.items() if not are_compatible(self._entries, entries)
         ]
-        if len(differing) > max(len(jurors) - needed_statements(state), signers(state).f):
+        if len(differing) > max(len(signer_names) - needed_statements(state), signers(state).f):
             name = differing[0]  # this one can no longer get a quorum
             effects += self._conclude(describe_differences(own, stated[name], f"at {name}"))
         return effects

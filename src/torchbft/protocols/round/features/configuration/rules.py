@@ -1,6 +1,6 @@
 """The model's configuration on the ledger. See ``docs/protocol/configuration.md``.
 
-- Upon a juror's statement, replace its earlier one.
+- Upon a signer's statement, replace its earlier one.
 - Upon enough statements that agree with each setting's most common value, sign those settings of
   theirs that more than f have. That is final.
 """
@@ -31,7 +31,7 @@ class ConfigurationSettings(Wire, frozen=True, tag="configuration"):
 
 
 class Configure(Statement, frozen=True, tag="configure"):
-    """A juror states its model's configuration, sorted by name. A plain module's is empty."""
+    """A signer states its model's configuration, sorted by name. A plain module's is empty."""
 
     revision: Annotated[int, msgspec.Meta(ge=0, lt=MAX_REVISIONS)]
     entries: Entries
@@ -51,7 +51,7 @@ class StatedConfiguration(Wire, frozen=True):
 
 
 class Configurations(Wire, frozen=True, tag="configurations"):
-    """The jurors' statements, until a configuration is ``signed``."""
+    """The signers' statements, until a configuration is ``signed``."""
 
     stated: tuple[StatedConfiguration, ...] = ()
     signed: tuple[tuple[bytes, str], ...] | None = None
@@ -73,9 +73,9 @@ def signers(state: LedgerState) -> Jury:
 
 def stated_configurations(state: LedgerState) -> dict[str, Entries]:
     """Return the latest statement of each present signer."""
-    jurors = signers(state).members
+    names = signers(state).members
     return {
-        x.author: x.entries for x in extension(state, Configurations).stated if x.author in jurors
+        x.author: x.entries for x in extension(state, Configurations).stated if x.author in names
     }
 
 
@@ -95,8 +95,8 @@ def _configure_error(statement: Configure, state: LedgerState) -> str | None:
 
 
 def _apply_configure(statement: Configure, state: LedgerState) -> Step:
-    jurors = stated_configurations(state)
-    stated = {x.author: x for x in extension(state, Configurations).stated if x.author in jurors}
+    current = stated_configurations(state)
+    stated = {x.author: x for x in extension(state, Configurations).stated if x.author in current}
     place = statement.round, statement.revision
     if statement.author not in stated or stated[statement.author].place < place:
         stated[statement.author] = StatedConfiguration(statement.author, place, statement.entries)
