@@ -3,9 +3,11 @@
 import pytest
 from msgspec.structs import replace
 
-from torchbft.protocols.round.roles.interface import Abstained, Waiting
-from torchbft.sim.round.adversaries import ATTACKERS
-from torchbft.sim.round.harness import RoundHarness, simulated_run
+from torchbft.attacks.protocol.agent import Agent
+from torchbft.primitives.effects import Send
+from torchbft.protocols.round.roles.interface import Abstained, StopTraining, Waiting
+from torchbft.sim.round.adversaries import ATTACKERS, from_agent
+from torchbft.sim.round.harness import RoundHarness, SimulatedTrainer, simulated_run
 
 HOUR = 3600.0
 
@@ -73,13 +75,58 @@ def test_a_silent_member_cannot_stall_a_round_in_which_another_abstains():
     assert not any(wait.are_needed for _, wait in waits)
 
 
+def adaptive_run(names, steps):
+    run = simulated_run(names, rounds=3, version=5)
+    return replace(run, training=replace(run.training, inner_steps=steps, adaptive_steps=True))
+
+
 @pytest.mark.parametrize("attack", ["bad_opener", "withholder"])
 @pytest.mark.parametrize("slowness", [5.0, 8.0])
 def test_a_member_with_one_slow_step_does_not_give_way_to_useless_commitments(attack, slowness):
-    run = simulated_run("abcd", rounds=3, version=5)
-    run = replace(run, training=replace(run.training, inner_steps=3, adaptive_steps=True))
+    run = adaptive_run("abcd", steps=3)
     harness = RoundHarness(run, byzantine={"d": ATTACKERS[attack](bytes(32), ["d"])})
     harness.slowness["c"] = slowness
     harness.start()
     finish(harness, "abc")
     assert len(harness.roots.roots) == 3
+    assert list(harness.sets.void) == [0]
+
+
+def test_a_member_with_one_slow_step_contributes():
+    harness = RoundHarness(adaptive_run("abcd", steps=3), trainer=SimulatedTrainer(10.0))
+    harness.slowness["c"] = 5.0
+    harness.start()
+    finish(harness, "abcd")
+    assert ["c" in authors for authors in harness.sets.decided.values()] == [False, True, True]
+
+
+class TargetSkewer(Agent):
+    """Shows its commitment to b and c in turn, soon after the fastest member's. Never reveals."""
+
+    name = "target_skewer"
+    withheld = ("commit", "open", "abstain", "pace")
+
+    def should_submit(self, tx):
+        own = self.own_tx(tx)
+        return own is None or own.slot not in self.withheld
+
+    def on_effect(self, effect, now):
+        own = self.own_broadcast(effect)
+        if own is None:
+            return [] if isinstance(effect, StopTraining) else [effect]
+        if own.slot == "commit":
+            self.delay(now + 12.0, Send("bc"[own.statement.round % 2], effect.message))
+        return [] if own.slot in self.withheld else [effect]
+
+
+@pytest.mark.parametrize(("honest", "attackers"), [("abc", "d"), ("abcde", "fg")])
+def test_skewed_targets_do_not_make_two_rounds_in_a_row_void(honest, attackers):
+    byzantine = {name: from_agent(TargetSkewer)(bytes(32), [*attackers]) for name in attackers}
+    run = adaptive_run(honest + attackers, steps=20)
+    harness = RoundHarness(run, byzantine=byzantine, trainer=SimulatedTrainer(10.0))
+    harness.slowness |= dict.fromkeys(honest[1:], 2.8) | dict.fromkeys(attackers, 0.01)
+    harness.start()
+    finish(harness, honest)
+    void = harness.sets.void
+    assert void
+    assert not any(number + 1 in void for number in void)

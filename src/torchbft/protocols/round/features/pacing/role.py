@@ -157,14 +157,17 @@ class Pacer(FeatureRole):
     def _is_overdue(self, state: LedgerState, attempt: _Attempt, now: float) -> bool:
         current = state.current
         count = len(self._ctx.commitments(current))
-        is_divisible = full_steps(state.genesis, self._settings) > 1  # or no pace would help
-        if self._target is None or count <= current.f or not is_divisible:
+        if self._target is None or count <= current.f:
+            return False
+        # A trainer stops only between steps, so giving up a single step saves no time.
+        if attempt.steps == 1:
+            return False
+        # Attackers can skew this member's target, and withhold the reveals that it counts on.
+        # That must not make two rounds in a row void.
+        if state.void_streak:
             return False
         start, factor = attempt.start, GIVE_UP
-        # After a void round, the others' commitments are not enough: some may never be revealed.
-        if count < current.m_min or state.void_streak:
-            if attempt.steps == 1:  # it could not be faster in the next round
-                return False
+        if count < current.m_min:
             start, factor = attempt.ready_at, GIVE_UP_IF_NEEDED
         allowed = max(factor * self._target, self._target + GRACE_SECONDS)
         return not self._ctx.wait_until(start + allowed, now)
