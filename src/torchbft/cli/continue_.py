@@ -182,8 +182,14 @@ def _read_ledger(latest: RunSpec, run_dir: Path, me: str) -> tuple[SignedLedger,
     try:
         return SignedLedger(latest, run_dir, me), None
     except ConfigError as error:
-        if error.code != "no-signed-round" or not latest.parent:
+        if error.code != "no-signed-round":
             raise
+        if not latest.parent:
+            hint = (
+                "train this run first; if it has ended, create a new run with torchbft init in a"
+                " new directory"
+            )
+            raise ConfigError(error.what, where=error.where, hint=hint, code=error.code) from None
         earlier = earlier_run_directory(run_dir, latest.parent.run_id)
         if not earlier.is_dir():
             raise
@@ -201,7 +207,10 @@ def _lock(directory: Path) -> DirectoryLock:
     except StorageError as error:
         if error.code != "directory-locked":
             raise
-        hint = "the run is still in progress: end it with torchbft stop, or leave it first"
+        hint = (
+            "if the run is still in progress, end it with torchbft stop; then wait for your script"
+            " and its node to exit, or run torchbft leave"
+        )
         raise StorageError(error.what, where=error.where, hint=hint, code=error.code) from None
 
 

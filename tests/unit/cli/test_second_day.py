@@ -337,3 +337,12 @@ def test_the_privacy_accountant_carries_over(place):
     total = accountant()
     assert PrivacyLedger([total], again.run, folder, Ranks()).restore()
     assert total.get_epsilon(1e-5) == restored.get_epsilon(1e-5) > spent.get_epsilon(1e-5)
+
+
+@pytest.mark.parametrize(("choice", "number"), [(RoundChoice(), 0), (RoundChoice(2), 2)])
+def test_a_replaced_run_keeps_its_rollback_unless_a_round_is_chosen(place, choice, number):
+    ledger = read_ledger(place)
+    folder = place / "peers" / VERIFIED[0]
+    rollback = propose(ledger, folder, RoundChoice(0), [], "")
+    again = propose(ledger, folder, choice, [], "", abandoned=rollback.run)
+    assert again.run.parent.round == number

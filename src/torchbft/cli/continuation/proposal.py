@@ -51,13 +51,16 @@ def propose(
 ) -> Proposal:
     """Derive a run from the parent. Equal arguments give the same one at every member.
 
-    It differs from ``abandoned``, an earlier continuation, even if their settings are equal.
+    It differs from ``abandoned``, an earlier continuation, even if their settings are equal. It
+    starts from the same model by default, since that run may have discarded harmed rounds.
 
     Raises:
         TorchbftError: The round is not available, or the settings are invalid.
     """
     parent = ledger.run
     with_settings(parent, [x for x in settings if not x.startswith("members.")])  # fail early
+    if abandoned and abandoned.parent and not choice.is_given:
+        choice = RoundChoice(abandoned.parent.round)
     checkpoint = choice.checkpoint(ledger)
     members = final_members(parent, ledger.state)
     run = child_of(parent, members, checkpoint.state.round - 1, checkpoint.state.root())

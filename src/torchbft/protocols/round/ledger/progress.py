@@ -102,4 +102,4 @@ def untrained_error(state: LedgerState) -> str | None:
         cause = "the members voted to stop before that"
     else:
         cause = f"every round was void (round {state.current.number}: {state.current.reason})"
-    return f"no round counted, so the model is still the initial one: {cause}"
+    return f"no round counted, so the model is unchanged: {cause}"

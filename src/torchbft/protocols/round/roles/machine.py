@@ -323,7 +323,10 @@ class RoundMachine:
         if state.phase != RoundPhase.FINISHED:
             return []
         if error := progress.untrained_error(state):
-            remedy = "create a new run as you did this one: torchbft init, or torchbft continue"
+            remedy = (
+                "create a new run with torchbft init in a new directory, or, if this run continues"
+                " another, with torchbft continue"
+            )
             return [io.Halt(f"{error}; {remedy}")]
         if self._follower.is_at(state.signed) and self._ctx.once("finish", state.current.number):
             reason = progress.STOPPED_EARLY if progress.is_stopped(state) else ""
