@@ -510,6 +510,11 @@ class RunView:
                 cells.setdefault(name, {})[ended.round] = cell
         return cells
 
+    @property
+    def overhead_label(self) -> str:
+        """What ``RoundCost.consensus`` measures in this run."""
+        return "screening and consensus" if self.spec and self.spec.screening else "consensus"
+
     def costs(self) -> list[RoundCost]:
         """Return the time and traffic of every round."""
         return [cost for ended in self.rounds() if (cost := self.cost(ended.round))]

@@ -217,10 +217,6 @@ def _format_duration(seconds: float) -> str:
     return f"{hours} h {minutes} min" if hours else f"{minutes}:{int(seconds % 60):02d}"
 
 
-def _overhead_label(view: RunView) -> str:
-    return "screening and consensus" if view.spec and view.spec.screening else "consensus"
-
-
 def _quorum_line(view: RunView, now: float) -> Text:
     line, ended = Text(), view.agreed(view.last_round)
     faults = view.faults_of(ended)
@@ -240,7 +236,7 @@ def _quorum_line(view: RunView, now: float) -> Text:
     if now and not view.end and view.peers and view.peers.keys() >= {*members}:  # all are local
         line.append(f"   active {view.active_peers(now)}/{len(members)}")
     if (cost := view.cost(view.last_round)) and not cost.void and cost.consensus is not None:
-        label = _overhead_label(view)
+        label = view.overhead_label
         line.append(f"   {label} {format_seconds(cost.consensus)} ({format_percent(cost.share)})")
     return line
 
@@ -480,7 +476,7 @@ def round_line(view: RunView, ended: RoundEnded, total: int) -> str:
     if (accuracy := median(evaluation.accuracy for evaluation in evaluations)) is not None:
         parts.append(f"accuracy {format_percent(accuracy)}")
     if (cost := view.cost(number)) and cost.consensus is not None:
-        parts.append(f"{_overhead_label(view)} {format_seconds(cost.consensus)}")
+        parts.append(f"{view.overhead_label} {format_seconds(cost.consensus)}")
     without_update = (ContributionOutcome.ABSENT, ContributionOutcome.ABSTAINED)
     rejected = [f"{r.peer} {r.outcome}" for r in ended.refusals if r.outcome not in without_update]
     parts += [f"rejected {', '.join(rejected)}"] if rejected else []

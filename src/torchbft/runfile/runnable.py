@@ -78,7 +78,8 @@ def check_trains(run: RunSpec) -> None:
     """Raise ConfigError if the run is for serving."""
     if run.is_serving:
         what = f"run {run.name!r} is for serving, and trains nothing"
-        raise ConfigError(what, code="serving-run", hint=f"run {serve_command()}")
+        hint = f"run {serve_command()} to start this member, and press Ctrl-C there to stop it"
+        raise ConfigError(what, code="serving-run", hint=hint)
 
 
 def check_changeable(run: RunSpec) -> None:
