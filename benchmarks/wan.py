@@ -50,7 +50,7 @@ def measure_links() -> dict[str, Any]:
         "payload_mbit_per_second": wan_lossy.payload_rates(),
         "mask": run_asleep(Workload(), 3, codec="mask"),
         "mask_overlap": run_asleep(Workload(), 3, codec="mask", overlap=True),
-        "dense": run_asleep(Workload(), 1),
+        "compact": run_asleep(Workload(), 1, codec="compact"),
     }
 
 

@@ -14,9 +14,8 @@ from unittest.mock import patch
 from parts.wan.network import Link, WideAreaNetwork, address
 from support.measuring import scratch_directory
 
-from torchbft.net import endpoint as endpoints
 from torchbft.net.endpoint import Contact, Endpoint
-from torchbft.net.metering import Meter, set_congestion_control
+from torchbft.net.metering import Meter
 from torchbft.net.payloads.plane import DataPlane
 from torchbft.primitives.ids import PeerId, Round
 from torchbft.primitives.keys import SigningKey
@@ -27,10 +26,15 @@ CASES = {"bbr": (True, None), "striped_cubic": (False, None), "one_cubic": (True
 """Whether the system lets a socket choose its algorithm, and the one that the endpoint asks for."""
 
 
-def _keep_cubic(sock: socket.socket, name: str) -> bool:
-    """Behave like a system whose default is CUBIC, and which allows nothing else."""
-    set_congestion_control(sock, "cubic")
-    return False
+_set_option = socket.socket.setsockopt
+
+
+def _keep_cubic(sock: socket.socket, level: int, option: int, value: int | bytes) -> None:
+    """Set an option like a system whose default is CUBIC, and which allows nothing else."""
+    if (level, option) == (socket.IPPROTO_TCP, socket.TCP_CONGESTION):
+        _set_option(sock, level, option, b"cubic")
+        raise PermissionError
+    _set_option(sock, level, option, value)
 
 
 def payload_rates() -> dict[str, float]:
@@ -41,9 +45,7 @@ def payload_rates() -> dict[str, float]:
         for case, (may_choose, congestion) in CASES.items():
             with WideAreaNetwork(2, Link()) as net, ExitStack() as stack:
                 if not may_choose:
-                    stack.enter_context(
-                        patch.object(endpoints, "set_congestion_control", _keep_cubic)
-                    )
+                    stack.enter_context(patch.object(socket.socket, "setsockopt", _keep_cubic))
                 threads, both = stack.enter_context(ThreadPoolExecutor(2)), threading.Barrier(2)
                 peers = (_peer(net, n, directory, root, congestion, both) for n in range(2))
                 rates[case] = [*threads.map(asyncio.run, peers)][1] / SECONDS / 125e3
