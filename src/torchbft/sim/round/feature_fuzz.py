@@ -244,6 +244,14 @@ class FeatureFuzzer(RoundFuzzer):
         self.harness.checkers.append(trigger)
         return clock.at(1.5 * SAFETY_SECONDS, trigger.fire)
 
+    def propose_next(self) -> None:
+        """Lose a member only between events, since it may be the one that reports a block."""
+        if self.pending_changes[:1] == ["replace"]:
+            self.proposal = None
+            self.cluster.clock.after(0.0, super().propose_next)
+        else:
+            super().propose_next()
+
     def change_for(self, what: str) -> Proposal:
         """Also move a member, replace the lost one, or admit or remove the last attacker."""
         if what == "move":

@@ -214,3 +214,13 @@ def test_a_lost_member_need_not_answer_its_last_audit():
 @pytest.mark.slow
 def test_an_opening_that_a_partition_delayed_may_be_overdue():
     assert run(62277, 7, 2, ALL, FOUND_IN).safety_violations == []
+
+
+@pytest.mark.slow
+def test_a_member_is_not_replaced_while_it_handles_a_block():
+    assert run(30359, 4, 1, ALL, version=5).safety_violations == []
+
+
+@pytest.mark.slow
+def test_a_guest_that_vanishes_with_its_batch_may_be_suspended():
+    assert run(31163, 7, 2, ALL, version=5).safety_violations == []

@@ -167,6 +167,7 @@ class SimulatedRollouts(JobPart):
                 continue
             is_sound = all(self._findings(name, batch.order) == "pass" for name in honest)
             is_missed = closed.outcome == "withheld" and self.is_after_healing(batch.round - 3)
-            if is_sound and (closed.outcome == TicketOutcome.FAILED or is_missed):
+            is_lost = batch.round <= self.harness.lost_in.get(worker, -1)
+            if is_sound and (closed.outcome == TicketOutcome.FAILED or (is_missed and not is_lost)):
                 what = f"{worker} is suspended for its honest batch {batch.number}"
                 self.violations.append(f"{what}: {closed.outcome}")
