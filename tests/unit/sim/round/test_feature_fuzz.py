@@ -222,5 +222,6 @@ def test_a_member_is_not_replaced_while_it_handles_a_block():
 
 
 @pytest.mark.slow
-def test_a_guest_that_vanishes_with_its_batch_may_be_suspended():
-    assert run(31163, 7, 2, ALL, version=5).safety_violations == []
+@pytest.mark.parametrize(("seed", "peers", "f"), [(31163, 7, 2), (32203, 4, 1)])
+def test_a_guest_that_vanishes_with_its_batch_may_be_suspended(seed, peers, f):
+    assert run(seed, peers, f, ALL, version=5).safety_violations == []

@@ -67,6 +67,8 @@ class SimulatedRollouts(JobPart):
         self.tricks: dict[str, set[str]] = {}
         self.trained: list[tuple[str, int, list[Order]]] = []
         self._orders: dict[int, Order] = {}
+        self._generated_in: dict[int, int] = {}
+        """The round in which each ticket's batch was made. It may be assigned to a later one."""
         self._passed: set[tuple[PeerId, int]] = set()
         self._plans: dict[PeerId, io.RolloutPlan] = {}
 
@@ -150,6 +152,7 @@ class SimulatedRollouts(JobPart):
     def generated(self, peer: PeerId, order: Order) -> None:
         """Give a worker the batch for an order."""
         root = sha256("sim/rollouts", encode(order))
+        self._generated_in[order.ticket.number] = self.harness.state.current.number
         if peer not in self.lengths:
             self.harness.plane.put(peer, root, BATCH_BYTES)
         made = io.Generated(order, root, self.lengths.get(peer, BATCH_BYTES))
@@ -167,7 +170,7 @@ class SimulatedRollouts(JobPart):
                 continue
             is_sound = all(self._findings(name, batch.order) == "pass" for name in honest)
             is_missed = closed.outcome == "withheld" and self.is_after_healing(batch.round - 3)
-            is_lost = batch.round <= self.harness.lost_in.get(worker, -1)
+            is_lost = self._generated_in[batch.number] <= self.harness.lost_in.get(worker, -1)
             if is_sound and (closed.outcome == TicketOutcome.FAILED or (is_missed and not is_lost)):
                 what = f"{worker} is suspended for its honest batch {batch.number}"
                 self.violations.append(f"{what}: {closed.outcome}")
