@@ -329,7 +329,7 @@ def _train(run_file: Path, name: str, options: TrainingOptions, *, as_json: bool
     elif over.status == "stopped" and over.reason not in (SEAT_ENDED, VOTED_OUT):
         print_status(f"see {log} for details; run torchbft join again to resume")
         if run.stake and run.stake.grants:
-            print_status("a guest that has given up its seat runs torchbft join TOKEN instead")
+            print_status("if you gave up a guest's seat, run torchbft join TOKEN instead")
     if over.reason == NODE_ENDED:
         raise typer.Exit(ExitCode.CHECK_FAILED)
     if over.status == "halted":

@@ -51,8 +51,8 @@ def propose(
 ) -> Proposal:
     """Derive a run from the parent. Equal arguments give the same one at every member.
 
-    It differs from ``abandoned``, an earlier continuation, even if their settings are equal. It
-    starts from the same model by default, since that run may have discarded harmed rounds.
+    ``abandoned`` is an earlier continuation that the new run replaces. The new run gets another id,
+    even with equal settings. By default it starts from the same round, which preserves a rollback.
 
     Raises:
         TorchbftError: The round is not available, or the settings are invalid.

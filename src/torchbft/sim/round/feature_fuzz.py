@@ -245,7 +245,7 @@ class FeatureFuzzer(RoundFuzzer):
         return clock.at(1.5 * SAFETY_SECONDS, trigger.fire)
 
     def propose_next(self) -> None:
-        """Lose a member only between events, since it may be the one that reports a block."""
+        """Defer a replacement, which wipes a member that may still be handling a block."""
         if self.pending_changes[:1] == ["replace"]:
             self.proposal = None
             self.cluster.clock.after(0.0, super().propose_next)
