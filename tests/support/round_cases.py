@@ -118,6 +118,7 @@ def training(seed):
     random = np.random.default_rng(seed)
     keep = random.choice([0.0, 0.6])
     codec = f"mask:parts={PARTS[seed % len(PARTS)]},keep={keep},dense={random.choice([0, 256])}"
+    codec += f",bits={1 + seed // 7}"
     run = local_run(training={"inner_steps": 1, "rounds": 600}, aggregation={"codec": codec})
     model = model_of(random, some_shapes(random, 7))
     state, optimizer = initial_state(model, run), torch.optim.SGD(model.parameters(), lr=1.0)
@@ -140,6 +141,6 @@ def training(seed):
 CASES = {
     "outer_step": (outer_step, 14),
     "aggregation": (aggregation, 14),
-    "training": (training, 7),
+    "training": (training, 14),
 }
 """Each function, and its number of seeds."""

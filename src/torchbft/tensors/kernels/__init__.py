@@ -34,7 +34,7 @@ from torchbft.tensors.kernels.round import BLOCK_LINES, RoundKernels, address_of
 from torchbft.tensors.threads import JOB_VALUES, map_in_order, thread_count
 from torchbft.tensors.workspace import scratch
 
-VERSION = 15
+VERSION = 16
 """The interface version of ``kernels.c``. A stale library with another version is ignored."""
 LEVELS = ("baseline", "avx2", "avx512")
 """SIMD levels, narrowest first: the compiler's baseline, AVX2 with FMA, and AVX-512 (F, BW, DQ,

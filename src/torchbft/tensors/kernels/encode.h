@@ -1,4 +1,4 @@
-/* A member's side of a 1-bit mask round, in one pass over a tensor. Included by body.h once per
+/* A member's side of a mask round, in one pass over a tensor. Included by body.h once per
  * SIMD level. Magnitudes are compared as bit patterns, which have the same order. */
 
 /* Write the decayed residual plus the update for a span. Return whether it is finite. */
@@ -21,13 +21,15 @@ TARGET static int32_t NAME(add_update)(const TensorUpdate *update, int64_t start
     return largest < 0x7F800000;
 }
 
-/* The scale code of a group's finite values, of which `used` are not idle. See levels._fit. */
-TARGET static inline uint16_t NAME(fit_scale)(const float *values, int32_t used) {
+/* The scale code of a group's finite values, of which `used` are not idle. It also
+ * marks the outer values, of which there are none if `outer_quarters` is 0. See levels._fit. */
+TARGET static inline uint16_t NAME(fit_scale)(const float *values, int32_t used,
+                                              int32_t outer_quarters, uint8_t *is_outer) {
     union {
         float real;
         int32_t bits;
     } value, factor;
-    int32_t largest = 0, steps = 0;
+    int32_t largest = 0, products = 0, steps[GROUP];
     for (int32_t i = 0; i < GROUP; i++) {
         value.real = values[i];
         largest = (value.bits & INT32_MAX) > largest ? value.bits & INT32_MAX : largest;
@@ -35,13 +37,34 @@ TARGET static inline uint16_t NAME(fit_scale)(const float *values, int32_t used)
     const int32_t field = largest >> MANTISSA_BITS;
     factor.bits = (largest >= SMALLEST_MAGNITUDE ? 269 - field : 127) << MANTISSA_BITS;
     for (int32_t i = 0; i < GROUP; i++)
-        steps += (int32_t)(__builtin_fabsf(values[i]) * factor.real);
-    value.real = (float)((double)steps / (used ? used : 1) / factor.real);
+        products += steps[i] = (int32_t)(__builtin_fabsf(values[i]) * factor.real);
+    int32_t squares = used ? used : 1;
+    if (outer_quarters) {
+        const int32_t cut = (int64_t)products * outer_quarters / (4 * squares);
+        for (int32_t i = 0; i < GROUP; i++) { /* an outer value has the level 3, and the square 9 */
+            const int32_t is_above = steps[i] > cut;
+            is_outer[i] = is_above;
+            products += 2 * is_above * steps[i];
+            squares += 8 * is_above;
+        }
+    }
+    value.real = (float)((double)products / squares / factor.real);
     return AT_MOST((value.bits + 0x8000) >> 16, LARGEST_SCALE);
 }
 
-TARGET static int32_t NAME(encode_signs)(const TensorUpdate *update, int64_t start, int64_t stop,
-                                         uint16_t *codes, uint8_t *negative) {
+/* Pack a group's flags, lowest bit first, and return the end of the output. */
+TARGET static inline uint8_t *NAME(pack_group)(const uint8_t *flags, uint8_t *out) {
+    for (int32_t byte = 0; byte < GROUP / 8; byte++) {
+        uint64_t word; /* the product packs eight little-endian flags */
+        __builtin_memcpy(&word, flags + 8 * byte, sizeof word);
+        *out++ = word * 0x0102040810204080u >> 56;
+    }
+    return out;
+}
+
+TARGET static int32_t NAME(encode_levels)(const TensorUpdate *update, int64_t start, int64_t stop,
+                                          int32_t outer_quarters, uint16_t *codes,
+                                          uint8_t *negative, uint8_t *outer) {
     const Stripes *stripes = &update->stripes;
     for (int64_t at = start; at < stop; at += GROUP * stripes->parts) {
         const int32_t length = AT_MOST(GROUP * stripes->parts, stop - at);
@@ -63,24 +86,24 @@ TARGET static int32_t NAME(encode_signs)(const TensorUpdate *update, int64_t sta
             if (update->idle_rows[row])
                 values[i] = 0.0f, positions[i] = -1, used--;
         }
+        uint8_t is_negative[GROUP], is_outer[GROUP] = {0};
+        *codes = NAME(fit_scale)(values, used, outer_quarters, is_outer);
         union {
             uint32_t bits;
             float real;
-        } scale = {(uint32_t)(*codes++ = NAME(fit_scale)(values, used)) << 16};
-        uint8_t flags[GROUP];
+        } scale = {(uint32_t)*codes++ << 16};
         for (int32_t i = 0; i < GROUP; i++) { /* adding zero turns -0 into +0 */
-            const float sent = __builtin_copysignf(scale.real, values[i] + 0.0f);
-            flags[i] = sent < 0.0f;
+            const float magnitude = scale.real * (1 + 2 * is_outer[i]);
+            const float sent = __builtin_copysignf(magnitude, values[i] + 0.0f);
+            is_negative[i] = sent < 0.0f;
             values[i] -= sent;
         }
         for (int32_t i = 0; i < count; i++)
             if (positions[i] >= 0)
                 totals[positions[i]] = values[i];
-        for (int32_t byte = 0; byte < GROUP / 8; byte++) {
-            uint64_t word; /* the product packs eight little-endian flags */
-            __builtin_memcpy(&word, flags + 8 * byte, sizeof word);
-            *negative++ = word * 0x0102040810204080u >> 56;
-        }
+        negative = NAME(pack_group)(is_negative, negative);
+        if (outer_quarters)
+            outer = NAME(pack_group)(is_outer, outer);
     }
     return 1;
 }

@@ -16,7 +16,7 @@
 #include <immintrin.h>
 #endif
 
-#define TB_VERSION 15 /* of the interface and arithmetic; must equal kernels.VERSION */
+#define TB_VERSION 16 /* of the interface and arithmetic; must equal kernels.VERSION */
 
 #if !defined(__GNUC__)
 #error "GCC or Clang vector extensions are required; without them torchbft uses its reference code"
@@ -444,12 +444,14 @@ EXPORT void tb_step_rows(int32_t level, const TensorStep *step, int64_t first, i
 }
 
 /* Add a span of an update to the residual, and move the values that are sent into a scale code and
- * 32 bytes of signs per group. The span begins with a group. Bitwise identical to MaskCodec.encode.
+ * 32 bytes of signs per group. Unless `outer_quarters` is 0, a group also has 32 bytes of outer
+ * bits. The span begins with a group. Bitwise identical to MaskCodec.encode.
  *
  * Returns 0, leaving all results invalid, if a value is NaN or Inf. */
-EXPORT int32_t tb_encode_signs(int32_t level, const TensorUpdate *update, int64_t start,
-                               int64_t stop, uint16_t *codes, uint8_t *negative) {
-    return RUN(level, encode_signs, update, start, stop, codes, negative);
+EXPORT int32_t tb_encode_levels(int32_t level, const TensorUpdate *update, int64_t start,
+                                int64_t stop, int32_t outer_quarters, uint16_t *codes,
+                                uint8_t *negative, uint8_t *outer) {
+    return RUN(level, encode_levels, update, start, stop, outer_quarters, codes, negative, outer);
 }
 
 /* Quantise blocks of COMPACT_WIDTH values. Bitwise identical to Int8Blocks.codes. */

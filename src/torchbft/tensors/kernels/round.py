@@ -149,7 +149,9 @@ class RoundKernels:
         self._expand = bind("expand_blocks", None, _I, _P, _P, _L, _L, _P)
         self._clear = bind("clear_runs", None, _I, _P, _L, _L, _L, _P, _L, _I)
         self._translate = bind("translate", None, _P, _L, _P, _P)
-        self._encode = bind("encode_signs", _I, _I, ctypes.POINTER(TensorUpdate), _L, _L, _P, _P)
+        self._encode = bind(
+            "encode_levels", _I, _I, ctypes.POINTER(TensorUpdate), _L, _L, _I, _P, _P, _P
+        )
 
     def decode(self, payloads: Payloads, rows: range, span: slice, out_NB: Array) -> None:
         """Write the float32 values of consecutive payloads in a span."""
@@ -248,12 +250,18 @@ class RoundKernels:
         """Write ``data.translate(table)``."""
         self._translate(data, len(data), table, address_of(out))
 
-    def encode_signs(self, update: TensorUpdate, span: slice) -> tuple[int, Array, Array] | None:
-        """Return a span's number of sent values, codes and signs, or None for NaN or Inf."""
+    def encode_levels(
+        self, update: TensorUpdate, span: slice, outer_quarters: int
+    ) -> tuple[int, Array, list[Array]] | None:
+        """Return a span's number of sent values, codes and bit columns, or None for NaN or Inf.
+
+        ``outer_quarters`` is as for ``levels.quantise``, or 0 for one bit per value.
+        """
         stripes = update.stripes
         count = min(-(-span.stop // stripes.parts), stripes.count) - span.start // stripes.parts
         codes_G = np.empty(-(-count // GROUP), np.uint16)
-        negative = np.empty(len(codes_G) * GROUP // 8, np.uint8)
-        outputs = map(address_of, (codes_G, negative))
-        is_finite = self._encode(self._level, update, span.start, span.stop, *outputs)
-        return (count, codes_G, negative) if is_finite else None
+        negative, outer = np.empty((2, len(codes_G) * GROUP // 8), np.uint8)
+        outputs = map(address_of, (codes_G, negative, outer))
+        if not self._encode(self._level, update, span.start, span.stop, outer_quarters, *outputs):
+            return None
+        return count, codes_G, [negative, outer] if outer_quarters else [negative]

@@ -1,4 +1,4 @@
-"""Compute a tensor's residual and its part of a 1-bit ``mask`` payload in one pass, on a CPU.
+"""Compute a tensor's residual and its part of a ``mask`` payload in one pass, on a CPU.
 
 ``ErrorFeedback.add`` and ``mask_encoder`` are the reference, and handle all other tensors.
 """
@@ -43,7 +43,7 @@ class OnePassEncoder:
         codec, kernels, spec = self._codec, active(), self._layout.specs[name]
         if kernels is None or not isinstance(self._changes, PseudoGradient):
             return False
-        if not isinstance(codec, MaskCodec) or codec.bits > 1:
+        if not isinstance(codec, MaskCodec):
             return False
         agreed, weights, shift, keep = self._changes.operands(name)
         vectors = (agreed, weights, shift, before, after)
@@ -57,14 +57,15 @@ class OnePassEncoder:
         update = TensorUpdate(stripes, *arrays, idle_R if idle_R.any() else None, keep, decay)
         width = GROUP * stripes.parts
         own_spans = spans(spec.size, STREAMED_VALUES // width * width)
-        encode = partial(_encode_span, kernels.round, update, agreed)
+        outer_quarters = codec.outer_quarters if codec.bits > 1 else 0
+        encode = partial(_encode_span, kernels.round, update, outer_quarters, agreed)
         self.encoded[name] = [*map_in_order(encode, own_spans, STREAMED_VALUES)]
         return True
 
 
 def _encode_span(
-    kernels: RoundKernels, update: TensorUpdate, agreed: Tensor, span: slice
+    kernels: RoundKernels, update: TensorUpdate, outer_quarters: int, agreed: Tensor, span: slice
 ) -> EncodedSpan | None:
-    found = kernels.encode_signs(update, span)
+    found = kernels.encode_levels(update, span, outer_quarters)
     evict_tensor(agreed[span])
-    return None if found is None else EncodedSpan(found[0], found[1], [found[2]])
+    return None if found is None else EncodedSpan(*found)
