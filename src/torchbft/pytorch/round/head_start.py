@@ -2,9 +2,13 @@
 
 from __future__ import annotations
 
+import torch
 from torch import Tensor
 
+from torchbft.pytorch.round.deviation import KeptDeviation
 from torchbft.pytorch.round.model_sync import ModelSync
+from torchbft.pytorch.sharding.ranks import Ranks
+from torchbft.pytorch.sharding.whole import scatter_
 from torchbft.tensors.dtensors import local_values
 from torchbft.tensors.layout import StateLayout
 
@@ -32,11 +36,19 @@ class HeadStart:
                 self._changes[spec.name] = local_values(tensor).clone()
         self._buffers: dict[str, Tensor] = {}
 
-    def set_aside(self) -> None:
-        """Measure the progress, before the agreed model is loaded."""
+    def set_aside(self, kept: KeptDeviation | None, ranks: Ranks) -> None:
+        """Measure the progress, before the agreed model is loaded. With ``kept``, collective."""
         live = self._live()
+        tensors = self._sync.live(self._layout)
         for name, before in self._changes.items():
+            deviation = None
+            if kept is not None and name in kept.state.layout.slices:
+                average = torch.empty_like(tensors[name].detach(), dtype=torch.float32)
+                scatter_(ranks, {name: average}, kept.average)
+                deviation = local_values(average).neg_().add_(before).mul_(kept.share)
             before.sub_(live[name])
+            if deviation is not None:
+                before.sub_(deviation)
         buffers = [spec.name for spec in self._layout.tensors if spec.kind != "parameter"]
         self._buffers = {name: live[name].clone() for name in buffers}
 

@@ -34,6 +34,7 @@ from torchbft.primitives.machine import LocalSettings
 from torchbft.primitives.runspec import RunSpec
 from torchbft.pytorch.links.base import RoundOutcome, RoundStart, RunOver
 from torchbft.pytorch.reporting.discarded import DiscardWarnings
+from torchbft.pytorch.round.deviation import kept_deviation
 from torchbft.pytorch.round.encoding.encoder import UpdateEncoder
 from torchbft.pytorch.round.encoding.error_feedback import ErrorFeedback
 from torchbft.pytorch.round.encoding.writer import PayloadWriter, UpdateDraft
@@ -127,7 +128,9 @@ class LocalRound:
         layout = start.layout
         ranks = ranks or Ranks()
         self.model = model
-        self.codec = UpdatePipeline.from_run(run).codec
+        self._pipeline = UpdatePipeline.from_run(run)
+        self.codec = self._pipeline.codec
+        self._run = run
         self._training = training
         self._ranks = ranks
         self._sync = ModelSync(model)
@@ -400,7 +403,8 @@ class LocalRound:
         self.weights.hold()
         self.feedback.settle(accepted=outcome.accepted)
         if self.weights.is_ahead:
-            self.weights.measure_head_start()
+            kept = kept_deviation(self._run, self._pipeline, outcome.state, self.batches)
+            self.weights.measure_head_start(kept if outcome.accepted else None, self._ranks)
         else:
             self._inner.end(void=outcome.void)
             self.local.load(outcome.state.inner_step)

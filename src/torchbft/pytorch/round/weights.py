@@ -8,9 +8,11 @@ from enum import Enum, auto
 
 from torch import Tensor
 
+from torchbft.pytorch.round.deviation import KeptDeviation
 from torchbft.pytorch.round.head_start import HeadStart
 from torchbft.pytorch.round.model_sync import ModelSync, Origin
 from torchbft.pytorch.round.optimizers.weight_copies import WeightCopies
+from torchbft.pytorch.sharding.ranks import Ranks
 from torchbft.tensors.dtensors import local_values
 from torchbft.tensors.layout import StateLayout
 
@@ -125,11 +127,11 @@ class ModelWeights:
         self.hold()
         self._head_start = HeadStart(self._sync, layout)
 
-    def measure_head_start(self) -> None:
+    def measure_head_start(self, kept: KeptDeviation | None, ranks: Ranks) -> None:
         """Set the head start aside, before another origin overwrites it."""
         assert self._head_start is not None, "run_ahead has been called"
         self.hold()
-        self._head_start.set_aside()
+        self._head_start.set_aside(kept, ranks)
 
     def merge_head_start(self) -> None:
         """Add the measured head start to the origin that the model holds."""

@@ -531,8 +531,9 @@ def test_opened_values_with_the_checksum_of_frozen_ones_do_not_stay(tmp_path):
 
 
 @pytest.mark.parametrize("audit_table", [{}, EXACT | {"exact_version": exact_version()}])
-def test_a_task_passes_with_overlap(audit_table, tmp_path):
-    run = tiny_run("mask", audit_table, overlap=True, rounds=3, inner_steps=4)
+@pytest.mark.parametrize("codec", ["mask", "mask:parts=1,bits=2,keep=0,decay=0"])
+def test_a_task_passes_with_overlap(codec, audit_table, tmp_path):
+    run = tiny_run(codec, audit_table, overlap=True, rounds=3, inner_steps=4)
     node = AuditedNode(run, tmp_path, delay=2)
     node._open = lambda: (_ for _ in ())
     train_with(Plain(), node, run, peer="peer-00", folder=tmp_path)

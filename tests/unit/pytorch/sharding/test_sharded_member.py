@@ -198,14 +198,16 @@ def test_a_job_sends_the_bytes_of_one_process(kind, tmp_path):
 
 
 @pytest.mark.slow
-def test_a_job_overlaps_as_one_process_does():
-    run = run_of(overlap=True)
+@pytest.mark.parametrize("codec", ["mask", "compact", "mask:parts=1,bits=2,keep=0,decay=0"])
+def test_a_job_overlaps_as_one_process_does(codec):
+    """With the last two codecs, the member keeps a share of what rounding has changed."""
+    run = run_of(codec, overlap=True)
 
     def root(kind):
         return scripted(run, kind, ScriptedNode(run))[1]
 
     assert run_ranks(2, lambda _: root("fsdp")) == [root("plain")] * 2
-    assert root("plain") != scripted(run_of(), "plain", SoloNode(run_of()))[1]
+    assert root("plain") != scripted(run_of(codec), "plain", SoloNode(run_of(codec)))[1]
 
 
 def on_another_host(monkeypatch, rank):

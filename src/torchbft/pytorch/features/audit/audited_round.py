@@ -174,7 +174,7 @@ class AuditedRound(LocalRound):
     def merge_if_due(self) -> None:
         """In a replay, move the head start onto the agreed model where the member did."""
         if self.weights.is_ahead and self.steps_done >= (self.ahead or 0):
-            self.weights.measure_head_start()
+            self.weights.measure_head_start(None, self._ranks)
             LocalRound.begin(self, self.start)
 
     def _prepare(self, start: RoundStart, carry: TensorSnapshot) -> TensorSnapshot:

@@ -1,0 +1,77 @@
+"""With overlap, the share of its own deviation that a member keeps when the agreed model arrives.
+
+A member's *deviation* is its weights at the end of a round, minus the members' average. The agreed
+model removes all of it. But a long head start has meanwhile undone the part that was noise in steep
+directions, so that part is removed twice, and returns with the opposite sign in every round.
+Keeping a share of the deviation damps this. It averages out over the members, so unlike mixing the
+two models, as in Streaming DiLoCo (Douillard et al. 2025), it leaves the outer momentum whole.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+
+from torch import Tensor
+
+from torchbft.primitives.runspec import RunSpec
+from torchbft.tensors.compression.lowbit import LowBitCodec
+from torchbft.tensors.compression.mask import MaskCodec
+from torchbft.tensors.files.tensor_file import evict_tensor
+from torchbft.tensors.outer import AdaptiveOuterSGD
+from torchbft.tensors.pipeline import UpdatePipeline
+from torchbft.tensors.state import AgreedState
+
+SHORT_HEAD_START = 1 / 3
+"""Up to this share of a round, the remaining steps damp the error by themselves."""
+MAX_KEPT = 0.4
+"""The share that is kept after a head start of a whole round."""
+
+
+@dataclass(frozen=True)
+class KeptDeviation:
+    """What a member keeps in one round.
+
+    Attributes:
+        share: Of its deviation.
+        state: The agreed state that has arrived.
+        momentum_step: The multiple of that state's momentum which the outer step has subtracted.
+    """
+
+    share: float
+    state: AgreedState
+    momentum_step: float
+
+    def average(self, name: str) -> Tensor:
+        """Return a parameter's flat values as the aggregate alone would have left them."""
+        agreed = self.state.value(name)
+        momentum = self.state.outer_momentum_D[self.state.layout.slices[name]]
+        average = momentum.mul(self.momentum_step).add_(agreed)
+        evict_tensor(agreed)
+        evict_tensor(momentum)
+        return average
+
+
+def kept_deviation(
+    run: RunSpec, pipeline: UpdatePipeline, state: AgreedState, batches: int
+) -> KeptDeviation | None:
+    """Return what to keep after a head start of so many batches, or None for nothing."""
+    training = run.training
+    outer = pipeline.outer
+    length = batches / (training.inner_steps * training.accumulate)
+    # An auditor starts from carried weights, which are rounded and which the member may have
+    # forged. They must not reach the update except through steps.
+    if length <= SHORT_HEAD_START or run.audit or not _sends_whole_updates(pipeline):
+        return None
+    if not (isinstance(outer, AdaptiveOuterSGD) and outer.nesterov):
+        return None
+    share = MAX_KEPT * (length - SHORT_HEAD_START) / (1 - SHORT_HEAD_START)
+    _, factor = outer.factors(state.statistics.agreement, state.inner_step - training.inner_steps)
+    return KeptDeviation(share, state, outer.lr * factor)
+
+
+def _sends_whole_updates(pipeline: UpdatePipeline) -> bool:
+    """Otherwise the agreed model is not the average of the members' weights."""
+    codec = pipeline.codec
+    if isinstance(codec, LowBitCodec):
+        return isinstance(codec, MaskCodec) and codec.parts == 1 and not codec.decay
+    return codec.robust_compatible
