@@ -12,6 +12,7 @@ from checks import raises
 from torchbft.cli.main import main
 from torchbft.local.scripts.launcher import Script, member_environment
 from torchbft.primitives.errors import ConfigError
+from torchbft.primitives.runspec import load_run
 from torchbft.pytorch.loading.rehearsal import Rehearsal
 from torchbft.report.run_view import load_run_view
 from torchbft.storage.lock import is_in_use
@@ -88,6 +89,19 @@ def test_a_script_is_compared_together_attacked_and_alone(up):
     assert any("manual_seed" in note for note in result["notes"])
     assert result["init_command"] in Path(result["report"]).read_text()
     assert main(shlex.split(result["init_command"].replace("NAME", "a"))[1:]) == 0
+
+
+@pytest.mark.slow
+def test_a_long_job_is_measured_planned_and_rehearsed_briefly(up):
+    code, result, err = up(LOOP, "--steps 50000 --link 0.5 -- 99")
+    assert code == 0, err
+    plan = result["plan"]
+    assert (plan["parameters"], plan["link"], plan["assumed"]) == (110, 0.5, [])
+    assert result["rounds_counted"] <= 10
+    assert "speed:" in Path(result["report"]).read_text()
+    assert main(shlex.split(result["init_command"].replace("NAME", "a"))[1:]) == 0
+    training = load_run(Path("run.toml")).training
+    assert (training.rounds, training.inner_steps) == (plan["rounds"], plan["inner_steps"])
 
 
 @pytest.mark.slow

@@ -24,8 +24,10 @@ from torchbft.cli.member_files import find_member
 from torchbft.cli.membership_view import current_entries, load_membership
 from torchbft.cli.options import DEFAULT_RUN_FILE, Json, MemberName, RunFile
 from torchbft.cli.output import ExitCode, print_result, print_status
+from torchbft.cli.planning import Link, Parameters, StepTime, Trainable, check_speeds
 from torchbft.cli.reachability import check_reachability, check_relays
 from torchbft.cli.round_forecast import RoundForecast, forecast_round
+from torchbft.cli.speed_check import SPEED_CHECK, check_speed
 from torchbft.net.listening import ListenSetting
 from torchbft.net.metering import BBR, set_congestion_control
 from torchbft.net.ports import bind_host, check_port, is_loopback
@@ -46,6 +48,7 @@ from torchbft.primitives.user_code import describe_error, user_code_errors
 from torchbft.pytorch.pinning.task import OTHER_START_ROOT, check_pinned_task
 from torchbft.report.formatting import format_bytes as size
 from torchbft.report.run_view import load_run_view
+from torchbft.runfile.planner.timing import TYPICAL_LINK
 from torchbft.runfile.runnable import (
     builtin_task,
     check_runnable,
@@ -77,15 +80,13 @@ def doctor(
         str, typer.Option(help="Check this task (file.py:Class) against the run file.")
     ] = "",
     as_json: Json = False,
-    parameters: Annotated[
-        str, typer.Option(metavar="COUNT", help="Model size for the forecast, such as 7B.")
-    ] = "",
-    trainable: Annotated[
-        str, typer.Option(metavar="COUNT", help="Trainable parameters, such as 20M. Default: all.")
-    ] = "",
+    parameters: Parameters = "",
+    trainable: Trainable = "",
     device: Annotated[
         bool, typer.Option("--device", help="Test this machine's accelerator instead of a run.")
     ] = False,
+    step_time: StepTime = None,
+    link: Link = TYPICAL_LINK,
 ) -> None:
     """Check that this member is ready to join a run.
 
@@ -95,7 +96,8 @@ def doctor(
 
     Also forecasts memory, disk, traffic and the time between two rounds, and warns if memory or
     disk is short. The model's size comes from --parameters and --trainable, the member's saved
-    state, or the task.
+    state, or the task. With --step-time, it forecasts the speed-up over one machine, and warns if
+    other settings would be much faster.
 
     With --device, it needs no run file. It trains a small model with each kind of codec, restarts,
     repeats a step, and measures how gradients are rounded. Attach its output to a bug report.
@@ -114,10 +116,20 @@ def doctor(
             _report([_check_versions(), *_check_device()], as_json)
         return
     model = forecasts.size_from_options(parameters, trainable)
+    check_speeds(step_time, link)
     settings = LocalSettings.from_environment()
     results = list(run_checks(run_file, name, task))
     forecast, of_round, forecast_results = _forecast(run_file, name, task, model, settings)
-    _report(results + forecast_results, as_json, forecast=forecast, round_forecast=of_round)
+    results += forecast_results
+    plan = None
+    if step_time is not None and forecast is not None:
+        parameter_count = forecast.trainable_bytes // forecasts.FLOAT32_BYTES
+        plan, speed = check_speed(load_run(run_file), parameter_count, step_time, link)
+        results.append(speed)
+    elif step_time is not None or link != TYPICAL_LINK:
+        hint = "pass --step-time, and --parameters unless this member has trained before"
+        results.append(CheckResult(SPEED_CHECK, WARN, "skipped: the job is not known", hint))
+    _report(results, as_json, forecast=forecast, round_forecast=of_round, plan=plan)
 
 
 def _check_device() -> Iterator[CheckResult]:

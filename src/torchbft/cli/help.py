@@ -60,13 +60,13 @@ ALIASES = {"vote": "members"}
 GROUPED_COMMANDS = ("demo", "up", "init")
 OPTION_GROUPS = {
     "Basic options": "name title task data private samples peers out force seed as_json help",
-    "Comparisons": "each split alpha attack byzantine strength alone references link",
+    "The job, from which the run is planned": "steps parameters trainable step_time link members",
+    "Comparisons": "each split alpha attack byzantine strength alone references",
     "Training": "rounds inner_steps batch_size accumulate preset model text weights weights_dtype"
     " local member_weight share_metrics",
     "Network": "host port relay behind_nat vote voters ledger ledger_port encrypt",
     "Speed and storage": "codec overlap adaptive_steps light_members topology disk_budget archive",
-    "Defences and pay": "rule members screening trust_all audit_rate exact audit_tolerances credit"
-    " stake",
+    "Defences and pay": "rule screening trust_all audit_rate exact audit_tolerances credit stake",
     "Reinforcement learning and serving": "role workers max_staleness serve",
 }
 """The parameters under each heading, for the commands that have dozens."""

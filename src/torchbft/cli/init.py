@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
+import dataclasses
 import secrets
 import unicodedata
-from dataclasses import asdict
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any
 
@@ -26,6 +26,15 @@ from torchbft.cli.options import (
     role_fields,
 )
 from torchbft.cli.output import print_result
+from torchbft.cli.planning import (
+    JobOptions,
+    Link,
+    Parameters,
+    Steps,
+    StepTime,
+    Trainable,
+    needs_steps_error,
+)
 from torchbft.cli.quantities import parse_bytes
 from torchbft.cli.run_options import RunOptions, given_options, with_run_options
 from torchbft.cli.run_summary import record_signed
@@ -48,6 +57,8 @@ from torchbft.primitives.runspec import (
 )
 from torchbft.pytorch.pinning.task import draft_error, pin_task
 from torchbft.runfile.new_run import DEFAULT_RULE, RunSettings, serving_run
+from torchbft.runfile.planner.summary import PlanSummary
+from torchbft.runfile.planner.timing import TYPICAL_LINK, TYPICAL_MEMBERS
 from torchbft.runfile.runnable import (
     DEFAULT_RULE_MEMBERS,
     LARGE_RUN_RULE,
@@ -59,12 +70,14 @@ from torchbft.runfile.runnable import (
 from torchbft.storage.peer_keys import WEIGHTS_FILE, PeerKeys
 
 if TYPE_CHECKING:
+    from torchbft.pytorch.task import Task
     from torchbft.tensors.state import AgreedState
 
 DEFAULT_PORT = 7700
 RUN_OPTIONS = (
     *("title", "task", "private", "samples", "ledger", "disk_budget", "archive", "members"),
-    *("local", "weights", "weights_dtype", "serve", "relay", *asdict(RunOptions())),
+    *("local", "weights", "weights_dtype", "serve", "relay", *dataclasses.asdict(RunOptions())),
+    *("steps", "parameters", "trainable", "step_time", "link"),
 )
 """Options that configure a new run, as opposed to this member."""
 _ADDRESS_OPTIONS = ("host", "port", "ledger_port")
@@ -128,8 +141,9 @@ def init(
     members: Annotated[
         int,
         typer.Option(
-            help="Expected number of contributors. Above 15, the default rule is"
-            f" {LARGE_RUN_RULE}.",
+            help=f"Expected number of contributors; a plan assumes {TYPICAL_MEMBERS}. Above 15, the"
+            f" default rule is {LARGE_RUN_RULE}.",
+            show_default=False,
             min=1,
             max=MAX_CONTRIBUTORS,
         ),
@@ -158,6 +172,11 @@ def init(
             " Repeat the option for a spare one.",
         ),
     ] = None,
+    steps: Steps = "",
+    parameters: Parameters = "",
+    trainable: Trainable = "",
+    step_time: StepTime = None,
+    link: Link = TYPICAL_LINK,
 ) -> None:
     """Create this member's keys, and a run file if there is none.
 
@@ -167,7 +186,10 @@ def init(
     already exists, continue with torchbft request to join it. A run that cannot start yet, because
     it lacks --samples or its rule needs more members, is written unsigned.
 
-    Example: torchbft init --name clinic-c --host clinic-c.example.org --task task.py:Digits
+    With --steps, the run is planned to reach a given loss soonest. State the model's size, the time
+    of a step and the link too, and it also forecasts the speed-up over one machine.
+
+    Example: torchbft init --name a --private --steps 20000 --parameters 124M --step-time 0.3
     """
     parse_peer_id(name)
     if host:
@@ -181,6 +203,7 @@ def init(
     trial = PeerKeys.generate()  # so that nothing is written before all options are checked
     member = new_member(name, trial.identity, trial.voting, **fields)
     title = unicodedata.normalize("NFC", title)
+    plan = None
     if (run := existing) is not None:
         _reject_run_options(context, run, str(run_file))
         _check_entry(run, member)
@@ -190,6 +213,7 @@ def init(
         check_readable(run)
     else:
         settings = RunSettings(kind=engine, local=tuple(local or ()), **options.settings())
+        settings, plan, loaded = _planned(context, settings)
         mode = Data(mode="private") if private else Data(samples=samples)
         run = settings.draft(title, secrets.token_bytes(32), (member,), mode)
         is_large = members > DEFAULT_RULE_MEMBERS and not given_options(context, ["rule"])
@@ -197,7 +221,7 @@ def init(
             run = replace(run, aggregation=replace(run.aggregation, rule=LARGE_RUN_RULE))
         run = replace(run, transport=replace(run.transport, relays=relays or UNSET))
         run, start = _with_weights(replace(run, storage=storage), context, run_file.parent)
-        run, is_runnable = _complete_run(run, task)
+        run, is_runnable = _complete_run(run, task, loaded)
     check_role(run, member)
     directory = run_file.parent / "peers" / name
     keys = PeerKeys.create(directory)
@@ -211,6 +235,8 @@ def init(
         write_atomic(run_file, dump_run(run))
         if is_runnable:
             record_signed(directory, run)
+        for line in plan.lines() if plan else ():
+            print_status(line)
         _print_new_run(run, run_file, is_engine_chosen=bool(ledger))
     else:
         _print_how_to_join(run, run_file)
@@ -223,8 +249,26 @@ def init(
         "created_run": existing is None,
         "ledger": run.ledger.kind,
         "serve": run.is_serving,
+        "plan": plan,
     }
     print_result(data, as_json=as_json, text=f"{name} {member.identity}")
+
+
+def _planned(
+    context: typer.Context, settings: RunSettings
+) -> tuple[RunSettings, PlanSummary | None, Task | None]:
+    """Apply the plan for ``--steps``, if that is given. Also return the task if it was loaded."""
+    given = context.params
+    if (job := JobOptions.of(context)) is None:
+        if given_options(context, ["link"]):
+            raise needs_steps_error("--link")
+        return settings, None, None
+    task = None
+    if given["task"]:
+        job, task = job.with_task(given["task"])
+    members = given["members"] if given_options(context, ["members"]) else TYPICAL_MEMBERS
+    planned, summary = job.plan(settings, members)
+    return dataclasses.replace(settings, **planned), summary, task
 
 
 def _print_new_run(run: RunSpec, run_file: Path, *, is_engine_chosen: bool) -> None:
@@ -352,14 +396,14 @@ def _with_weights(
         return pin_weights(run, Path(path), dtype, directory)
 
 
-def _complete_run(run: RunSpec, task: str) -> tuple[RunSpec, bool]:
+def _complete_run(run: RunSpec, task: str, loaded: Task | None) -> tuple[RunSpec, bool]:
     """Validate a new run and pin its task. Also return whether it can be run, and so be signed."""
     run.check_training()  # before the slow import of torch
     for warning in run_warnings(run):
         print_status(f"warning: {warning}")
     if task:
         with report_if_slow("loading PyTorch and the task"):
-            run = pin_task(run, task, is_draft=True)
+            run = pin_task(run, task, loaded, is_draft=True)
         if run.stake and run.is_exact:
             print_status(
                 "note: a member that leaves an audit unanswered for a day loses its stake; to"

@@ -1,8 +1,4 @@
-"""Forecast the time between two rounds of training, and what a round writes to the disk.
-
-The costs are CPU nanoseconds per trainable parameter, from ``benchmarks/large_model.py`` on the
-machine of ``docs/benchmarks/cost.md``. Threads are assumed to scale linearly.
-"""
+"""What ``doctor`` shows of a round: the planner's times on this machine, and the disk's writes."""
 
 from __future__ import annotations
 
@@ -12,13 +8,9 @@ from torchbft.cli.forecast import CHECKPOINT_T, FLOAT32_BYTES, Forecast
 from torchbft.primitives.machine import LocalSettings
 from torchbft.primitives.runspec import RunSpec
 from torchbft.report.formatting import format_bytes
+from torchbft.runfile.planner import timing
+from torchbft.runfile.planner.codecs import profile_of
 
-STEP_NS = 9.0
-"""The outer step and the hash of its result."""
-UPDATE_NS = {"mask": 0.3, "compact": 4.0, "sparseloco": 7.0, "other": 20.0}
-"""Checking and aggregating one update, by codec."""
-SCREENING_NS, SCREENING_NS_PER_UPDATE = 8.0, 0.95
-"""A judge's check, without the passes through the model. Trials come on top."""
 LINKS_MBIT = (100, 500, 2000)
 STATE_IMAGES = 2
 OPTIMIZER_T = 2.0
@@ -32,7 +24,7 @@ class RoundForecast:
     Attributes:
         state_memory_bytes: The shared memory for the agreed state, or 0 if it stays on the disk.
         node_seconds: From the last payload to the signed root.
-        screening_cpu_seconds: See ``SCREENING_NS``.
+        screening_cpu_seconds: A judge's check, without the passes through the model.
         exchange_seconds: The transfers, by the link's Mbit/s in each direction.
         written_bytes: The mean over all rounds, unless saves are skipped for lack of time.
     """
@@ -67,14 +59,14 @@ def forecast_round(
 ) -> RoundForecast:
     """Return the forecast for a node that has these cores, and this memory for states."""
     trainable, save_every = sizes.trainable_bytes, settings.save_every_in(run)
-    billions = trainable / FLOAT32_BYTES / 1e9
-    checkpoint, codec = CHECKPOINT_T * trainable, run.aggregation.codec.partition(":")[0]
+    parameters = trainable // FLOAT32_BYTES
+    checkpoint = CHECKPOINT_T * trainable
+    codec = profile_of(run.aggregation.codec)
     is_in_memory = settings.is_state_in_memory
     if is_in_memory is None:
         is_in_memory = STATE_IMAGES * checkpoint <= spare_memory
     updates = sizes.disk_bytes_per_round // sizes.payload_bytes
-    node_ns = STEP_NS + updates * UPDATE_NS.get(codec, UPDATE_NS["other"])
-    screening_ns = SCREENING_NS + updates * SCREENING_NS_PER_UPDATE if run.screening else 0.0
+    screening_ns = timing.check_ns(codec, updates) if run.screening else 0.0
 
     written = sizes.disk_bytes_per_round + checkpoint / (save_every if is_in_memory else 1)
     if run.format.saves_optimizer_state and run.training.inner_state == "keep":
@@ -82,13 +74,15 @@ def forecast_round(
     if run.has_error_feedback and save_every == 1:  # the residual, and with private data the update
         written += trainable * (1 + (run.data.mode == "private"))
     threads = settings.threads or cores
+    job = timing.Job(steps=1, parameters=parameters, threads=min(threads, cores))
+    traffic = sizes.traffic_bytes_per_round
     return RoundForecast(
         threads=threads,
         save_every=save_every,
         state_memory_bytes=int(STATE_IMAGES * checkpoint * is_in_memory),
-        node_seconds=billions * node_ns / min(threads, cores),
-        screening_cpu_seconds=billions * screening_ns,
-        exchange_seconds={x: 8 * sizes.traffic_bytes_per_round / (1e6 * x) for x in LINKS_MBIT},
+        node_seconds=job.work_seconds(timing.node_ns(codec, updates)),
+        screening_cpu_seconds=parameters * screening_ns / 1e9,
+        exchange_seconds={x: timing.transfer_seconds(traffic, x) for x in LINKS_MBIT},
         written_bytes=int(written),
     )
 

@@ -113,7 +113,12 @@ class RunOptions:
         ),
     ] = ""
     overlap: Annotated[
-        bool, typer.Option("--overlap", help="Keep training while the previous round is agreed.")
+        bool,
+        typer.Option(
+            "--overlap/--no-overlap",
+            help="Keep training while the previous round is agreed. Default: as planned, or off.",
+            show_default=False,
+        ),
     ] = False
     adaptive_steps: Annotated[
         bool, typer.Option("--adaptive-steps", help="Assign fewer steps to slower members.")

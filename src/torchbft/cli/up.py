@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
 from pathlib import Path
 from typing import Annotated
 
@@ -19,12 +20,15 @@ from torchbft.cli.options import (
     installed_engine,
 )
 from torchbft.cli.output import outcome_exit_code, print_result, print_status
+from torchbft.cli.planning import JobOptions, Link, Parameters, Steps, StepTime, Trainable
 from torchbft.cli.run_options import RunOptions, given_options, with_run_options
 from torchbft.cli.up_script import SCRIPT_OPTIONS, up_script
 from torchbft.local.outcome import assess_run, describe_compression
 from torchbft.local.swarm import SwarmPlan, create_local_run, new_run_directory, run_swarm
 from torchbft.primitives.errors import ConfigError
 from torchbft.runfile.new_run import AUTO_CODECS
+from torchbft.runfile.planner.summary import PlanSummary
+from torchbft.runfile.planner.timing import TYPICAL_LINK
 
 TIME_LIMIT_SECONDS = 7 * 86_400.0
 """One week, so that a forgotten run stops eventually."""
@@ -75,21 +79,26 @@ def up(
     alone: Annotated[
         bool, typer.Option("--alone", help="Run the script again as the first member alone.")
     ] = False,
-    link: Annotated[
-        float, typer.Option(metavar="MBIT/S", help="The link speed for the forecast.", min=0.001)
-    ] = 100.0,
+    link: Link = TYPICAL_LINK,
     samples: Annotated[
         int, typer.Option(help="Assign the samples of a shared dataset of this size.", min=0)
     ] = 0,
     private: Annotated[
         bool, typer.Option("--private", help="The real run will have private data.")
     ] = False,
+    steps: Steps = "",
+    parameters: Parameters = "",
+    trainable: Trainable = "",
+    step_time: StepTime = None,
 ) -> None:
     """Run your script or a task as four members on this machine.
 
     A script needs torchbft.join or a SwarmCallback, and no run file or keys. Its members share the
     cores and GPUs. If one fails, all are stopped. The result compares the script's own metrics,
     forecasts a round on a real link, and ends with the command that creates the real run.
+
+    With --steps, it first times a few of the script's steps alone, and plans the real run. The
+    members then rehearse that plan, or only the first steps of a long one.
 
     Without a script, the members train a --task, and one that crashes is restarted. Press Ctrl-C to
     stop all members cleanly.
@@ -112,15 +121,21 @@ def up(
         local=tuple(local or ()),
         **options.settings(),
     )
+    job = JobOptions.of(context)
     if script is not None:
-        raise typer.Exit(up_script(context, plan))
-    if unused := given_options(context, SCRIPT_OPTIONS):
+        raise typer.Exit(up_script(context, plan, job))
+    if unused := given_options(context, SCRIPT_OPTIONS if job else (*SCRIPT_OPTIONS, "link")):
         hint = "name a script, or compare a task with torchbft demo --task"
         raise ConfigError(f"only a script can have {unused}", code="conflicting-options", hint=hint)
-    _up_task(plan, as_json=as_json)
+    summary = None
+    if job is not None:
+        planned, summary = job.with_task(task)[0].plan(plan, peers - plan.workers)
+        plan = replace(plan, **planned)
+        print_status("\n".join(summary.lines()))
+    _up_task(plan, summary, as_json=as_json)
 
 
-def _up_task(plan: SwarmPlan, *, as_json: bool) -> None:
+def _up_task(plan: SwarmPlan, summary: PlanSummary | None, *, as_json: bool) -> None:
     from torchbft.verify.run import verify
 
     local = create_local_run(plan)
@@ -132,6 +147,7 @@ def _up_task(plan: SwarmPlan, *, as_json: bool) -> None:
         "seed": plan.seed,
     }
     result = assess_run(local, settings | {"engine": plan.kind}, (), status, None, verify(plan.out))
+    result["plan"] = summary
     text = f"{status}: {result['rounds_counted']} rounds"
     if status == "finished":
         text += f", same model on all members: {'yes' if result['honest_roots_equal'] else 'NO'}"

@@ -13,11 +13,13 @@ import msgspec
 import typer
 
 from torchbft.cli.output import ExitCode, outcome_exit_code, print_result
+from torchbft.cli.planning import JobOptions
 from torchbft.cli.run_options import RunOptions, given_options
 from torchbft.local.outcome import assess_run
 from torchbft.local.scripts import comparison
 from torchbft.local.scripts.comparison import ALONE, ATTACKED, TOGETHER, ScriptRun
 from torchbft.local.scripts.launcher import Script
+from torchbft.local.scripts.probe import measure_script
 from torchbft.local.swarm import SwarmPlan
 from torchbft.primitives.console import report_if_slow
 from torchbft.primitives.errors import ConfigError
@@ -25,12 +27,16 @@ from torchbft.primitives.runspec import Data
 from torchbft.primitives.signals import sigterm_interrupts
 from torchbft.report.health import health_of
 from torchbft.report.rehearsal import SUMMARY_FILE, Curves, RehearsalSummary
+from torchbft.runfile.planner.summary import PlanSummary
 
-SCRIPT_OPTIONS = ("each", "split", "alpha", "attack", "alone", "link", "samples", "private")
+SCRIPT_OPTIONS = ("each", "split", "alpha", "attack", "alone", "samples", "private")
+MAX_WHOLE_STEPS = 800
+"""A planned job of at most so many steps is rehearsed in full. That is a run's default length."""
+SHORT_ROUNDS, SHORT_INNER_STEPS = 10, 20
 
 
 @sigterm_interrupts()
-def up_script(context: typer.Context, plan: SwarmPlan) -> int:
+def up_script(context: typer.Context, plan: SwarmPlan, job: JobOptions | None) -> int:
     """Rehearse the script that the command line names, report on it, and return the exit code."""
     given = context.params
     _check_options(context)
@@ -50,6 +56,9 @@ def up_script(context: typer.Context, plan: SwarmPlan) -> int:
     if given["attack"]:
         comparison.check_attack(plan, given["attack"])
     data = Data(samples=given["samples"]) if given["samples"] else Data(mode="private")
+    real = None
+    if job is not None:
+        plan, real = _planned(job, plan, script, data)
     runs = comparison.rehearse(plan, script, data, given["attack"], alone=given["alone"])
 
     main = runs[TOGETHER]
@@ -58,8 +67,9 @@ def up_script(context: typer.Context, plan: SwarmPlan) -> int:
     summary = RehearsalSummary(
         curves,
         comparison.forecast_round(main.view, given["link"]),
-        notes=list(_notes(script, runs, curves, is_shared=bool(samples))),
-        init_command=_init_command(context, samples),
+        notes=[*_notes(script, runs, curves, is_shared=bool(samples)), *_length_notes(plan, real)],
+        init_command=_init_command(context, samples, real),
+        plan=real,
     )
     (plan.out / SUMMARY_FILE).write_bytes(msgspec.json.encode(summary))
     with report_if_slow("verifying the run"):
@@ -71,6 +81,33 @@ def up_script(context: typer.Context, plan: SwarmPlan) -> int:
     result["health"] = {label: health_of(run.view) for label, run in runs.items()}
     print_result(result, as_json=given["as_json"], text="\n".join(_lines(result, summary)))
     return ExitCode.CHECK_FAILED if main.status == "stopped" else outcome_exit_code(result)
+
+
+def _planned(
+    job: JobOptions, plan: SwarmPlan, script: Script, data: Data
+) -> tuple[SwarmPlan, PlanSummary]:
+    """Measure what the job lacks, and plan it. Return the rehearsal's settings, and the plan."""
+    job.plan(plan, plan.peers)  # rejects conflicting options before the script runs
+    if not job.is_known:
+        parameters, seconds = measure_script(plan, script, data)
+        job = replace(
+            job, parameters=job.parameters or parameters, step_seconds=job.step_seconds or seconds
+        )
+    planned, summary = job.plan(plan, plan.peers)
+    plan = replace(plan, **planned)
+    if job.steps > MAX_WHOLE_STEPS:
+        plan = replace(
+            plan,
+            rounds=min(plan.rounds, SHORT_ROUNDS),
+            inner_steps=min(plan.inner_steps, SHORT_INNER_STEPS),
+        )
+    return plan, summary
+
+
+def _length_notes(rehearsal: SwarmPlan, real: PlanSummary | None) -> Iterator[str]:
+    steps = rehearsal.rounds * rehearsal.inner_steps
+    if real is not None and steps < real.rounds * real.inner_steps:
+        yield f"the members rehearsed only the first {steps} steps, in {rehearsal.rounds} rounds"
 
 
 def _check_options(context: typer.Context) -> None:
@@ -107,9 +144,9 @@ def _check_options(context: typer.Context) -> None:
             "add --samples with the size of the dataset",
         ),
         (
-            not math.isfinite(given["alpha"] + given["link"]),
-            "--alpha and --link must be finite",
-            "for example: --alpha 0.3 --link 100",
+            not math.isfinite(given["alpha"]),
+            "--alpha must be finite",
+            "for example: --alpha 0.3",
         ),
     ):
         if is_wrong:
@@ -151,10 +188,14 @@ def _notes(
         yield "the member alone had the whole dataset; --split gives each member a part"
 
 
-def _init_command(context: typer.Context, samples: int) -> str:
+def _init_command(context: typer.Context, samples: int, real: PlanSummary | None) -> str:
     """Return the command that creates a real run with the given settings."""
     words = ["torchbft", "init", "--name", "NAME", "--host", "HOST"]
     words += ["--samples", str(samples)] if samples else ["--private"]
+    if real is not None:
+        words += ["--steps", str(real.steps), "--parameters", str(real.parameters)]
+        words += ["--step-time", f"{real.step_seconds:g}", "--link", f"{real.link:g}"]
+        words += ["--members", str(real.members)]
     for name in (*(field.name for field in fields(RunOptions)), "ledger", "local"):
         value = context.params[name]
         if not (option := given_options(context, [name])):
@@ -175,7 +216,9 @@ def _lines(result: dict[str, Any], summary: RehearsalSummary) -> Iterator[str]:
     if ATTACKED in result["health"]:
         yield from (f"under attack: {x.text}" for x in result["health"][ATTACKED].findings)
     yield from summary.final_values()
-    if summary.forecast is not None:
+    if summary.plan is not None:
+        yield from summary.plan.lines()
+    elif summary.forecast is not None:
         yield f"forecast: {summary.forecast.describe()}"
     yield from (f"note: {note}" for note in summary.notes)
     yield f"report: {result['report']}"

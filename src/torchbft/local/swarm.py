@@ -149,7 +149,7 @@ def create_local_run(plan: SwarmPlan) -> LocalRun:
         import torch
 
     torch.set_num_threads(1)  # a thread pool started before the fork would hang the peers
-    _check_directory(plan)
+    check_directory(plan)
     task = _load_task(plan)
     _check_workers(plan, task)
     keys, members = _new_members(plan)
@@ -161,7 +161,7 @@ def create_local_run(plan: SwarmPlan) -> LocalRun:
 
 def create_script_run(plan: SwarmPlan, data: Data) -> LocalRun:
     """Like ``create_local_run``, for members that bring their own loop. The run has no task."""
-    _check_directory(plan)
+    check_directory(plan)
     keys, members = _new_members(plan)
     run = _run_spec(plan, members, data)
     check_without(run, "plain_loop")
@@ -173,7 +173,8 @@ def _is_replacing(plan: SwarmPlan) -> bool:
     return plan.replace and (plan.out / "demo.json").exists()
 
 
-def _check_directory(plan: SwarmPlan) -> None:
+def check_directory(plan: SwarmPlan) -> None:
+    """Raise ConfigError if the plan's directory has a run that must stay."""
     run_file = plan.out / "run.toml"
     if run_file.exists() and not _is_replacing(plan):
         raise ConfigError(

@@ -89,7 +89,8 @@ Positive = Annotated[int, msgspec.Meta(ge=1, le=2**40)]
 MemberWeights = Annotated[
     dict[wire.Name, Positive], msgspec.Meta(min_length=1, max_length=MAX_ROSTER)
 ]
-Seconds = Annotated[float, msgspec.Meta(gt=0.0, le=86_400.0)]
+MAX_SECONDS = 86_400.0
+Seconds = Annotated[float, msgspec.Meta(gt=0.0, le=MAX_SECONDS)]
 
 
 class _Table(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_only=True):

@@ -11,6 +11,7 @@ from markupsafe import Markup
 from torchbft.primitives.nesting import decode_json
 from torchbft.report.chart import Series, line_chart
 from torchbft.report.formatting import format_bytes, format_seconds
+from torchbft.runfile.planner.summary import PlanSummary
 
 SUMMARY_FILE = "rehearsal.json"
 
@@ -45,6 +46,7 @@ class RehearsalSummary(msgspec.Struct, frozen=True):
     forecast: LinkForecast | None
     notes: list[str]
     init_command: str
+    plan: PlanSummary | None = None
 
     def final_values(self) -> list[str]:
         """Return a line for each metric, with its last value in each run."""

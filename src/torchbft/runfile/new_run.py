@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from dataclasses import dataclass
 from typing import Literal
 
@@ -40,6 +41,8 @@ class RunSettings:
         gossip: Makes it a gossip run.
         trust_all: Set f to 0.
         plain_outer: Apply each aggregate as it is, without outer momentum.
+        outer: Replaces the outer optimizer that suits the codec.
+        attest_floor: Raises that timeout to at least so many seconds.
         local: Patterns of the tensors that each member keeps to itself.
     """
 
@@ -65,6 +68,8 @@ class RunSettings:
     local: tuple[str, ...] = ()
     trust_all: bool = False
     plain_outer: bool = False
+    outer: Outer | None = None
+    attest_floor: float = 0.0
     member_weights: dict[str, int] | UnsetType = UNSET
     share_metrics: bool = False
 
@@ -73,7 +78,9 @@ class RunSettings:
         bits: Literal[4, 8] | UnsetType = UNSET
         if self.light_members:  # a mask's values are all of one size, and have only a bit or two
             bits = 4 if self.codec.partition(":")[0] == "mask" else 8
-        cools = self._is_usual and data.mode == "private" and self.rounds >= MIN_COOLED_ROUNDS
+        cools = (
+            self.has_adaptive_outer and data.mode == "private" and self.rounds >= MIN_COOLED_ROUNDS
+        )
         run = RunSpec(
             name=name,
             seed=seed.hex(),
@@ -95,9 +102,10 @@ class RunSettings:
             ),
             outer=runspec.NEW_OUTER if self.contribution == "pseudo_gradient" else Outer(),
             aggregation=runspec.Aggregation(
-                self.rule, self._codec_name, aggregate_bits=bits, member_weights=self.member_weights
+                self.rule, self.codec_name, aggregate_bits=bits, member_weights=self.member_weights
             ),
             ledger=runspec.Ledger(kind=self.kind),
+            timing=self._timing,
             transport=runspec.Transport(
                 encrypt_payloads=self.encrypt, max_payload_bytes=runspec.NEW_MAX_PAYLOAD_BYTES
             ),
@@ -110,19 +118,27 @@ class RunSettings:
         )
         if self.gossip or self.plain_outer:  # in gossip, local steps apply as they are
             run = replace(run, gossip=self.gossip or UNSET, outer=Outer(1.0, 0.0, nesterov=False))
-        return run if self._codec_name in AUTO_CODECS else _with_codec(run)
+        if self.codec_name not in AUTO_CODECS:
+            run = _with_codec(run)
+        return replace(run, outer=self.outer or run.outer)
 
     @property
-    def _is_usual(self) -> bool:
-        """The other runs reproduce a published algorithm, such as FedAvg."""
+    def _timing(self) -> runspec.Timing:
+        usual = runspec.Timing()
+        seconds = min(math.ceil(self.attest_floor), runspec.MAX_SECONDS)
+        return replace(usual, attest_floor=max(float(seconds), usual.attest_floor))
+
+    @property
+    def has_adaptive_outer(self) -> bool:
+        """True unless the run reproduces a published algorithm, such as FedAvg."""
         return self.contribution == "pseudo_gradient" and not (self.gossip or self.plain_outer)
 
     @property
-    def _codec_name(self) -> str:
-        """With audits, ``compact`` would need a residual."""
+    def codec_name(self) -> str:
+        """The codec, or what ``auto`` stands for. With audits, ``compact`` needs a residual."""
         if self.codec != DEFAULT_CODEC:
             return self.codec
-        return "compact" if self._is_usual and not self.audit else "float32"
+        return "compact" if self.has_adaptive_outer and not self.audit else "float32"
 
 
 def serving_run(name: str, seed: str, members: tuple[Member, ...]) -> RunSpec:

@@ -212,8 +212,8 @@ def round_of(settings: LocalSettings, memory: int = 10**12, members: int = 20) -
 def test_a_round_follows_the_links_the_threads_and_the_members() -> None:
     found = round_of(LocalSettings())
     payload_bits = 8e9 / 4 * (1 + 16 / 256)
-    assert found.exchange_seconds[500] == pytest.approx(19 * payload_bits / 500e6, rel=0.001)
-    assert round_of(LocalSettings(threads=12)).node_seconds == pytest.approx(4 * found.node_seconds)
+    assert found.exchange_seconds[500] == pytest.approx(19 * payload_bits / 450e6, rel=0.001)
+    assert 2 < round_of(LocalSettings(threads=12)).node_seconds / found.node_seconds < 4
     assert round_of(LocalSettings(threads=96)).node_seconds == found.node_seconds
     assert round_of(LocalSettings(), members=64).node_seconds > found.node_seconds
 

@@ -16,12 +16,9 @@ from torchbft.primitives.runspec import Data
 from torchbft.primitives.spelling import choices_hint
 from torchbft.report.rehearsal import Curves, LinkForecast
 from torchbft.report.run_view import RunView, load_run_view, median
+from torchbft.runfile.planner.timing import BLOCK_SECONDS, transfer_seconds
 
 TOGETHER, ATTACKED, ALONE = "together", "attacked", "alone"
-ONE_WAY_SECONDS = 0.025
-"""The assumed delay between two members, as within a continent."""
-DELAYS_PER_BLOCK = 4
-"""A statement, the proposal, and two rounds of votes."""
 
 
 @dataclass(frozen=True)
@@ -64,18 +61,18 @@ def rehearse(
     plan: SwarmPlan, script: Script, data: Data, attack: str, *, alone: bool
 ) -> dict[str, ScriptRun]:
     """Run the script with honest members, and then in the other chosen ways."""
-    runs = {TOGETHER: _run(plan, script, data, f"as {plan.peers} members")}
+    runs = {TOGETHER: run_as(plan, script, data, f"as {plan.peers} members")}
     if runs[TOGETHER].status == "halted":
         return runs
     if attack:
         how = f"again, while {plan.names[-1]} attacks with {attack}"
-        runs[ATTACKED] = _run(replace(plan, out=plan.out / ATTACKED), script, data, how, attack)
+        runs[ATTACKED] = run_as(replace(plan, out=plan.out / ATTACKED), script, data, how, attack)
     if alone:
-        runs[ALONE] = _run(_plain_training(plan), script, data, "as the first member alone")
+        runs[ALONE] = run_as(plain_training(plan), script, data, "as the first member alone")
     return runs
 
 
-def _plain_training(plan: SwarmPlan) -> SwarmPlan:
+def plain_training(plan: SwarmPlan) -> SwarmPlan:
     """Return a run of one member, in which the rounds leave the script's own steps as they are."""
     return SwarmPlan(
         plan.out / ALONE,
@@ -92,7 +89,8 @@ def _plain_training(plan: SwarmPlan) -> SwarmPlan:
     )
 
 
-def _run(plan: SwarmPlan, script: Script, data: Data, how: str, attack: str = "") -> ScriptRun:
+def run_as(plan: SwarmPlan, script: Script, data: Data, how: str, attack: str = "") -> ScriptRun:
+    """Run the script as the plan's members. ``how`` says so to the user."""
     local = create_script_run(plan, data)
     print_status(f"starting {script.path} {how}; to follow it: torchbft status {plan.out}")
     oracle = install_attack(local, attack, plan.names[-1:], None) if attack else None
@@ -133,5 +131,5 @@ def forecast_round(view: RunView, megabits: float) -> LinkForecast | None:
         sent,
         training=median(cost.train for cost in costs) or 0.0,
         checking=median(cost.consensus for cost in costs) or 0.0,
-        network=8 * sent / (1e6 * megabits) + blocks * DELAYS_PER_BLOCK * ONE_WAY_SECONDS,
+        network=transfer_seconds(sent, megabits) + blocks * BLOCK_SECONDS,
     )

@@ -98,7 +98,8 @@ class TelemetryRecorder:
     Attributes:
         metrics: The Prometheus counters, fed with every trace record.
         phase_seconds: The totals of the rounds that counted and in which this process trained.
-        timed_rounds: The number of those. Round 0, in which members start, is not among them.
+        train_seconds: The time of their steps, of which with overlap ``phase_seconds`` lacks some.
+        timed_rounds: The number of those rounds. Round 0, in which members start, is not one.
         health: Diagnoses the run.
         height: The height of the last recorded block.
         status: The current fields of the status file.
@@ -122,6 +123,7 @@ class TelemetryRecorder:
         self._evaluation_seconds = self._status_written = 0.0
         self._traffic_before = (Traffic(), Traffic())
         self.phase_seconds = defaultdict[str, float](float)
+        self.train_seconds = 0.0
         self.timed_rounds = 0
         self.height = 0
 
@@ -291,6 +293,7 @@ class TelemetryRecorder:
             )
         if round_ and "train" in phases and not void:
             self.timed_rounds += 1
+            self.train_seconds += stats.train_seconds
             for name, seconds in phases.items():
                 self.phase_seconds[name] += seconds
         overhead = sum(phases.get(name, 0.0) for name in CONSENSUS_PHASES)

@@ -1,0 +1,37 @@
+"""``doctor``'s forecast of a run's speed-up, beside that of the planner's own settings."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+
+from torchbft.cli.check_result import OK, WARN, CheckResult
+from torchbft.primitives.runspec import RunSpec
+from torchbft.runfile.planner.advice import better_plan
+from torchbft.runfile.planner.plan import job_of, plan_of
+from torchbft.runfile.planner.summary import PlanSummary, SpeedForecast
+from torchbft.runfile.planner.timing import TYPICAL_MEMBERS
+
+SPEED_CHECK = "speed forecast"
+
+
+def check_speed(
+    run: RunSpec, parameters: int, step_seconds: float, link: float
+) -> tuple[PlanSummary | None, CheckResult]:
+    """Return the forecast for the run's own settings, and warn if others would be much faster."""
+    if not run.outer.adaptive or run.rl:
+        detail = "skipped: the planner knows only supervised runs with the adaptive outer optimizer"
+        return None, CheckResult(SPEED_CHECK, WARN, detail)
+    job = job_of(run, parameters, step_seconds, link)
+    if job.members == 1:  # the founder has not admitted anyone yet
+        job = replace(job, members=TYPICAL_MEMBERS)
+    own = plan_of(run, job)
+    summary = PlanSummary.of(own)
+    detail = f"for {job.members} members at {link:g} Mbit/s, {SpeedForecast.of(own).describe()}"
+    if (better := better_plan(run, job)) is None:
+        return summary, CheckResult(SPEED_CHECK, OK if own.speedup_range[0] > 1 else WARN, detail)
+    hint = (
+        f"with {PlanSummary.of(better).describe_settings()}, {SpeedForecast.of(better).describe()};"
+        f" create that run with torchbft init --steps {job.steps} --parameters {parameters}"
+        f" --step-time {step_seconds:g} --link {link:g} --members {job.members}"
+    )
+    return summary, CheckResult(SPEED_CHECK, WARN, detail, hint)

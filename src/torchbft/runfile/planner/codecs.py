@@ -1,0 +1,106 @@
+"""What the planner knows about each codec: its size, its work, and its cost in learning."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, replace
+
+from msgspec import structs
+
+from torchbft.primitives.runspec import NEW_OUTER, Outer
+
+PROMPT_MOMENTUM = 0.9
+PROMPT_SHARE = 0.5
+"""That momentum learns faster, but overshoots once more than this share of a round is stale."""
+
+_SAMPLE_PARAMETERS = 1 << 24
+_DENSE_BITS = 8
+
+
+@dataclass(frozen=True)
+class CodecProfile:
+    """One codec. Its work is in nanoseconds per trained parameter and round, on two threads.
+
+    Attributes:
+        name: The value of ``--codec``.
+        bits: Per parameter, in a payload.
+        encode_ns: The trainer encodes its update, and loads the next model.
+        receive_ns: The node stores and validates one update.
+        aggregate_ns: The rule reads one update.
+        judge_ns: A judge multiplies one update by its gradient.
+        round_worth: A round teaches as much as so many rounds with exact updates.
+        outer_rate: The outer learning rate of a planned run, or None for the codec's own preset.
+    """
+
+    name: str
+    bits: float
+    encode_ns: float
+    receive_ns: float
+    aggregate_ns: float
+    judge_ns: float
+    round_worth: float = 1.0
+    outer_rate: float | None = 1.0
+
+    def outer(self, stale_share: float) -> Outer | None:
+        """Return the outer optimizer for so long a head start, or None for the preset."""
+        if self.outer_rate is None:
+            return None
+        momentum = PROMPT_MOMENTUM if stale_share <= PROMPT_SHARE else NEW_OUTER.momentum
+        return structs.replace(NEW_OUTER, learning_rate=self.outer_rate, momentum=momentum)
+
+
+FLOAT32 = CodecProfile(
+    "float32", 32.0, encode_ns=22.0, receive_ns=17.0, aggregate_ns=6.0, judge_ns=3.0
+)
+COMPACT = CodecProfile(
+    "compact", 8.06, encode_ns=10.0, receive_ns=3.2, aggregate_ns=6.0, judge_ns=1.7
+)
+TWO_BITS = CodecProfile(
+    "mask:parts=1,bits=2,keep=0.0,decay=0.0,dense=256",
+    bits=2.06,
+    encode_ns=20.0,
+    receive_ns=0.9,
+    aggregate_ns=2.7,
+    judge_ns=0.8,
+    round_worth=0.75,
+    outer_rate=1.15,
+)
+"""Every value with two bits. Quantising shrinks an update by an eighth, which the rate makes up."""
+MASK = CodecProfile(
+    "mask",
+    0.27,
+    encode_ns=17.0,
+    receive_ns=0.2,
+    aggregate_ns=0.2,
+    judge_ns=0.2,
+    round_worth=0.2,
+    outer_rate=None,
+)
+
+PLANNED = (COMPACT, TWO_BITS, MASK)
+"""The planner chooses among these. ``benchmarks/arena.py`` attacks each, with overlap."""
+
+
+def planned_codecs(*, is_audited: bool) -> tuple[CodecProfile, ...]:
+    """Return those for a run. With audits, ``compact`` would need a residual."""
+    return tuple(FLOAT32 if is_audited and codec is COMPACT else codec for codec in PLANNED)
+
+
+def profile_of(name: str) -> CodecProfile:
+    """Return a codec's profile. One that was not measured borrows from the nearest in size.
+
+    Raises:
+        PreconditionError: The name is not that of a codec.
+    """
+    for known in (FLOAT32, *PLANNED):
+        if name == known.name:
+            return known
+    from torchbft.tensors.compression import get_codec
+    from torchbft.tensors.layout import StateLayout, TensorSpec
+
+    codec = get_codec(name)
+    if codec.name == TWO_BITS.name:
+        return TWO_BITS
+    layout = StateLayout((TensorSpec("sample", (_SAMPLE_PARAMETERS,), "float32", "parameter"),))
+    bits = 8 * codec.payload_bytes(layout) / _SAMPLE_PARAMETERS
+    nearest = FLOAT32 if bits >= _DENSE_BITS else TWO_BITS if bits >= 2 else MASK
+    return replace(nearest, name=name, bits=bits, outer_rate=None)

@@ -1,0 +1,48 @@
+"""Forecast how many steps of one machine a member's step is worth.
+
+The form is Amdahl's law. Members share most of the work, but not the part q that each has to repeat
+because it hears from the others too seldom:
+
+    speed-up = 1 / (q + (1 − q) / members)
+    q = floor + (1 − floor) · half_rounds / (half_rounds + r)
+
+Here r is the number of rounds, discounted for compression and overlap. The constants are from
+``benchmarks/planner.py``, which fits them on two models and checks them on others.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+
+LOW, HIGH = 0.6, 1.3
+"""The range of the gain over one machine, as multiples of the forecast gain."""
+
+
+@dataclass(frozen=True)
+class LearningLaw:
+    """The constants of the formula.
+
+    Attributes:
+        floor: The share q with any number of rounds.
+        half_rounds: With so many rounds, the rest of q is halved.
+        staleness_cost: A round that is trained wholly on older weights counts as 1 / (1 + this).
+    """
+
+    floor: float = 0.02
+    half_rounds: float = 9.0
+    staleness_cost: float = 1.2
+
+    def speedup(self, members: int, rounds: float, stale_share: float = 0.0) -> float:
+        """Return the speed-up in steps. ``rounds`` is already discounted for the codec.
+
+        Example:
+            >>> law = LearningLaw(floor=0.0, half_rounds=10.0)
+            >>> law.speedup(1, 100), law.speedup(4, 10), round(law.speedup(4, 10_000), 1)
+            (1.0, 1.6, 4.0)
+        """
+        worth = rounds / (1 + self.staleness_cost * stale_share)
+        repeated = self.floor + (1 - self.floor) * self.half_rounds / (self.half_rounds + worth)
+        return 1 / (repeated + (1 - repeated) / members)
+
+
+LAW = LearningLaw()

@@ -1,0 +1,105 @@
+"""A plan as the commands show it, in words and in JSON."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+
+import msgspec
+
+from torchbft.runfile.planner.codecs import TWO_BITS
+from torchbft.runfile.planner.plan import Plan
+
+
+class SpeedForecast(msgspec.Struct, frozen=True):
+    """What to expect of a plan.
+
+    Attributes:
+        seconds: From the first step to the signed final model.
+        training_share: The share of that time in which a member trains.
+        speedup: The range of one machine's time to the same loss, over the members' time.
+    """
+
+    seconds: float
+    training_share: float
+    speedup: tuple[float, float]
+
+    @staticmethod
+    def of(plan: Plan) -> SpeedForecast:
+        """Return a plan's forecast."""
+        return SpeedForecast(plan.seconds, plan.training_share, plan.speedup_range)
+
+    def describe(self) -> str:
+        """Return whether joining saves time, and how much."""
+        low, high = self.speedup
+        expected = (
+            f"expect {low:.2g} to {high:.2g} times the speed of one machine, with"
+            f" {self.training_share:.0%} of the time spent training"
+        )
+        if high <= 1:
+            return f"joining will not save time: {expected}"
+        return f"joining may not save time: {expected}" if low <= 1 else expected
+
+
+class PlanSummary(msgspec.Struct, frozen=True):
+    """The job, the settings for it, and their forecast.
+
+    Attributes:
+        steps: As stated. The rounds may leave a few of them over.
+        assumed: The options whose values are guesses.
+        forecast: None if it would rest on a guess, or if the run learns in another way.
+    """
+
+    steps: int
+    members: int
+    parameters: int
+    step_seconds: float
+    link: float
+    assumed: list[str]
+    rounds: int
+    inner_steps: int
+    codec: str
+    overlap: bool
+    forecast: SpeedForecast | None
+
+    @staticmethod
+    def of(plan: Plan, assumed: Sequence[str] = (), *, has_forecast: bool = True) -> PlanSummary:
+        """Summarize a plan."""
+        job = plan.job
+        schedule = plan.schedule
+        return PlanSummary(
+            steps=job.steps,
+            members=job.members,
+            parameters=job.parameters,
+            step_seconds=job.step_seconds,
+            link=job.link,
+            assumed=[*assumed],
+            rounds=schedule.rounds,
+            inner_steps=schedule.inner_steps,
+            codec=schedule.codec.name,
+            overlap=schedule.overlap,
+            forecast=SpeedForecast.of(plan) if has_forecast else None,
+        )
+
+    def describe_settings(self) -> str:
+        """Return the settings in words."""
+        codec = "2 bits per value" if self.codec == TWO_BITS.name else f"the codec {self.codec}"
+        rounds = f"{_counted(self.rounds, 'round')} of {_counted(self.inner_steps, 'step')}"
+        return f"{rounds}, {codec}, and {'overlap' if self.overlap else 'no overlap'}"
+
+    def lines(self) -> Iterator[str]:
+        """Yield the job, the plan and the forecast."""
+        yield (
+            f"job: {_counted(self.members, 'member')}, {self.parameters:,} trained parameters,"
+            f" {self.step_seconds:.3g} s per step, {self.link:g} Mbit/s"
+        )
+        yield f"plan: {self.describe_settings()}"
+        if (planned := self.rounds * self.inner_steps) != self.steps:
+            yield f"note: rounds are equally long, so these are {planned:,} of {self.steps:,} steps"
+        if self.forecast is not None:
+            yield f"speed: {self.forecast.describe()}"
+        if self.assumed:
+            yield f"note: the job is partly a guess; state {', '.join(self.assumed)}"
+
+
+def _counted(count: int, noun: str) -> str:
+    return f"{count:,} {noun}" + "s" * (count != 1)

@@ -1,0 +1,148 @@
+"""The planner's forecast, its search, and its advice."""
+
+import random
+from dataclasses import replace
+
+import pytest
+
+from checks import raises
+from torchbft.primitives.errors import ConfigError, PreconditionError
+from torchbft.pytorch.solo import local_run
+from torchbft.runfile.continuation import with_settings
+from torchbft.runfile.planner import advice, timing
+from torchbft.runfile.planner.codecs import COMPACT, FLOAT32, MASK, PLANNED, TWO_BITS, profile_of
+from torchbft.runfile.planner.plan import Choices, Plan, best_plan, job_of, plan_of
+from torchbft.runfile.planner.summary import PlanSummary
+from torchbft.runfile.planner.timing import Job, Schedule
+from torchbft.tensors.compression import get_codec
+from torchbft.tensors.layout import StateLayout, TensorSpec
+from torchbft.tensors.pipeline import UpdatePipeline
+
+JOB = Job(steps=20_000, parameters=124_000_000, step_seconds=0.3, link=100)
+
+
+def random_job(seed):
+    draw = random.Random(seed)
+    return Job(
+        steps=int(10 ** draw.uniform(0, 7)),
+        parameters=int(10 ** draw.uniform(0, 11)),
+        step_seconds=10 ** draw.uniform(-4, 2),
+        link=10 ** draw.uniform(-2, 5),
+        members=draw.choice([1, 2, 4, 10, 256]),
+        is_screened=draw.random() < 0.8,
+    )
+
+
+@pytest.mark.parametrize("seed", range(60))
+def test_any_job_gets_nearly_all_its_steps_and_a_possible_speedup(seed):
+    job = random_job(seed)
+    plan = best_plan(job)
+    assert job.steps - max(0.005 * job.steps, 7) <= plan.schedule.steps <= job.steps
+    low, high = plan.speedup_range
+    assert 0 < low <= plan.speedup <= high <= job.members
+
+
+@pytest.mark.parametrize("link", [1, 100, 10_000])
+def test_no_other_schedule_is_forecast_to_be_much_faster(link):
+    job = replace(JOB, steps=6000, link=link)
+    others = [
+        Plan(job, Schedule(rounds, job.steps // rounds, codec, overlap)).speedup
+        for rounds in range(8, 1201)
+        for codec in PLANNED
+        for overlap in (False, True)
+    ]
+    assert max(others) < 1.03 * best_plan(job).speedup
+
+
+def test_a_slower_link_gets_fewer_bits_and_a_smaller_speedup():
+    plans = [best_plan(replace(JOB, link=link)) for link in (10_000, 50, 0.5)]
+    assert [plan.schedule.codec for plan in plans] == [COMPACT, TWO_BITS, MASK]
+    assert plans[0].speedup > plans[1].speedup > plans[2].speedup
+
+
+def test_a_long_job_keeps_many_rounds_even_on_a_slow_link():
+    assert best_plan(JOB).schedule.rounds >= 50
+
+
+def timeline(one, rounds, *, overlap):
+    """Play the rounds. A trainer needs each model by the end of the following round's steps."""
+    now = arrival = 0.0
+    for _ in range(rounds):
+        now = max(now + one.training, arrival) if overlap else arrival + one.training
+        now += one.interruptions
+        arrival = now + one.exchange
+    return arrival
+
+
+@pytest.mark.parametrize("overlap", [False, True])
+@pytest.mark.parametrize("inner_steps", [5, 500])
+def test_the_time_is_that_of_the_rounds_played_in_turn(inner_steps, overlap):
+    schedule = Schedule(30, inner_steps, COMPACT, overlap)
+    expected = timeline(timing.round_time(JOB, schedule), 30, overlap=overlap)
+    assert Plan(JOB, schedule).seconds == pytest.approx(expected)
+
+
+@pytest.mark.parametrize("codec", [FLOAT32, *PLANNED], ids=lambda codec: codec.name)
+def test_a_profile_has_the_size_of_the_real_payload(codec):
+    run = local_run(4, aggregation={"codec": codec.name})
+    layout = StateLayout((TensorSpec("weight", (1 << 22,), "float32", "parameter"),))
+    bits = 8 * get_codec(run.aggregation.codec).payload_bytes(layout) / (1 << 22)
+    assert codec.bits == pytest.approx(bits, rel=0.02)
+    assert profile_of(run.aggregation.codec).round_worth == codec.round_worth
+
+
+def test_another_codec_is_sized_and_an_unknown_one_rejected():
+    assert profile_of("bfloat16").bits == pytest.approx(16, rel=0.01)
+    assert profile_of("mask:bits=2,parts=1,decay=0,keep=0") is TWO_BITS
+    with raises(PreconditionError, "unknown-codec"):
+        profile_of("zip")
+
+
+def test_given_counts_are_kept_or_rejected():
+    assert best_plan(JOB, Choices(rounds=7)).schedule.inner_steps == 2857
+    assert best_plan(JOB, Choices(inner_steps=3)).schedule.rounds == 6666
+    for choices in (Choices(10, 10), Choices(rounds=20_001), Choices(inner_steps=20_001)):
+        with raises(ConfigError, "conflicting-options"):
+            best_plan(JOB, choices)
+
+
+def test_a_long_head_start_gets_less_momentum():
+    short, long = (Plan(JOB, Schedule(10, steps, COMPACT, True)) for steps in (2000, 20))
+    assert short.stale_share < 0.1 < long.stale_share == 1
+    assert short.outer.momentum > long.outer.momentum
+
+
+@pytest.mark.parametrize(
+    ("changes", "verdict"),
+    [({}, "speed: expect"), ({"link": 0.1}, "will not save"), ({"members": 1}, "will not save")],
+)
+def test_the_summary_says_whether_joining_saves_time(changes, verdict):
+    assert verdict in "\n".join(PlanSummary.of(best_plan(replace(JOB, **changes))).lines())
+
+
+def run_with(**training):
+    tables = {"aggregation": {"codec": "compact"}, "screening": {}}
+    return local_run(4, training=training, **tables)
+
+
+def test_measured_times_give_back_the_job():
+    run = run_with(rounds=1000, inner_steps=20)
+    job = replace(job_of(run, 10**7, 0.05, 37.0), block_seconds=0.02, work_factor=3.0)
+    one = timing.round_time(job, plan_of(run, job).schedule)
+    work = one.encoding + one.judging + one.aggregating
+    measured = advice.MeasuredRound(one.training, 0.02, one.transfer, work)
+    found = advice.measured_job(run, 10**7, job.steps, measured)
+    assert vars(found) == pytest.approx(vars(job))
+
+
+@pytest.mark.parametrize("link", [0.5, 50, 10_000])
+def test_following_the_advice_gives_a_run_that_needs_none(link):
+    run = run_with(rounds=1000, inner_steps=20)
+    job = replace(JOB, link=link)
+    plan = advice.better_plan(run, job)
+    changes = advice.changed_keys(run, plan) | {"training.rounds": plan.schedule.rounds}
+    run = with_settings(run, [f"{key}={value}" for key, value in changes.items()])
+    run.check()
+    UpdatePipeline.from_run(run)
+    assert plan_of(run, job).speedup == pytest.approx(plan.speedup, rel=0.02)
+    assert advice.better_plan(run, job) is None
