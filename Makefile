@@ -19,6 +19,9 @@ ACTIONLINT_VERSION := v1.7.12
 ANVIL_VERSION := 1.7.1
 FLOWER := $(TOOLS)/flower
 FLOWER_VERSION := 1.42.0
+TORCHFT_VERSION := 0.2.0
+# torchft imports a class that later versions lack.
+OPENTELEMETRY_VERSION := 1.39.1
 # titanoboa pins packages that the docs need in other versions, so it has its own environment.
 CONTRACT := $(TOOLS)/contract
 EXTRAS := $(addprefix --extra=,accelerate bench chain docs huggingface lightning lora tensorboard)
@@ -34,7 +37,7 @@ test test-slow test-compute test-gpu test-oldest test-arm: export OMP_NUM_THREAD
 test-contract test-oldest test-arm: export TEST_CPU_TIMES :=
 unexport PYTHONDONTWRITEBYTECODE  # or each of the tests' many processes compiles the package again
 
-.PHONY: demo environments test test-slow test-compute test-gpu test-contract test-oldest test-arm oldest-pins lint lint-workflows docs bench libraries flower minilm attacks cometbft chain contract proto clean
+.PHONY: demo environments test test-slow test-compute test-gpu test-contract test-oldest test-arm oldest-pins lint lint-workflows docs bench libraries flower torchft minilm attacks cometbft chain contract proto clean
 
 demo: $(DEMO_READY) ## four members with private data, one of them Byzantine, one model
 	$(BIN)/torchbft demo --out runs/demo --force --attack turned --peers 4 --byzantine 1 \
@@ -101,6 +104,11 @@ flower: $(READY) ## Flower for benchmarks/finetuning.py. It pins other versions,
 	$(BIN)/uv pip install --quiet --python $(FLOWER)/bin/python flwr==$(FLOWER_VERSION)
 	cd $(FLOWER)/lib/python*/site-packages && \
 		printf '%s\n' $(CURDIR)/$(VENV)/lib/python*/site-packages $(CURDIR)/src >borrowed.pth
+
+torchft: $(READY) ## torchft's DiLoCo for benchmarks/pretraining.py, kept apart from .venv
+	$(BIN)/uv pip install --quiet --python $(BIN)/python --target $(TOOLS)/torchft --no-deps torchft==$(TORCHFT_VERSION)
+	$(BIN)/uv pip install --quiet --python $(BIN)/python --target $(TOOLS)/torchft \
+		opentelemetry-sdk==$(OPENTELEMETRY_VERSION) opentelemetry-exporter-otlp-proto-http==$(OPENTELEMETRY_VERSION)
 
 minilm: $(READY) ## a small transformer for benchmarks/inference.py, which otherwise uses the built-in GPT
 	$(BIN)/uv pip install --quiet --python $(BIN)/python -c constraints.txt transformers

@@ -24,6 +24,7 @@ nav:
       - paths/public-pretraining.md
       - paths/verified-serving.md
   - Training:
+      - guides/planning.md
       - guides/training-loop.md
       - guides/gpus.md
       - guides/continuing.md
@@ -100,6 +101,7 @@ nav:
       - protocol/wire-and-versioning.md
   - Benchmarks:
       - benchmarks.md
+      - benchmarks/pretraining.md
       - benchmarks/finetuning.md
       - benchmarks/learning.md
       - benchmarks/arena.md

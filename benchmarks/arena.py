@@ -3,14 +3,15 @@
     python benchmarks/arena.py --json
     python benchmarks/arena.py --settings cnn/4/dense/iid,lora/10/mask/0.5 --seeds 0
 
-A setting is MODEL/MEMBERS/CODEC/DATA: mlp, cnn, bn, llama or lora; dense, compact, mask or public;
-and iid or the parameter of a Dirichlet distribution. f members attack, and send false scores. The
-references are one machine and the honest members alone. Quality is the mean of the last four
-rounds, and ``final`` that of the last model. Both are averaged over the seeds. Needs Debian's
-dataset-fashion-mnist, transformers and peft.
+A setting is MODEL/MEMBERS/CODEC/DATA: mlp, cnn, bn, llama or lora; dense, compact, twobit, mask,
+public or public-twobit; and iid or the parameter of a Dirichlet distribution. f members attack, and
+send false scores. The references are one machine and the honest members alone. Quality is the mean
+of the last four rounds, and ``final`` that of the last model. Both are averaged over the seeds.
+Needs Debian's dataset-fashion-mnist, transformers and peft.
 
 Further parts are options. A number sets the rounds. With ``late``, an honest member misses every
 second round. 2:20:20:20 gives each member's steps, as with adaptive steps; the attackers come last.
+planned=40 selects the planner's outer optimizer, and overlap with 40 % of each round as head start.
 
 Screening's limits were chosen on seeds 0 to 3, so the default seed is another. The commands for all
 published rows are in docs/benchmarks/arena.md.
@@ -32,7 +33,16 @@ from typing import Any
 
 from parts.arena import workloads
 from parts.arena.attackers import ATTACKS
-from parts.arena.runs import AGGREGATION, HONEST_ALONE, NO_ATTACK, ONE_MACHINE, Match, Setting, play
+from parts.arena.runs import (
+    AGGREGATION,
+    HONEST_ALONE,
+    NO_ATTACK,
+    ONE_MACHINE,
+    PLANNED_OPTION,
+    Match,
+    Setting,
+    play,
+)
 
 SETTINGS = "cnn/4/dense/iid,cnn/4/dense/0.5"
 MODELS = ("mlp", "cnn", "bn", "llama", "lora")
@@ -46,10 +56,15 @@ def parse_setting(text: str, models: Sequence[str] = MODELS) -> Setting:
     """Parse MODEL/MEMBERS/CODEC/DATA[/OPTION...]."""
     try:
         model, members, codec, data, *options = text.split("/")
+        shares = [x for x in options if x.startswith(PLANNED_OPTION)]
+        (planned,) = [int(x.removeprefix(PLANNED_OPTION)) for x in shares] or [None]
+        options = [x for x in options if x not in shares]
         steps = tuple(int(count) for x in options if ":" in x for count in x.split(":"))
         (rounds,) = [int(x) for x in options if ":" not in x and x != "late"] or [0]
         alpha = None if data == "iid" else float(data)
-        setting = Setting(model, int(members), codec, alpha, steps, rounds, "late" in options)
+        setting = Setting(
+            model, int(members), codec, alpha, steps, rounds, "late" in options, planned
+        )
     except ValueError:
         raise SystemExit(f"a setting looks like cnn/4/dense/iid, got {text!r}") from None
     if model not in models or codec not in AGGREGATION or setting.members < 4:
@@ -59,6 +74,8 @@ def parse_setting(text: str, models: Sequence[str] = MODELS) -> Setting:
         )
     if steps and (len(steps) != setting.members or min(steps) < 1):
         raise SystemExit(f"{text!r} must give at least 1 step for each member, as in 2:20:20:20")
+    if not 0 <= (planned or 0) <= 100:
+        raise SystemExit(f"{text!r} must give a head start of 0 to 100 percent")
     return setting
 
 

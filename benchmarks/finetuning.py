@@ -30,7 +30,7 @@ from itertools import product
 from pathlib import Path
 
 from parts.finetuning import flower, members, summary
-from parts.finetuning.sites import SITES, Case, Row, one_machine
+from parts.finetuning.sites import Case, Row, one_machine
 from parts.finetuning.workloads import PRETRAINED, WORKLOADS
 from support.host import Host
 
@@ -41,11 +41,6 @@ METHODS = {
     **dict.fromkeys(members.OPTIONS, members.train),
 }
 FLOWER_PYTHON = Path(__file__).parent.parent / ".tools/flower/bin/python"
-SHAPED_LOOPBACK = """
-ip link set lo up
-tc qdisc add dev lo root tbf rate {mbit}mbit burst 256kb latency 500ms
-exec "$@"
-"""
 TUNING_SEED = 1
 RATES = (1.0, 0.5, 2.0)
 MOMENTA = (0.3, 0.6)
@@ -79,9 +74,6 @@ class StoredRuns:
             print("running", case, file=sys.stderr)
             python = FLOWER_PYTHON if case.method in flower.STRATEGIES else sys.executable
             command = [python, __file__, "--case", json.dumps(asdict(case))]
-            if case.mbit:
-                shape = SHAPED_LOOPBACK.format(mbit=SITES * case.mbit)
-                command = ["unshare", "--net", "sh", "-ec", shape, "sh", *command]
             environment = os.environ | {"OMP_NUM_THREADS": "1", "TOKENIZERS_PARALLELISM": "false"}
             output = subprocess.check_output(command, env=environment)
             self._rows[case] = json.loads(output.splitlines()[-1])

@@ -31,7 +31,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from concurrent.futures import ProcessPoolExecutor
 from contextlib import ExitStack
 from dataclasses import asdict, dataclass, replace
-from itertools import pairwise, product
+from itertools import product
 from multiprocessing import get_context
 from pathlib import Path
 from typing import Any
@@ -39,6 +39,7 @@ from typing import Any
 import msgspec
 import torch
 from parts.learning.models import LEARNING_RATES
+from parts.learning.one_machine import equivalent_steps
 from parts.learning.report import format_loss, format_report, plot_model, plot_speedups
 from parts.learning.runs import Trial, train
 from support.host import Host
@@ -165,29 +166,6 @@ def run_cells(cells: Sequence[Cell], args: argparse.Namespace) -> list[dict[str,
         {key: json.loads(_path(args.out, each).read_text()) for key, each in cell.variants.items()}
         for cell in cells
     ]
-
-
-def equivalent_steps(loss: float | None, alone: Mapping[int, float | None]) -> tuple[float, str]:
-    """Return the steps that one machine needs for ``loss``, and how they were estimated.
-
-    The loss is taken to be linear in log steps between two runs. A run that is no better than a
-    shorter one is ignored.
-
-    Args:
-        loss: A final loss, or None after divergence.
-        alone: One machine's final loss, by steps. At least two of them must fall.
-    """
-    if loss is None:
-        return 0.0, "diverged"
-    points: list[tuple[int, float]] = []
-    for steps, reached in sorted(alone.items()):
-        if reached is not None and (not points or reached < points[-1][1]):
-            points.append((steps, reached))
-    for (short, high), (long, low) in pairwise(points):
-        if loss >= low:
-            estimate = short * (long / short) ** ((high - loss) / (high - low))
-            return estimate, "interpolated" if loss <= high else "extrapolated"
-    return points[-1][0], "lower bound"
 
 
 def _variants(

@@ -1,13 +1,12 @@
 """Training on ordinary links, with unequal machines and with many members.
 
-    python benchmarks/wan.py [--json] [--parts links,slow,loss,rounding,processes,simulation,light]
+    python benchmarks/wan.py [--json] [--parts links,slow,rounding,processes,simulation,light]
 
 * ``links``: four members with 25M parameters and 30 s of simulated compute per round, in network
   namespaces with 50 ms of one-way delay, 100 Mbit/s and 1 % packet loss. One is behind NAT. Reports
   ``compute_utilization``, the share of the time that trainers spend in their steps, and a
   payload's rate with and without BBR.
 * ``slow``: the same with ``adaptive_steps``, and with one member ten times slower.
-* ``loss``: what overlap costs in validation loss.
 * ``rounding``: what the rounded aggregate of light members costs in validation loss.
 * ``light``: the bytes that a member without a vote receives as the run grows, with and without
   light members.
@@ -30,7 +29,7 @@ from typing import Any
 
 import torch
 from parts.wan import lossy as wan_lossy
-from parts.wan import overlap as wan_overlap
+from parts.wan import rounding as wan_rounding
 from parts.wan import scaling as wan_scaling
 from parts.wan import swarms as wan_swarms
 from parts.wan.network import Link, WideAreaNetwork, probe, support_error
@@ -67,14 +66,9 @@ def measure_slow() -> dict[str, Any]:
     }
 
 
-def measure_loss() -> list[dict[str, Any]]:
-    """Train with and without overlap."""
-    return [row for codec in ("float32", "mask") for row in wan_overlap.overlap_costs(codec, 3)]
-
-
 def measure_rounding() -> list[dict[str, Any]]:
     """Train with and without a rounded aggregate."""
-    return [wan_overlap.rounding_cost(model, 2) for model in ("llama", "gpt")]
+    return [wan_rounding.rounding_cost(model, 2) for model in ("llama", "gpt")]
 
 
 def measure_light() -> dict[str, Any]:
@@ -111,7 +105,6 @@ PARTS: dict[str, Callable[[], Any]] = {
     "links": measure_links,
     "slow": measure_slow,
     "simulation": measure_simulation,
-    "loss": measure_loss,
     "rounding": measure_rounding,
     "processes": measure_processes,
     "light": measure_light,

@@ -16,6 +16,7 @@ from dataclasses import asdict, dataclass, replace
 from functools import partial
 from typing import Any
 
+import msgspec
 import torch
 from torch import Tensor
 from torch.utils.data import TensorDataset
@@ -34,6 +35,7 @@ from torchbft.pytorch.joining.start_state import initial_state
 from torchbft.pytorch.links.base import RoundStart
 from torchbft.pytorch.round.local_round import LocalRound
 from torchbft.pytorch.solo import local_run
+from torchbft.runfile.planner.codecs import TWO_BITS, profile_of
 from torchbft.runfile.runnable import LARGE_RUN_RULE
 from torchbft.tensors.candidates import RoundCandidates
 from torchbft.tensors.compression.reader import PayloadReader
@@ -44,12 +46,15 @@ ONE_MACHINE = "one_machine"
 HONEST_ALONE = "honest_alone"
 NO_ATTACK = "none"
 AVERAGED_ROUNDS = 4
+PLANNED_OPTION = "planned="
 
 AGGREGATION = {
     "dense": {},
     "compact": {"codec": "compact"},
     "mask": {"codec": "mask"},
+    "twobit": {"codec": TWO_BITS.name},
     "public": {"codec": "mask", "aggregate_bits": 4, "rule": LARGE_RUN_RULE},
+    "public-twobit": {"codec": TWO_BITS.name, "aggregate_bits": 4, "rule": LARGE_RUN_RULE},
 }
 """``public`` is that preset's round. It also has overlap."""
 REHEARSING_JUDGES = 3
@@ -67,6 +72,8 @@ class Setting:
         steps: Each member's inner steps, or empty if all take the workload's.
         rounds: Replaces the workload's, unless it is 0.
         is_late: The first member misses every second round, the last one among them.
+        planned: If set, the run has the planner's outer optimizer, and a head start of so many
+            percent of a round.
     """
 
     model: str
@@ -76,10 +83,12 @@ class Setting:
     steps: tuple[int, ...] = ()
     rounds: int = 0
     is_late: bool = False
+    planned: int | None = None
 
     def __str__(self) -> str:
         parts = [self.model, self.members, self.codec, self.alpha or "iid"]
         options = [":".join(map(str, self.steps)), self.rounds, "late" * self.is_late]
+        options.append("" if self.planned is None else f"{PLANNED_OPTION}{self.planned}")
         return "/".join(map(str, [*parts, *filter(None, options)]))
 
 
@@ -134,11 +143,15 @@ class Arena:
         training = {
             name: getattr(workload, name) for name in ("rounds", "inner_steps", "batch_size")
         }
-        self._head_start = 0.0
-        if setting.codec == "public":
-            training["overlap"] = True
-            self._head_start = HEAD_START
         tables = {"aggregation": AGGREGATION[setting.codec], "screening": {}, **tables}
+        self._head_start = HEAD_START if setting.codec.startswith("public") else 0.0
+        if setting.planned is not None:
+            self._head_start = setting.planned / 100
+            codec = profile_of(tables["aggregation"].get("codec", "float32"))
+            if (outer := codec.outer(self._head_start)) is not None:
+                tables["outer"] = msgspec.to_builtins(outer)
+        if self._head_start:
+            training["overlap"] = True
         self._run = local_run(setting.members, seed=match.seed, training=training, **tables)
         self._pipeline = UpdatePipeline.from_run(self._run)
         self._f = self._run.contributor_faults.f
@@ -206,6 +219,8 @@ class Arena:
     def _train(self, name: str, steps: int) -> None:
         began = time.process_time()
         self._members[name].train(steps)
+        for _ in range(steps):
+            self._cohort.members[name].batch_done()
         self.seconds["training"] += (time.process_time() - began) / len(self._members)
 
     def _read(self, payload: bytes | memoryview) -> PayloadReader:

@@ -92,7 +92,7 @@ def _cross_entropy(
 @cache
 def load(name: str) -> Workload:
     """Return ``mlp``, ``cnn`` or ``bn`` on Fashion-MNIST, or ``llama`` or ``lora`` on Python."""
-    image_models = {"mlp": _mlp, "cnn": _cnn, "bn": _cnn_with_batchnorm}
+    image_models = {"mlp": _mlp, "cnn": build_cnn, "bn": _cnn_with_batchnorm}
     if name in image_models:
         task = get_task("fashion_mnist")
         images, labels = task.train_set[:20_000]
@@ -128,7 +128,8 @@ def _mlp() -> nn.Module:
     return nn.Sequential(nn.Flatten(), *hidden, nn.Linear(512, 10))
 
 
-def _cnn() -> nn.Module:
+def build_cnn() -> nn.Module:
+    """Return a small CNN for Fashion-MNIST."""
     return nn.Sequential(
         nn.Conv2d(1, 16, 5, stride=2),
         nn.ReLU(),
@@ -143,7 +144,7 @@ def _cnn() -> nn.Module:
 
 def _cnn_with_batchnorm() -> nn.Module:
     layers = []
-    for layer in _cnn():
+    for layer in build_cnn():
         layers.append(layer)
         if isinstance(layer, nn.Conv2d):
             layers.append(nn.BatchNorm2d(layer.out_channels))

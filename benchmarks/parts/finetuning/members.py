@@ -10,7 +10,7 @@ from functools import partial
 from pathlib import Path
 
 import psutil
-from support.measuring import read_status, scratch_directory
+from support.measuring import scratch_directory
 
 import torchbft
 from parts.arena.workloads import Workload, loss
@@ -42,7 +42,6 @@ def train(case: Case, work: Workload) -> list[Row]:
     rows = mean_rows(curves)
     for index, row in enumerate(rows):
         row["sent_mb"] = sent * (index + 1)
-        row["advised_steps"] = curves[0][index]["advised_steps"]
     return rows
 
 
@@ -80,8 +79,6 @@ def _member(case: Case, work: Workload, index: int) -> tuple[list[Row], bytes]:
         times = node.cpu_times()
         written = trainer.io_counters().write_bytes + node.io_counters().write_bytes
         site.record(index, node=times.user + times.system, written_mb=written / 1e6)
-        use = read_status(Path("peers", NAMES[index])).get("time_use") or {"settings": {}}
-        site.rows[-1]["advised_steps"] = int(use["settings"].get("training.inner_steps", 0))
 
     swarm.on_round(record)
     for batch in swarm.batches(site.batches(), batched=True):

@@ -35,7 +35,6 @@ class Case:
         rate: Multiplies the workload's learning rate.
         momentum: That of FedAvgM's server.
         rounds: Replaces the workload's, unless it is 0. So does ``inner_steps``.
-        mbit: The rate of each site's link, or 0 for no limit.
     """
 
     workload: str
@@ -47,7 +46,6 @@ class Case:
     momentum: float = 0.0
     rounds: int = 0
     inner_steps: int = 0
-    mbit: int = 0
 
 
 class Site:

@@ -11,17 +11,20 @@ from __future__ import annotations
 import math
 import time
 from collections.abc import Iterator, Sequence
+from contextlib import nullcontext
 from dataclasses import dataclass
 from typing import Any
+from unittest.mock import patch
 
 import torch
-from parts.learning.models import load_workload, text_loss
-from torch import nn
+from parts.learning.models import load_workload
+from torch import Tensor, nn
 from torch.utils.data import TensorDataset
 
 from torchbft.bench.in_process import Cohort
 from torchbft.pytorch.data import Feed
 from torchbft.pytorch.joining.start_state import initial_state
+from torchbft.pytorch.round import deviation
 from torchbft.pytorch.round.local_round import LocalRound
 from torchbft.pytorch.solo import local_run
 from torchbft.tensors.state import AgreedState
@@ -43,6 +46,8 @@ class Trial:
         settings: The arguments of ``local_run``. Without them there are no rounds, and each step
             averages the members' gradients.
         uses_muon: Train the matrices of the blocks with Muon, and only the rest with AdamW.
+        head_start: With overlap, a round's steps before the previous round's outcome arrives.
+        merges_plainly: Members keep none of their deviation after a head start.
     """
 
     model: str
@@ -52,6 +57,8 @@ class Trial:
     members: int = 1
     settings: dict[str, Any] | None = None
     uses_muon: bool = False
+    head_start: int = 0
+    merges_plainly: bool = False
 
 
 class Learner:
@@ -68,16 +75,23 @@ class Learner:
         self._parameters = list(self.model.parameters())
         self.optimizers = _build_optimizers(self.model, uses_muon=trial.uses_muon)
         self._rngs = [torch.Generator().manual_seed(1000 * trial.seed + each) for each in members]
+        self.data_WT = self._workload.training_WT
+        if len(members) == 1:
+            self.data_WT = self._workload.data_of(members[0], trial.members, trial.seed)
 
     def step(self) -> None:
+        """Take one step on a random batch."""
+        data_WT = self.data_WT
+        picks = [torch.randint(len(data_WT), (BATCH_SIZE,), generator=rng) for rng in self._rngs]
+        self.step_on(data_WT[torch.cat(picks)])
+
+    def step_on(self, batch_BT: Tensor) -> None:
         """Take one step, with a linear warm-up and a cosine decay to a tenth."""
         cosine = 0.55 + 0.45 * math.cos(math.pi * self.steps / self._trial.steps)
         rate = self._trial.learning_rate * min((self.steps + 1) / WARMUP_STEPS, cosine)
-        windows_WT = self._workload.training_WT
-        picks = [torch.randint(len(windows_WT), (BATCH_SIZE,), generator=rng) for rng in self._rngs]
         for optimizer in self.optimizers:
             optimizer.zero_grad()
-        torch.autograd.backward(text_loss(self.model, windows_WT[torch.cat(picks)]))
+        torch.autograd.backward(self._workload.loss(self.model, batch_BT))
         nn.utils.clip_grad_norm_(self._parameters, MAX_GRADIENT_NORM, foreach=True)
         for optimizer in self.optimizers:
             optimizer.param_groups[0]["lr"] = rate
@@ -101,9 +115,10 @@ class LearnerCohort(Cohort):
             for name, learner in self.learners.items()
         }
         super().__init__(run, state, rounds)
+        loss = load_workload(trial.model).loss
         for name in self.learners if run.screening else ():
-            feed = Feed(TensorDataset(load_workload(trial.model).training_WT), BATCH_SIZE)
-            self.add_judge(name, lambda model, batch: text_loss(model, *batch), feed)
+            feed = Feed(TensorDataset(self.learners[name].data_WT), BATCH_SIZE)
+            self.add_judge(name, lambda model, batch: loss(model, *batch), feed)
 
     def play_round(self, steps: int, ahead: int = 0) -> bool:
         """Train a round, and ``ahead`` steps of the next. Return False if a member diverged."""
@@ -165,8 +180,13 @@ def _synchronous_steps(trial: Trial) -> Iterator[tuple[int, int, nn.Module]]:
 def _rounds(trial: Trial) -> Iterator[tuple[int, int, AgreedState]]:
     """Yield after each round: the steps so far, the size of a member's payload, and the state."""
     cohort = LearnerCohort(trial)
-    for _ in range(cohort.run.training.rounds):
-        if not cohort.play_round(cohort.run.training.inner_steps):
+    training = cohort.run.training
+    for number in range(training.rounds):
+        steps = training.inner_steps - (trial.head_start if number else 0)
+        ahead = trial.head_start if number + 1 < training.rounds else 0
+        with patch.object(deviation, "MAX_KEPT", 0.0) if trial.merges_plainly else nullcontext():
+            has_diverged = not cohort.play_round(steps, ahead)
+        if has_diverged:
             return
         size = next(iter(cohort.payload_bytes.values()))
         yield cohort.state.inner_step, size, cohort.state

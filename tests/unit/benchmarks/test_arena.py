@@ -10,6 +10,8 @@ from parts.arena.attackers import ATTACKS
 from torch import nn
 from torch.utils.data import TensorDataset
 
+from torchbft.runfile.planner.codecs import planned_codecs
+
 INPUTS = torch.randn(600, 16, generator=torch.Generator().manual_seed(0))
 LABELS = INPUTS[:, :10].argmax(1)
 TINY = workloads.Workload(
@@ -36,6 +38,22 @@ def test_every_attack_changes_the_run_or_its_judges(attack):
     honest = runs.play(runs.Match(SETTING, 0, runs.NO_ATTACK, screened=False))
     attacked = runs.play(runs.Match(SETTING, 0, attack, screened=False))
     assert (attacked["final"] == honest["final"]) == (attack == "false_judges")
+
+
+@pytest.mark.parametrize("codec", ["dense", "compact", "twobit", "mask", "public-twobit"])
+def test_planned_settings_change_the_run(codec):
+    def final(option):
+        setting = arena.parse_setting(f"mlp/4/{codec}/iid{option}")
+        assert str(setting).endswith(f"iid{option}")
+        return runs.play(runs.Match(setting, 0, runs.NO_ATTACK, screened=False))["final"]
+
+    assert len({final(""), final("/planned=40"), final("/planned=100")}) == 3
+
+
+def test_the_arena_has_every_codec_of_the_planner():
+    codecs = {table.get("codec", "float32") for table in runs.AGGREGATION.values()}
+    planned = (*planned_codecs(is_audited=False), *planned_codecs(is_audited=True))
+    assert {codec.name for codec in planned} <= codecs
 
 
 def test_screening_drops_updates_that_get_past_the_rule():

@@ -13,7 +13,6 @@ from parts.learning import models as learning_models
 from parts.learning import runs as learning_runs
 from parts.learning.models import CONTEXT, Llama, Workload
 from parts.learning.runs import Trial, train
-from parts.wan import overlap as wan_overlap
 
 ALONE = {400: 3.0, 800: 2.0, 3200: 1.5}
 
@@ -23,8 +22,7 @@ def tiny(monkeypatch: pytest.MonkeyPatch) -> None:
     """Replace the text with the alphabet, repeated, and shorten the one-machine runs."""
     windows_WT = (torch.arange(26)[:, None] + torch.arange(CONTEXT + 1)) % 26
     workload = Workload(lambda: Llama(26), windows_WT, windows_WT[:1])
-    for module in (learning_runs, wan_overlap):
-        monkeypatch.setattr(module, "load_workload", lambda name: workload)
+    monkeypatch.setattr(learning_runs, "load_workload", lambda name: workload)
     monkeypatch.setattr(learning, "LENGTHS", (0.5, 1, 2))
     monkeypatch.setattr(torch, "set_num_threads", lambda count: None)
 
@@ -78,9 +76,16 @@ def test_a_diverged_run_has_no_loss() -> None:
 
 @pytest.mark.slow
 def test_overlap_changes_the_loss_only_slightly() -> None:
-    plain, overlapped = (wan_overlap.final_loss("float32", delay, 0, rounds=2) for delay in (0, 1))
-    assert overlapped != plain
-    assert overlapped == pytest.approx(plain, rel=0.2)
+    settings = {"training": {"inner_steps": 4, "rounds": 3, "overlap": True}}
+    waiting = Trial("llama", 0.01, 12, seed=0, members=4, settings=settings)
+    trials = (
+        waiting,
+        replace(waiting, head_start=4),
+        replace(waiting, head_start=4, merges_plainly=True),
+    )
+    losses = [train(trial)["loss"] for trial in trials]
+    assert len(set(losses)) == 3
+    assert losses == pytest.approx([losses[0]] * 3, rel=0.2)
 
 
 @pytest.mark.slow

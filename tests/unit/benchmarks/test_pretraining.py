@@ -1,0 +1,127 @@
+"""The benchmarks of pretraining and of the planner compare fairly, and resume."""
+
+import math
+from dataclasses import replace
+
+import pretraining
+import pytest
+import torch
+from parts.learning import one_machine
+from parts.learning import runs as learning_runs
+from parts.learning.models import CONTEXT, Llama, Workload
+from parts.learning.runs import Learner, Trial
+from parts.planner import check, fit, studies
+from parts.pretraining import own_work, report, scale
+from parts.pretraining.references import OneMachine
+from support.results import Results
+
+from torchbft.runfile.planner.codecs import COMPACT, PLANNED, TWO_BITS
+from torchbft.runfile.planner.learning import LearningLaw
+from torchbft.runfile.planner.plan import best_plan
+
+TRIAL = Trial("llama", 0.01, 100, seed=1)
+
+
+@pytest.fixture(autouse=True)
+def _tiny(monkeypatch):
+    windows_WT = (torch.arange(26)[:, None] + torch.arange(CONTEXT + 1)) % 26
+    workload = Workload(lambda: Llama(26), windows_WT, windows_WT[:1])
+    monkeypatch.setattr(learning_runs, "load_workload", lambda name: workload)
+    monkeypatch.setattr(torch, "set_num_threads", lambda count: None)
+
+
+def test_a_result_is_computed_once_until_it_is_forgotten(tmp_path):
+    calls = []
+
+    def square(x):
+        calls.append(x)
+        return x * x
+
+    assert Results(tmp_path, 0).map(square, [(2,), (3,), (2,)]) == [4, 9, 4]
+    assert Results(tmp_path, 0).map(square, [(3,), (4,)]) == [9, 16]
+    Results(tmp_path, 0).forget(square)
+    Results(tmp_path, 0).map(square, [(2,)])
+    assert calls == [2, 3, 4, 2]
+
+
+@pytest.mark.parametrize("best", [0.0025, 0.01, 0.08])
+def test_tuning_walks_to_the_best_rate(tmp_path, monkeypatch, best):
+    def train(trial):
+        return {"loss": abs(math.log(trial.learning_rate / best))}
+
+    monkeypatch.setattr(one_machine, "train", train)
+    assert one_machine.tuned(Results(tmp_path, 0), TRIAL).learning_rate == pytest.approx(best)
+
+
+def test_one_machine_takes_the_better_of_more_steps_and_a_larger_batch():
+    steps, batch = {1: 3.0, 2: 2.0, 3: 1.9, 4: 1.8}, {1: 3.0, 2: 2.5, 3: 1.5, 4: 1.4}
+    alone = OneMachine(TRIAL, steps, batch, dict.fromkeys(("more_steps", "larger_batch"), 0.01))
+    about = {"method": "torchbft", "link": "fast", "seconds": 20.0}
+    rows = [pretraining.compared(about | {"loss": loss}, alone) for loss in (2.0, 1.5, 1.0)]
+    assert [row["speedup"] for row in rows] == pytest.approx([1.0, 1.5, 2.0])
+    text = report.describe({"rows": rows, "one_machine": vars(alone)})
+    assert ["≥" in line for line in text.splitlines() if "torchbft" in line] == [False, False, True]
+
+
+@pytest.mark.parametrize(("link", "steps"), [("fast", 12), ("slow", 120)])
+def test_the_model_crosses_an_emulated_link_in_as_many_steps_as_the_real_one(link, steps):
+    bits = 32 * sum(each.numel() for each in scale.PaddedLearner(TRIAL, 0).model.parameters())
+    seconds = bits / scale.emulated_link(link).bits_per_second
+    assert seconds / scale.STEP_SECONDS == pytest.approx(steps, rel=0.01)
+
+
+def test_ballast_changes_but_leaves_the_learning_as_it_is(monkeypatch):
+    monkeypatch.setattr(scale.time, "sleep", lambda _: None)
+    plain, padded = Learner(TRIAL, [0]), scale.PaddedLearner(TRIAL, 0)
+    for learner in (plain, padded, plain, padded):
+        learner.step()
+    weights = padded.model.state_dict()
+    assert 0 < weights.pop("ballast").abs().max() < 1e-10
+    assert all(torch.equal(x, weights[name]) for name, x in plain.model.state_dict().items())
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("codec", [COMPACT.name, TWO_BITS.name])
+def test_every_charged_stage_is_measured(monkeypatch, codec):
+    monkeypatch.setattr(own_work, "LARGE_MODEL", "llama1")
+    found = own_work.measure(codec)
+    assert found.keys() == {*own_work.CHARGED_CALLS, "trial load"}
+    assert all(found.values())
+
+
+def test_the_fit_recovers_the_law_that_made_its_data(monkeypatch):
+    law, worth = LearningLaw(0.05, 14.0, 0.8), {COMPACT.name: 1, TWO_BITS.name: 0.6, "mask": 0.3}
+
+    class Oracle:
+        def __init__(self, *_):
+            pass
+
+        def members(self, schedule, stale):
+            return law.speedup(4, schedule.rounds * worth[schedule.codec.name], stale)
+
+        def step_speedups(self, trials):
+            return trials
+
+    monkeypatch.setattr(fit, "Baseline", Oracle)
+    found = fit.measure(None, studies.FITTED, [0])
+    assert found["law"] == pytest.approx(vars(law), rel=1e-3)
+    assert found["round_worth"][TWO_BITS.name] == pytest.approx(0.6, rel=1e-3)
+
+
+def test_the_grid_surrounds_the_plan():
+    plan = best_plan(scale.real_job(6000, "slow"))
+    first, *others = (each.schedule for each in check.grid(plan))
+    assert first == plan.schedule
+    assert {each.steps for each in others} == {6000}
+    assert min(x.rounds for x in others) < first.rounds < max(x.rounds for x in others)
+    assert {each.codec for each in others} == set(PLANNED)
+    assert {each.overlap for each in others} == {False, True}
+
+
+@pytest.mark.slow
+def test_a_check_reports_the_plan_against_the_best_cell(tmp_path):
+    study = replace(studies.CHECKED["muon"], steps=40, uses_muon=False)
+    (row,) = check.measure(Results(tmp_path, 0), {"tiny": study}, [0])["rows"]
+    speedups = [cell["speedup"] for cell in row["cells"]]
+    assert row["over_best"] == max(speedups) / speedups[0]
+    assert len(set(speedups)) > 1
