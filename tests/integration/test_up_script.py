@@ -105,6 +105,13 @@ def test_a_long_job_is_measured_planned_and_rehearsed_briefly(up):
 
 
 @pytest.mark.slow
+def test_timing_a_script_takes_no_more_steps_than_its_job(up):
+    limit = "    assert swarm.inner_step + swarm.batch_index < 24\n"
+    code, result, err = up(LOOP + limit, "--steps 24 --peers 1 -- 99")
+    assert (code, result and result["plan"]["steps"]) == (0, 24), err
+
+
+@pytest.mark.slow
 def test_the_trainer_and_lightning_share_a_split_dataset_and_no_checkpoint(up):
     code, result, err = up(FRAMEWORKS, "--rounds 2 --alpha 1 --each lightning --each hf -- {each}")
     assert (code, result and result["rounds_counted"]) == (0, 2), err

@@ -54,7 +54,7 @@ def measure(results: Results, studies: Mapping[str, Study], seeds: Sequence[int]
     def errors(values: Sequence[float]) -> list[float]:
         return [math.log(_forecast(values, row) / row["speedup"]) for row in rows]
 
-    values = least_squares(errors, [0.02, 9.0, 1.0, 0.7, 0.2], bounds=(0, math.inf)).x.tolist()
+    values = least_squares(errors, [1.0, 9.0, 1.0, 0.7, 0.2], bounds=(0, math.inf)).x.tolist()
     return {
         "law": asdict(LearningLaw(*values[:3])),
         "round_worth": dict(zip(LOSSY, values[3:], strict=True)),

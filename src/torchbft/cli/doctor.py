@@ -41,7 +41,7 @@ from torchbft.primitives.machine import (
     available_memory,
     usable_cores,
 )
-from torchbft.primitives.runspec import Member, RunSpec, load_run
+from torchbft.primitives.runspec import MAX_CONTRIBUTORS, Member, RunSpec, load_run
 from torchbft.primitives.signals import sigterm_interrupts
 from torchbft.primitives.topology import are_neighbours
 from torchbft.primitives.user_code import describe_error, user_code_errors
@@ -87,6 +87,14 @@ def doctor(
     ] = False,
     step_time: StepTime = None,
     link: Link = TYPICAL_LINK,
+    members: Annotated[
+        int | None,
+        typer.Option(
+            help="Expected contributors, for the speed-up. Default: those in the run file.",
+            min=1,
+            max=MAX_CONTRIBUTORS,
+        ),
+    ] = None,
 ) -> None:
     """Check that this member is ready to join a run.
 
@@ -124,9 +132,11 @@ def doctor(
     plan = None
     if step_time is not None and forecast is not None:
         parameter_count = forecast.trainable_bytes // forecasts.FLOAT32_BYTES
-        plan, speed = check_speed(load_run(run_file), parameter_count, step_time, link)
+        plan, speed = check_speed(
+            load_run(run_file), parameter_count, step_time, link, members or 0
+        )
         results.append(speed)
-    elif step_time is not None or link != TYPICAL_LINK:
+    elif step_time is not None or link != TYPICAL_LINK or members:
         hint = "pass --step-time, and --parameters unless this member has trained before"
         results.append(CheckResult(SPEED_CHECK, WARN, "skipped: the job is not known", hint))
     _report(results, as_json, forecast=forecast, round_forecast=of_round, plan=plan)

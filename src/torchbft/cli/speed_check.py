@@ -15,23 +15,25 @@ SPEED_CHECK = "speed forecast"
 
 
 def check_speed(
-    run: RunSpec, parameters: int, step_seconds: float, link: float
+    run: RunSpec, parameters: int, step_seconds: float, link: float, members: int
 ) -> tuple[PlanSummary | None, CheckResult]:
     """Return the forecast for the run's own settings, and warn if others would be much faster."""
     if not run.outer.adaptive or run.rl:
         detail = "skipped: the planner knows only supervised runs with the adaptive outer optimizer"
         return None, CheckResult(SPEED_CHECK, WARN, detail)
     job = job_of(run, parameters, step_seconds, link)
-    if job.members == 1:  # the founder has not admitted anyone yet
-        job = replace(job, members=TYPICAL_MEMBERS)
+    # A founder who has not admitted anyone yet does not mean to train alone.
+    job = replace(job, members=members or (TYPICAL_MEMBERS if job.members == 1 else job.members))
     own = plan_of(run, job)
     summary = PlanSummary.of(own)
     detail = f"for {job.members} members at {link:g} Mbit/s, {SpeedForecast.of(own).describe()}"
     if (better := better_plan(run, job)) is None:
         return summary, CheckResult(SPEED_CHECK, OK if own.speedup_range[0] > 1 else WARN, detail)
     hint = (
-        f"with {PlanSummary.of(better).describe_settings()}, {SpeedForecast.of(better).describe()};"
-        f" create that run with torchbft init --steps {job.steps} --parameters {parameters}"
+        f"{PlanSummary.of(better).describe_settings()} would be"
+        f" {better.speedup / own.speedup:.1f} times as fast as these settings;"
+        " for that, repeat your torchbft init in a new directory, without --rounds, --inner-steps"
+        f" and --codec, and with: --steps {job.steps} --parameters {parameters}"
         f" --step-time {step_seconds:g} --link {link:g} --members {job.members}"
     )
     return summary, CheckResult(SPEED_CHECK, WARN, detail, hint)

@@ -16,10 +16,9 @@ from torchbft.cli.output import ExitCode, outcome_exit_code, print_result
 from torchbft.cli.planning import JobOptions
 from torchbft.cli.run_options import RunOptions, given_options
 from torchbft.local.outcome import assess_run
-from torchbft.local.scripts import comparison
+from torchbft.local.scripts import comparison, probe
 from torchbft.local.scripts.comparison import ALONE, ATTACKED, TOGETHER, ScriptRun
 from torchbft.local.scripts.launcher import Script
-from torchbft.local.scripts.probe import measure_script
 from torchbft.local.swarm import SwarmPlan
 from torchbft.primitives.console import report_if_slow
 from torchbft.primitives.errors import ConfigError
@@ -88,8 +87,8 @@ def _planned(
 ) -> tuple[SwarmPlan, PlanSummary]:
     """Measure what the job lacks, and plan it. Return the rehearsal's settings, and the plan."""
     job.plan(plan, plan.peers)  # rejects conflicting options before the script runs
-    if not job.is_known:
-        parameters, seconds = measure_script(plan, script, data)
+    if not job.is_known and job.steps >= probe.ROUNDS:
+        parameters, seconds = probe.measure_script(plan, script, data, job.steps)
         job = replace(
             job, parameters=job.parameters or parameters, step_seconds=job.step_seconds or seconds
         )

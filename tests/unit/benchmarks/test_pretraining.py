@@ -90,7 +90,7 @@ def test_every_charged_stage_is_measured(monkeypatch, codec):
 
 
 def test_the_fit_recovers_the_law_that_made_its_data(monkeypatch):
-    law, worth = LearningLaw(0.05, 14.0, 0.8), {COMPACT.name: 1, TWO_BITS.name: 0.6, "mask": 0.3}
+    law, worth = LearningLaw(1.2, 14.0, 0.8), {COMPACT.name: 1, TWO_BITS.name: 0.6, "mask": 0.3}
 
     class Oracle:
         def __init__(self, *_):

@@ -30,7 +30,7 @@ def test_a_stated_job_gets_planned_settings_and_a_range(init):
     assert run.timing == Timing()
     low, high = plan["forecast"]["speedup"]
     assert 1 < low < high <= 4
-    assert f"{low:.2g} to {high:.2g}" in ran.err
+    assert f"{low:.1f} to {high:.1f}" in ran.err
 
 
 def test_steps_alone_keep_the_default_codec_and_promise_nothing(init):
@@ -121,13 +121,13 @@ def speed_finding(torchbft, file, *options):
     return next(x for x in data["findings"] if x["check"] == "speed forecast"), data["plan"]
 
 
-def test_doctor_names_the_command_for_a_faster_run(init, torchbft, tmp_path):
+def test_doctor_names_the_options_for_a_faster_run(init, torchbft, tmp_path):
     init("--rounds 1000")
     job = JOB.split()[2:]
     finding, slow = speed_finding(torchbft, tmp_path / "run.toml", *job)
     assert finding["state"] == "warn"
     better = tmp_path / "better" / "run.toml"
-    ran, _ = init(finding["hint"].partition("torchbft init")[2], file=better)
+    ran, _ = init(finding["hint"].partition("and with:")[2], file=better)
     finding, plan = speed_finding(torchbft, better, *job)
     assert finding["state"] == "ok"
     assert plan["forecast"] == ran.data["plan"]["forecast"]

@@ -146,3 +146,10 @@ def test_following_the_advice_gives_a_run_that_needs_none(link):
     UpdatePipeline.from_run(run)
     assert plan_of(run, job).speedup == pytest.approx(plan.speedup, rel=0.02)
     assert advice.better_plan(run, job) is None
+
+
+def test_advice_that_lengthens_the_head_start_lowers_the_momentum():
+    outer = {"learning_rate": 1.0, "momentum": 0.9, "adaptive": True}
+    run = local_run(4, aggregation={"codec": "compact"}, outer=outer)
+    changes = advice.changed_keys(run, Plan(JOB, Schedule(1000, 20, COMPACT, overlap=True)))
+    assert changes == {"training.overlap": "true", "outer.momentum": "0.8"}

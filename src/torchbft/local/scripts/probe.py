@@ -16,8 +16,10 @@ ROUNDS, INNER_STEPS = 3, 10
 """The first round compiles and warms up, so it is not timed."""
 
 
-def measure_script(plan: SwarmPlan, script: Script, data: Data) -> tuple[int, float]:
+def measure_script(plan: SwarmPlan, script: Script, data: Data, steps: int) -> tuple[int, float]:
     """Return the trained parameters, and the seconds of a step with the machine to itself.
+
+    It takes at most ``steps`` steps, since the script's schedule may allow no more.
 
     Raises:
         ConfigError: The directory has a run already, or the script fails or ends too early.
@@ -25,13 +27,14 @@ def measure_script(plan: SwarmPlan, script: Script, data: Data) -> tuple[int, fl
     from torchbft.tensors.state import AgreedState
 
     check_directory(plan)
+    inner_steps = min(INNER_STEPS, steps // ROUNDS)
     out = plan.out / new_run_directory(PREFIX).name  # an attempt that failed may have left one
-    alone = replace(plain_training(plan), out=out, rounds=ROUNDS, inner_steps=INNER_STEPS)
-    run = run_as(alone, script, data, f"alone, to time {ROUNDS * INNER_STEPS} steps")
+    alone = replace(plain_training(plan), out=out, rounds=ROUNDS, inner_steps=inner_steps)
+    run = run_as(alone, script, data, f"alone, to time {ROUNDS * inner_steps} steps")
     seconds = [cost.train for cost in run.view.measured_costs() if cost.round and cost.train]
     if not seconds:
         raise ConfigError(
-            f"it ended before {2 * INNER_STEPS} steps could be timed",
+            f"it ended before {2 * inner_steps} steps could be timed",
             code="script-failed",
             where=str(script.path),
             hint="let its loop go on until the run ends, or pass --parameters and --step-time",
@@ -40,4 +43,4 @@ def measure_script(plan: SwarmPlan, script: Script, data: Data) -> tuple[int, fl
     state = AgreedState.load(
         checkpoints / checkpoint_name(stored_rounds(checkpoints)[-1]), trusted=True
     )
-    return state.layout.parameter_count, float(f"{min(seconds) / INNER_STEPS:.3g}")
+    return state.layout.parameter_count, float(f"{min(seconds) / inner_steps:.3g}")

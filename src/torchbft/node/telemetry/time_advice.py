@@ -100,7 +100,7 @@ def time_use(
     idle_share = lost / (sum(phases.values()) - phases.get("train", 0.0))
     seconds = {"training": trained / timed}
     seconds |= {part: idle_share * mean(*names) for part, names in _LOST_PARTS.items()}
-    if left < MIN_ROUNDS or not parameters:
+    if left < MIN_ROUNDS or not parameters or len(run.contributors) == 1:
         return TimeUse(seconds, {}, left)
 
     waited = idle_share * mean("wait")

@@ -37,7 +37,7 @@ class MeasuredRound:
 
 
 def measured_job(run: RunSpec, parameters: int, steps: int, measured: MeasuredRound) -> Job:
-    """Return the job for which the planner forecasts the measured round."""
+    """Return the job for which the planner forecasts the measured round of several members."""
     step_seconds = measured.training / run.training.inner_steps
     job = replace(job_of(run, parameters, step_seconds, 1.0), block_seconds=measured.block)
     schedule = plan_of(run, job).schedule
@@ -60,7 +60,9 @@ def better_plan(run: RunSpec, job: Job) -> Plan | None:
     codecs = [own.codec]
     if run.outer.adaptive and not run.aggregation.aggregate_bits:
         codecs += planned_codecs(is_audited=bool(run.audit))
-    best = best_plan(job, Choices(codecs=codecs))
+    # A run with a fixed outer optimizer reproduces a published algorithm.
+    overlaps = {own.overlap, own.overlap or bool(run.outer.adaptive)}
+    best = best_plan(job, Choices(codecs=codecs, overlaps=sorted(overlaps)))
     return best if best.speedup > WORTHWHILE * Plan(job, own).speedup else None
 
 
@@ -72,12 +74,14 @@ def changed_keys(run: RunSpec, plan: Plan) -> dict[str, str]:
         changes["training.inner_steps"] = schedule.inner_steps
     if schedule.overlap != run.training.is_overlapped:
         changes["training.overlap"] = schedule.overlap
+    outer = plan.outer if run.outer.adaptive else None
     if schedule.codec.name != run.aggregation.codec:
         other = _with_codec(run, plan)
         changes["aggregation.codec"] = other.aggregation.codec
-        for key in ("learning_rate", "momentum"):
-            if (value := getattr(other.outer, key)) != getattr(run.outer, key):
-                changes[f"outer.{key}"] = value
+        outer = outer or other.outer
+    for key in ("learning_rate", "momentum") if outer else ():
+        if (value := getattr(outer, key)) != getattr(run.outer, key):
+            changes[f"outer.{key}"] = value
     return {key: msgspec.json.encode(value).decode().strip('"') for key, value in changes.items()}
 
 
@@ -87,5 +91,4 @@ def _with_codec(run: RunSpec, plan: Plan) -> RunSpec:
     aggregation = structs.replace(run.aggregation, codec=plan.schedule.codec.name)
     training = structs.replace(run.training, rounds=plan.schedule.rounds)
     run = structs.replace(run, aggregation=aggregation, training=training, outer=NEW_OUTER)
-    run = with_codec_preset(run)
-    return structs.replace(run, outer=plan.outer or run.outer)
+    return with_codec_preset(run)

@@ -61,7 +61,7 @@ TWO_BITS = CodecProfile(
     receive_ns=0.9,
     aggregate_ns=2.7,
     judge_ns=0.8,
-    round_worth=0.75,
+    round_worth=0.9,
     outer_rate=1.15,
 )
 """Every value with two bits. Quantising shrinks an update by an eighth, which the rate makes up."""
@@ -72,7 +72,7 @@ MASK = CodecProfile(
     receive_ns=0.2,
     aggregate_ns=0.2,
     judge_ns=0.2,
-    round_worth=0.2,
+    round_worth=0.26,
     outer_rate=None,
 )
 

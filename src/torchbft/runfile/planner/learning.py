@@ -3,8 +3,8 @@
 The form is Amdahl's law. Members share most of the work, but not the part q that each has to repeat
 because it hears from the others too seldom:
 
-    speed-up = 1 / (q + (1 − q) / members)
-    q = floor + (1 − floor) · half_rounds / (half_rounds + r)
+    speed-up = 1 / (q + (1 − q) / (1 + member_worth · (members − 1)))
+    q = half_rounds / (half_rounds + r)
 
 Here r is the number of rounds, discounted for compression and overlap. The constants are from
 ``benchmarks/planner.py``, which fits them on two models and checks them on others.
@@ -23,26 +23,27 @@ class LearningLaw:
     """The constants of the formula.
 
     Attributes:
-        floor: The share q with any number of rounds.
-        half_rounds: With so many rounds, the rest of q is halved.
+        member_worth: What each further member adds with any number of rounds. It can exceed 1,
+            because the outer momentum speeds learning up by itself.
+        half_rounds: With so many rounds, half of the work is shared.
         staleness_cost: A round that is trained wholly on older weights counts as 1 / (1 + this).
     """
 
-    floor: float = 0.02
-    half_rounds: float = 9.0
-    staleness_cost: float = 1.2
+    member_worth: float = 1.6
+    half_rounds: float = 7.6
+    staleness_cost: float = 1.9
 
     def speedup(self, members: int, rounds: float, stale_share: float = 0.0) -> float:
         """Return the speed-up in steps. ``rounds`` is already discounted for the codec.
 
         Example:
-            >>> law = LearningLaw(floor=0.0, half_rounds=10.0)
+            >>> law = LearningLaw(member_worth=1.0, half_rounds=10.0)
             >>> law.speedup(1, 100), law.speedup(4, 10), round(law.speedup(4, 10_000), 1)
             (1.0, 1.6, 4.0)
         """
         worth = rounds / (1 + self.staleness_cost * stale_share)
-        repeated = self.floor + (1 - self.floor) * self.half_rounds / (self.half_rounds + worth)
-        return 1 / (repeated + (1 - repeated) / members)
+        repeated = self.half_rounds / (self.half_rounds + worth)
+        return 1 / (repeated + (1 - repeated) / (1 + self.member_worth * (members - 1)))
 
 
 LAW = LearningLaw()

@@ -72,7 +72,8 @@ class Plan:
         """The steps that one machine needs for the same loss, over each member's."""
         schedule = self.schedule
         rounds = schedule.rounds * schedule.codec.round_worth
-        return LAW.speedup(self.job.members, rounds, self.stale_share)
+        # Tiny models have done better than that, which is nothing to plan on.
+        return min(LAW.speedup(self.job.members, rounds, self.stale_share), self.job.members)
 
     @cached_property
     def speedup(self) -> float:

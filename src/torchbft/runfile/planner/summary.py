@@ -30,14 +30,16 @@ class SpeedForecast(msgspec.Struct, frozen=True):
 
     def describe(self) -> str:
         """Return whether joining saves time, and how much."""
-        low, high = self.speedup
+        low, high = (f"{x:.1f}" if x >= 1 else f"{x:.2g}" for x in self.speedup)
+        times = low if low == high else f"{low} to {high}"
         expected = (
-            f"expect {low:.2g} to {high:.2g} times the speed of one machine, with"
-            f" {self.training_share:.0%} of the time spent training"
+            f"expect {times} times the speed of one machine, in a run of"
+            f" {_duration(self.seconds)} of which {self.training_share:.0%} is training"
         )
-        if high <= 1:
-            return f"joining will not save time: {expected}"
-        return f"joining may not save time: {expected}" if low <= 1 else expected
+        if float(low) > 1:
+            return expected
+        verb = "will" if float(high) <= 1 else "may"
+        return f"joining {verb} not save time: {expected}. See docs/guides/planning.md"
 
 
 class PlanSummary(msgspec.Struct, frozen=True):
@@ -88,17 +90,29 @@ class PlanSummary(msgspec.Struct, frozen=True):
 
     def lines(self) -> Iterator[str]:
         """Yield the job, the plan and the forecast."""
-        yield (
-            f"job: {_counted(self.members, 'member')}, {self.parameters:,} trained parameters,"
-            f" {self.step_seconds:.3g} s per step, {self.link:g} Mbit/s"
-        )
+        facts = {
+            "--parameters": f"{self.parameters:,} trained parameters",
+            "--step-time": f"{self.step_seconds:.3g} s per step",
+            "--link": f"{self.link:g} Mbit/s",
+        }
+        marked = (text + " (assumed)" * (option in self.assumed) for option, text in facts.items())
+        yield f"job: {_counted(self.members, 'member')}, {', '.join(marked)}"
         yield f"plan: {self.describe_settings()}"
         if (planned := self.rounds * self.inner_steps) != self.steps:
             yield f"note: rounds are equally long, so these are {planned:,} of {self.steps:,} steps"
         if self.forecast is not None:
             yield f"speed: {self.forecast.describe()}"
-        if self.assumed:
-            yield f"note: the job is partly a guess; state {', '.join(self.assumed)}"
+        elif missing := [option for option in self.assumed if option != "--link"]:
+            yield f"note: for a better plan and a forecast, state {' and '.join(missing)}"
+        else:
+            yield "note: the planner cannot forecast how fast this kind of run learns"
+
+
+def _duration(seconds: float) -> str:
+    for unit, length in (("day", 86_400), ("hour", 3600), ("minute", 60)):
+        if seconds >= 2 * length:
+            return _counted(round(seconds / length), unit)
+    return _counted(max(round(seconds), 1), "second")
 
 
 def _counted(count: int, noun: str) -> str:

@@ -25,6 +25,8 @@ CHECK_NS = 10.0
 ALTERNATIVE_NS = 10.0
 """Besides its outer step, a judge writes and loads each model of a trial."""
 MEASURED_THREADS = 2
+STAGE_SECONDS = 0.01
+"""What any stage of that work takes even for a tiny model, as for its files and messages."""
 THREAD_EXPONENT = 0.7
 """Twice the threads are taken to be 1.6 times as fast. Nothing was measured with over two."""
 
@@ -82,9 +84,9 @@ class Job:
         return PLAIN_BLOCKS + self.has_judges
 
     def work_seconds(self, nanoseconds: float) -> float:
-        """Return the wall time of so much work for each parameter."""
+        """Return the wall time of a stage with so much work for each parameter."""
         speed: float = (self.threads / MEASURED_THREADS) ** THREAD_EXPONENT
-        return self.work_factor * self.parameters * nanoseconds / 1e9 / speed
+        return self.work_factor * (STAGE_SECONDS + self.parameters * nanoseconds / 1e9 / speed)
 
 
 @dataclass(frozen=True)
