@@ -13,12 +13,13 @@ from parts.learning.runs import Trial
 from parts.pretraining.scale import MEMBERS, MODEL, STEP_SECONDS
 
 FIRST_RATE = 2e-3
-LENGTHS = (1, 2, 3, 4)
+LENGTHS = (1, 2, 3, 4, 5)
 """One machine's time, as multiples of a member's training time."""
 TUNED_LENGTH = 3
 DILOCO_ROUNDS = (30, 15, 60, 120)
 DILOCO_OUTER = ((0.7, 0.9), (1.0, 0.8), (1.0, 0.6))
 """Learning rates and Nesterov momenta. The first is the DiLoCo paper's."""
+MOMENTUM_STEP, MAX_MOMENTUM = 0.2, 0.95
 
 
 @dataclass(frozen=True)
@@ -60,7 +61,10 @@ def one_machine(results: Results, steps: int, seed: int) -> OneMachine:
 
 
 def diloco_runs(results: Results, member: Trial) -> list[dict[str, Any]]:
-    """Tune the outer optimizer with the first number of rounds, and then try the others with it."""
+    """Tune the outer optimizer with the first number of rounds, and then try the others.
+
+    Each of those gets the winner, and a neighbour: more momentum with more rounds, or else less.
+    """
 
     def runs(cells: list[tuple[int, tuple[float, float]]]) -> list[dict[str, Any]]:
         found = losses(results, [_diloco(member, *cell) for cell in cells])
@@ -69,8 +73,12 @@ def diloco_runs(results: Results, member: Trial) -> list[dict[str, Any]]:
 
     first, *others = DILOCO_ROUNDS
     tuning = runs([(first, outer) for outer in DILOCO_OUTER])
-    best = min(tuning, key=lambda run: run["loss"])["outer"]
-    return tuning + runs([(rounds, best) for rounds in others])
+    rate, momentum = min(tuning, key=lambda run: run["loss"])["outer"]
+    cells = []
+    for rounds in others:
+        neighbour = momentum + (MOMENTUM_STEP if rounds > first else -MOMENTUM_STEP)
+        cells += [(rounds, (rate, round(min(x, MAX_MOMENTUM), 2))) for x in (momentum, neighbour)]
+    return tuning + runs(cells)
 
 
 def _diloco(member: Trial, rounds: int, outer: tuple[float, float]) -> Trial:

@@ -45,7 +45,7 @@ class RoundForecast:
         time = f"the exchange takes {links}; then the node takes {node} on {threads}"
         if self.screening_cpu_seconds:
             cpu = _seconds(self.screening_cpu_seconds)
-            time += f"; screening adds {cpu} of CPU time in the trainer, plus model passes"
+            time += f"; screening adds {cpu} in the trainer, plus model passes"
         place = "on the disk"
         if self.state_memory_bytes:
             place = f"in {format_bytes(self.state_memory_bytes)} of shared memory"
