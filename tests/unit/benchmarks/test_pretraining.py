@@ -54,7 +54,8 @@ def test_tuning_walks_to_the_best_rate(tmp_path, monkeypatch, best):
 
 
 def test_one_machine_takes_the_better_of_more_steps_and_a_larger_batch():
-    steps, batch = {1: 3.0, 2: 2.0, 3: 1.9, 4: 1.8, 5: 1.7}, {1: 3.0, 2: 2.5, 3: 1.5, 4: 1.4, 5: 1.3}
+    steps = {1: 3.0, 2: 2.0, 3: 1.9, 4: 1.8, 5: 1.7}
+    batch = {1: 3.0, 2: 2.5, 3: 1.5, 4: 1.4, 5: 1.3}
     alone = OneMachine(TRIAL, steps, batch, dict.fromkeys(("more_steps", "larger_batch"), 0.01))
     about = {"method": "torchbft", "link": "fast", "seconds": 20.0}
     rows = [pretraining.compared(about | {"loss": loss}, alone) for loss in (2.0, 1.5, 1.0)]
