@@ -24,7 +24,7 @@ class RoundForecast:
     Attributes:
         state_memory_bytes: The shared memory for the agreed state, or 0 if it stays on the disk.
         node_seconds: From the last payload to the signed root.
-        screening_cpu_seconds: A judge's check, without the passes through the model.
+        screening_cpu_seconds: A judge's check on two threads, without its model passes.
         exchange_seconds: The transfers, by the link's Mbit/s in each direction.
         written_bytes: The mean over all rounds, unless saves are skipped for lack of time.
     """

@@ -61,8 +61,9 @@ def better_plan(run: RunSpec, job: Job) -> Plan | None:
     if run.outer.adaptive and not run.aggregation.aggregate_bits:
         codecs += planned_codecs(is_audited=bool(run.audit))
     # A run with a fixed outer optimizer reproduces a published algorithm.
-    overlaps = {own.overlap, own.overlap or bool(run.outer.adaptive)}
-    best = best_plan(job, Choices(codecs=codecs, overlaps=sorted(overlaps)))
+    may_add_overlap = run.outer.adaptive and not own.overlap
+    overlaps = (False, True) if may_add_overlap else (own.overlap,)
+    best = best_plan(job, Choices(codecs=codecs, overlaps=overlaps))
     return best if best.speedup > WORTHWHILE * Plan(job, own).speedup else None
 
 

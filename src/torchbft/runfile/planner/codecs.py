@@ -8,8 +8,8 @@ from msgspec import structs
 
 from torchbft.primitives.runspec import NEW_OUTER, Outer
 
-PROMPT_MOMENTUM = 0.9
-PROMPT_SHARE = 0.5
+HIGH_MOMENTUM = 0.9
+HIGH_MOMENTUM_MAX_STALE = 0.5
 """That momentum learns faster, but overshoots once more than this share of a round is stale."""
 
 _SAMPLE_PARAMETERS = 1 << 24
@@ -27,7 +27,7 @@ class CodecProfile:
         receive_ns: The node stores and validates one update.
         aggregate_ns: The rule reads one update.
         judge_ns: A judge multiplies one update by its gradient.
-        round_worth: A round teaches as much as so many rounds with exact updates.
+        round_worth: The learning in one round, as a share of that with exact updates.
         outer_rate: The outer learning rate of a planned run, or None for the codec's own preset.
     """
 
@@ -41,10 +41,10 @@ class CodecProfile:
     outer_rate: float | None = 1.0
 
     def outer(self, stale_share: float) -> Outer | None:
-        """Return the outer optimizer for so long a head start, or None for the preset."""
+        """Return the outer optimizer for this staleness, or None for the codec's preset."""
         if self.outer_rate is None:
             return None
-        momentum = PROMPT_MOMENTUM if stale_share <= PROMPT_SHARE else NEW_OUTER.momentum
+        momentum = HIGH_MOMENTUM if stale_share <= HIGH_MOMENTUM_MAX_STALE else NEW_OUTER.momentum
         return structs.replace(NEW_OUTER, learning_rate=self.outer_rate, momentum=momentum)
 
 

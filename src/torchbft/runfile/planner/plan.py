@@ -25,6 +25,7 @@ ROUNDS_SPACING = 1.05
 MAX_LOST_STEPS = 0.005
 """The share of the steps that may be left over, if no equal rounds have them all."""
 TRANSFER_MARGIN = 2.0
+"""The timeout for payloads, as a multiple of their forecast transfer time."""
 NEGLIGIBLE = 0.02
 """A gain of this share is not worth a lossy codec, overlap or leftover steps."""
 
@@ -72,12 +73,12 @@ class Plan:
         """The steps that one machine needs for the same loss, over each member's."""
         schedule = self.schedule
         rounds = schedule.rounds * schedule.codec.round_worth
-        # Tiny models have done better than that, which is nothing to plan on.
+        # The law can exceed the number of members, but only tiny models have shown that.
         return min(LAW.speedup(self.job.members, rounds, self.stale_share), self.job.members)
 
     @cached_property
     def speedup(self) -> float:
-        """The same by the clock."""
+        """One machine's time to the same loss, over the members' time."""
         return self.step_speedup * self.training_share
 
     @property
