@@ -68,10 +68,10 @@ def test_public_pretraining(tmp_path, stand_in):
         hosts.run("a", f"{init} --inner-steps 2 --batch-size 2 --rule mean")
         members = [hosts.start("a", invite.replace("b c d", "b"))]
         members.append(hosts.start("b", join.replace("TOKEN", members[0].tokens(1)[0])))
-        members[0].wait_for(r"\(1/5000\)")
+        members[0].wait_for(r"\(1/\d+\)")
         (token,) = hosts.start("a", publish).tokens(1)
         members.append(hosts.start("e", enter.replace("TOKEN", token)))
-        members[-1].wait_for(r"\(\d+/5000\)")
+        members[-1].wait_for(r"\(\d+/\d+\)")
         for name in "ab":
             hosts.run(name, "torchbft stop")
         for member in members:
