@@ -119,8 +119,12 @@ TARGET static void NAME(expand_blocks)(const uint8_t *scales, const int8_t *rest
         const int64_t length = AT_MOST(COMPACT_WIDTH - skipped, count);
         if (*scales) {
             const float step = NAME(from_exponent_field)(*scales + 1);
-            for (int64_t i = 0; i < length; i++)
-                out[i] = codes[skipped + i] * step;
+            if (length == COMPACT_WIDTH) /* the usual case, which the compiler unrolls */
+                for (int32_t i = 0; i < COMPACT_WIDTH; i++)
+                    out[i] = codes[i] * step;
+            else
+                for (int64_t i = 0; i < length; i++)
+                    out[i] = codes[skipped + i] * step;
             codes += COMPACT_WIDTH;
         } else {
             __builtin_memset(out, 0, length * sizeof *out);

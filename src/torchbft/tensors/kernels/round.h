@@ -73,13 +73,14 @@ typedef struct {
     SparseTile sparse;
     double tiles[5][BLOCK_SIDE * BLOCK_SIDE];
     float mixed[BLOCK_SIDE][CHUNK + LINE]; /* padded, so that its rows use different cache sets */
+    float copied[BLOCK_SIDE][BLOCK_SIDE];
     float transposed[BLOCK_SIDE][BLOCK_SIDE];
     float gradient[CHUNK];
     int32_t positions[BLOCK_COLUMNS + 2];
 } StepScratch;
 
-/* Transpose 4 x 4 values from StepScratch.transposed to StepScratch.mixed. */
-static inline void transpose_four(const float *from, float *to) {
+/* Transpose 4 x 4 values of a tile. The rows of `to` are pitch values apart. */
+static inline void transpose_four(const float *from, float *to, int64_t pitch) {
     typedef float Four __attribute__((vector_size(16), may_alias));
 #if defined(__clang__)
 #define PICKED(a, b, ...) __builtin_shufflevector(a, b, __VA_ARGS__)
@@ -95,9 +96,15 @@ static inline void transpose_four(const float *from, float *to) {
         pairs[2 * i + 1] = PICKED(rows[i], rows[i + 2], 2, 6, 3, 7);
     }
     UNROLLED for (int32_t i = 0; i < 2; i++) {
-        *(Four *)(to + 2 * i * (CHUNK + LINE)) = PICKED(pairs[i], pairs[i + 2], 0, 4, 1, 5);
-        *(Four *)(to + (2 * i + 1) * (CHUNK + LINE)) = PICKED(pairs[i], pairs[i + 2], 2, 6, 3, 7);
+        *(Four *)(to + 2 * i * pitch) = PICKED(pairs[i], pairs[i + 2], 0, 4, 1, 5);
+        *(Four *)(to + (2 * i + 1) * pitch) = PICKED(pairs[i], pairs[i + 2], 2, 6, 3, 7);
     }
+}
+
+static inline void transpose_tile(const float *from, float *to, int64_t pitch) {
+    for (int32_t row = 0; row < BLOCK_SIDE; row += 4)
+        for (int32_t column = 0; column < BLOCK_SIDE; column += 4)
+            transpose_four(from + column * BLOCK_SIDE + row, to + row * pitch + column, pitch);
 }
 
 /* One tensor of an aggregate, and the factors of AdaptiveOuterSGD. */

@@ -10,6 +10,8 @@
 #define PLACE(row, column)                                                                         \
     ((column) / PANEL * PANEL * BLOCK_SIDE + (row) * PANEL + (column) % PANEL)
 
+#include "dense.h"
+
 /* Add one row of left, times one panel of a dense tile, to sums. */
 #define ADD_ROW_PRODUCT(left, row, panel, sums)                                                    \
     for (int32_t entry = 0, entries = (left)->counts[row]; entry < entries; entry++) {             \
@@ -58,10 +60,19 @@ TARGET static void NAME(find_peaks)(const TensorStep *step, int64_t first_side, 
     for (int64_t row = top; row < top + (is_tall ? lines : sides); row++) {
         if (step->rare_rows[row])
             continue;
-        int64_t first;
-        const int32_t found = locate(stripes, row * stripes->width + left, is_tall ? sides : lines,
-                                     &first, positions);
+        int64_t first = row * stripes->width + left;
+        int32_t found = is_tall ? sides : lines;
+        if (stripes->offsets != NULL)
+            found = locate(stripes, first, found, &first, positions);
         const float *values = step->values + first;
+        if (is_tall && stripes->offsets == NULL) {
+            READ_AHEAD(values, ahead), READ_AHEAD(values, ahead + found / 2);
+            for (int32_t i = 0; i < found; i++) {
+                const float size = __builtin_fabsf(values[i]);
+                peaks[i] = size > peaks[i] ? size : peaks[i];
+            }
+            continue;
+        }
         if (is_tall) {
             READ_AHEAD(values, ahead), READ_AHEAD(values, ahead + found);
             READ_AHEAD((uintptr_t)stripes->offsets + first, ahead / 4);
@@ -216,10 +227,15 @@ TARGET static void NAME(block_mixing)(const TensorStep *step, int64_t block, voi
         span_grids[start / BLOCK_COLUMNS] = rounder_of(peak);
         __builtin_memset(exact, 0, sizeof work->tiles[0]);
         for (int64_t line = start; line < start + lines; line += BLOCK_SIDE) {
+            const int64_t top = is_tall ? line : first, left = is_tall ? first : line;
+            if (step->stripes.offsets == NULL) {
+                NAME(add_dense_gram)(step, top, left, grids, work, dense, exact);
+                continue;
+            }
             if (is_tall)
-                NAME(read_tile)(step, 1, 1, line, first, grids, &work->sparse, dense);
+                NAME(read_tile)(step, 1, 1, top, left, grids, &work->sparse, dense);
             else
-                NAME(read_tile)(step, 1, 0, first, line, grids, &work->sparse, dense);
+                NAME(read_tile)(step, 1, 0, top, left, grids, &work->sparse, dense);
             NAME(add_triangle)(&work->sparse, dense, exact);
         }
         for (int32_t i = 0; i < sides; i++)
@@ -287,15 +303,15 @@ TARGET static void NAME(mix_tile)(const TensorStep *step, int64_t top, int64_t l
         for (int32_t row = 0; row < AT_MOST(BLOCK_SIDE, rows - top); row++)
             NAME(scatter)(step, (top + row) * width + left, AT_MOST(BLOCK_SIDE, width - left),
                           work->positions, work->mixed[row] + to);
+    } else if (step->stripes.offsets == NULL) {
+        NAME(mix_dense)(step, top, left, to, mixing, *grid, work);
     } else if (is_tall) {
         NAME(read_tile)(step, 0, 1, top, left, grid, &work->sparse, NULL);
         NAME(write_product)(&work->sparse, mixing, work->mixed[0] + to, CHUNK + LINE);
     } else {
         NAME(read_tile)(step, 0, 0, top, left, grid, &work->sparse, NULL);
         NAME(write_product)(&work->sparse, mixing, work->transposed[0], BLOCK_SIDE);
-        for (int32_t row = 0; row < BLOCK_SIDE; row += 4)
-            for (int32_t column = 0; column < BLOCK_SIDE; column += 4)
-                transpose_four(work->transposed[column] + row, work->mixed[row] + to + column);
+        transpose_tile(work->transposed[0], work->mixed[0] + to, CHUNK + LINE);
     }
 }
 
