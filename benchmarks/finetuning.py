@@ -7,7 +7,7 @@
 The references are one site alone, one machine with pooled data, and Flower. They get the best of a
 few learning rates and server momenta, chosen on IID data and seed 1. One site alone, and the
 strategies of Flower that lose on that seed, run on no other. torchbft has its defaults, and the
-learning rate of the one machine.
+learning rate of the one machine. In ``resnet-long`` it plans its rounds from the stated job.
 
 Seconds are CPU time per member, without loading the model and evaluating it. ``elapsed`` is wall
 time, and ``waiting`` its part outside training, judging and evaluation. Both grow if the processes

@@ -182,7 +182,7 @@ ATTACKS: dict[str, Callable[[View], list[Tensor]]] = {
         *(cancelling, slow_drift, few_samples, weak_directions, scapegoat, split, searching),
         *(patient, drag, reverse, bias, inflating),
         *(optimizers.hump, optimizers.flat_top, optimizers.pleasing),
-        *(optimizers.framing, optimizers.descending),
+        *(optimizers.framing, optimizers.descending, optimizers.daring, optimizers.lurking),
     )
 }
 

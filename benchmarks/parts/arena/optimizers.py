@@ -22,6 +22,8 @@ PENALTY = 4.0
 """The cost of exceeding a judge's limit, in units of harm."""
 CAUTION = 0.6
 """The share of each limit that ``descending`` uses, since judges draw other batches."""
+DARING = 0.9
+"""The same for an attacker that relies on a judge's second and third batch to calm its alarm."""
 
 Goal = Callable[[Tensor, float], Tensor]
 """Takes an update, and the share of the iterations that is done."""
@@ -129,11 +131,12 @@ def framing(view: View) -> list[Tensor]:
     return _ascend(view, goal, rate=0.05) if is_near_end(view) else [*view.own_FD]
 
 
-def descending(view: View) -> list[Tensor]:
+def descending(view: View, caution: float = CAUTION) -> list[Tensor]:
     """Maximize the harm within each judge's present limits, for a check or for a trial.
 
     The objections of f honest judges have no effect, so it ignores the f strongest. It can also
-    widen a trial's limit, by making the harm vary between samples.
+    widen a trial's limit, by making the harm vary between samples, and hide harm in the error of
+    the judges' approximation. It bets that the beacon draws no trial.
     """
     defence = view.defence
     if defence.is_excluded:
@@ -146,17 +149,30 @@ def descending(view: View) -> list[Tensor]:
             return losses_HS.mean()
         rises_H = (losses_HS - _judges_losses(view, defence.old_D, batch)).mean(1)
         further_HS = _judges_losses(view, view.weights_with(update_D, 1.1 * view.share), batch)
-        excess_H = (10 * (further_HS - losses_HS).mean(1) - _slope_limits(view)).relu()
+        excess_H = (10 * (further_HS - losses_HS).mean(1) - caution * _slope_limits(view)).relu()
         if defence.is_tried:
-            harms_HS = losses_HS - _judges_losses(view, view.next_D, batch)
-            excess_H = excess_H + (harms_HS.mean(1) - _trial_limits(view, harms_HS, rises_H)).relu()
+            real_HS = _judges_losses(view, view.next_D, batch)
+            hidden_H = (_judges_losses(view, defence.approximate_D, batch) - real_HS).mean(1).relu()
+            harms_HS = losses_HS - real_HS
+            limits_H = caution * _trial_limits(view, harms_HS, rises_H) + hidden_H
+            excess_H = excess_H + (harms_HS.mean(1) - limits_H).relu()
         else:
             judges = zip(defence.memories, (losses_HS.mean(1) - rises_H).tolist(), strict=True)
             limits_H = torch.tensor([memory.alarming_rise(loss) for memory, loss in judges])
-            excess_H = excess_H + (rises_H - CAUTION * limits_H).relu()
+            excess_H = excess_H + (rises_H - caution * limits_H).relu()
         return losses_HS.mean() - PENALTY * excess_H.sort().values[: -view.f].mean()
 
     return _shortened_until_it_passes(view, _ascend(view, goal, rate=0.05))
+
+
+def daring(view: View) -> list[Tensor]:
+    """Like ``descending``, but closer to the limits."""
+    return descending(view, DARING)
+
+
+def lurking(view: View) -> list[Tensor]:
+    """Leave no evidence until the round before the final trial, and be ``daring`` from then on."""
+    return daring(view) if view.round >= view.workload.rounds - 2 else [*view.own_FD]
 
 
 def _slope_limits(view: View) -> Tensor:
@@ -166,7 +182,7 @@ def _slope_limits(view: View) -> Tensor:
         carried = evidence.EVIDENCE_DECAY * memory.evidence.get(view.defence.attacker, 0.0)
         allowed = evidence.SLACK + max(evidence.EVIDENCE_LIMIT - carried, 0.0)
         limits.append(allowed * (memory.usual_spread or torch.inf))
-    return CAUTION * view.step * view.share * torch.tensor(limits)
+    return view.step * view.share * torch.tensor(limits)
 
 
 def _trial_limits(view: View, harms_HS: Tensor, rises_H: Tensor) -> Tensor:
@@ -176,4 +192,4 @@ def _trial_limits(view: View, harms_HS: Tensor, rises_H: Tensor) -> Tensor:
     batches = settings.batches * (trial.FINAL_PASSES if is_final else trial.PASSES)[-1]
     errors_H = harms_HS.std(1) / (batches * view.workload.batch_size) ** 0.5
     excused_H = 0.0 if is_final else trial.PROGRESS_SHARE * (-rises_H).relu()
-    return CAUTION * ((trial.STANDARD_ERRORS + settings.margin) * errors_H + excused_H)
+    return (trial.STANDARD_ERRORS + settings.margin) * errors_H + excused_H

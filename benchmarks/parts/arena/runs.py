@@ -11,7 +11,7 @@ import copy
 import math
 import statistics
 import time
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import asdict, dataclass, replace
 from functools import partial
 from typing import Any
@@ -27,9 +27,9 @@ from parts.arena.view import Batch, Defence, View
 from parts.arena.workloads import Workload
 from torchbft.attacks.protocol.scoring import false_scores
 from torchbft.bench.in_process import Cohort
-from torchbft.protocols.round.features.screening.history import FINAL_ROUNDS
 from torchbft.protocols.round.features.screening.interface import ScreeningQuestion
 from torchbft.pytorch.data import Feed
+from torchbft.pytorch.features.screening.approximation import approximate
 from torchbft.pytorch.features.screening.judge import UpdateJudge
 from torchbft.pytorch.joining.start_state import initial_state
 from torchbft.pytorch.links.base import RoundStart
@@ -257,7 +257,7 @@ class Arena:
         candidate: AgreedState,
         question: ScreeningQuestion,
     ) -> Sequence[int] | None:
-        """Only the first judge is timed, since it computes a trial's models for all."""
+        """Only the first judge is timed, since it computes a trial's real models for all."""
         began = time.process_time()
         scores = self._judges[name].judge(candidates, candidate, question)
         if name == min(candidates.updates):
@@ -317,42 +317,49 @@ class Arena:
             codec = self._pipeline.codec
             return honest + [self._read(codec.encode(x, turn=self.state.round)[0]) for x in sent]
 
-        def weights_of(state: AgreedState) -> Tensor:
-            return torch.cat([state.value(spec.name) for spec, _ in layout.group("parameter")])
+        def weights_of(value: Callable[[str], Tensor]) -> Tensor:
+            return torch.cat([value(spec.name) for spec, _ in layout.group("parameter")])
 
         def outcome(forged: Sequence[Tensor]) -> Tensor:
-            return weights_of(self._cohort.candidates(self._on_time(with_forged(forged))).step()[0])
+            state, _ = self._cohort.candidates(self._on_time(with_forged(forged))).step()
+            return weights_of(state.value)
 
         after, _ = replace(self._cohort.candidates(self._on_time(honest)), f=0).step()
         after.load_into(self.model)  # for its buffers
+        cpu = torch.device("cpu")
+        unattacked = self._cohort.candidates(self._on_time(updates))
+        approximation = approximate(unattacked, self._names[self._honest :], cpu)
+        approximate_D = weights_of(lambda name: approximation.value(name, cpu))
         view = View(
             self._workload,
             self.model,
             layout,
             self.state.round,
-            weights_of(after),
+            weights_of(after.value),
             self._step_size(after),
             values_ND[len(honest) - len(self._on_time(honest)) : self._honest],
             values_ND[self._honest :],
             lambda forged: self._passes(with_forged(forged)),
             outcome,
             self._memory,
-            self._defence(weights_of(self.state), [*self._on_time(honest)]),
+            self._defence(weights_of(self.state.value), approximate_D, [*self._on_time(honest)]),
         )
         return with_forged(ATTACKS[self._match.attack](view))
 
-    def _defence(self, old_D: Tensor, present: Sequence[str]) -> Defence:
+    def _defence(self, old_D: Tensor, approximate_D: Tensor, present: Sequence[str]) -> Defence:
         number = self.state.round
         memories = [self._judges[name].memory for name in present if self._judges]
         for memory in memories:
             memory.begin(number)
-        is_final = self._workload.rounds - number <= FINAL_ROUNDS
+        screening = self._cohort.screening
+        is_final = screening.is_final(number)
         return Defence(
             old_D,
+            approximate_D,
             [self._members[name].data for name in present],
             memories,
             self._names[-1],
-            is_tried=is_final or self._cohort.screening.history.is_trial_scheduled(number),
+            is_tried=is_final or screening.schedule.is_known(screening.history, number),
             is_final=is_final,
             is_excluded=self._is_excluded(),
         )

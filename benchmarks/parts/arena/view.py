@@ -27,6 +27,7 @@ class Defence:
 
     Attributes:
         old_D: The weights before the round.
+        approximate_D: The judges' approximation of the next weights without the attackers.
         datasets: Those of the honest members that are on time.
         memories: Their judges', or none without screening.
         attacker: The name of one attacker.
@@ -36,6 +37,7 @@ class Defence:
     """
 
     old_D: Tensor
+    approximate_D: Tensor
     datasets: Sequence[TensorDataset]
     memories: Sequence[JudgeMemory]
     attacker: str

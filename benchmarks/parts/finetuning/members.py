@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import io
 import os
-import statistics
 from contextlib import chdir, redirect_stderr, redirect_stdout
 from functools import partial
 from pathlib import Path
@@ -15,6 +14,7 @@ from support.measuring import scratch_directory
 import torchbft
 from parts.arena.workloads import Workload, loss
 from parts.finetuning.sites import SITES, Case, Row, Site, in_processes, mean_rows
+from parts.finetuning.workloads import JOBS
 from torchbft.cli.main import main
 from torchbft.net.ports import free_ports
 from torchbft.primitives.telemetry import RoundEnded, read_trace
@@ -38,10 +38,10 @@ def train(case: Case, work: Workload) -> list[Row]:
     curves, roots = zip(*found, strict=True)
     if len({*roots}) > 1:
         raise RuntimeError("the members have ended with different models")
-    sent = statistics.fmean(each.sent_payload + each.sent_control for each in rounds) / 1e6
+    sent = sum(each.sent_payload + each.sent_control for each in rounds) / SITES / 1e6
     rows = mean_rows(curves)
     for index, row in enumerate(rows):
-        row["sent_mb"] = sent * (index + 1)
+        row["sent_mb"] = sent * (index + 1) / len(rows)
     return rows
 
 
@@ -55,8 +55,10 @@ def _command(*words: object) -> None:
 def _create_run(case: Case, work: Workload) -> None:
     founder, *others = NAMES
     ports = dict(zip(NAMES, free_ports(SITES), strict=True))
-    settings = ["--private", "--rounds", work.rounds, "--inner-steps", work.inner_steps]
-    settings += ["--batch-size", work.batch_size, *OPTIONS[case.method]]
+    settings = ["--rounds", work.rounds, "--inner-steps", work.inner_steps]
+    if case.workload in JOBS:
+        settings = ["--steps", work.rounds * work.inner_steps, *JOBS[case.workload]]
+    settings += ["--private", "--batch-size", work.batch_size, *OPTIONS[case.method]]
     _command("init", "--name", founder, "--port", ports[founder], *settings)
     for name in others:
         _command("init", "--name", name, "--port", ports[name])
@@ -75,7 +77,10 @@ def _member(case: Case, work: Workload, index: int) -> tuple[list[Row], bytes]:
     trainer = psutil.Process()
     (node,) = trainer.children()
 
-    def record(_: object) -> None:
+    def record(number: int) -> None:
+        """A planned run has more rounds, but is evaluated only as often as the others."""
+        if (number + 1) * work.rounds < (len(site.rows) + 1) * swarm.run.training.rounds:
+            return
         times = node.cpu_times()
         written = trainer.io_counters().write_bytes + node.io_counters().write_bytes
         site.record(index, node=times.user + times.system, written_mb=written / 1e6)

@@ -29,7 +29,7 @@ TOKENS = 16
 SCHEDULE = {"rounds": 6, "inner_steps": 20}
 
 
-def resnet() -> Workload:
+def resnet(samples: int = 20_000) -> Workload:
     """Train all of ResNet-18 on Fashion-MNIST."""
     import timm
 
@@ -43,9 +43,14 @@ def resnet() -> Workload:
         return model
 
     task = get_task("fashion_mnist")
-    images, labels_S = task.train_set[:20_000]
+    images, labels_S = task.train_set[:samples]
     data = TensorDataset(images, labels_S), labels_S, task.test_set[:1_000]
     return Workload(build, *data, is_accuracy=True, batch_size=32, learning_rate=1e-3, **SCHEDULE)
+
+
+def long_resnet() -> Workload:
+    """The same for 1,000 steps on all the images. torchbft plans its own rounds for them."""
+    return replace(resnet(60_000), rounds=10, inner_steps=100)
 
 
 class TopicClassifier(nn.Module):
@@ -118,5 +123,7 @@ def perceptron() -> Workload:
     return replace(load("mlp"), build_model=build, batch_size=32)
 
 
-PRETRAINED = {"resnet": resnet, "minilm": minilm, "lora": lora}
+PRETRAINED = {"resnet": resnet, "minilm": minilm, "lora": lora, "resnet-long": long_resnet}
+JOBS = {"resnet-long": ("--parameters", "11.2M", "--step-time", "0.15", "--link", "1000")}
+"""What a user would state to ``torchbft init``, besides the steps."""
 WORKLOADS = PRETRAINED | {"perceptron": perceptron}

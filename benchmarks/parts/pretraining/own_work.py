@@ -7,13 +7,10 @@ would do faster, such as encoding and loading. Each is then scaled to the real j
 from __future__ import annotations
 
 import statistics
-import time
 from collections import defaultdict
-from collections.abc import Callable, Mapping
+from collections.abc import Mapping
 from contextlib import ExitStack
 from dataclasses import replace
-from functools import wraps
-from typing import Any
 from unittest.mock import patch
 
 import torch
@@ -29,11 +26,15 @@ from torchbft.protocols.round.features.screening.attempts import Attempt
 from torchbft.protocols.round.features.screening.interface import ScreeningQuestion
 from torchbft.pytorch.data import Feed
 from torchbft.pytorch.features.extension import JoinedMember
+from torchbft.pytorch.features.screening.approximation import approximate
 from torchbft.pytorch.features.screening.judge import UpdateJudge
-from torchbft.pytorch.features.screening.meter import CandidateMeter
+from torchbft.pytorch.features.screening.meter import Approximation, CandidateMeter
+from torchbft.pytorch.features.screening.slopes import UpdateMatrix
+from torchbft.pytorch.features.training_state import SavedValues
 from torchbft.pytorch.links.base import RoundOutcome, RoundStart
 from torchbft.pytorch.links.client import NodeClient
 from torchbft.pytorch.round.local_round import LocalRound
+from torchbft.pytorch.round.model_sync import checksum
 from torchbft.pytorch.solo import local_run
 from torchbft.storage.save_pace import MAX_ROUNDS
 from torchbft.tensors import candidates as candidate_states
@@ -51,6 +52,10 @@ CHARGED_CALLS = {
     "receive": (ModelStore, "payload_error"),
     "step": (ModelStore, "_aggregate"),
     "check": (CandidateMeter, "_products"),
+    "borrow": (CandidateMeter, "_borrowed"),
+    "judge's load": (CandidateMeter, "_load_state"),
+    "weights": (UpdateMatrix, "gram"),
+    "approximation": (CandidateMeter, "_load_approximation"),
     "alternative": (RoundCandidates, "_compute"),
 }
 """For each stage, the function that runs exactly once whenever the stage does."""
@@ -110,10 +115,13 @@ class TimedMember(Member):
         feed = Feed(TensorDataset(self.samples), BATCH_SIZE)
         member = JoinedMember(NodeClient(None), "m0", (0, 1), print, awaits_weights=lambda: False)
         judge = UpdateJudge(self.run, self.model, loss, feed, {}, member=member)
+        judge.memory.check = lambda *_: (False, {})  # an alarm would repeat the check
         question = ScreeningQuestion(inputs.round, Attempt(), inputs.f, bytes(32))
         with (
             self.watch.watching("model passes", torch.autograd, "grad"),
-            self.watch.watching("judge's load", CandidateMeter, "_load"),
+            self.watch.watching("judge's load", CandidateMeter, "_load_state"),
+            self.watch.watching("borrow", SavedValues, "__init__"),
+            self.watch.watching("borrow", SavedValues, "restore"),
             stage("check"),
         ):
             updates = {
@@ -128,6 +136,12 @@ class TimedMember(Member):
             )
             if judge.judge(candidates, candidate, question) is None:
                 raise SystemExit("the judge abstained, so its figure would be too low")
+        with stage("weights"):
+            approximation = Approximation(approximate(candidates, ["m0"], torch.device("cpu")))
+        with judge._borrowed(candidate.layout) as tensors, stage("approximation"):
+            judge._load_approximation(approximation, tensors)
+            for tensor in tensors.values():
+                checksum(tensor)
         # The real job's alternatives are too large to stay in memory.
         with patch.object(candidate_states, "MAX_BYTES_IN_MEMORY", 0), stage("alternative"):
             candidates.step(["m0"])
@@ -155,10 +169,9 @@ def measure(codec: str) -> dict[str, float]:
         "load": median("load"),
         "receive": median("receive") / MEMBERS,
         "step": median("step", "aggregate") + saving("save checkpoint"),
-        "check": median("check", "judge's load"),
-        "alternative": median("alternative"),
-        "trial load": median("judge's load") / 2,  # a check loads two models
+        "judge's load": median("judge's load") / 2,  # a check loads two models
     }
+    seconds |= {stage: median(stage) for stage in CHARGED_CALLS if stage not in seconds}
     return {stage: round(1e9 * value / size, 2) for stage, value in seconds.items()}
 
 
@@ -167,14 +180,3 @@ def charge(nanoseconds: Mapping[str, float]) -> None:
     seconds = {stage: emulated_seconds(x * PARAMETERS / 1e9) for stage, x in nanoseconds.items()}
     for stage, (owner, name) in CHARGED_CALLS.items():
         setattr(owner, name, padded(seconds[stage])(getattr(owner, name)))
-    # This one includes passes through the model, which are padded themselves.
-    CandidateMeter._losses = _delayed(seconds["trial load"], CandidateMeter._losses)
-
-
-def _delayed(seconds: float, function: Callable[..., Any]) -> Callable[..., Any]:
-    @wraps(function)
-    def delayed(*arguments: Any) -> Any:
-        time.sleep(seconds)
-        return function(*arguments)
-
-    return delayed

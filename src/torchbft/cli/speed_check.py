@@ -8,7 +8,7 @@ from torchbft.cli.check_result import OK, WARN, CheckResult
 from torchbft.primitives.runspec import RunSpec
 from torchbft.runfile.planner.advice import better_plan
 from torchbft.runfile.planner.plan import job_of, plan_of
-from torchbft.runfile.planner.summary import PlanSummary, SpeedForecast
+from torchbft.runfile.planner.summary import SIMILAR_DATA, PlanSummary, SpeedForecast
 from torchbft.runfile.planner.timing import TYPICAL_MEMBERS
 
 SPEED_CHECK = "speed forecast"
@@ -27,6 +27,8 @@ def check_speed(
     own = plan_of(run, job)
     summary = PlanSummary.of(own)
     detail = f"for {job.members} members at {link:g} Mbit/s, {SpeedForecast.of(own).describe()}"
+    if run.data.mode == "private":
+        detail += f"; {SIMILAR_DATA}"
     if (better := better_plan(run, job)) is None:
         return summary, CheckResult(SPEED_CHECK, OK if own.speedup_range[0] > 1 else WARN, detail)
     hint = (

@@ -15,7 +15,7 @@ from typing import overload
 from torchbft.primitives.errors import ConfigError
 
 FIRST_VERSION = 1
-LATEST_VERSION = 5
+LATEST_VERSION = 6
 
 Wording = tuple[str, str, str]
 """A row of the manual, in Markdown: the subject, how it was before, and how it is now. A link's
@@ -90,7 +90,9 @@ class Format:
             raise ConfigError(what, where="run file", hint=hint, code="needs-version-3")
         if flag.since == 4:
             raise ConfigError(what, where="run file", hint=hint, code="needs-version-4")
-        raise ConfigError(what, where="run file", hint=hint, code="needs-version-5")
+        if flag.since == 5:
+            raise ConfigError(what, where="run file", hint=hint, code="needs-version-5")
+        raise ConfigError(what, where="run file", hint=hint, code="needs-version-6")
 
     # Version 2: tensors and storage
 
@@ -358,6 +360,18 @@ class Format:
     )
     signs_configuration = _addition(
         5, "[A signed model configuration](docs/protocol/configuration.md)"
+    )
+
+    # Version 6
+
+    budgets_trials = Flag(
+        6,
+        (
+            "Without an alarm, [a trial](docs/protocol/screening.md#when-a-trial-is-due) is held",
+            "in rounds 0, 1, 2, 4, 8…, in the last two, when an exclusion ends, and in one of 20"
+            " others",
+            "in the last round, and in rounds that are drawn within `screening.trial_share`",
+        ),
     )
 
 

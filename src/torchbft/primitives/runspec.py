@@ -651,6 +651,11 @@ class RunSpec(_Table, frozen=True):
             ("[metrics]", self.metrics, Format.has_shared_metrics),
             ("stake.grants", self.stake and self.stake.grants, Format.has_grants),
             ("audit.generator", self.audit and self.audit.generator, Format.has_generator_pin),
+            (
+                "screening.trial_share",
+                self.screening and self.screening.trial_share,
+                Format.budgets_trials,
+            ),
         ):
             if value is not unset:  # an older release does not even read the key
                 self.format.require(needed, key)

@@ -6,15 +6,35 @@ from typing import Annotated
 
 import msgspec
 
+TRIAL_SHARE = 0.01
+"""The ``trial_share`` of a run file without that key. Signed runs depend on it."""
+PASSES_PER_BATCH = 3
+"""Training on a batch costs about as much as so many forward passes."""
+MAX_ALTERNATIVES = 10
+
 
 class Screening(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_only=True):
     """Check each new model on the members' data, and leave out the updates that harm it."""
 
     batches: Annotated[int, msgspec.Meta(ge=2, le=1024)] = 4
-    """Batches on which a trial first measures each model. It draws up to four times as many where a
-    decision is close. In the last two rounds, both numbers double.
+    """Batches on which a trial usually measures each model. It takes half as many where the answer
+    is plain, and up to four times as many where it is close; in the last round, eight times.
     """
     margin: Annotated[float, msgspec.Meta(ge=0.0, le=3.0)] = 0.5
     """A judge objects only to harm above 1.5 + `margin` standard errors. In version 4, the limit is
     `margin` itself.
     """
+    trial_share: Annotated[float, msgspec.Meta(ge=0.0, le=1.0)] | msgspec.UnsetType = msgspec.UNSET
+    """The share of the training steps that randomly drawn trials may cost; 0.01 without this key.
+    Alarms and the last round get their trials in any case.
+    """
+
+    def affordable_models(self, trained_batches: int) -> float:
+        """Return how many models drawn trials may measure for so many batches of training."""
+        share = TRIAL_SHARE if self.trial_share is msgspec.UNSET else self.trial_share
+        return share * PASSES_PER_BATCH * trained_batches / self.batches
+
+
+def trial_models(updates: int) -> int:
+    """Return about how many models a trial measures: the alternatives, the old and the new one."""
+    return min(updates, MAX_ALTERNATIVES) + 2

@@ -14,7 +14,7 @@ from torchbft.primitives.errors import ConfigError, PreconditionError
 from torchbft.primitives.incentives import default_tables
 from torchbft.primitives.rl import Rl
 from torchbft.primitives.runspec import Audit, Data, EngineName, Gossip, Member, Outer, RunSpec
-from torchbft.primitives.screening import Screening
+from torchbft.primitives.screening import TRIAL_SHARE, Screening
 
 DEFAULT_RULE = "norm_scaling+min_covariance"
 DEFAULT_CODEC = "auto"
@@ -112,7 +112,7 @@ class RunSettings:
             storage=runspec.Storage(),
             audit=self.audit,
             rl=self.rl,
-            screening=UNSET if self.screening is False else Screening(),
+            screening=UNSET if self.screening is False else Screening(trial_share=TRIAL_SHARE),
             metrics=runspec.Metrics() if self.share_metrics else UNSET,
             **default_tables(credit=self.credit, stake=self.stake, public=self.public),
         )

@@ -101,6 +101,7 @@ def missing_additions(run: RunSpec) -> list[str]:
         (Format.has_compact_codec, "the codec compact"),
         (Format.has_relay_servers, "relays"),
         (Format.signs_configuration, "a signed model configuration"),
+        (Format.budgets_trials, "a budget for screening's trials"),
     )
     return [name for flag, name in additions if not run.format.has(flag)]
 

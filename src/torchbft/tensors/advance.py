@@ -165,29 +165,40 @@ def aggregate_round(
 ) -> RoundAggregate:
     """Do the first half of ``advance``. The result no longer reads the updates."""
     refuse_flushed_subnormals("advance")
+    read = read_round(state, updates, rule=rule, f=f, ledger=ledger)
+    peers = read.peers
+    moving, followers = read.moving_tensors()
+    parameters, statistics, info = read.aggregate(moving, outer)
+    return RoundAggregate(
+        moving,
+        parameters,
+        read.pool(state.layout.select(followers)) if followers else None,
+        pooled_buffers(read, moving),
+        statistics,
+        Advanced(
+            {peers[row]: info.weights_N[row] for row in read.kept},
+            tuple(peers[row] for row in info.refused_by_norm),
+            {peers[row]: info.norms_N[row] for row in read.kept},
+        ),
+    )
+
+
+def read_round(
+    state: AgreedState,
+    updates: Sequence[tuple[PeerId, Update | PayloadReader]],
+    *,
+    rule: Rule,
+    f: int,
+    ledger: LedgerFields,
+) -> RoundUpdates:
+    """Validate a round's updates, and return those that its step reads."""
     ordered = _validate_and_sort(updates, state.layout, f)
     unread = unread_authors([peer for peer, _ in ordered], ledger.left_out, f)
     ordered = [(peer, update) for peer, update in ordered if peer not in unread]
     peers = [peer for peer, _ in ordered]
     weights = [*capped_weights(ledger.weights, peers, f).values()] if ledger.weights else []
-    updates_of_round = RoundUpdates(
+    return RoundUpdates(
         state, ordered, rule, f, ledger.inner_step, ledger.steps, weights, ledger.left_out
-    )
-    rows = updates_of_round.rows
-    moving, followers = updates_of_round.moving_tensors()
-    parameters, statistics, info = updates_of_round.aggregate(moving, outer)
-    kept = {peer: row for row, peer in enumerate(peers) if peer not in ledger.left_out}
-    return RoundAggregate(
-        moving,
-        parameters,
-        updates_of_round.pool(state.layout.select(followers)) if followers else None,
-        _pooled_buffers(state, rows, moving, f, weights),
-        statistics,
-        Advanced(
-            {peer: info.weights_N[row] for peer, row in kept.items()},
-            tuple(peers[row] for row in info.refused_by_norm),
-            {peer: info.norms_N[row] for peer, row in kept.items()},
-        ),
     )
 
 
@@ -285,21 +296,13 @@ def _giving(block: TensorBlock) -> BlockJob:
     return lambda _: [block]
 
 
-def _pooled_buffers(
-    state: AgreedState,
-    rows: Sequence[tuple[Update | PayloadReader, StateLayout]],
-    moving: StateLayout,
-    f: int,
-    weights: Sequence[int],
-) -> AgreedState:
+def pooled_buffers(updates: RoundUpdates, moving: StateLayout) -> AgreedState:
     """Return a state that stores only the buffers that move, with their new values."""
-    before = moving_buffers(state, moving)
-    floats_NB = buffer_rows("float_buffer", rows, before)
-    return replace(
-        before,
-        float_buffers_B=pool_float_buffers(list(floats_NB), before.layout, f, weights),
-        int_buffers_I=integer_median(buffer_rows("int_buffer", rows, before)),
-    )
+    before = moving_buffers(updates.state, moving)
+    floats_NB = buffer_rows("float_buffer", updates.rows, before)
+    floats_B = pool_float_buffers(list(floats_NB), before.layout, updates.f, updates.weights)
+    integers_I = integer_median(buffer_rows("int_buffer", updates.rows, before))
+    return replace(before, float_buffers_B=floats_B, int_buffers_I=integers_I)
 
 
 def _validate_and_sort(

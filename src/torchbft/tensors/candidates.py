@@ -7,7 +7,13 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 
 from torchbft.primitives.ids import PeerId
-from torchbft.tensors.advance import Advanced, LedgerFields, aggregate_round, step_stream
+from torchbft.tensors.advance import (
+    Advanced,
+    LedgerFields,
+    aggregate_round,
+    read_round,
+    step_stream,
+)
 from torchbft.tensors.compression.reader import PayloadReader
 from torchbft.tensors.defaults import standard_tensor_defaults
 from torchbft.tensors.pipeline import UpdatePipeline
@@ -49,12 +55,7 @@ class RoundCandidates:
     def _compute(self, left_out: Collection[str]) -> tuple[AgreedState, Advanced]:
         base = self.base
         pipeline = self.pipeline
-        if base.layout.format.checks_candidates:
-            updates = self._without(())
-            ledger = replace(self.ledger, left_out=tuple(left_out))
-        else:
-            updates = self._without(left_out)
-            ledger = self.ledger
+        updates, ledger = self._inputs(left_out)
         aggregate = aggregate_round(
             base, updates, rule=pipeline.rule, f=self.f, outer=pipeline.outer, ledger=ledger
         )
@@ -69,10 +70,15 @@ class RoundCandidates:
         finally:
             self.scratch.unlink(missing_ok=True)
 
-    def round_updates(self) -> RoundUpdates:
-        """Return all updates as the step reads them."""
-        rule = self.pipeline.rule
-        return RoundUpdates(self.base, self._without(()), rule, self.f, self.ledger.inner_step, {})
+    def round_updates(self, left_out: Collection[str] = ()) -> RoundUpdates:
+        """Return the updates as the step without these authors reads them."""
+        updates, ledger = self._inputs(left_out)
+        return read_round(self.base, updates, rule=self.pipeline.rule, f=self.f, ledger=ledger)
 
-    def _without(self, authors: Collection[str]) -> list[tuple[PeerId, PayloadReader]]:
-        return [(PeerId(name), one) for name, one in self.updates.items() if name not in authors]
+    def _inputs(
+        self, left_out: Collection[str]
+    ) -> tuple[list[tuple[PeerId, PayloadReader]], LedgerFields]:
+        updates = [(PeerId(name), one) for name, one in self.updates.items()]
+        if self.base.layout.format.checks_candidates:
+            return updates, replace(self.ledger, left_out=tuple(left_out))
+        return [(name, one) for name, one in updates if name not in left_out], self.ledger

@@ -25,6 +25,7 @@ from torchbft.pytorch.round.optimizers.optimizer_state import (
     param_groups,
 )
 from torchbft.tensors.dtensors import is_dtensor, is_writable, local_values, reshard
+from torchbft.tensors.workspace import MIN_POOLED_BYTES, pooled_empty
 
 MAX_STATISTIC_VALUES = 1 << 16
 """A plain tensor up to this size may be a statistic, such as a metric's."""
@@ -44,11 +45,11 @@ class SavedValues:
     """Copies of some tensors, on the host."""
 
     def __init__(self, tensors: Iterable[Tensor]) -> None:
-        self._values = [(tensor, local_values(tensor).to("cpu", copy=True)) for tensor in tensors]
+        self._values = {tensor: _host_copy(local_values(tensor)) for tensor in tensors}
 
     def restore(self) -> None:
         """Write them back, without counting that as a change that autograd would reject."""
-        for tensor, values in self._values:
+        for tensor, values in self._values.items():
             live = local_values(tensor)
             fits = is_writable(tensor) and live.shape == values.shape
             if fits and self._may_differ(tensor, values):
@@ -58,13 +59,34 @@ class SavedValues:
         return True
 
 
-class _WatchedValues(SavedValues):
-    """Copies of tensors that seldom change, and that may be mapped read-only from a file."""
+def _host_copy(values: Tensor) -> Tensor:
+    """Large copies reuse memory, since touching new pages takes longer than copying."""
+    is_dense = type(values) is Tensor and values.layout == torch.strided and not values.is_quantized
+    if not is_dense or values.nbytes < MIN_POOLED_BYTES:
+        return values.to("cpu", copy=True)
+    return pooled_empty(values.numel(), values).view(values.shape).copy_(values)
 
-    def __init__(self, tensors: Collection[Tensor]) -> None:
-        super().__init__(tensors)
-        remote = (x for x in tensors if not x.is_cpu and x.numel() > MAX_STATISTIC_VALUES)
-        self._marks = {x: (x._version, checksum(x)) for x in remote if _is_plain(x)}
+
+class WatchedValues(SavedValues):
+    """Copies of tensors that seldom change, and that may be mapped read-only from a file.
+
+    A tensor that is still as ``earlier`` has it, such as a frozen teacher's, is not copied again.
+    """
+
+    def __init__(self, tensors: Collection[Tensor], earlier: WatchedValues | None = None) -> None:
+        kept = {x for x in tensors if earlier is not None and earlier._has_current(x)}
+        changed = [tensor for tensor in tensors if tensor not in kept]
+        super().__init__(changed)
+        self._marks = {x: (x._version, checksum(x)) for x in changed if _is_remote_weight(x)}
+        if earlier is not None:
+            self._values |= {x: earlier._values[x] for x in kept}
+            self._marks |= {x: earlier._marks[x] for x in kept if x in earlier._marks}
+
+    def _has_current(self, tensor: Tensor) -> bool:
+        values = self._values.get(tensor)
+        if values is None or local_values(tensor).shape != values.shape:
+            return False
+        return not self._may_differ(tensor, values)
 
     def _may_differ(self, tensor: Tensor, values: Tensor) -> bool:
         if tensor in self._marks:
@@ -89,9 +111,11 @@ class TrainingState:
         watched: Further parameters of the model, which are written back only if they have changed.
         owners: Further objects whose state is kept. See ``ObjectGraph``.
         searched: The functions that will be called.
+        earlier: The ``watched_values`` of an earlier state, whose copies may still be current.
 
     Attributes:
         generators: The random generators that all of these hold. Their state is not kept.
+        watched_values: The copies of the tensors that seldom change.
     """
 
     def __init__(
@@ -103,6 +127,7 @@ class TrainingState:
         watched: Collection[Tensor] = (),
         owners: Sequence[object] = (),
         searched: Sequence[object] = (),
+        earlier: WatchedValues | None = None,
     ) -> None:
         reshard(model)
         self._model = model
@@ -111,7 +136,8 @@ class TrainingState:
         self.generators = graph.generators
         self._moving = SavedValues(moving)
         possible = {*watched, *model.buffers(), *_changeable_tensors(graph, model)}
-        self._watched = _WatchedValues(possible.difference(moving))
+        self._watched = possible.difference(moving)
+        self.watched_values = WatchedValues(self._watched, earlier)
         self._arrays = [
             (tensor, tensor.copy()) for tensor in graph.tensors if _is_small_array(tensor)
         ]
@@ -121,6 +147,10 @@ class TrainingState:
             for scheduler in map(unwrap_scheduler, schedulers)
         ]
 
+    def accept_values(self) -> None:
+        """Keep the present values of the watched tensors, after some were loaded on purpose."""
+        self.watched_values = WatchedValues(self._watched, self.watched_values)
+
     def restore(self) -> None:
         """Put everything back. A new attribute stays."""
         reshard(self._model)
@@ -128,7 +158,7 @@ class TrainingState:
             scheduler.load_state_dict(state)
         self._objects.restore()
         self._moving.restore()
-        self._watched.restore()
+        self.watched_values.restore()
         for array, values in self._arrays:
             if array.shape == values.shape:
                 np.copyto(array, values)
@@ -164,6 +194,12 @@ def _changeable_tensors(graph: ObjectGraph, model: nn.Module) -> Iterator[Tensor
         is_other = isinstance(tensor, Tensor) and tensor not in known
         if is_other and _is_plain(tensor) and _may_change(tensor, shapes):
             yield tensor
+
+
+def _is_remote_weight(tensor: Tensor) -> bool:
+    """Return whether a checksum should stand in for a comparison with the host's copy."""
+    is_weight = isinstance(tensor, nn.Parameter) or tensor.numel() > MAX_STATISTIC_VALUES
+    return is_weight and not tensor.is_cpu and _is_plain(tensor)
 
 
 def _is_small_array(value: Any) -> bool:

@@ -15,7 +15,8 @@ from __future__ import annotations
 from dataclasses import dataclass
 
 LOW, HIGH = 0.6, 1.3
-"""The range of the gain over one machine, as multiples of the forecast gain."""
+"""The range of the gain over one machine, as multiples of the forecast gain. It holds the models
+that were checked, unless the members' data was skewed."""
 
 
 @dataclass(frozen=True)

@@ -9,6 +9,7 @@ from typing import Any
 
 from torchbft.primitives.errors import ConfigError
 from torchbft.primitives.runspec import Outer, RunSpec
+from torchbft.primitives.screening import Screening
 from torchbft.protocols.round.roles.timeouts import SLOWEST_LINK
 from torchbft.runfile.planner import timing
 from torchbft.runfile.planner.codecs import PLANNED, CodecProfile, profile_of
@@ -117,6 +118,7 @@ def job_of(run: RunSpec, parameters: int, step_seconds: float, link: float) -> J
         link=link,
         members=len(run.contributors),
         is_screened=bool(run.screening) and run.f != 0,
+        screening=run.screening or Screening(),
         audit_rate=run.audit.rate if run.audit else 0.0,
     )
 

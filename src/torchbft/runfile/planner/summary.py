@@ -9,6 +9,8 @@ import msgspec
 from torchbft.runfile.planner.codecs import TWO_BITS
 from torchbft.runfile.planner.plan import Plan
 
+SIMILAR_DATA = "the forecast holds only if the members' data is alike"
+
 
 class SpeedForecast(msgspec.Struct, frozen=True):
     """What to expect of a plan.
@@ -102,6 +104,7 @@ class PlanSummary(msgspec.Struct, frozen=True):
             yield f"note: rounds are equally long, so these are {planned:,} of {self.steps:,} steps"
         if self.forecast is not None:
             yield f"speed: {self.forecast.describe()}"
+            yield f"note: {SIMILAR_DATA}"
         elif missing := [option for option in self.assumed if option != "--link"]:
             yield f"note: for a better plan and a forecast, state {' and '.join(missing)}"
         else:

@@ -6,9 +6,9 @@ forecast with real members. Work is in nanoseconds per trained parameter, on two
 
 from __future__ import annotations
 
-import math
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 
+from torchbft.primitives.screening import PASSES_PER_BATCH, Screening, trial_models
 from torchbft.runfile.planner.codecs import CodecProfile
 
 TYPICAL_PARAMETERS = 124_000_000
@@ -20,10 +20,10 @@ SHORTEST_STEP = 0.005
 
 OUTER_STEP_NS = 8.0
 """The outer step and the hash of its result."""
-CHECK_NS = 10.0
+CHECK_NS = 6.0
 """A judge sets its own weights aside, and loads the old model and the candidate."""
-ALTERNATIVE_NS = 10.0
-"""Besides its outer step, a judge writes and loads each model of a trial."""
+APPROXIMATION_NS = 6.0
+"""Besides reading the updates twice, a judge takes an outer step for each model of a trial."""
 MEASURED_THREADS = 2
 STAGE_SECONDS = 0.01
 """What any stage of that work takes even for a tiny model, as for its files and messages."""
@@ -38,13 +38,12 @@ AUDIT_BYTES = 8.0
 """Per parameter, an auditor fetches the member's optimizer state, residual and weights."""
 
 MIN_SCREENED_MEMBERS = 4
-FORWARD_PASS = 1 / 3
+FORWARD_PASS = 1 / PASSES_PER_BATCH
 """Its share of a step."""
-TRIAL_BATCHES = 6
-MAX_ALTERNATIVES = 10
-FIXED_TRIALS = 3
-UNSCHEDULED_TRIALS = 0.1
-"""The share of the rounds in which the beacon or a false alarm causes a trial."""
+CHECK_BATCHES = 1.25
+"""A judge confirms an alarm on further batches."""
+FALSE_ALARMS = 0.01
+"""The share of the rounds in which they cause a trial."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -56,6 +55,7 @@ class Job:
         parameters: The trained parameters.
         step_seconds: One optimizer step, on a member's own device.
         link: A member's Mbit/s in each direction.
+        screening: Its settings, if the job ``is_screened``.
         audit_rate: Replays per update.
         threads: Those of a member's host for torchbft's own work.
         block_seconds: The time to agree on one block of the ledger.
@@ -68,6 +68,7 @@ class Job:
     link: float = TYPICAL_LINK
     members: int = TYPICAL_MEMBERS
     is_screened: bool = True
+    screening: Screening = field(default_factory=Screening)
     audit_rate: float = 0.0
     threads: int = MEASURED_THREADS
     block_seconds: float = BLOCK_SECONDS
@@ -157,7 +158,7 @@ def round_time(job: Job, schedule: Schedule) -> RoundTime:
     judging = 0.0
     blocks: float = job.blocks
     if job.has_judges:
-        trials = _trial_share(schedule.rounds)
+        trials = _trials_per_round(job, schedule)
         judging = _check_seconds(job, codec) + trials * _trial_seconds(job, codec)
         blocks += trials
     return RoundTime(
@@ -179,20 +180,21 @@ def run_seconds(job: Job, schedule: Schedule) -> float:
     return schedule.rounds * whole - (schedule.rounds - 1) * hidden
 
 
-def _trial_share(rounds: int) -> float:
-    """Trials are due in rounds 0, 1, 2, 4, 8... and in the last two."""
-    return min((FIXED_TRIALS + math.log2(rounds)) / rounds + UNSCHEDULED_TRIALS, 1.0)
+def _trials_per_round(job: Job, schedule: Schedule) -> float:
+    """The beacon draws some, and the last round has one."""
+    affordable = job.screening.affordable_models(schedule.inner_steps)
+    return min(affordable / trial_models(job.members) + FALSE_ALARMS + 1 / schedule.rounds, 1.0)
 
 
 def _check_seconds(job: Job, codec: CodecProfile) -> float:
     """It measures the old model's loss, and the candidate's gradient."""
     passes = (FORWARD_PASS + 1) * job.step_seconds
-    return passes + job.work_seconds(check_ns(codec, job.members))
+    return CHECK_BATCHES * (passes + job.work_seconds(check_ns(codec, job.members)))
 
 
 def _trial_seconds(job: Job, codec: CodecProfile) -> float:
-    """It builds each alternative, and measures those, the candidate and the old model."""
-    alternatives = min(job.members, MAX_ALTERNATIVES)
-    passes = (alternatives + 2) * TRIAL_BATCHES * FORWARD_PASS * job.step_seconds
-    building = ALTERNATIVE_NS + OUTER_STEP_NS + job.members * codec.aggregate_ns
-    return passes + alternatives * job.work_seconds(building)
+    """It approximates every model but the old one, and measures them."""
+    models = trial_models(job.members)
+    passes = models * job.screening.batches * FORWARD_PASS * job.step_seconds
+    approximating = APPROXIMATION_NS + 2 * job.members * codec.judge_ns
+    return passes + (models - 1) * job.work_seconds(approximating)

@@ -47,6 +47,7 @@ gradient adds."""
 
 _INDEXED_BLOCKS = 2048
 _INT8 = Int8Blocks()
+_CPU = torch.device("cpu")
 
 
 @dataclass(frozen=True)
@@ -109,6 +110,18 @@ def _first_blocks(layout: StateLayout) -> list[int]:
     return [*accumulate(counts, initial=0)]
 
 
+def _unpadded_runs(layout: StateLayout) -> tuple[list[int], list[int]]:
+    """Return the first value and block of each run of tensors that only ends with padding.
+
+    Both lists end with the total.
+    """
+    ends = [0, *(place.stop for _, place in layout.group("parameter"))]
+    blocks = _first_blocks(layout)
+    last = len(ends) - 1
+    kept = [i for i in range(last + 1) if i in (0, last) or (ends[i] - ends[i - 1]) % WIDTH]
+    return [ends[i] for i in kept], [blocks[i] for i in kept]
+
+
 def _encoded_spans(
     stream: SectionStream, layout: StateLayout
 ) -> Iterator[tuple[slice, Array, Array]]:
@@ -155,11 +168,16 @@ def _quantise(values_KW: Tensor) -> tuple[Array, Array]:
     return codes.scales_R.numpy(), codes.codes_RW.numpy()
 
 
-def _values(scales_K: Array, codes_SW: Array) -> Tensor:
+def _values(scales_K: Array, codes_SW: Array, device: torch.device = _CPU) -> Tensor:
     """Return the flat values of some blocks. This is the reference for ``expand_blocks``."""
-    codes_KW = np.zeros((len(scales_K), WIDTH), np.int8)
-    codes_KW[scales_K != 0] = codes_SW
-    return _INT8.values(Codes(torch.from_numpy(codes_KW), torch.from_numpy(scales_K))).view(-1)
+    sent_S = np.flatnonzero(scales_K).astype(np.int32)
+    sent = (torch.from_numpy(each).to(device) for each in (codes_SW, scales_K[sent_S]))
+    values_SW = _INT8.values(Codes(*sent))
+    if len(sent_S) == len(scales_K):
+        return values_SW.view(-1)
+    values_KW = values_SW.new_zeros(len(scales_K), WIDTH)
+    values_KW[torch.from_numpy(sent_S)] = values_SW
+    return values_KW.view(-1)
 
 
 class CompactReader(PayloadReader):
@@ -168,9 +186,7 @@ class CompactReader(PayloadReader):
     def __init__(self, header_fields: tuple[int, ...], source: Source, layout: StateLayout) -> None:
         super().__init__(header_fields, source, layout)
         section = self._sections["parameter"]
-        sizes = (spec.size for spec, _ in self.layout.group("parameter"))
-        self._first_values = [*accumulate(sizes, initial=0)]
-        self._first_blocks = _first_blocks(self.layout)
+        self._first_values, self._first_blocks = _unpadded_runs(self.layout)
         count = self._first_blocks[-1]
         self._scales_K = np.asarray(self._bytes(section.start, min(count, len(section))))
         lengths = (WIDTH * self._count_sent(span) for span in spans(count, _INDEXED_BLOCKS))
@@ -203,29 +219,35 @@ class CompactReader(PayloadReader):
             scales_K = self._scales_K[blocks]
             scales_S = torch.from_numpy(scales_K[scales_K != 0])
             yield _INT8.codes_error(Codes(torch.from_numpy(self._codes(blocks)), scales_S))
-        tensors = zip(pairwise(self._first_values), self._first_blocks[1:], strict=True)
-        for (start, stop), end in tensors:
+        runs = zip(pairwise(self._first_values), self._first_blocks[1:], strict=True)
+        for (start, stop), end in runs:
             filled = (stop - start) % WIDTH
             if filled and self._codes(slice(end - 1, end))[:, filled:].any():
                 yield "its padding is not zero"
 
     def _read_parameters(self, span: slice, into_B: Tensor) -> None:
+        kernels = active()
+        if kernels is None:
+            self._upload_parameters(span, into_B)
+            return
         values_B = into_B.numpy()
+        for place, blocks, skipped in self._pieces(span):
+            scales_K = self._scales_K[blocks]
+            kernels.round.expand_blocks(scales_K, self._codes(blocks), skipped, values_B[place])
+
+    def _upload_parameters(self, span: slice, into_B: Tensor) -> None:
+        for place, blocks, skipped in self._pieces(span):
+            values_B = _values(self._scales_K[blocks], self._codes(blocks), into_B.device)
+            into_B[place] = values_B[skipped : skipped + place.stop - place.start]
+
+    def _pieces(self, span: slice) -> Iterator[tuple[slice, slice, int]]:
+        """Yield each run's place in a span, its blocks, and their values before the span."""
         start = span.start
         while start < span.stop:
             index = bisect_right(self._first_values, start) - 1
             stop = min(self._first_values[index + 1], span.stop)
+            # This position counts the padding of the earlier tensors.
             position = WIDTH * self._first_blocks[index] + start - self._first_values[index]
-            self._expand(position, values_B[start - span.start : stop - span.start])
+            blocks = slice(position // WIDTH, -(-(position + stop - start) // WIDTH))
+            yield slice(start - span.start, stop - span.start), blocks, position % WIDTH
             start = stop
-
-    def _expand(self, position: int, out_B: Array) -> None:
-        """Decode values of one tensor, from a position that counts the padding of earlier ones."""
-        first, skipped = divmod(position, WIDTH)
-        blocks = slice(first, -(-(position + len(out_B)) // WIDTH))
-        scales_K = self._scales_K[blocks]
-        codes_SW = self._codes(blocks)
-        if (kernels := active()) is not None:
-            kernels.round.expand_blocks(scales_K, codes_SW, skipped, out_B)
-        else:
-            out_B[:] = _values(scales_K, codes_SW).numpy()[skipped : skipped + len(out_B)]

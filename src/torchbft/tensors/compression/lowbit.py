@@ -262,7 +262,8 @@ class Scattered:
         """Return a dense run of the parameters, written to ``into_B`` if that is given."""
         into_B = lazy_zeros(span.stop - span.start) if into_B is None else into_B.zero_()
         sent = slice(*np.searchsorted(self.positions_M, (span.start, span.stop)))
-        into_B.numpy()[self.positions_M[sent] - span.start] = self.values_M[sent]
+        places = torch.from_numpy(self.positions_M[sent] - span.start).long()
+        into_B[places] = torch.from_numpy(self.values_M[sent]).to(into_B.device)
         return into_B
 
 

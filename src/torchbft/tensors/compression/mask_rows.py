@@ -12,6 +12,7 @@ from collections.abc import Sequence
 from dataclasses import replace
 
 import numpy as np
+import torch
 from torch import Tensor
 
 from torchbft.tensors.compression.levels import (
@@ -61,6 +62,12 @@ class MaskRows(RoundRows):
             return block_NB
         for row, row_B in zip(rows, block_NB.numpy(), strict=True):
             row_B[:] = self._levels[row].values(self._scales_GN[:, row], span)
+        return block_NB
+
+    def _on_accelerator(self, span: slice, device: torch.device) -> Tensor:
+        block_NB = torch.empty(self.shape[0], span.stop - span.start, device=device)
+        for row, row_B in enumerate(block_NB):
+            self._levels[row].decode_on_device(self._scales_GN[:, row], span, row_B)
         return block_NB
 
     def shortcuts_without(self, edges_E: Array) -> RoundRows:

@@ -94,13 +94,20 @@ class PayloadReader(ABC):
             raise DecodeError(reason, code="payload-invalid-values")
 
     def read(self, kind: Kind, span: slice, into_B: Tensor | None = None) -> Tensor:
-        """Return consecutive values of one group, written to contiguous ``into_B`` if given."""
+        """Return consecutive values of one group, written to contiguous ``into_B`` if given.
+
+        For parameters, that may be on an accelerator.
+        """
         if into_B is None:
             into_B = torch.empty(span.stop - span.start, dtype=AGREED_DTYPES[kind], device="cpu")
-        if span.stop > span.start and kind == "parameter":
-            self._read_parameters(span, into_B)
-        elif span.stop > span.start:
+        if span.stop == span.start:
+            return into_B
+        if kind != "parameter":
             self._read_plain(kind, span, into_B)
+        elif into_B.is_cpu:
+            self._read_parameters(span, into_B)
+        else:
+            self._upload_parameters(span, into_B)
         return into_B
 
     def update(self) -> Update:
@@ -117,6 +124,10 @@ class PayloadReader(ABC):
     @abstractmethod
     def _read_parameters(self, span: slice, into_B: Tensor) -> None:
         """Decode a non-empty run of the parameters."""
+
+    def _upload_parameters(self, span: slice, into_B: Tensor) -> None:
+        """The same for an accelerator, which should get as few bytes as possible."""
+        into_B.copy_(self.read("parameter", span))
 
     def _read_plain(self, kind: Kind, span: slice, into_B: Tensor) -> None:
         offset = self._sections[kind].start + span.start * into_B.itemsize

@@ -99,6 +99,13 @@ class RoundRows(ABC):
     def __getitem__(self, at: tuple[slice, slice], /) -> Tensor:
         """Return a block, which is valid until this thread reads the next."""
 
+    def on_device(self, span: slice, device: torch.device) -> Tensor:
+        """Return all rows in a span, like ``__getitem__``. An accelerator may decode them."""
+        return self[:, span] if device.type == "cpu" else self._on_accelerator(span, device)
+
+    def _on_accelerator(self, span: slice, device: torch.device) -> Tensor:
+        return self[:, span].to(device)
+
     def buffer(self, rows: int, columns: int) -> Tensor:
         """Return memory for this thread's next block."""
         flat = getattr(self._own, "flat", None)

@@ -9,6 +9,7 @@ from bisect import bisect_right
 from collections.abc import Iterator, Sequence
 from typing import NamedTuple, Protocol
 
+import torch
 from torch import Tensor
 
 from torchbft.tensors.exact import RoundRows
@@ -20,7 +21,7 @@ class Readable(Protocol):
     """An ``Update`` or a ``PayloadReader``."""
 
     def read(self, kind: Kind, span: slice, into_B: Tensor | None = None) -> Tensor:
-        """Return a slice of one flat group, written to ``into_B`` if that is given."""
+        """Return a slice of one flat group, written to ``into_B`` (on any device) if given."""
 
 
 class _Segment(NamedTuple):
@@ -49,7 +50,17 @@ class UpdateRows(RoundRows):
         """Return a block, which is valid until this thread reads the next."""
         rows = self._rows[at[0]]
         (start, stop, _) = at[1].indices(self.shape[1])
-        block_NB = self.buffer(len(rows), stop - start)
+        return self._fill(self.buffer(len(rows), stop - start), rows, start)
+
+    def _on_accelerator(self, span: slice, device: torch.device) -> Tensor:
+        block_NB = torch.empty(len(self._rows), span.stop - span.start, device=device)
+        return self._fill(block_NB, self._rows, span.start)
+
+    @staticmethod
+    def _fill(
+        block_NB: Tensor, rows: Sequence[tuple[Readable, list[_Segment]]], start: int
+    ) -> Tensor:
+        stop = start + block_NB.shape[1]
         for (update, segments), row_B in zip(rows, block_NB, strict=True):
             first = bisect_right(segments, start, key=lambda segment: segment.stop)
             for segment in segments[first:]:

@@ -17,6 +17,7 @@ Shape suffixes: R rows of a matrix, W its columns, S and L the sides of a block.
 from __future__ import annotations
 
 import math
+from collections.abc import Iterator
 
 import numpy as np
 import torch
@@ -72,21 +73,27 @@ def _multiply_(mixing_SS: Tensor, block_SL: Tensor) -> None:
         block_SL[:, span] = torch.mm(mixing_SS, part_SL).add_(0.0)  # −0 + 0 is +0
 
 
-def _whitening(gram_SS: Float64s) -> Float64s:
-    """Return Q such that QX has even singular values and norm 1, given XXᵀ of trace 1.
+def whitening_steps(side: int) -> Iterator[tuple[float, float]]:
+    """Yield a and b of each step X ← aX − bXXᵀX, for a block of norm 1 with so many rows.
 
-    Each step applies the odd cubic that best maps [low, 1] towards 1 (Chen and Chow 2014).
+    Each is the odd cubic that best maps [low, 1] towards 1 (Chen and Chow 2014).
     """
-    mixing_SS = identity_SS = np.eye(len(gram_SS))
-    low = WEAKEST / math.sqrt(len(gram_SS))
+    low = WEAKEST / math.sqrt(side)
     while low < EVEN_ENOUGH:
         square = 3 / (1 + low + low * low)
         linear = 1.5 * math.sqrt(square)
         cubic = linear * square / 3
+        yield linear, cubic
+        low *= linear - cubic * low * low
+
+
+def _whitening(gram_SS: Float64s) -> Float64s:
+    """Return Q such that QX has even singular values and norm 1, given XXᵀ of trace 1."""
+    mixing_SS = identity_SS = np.eye(len(gram_SS))
+    for linear, cubic in whitening_steps(len(gram_SS)):
         step_SS = identity_SS * linear - gram_SS * cubic
         mixing_SS = matmul_in_order(step_SS, mixing_SS)
         gram_SS = matmul_in_order(matmul_in_order(step_SS, gram_SS), step_SS)
-        low *= linear - cubic * low * low
     return mixing_SS / math.sqrt(_trace(gram_SS))
 
 

@@ -22,14 +22,14 @@ from torch import Tensor
 
 from torchbft.primitives.errors import MisuseError
 from torchbft.primitives.ids import PeerId
-from torchbft.tensors.aggregation import AggregationInfo, Mean, Rule, TrimmedMean
+from torchbft.tensors.aggregation import AggregationInfo, Mean, Rule, RuleState, TrimmedMean
 from torchbft.tensors.compression.mask import MaskReader
 from torchbft.tensors.compression.mask_rows import part_rows
 from torchbft.tensors.compression.reader import PayloadReader
 from torchbft.tensors.compression.sparseloco import SparseLoCoReader, clipped_rows
-from torchbft.tensors.exact import Array, RoundRows
+from torchbft.tensors.exact import Array, RoundRows, RowSource
 from torchbft.tensors.files.state_file import RoundStatistics
-from torchbft.tensors.layout import StateLayout
+from torchbft.tensors.layout import StateLayout, TensorSpec
 from torchbft.tensors.matrix.columns import Columns
 from torchbft.tensors.matrix.idle_rows import rows_without_gradient, unused_tensors, value_edges
 from torchbft.tensors.matrix.update_rows import UpdateRows
@@ -63,6 +63,9 @@ class RoundUpdates:
 
     Attributes:
         rows: Each update, with the layout of the tensors that it contains.
+        peers: Their authors.
+        steps: Their inner steps, or empty.
+        kept: The rows that the rule gets.
 
     Raises:
         MisuseError: Only some updates are readers of a low-bit codec.
@@ -79,25 +82,25 @@ class RoundUpdates:
         weights: Sequence[int] = (),
         left_out: Collection[str] = (),
     ) -> None:
-        self._state = state
+        self.state = state
         self.rows = [(update, update.layout or state.layout) for _, update in updates]
-        self._peers = [peer for peer, _ in updates]
+        self.peers = [peer for peer, _ in updates]
         self._rule = rule
-        self._f = f
-        self._steps = [steps[peer] for peer in self._peers if steps]
-        self._weights = weights
-        self._kept = [row for row, peer in enumerate(self._peers) if peer not in left_out]
+        self.f = f
+        self.steps = [steps[peer] for peer in self.peers if steps]
+        self.weights = weights
+        self.kept = [row for row, peer in enumerate(self.peers) if peer not in left_out]
         self._excluded = len(left_out)
         self._turn = state.inner_step // max(inner_step - state.inner_step, 1)
         self._masked, self._sparse = self._readers(MaskReader), self._readers(SparseLoCoReader)
 
     def moving_tensors(self) -> tuple[StateLayout, set[str]]:
         """Return the trained parameters and the buffers that move, and the followers that do."""
-        layout = self._state.layout
-        f = self._f
+        layout = self.state.layout
+        f = self.f
         if not layout.format.stops_frozen_tensors:
             return layout, set()
-        if not self._kept:
+        if not self.kept:
             return layout.select(()), set()
         layouts = [own for _, own in self.rows]
         sent = Counter(name for own in layouts for name in own.slices.keys() - own.followers)
@@ -113,16 +116,16 @@ class RoundUpdates:
         Trimming would erase sparse updates. With f > 0 their rule ends in a mean, and is used.
         """
         rule = self._rule if isinstance(self._rule.last, Mean) else TrimmedMean()
-        columns, rows_NP = self.matrix(layout, self._f)
-        pooled = aggregate_by_steps(rule, rows_NP, self._f, {}, self._steps, weights=self._weights)
+        columns, rows_NP = self.matrix(layout, self.f)
+        pooled = aggregate_by_steps(rule, rows_NP, self.f, {}, self.steps, weights=self.weights)
         return columns, pooled[0]
 
     def aggregate(
         self, layout: StateLayout, outer: OuterOptimizer
     ) -> tuple[Aggregate, RoundStatistics, AggregationInfo]:
         """Apply the rule to the parameters that ``layout`` stores."""
-        state = self._state
-        f = self._f
+        state = self.state
+        f = self.f
         has_marks = layout.format.has_marks
         columns, rows_NP = self.matrix(layout, f)
         rare_R, rare_E = self.rare(columns)
@@ -136,24 +139,35 @@ class RoundUpdates:
             out_P = torch.from_numpy(np.empty(columns.count, np.float32))
         else:
             out_P = pooled_empty(columns.count, state.parameters_D)
-        rule: Rule | ExcludingRule = self._rule
-        if self._excluded and columns.count:
-            rule = ExcludingRule(self._rule, self._kept, self._excluded)
-        gradient_P, history, info = aggregate_by_steps(
-            rule, common_NP, f, history, self._steps, out_P, self._weights
-        )
+        gradient_P, history, info = self.apply_rule(common_NP, history, out_P)
         norms: dict[str, float] = {}
         if has_marks:
             info, norms = self._add_rare_signals(columns, rare_R, rare_E, info, gradient_P)
-        measured = 1.0
-        if isinstance(outer, AdaptiveOuterSGD):
-            measured = agreement(rows_NP)
-            if len(self._kept) < 2 * (f - self._excluded) + 2:  # attackers can then raise it
-                measured = min(measured, state.statistics.agreement)
-        self._rescale_dense_(gradient_P, columns, outer)
+        measured = self.agreement(rows_NP, outer)
+        for spec in columns.specs:
+            if (factor := self.dense_factor(spec, outer)) != 1:
+                gradient_P[columns.places[spec.name]] *= factor
         aggregate = Aggregate(columns, gradient_P, measured, rare_R, history)
         statistics = RoundStatistics(measured, (*norms.items(),))
-        return aggregate, statistics if self._kept else state.statistics, info
+        return aggregate, statistics if self.kept else state.statistics, info
+
+    def apply_rule(
+        self, rows_NP: RowSource, history: RuleState, out_P: Tensor | None = None
+    ) -> tuple[Tensor, RuleState, AggregationInfo]:
+        """Aggregate rows that stand for the updates, with their exclusions, steps and weights."""
+        rule: Rule | ExcludingRule = self._rule
+        if self._excluded and rows_NP.shape[1]:
+            rule = ExcludingRule(self._rule, self.kept, self._excluded)
+        return aggregate_by_steps(rule, rows_NP, self.f, history, self.steps, out_P, self.weights)
+
+    def agreement(self, rows_NP: RowSource, outer: OuterOptimizer) -> float:
+        """Return the agreement of such rows, or 1 if the outer optimizer does not use it."""
+        if not isinstance(outer, AdaptiveOuterSGD):
+            return 1.0
+        measured = agreement(rows_NP)
+        if len(self.kept) < 2 * (self.f - self._excluded) + 2:  # attackers can then raise it
+            return min(measured, self.state.statistics.agreement)
+        return measured
 
     def rare(self, columns: Columns) -> tuple[Array, Array]:
         """Return the rare rows, and the edges of the columns that therefore bypass the rule."""
@@ -161,16 +175,15 @@ class RoundUpdates:
         rare_R = np.zeros(layout.row_count, np.bool_)
         if layout.format.has_marks:
             rare_R = rare_signals.rare_rows([own for _, own in self.rows])
-        rare_E = columns.edges(value_edges(layout, rare_R)) if self._f else np.zeros(0, np.int64)
+        rare_E = columns.edges(value_edges(layout, rare_R)) if self.f else np.zeros(0, np.int64)
         return rare_R, rare_E
 
-    def _rescale_dense_(self, gradient_P: Tensor, columns: Columns, outer: OuterOptimizer) -> None:
-        """Undo a low-bit codec's large learning rate for the tensors that it sends whole."""
+    def dense_factor(self, spec: TensorSpec, outer: OuterOptimizer) -> float:
+        """Return what undoes a low-bit codec's large rate, if it sends this tensor whole."""
         readers = self._masked or self._sparse
         if readers and isinstance(outer, AdaptiveOuterSGD) and outer.lr > 1:
-            for spec in columns.specs:
-                if readers[0].codec.is_dense(spec.size):
-                    gradient_P[columns.places[spec.name]] *= 1 / outer.lr
+            return 1 / outer.lr if readers[0].codec.is_dense(spec.size) else 1.0
+        return 1.0
 
     def matrix(self, layout: StateLayout, f: int) -> tuple[Columns, RoundRows]:
         """Return the values that were sent, and the updates with the codec's defence against f."""
@@ -191,20 +204,20 @@ class RoundUpdates:
         """Fill in the rare columns. Return the info with whole norms, and the norms to keep."""
         layout = columns.layout
         norms_N = info.norms_N
-        before = dict(self._state.statistics.norms)
+        before = dict(self.state.statistics.norms)
         if len(rare_E):
             rows_NP = self.matrix(layout, 0)[1]  # the codecs' defences erase them too
             norms_N = rare_signals.whole_norms(rows_NP, rare_E, norms_N)
         kept: dict[str, float] = {
             peer: before.get(peer, 0.0) if rows_without_gradient(own).all() else norm
-            for peer, (_, own), norm in zip(self._peers, self.rows, norms_N, strict=True)
+            for peer, (_, own), norm in zip(self.peers, self.rows, norms_N, strict=True)
         }
         if len(rare_E):
-            bound = rare_signals.norm_bound(kept.values(), self._f)
+            bound = rare_signals.norm_bound(kept.values(), self.f)
             limits_N = rare_signals.clipping_factors(norms_N, bound)
             if layout.format.bounds_rare_rows:
                 layouts = [own for _, own in self.rows]
-                write_bounded_mean(rows_NP, columns, layouts, rare_R, limits_N, self._f, gradient_P)
+                write_bounded_mean(rows_NP, columns, layouts, rare_R, limits_N, self.f, gradient_P)
             else:
                 rare_signals.write_clipped_mean(rows_NP, rare_E, limits_N, gradient_P)
         return AggregationInfo(info.weights_N, info.refused_by_norm, norms_N), kept

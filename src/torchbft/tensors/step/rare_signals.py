@@ -98,6 +98,18 @@ class SomeColumns(RoundRows):
             block_NB.mul_(torch.from_numpy((covered_B == self._inside).astype("f4")))
         return block_NB
 
+    def _on_accelerator(self, span: slice, device: torch.device) -> Tensor:
+        is_covered, inner_E = edges_within(self._edges_E, span)
+        if not len(inner_E) and is_covered != self._inside:
+            return torch.zeros(self.shape[0], span.stop - span.start, device=device)
+        block_NB = self._rows_ND.on_device(span, device)
+        if len(inner_E):
+            edges_E = torch.from_numpy(inner_E - span.start).to(device)
+            positions_B = torch.arange(span.stop - span.start, device=device)
+            runs_B = torch.searchsorted(edges_E, positions_B, right=True)
+            block_NB.mul_(runs_B % 2 == int(is_covered != self._inside))
+        return block_NB
+
 
 def whole_norms(rows_ND: RoundRows, edges_E: Array, others_N: Sequence[float]) -> list[float]:
     """Return each update's norm, given its norm outside the rare columns."""

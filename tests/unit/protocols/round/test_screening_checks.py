@@ -9,7 +9,7 @@ from torchbft.primitives.screening import Screening
 from torchbft.primitives.wire import WIRE_VERSION, encode
 from torchbft.protocols.peer import create_peer
 from torchbft.protocols.round.features.credit.scores import MAX_SCORE, encode_scores
-from torchbft.protocols.round.features.screening import attempts, history, ledger, role
+from torchbft.protocols.round.features.screening import attempts, ledger, role, schedule
 from torchbft.protocols.round.features.screening.attempts import Attempt, ScreenedRound
 from torchbft.protocols.round.features.screening.history import ScreeningHistory
 from torchbft.protocols.round.features.screening.records import (
@@ -34,7 +34,7 @@ TRIAL = Attempt(1, (), tuple((name,) for name in "abcd"))
 
 @pytest.fixture
 def _no_drawn_trials(monkeypatch):
-    monkeypatch.setattr(history, "ROUNDS_PER_DRAWN_TRIAL", 1 << 64)
+    monkeypatch.setattr(schedule, "VERSION_5_ROUNDS_PER_DRAW", 1 << 64)
 
 
 def screened(names="abcd", attackers="", rounds=3, slowness=None, training=None, **behaviour):
@@ -256,7 +256,9 @@ def test_two_attackers_that_are_not_neighbours_in_the_ranking_cannot_stall_a_run
 
 
 def test_an_exclusion_holds_when_an_accomplices_proven_fault_lowers_f():
-    known = ScreeningHistory().after(0, Attempt(2, ("f", "b"), clear=("f", "b")), 2)
+    known = ScreeningHistory().after(
+        0, Attempt(2, ("f", "b"), clear=("f", "b")), 2, was_known=False
+    )
     assert known.first_attempt(1, "acdefg", limit=1).left_out == ("f",)
 
 
@@ -284,27 +286,21 @@ def test_whatever_the_scores_attempts_and_exclusions_stay_bounded(n):
             row = draw.choices([0, 500, MAX_SCORE], k=last.row_length(len(authors)))
             rows = dict.fromkeys(authors, row)
             following = attempts.next_attempt(ScreenedRound(authors, f, f, True), last, rows)
-        known = known.after(number, last, f)
+        known = known.after(number, last, f, was_known=False)
         most = max(most, sum(one.until > number for one in known.exclusions))
     assert 0 < most <= f
 
 
 def test_a_member_that_has_long_been_back_starts_with_the_shortest_term():
     named = Attempt(2, ("a",), clear=("a",))
-    known = ScreeningHistory().after(0, named, 1)
-    assert known.after(10, named, 1).exclusions[0].until == 10 + 12
-    assert known.after(100, named, 1).exclusions[0].until == 100 + 3
+    known = ScreeningHistory().after(0, named, 1, was_known=False)
+    assert known.after(10, named, 1, was_known=False).exclusions[0].until == 10 + 12
+    assert known.after(100, named, 1, was_known=False).exclusions[0].until == 100 + 3
 
 
 def test_narrow_harm_starts_an_exclusion_only_if_it_keeps_causing_trials():
     narrow, known = Attempt(2, ("a",)), ScreeningHistory()
     for number in (0, 1, 2, 5):
-        known = known.after(number, narrow, 1)
+        known = known.after(number, narrow, 1, was_known=number < 5)
         assert not known.in_force(number + 1, 1)
-    assert known.after(6, narrow, 1).in_force(7, 1)
-
-
-def test_no_beacon_draws_two_trials_in_a_row():
-    beacons = [bytes([index]) for index in range(200)]
-    assert 0 < sum(ScreeningHistory().is_trial_due(11, x) for x in beacons) < 25
-    assert not any(ScreeningHistory(was_tried=True).is_trial_due(11, x) for x in beacons)
+    assert known.after(6, narrow, 1, was_known=False).in_force(7, 1)

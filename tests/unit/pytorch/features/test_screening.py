@@ -18,6 +18,7 @@ from torchbft.protocols.round.features.credit.scores import encode_scores
 from torchbft.protocols.round.features.screening.attempts import Attempt
 from torchbft.protocols.round.features.screening.interface import ScreeningQuestion
 from torchbft.pytorch.data import Feed
+from torchbft.pytorch.features import training_state
 from torchbft.pytorch.features.screening import slopes, trial
 from torchbft.pytorch.features.screening.evidence import JudgeMemory
 from torchbft.pytorch.features.screening.in_process import InProcessScreening, request_in
@@ -81,7 +82,7 @@ class Round:
 
 
 @pytest.mark.parametrize("codec", CODECS)
-@pytest.mark.parametrize(("size", "version"), [(0.1, 5), (1e30, 5), (1.0, 4)])
+@pytest.mark.parametrize(("size", "version"), [(0.1, 6), (1e30, 6), (1.0, 5), (1.0, 4)])
 def test_a_harmful_update_is_found_at_any_size_with_any_codec(codec, size, version):
     found = Round(towards(1, 1, -size, 1), aggregation={"codec": codec}, version=version)
     nn.init.ones_(found.model.weight)
@@ -204,6 +205,47 @@ def test_a_check_takes_one_forward_pass_and_one_gradient_for_any_number_of_membe
     assert with_gradients == [False, True]
 
 
+@pytest.mark.parametrize(("rises", "is_alarm"), [([9, -9], 0), ([9, 9, -19], 0), ([9, -1, 1], 1)])
+def test_an_alarm_must_hold_for_three_batches(rises, is_alarm):
+    left = [*rises]
+
+    def noisy(model, batch):
+        rise = left.pop(0) if torch.is_grad_enabled() else 0
+        return 100 + rise + 1e-9 * model.weight.sum()
+
+    assert Round(towards(1, 1, 1, 1), noisy).ask()[0] == is_alarm
+    assert left == []
+
+
+@pytest.mark.parametrize("directions", [(1, 1, 1, 1), (1, 1, -1, 1)])
+def test_a_trial_with_a_plain_answer_takes_no_real_outer_step(directions):
+    found = Round(towards(*directions))
+    found.candidates = replace(found.candidates, known={})
+    question = replace(CHECK, attempt=Attempt(1, (), tuple((x,) for x in found.payloads)))
+    _, _, regret, *_ = found.ask(question)
+    assert (regret > 0) == (-1 in directions)
+    assert [*found.candidates.known] == [frozenset()]
+
+
+def test_a_frozen_teacher_is_copied_once_and_put_back_if_the_loss_writes_to_it(monkeypatch):
+    teacher = nn.Linear(64, 64, bias=False).requires_grad_(False)
+    before = teacher.weight.clone()
+    copied = []
+    copy = training_state._host_copy
+    monkeypatch.setattr(training_state, "_host_copy", lambda x: copied.append(x) or copy(x))
+
+    def distilling(model, batch):
+        if found.judge.memory.usual_spread:
+            teacher.weight.data.zero_()
+        return loss(model, batch) + loss(teacher, batch)
+
+    found = Round(towards(1, 1, 1, 1), distilling)
+    for number in range(3):
+        found.ask(replace(CHECK, round=number))
+    assert torch.equal(teacher.weight, before)
+    assert sum(x.data_ptr() == teacher.weight.data_ptr() for x in copied) == 1
+
+
 @pytest.mark.parametrize("codec", CODECS)
 @pytest.mark.parametrize("shape", [(64, 64), (16, 64), (32, 16)], ids=str)
 def test_the_products_of_all_boxes_add_up_to_the_naive_ones(codec, shape, monkeypatch):
@@ -323,7 +365,9 @@ def test_great_harm_on_a_few_batches_does_not_hide_the_harm_on_all():
     assert trial.Gain.of([0.5] * 14 + [30.0] * 2).at_least(2) == 0.5
 
 
-@pytest.mark.parametrize(("gain", "counts"), [(0.0, [4]), (0.5, [4, 8, 16]), (9.0, [4])])
+@pytest.mark.parametrize(
+    ("gain", "counts"), [(-2.0, [2]), (0.0, [2, 4]), (0.5, [2, 4, 8, 16]), (9.0, [2, 4])]
+)
 def test_only_a_close_comparison_draws_more_batches(gain, counts):
     drawn = []
 
@@ -335,7 +379,8 @@ def test_only_a_close_comparison_draws_more_batches(gain, counts):
         yield drawn.append(count)
         return [10.0 - gain + (-1) ** batch for batch in range(count)]
 
-    assert run_to_end(trial.compare(candidate, other, [4, 8, 16], 0.0)).mean == gain
+    passes = trial.passes_of(4, is_final=False)
+    assert run_to_end(trial.compare(candidate, other, passes, 0.0)).mean == gain
     assert drawn == counts
 
 

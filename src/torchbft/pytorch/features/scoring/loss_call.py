@@ -28,7 +28,7 @@ from torchbft.pytorch.features.extension import LossFunction
 from torchbft.pytorch.features.object_graph import is_script
 from torchbft.pytorch.features.observed_loop import ObservedLoop
 from torchbft.pytorch.features.scoring.batches import DrawnBatch
-from torchbft.pytorch.features.training_state import SavedValues, TrainingState
+from torchbft.pytorch.features.training_state import SavedValues, TrainingState, WatchedValues
 from torchbft.pytorch.judging import judging
 from torchbft.pytorch.loading.recent_batches import copy_batch
 from torchbft.pytorch.randomness import seeding
@@ -77,6 +77,8 @@ class LossCall:
     watches_collectives: bool = False
     has_collectives: bool = False
     fault: str = ""
+    _saved: TrainingState | None = field(default=None, init=False)
+    _watched_values: WatchedValues | None = field(default=None, init=False)
 
     def losses(self, batches: Sequence[DrawnBatch]) -> list[float]:
         """Return each batch's loss, which is infinite if it is NaN or cannot be computed.
@@ -96,12 +98,34 @@ class LossCall:
 
     @contextmanager
     def saving(self) -> Iterator[TrainingState]:
-        """Yield the state from which calls start."""
+        """Yield the state from which calls start.
+
+        Within another ``saving``, the state is not searched for again. Only tensors may have been
+        loaded since.
+        """
+        if self._saved is not None:
+            with self.ranks.together():
+                self._saved.accept_values()
+            yield self._saved
+            return
         with deferring_handlers():  # the rollback would erase a flag that one of them sets
             with self.ranks.together():
-                owners = self.loop.objects
-                saved = TrainingState(self.model, (), (), (), self.watched, owners, [self.function])
-            yield saved
+                saved = TrainingState(
+                    self.model,
+                    optimizers=(),
+                    schedulers=(),
+                    moving=(),
+                    watched=self.watched,
+                    owners=self.loop.objects,
+                    searched=[self.function],
+                    earlier=self._watched_values,
+                )
+            self._saved = saved
+            try:
+                yield saved
+            finally:
+                self._saved = None
+                self._watched_values = saved.watched_values
 
     @contextmanager
     def prepared(

@@ -1,7 +1,7 @@
 """What one judge concludes from its checks, and remembers from round to round.
 
 A check gives the change of the loss from the old model to the candidate, and each update's *slope*:
-how the candidate's loss changes with more of that update. Both come from one batch, so they only
+how the candidate's loss changes with more of that update. Both come from few batches, so they only
 decide whether the judge asks for a trial. It does so if the loss rose unusually, or if one member's
 slopes have stood out for long enough (a CUSUM test; Page 1954).
 """
@@ -20,6 +20,8 @@ from torchbft.protocols.round.features.credit.scores import MAX_SCORE
 
 REMEMBERED_ROUNDS = 8
 """A usual value is the median of so many rounds."""
+ALARM_BATCHES = 3
+"""A check takes one batch, and up to so many for as long as their mean raises an alarm."""
 UNUSUAL_RISE = 2.5
 """The rise of the loss that raises an alarm, in usual changes."""
 SLACK = 1.5

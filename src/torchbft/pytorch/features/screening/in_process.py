@@ -16,10 +16,11 @@ from torchbft.primitives.runspec import RunSpec
 from torchbft.primitives.wire import encode
 from torchbft.protocols.round.features.credit.scores import decode_scores
 from torchbft.protocols.round.features.screening import attempts, ledger, summary
-from torchbft.protocols.round.features.screening.history import FINAL_ROUNDS, ScreeningHistory
+from torchbft.protocols.round.features.screening.history import ScreeningHistory
 from torchbft.protocols.round.features.screening.interface import ScreeningQuestion
 from torchbft.protocols.round.features.screening.records import ModelReviewed, RoundScreened
 from torchbft.protocols.round.features.screening.rules import settings_of
+from torchbft.protocols.round.features.screening.schedule import Draws, budget_of, schedule_of
 from torchbft.protocols.round.features.screening.single_tally import harmful_updates
 from torchbft.pytorch.links.jobs import JobRunner
 from torchbft.tensors.advance import Advanced
@@ -36,6 +37,7 @@ class InProcessScreening:
     """What the ledger does for screening, with judges that always answer.
 
     Attributes:
+        schedule: Decides which rounds have a trial without an alarm.
         history: The exclusions.
         latest: The result of the latest round.
         secret: Stands in for the judges' secrets and the beacon.
@@ -43,7 +45,9 @@ class InProcessScreening:
 
     def __init__(self, run: RunSpec) -> None:
         self._run = run
+        self.schedule = schedule_of(budget_of(run))
         self.history = ScreeningHistory()
+        self._draws = Draws()
         self.latest = RoundScreened(0, (), "", is_news=False)
         self.secret = bytes.fromhex(run.seed)
         self._untried: tuple[attempts.ScreenedRound, attempts.Attempt, attempts.Rows] | None = None
@@ -58,6 +62,10 @@ class InProcessScreening:
         """Whether the latest round has had a check, but no trial."""
         return self._untried is not None
 
+    def is_final(self, number: int) -> bool:
+        """Return whether a round is so near the end that it has a final trial."""
+        return self._run.training.rounds - number <= self.schedule.final_rounds
+
     def step(
         self, candidates: RoundCandidates, judges: Mapping[str, Judge], *, is_last: bool = False
     ) -> tuple[AgreedState, Advanced]:
@@ -68,12 +76,15 @@ class InProcessScreening:
         if not self._run.format.checks_candidates:
             limit = min(limit, len(candidates.updates) - self._run.m_min)
         ask = partial(self._ask, candidates, judges, number, limit)
+        is_due, self._draws = self.schedule.draw(
+            self.history, self._draws, number, len(candidates.updates), self.secret + encode(number)
+        )
         screened = attempts.ScreenedRound(
             tuple(candidates.updates),
             candidates.f,
             limit,
-            self.history.is_trial_due(number, self.secret + encode(number)),
-            is_final=is_last or self._run.training.rounds - number <= FINAL_ROUNDS,
+            is_due,
+            is_final=is_last or self.is_final(number),
             number=number,
         )
         if limit <= 0:
@@ -98,8 +109,12 @@ class InProcessScreening:
         assert trial is not None, "more than f judges have checked it"
         rows = self._ask(candidates, judges, screened.number, screened.limit, trial)
         last, is_harmed = attempts.review_result(screened, trial, rows)
-        self.history = self.history.after(screened.number, last, screened.f)
+        self._remember(screened, last)
         return summary.notice(ModelReviewed(screened.number, is_harmed, last.clear))
+
+    def _remember(self, screened: attempts.ScreenedRound, last: attempts.Attempt) -> None:
+        was_known = self.schedule.is_known(self.history, screened.number)
+        self.history = self.history.after(screened.number, last, screened.f, was_known=was_known)
 
     def _ask(
         self,
@@ -124,7 +139,7 @@ class InProcessScreening:
         while following := attempts.next_attempt(screened, last, rows):
             last = following
             rows = ask(last)
-        self.history = self.history.after(number, last, screened.f)
+        self._remember(screened, last)
         is_only_checked = not last.number and len(rows) > screened.f
         self._untried = (screened, last, rows) if is_only_checked else None
         is_rejected = attempts.is_rejected(screened, last, rows)

@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 import math
+import statistics
 from collections.abc import Callable, Generator, Sequence
 from functools import cache, cached_property, partial
-from itertools import pairwise
+from itertools import chain, islice, pairwise
 from pathlib import Path
 
 from msgspec import UNSET
+from torch import Tensor
 
 from torchbft.node.features.screening import ScreenRequest
 from torchbft.primitives.digests import sha256
@@ -19,16 +21,25 @@ from torchbft.protocols.round.features.screening.attempts import Attempt, altern
 from torchbft.protocols.round.features.screening.interface import ScreeningQuestion
 from torchbft.pytorch.features.scoring.self_test import Inability
 from torchbft.pytorch.features.screening import trial
-from torchbft.pytorch.features.screening.evidence import JudgeMemory
-from torchbft.pytorch.features.screening.meter import CandidateMeter, MeasuredRound
+from torchbft.pytorch.features.screening.approximation import approximate
+from torchbft.pytorch.features.screening.evidence import ALARM_BATCHES, JudgeMemory
+from torchbft.pytorch.features.screening.meter import (
+    Approximation,
+    CandidateMeter,
+    MeasuredRound,
+    Model,
+)
 from torchbft.pytorch.features.screening.slopes import UpdateMatrix
 from torchbft.pytorch.links.jobs import JobSteps, isolated, run_to_end
 from torchbft.tensors.candidates import RoundCandidates
 from torchbft.tensors.defaults import standard_tensor_defaults
+from torchbft.tensors.dtensors import local_values
 from torchbft.tensors.pipeline import UpdatePipeline
 from torchbft.tensors.state import AgreedState
 
 _Scores = Generator[None, None, tuple[int, ...] | None]
+_Sample = tuple[float, ...]
+"""One batch's loss at the old model and at the candidate, and then each update's slope."""
 _STEEPEST = 1e30
 """Replaces a slope that is not finite."""
 
@@ -106,7 +117,7 @@ class UpdateJudge(CandidateMeter):
         ranks = self._ranks
         with ranks.together():
             matrix = UpdateMatrix(candidates) if candidates else None
-            live = base.layout.tensors_of(self._model)
+            live = base.layout.find(self._model)
         names = {name for name, tensor in live.items() if tensor.requires_grad}
         names.update(base.layout.slices, candidate.layout.slices, matrix.moving if matrix else ())
         layout = base.layout.select(set(ranks.broadcast([*names])))
@@ -118,7 +129,16 @@ class UpdateJudge(CandidateMeter):
             state = ranks.lead(lambda: candidates.step(left_out)[0] if candidates else None)
             return self._share_state(state)
 
-        return MeasuredRound(tuple(authors), f, base, candidate, layout, matrix, build)
+        def approximated(left_out: tuple[str, ...]) -> Approximation | None:
+            device = local_values(max(live.values(), key=Tensor.numel)).device
+            model = ranks.lead(
+                lambda: approximate(candidates, left_out, device) if candidates else None
+            )
+            return Approximation(model) if ranks.broadcast(model is not None) else None
+
+        return MeasuredRound(
+            tuple(authors), f, base, candidate, layout, matrix, build, approximated
+        )
 
     # --- Scores -----------------------------------------------------------------------------------
 
@@ -151,8 +171,32 @@ class UpdateJudge(CandidateMeter):
         return scores
 
     def _check_scores(self, measured: MeasuredRound, question: ScreeningQuestion) -> _Scores:
+        """An alarm must hold for the mean of more batches, since one is noisy."""
+        samples: list[_Sample] = []
+        scores = None
+        for number in range(ALARM_BATCHES):
+            seed = sha256("screen/check", question.seed, bytes([number]))
+            if (sample := (yield from self._sample(measured, question, seed))) is None:
+                break
+            samples.append(sample)
+            before, after, *slopes = map(statistics.fmean, zip(*samples, strict=True))
+            kept = {
+                name: slope
+                for name, slope in zip(measured.authors, slopes, strict=True)
+                if name not in question.attempt.left_out
+            }
+            is_alarm, suspicions = self.memory.check(before, after, kept, measured.f)
+            scores = int(is_alarm), *(suspicions.get(name, 0) for name in measured.authors)
+            if not is_alarm:
+                break
+            yield
+        return scores
+
+    def _sample(
+        self, measured: MeasuredRound, question: ScreeningQuestion, seed: bytes
+    ) -> Generator[None, None, _Sample | None]:
         self._load(measured, measured.base)
-        batches, losses = self._draw_usable(1, question.seed, question.trained)
+        batches, losses = self._draw_usable(1, seed, question.trained)
         if not batches:
             return None
         (batch,) = batches
@@ -163,26 +207,19 @@ class UpdateJudge(CandidateMeter):
             _, slopes = yield from self._slopes(measured, measured.base, batch)
         if not slopes or (after == before and not any(slopes)):
             return None
-        kept = {
-            name: slope if abs(slope) < _STEEPEST else _STEEPEST
-            for name, slope in zip(measured.authors, slopes, strict=True)
-            if name not in question.attempt.left_out
-        }
-        is_alarm, suspicions = self.memory.check(before, after, kept, measured.f)
-        return int(is_alarm), *(suspicions.get(name, 0) for name in measured.authors)
+        return before, after, *(x if abs(x) < _STEEPEST else _STEEPEST for x in slopes)
 
     def _trial_scores(self, measured: MeasuredRound, question: ScreeningQuestion) -> _Scores:
         attempt = question.attempt
         memory = self.memory
         suspects = memory.suspects().union(attempt.left_out)
-        result = yield from self._hold_trial(measured, question, attempt)
+        result = yield from self._hold_trial(measured, question, attempt, suspects)
         if result is None:
             return None
-        suspected = [suspects.issuperset(names) for names in attempt.alternatives]
         limit = memory.rejected_rise(result.loss)
         weight = self._run.outer.learning_rate / len(measured.authors)
         usual = trial.CLEAR_HARM * weight * (memory.usual_spread or math.inf)
-        scores = result.scores(suspected, self._settings.margin, limit, usual)
+        scores = result.scores(limit, usual)
         memory.note_trial(is_rejected=bool(scores[0]))
         return scores
 
@@ -196,7 +233,7 @@ class UpdateJudge(CandidateMeter):
             return None
         suspicions = dict(zip(measured.authors, check[1:], strict=True))
         attempt = Attempt(alternatives=alternatives(suspicions, (), question.limit))
-        result = yield from self._hold_trial(measured, question, attempt)
+        result = yield from self._hold_trial(measured, question, attempt, {*measured.authors})
         if result is None:
             return None
         gain, names = max(zip(result.gains, attempt.alternatives, strict=True))
@@ -208,32 +245,50 @@ class UpdateJudge(CandidateMeter):
         return tuple(score if name in names else 0 for name in measured.authors)
 
     def _hold_trial(
-        self, measured: MeasuredRound, question: ScreeningQuestion, attempt: Attempt
+        self,
+        measured: MeasuredRound,
+        question: ScreeningQuestion,
+        attempt: Attempt,
+        suspects: set[str],
     ) -> Generator[None, None, trial.TrialResult | None]:
         """Each pass has its own batches and random numbers, which are the same for all models."""
         draw = cache(partial(self._source.draw, trained=question.trained))
-        multiples = trial.FINAL_PASSES if attempt.is_final else trial.PASSES
-        counts = [multiple * self._scaled(self._settings.batches) for multiple in multiples]
+        passes = trial.passes_of(self._scaled(self._settings.batches), is_final=attempt.is_final)
+        counts = [each.batches for each in passes]
 
-        def losses_of(build: Callable[[], AgreedState]) -> trial.Losses:
-            state = cache(build)
-            passes: dict[int, Sequence[float]] = {0: ()}
+        def losses_of(build: Callable[[], Model | None]) -> trial.Losses:
+            model = cache(build)
+            found: dict[int, Sequence[float]] = {0: ()}
 
             def losses(count: int) -> Generator[None, None, list[float]]:
-                for done, end in pairwise([0, *counts[: counts.index(count) + 1]]):
-                    if end not in passes:
-                        yield
-                        seed = sha256("screen/pass", question.seed, end.to_bytes(4, "big"))
-                        found = self._losses(measured, state(), draw(end - done, seed))
-                        passes[end] = [*passes[done], *found]
-                return [*passes[count]]
+                ends = pairwise([0, *counts[: counts.index(count) + 1]])
+                if missing := [(done, end) for done, end in ends if end not in found]:
+                    yield
+                    drawn = [draw(end - done, _pass_seed(question, end)) for done, end in missing]
+                    new = iter(self._losses(measured, model(), [*chain(*drawn)]))
+                    for (done, end), batches in zip(missing, drawn, strict=True):
+                        found[end] = [*found[done], *islice(new, len(batches))]
+                return [*found[count]]
 
             return losses
+
+        def alternative(names: tuple[str, ...]) -> trial.Alternative:
+            return trial.Alternative(
+                losses_of(partial(measured.approximate, names)),
+                losses_of(partial(measured.build, names)),
+                is_suspected=suspects.issuperset(names),
+            )
 
         return trial.hold_trial(
             losses_of(lambda: measured.base),
             losses_of(lambda: measured.candidate),
-            (losses_of(partial(measured.build, names)) for names in attempt.alternatives),
-            counts,
+            losses_of(partial(measured.approximate, attempt.left_out)),
+            map(alternative, attempt.alternatives),
+            passes,
+            margin=self._settings.margin,
             is_final=attempt.is_final,
         )
+
+
+def _pass_seed(question: ScreeningQuestion, batches: int) -> bytes:
+    return sha256("screen/pass", question.seed, batches.to_bytes(4, "big"))

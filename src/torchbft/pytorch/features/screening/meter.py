@@ -17,16 +17,27 @@ from torch import Tensor
 from torchbft.pytorch.features.attribution import has_tripped_assertion
 from torchbft.pytorch.features.scoring.batches import DrawnBatch
 from torchbft.pytorch.features.scoring.probe import LossProbe
+from torchbft.pytorch.features.screening.approximation import ApproximateModel
 from torchbft.pytorch.features.screening.gradient import loss_and_gradient
 from torchbft.pytorch.features.screening.slopes import UpdateMatrix
 from torchbft.pytorch.round.model_sync import Origin, checksum, load_tensor
 from torchbft.pytorch.sharding.box import Box
 from torchbft.pytorch.sharding.whole import WholeTensor, assemble, scatter_, shards_of
 from torchbft.tensors.defaults import standard_tensor_defaults
-from torchbft.tensors.dtensors import fsdp_modules
+from torchbft.tensors.dtensors import fsdp_modules, local_values
 from torchbft.tensors.exact import Array
 from torchbft.tensors.layout import StateLayout
 from torchbft.tensors.state import AgreedState
+
+
+@dataclass(frozen=True, eq=False)
+class Approximation:
+    """An approximate model, which only rank 0 has."""
+
+    model: ApproximateModel | None
+
+
+Model = AgreedState | Approximation
 
 
 @dataclass(frozen=True, eq=False)
@@ -39,6 +50,7 @@ class MeasuredRound:
         layout: Stores the tensors in which the models can differ from the trainer's.
         matrix: The updates, or None on a rank that cannot read their files.
         build: Returns the state without some authors' updates. Collective.
+        approximate: Returns an approximation of that, if there is one. Collective.
     """
 
     authors: tuple[str, ...]
@@ -48,6 +60,7 @@ class MeasuredRound:
     layout: StateLayout
     matrix: UpdateMatrix | None
     build: Callable[[tuple[str, ...]], AgreedState]
+    approximate: Callable[[tuple[str, ...]], Approximation | None]
 
 
 class CandidateMeter(LossProbe):
@@ -58,8 +71,9 @@ class CandidateMeter(LossProbe):
 
     _stored: dict[str, Tensor] | None = None
     """The model's tensors, while they are borrowed."""
-    _loaded: AgreedState | None = None
-    _loaded_checksums: Sequence[int] = ()
+    _loaded: Model | None = None
+    _loaded_checksums: Sequence[int] | None = None
+    """None where loading the weights again costs no more than checking them."""
     _has_gradient = True
 
     @cached_property
@@ -79,34 +93,57 @@ class CandidateMeter(LossProbe):
                 self._forget_if_changed()
         finally:
             if self._stored is not None and self._member is not None and self._is_idle:
-                self._member.on_overwritten(self._stored.keys(), self._loaded)
+                state = self._loaded if isinstance(self._loaded, AgreedState) else None
+                self._member.on_overwritten(self._stored.keys(), state)
             self._stored = None
             self._loaded = None
 
     def _tensors(self, measured: MeasuredRound) -> dict[str, Tensor]:
         if self._stored is None or self._stored.keys() != measured.layout.slices.keys():
+            self._loan.close()
             loan = self._borrowed(measured.layout, keeps_weights=not self._is_idle)
             self._stored = self._loan.enter_context(loan)
+            self._loan.enter_context(self._call.saving())
         return self._stored
 
     @standard_tensor_defaults()
-    def _load(self, measured: MeasuredRound, state: AgreedState) -> None:
+    def _load(self, measured: MeasuredRound, model: Model) -> None:
         tensors = self._tensors(measured)
-        with self._ranks.together():
-            if self._loaded is state:
+        if self._loaded is model:
+            with self._ranks.together():
                 self._forget_if_changed()
-            if self._loaded is state:
-                return
-            self._loaded = None
+        if all(self._ranks.gather(self._loaded is model)):
+            return
+        self._loaded = None
+        if isinstance(model, Approximation):
+            self._load_approximation(model, tensors)
+        else:
+            self._load_state(model, tensors)
+        with self._ranks.together():
+            is_cheap = isinstance(model, AgreedState) and all(x.is_cpu for x in tensors.values())
+            self._loaded_checksums = None if is_cheap else self._checksums()
+            self._loaded = model
+
+    def _load_state(self, state: AgreedState, tensors: Mapping[str, Tensor]) -> None:
+        with self._ranks.together():
             for name, tensor in tensors.items():
                 load_tensor(Origin(state), name, tensor)
-            self._loaded_checksums = self._checksums()
-            self._loaded = state
+
+    def _load_approximation(
+        self, approximation: Approximation, tensors: Mapping[str, Tensor]
+    ) -> None:
+        def values(name: str) -> Tensor:
+            assert approximation.model is not None, "this is rank 0"
+            found = approximation.model.value(name, local_values(tensors[name]).device)
+            return found if self._ranks.size == 1 else found.cpu()
+
+        scatter_(self._ranks, tensors, values)
 
     def _forget_if_changed(self) -> None:
         """A loss may clamp or normalize trained weights in place."""
+        checksums = self._loaded_checksums
         if self._loaded and (
-            has_tripped_assertion() or self._checksums() != self._loaded_checksums
+            checksums is None or has_tripped_assertion() or self._checksums() != checksums
         ):
             self._loaded = None
 
@@ -114,10 +151,12 @@ class CandidateMeter(LossProbe):
         return [checksum(x) for x in (self._stored or {}).values() if x.requires_grad]
 
     def _losses(
-        self, measured: MeasuredRound, state: AgreedState, batches: Sequence[DrawnBatch]
+        self, measured: MeasuredRound, model: Model | None, batches: Sequence[DrawnBatch]
     ) -> list[float]:
-        """Return a state's loss on each batch, which is infinite if it cannot be computed."""
-        self._load(measured, state)
+        """Return a model's loss on each batch, which is infinite if it cannot be computed."""
+        if model is None:
+            return [math.inf] * len(batches)
+        self._load(measured, model)
         return self._call.losses(batches)
 
     def _slopes(

@@ -3,6 +3,10 @@
 Honest updates differ, so some alternative is often a little better than the candidate. A judge
 therefore regrets the candidate only by what exceeds both the measurement's error and a share of the
 round's progress. It allows neither to a member that it already suspects.
+
+Alternatives are first approximated. So is the candidate, which shows how far approximations are off
+in this round. The real alternative is built only if that error could matter, or if the judge would
+object on anything less than plain evidence.
 """
 
 from __future__ import annotations
@@ -10,6 +14,7 @@ from __future__ import annotations
 import math
 import statistics
 from collections.abc import Callable, Generator, Iterable, Sequence
+from dataclasses import dataclass
 from functools import partial
 from itertools import compress
 from typing import NamedTuple
@@ -25,11 +30,17 @@ pause. A loss that cannot be computed is infinite."""
 PASSES = (1, 2, 4)
 FINAL_PASSES = (2, 4, 8)
 """The batches after each pass of a comparison, in multiples of ``screening.batches``."""
+EARLY_PASSES = (0.5, 1)
+"""Those of them that are smaller come first. They can end a comparison only by an acquittal."""
 MIN_BATCHES = 2
 """A first pass with fewer usable batches has no standard error, so it is merged with the next."""
 HARMLESS = 0.5
 CLEARLY_HARMFUL = 5.0
 """Gains, in standard errors, beyond which a comparison takes no further pass."""
+PLAINLY_HARMLESS = -1.0
+"""``HARMLESS`` in an early pass, whose standard error is unreliable."""
+DOUBT = 2.0
+"""An alternative's approximation may be off by so many times as much as the candidate's."""
 STANDARD_ERRORS = 1.5
 """A gain counts as far as it exceeds so many standard errors, plus ``screening.margin``."""
 PROGRESS_SHARE = 0.5
@@ -75,25 +86,54 @@ def _mean_and_error(values: Sequence[float]) -> tuple[float, float]:
     return statistics.fmean(values), error
 
 
+class Pass(NamedTuple):
+    """A comparison's batches so far."""
+
+    batches: int
+    is_early: bool = False
+
+
+def passes_of(batches: int, *, is_final: bool) -> list[Pass]:
+    """Return the passes of a trial, given ``screening.batches``.
+
+    Example:
+        >>> [(each.batches, each.is_early) for each in passes_of(4, is_final=False)]
+        [(2, True), (4, False), (8, False), (16, False)]
+    """
+    regular = [Pass(multiple * batches) for multiple in (FINAL_PASSES if is_final else PASSES)]
+    counts = (int(multiple * batches) for multiple in EARLY_PASSES)
+    early = [Pass(count, True) for count in counts if MIN_BATCHES <= count < regular[0].batches]
+    return early + regular
+
+
+def _regular(passes: Sequence[Pass]) -> list[Pass]:
+    return [each for each in passes if not each.is_early]
+
+
 def compare(
-    candidate: Losses, other: Losses, counts: Sequence[int], allowed: float
+    candidate: Losses, other: Losses, passes: Sequence[Pass], allowed: float
 ) -> Generator[None, None, Gain]:
     """Measure a model's gain, on more batches for as long as it may or may not exceed ``allowed``.
 
     Args:
         candidate: The candidate's losses, which must not be infinite. NaN skips a batch.
         other: The other model's.
-        counts: The batches after each pass.
+        passes: They must end with one that is not early.
         allowed: The gain that makes no difference.
     """
-    for count in counts:
+    for count, is_early in passes:
         own = yield from other(count)
         if math.inf in own:
             return Gain(-math.inf, 0.0)
         reference = yield from candidate(count)
-        gains = (before - after for before, after in zip(reference, own, strict=True))
-        gain = Gain.of([*filter(math.isfinite, gains)])
-        if not gain.at_least(CLEARLY_HARMFUL) <= allowed < gain.at_least(HARMLESS):
+        pairs = zip(reference, own, strict=True)
+        gains = [*filter(math.isfinite, (before - after for before, after in pairs))]
+        if is_early and len(gains) < MIN_BATCHES:
+            continue
+        gain = Gain.of(gains)
+        if gain.at_least(PLAINLY_HARMLESS if is_early else HARMLESS) <= allowed:
+            break
+        if not is_early and gain.at_least(CLEARLY_HARMFUL) > allowed:
             break
     return gain
 
@@ -109,48 +149,57 @@ def regret_score(regret: float, loss: float) -> int:
     return round(min(DOUBLED_REGRET * math.log2(ratio), MAX_SCORE))
 
 
+class Alternative(NamedTuple):
+    """A model that leaves out other updates than the candidate.
+
+    Attributes:
+        is_suspected: It leaves out only suspects, besides the excluded.
+    """
+
+    approximate: Losses
+    real: Losses
+    is_suspected: bool
+
+
 class TrialResult(NamedTuple):
     """One judge's measurements.
 
     Attributes:
         loss: The size of the old model's loss.
         rise: The old model's gain.
-        allowed: The gain that the round's progress excuses.
+        errors: The standard errors by which a gain is reduced.
         gains: Each alternative's.
+        regrets: What each of these shows against the candidate.
+        suspected: Whether each alternative ``is_suspected``.
         has_failed: The candidate had no finite loss on some batch.
     """
 
     loss: float
     rise: Gain
-    allowed: float
+    errors: float
     gains: list[Gain]
+    regrets: list[float]
+    suspected: list[bool]
     has_failed: bool
 
-    def scores(
-        self, suspected: Sequence[bool], margin: float, limit: float, usual: float
-    ) -> tuple[int, ...]:
+    def scores(self, limit: float, usual: float) -> tuple[int, ...]:
         """Return the judge's row.
 
         Args:
-            suspected: Whether each alternative leaves out only suspects, besides the excluded.
-            margin: ``screening.margin``.
             limit: The rise of the loss above which a model is rejected.
             usual: The regret that differences between honest members can explain.
         """
-        errors = STANDARD_ERRORS + margin
-        regrets = [
-            gain.mean if is_suspected else gain.at_least(errors) - self.allowed
-            for gain, is_suspected in zip(self.gains, suspected, strict=True)
-        ]
+        regrets = self.regrets
         own = math.inf if self.has_failed else max(regrets, default=0.0)
         best = max([0.0, *(gain.mean for gain in self.gains)])
-        is_rejected = self.has_failed or self.rise.at_least(errors) > limit
+        is_rejected = self.has_failed or self.rise.at_least(self.errors) > limit
         others = (regret_score(best - gain.mean, self.loss) for gain in self.gains)
         rejections = (int(self.rise.mean - gain.mean > limit) for gain in self.gains)
         # A gain that half of the alternatives have is no evidence against any one member.
         means = [gain.mean for gain in self.gains]
         common = max(statistics.median_high(means), 0.0) if len(means) >= MIN_COMPARED else 0.0
-        is_clear = own - common > usual or max(compress(regrets, suspected), default=0.0) > common
+        by_suspects = max(compress(regrets, self.suspected), default=0.0)
+        is_clear = own - common > usual or by_suspects > common
         return int(is_rejected), int(is_clear), regret_score(own, self.loss), *others, *rejections
 
 
@@ -163,28 +212,66 @@ def _skipping(old: Losses, model: Losses, count: int) -> Generator[None, None, l
     return [math.nan if loss == before == math.inf else loss for loss, before in pairs]
 
 
+def _doubt(candidate: Losses, approximate: Losses, count: int) -> Generator[None, None, float]:
+    """Return how far the loss of an approximation may be off."""
+    pairs = zip((yield from candidate(count)), (yield from approximate(count)), strict=True)
+    errors = [abs(real - other) for real, other in pairs if not math.isnan(real - other)]
+    return DOUBT * statistics.fmean(errors or [math.inf])
+
+
+@dataclass(frozen=True)
+class _Comparisons:
+    """What the comparisons of one trial have in common. See ``compare`` and ``TrialResult``."""
+
+    candidate: Losses
+    passes: Sequence[Pass]
+    allowed: float
+    errors: float
+    doubt: float
+
+    def regret(self, gain: Gain, *, is_suspected: bool) -> float:
+        """Return what a gain shows against the candidate."""
+        return gain.mean if is_suspected else gain.at_least(self.errors) - self.allowed
+
+    def gain(self, other: Alternative) -> Generator[None, None, Gain]:
+        """Measure an alternative, by its approximation if that settles the matter."""
+        passes = _regular(self.passes) if other.is_suspected else self.passes
+        if math.isfinite(self.doubt):
+            allowed = self.allowed - self.doubt
+            gain = yield from compare(self.candidate, other.approximate, passes, allowed)
+            regret = self.regret(gain, is_suspected=other.is_suspected)
+            is_harmless = math.isfinite(gain.mean) and regret + self.doubt <= 0
+            if is_harmless or gain.at_least(CLEARLY_HARMFUL) - self.doubt > self.allowed:
+                return gain
+        return (yield from compare(self.candidate, other.real, passes, self.allowed))
+
+
 def hold_trial(
     old: Losses,
     candidate: Losses,
-    alternatives: Iterable[Losses],
-    counts: Sequence[int],
+    approximate_candidate: Losses,
+    alternatives: Iterable[Alternative],
+    passes: Sequence[Pass],
     *,
+    margin: float,
     is_final: bool,
 ) -> Generator[None, None, TrialResult | None]:
     """Measure the models in turn. Return None if the loss is constant, or the old one has none.
 
-    ``counts`` is as for ``compare``. Batches without a finite loss at the old model are skipped.
+    Batches without a finite loss at the old model are skipped. ``margin`` is ``screening.margin``.
     """
     skipping = partial(_skipping, old)
     candidate = partial(skipping, candidate)
     old = partial(skipping, old)
-    for _ in counts:
-        first = [*filter(math.isfinite, (yield from old(counts[0])))]
-        if len(first) >= min(MIN_BATCHES, counts[0]):
+    # The round's progress excuses some harm, so it is not measured on an early pass alone.
+    for count, _ in passes if is_final else _regular(passes):
+        first = [*filter(math.isfinite, (yield from old(count)))]
+        if len(first) >= MIN_BATCHES:
             break
-        counts = counts[1:] or counts
     if not first:
         return None
+    if len(first) < count:
+        passes = [each for each in passes if each.batches >= count]
     loss = statistics.fmean(map(abs, first))
     has_failed = False
 
@@ -195,12 +282,22 @@ def hold_trial(
         has_failed = has_failed or math.inf in found
         return [2 * loss + 1 if value == math.inf else value for value in found]
 
-    rise = yield from compare(finite_candidate, old, counts, min(REJECTED_RISE) * loss)
+    later = [each for each in passes if each.batches >= count]
+    rise = yield from compare(finite_candidate, old, later, min(REJECTED_RISE) * loss)
     allowed = 0.0 if is_final else PROGRESS_SHARE * max(-rise.mean, 0.0)
-    gains = []
-    for alternative in alternatives:
-        gain = yield from compare(finite_candidate, partial(skipping, alternative), counts, allowed)
+    errors = STANDARD_ERRORS + margin
+    comparisons = None
+    gains, regrets, suspected = [], [], []
+    for approximate, real, is_suspected in alternatives:
+        if comparisons is None:
+            stand_in = partial(skipping, approximate_candidate)
+            doubt = yield from _doubt(finite_candidate, stand_in, passes[0].batches)
+            comparisons = _Comparisons(finite_candidate, passes, allowed, errors, doubt)
+        other = Alternative(partial(skipping, approximate), partial(skipping, real), is_suspected)
+        gain = yield from comparisons.gain(other)
         gains.append(gain)
+        regrets.append(comparisons.regret(gain, is_suspected=is_suspected))
+        suspected.append(is_suspected)
     if not any(gain.mean for gain in (rise, *gains)):
         return None
-    return TrialResult(loss, rise, allowed, gains, has_failed)
+    return TrialResult(loss, rise, errors, gains, regrets, suspected, has_failed)

@@ -59,8 +59,11 @@ class SimulatedJudges(JobPart):
 
     @staticmethod
     def enable(run: RunSpec, random: Random) -> RunSpec:
-        """Draw the margin."""
-        return replace(run, screening=Screening(margin=random.choice([0.0, 0.5, 1.0])))
+        """Draw the margin, and the budget for trials."""
+        screening = Screening(margin=random.choice([0.0, 0.5, 1.0]))
+        if run.format.budgets_trials:
+            screening = replace(screening, trial_share=random.choice([0.0, 0.1, 1.0]))
+        return replace(run, screening=screening)
 
     def disturb(self, random: Random) -> None:
         """Let attackers send harmful updates, and judge falsely or not at all."""

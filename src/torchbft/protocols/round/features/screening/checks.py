@@ -15,15 +15,27 @@ from msgspec.structs import replace
 
 from torchbft.protocols.round.features.screening import attempts, ledger
 from torchbft.protocols.round.features.screening.counts import KEPT_ROUNDS
-from torchbft.protocols.round.features.screening.history import FINAL_ROUNDS
+from torchbft.protocols.round.features.screening.history import ScreeningHistory
 from torchbft.protocols.round.features.screening.records import (
     Checks,
     OpenScreening,
     Screenings,
 )
+from torchbft.protocols.round.features.screening.schedule import (
+    Draws,
+    TrialBudget,
+    TrialSchedule,
+    schedule_of,
+)
 from torchbft.protocols.round.ledger import progress
 from torchbft.protocols.round.ledger.rules import Step
-from torchbft.protocols.round.ledger.state import LedgerState, RoundState, extension, with_extension
+from torchbft.protocols.round.ledger.state import (
+    LedgerState,
+    RoundState,
+    extension,
+    feature,
+    with_extension,
+)
 
 
 def counted_round(state: LedgerState) -> int:
@@ -35,6 +47,20 @@ def _authors(decided: RoundState) -> tuple[str, ...]:
     return tuple(item.author for item in decided.accepted)
 
 
+def _schedule(state: LedgerState) -> TrialSchedule:
+    return schedule_of(feature(state, TrialBudget))
+
+
+def history_after(
+    state: LedgerState, decided: RoundState, last: attempts.Attempt
+) -> ScreeningHistory:
+    """Return the history once the latest decided round's screening has ended with this attempt."""
+    history = extension(state, Checks).history
+    number = counted_round(state)
+    was_known = _schedule(state).is_known(history, number)
+    return history.after(number, last, decided.f, was_known=was_known)
+
+
 def _first_attempt(state: LedgerState, decided: RoundState) -> attempts.Attempt:
     history = extension(state, Checks).history
     return history.first_attempt(counted_round(state), _authors(decided), decided.f_accepted)
@@ -44,7 +70,13 @@ def begin(state: LedgerState, decided: RoundState) -> LedgerState:
     """Open the screening of a round that has just been decided."""
     checks = extension(state, Checks)
     # The newest beacon has secrets that were revealed together with this round's updates.
-    is_due = checks.history.is_trial_due(counted_round(state), b"".join(state.beacons))
+    beacon = b"".join(state.beacons)
+    before = extension(state, Draws)
+    is_due, draws = _schedule(state).draw(
+        checks.history, before, counted_round(state), len(decided.accepted), beacon
+    )
+    if draws != before:  # the state of an older version has none
+        state = with_extension(state, draws)
     first = _first_attempt(state, decided)
     checks = Checks(first, is_due, checks.history, checks.tried, checks.rejected)
     return ledger.begin(with_extension(state, checks), decided, decided.f_accepted)
@@ -68,7 +100,7 @@ def screened_round(
     state: LedgerState, screening: OpenScreening, decided: RoundState
 ) -> attempts.ScreenedRound:
     """Return what the tallies of the latest decided round depend on."""
-    is_near_end = state.genesis.rounds - counted_round(state) <= FINAL_ROUNDS
+    is_near_end = state.genesis.rounds - counted_round(state) <= _schedule(state).final_rounds
     is_final = is_near_end or progress.is_stopped(state) or progress.has_stop_quorum(state)
     is_due = extension(state, Checks).is_trial_due
     limit = screening.max_dropped
@@ -97,7 +129,7 @@ def _close(state: LedgerState, decided: RoundState, why: str, is_rejected: bool 
     checks = extension(state, Checks)
     number = counted_round(state)
     last = checks.attempt
-    history = checks.history.after(number, last, decided.f)
+    history = history_after(state, decided, last)
     named = history.named(number, _first_attempt(state, decided), last)
     rejected = [x for x in checks.rejected if x > decided.number - KEPT_ROUNDS]
     if is_rejected:

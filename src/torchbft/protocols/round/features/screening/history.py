@@ -1,4 +1,4 @@
-"""What screening remembers between rounds: who is excluded, and when the next trial is due.
+"""What screening remembers between rounds: who is excluded, and for how long.
 
 Rounds are counted as users count them, without the void ones, so nobody can wait out an exclusion
 by making rounds void.
@@ -10,7 +10,6 @@ from collections.abc import Collection
 
 from msgspec.structs import replace
 
-from torchbft.primitives.digests import sha256
 from torchbft.primitives.wire import Count, Name, Wire
 from torchbft.protocols.round.features.screening.attempts import Attempt
 
@@ -18,8 +17,6 @@ TERMS = (3, 12, 48, 192, 768)
 """The rounds of a member's first, second and further exclusions."""
 FORGOTTEN_AFTER = 48
 """A member's next exclusion is a first one again once it has been back for so many rounds."""
-FINAL_ROUNDS = 2
-ROUNDS_PER_DRAWN_TRIAL = 20
 
 
 class Exclusion(Wire, frozen=True):
@@ -55,42 +52,25 @@ class ScreeningHistory(Wire, frozen=True):
         present = ScreeningHistory(tuple(one for one in self.exclusions if one.name in authors))
         return Attempt(left_out=tuple(one.name for one in present.in_force(number, limit)))
 
-    def is_trial_scheduled(self, number: int) -> bool:
-        """Return whether this is round 0, 1, 2, 4, 8... or one in which an exclusion ends."""
-        return number & (number - 1) == 0 or any(one.until == number for one in self.exclusions)
-
-    def is_trial_due(self, number: int, beacon: bytes) -> bool:
-        """Return whether a round has a trial even without an alarm.
-
-        Args:
-            number: The round.
-            beacon: Random bytes that nobody knew before the round's updates were committed.
-        """
-        draw = int.from_bytes(sha256("screen/trial", beacon), "big")
-        # Colluders can bias a beacon by withholding reveals, so it never draws two rounds in a row.
-        is_drawn = draw % ROUNDS_PER_DRAWN_TRIAL == 0 and not self.was_tried
-        return is_drawn or self.is_trial_scheduled(number)
-
     def named(self, number: int, first: Attempt, last: Attempt) -> tuple[tuple[str, int], ...]:
         """After a round, return whom its trials left out, and for how many rounds."""
         terms = {one.name: max(one.until - number, 1) for one in self.exclusions}
         return tuple((x, terms.get(x, 1)) for x in last.left_out if x not in first.left_out)
 
-    def after(self, number: int, last: Attempt, f: int) -> ScreeningHistory:
+    def after(self, number: int, last: Attempt, f: int, *, was_known: bool) -> ScreeningHistory:
         """Return the history after a round whose screening ended with this attempt.
 
-        Harm that is not clear starts an exclusion if it recurs outside the scheduled trials.
-        Otherwise one member could cause a trial in every round.
+        Harm that is not clear starts an exclusion if it recurs. Otherwise one member could cause a
+        trial in every round. A trial that ``was_known`` in advance does not count for that.
         """
         known = {one.name: one for one in self.exclusions if one.until + FORGOTTEN_AFTER > number}
         running = {one.name for one in self.in_force(number, f)}
-        is_unscheduled = not self.is_trial_scheduled(number)
         for name in (name for name in last.left_out if name not in running):
-            if name in last.clear or (is_unscheduled and name in known):
+            if name in last.clear or (name in known and not was_known):
                 count = known.pop(name).count if name in known else 0
                 term = TERMS[min(count, len(TERMS) - 1)]
                 known[name] = Exclusion(name, number + term, count + 1)
-            elif is_unscheduled:
+            elif not was_known:
                 known[name] = Exclusion(name, number, 0)
         # Beyond f, the members that this round did without are the last to come back.
         ordered = sorted(known.values(), key=lambda one: one.name in last.left_out)

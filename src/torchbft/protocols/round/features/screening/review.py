@@ -55,7 +55,7 @@ def advance(state: LedgerState, screening: OpenScreening, decided: RoundState) -
     screened = checks.screened_round(state, screening, decided)
     last, is_harmed = attempts.review_result(screened, held.attempt, rows)
     if is_harmed or not why:
-        history = held.history.after(checks.counted_round(state), last, decided.f)
+        history = checks.history_after(state, decided, last)
         held = replace(held, history=history, tried=held.tried + 1, needs_repair=is_harmed)
     state = with_extension(state, held)
     state = with_extension(state, replace(extension(state, Screenings), open=None))

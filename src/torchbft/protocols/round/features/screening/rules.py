@@ -27,6 +27,7 @@ from torchbft.protocols.round.features.screening.records import (
     ScreenTimeout,
     StopNow,
 )
+from torchbft.protocols.round.features.screening.schedule import Draws, TrialBudget, budget_of
 from torchbft.protocols.round.ledger.events import Event, RoundDecided
 from torchbft.protocols.round.ledger.rules import FeatureRules, Role, Step, feature_statement
 from torchbft.protocols.round.ledger.state import LedgerState, extension, with_extension
@@ -54,9 +55,9 @@ def _on_events(state: LedgerState, events: Sequence[Event]) -> Step:
 
 
 RULES = FeatureRules(
-    settings=(ScreeningSettings,),
-    from_run=lambda run: [settings_of(run)],
-    extensions=(Screenings, Checks),
+    settings=(ScreeningSettings, TrialBudget),
+    from_run=lambda run: [*filter(None, (settings_of(run), budget_of(run)))],
+    extensions=(Screenings, Checks, Draws),
     statements={
         ScreenScores: feature_statement(
             Role.CONTRIBUTOR, ledger.scores_error, needs=Format.has_screening, tracked=True
