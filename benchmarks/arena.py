@@ -3,11 +3,11 @@
     python benchmarks/arena.py --json
     python benchmarks/arena.py --settings cnn/4/dense/iid,lora/10/mask/0.5 --seeds 0
 
-A setting is MODEL/MEMBERS/CODEC/DATA: mlp, cnn, bn, llama or lora; dense, compact, twobit, mask,
-public or public-twobit; and iid or the parameter of a Dirichlet distribution. f members attack, and
-send false scores. The references are one machine and the honest members alone. Quality is the mean
-of the last four rounds, and ``final`` that of the last model. Both are averaged over the seeds.
-Needs Debian's dataset-fashion-mnist, transformers and peft.
+A setting is MODEL/MEMBERS/CODEC/DATA: mlp, cnn, bn, llama, llama64 or lora; dense, compact, twobit,
+mask, public or public-twobit; and iid or the parameter of a Dirichlet distribution. f members
+attack, and send false scores. The references are one machine and the honest members alone. Quality
+is the mean of the last four rounds, and ``final`` that of the last model. Both are averaged over
+the seeds. Needs Debian's dataset-fashion-mnist, transformers and peft.
 
 Further parts are options. A number sets the rounds. With ``late``, an honest member misses every
 second round. 2:20:20:20 gives each member's steps, as with adaptive steps; the attackers come last.
@@ -45,7 +45,7 @@ from parts.arena.runs import (
 )
 
 SETTINGS = "cnn/4/dense/iid,cnn/4/dense/0.5"
-MODELS = ("mlp", "cnn", "bn", "llama", "lora")
+MODELS = ("mlp", "cnn", "bn", "llama", "llama64", "lora")
 AGAINST_THE_RULE = ("turned", "by_sign", "searching")
 """These attacks also run without screening. The others hold back to get past it."""
 
@@ -138,6 +138,7 @@ def summarize(results: Sequence[Result], *, is_accuracy: bool) -> Result:
         "screened_final": {a: mean(a, True, "final") for a, s in runs if s and a in ATTACKS},
         "honest_updates_per_run": mean(NO_ATTACK, True, "honest_updates"),
         "honest_drops_per_run": statistics.fmean(run["dropped"]["honest"] for run in honest_runs),
+        "trials_per_run": mean(NO_ATTACK, True, "trials"),
         "judging_share": mean(NO_ATTACK, True, "judging_share"),
     }
 

@@ -69,7 +69,7 @@ class Setting:
 
     Attributes:
         alpha: None for IID data.
-        steps: Each member's inner steps, or empty if all take the workload's.
+        steps: Each member's inner steps, of which the most replace the workload's. Or empty.
         rounds: Replaces the workload's, unless it is 0.
         is_late: The first member misses every second round, the last one among them.
         planned: If set, the run has the planner's outer optimizer, and a head start of so many
@@ -375,6 +375,7 @@ def play(match: Match) -> dict[str, Any]:
     torch.set_num_threads(1)
     workload = workloads.load(match.setting.model)
     workload = replace(workload, rounds=match.setting.rounds or workload.rounds)
+    workload = replace(workload, inner_steps=max(match.setting.steps, default=workload.inner_steps))
     first_measured = workload.rounds - AVERAGED_ROUNDS
     result: dict[str, Any] = asdict(match) | {"setting": str(match.setting)}
     if match.attack == ONE_MACHINE:

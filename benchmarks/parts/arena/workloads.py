@@ -23,6 +23,7 @@ from torchbft.pytorch.tasks import get_task
 CONTEXT = 32
 HELD_OUT_WINDOWS = 384
 PRETRAINING_STEPS = 150
+LLAMA_WIDTHS = {"llama": 256, "llama64": 64}
 
 
 @dataclass(frozen=True)
@@ -91,7 +92,7 @@ def _cross_entropy(
 
 @cache
 def load(name: str) -> Workload:
-    """Return ``mlp``, ``cnn`` or ``bn`` on Fashion-MNIST, or ``llama`` or ``lora`` on Python."""
+    """Return ``mlp``, ``cnn`` or ``bn`` on Fashion-MNIST, or a Llama or ``lora`` on Python."""
     image_models = {"mlp": _mlp, "cnn": build_cnn, "bn": _cnn_with_batchnorm}
     if name in image_models:
         task = get_task("fashion_mnist")
@@ -111,7 +112,7 @@ def load(name: str) -> Workload:
     windows_ST, files_S = _python_source()
     held_ST, train_ST = windows_ST[:HELD_OUT_WINDOWS], windows_ST[HELD_OUT_WINDOWS:]
     return Workload(
-        partial(_llama, 256) if name == "llama" else _lora,
+        partial(_llama, LLAMA_WIDTHS[name]) if name in LLAMA_WIDTHS else _lora,
         TensorDataset(train_ST[:, :-1], train_ST[:, 1:]),
         files_S[HELD_OUT_WINDOWS:],
         (held_ST[:, :-1], held_ST[:, 1:]),
@@ -119,7 +120,7 @@ def load(name: str) -> Workload:
         rounds=12,
         inner_steps=10,
         batch_size=4,
-        learning_rate=1e-3 if name == "llama" else 5e-3,
+        learning_rate={"llama": 1e-3, "llama64": 2e-3, "lora": 5e-3}[name],
     )
 
 

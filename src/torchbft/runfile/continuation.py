@@ -111,7 +111,7 @@ def with_settings(run: RunSpec, assignments: Sequence[str]) -> RunSpec:
                 raise DecodeError("this cannot be changed" if has_value else "expected KEY=VALUE")
             run = _with_value(run, key.split("."), text)
         except DecodeError as error:
-            hint = error.hint or "name a key of the run file, as in --set outer.learning_rate=0.5"
+            hint = error.hint or "give a key and a valid value, as in --set outer.learning_rate=0.5"
             where = f"--set {assignment[:80]}"
             raise ConfigError(str(error), where=where, hint=hint, code="bad-setting") from None
     return run

@@ -73,7 +73,7 @@ def test_searching_harms_the_rule_alone_more_than_a_fixed_turn():
 
 @pytest.mark.parametrize(("is_accuracy", "worst"), [(True, "turned"), (False, "by_sign")])
 def test_the_summary_names_the_worst_attack(is_accuracy, worst):
-    counts = {"dropped": {"honest": 0}, "judging_share": 0.0, "honest_updates": 1}
+    counts = {"dropped": {"honest": 0}, "judging_share": 0.0, "honest_updates": 1, "trials": 1}
     results = [
         vars(match) | counts | dict.fromkeys(("quality", "final"), len(match.attack))
         for match in arena.matches(SETTING, 0, ["turned", "by_sign"])

@@ -150,6 +150,7 @@ class TrainingState:
     def accept_values(self) -> None:
         """Keep the present values of the watched tensors, after some were loaded on purpose."""
         self.watched_values = WatchedValues(self._watched, self.watched_values)
+        self._arrays = [(array, array.copy()) for array, _ in self._arrays]  # some may view weights
 
     def restore(self) -> None:
         """Put everything back. A new attribute stays."""

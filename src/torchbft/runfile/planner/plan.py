@@ -19,7 +19,7 @@ from torchbft.runfile.planner.timing import Job, Schedule
 MIN_INNER_STEPS = 5
 """Nothing shorter has been measured."""
 MIN_ROUNDS = 8
-"""The last two rounds have long trials, and the outer momentum fades over the last three."""
+"""The last round has a long trial, and the outer momentum fades over the last three."""
 MAX_ROUNDS = 5000
 ROUNDS_SPACING = 1.05
 """Numbers of rounds that leave steps over are tried only this far apart."""

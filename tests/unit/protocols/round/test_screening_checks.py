@@ -37,9 +37,12 @@ def _no_drawn_trials(monkeypatch):
     monkeypatch.setattr(schedule, "VERSION_5_ROUNDS_PER_DRAW", 1 << 64)
 
 
-def screened(names="abcd", attackers="", rounds=3, slowness=None, training=None, **behaviour):
+def screened(
+    names="abcd", attackers="", rounds=3, slowness=None, training=None, version=5, **behaviour
+):
     """Return a started harness and its judges. The attackers follow the protocol."""
-    run = replace(simulated_run(names, rounds=rounds, version=5), screening=Screening())
+    screening = Screening(trial_share=0.0) if version > 5 else Screening()
+    run = replace(simulated_run(names, rounds=rounds, version=version), screening=screening)
     run = replace(run, training=replace(run.training, **(training or {})))
     judges = SimulatedJudges()
     for kind, members in behaviour.items():
@@ -66,8 +69,10 @@ def play(harness, judges, rounds):
 
 @pytest.mark.parametrize("judging", ["colluding", "mute", "abstaining"])
 @pytest.mark.parametrize(("names", "attackers"), [("abcd", "d"), ("abcdefg", "bf")])
-def test_attackers_are_left_out_however_they_judge(names, attackers, judging):
-    harness, judges = screened(names, attackers, 2, harmful=attackers, **{judging: attackers})
+@pytest.mark.parametrize("version", [5, 6])
+def test_attackers_are_left_out_however_they_judge(names, attackers, judging, version):
+    behaviour = {"harmful": attackers, judging: attackers}
+    harness, judges = screened(names, attackers, 2, version=version, **behaviour)
     assert finish(harness, judges) == [attackers] * 2
     assert harness.violations() == []
     assert summarize(harness.state).excluded == dict.fromkeys(attackers, 1)
@@ -88,10 +93,11 @@ def test_an_exclusion_lasts_then_ends_and_costs_nothing_on_the_ledger():
 
 
 @pytest.mark.usefixtures("_no_drawn_trials")
-def test_false_alarms_cause_no_trial_and_false_rejections_no_stall():
-    harness, judges = screened(attackers="a", colluding="a", rounds=8)
+@pytest.mark.parametrize(("version", "tried"), [(5, [0, 1, 2, 4, 6, 7]), (6, [7])])
+def test_false_alarms_cause_no_trial_and_false_rejections_no_stall(version, tried):
+    harness, judges = screened(attackers="a", colluding="a", rounds=8, version=version)
     assert finish(harness, judges) == [""] * 8
-    assert summarize(harness.state).tried == len([0, 1, 2, 4, 6, 7])
+    assert summarize(harness.state).tried == len(tried)
 
 
 def test_the_old_model_stays_if_no_candidate_passes():
@@ -145,10 +151,11 @@ def test_a_round_that_was_not_checked_is_reported_with_the_reason(behaviour, rea
     ("harmful", "insisting", "more", "is_confirmed"),
     [("", "", [], True), ("d", "a", ["d"], True), ("d", "ab", [], False)],
 )
+@pytest.mark.parametrize("version", [5, 6])
 def test_a_stopped_runs_model_is_tried_and_repaired_unless_more_than_f_insist(
-    harmful, insisting, more, is_confirmed
+    harmful, insisting, more, is_confirmed, version
 ):
-    harness, judges = screened(rounds=20)
+    harness, judges = screened(rounds=20, version=version)
     play(harness, judges, 4)
     judges.harmful.update(harmful)  # as if the check had missed it
     judges.seconds = dict.fromkeys("abcd", 8.0)  # the next round's training ends first
@@ -162,8 +169,9 @@ def test_a_stopped_runs_model_is_tried_and_repaired_unless_more_than_f_insist(
 
 @pytest.mark.usefixtures("_no_drawn_trials")
 @pytest.mark.parametrize("behaviour", ["mute", "harmful"])
-def test_stop_votes_end_a_run_in_which_nobody_trains_or_judges(behaviour):
-    harness, judges = screened(rounds=20)
+@pytest.mark.parametrize("version", [5, 6])
+def test_stop_votes_end_a_run_in_which_nobody_trains_or_judges(behaviour, version):
+    harness, judges = screened(rounds=20, version=version)
     play(harness, judges, 4)
     harness.slowness = dict.fromkeys("abcd", 1e6)
     getattr(judges, behaviour).update("abcd")

@@ -8,14 +8,17 @@ from torchbft.primitives.errors import ConfigError
 from torchbft.primitives.screening import Screening
 from torchbft.primitives.wire import encode
 from torchbft.protocols.round.features.screening.history import ScreeningHistory
+from torchbft.protocols.round.features.screening.ledger import open_screening
 from torchbft.protocols.round.features.screening.schedule import (
     SPARE_DRAWS,
+    BudgetedSchedule,
     Draws,
     FixedSchedule,
     budget_of,
     schedule_of,
 )
 from torchbft.protocols.round.features.screening.summary import summarize
+from torchbft.protocols.round.ledger.queries import matching_reveals
 from torchbft.protocols.round.ledger.state import decode_state, extension
 from torchbft.pytorch.solo import local_run
 from torchbft.sim.round.features.screening import SimulatedJudges
@@ -92,3 +95,17 @@ def test_the_ledger_tries_the_drawn_rounds_those_with_an_alarm_and_the_last(
     assert summarize(harness.state).tried == tried
     assert extension(harness.state, Draws).count == drawn
     assert decode_state(encode(harness.state)) == harness.state
+
+
+def test_the_first_draw_does_not_follow_from_the_run_file(monkeypatch):
+    """Until round 0 has ended, the beacon has no member's secret."""
+    seen = []
+    draw = BudgetedSchedule.draw
+    monkeypatch.setattr(BudgetedSchedule, "draw", lambda *x: seen.append(x[-1]) or draw(*x))
+    run = replace(simulated_run("abcd", rounds=2, version=6), screening=Screening())
+    harness = RoundHarness(run, trainer=SimulatedTrainer(5), parts=[SimulatedJudges()])
+    harness.start()
+    assert harness.cluster.run(5000.0, lambda: open_screening(harness.state) is not None)
+    salts = [reveal.salt for reveal in matching_reveals(harness.state.round_of(0)).values()]
+    assert len(salts) == 4
+    assert all(salt in seen[0] for salt in salts)

@@ -13,6 +13,7 @@ from torchbft.pytorch.features.screening.approximation import approximate
 from torchbft.pytorch.joining.start_state import initial_state
 from torchbft.pytorch.links.jobs import run_to_end
 from torchbft.pytorch.solo import local_run
+from torchbft.tensors import aggregation
 from torchbft.tensors.matrix.idle_rows import with_idle_rows
 from torchbft.tensors.pipeline import UpdatePipeline
 from torchbft.tensors.update import Update
@@ -25,6 +26,8 @@ def random_round(n=4, rule=None, forge=lambda update: update, followers=(), **ta
     """Return a round with momentum. ``forge`` changes the first member's update."""
     torch.manual_seed(0)
     model = nn.Sequential(nn.Linear(70, 130), nn.BatchNorm1d(130), nn.Linear(130, 66))
+    if rule:
+        tables["aggregation"] = tables.get("aggregation", {}) | {"rule": rule}
     run = local_run(n, screening={}, training={"rounds": 20}, **tables)
     state = initial_state(model, run)
     state = replace(state, outer_momentum_D=0.01 * torch.randn(state.layout.parameter_count))
@@ -37,7 +40,7 @@ def random_round(n=4, rule=None, forge=lambda update: update, followers=(), **ta
         update = Update(values, buffers, state.int_buffers_I + index, layout)
         sent = update if index else forge(update)
         payloads[f"m{index}"] = UpdatePipeline.from_run(run).codec.encode(sent)[0]
-    return candidates_of(run, state, payloads, rule)
+    return candidates_of(run, state, payloads)
 
 
 def flat(candidates, value):
@@ -78,7 +81,7 @@ def test_another_alternative_is_far_off():
     "settings",
     [
         {"version": 4},
-        {"rule": "multi_krum", "n": 7},
+        {"rule": "multi_krum", "n": 7, "f": 1},
         {"rule": "geometric_median", "n": 7},
         {"outer": {"momentum": 0.5}},
         {"outer": {"momentum": 0.0, "nesterov": False}},
@@ -97,6 +100,18 @@ def test_unequal_steps_and_member_weights_are_followed():
     weights = dict.fromkeys(candidates.updates, 2) | {"m3": 3}
     ledger = replace(candidates.ledger, steps=steps, weights=weights)
     assert error(replace(candidates, ledger=ledger), ("m0",)) < 1e-3
+
+
+RUNNABLE = [name for name in aggregation.known() if not aggregation.describe(name).inputs]
+
+
+@pytest.mark.parametrize("part", sorted({*RUNNABLE} - {"mean", "weighted_mean"}))
+def test_every_robust_rule_and_pre_aggregation_can_be_approximated(part):
+    is_stage = part in aggregation.compose._PRE_AGGREGATIONS
+    name = part + "(threshold=1.0)" * (part == "static_clipping")
+    candidates = replace(random_round(9, name + "+median" * is_stage, f=1), f=1)
+    assert approximated(candidates, ()).isfinite().all()
+    assert approximated(candidates, ("m0",)).isfinite().all()
 
 
 def test_a_coordinate_rule_is_approximated_by_a_weighted_sum():

@@ -227,6 +227,13 @@ def test_a_trial_with_a_plain_answer_takes_no_real_outer_step(directions):
     assert [*found.candidates.known] == [frozenset()]
 
 
+def test_an_array_that_views_the_weights_does_not_put_the_old_ones_back():
+    found = Round(towards(1, 1, -1, 1), LOSSES["float"])
+    found.model.view = found.model.weight.detach().numpy()
+    assert np.argmax(found.ask()[1:]) == 2
+    assert found.dropped() == [2]
+
+
 def test_a_frozen_teacher_is_copied_once_and_put_back_if_the_loss_writes_to_it(monkeypatch):
     teacher = nn.Linear(64, 64, bias=False).requires_grad_(False)
     before = teacher.weight.clone()

@@ -51,7 +51,8 @@ class ApproximateModel:
         self._matrix = matrix
         sketch_NS = _sketch(gram_NN)
         rows_NS = torch.from_numpy(sketch_NS).float()
-        result_S, _, _ = updates.apply_rule(rows_NS, {})
+        no_history = candidates.pipeline.rule.init(rows_NS.shape[1])
+        result_S, _, _ = updates.apply_rule(rows_NS, no_history)
         self._agreement = updates.agreement(rows_NS, self._outer)
         kept_K = updates.kept
         norms_N = np.sqrt(gram_NN.diagonal()).tolist()

@@ -196,13 +196,14 @@ class UpdateJudge(CandidateMeter):
         self, measured: MeasuredRound, question: ScreeningQuestion, seed: bytes
     ) -> Generator[None, None, _Sample | None]:
         self._load(measured, measured.base)
-        batches, losses = self._draw_usable(1, seed, question.trained)
-        if not batches:
-            return None
-        (batch,) = batches
-        (before,) = losses
-        yield
-        after, slopes = yield from self._slopes(measured, measured.candidate, batch)
+        with self._sharing_state():
+            batches, losses = self._draw_usable(1, seed, question.trained)
+            if not batches:
+                return None
+            (batch,) = batches
+            (before,) = losses
+            yield
+            after, slopes = yield from self._slopes(measured, measured.candidate, batch)
         if not slopes:  # the candidate has no loss, but a trial still needs an order of suspects
             _, slopes = yield from self._slopes(measured, measured.base, batch)
         if not slopes or (after == before and not any(slopes)):

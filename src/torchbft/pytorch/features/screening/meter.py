@@ -100,11 +100,17 @@ class CandidateMeter(LossProbe):
 
     def _tensors(self, measured: MeasuredRound) -> dict[str, Tensor]:
         if self._stored is None or self._stored.keys() != measured.layout.slices.keys():
-            self._loan.close()
             loan = self._borrowed(measured.layout, keeps_weights=not self._is_idle)
             self._stored = self._loan.enter_context(loan)
-            self._loan.enter_context(self._call.saving())
         return self._stored
+
+    @contextmanager
+    def _sharing_state(self) -> Iterator[None]:
+        """Search for the script's state once for several calls, unless the job pauses."""
+        with ExitStack() as stack:
+            stack.enter_context(self._call.saving())
+            self._loan.callback(stack.close)
+            yield
 
     @standard_tensor_defaults()
     def _load(self, measured: MeasuredRound, model: Model) -> None:

@@ -28,6 +28,7 @@ from torchbft.protocols.round.features.screening.schedule import (
     schedule_of,
 )
 from torchbft.protocols.round.ledger import progress
+from torchbft.protocols.round.ledger.queries import matching_reveals
 from torchbft.protocols.round.ledger.rules import Step
 from torchbft.protocols.round.ledger.state import (
     LedgerState,
@@ -66,11 +67,22 @@ def _first_attempt(state: LedgerState, decided: RoundState) -> attempts.Attempt:
     return history.first_attempt(counted_round(state), _authors(decided), decided.f_accepted)
 
 
+def _unforeseen_bytes(state: LedgerState, decided: RoundState) -> bytes:
+    """Return what was revealed only together with the round's updates.
+
+    The newest beacon has no secret in round 0, or after a round without reveals. The salts have.
+    """
+    beacons = b"".join(state.beacons)
+    if not state.genesis.format.budgets_trials:
+        return beacons
+    reveals = matching_reveals(decided)
+    return beacons + b"".join(reveals[name].salt for name in sorted(reveals))
+
+
 def begin(state: LedgerState, decided: RoundState) -> LedgerState:
     """Open the screening of a round that has just been decided."""
     checks = extension(state, Checks)
-    # The newest beacon has secrets that were revealed together with this round's updates.
-    beacon = b"".join(state.beacons)
+    beacon = _unforeseen_bytes(state, decided)
     before = extension(state, Draws)
     is_due, draws = _schedule(state).draw(
         checks.history, before, counted_round(state), len(decided.accepted), beacon

@@ -73,8 +73,11 @@ def delays_stop(state: LedgerState) -> bool:
 def is_unconfirmed(state: LedgerState) -> bool:
     """Return whether votes have stopped a screened run with a model that passed no trial."""
     held = extension(state, Checks)
-    is_over = progress.is_stopped(state) and extension(state, Screenings).open is None
-    return is_over and held.tried > 0 and (held.needs_repair or not held.history.was_tried)
+    screenings = extension(state, Screenings)
+    if not (state.genesis.format.checks_candidates and (held.tried or screenings.screened)):
+        return False
+    is_over = progress.is_stopped(state) and screenings.open is None
+    return is_over and (held.needs_repair or not held.history.was_tried)
 
 
 def stop_now_error(statement: StopNow, state: LedgerState) -> str | None:
