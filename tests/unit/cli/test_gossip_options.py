@@ -8,7 +8,7 @@ from checks import raises
 from torchbft.cli.doctor import _check_settings
 from torchbft.primitives.errors import ConfigError
 from torchbft.primitives.runspec import Gossip, dump_run, load_run, parse_run
-from torchbft.primitives.screening import Screening
+from torchbft.primitives.screening import TRIAL_SHARE, Screening
 from torchbft.protocols.gossip.topology import byzantine_bound
 from torchbft.protocols.peer import create_application
 from torchbft.pytorch.solo import local_run
@@ -30,7 +30,7 @@ def test_a_gossip_run_is_signed_once_it_has_three_members(torchbft, tmp_path):
         assert torchbft("admit", file, tmp_path / name, "--name", "a").code == 0
     run = load_run(file)
     assert (run.countersigned_by(), run.gossip.topology, run.outer.momentum) == (("a",), "ring", 0)
-    assert (run.gossip.rule, run.screening) == ("nearest", Screening())
+    assert (run.gossip.rule, run.screening) == ("nearest", Screening(trial_share=TRIAL_SHARE))
     voted = torchbft("members", file, "remove", "b", "--name", "a")
     voted.assert_error("gossip-unsupported")
 

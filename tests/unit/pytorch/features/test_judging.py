@@ -449,6 +449,7 @@ def test_operands_are_checked_before_a_kernel_could_assert(name):
 @pytest.mark.parametrize(("second", "is_clear"), [(-0.1, True), (0.28, False)])
 def test_harm_is_clear_only_if_it_points_to_one_member(second, is_clear):
     gains = [Gain(mean, 0.0) for mean in (0.3, second, -0.1, -0.1)]
-    result = TrialResult(2.0, Gain(0.0, 0.0), 0.0, gains, has_failed=False)
-    _, clear, regret, *_ = result.scores([False] * 4, margin=0.0, limit=1.0, usual=0.1)
+    regrets = [gain.mean for gain in gains]
+    result = TrialResult(2.0, Gain(0.0, 0.0), 0.0, gains, regrets, [False] * 4, has_failed=False)
+    _, clear, regret, *_ = result.scores(limit=1.0, usual=0.1)
     assert (clear, regret > 0) == (is_clear, True)
