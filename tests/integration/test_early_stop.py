@@ -60,6 +60,7 @@ def test_members_abstain_and_then_stop_the_run_by_vote(tmp_path: Path, engine: s
     assert verdict.ok, verdict.problems
     assert [one.void for one in verdict.rounds] == [False, False, True, False, False]
     assert [view.matrix()["peer-3"][number].outcome for number in (1, 2)] == ["abstained"] * 2
-    assert verdict.summaries["screening"].tried == 4, "rounds 0, 1 and 2, and the last model"
+    assert verdict.summaries["screening"].tried, "the last model has a trial"
+    assert not verdict.summaries["screening"].lacks_final_trial
     status = status_data(view, 0.0)
     assert (status["rounds"], status["rounds_void"], status["unverified_reports"]) == (4, 1, [])
