@@ -23,6 +23,7 @@ from torchbft.node.features.credit import ScoreRequest
 from torchbft.primitives.errors import StorageError
 from torchbft.primitives.printable import printable_record
 from torchbft.primitives.runspec import RunSpec
+from torchbft.primitives.screening import PASSES_PER_BATCH
 from torchbft.primitives.wire import decode
 from torchbft.protocols.round.features.credit.scores import encode_scores, normalize_gains
 from torchbft.protocols.round.ledger.assignment import Slice
@@ -38,8 +39,6 @@ from torchbft.tensors.state import AgreedState
 
 COMPUTE_SHARE = 0.06
 """The default number of batches aims at this share of a round's training compute."""
-FORWARDS_PER_BATCH = 3
-"""Training on a batch costs about as much as this many forward passes."""
 MIN_BATCHES, MAX_BATCHES = 2, 16
 
 _log = logging.getLogger(__name__)
@@ -49,7 +48,7 @@ _log.addFilter(printable_record)
 def scoring_batches(run: RunSpec, updates: int) -> int:
     """Return the number of batches on which each of a round's updates is evaluated."""
     assert run.scoring is not None, "the run has no credit"
-    budget = COMPUTE_SHARE * FORWARDS_PER_BATCH * run.training.inner_steps * run.training.accumulate
+    budget = COMPUTE_SHARE * PASSES_PER_BATCH * run.training.inner_steps * run.training.accumulate
     return run.scoring.batches or min(max(int(budget / (updates + 1)), MIN_BATCHES), MAX_BATCHES)
 
 

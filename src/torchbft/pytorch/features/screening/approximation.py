@@ -82,7 +82,7 @@ class ApproximateModel:
         factor = self._matrix.updates.dense_factor(spec, outer)
         gradient_T = self._matrix.weighted_sum(spec.name, *(factor * self._weights).to(device))
         even_T = gradient_T
-        factors = outer.momentum, outer.momentum
+        factors = outer.momentum, outer.momentum  # a fixed optimizer neither adapts nor fades
         if isinstance(outer, AdaptiveOuterSGD):
             factors = outer.factors(self._agreement, self._base.inner_step)
             if outer.orthogonalize and outer.nesterov and factors[1] and is_matrix(spec):

@@ -29,7 +29,7 @@ BLOCK_VALUES = 1 << 19
 """The values of all updates that a CPU decodes at a time."""
 SMALL_TENSOR = 1 << 13
 WINDOW = 1 << 14
-"""Decoding so many columns costs no more than the calls for one more tensor."""
+"""For a small tensor, so many columns are decoded, since the next tensors are often small too."""
 
 
 class UpdateMatrix:
@@ -76,12 +76,15 @@ class UpdateMatrix:
             self._window = window, block_NB
         return block_NB[:, columns.start - window.start : columns.stop - window.start]
 
+    def _block_columns(self, device: torch.device) -> int:
+        values = BLOCK_VALUES if device.type == "cpu" else DEVICE_BLOCK_VALUES
+        return values // self._rows_NP.shape[0]
+
     def _spans(self, spec: TensorSpec, extent: slice, device: torch.device) -> Iterator[slice]:
         """Split an extent of a parameter so that the updates' values in each span fill a block."""
         place = self.columns.places[spec.name]
         values_per_column = spec.size // max(place.stop - place.start, 1)
-        block = BLOCK_VALUES if device.type == "cpu" else DEVICE_BLOCK_VALUES
-        width = block // self._rows_NP.shape[0] * values_per_column
+        width = self._block_columns(device) * values_per_column
         for span in spans(extent.stop - extent.start, max(width, 1)):
             yield slice(extent.start + span.start, extent.start + span.stop)
 
@@ -156,9 +159,8 @@ class UpdateMatrix:
     def gram(self, device: torch.device) -> Array:
         """Return the updates' inner products, which are not finite if one overflows float32."""
         count, total = self._rows_NP.shape
-        block = BLOCK_VALUES if device.type == "cpu" else DEVICE_BLOCK_VALUES
         gram_NN = torch.zeros(count, count, device=device)
-        for columns in spans(total, block // count):
+        for columns in spans(total, self._block_columns(device)):
             block_NB = self._rows_NP.on_device(columns, device)
             gram_NN.addmm_(block_NB, block_NB.t())
         return gram_NN.cpu().double().numpy()

@@ -31,7 +31,7 @@ PASSES = (1, 2, 4)
 FINAL_PASSES = (2, 4, 8)
 """The batches after each pass of a comparison, in multiples of ``screening.batches``."""
 EARLY_PASSES = (0.5, 1)
-"""Those of them that are smaller come first. They can end a comparison only by an acquittal."""
+"""Smaller passes that come first. They can end a comparison only by finding no harm."""
 MIN_BATCHES = 2
 """A first pass with fewer usable batches has no standard error, so it is merged with the next."""
 HARMLESS = 0.5
@@ -87,7 +87,7 @@ def _mean_and_error(values: Sequence[float]) -> tuple[float, float]:
 
 
 class Pass(NamedTuple):
-    """A comparison's batches so far."""
+    """One stage of a comparison: its total number of batches, and whether it is an early one."""
 
     batches: int
     is_early: bool = False

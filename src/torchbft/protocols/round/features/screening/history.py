@@ -61,7 +61,7 @@ class ScreeningHistory(Wire, frozen=True):
         """Return the history after a round whose screening ended with this attempt.
 
         Harm that is not clear starts an exclusion if it recurs. Otherwise one member could cause a
-        trial in every round. A trial that ``was_known`` in advance does not count for that.
+        trial in every round. A trial of version 5's fixed schedule (``was_known``) does not count.
         """
         known = {one.name: one for one in self.exclusions if one.until + FORGOTTEN_AFTER > number}
         running = {one.name for one in self.in_force(number, f)}
