@@ -25,6 +25,7 @@ import os
 import subprocess
 import sys
 from collections.abc import Iterable, Iterator
+from concurrent.futures import ThreadPoolExecutor
 from dataclasses import asdict, replace
 from itertools import product
 from pathlib import Path
@@ -68,8 +69,7 @@ class StoredRuns:
 
     def rows(self, case: Case) -> list[Row]:
         """Return a case's rows, after running it in a new process if necessary."""
-        if case.method == "pooled":
-            case = replace(case, alpha=0.0)
+        case = _stored_as(case)
         if case not in self._rows:
             print("running", case, file=sys.stderr)
             python = FLOWER_PYTHON if case.method in flower.STRATEGIES else sys.executable
@@ -80,6 +80,17 @@ class StoredRuns:
             with self._path.open("a") as file:
                 print(json.dumps({"case": asdict(case), "rows": self._rows[case]}), file=file)
         return self._rows[case]
+
+    def rows_of(self, cases: Iterable[Case]) -> dict[Case, list[Row]]:
+        """Return several cases' rows.
+
+        Single machines run in pairs. Busy cores slow each other down, and four sites keep two busy.
+        """
+        cases = list(cases)
+        alone = dict.fromkeys(_stored_as(case) for case in cases if case.method in ALONE)
+        with ThreadPoolExecutor(2) as pool:
+            list(pool.map(self.rows, alone))
+        return {case: self.rows(case) for case in cases}
 
     def contenders(self, cases: Iterable[Case]) -> Iterator[Case]:
         """Yield the cases with their best settings, without further seeds of a losing strategy."""
@@ -110,8 +121,13 @@ class StoredRuns:
         return replace(case, rate=best.rate, momentum=best.momentum)
 
     def _best(self, cases: Iterable[Case]) -> Case:
-        trials = (replace(case, seed=TUNING_SEED) for case in cases)
-        return max(trials, key=lambda trial: summary.final_score(self.rows(trial)))
+        trials = self.rows_of(replace(case, seed=TUNING_SEED) for case in cases)
+        return max(trials, key=lambda trial: summary.final_score(trials[trial]))
+
+
+def _stored_as(case: Case) -> Case:
+    """Pooled data is the same for every split."""
+    return replace(case, alpha=0.0) if case.method == "pooled" else case
 
 
 def _strategies(case: Case) -> list[str]:
@@ -157,7 +173,7 @@ def main() -> None:
     host = Host()
     runs = StoredRuns(given.results)
     chosen = cases(given) if given.untuned else runs.contenders(cases(given))
-    curves = summary.curves_of({case: runs.rows(case) for case in chosen})
+    curves = summary.curves_of(runs.rows_of(chosen))
     summary.plot(curves, given.results.with_suffix(".svg"))
     found = {setting: summary.summarize(methods) for setting, methods in curves.items()}
     print(json.dumps(found | host.report(), indent=None if given.json else 2))

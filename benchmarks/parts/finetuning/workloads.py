@@ -80,13 +80,17 @@ def minilm() -> Workload:
 
 
 def lora() -> Workload:
-    """Train a LoRA adapter of distilgpt2, whose own weights are bfloat16, to continue the texts."""
+    """Train a LoRA adapter of distilgpt2 to continue the texts.
+
+    The base is bfloat16 if the CPU has instructions for that. Without them, float32 is faster.
+    """
     import peft
     from transformers import AutoModelForCausalLM
 
     def build() -> nn.Module:
         config = peft.LoraConfig(r=8, lora_alpha=16, fan_in_fan_out=True, task_type="CAUSAL_LM")
-        base = AutoModelForCausalLM.from_pretrained(GPT, dtype=torch.bfloat16)
+        dtype = torch.bfloat16 if torch.cpu._is_avx512_bf16_supported() else torch.float32
+        base = AutoModelForCausalLM.from_pretrained(GPT, dtype=dtype)
         return peft.get_peft_model(base, config)
 
     tokens_ST, topics_S = _texts(GPT, TOKENS + 1, pads=False)
@@ -124,6 +128,6 @@ def perceptron() -> Workload:
 
 
 PRETRAINED = {"resnet": resnet, "minilm": minilm, "lora": lora, "resnet-long": long_resnet}
-JOBS = {"resnet-long": ("--parameters", "11.2M", "--step-time", "0.15", "--link", "1000")}
+JOBS = {"resnet-long": ("--parameters", "11.2M", "--step-time", "0.25", "--link", "1000")}
 """What a user would state to ``torchbft init``, besides the steps."""
 WORKLOADS = PRETRAINED | {"perceptron": perceptron}
