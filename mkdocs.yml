@@ -80,6 +80,7 @@ nav:
   - Protocol:
       - protocol/threat-model.md
       - protocol/round.md
+      - protocol/waits.md
       - protocol/outer-step.md
       - protocol/network.md
       - protocol/relays.md
@@ -106,6 +107,7 @@ nav:
       - benchmarks/learning.md
       - benchmarks/arena.md
       - benchmarks/robustness.md
+      - benchmarks/slowdown.md
       - benchmarks/cost.md
       - benchmarks/networks.md
       - benchmarks/audits.md

@@ -44,7 +44,6 @@ from parts.pretraining.scale import (
     MEMBERS,
     STEP_SECONDS,
     emulated_seconds,
-    emulated_settings,
     real_job,
 )
 from parts.wan.network import support_error
@@ -59,6 +58,7 @@ SCENARIOS = {
     "fast": ("fast", ""),
     "slow": ("slow", ""),
     "attacker": ("fast", "attacker"),
+    "staller": ("fast", "staller"),
     "killed": ("fast", "killed"),
 }
 """The link and the event of each run with real members."""
@@ -78,7 +78,7 @@ def member_rows(results: Results, alone: OneMachine, names: list[str]) -> list[R
         plan = best_plan(real_job(alone.member.steps, link))
         (work,) = results.map(own_work.measure, [(plan.schedule.codec.name,)], at_once=1)
         trial = replace(alone.member, steps=plan.schedule.steps)
-        scenarios.append((Scenario(trial, link, emulated_settings(plan), work, event),))
+        scenarios.append((Scenario(trial, link, plan.settings(), work, event),))
         forecast = {"seconds": emulated_seconds(plan.seconds), "speedup": plan.speedup_range}
         about = {"method": "torchbft", "link": link, "event": event, "forecast": forecast}
         rows.append(about | {"settings": msgspec.to_builtins(plan.settings())})

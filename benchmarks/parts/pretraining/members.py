@@ -35,8 +35,8 @@ from torchbft.pytorch.session import Swarm
 from torchbft.runfile.planner.timing import FORWARD_PASS
 from torchbft.verify.run import verify
 
-ATTACK = "turned"
-"""The rule alone gives it full weight. The attacker also sends false scores."""
+ATTACKS = {"attacker": "turned", "staller": "staller"}
+"""By event. The rule alone gives ``turned`` full weight. It also sends false scores."""
 KILLED_AT = 1 / 3
 ABSENCE = 0.1
 """The killed member returns after this share of the run's training time."""
@@ -53,7 +53,7 @@ class Scenario:
         trial: The model, the rate, the steps and the seed.
         settings: The arguments of ``RunSettings``.
         work: The result of ``own_work.measure`` for their codec.
-        event: What happens to the last member: ``attacker``, ``killed``, or nothing.
+        event: What happens to the last member: one of ``ATTACKS``, ``killed``, or nothing.
     """
 
     trial: Trial
@@ -74,8 +74,8 @@ def train(scenario: Scenario) -> dict[str, Any]:
         plan = SwarmPlan(directory / "run", "script", **sizes, **scenario.settings)
         local = create_script_run(plan, Data(samples=len(load_workload(trial.model).training_WT)))
         place_members(local, behind_nat=())
-        if scenario.event == "attacker":
-            install_attack(local, ATTACK, local.names[-1:], None)
+        if scenario.event in ATTACKS:
+            install_attack(local, ATTACKS[scenario.event], local.names[-1:], None)
         folders = {name: local.peer_directory(name) for name in local.names}
         node = partial(_node, local, scenario, net)
         supervisor = Supervisor(folders, node, partial(_trainer, local, scenario))
@@ -170,7 +170,7 @@ def _kill(supervisor: Supervisor, name: PeerId, seconds: float) -> None:
 
 
 def _result(local: LocalRun, scenario: Scenario) -> dict[str, Any]:
-    honest = local.names[: -1 if scenario.event == "attacker" else None]
+    honest = local.names[: -1 if scenario.event in ATTACKS else None]
     results = [json.loads((local.peer_directory(x) / "result.json").read_text()) for x in honest]
     if {(each["status"], each["root"]) for each in results} != {("finished", results[0]["root"])}:
         raise SystemExit(f"the members have not finished with one model: {results}")

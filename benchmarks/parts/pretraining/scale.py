@@ -5,14 +5,12 @@ from __future__ import annotations
 import time
 from collections.abc import Iterator
 from contextlib import contextmanager
-from typing import Any
 
 import torch
 from torch import Tensor, nn
 
 from parts.learning.runs import Learner, Trial
 from parts.wan.network import Link
-from torchbft.runfile.planner.plan import Plan
 from torchbft.runfile.planner.timing import Job
 
 MODEL = "llama64"
@@ -40,11 +38,6 @@ def real_job(steps: int, link: str) -> Job:
 def emulated_seconds(real_seconds: float) -> float:
     """Convert a time of the real job to the benchmark's clock."""
     return real_seconds * STEP_SECONDS / REAL_STEP_SECONDS
-
-
-def emulated_settings(plan: Plan) -> dict[str, Any]:
-    """Return the plan's settings, with the timeout that the planner gives links this slow."""
-    return plan.settings() | {"attest_floor": emulated_seconds(plan.transfer_timeout)}
 
 
 def emulated_link(link: str) -> Link:

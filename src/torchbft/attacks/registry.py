@@ -52,6 +52,7 @@ _ADAPTIVE: dict[str, str] = {
     "free_rider": "gradient.free_riding:FreeRider",
     "stale_copy": "gradient.free_riding:StaleCopy",
     "colluding_scorers": "protocol.scoring:ColludingScorers",
+    "staller": "protocol.stalling:Staller",
     "dissensus": "dissensus:Dissensus",
 }
 """Attacks that adapt to the rule or have a goal of their own. There is no accuracy guarantee

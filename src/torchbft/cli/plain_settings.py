@@ -82,7 +82,7 @@ _CLAUSES: Mapping[str, str | Mapping[Any, str]] = {
     "ledger.proposal_wait": "a leader waits up to {} s for the members' messages",
     "ledger.view_timeout": "the built-in engine replaces a leader after {} s",
     "timing.first_round": "{} s in the first round",
-    "timing.factor": "then {} times the measured time",
+    "timing.factor": "a member may take {} times as long as the others",
     "timing.commit_floor": "at least {} s to train",
     "timing.open_floor": "{} s to publish an update",
     "timing.attest_floor": "{} s to receive the updates",

@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
+import math
 import time
 from collections import Counter
 from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import ProcessPoolExecutor
 from contextlib import ExitStack
 from functools import partial
-from typing import TYPE_CHECKING, Annotated, Any
+from typing import TYPE_CHECKING, Annotated, Any, TypeVar
 
 import typer
 
@@ -23,6 +24,9 @@ from torchbft.primitives.runspec import LATEST_VERSION
 
 if TYPE_CHECKING:
     from torchbft.sim.round.fuzz import RoundSimResult
+    from torchbft.sim.round.slowdown import Slowdown
+
+_Result = TypeVar("_Result", "RoundSimResult", "Slowdown")
 
 MAX_SEEDS = 1_000_000
 """More than this is almost certainly a typo."""
@@ -50,6 +54,10 @@ def sim(
         int,
         typer.Option(help="With --features: whose ledger rules apply.", min=2, max=LATEST_VERSION),
     ] = LATEST_VERSION,
+    slowdown: Annotated[
+        bool,
+        typer.Option("--slowdown", help="Check by how much the attackers can slow a run down."),
+    ] = False,
 ) -> None:
     """Simulate rounds with crashes, network faults and attackers.
 
@@ -61,10 +69,20 @@ def sim(
     With --features, members also come and go, side jobs fail or are slow, and attackers mix their
     tricks and mutate their statements. The features' guarantees are checked, and the run must end.
 
+    With --slowdown, the network is healthy, and the attackers know every deadline. Each seed runs a
+    job with and without them. The rounds must stay within the stated bound, and keep all honest
+    updates.
+
     Example: torchbft sim --seeds 200 --peers 7 --byzantine 2 --json
     """
     from torchbft.sim.round import feature_fuzz, fuzz
 
+    if slowdown and (features is not None or run_version != LATEST_VERSION):
+        what, hint = "draws its own features, in the latest version", "omit the other option"
+        raise ConfigError(what, where="--slowdown", hint=hint, code="conflicting-options")
+    if slowdown:
+        _check_slowdown(parse_seeds(seeds), peers, byzantine, jobs, as_json=as_json)
+        return
     play: Callable[[int], RoundSimResult] = partial(fuzz.run, peers=peers, byzantine=byzantine)
     options = f"--peers {peers} --byzantine {byzantine}"
     allowed = () if features is None else feature_fuzz.parse_features(features)
@@ -100,6 +118,30 @@ def sim(
         raise typer.Exit(ExitCode.CHECK_FAILED)
 
 
+def _check_slowdown(seeds: range, peers: int, byzantine: int, jobs: int, *, as_json: bool) -> None:
+    from torchbft.sim.round import slowdown
+
+    play = partial(slowdown.run, peers=peers, byzantine=byzantine)
+    results = run_seeds(seeds, play, jobs or usable_cores())
+    failures = [
+        {"seed": result.seed, "what": result.violations, "drawn": repr(result.job)}
+        for result in results
+        if result.violations
+    ]
+    for failure in failures[:MAX_FAILURES_SHOWN]:
+        print_status(f"seed {failure['seed']}: {failure['what']}\nscenario: {failure['drawn']}")
+    worst = max(results, key=lambda result: result.ratio)
+    data = {"seeds": len(results), "worst_seed": worst.seed, "failures": failures}
+    data["worst_slowdown"] = worst.ratio if worst.ratio < math.inf else None
+    text = (
+        f"{len(results)} seeds: {len(failures)} failed; with seed {worst.seed}, a round of"
+        f" {worst.undisturbed:.3g} s took {worst.ratio:.2f} times as long"
+    )
+    print_result(data, as_json=as_json, text=text)
+    if failures:
+        raise typer.Exit(ExitCode.CHECK_FAILED)
+
+
 def parse_seeds(text: str) -> range:
     """Parse ``--seeds``. Raises ConfigError unless it selects 1 to ``MAX_SEEDS`` seeds.
 
@@ -118,12 +160,10 @@ def parse_seeds(text: str) -> range:
     return seeds
 
 
-def run_seeds(
-    seeds: range, play: Callable[[int], RoundSimResult], jobs: int
-) -> list[RoundSimResult]:
+def run_seeds(seeds: range, play: Callable[[int], _Result], jobs: int) -> list[_Result]:
     """Simulate each seed in up to ``jobs`` processes, and return the results in seed order."""
     with ExitStack() as stack:
-        running: Iterator[RoundSimResult] = map(play, seeds)
+        running: Iterator[_Result] = map(play, seeds)
         if jobs > 1 and len(seeds) > 1:
             stack.enter_context(safe_child_imports())
             pool = stack.enter_context(ProcessPoolExecutor(max_workers=min(jobs, len(seeds))))
@@ -131,10 +171,10 @@ def run_seeds(
         results, reported_at = [], time.monotonic()
         for result in running:
             results.append(result)
-            if len(seeds) > 1 and (result.safety_violations or result.liveness_failures):
+            if len(seeds) > 1 and result.violations:
                 print_status(f"seed {result.seed} failed; the details follow at the end")
             if time.monotonic() > reported_at + PROGRESS_SECONDS:
-                failed = sum(bool(x.safety_violations or x.liveness_failures) for x in results)
+                failed = sum(bool(x.violations) for x in results)
                 print_status(f"{len(results):,} of {len(seeds):,} seeds done, {failed:,} failed")
                 reported_at = time.monotonic()
         return results
@@ -145,7 +185,7 @@ def summarize(results: Sequence[RoundSimResult], peers: int, byzantine: int) -> 
     failures = [
         {"seed": r.seed, "what": violations, "drawn": r.parameters.describe()}
         for r in results
-        if (violations := [*r.safety_violations, *r.liveness_failures])
+        if (violations := r.violations)
     ]
     return {
         "seeds": len(results),

@@ -236,7 +236,7 @@ class PeerHost:
             rounds.StopTraining: self._trainer.stop_round,
             rounds.OfferPayload: self._payloads.offer,
             rounds.FetchPayload: self._payloads.fetch,
-            rounds.FetchAggregate: self._model.fetch_aggregate,
+            rounds.FetchAggregate: self._fetch_aggregate,
             rounds.Advance: self._model.advance,
             rounds.DropRound: self._model.drop_round,
             rounds.CatchUp: self._model.state_sync.request,
@@ -249,10 +249,15 @@ class PeerHost:
             rounds.RootAgreed: emit,
             rounds.ReportFault: emit,
             rounds.Waiting: emit,
+            rounds.Delayed: emit,
             peers.PeerSuspected: emit,
             **self._consensus.handlers(),
             **{kind: x for service in self._features for kind, x in service.handlers().items()},
         }
+
+    def _fetch_aggregate(self, effect: rounds.FetchAggregate) -> None:
+        self._payloads.watch(effect)
+        self._model.fetch_aggregate(effect)
 
     async def _start(self, stack: AsyncExitStack) -> None:
         node = self._node

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import asyncio
+
 from torchbft.node.context import NodeContext
 from torchbft.node.model_store import EVICTED
 from torchbft.primitives.ids import PeerId, Round
@@ -9,9 +11,13 @@ from torchbft.protocols.peer import BlockCommitted
 from torchbft.protocols.round.ledger.events import RevealsClosed
 from torchbft.protocols.round.ledger.state import PayloadRef
 from torchbft.protocols.round.roles import interface as rounds
+from torchbft.protocols.round.roles.aggregates import SERVED_ROUNDS
 
 MAX_VERDICTS = 2048
 """Cached verdicts: twice those of 256 contributors in the four rounds around the current one."""
+
+PROGRESS_SECONDS = 1.0
+"""How often the progress of the downloads is reported."""
 
 
 class PayloadService:
@@ -29,6 +35,10 @@ class PayloadService:
         self._missed: dict[tuple[int, str], PayloadRef] = {}
         """Requested payloads of rounds that the ledger state no longer holds."""
         self.verdicts: dict[bytes, str | None] = {}
+        self._received: dict[tuple[bytes, int], tuple[int, int]] = {}
+        """By root and length of a watched download: its round, and the most bytes seen."""
+        self._validating: set[bytes] = set()
+        self._poll: asyncio.TimerHandle | None = None
 
     def offer(self, effect: rounds.OfferPayload) -> None:
         """Push this member's payload to the recipients that the effect names, by default all."""
@@ -44,6 +54,7 @@ class PayloadService:
         known = self._node.state.round_of(round_)
         if known is None:
             self._missed[round_, author] = PayloadRef(author, root, effect.length, bytes(32))
+        self.watch(effect)
         if self._store.keep(root, round_):
             self.validate(root)
         elif effect.length > self._data.max_payload:
@@ -53,6 +64,30 @@ class PayloadService:
             holders = near or effect.holders
             is_decided = known is None or bool(known.accepted)
             self._data.fetch(root, effect.length, holders, (round_, author), decided=is_decided)
+
+    def watch(self, effect: rounds.FetchPayload | rounds.FetchAggregate) -> None:
+        """Report a download's progress until it is over, since the waits for it follow that."""
+        root = effect.root if isinstance(effect, rounds.FetchAggregate) else effect.payload_root
+        self._received.setdefault((root, effect.length), (effect.round, 0))
+        self._schedule_report()
+
+    def _schedule_report(self) -> None:
+        if self._received and self._poll is None:
+            loop = asyncio.get_running_loop()
+            self._poll = loop.call_later(PROGRESS_SECONDS, self._report_progress)
+
+    def _report_progress(self) -> None:
+        self._poll = None
+        if self._node.effects.stopped:
+            return
+        for (root, length), (number, before) in list(self._received.items()):
+            received = self._data.received(root, length)
+            if root in self.verdicts or number < self._oldest - SERVED_ROUNDS:
+                del self._received[root, length]
+            elif received > before or root in self._validating:
+                self._received[root, length] = number, received
+                self._node.effects.feed(rounds.TransferProgressed(root))
+        self._schedule_report()
 
     def validate(self, root: bytes) -> None:
         """Validate a stored payload, and report the verdict for every member that revealed it."""
@@ -64,6 +99,7 @@ class PayloadService:
             return
 
         def validated(reason: str | None) -> None:
+            self._validating.discard(root)
             if reason == EVICTED:
                 return
             if len(self.verdicts) >= MAX_VERDICTS:
@@ -71,6 +107,7 @@ class PayloadService:
             self.verdicts[root] = reason
             self._report(root)
 
+        self._validating.add(root)
         self._node.effects.in_thread(lambda: model.payload_error(root), validated)
 
     def validate_all(self) -> None:
@@ -114,7 +151,7 @@ class PayloadService:
         root = item.payload_root
         reason = self.verdicts[root]
         if item.payload_length != self._store.length(root):
-            reason = "wrong-length"  # timeouts are computed from the claimed length
+            reason = "wrong-length"  # an older run's timeouts follow the claimed length
         if reason is None:
             self._node.effects.feed(rounds.PayloadStored(Round(number), author, root))
         else:

@@ -373,6 +373,16 @@ class Format:
             "in the last round, and in rounds that are drawn within `screening.trial_share`",
         ),
     )
+    limits_lateness = Flag(
+        6,
+        (
+            "A late member [is awaited](docs/protocol/waits.md#older-runs)",
+            "also for `timing.factor` times a phase's usual time, and a second per megabyte",
+            "only within its share and its savings",
+        ),
+        ("An attempt that times out unsettled counts as screened", "yes", "no"),
+        ("A guest fails in a void round", "if it answered in time", "if it delivered no update"),
+    )
 
 
 @lru_cache(maxsize=16)  # bounded, because a version may come from an untrusted file

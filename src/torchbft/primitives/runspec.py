@@ -232,20 +232,28 @@ class Ledger(_Table, frozen=True):
 
 
 class Timing(_Table, frozen=True):
-    """Timeouts in seconds. They adapt to measured times and never fall below the floors."""
+    """How long members wait for each other. The waits follow the measured times."""
 
     commit_floor: Seconds = 2.0
-    """The minimum timeout for commitments, which includes training."""
+    """The least seconds to wait for commitments, which includes training. ``init`` writes 0.1."""
     open_floor: Seconds = 1.0
-    """The minimum timeout for reveals."""
+    """The same for reveals and scores. ``init`` writes 0.1."""
     attest_floor: Seconds = 1.0
-    """The minimum timeout for receiving payloads."""
+    """The same for payloads. ``init`` writes 0.1."""
     root_floor: Seconds = 5.0
-    """The minimum timeout for signatures on the new state root."""
+    """The same for signatures on the new state root."""
     first_round: Seconds = 60.0
-    """The timeout before any round has been measured. It covers imports and compilation."""
+    """The least seconds to wait for a needed member in the first round or a stalled transfer."""
     factor: Annotated[float, msgspec.Meta(ge=1.0)] = 3.0
-    """A timeout is this multiple of the measured time."""
+    """A member still counts if it is this many times as slow as the others. An attacker can slow
+    the run down as much. ``init`` writes 2, or 1.25 with adaptive steps.
+    """
+
+
+def new_timing(*, is_adaptive: bool) -> Timing:
+    """Return the timing of a new run. With adaptive steps, a slow member need not be late."""
+    factor = 1.25 if is_adaptive else 2.0
+    return Timing(commit_floor=0.1, open_floor=0.1, attest_floor=0.1, factor=factor)
 
 
 class Transport(_Table, frozen=True):

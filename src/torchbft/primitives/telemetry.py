@@ -7,7 +7,7 @@ decision may depend on it. Durations come from the monotonic clock; ``at`` is Un
 from __future__ import annotations
 
 from pathlib import Path
-from typing import Annotated
+from typing import Annotated, Literal
 
 import msgspec
 
@@ -89,6 +89,15 @@ class Exclusion(msgspec.Struct, frozen=True):
     """The kind of proof: transferable, f+1 signed observations, rule, or empty."""
 
 
+class Delay(msgspec.Struct, frozen=True):
+    """The time by which one member lengthened a phase."""
+
+    member: str
+    phase: Literal["commit", "open", "attest", "screen"]
+    seconds: Annotated[float, msgspec.Meta(ge=0.0, le=MAX_TIMESTAMP)]
+    cause: Literal["machine", "link", "absent"]
+
+
 class RoundEnded(Record, frozen=True, tag="round"):
     """The outcome and the cost of a round."""
 
@@ -126,6 +135,8 @@ class RoundEnded(Record, frozen=True, tag="round"):
     """The mean of the losses that this peer's trainer recorded in the round."""
     suspects: tuple[str, ...] | None = None
     """The members that screening dropped or that over f judges suspect. None if it did not run."""
+    delays: tuple[Delay, ...] = ()
+    """Who kept this peer waiting."""
 
 
 class MemberRoles(msgspec.Struct, frozen=True):

@@ -25,7 +25,11 @@ from torchbft.protocols.pbft.certificates import Validator, ValidatorSet, is_dou
 from torchbft.protocols.pbft.machine import PbftMachine
 from torchbft.protocols.pbft.messages import Transaction
 from torchbft.protocols.pbft.state import Finalized, PbftAccusation, PbftConfig, PbftSuspicion
-from torchbft.protocols.round.ledger.application import RoundApplication, is_proposal_complete
+from torchbft.protocols.round.ledger.application import (
+    RoundApplication,
+    is_proposal_complete,
+    is_proposal_sufficient,
+)
 from torchbft.protocols.round.ledger.membership.keys import spent_keys
 from torchbft.protocols.round.ledger.rules import EvidenceChecks
 from torchbft.protocols.round.ledger.state import GenesisConfig, LedgerState
@@ -189,6 +193,10 @@ class BasePeer(Multiplexer):
         """Return when a round's latest commitment arrived, or None if none has."""
         return self._round.last_arrival(number, "commit")
 
+    def awaits_until(self, name: str, number: int, phase: str) -> float:
+        """See ``RoundMachine``."""
+        return self._round.awaits_until(name, number, phase)
+
     def round_result(self, number: int) -> RoundResult:
         """Return how a round that has ended turned out for this peer."""
         return self._round.results.get(number)
@@ -253,6 +261,7 @@ class PbftPeer(BasePeer):
             self.application,
             lambda pending: is_proposal_complete(self.application.state, pending),
             records,
+            suffices=lambda pending: is_proposal_sufficient(self.application.state, pending),
         )
 
     @property

@@ -590,6 +590,7 @@ def _round_record(verified: VerifiedRound, traced: RoundEnded | None) -> RoundEn
     weights = verified.weights or (traced.weights if traced else {})
     return RoundEnded(
         at=traced.at if traced else 0.0,
+        delays=traced.delays if traced else (),
         round=verified.round,
         void=verified.void,
         reason=verified.reason,

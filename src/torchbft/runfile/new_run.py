@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import math
 from dataclasses import dataclass
 from typing import Literal
 
@@ -42,7 +41,6 @@ class RunSettings:
         trust_all: Set f to 0.
         plain_outer: Apply each aggregate as it is, without outer momentum.
         outer: Replaces the outer optimizer that suits the codec.
-        attest_floor: Raises that timeout to at least so many seconds.
         local: Patterns of the tensors that each member keeps to itself.
     """
 
@@ -69,7 +67,6 @@ class RunSettings:
     trust_all: bool = False
     plain_outer: bool = False
     outer: Outer | None = None
-    attest_floor: float = 0.0
     member_weights: dict[str, int] | UnsetType = UNSET
     share_metrics: bool = False
 
@@ -124,9 +121,9 @@ class RunSettings:
 
     @property
     def _timing(self) -> runspec.Timing:
-        usual = runspec.Timing()
-        seconds = min(math.ceil(self.attest_floor), runspec.MAX_SECONDS)
-        return replace(usual, attest_floor=max(float(seconds), usual.attest_floor))
+        if self.gossip:  # its waits are for neighbours, and have no savings
+            return runspec.Timing()
+        return runspec.new_timing(is_adaptive=self.adaptive_steps)
 
     @property
     def has_adaptive_outer(self) -> bool:

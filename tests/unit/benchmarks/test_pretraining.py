@@ -101,7 +101,7 @@ def test_real_members_pretrain_to_one_verified_model(tmp_path):
     plan = best_plan(scale.real_job(40, "fast"))
     trial = Trial(scale.MODEL, 2e-3, plan.schedule.steps, seed=1)
     work = dict.fromkeys(own_work.CHARGED_CALLS, 0.1)
-    scenario = members.Scenario(trial, "fast", scale.emulated_settings(plan), work)
+    scenario = members.Scenario(trial, "fast", plan.settings(), work)
     (found,) = Results(tmp_path, 1).map(members.train, [(scenario,)])
     assert found["screening"]["screened"] == found["last_member_accepted"] == plan.schedule.rounds
     assert found["loss"] < 3.5, "the untrained model has over 4"

@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING
 
 import msgspec
 
+from torchbft.node.telemetry.delays import CAUSES, REMEDIES, MemberDelay, member_delays
 from torchbft.primitives.runspec import RunSpec
 from torchbft.primitives.shares import shares
 from torchbft.primitives.telemetry import NOT_JOINED, MemberStanding, RoundEnded, RunEnded
@@ -33,6 +34,9 @@ HARMFUL_SHARE = 0.5
 """A member looks harmful if it is both left out and suspected in this share of its rounds."""
 DOWN_WEIGHT_THRESHOLD = 0.5
 """An update with less than this part of its due weight is down-weighted, or "left out"."""
+SLOW_SHARE, SLOW_SECONDS = 0.2, 30.0
+"""A member gets a warning if it has cost this share of the recent time, and so many seconds."""
+NAMED_DELAYS = 3
 FLAT_CHANGE = 0.01
 RISE = (0.5, 0.1)
 """A loss has risen if it has grown by this share and by this amount. Near 0, it is mostly noise."""
@@ -66,18 +70,25 @@ class Health(msgspec.Struct, frozen=True):
     learning: HealthAnswer
     protected: HealthAnswer
     findings: tuple[Finding, ...] = ()
+    delays: tuple[MemberDelay, ...] = ()
 
     @property
     def needs_action(self) -> bool:
         """Whether there is a warning."""
         return any(finding.needs_action for finding in self.findings)
 
+    @property
+    def worst_delays(self) -> str:
+        """The members that cost the most time, or nothing if none costs any."""
+        return "; ".join(map(str, self.delays[:NAMED_DELAYS]))
+
     def lines(self) -> list[str]:
-        """Return the three answers, and then the findings."""
+        """Return the three answers, the worst delays, and then the findings."""
         return [
             f"learning: {self.learning}",
             f"protected: {self.protected}",
             f"action needed: {'yes' if self.needs_action else 'no'}",
+            *([f"delays: {self.worst_delays}"] if self.delays else []),
             *map(str, self.findings),
         ]
 
@@ -119,7 +130,9 @@ def diagnose(seen: RunSymptoms) -> Health:
     for name in _current_members(seen):
         findings += _left_out(seen, name)
         findings += _missing(seen, name)
-    return Health(learning, protected, tuple(findings))
+    delays = member_delays(seen.rounds)
+    findings += (finding for delay in delays for finding in _slow(seen, delay))
+    return Health(learning, protected, tuple(findings), delays)
 
 
 def _learning(seen: RunSymptoms) -> tuple[HealthAnswer, str]:
@@ -129,7 +142,7 @@ def _learning(seen: RunSymptoms) -> tuple[HealthAnswer, str]:
     latest = seen.rounds[-STREAK:]
     if sum(ended.void for ended in latest) == STREAK:
         answer = HealthAnswer("no", f"the last {STREAK} rounds were void")
-        return answer, "Start the members that are missing"
+        return answer, _void_remedy(latest)
     rejected = seen.screening.rejected if seen.screening else ()
     if sum(ended.round in rejected for ended in latest) == STREAK:
         answer = HealthAnswer("no", f"screening has rejected the last {STREAK} models")
@@ -139,6 +152,14 @@ def _learning(seen: RunSymptoms) -> tuple[HealthAnswer, str]:
         is_early = losses or len(seen.rounds) < 2
         return HealthAnswer("unknown", "too few rounds" if is_early else "no loss is reported"), ""
     return _trend(losses, is_reward=bool(seen.run.rl))
+
+
+def _void_remedy(rounds: Sequence[RoundEnded]) -> str:
+    delays = [delay for ended in rounds for delay in ended.delays]
+    worst = max(delays, key=lambda delay: delay.seconds, default=None)
+    if worst is None or worst.cause == "absent":
+        return "Start the members that are missing"
+    return f"They waited for {worst.member} ({CAUSES[worst.cause]}). {REMEDIES[worst.cause]}"
 
 
 def _losses(seen: RunSymptoms) -> list[float]:
@@ -258,9 +279,21 @@ def _missing(seen: RunSymptoms, name: str) -> Iterator[Finding]:
     if len(outcomes) < (min(STREAK, len(seen.rounds)) if seen.is_finished else STREAK):
         return
     text = f"{name} has contributed to none of the last {len(outcomes)} rounds ({outcomes[0]})."
-    if not seen.is_finished:
-        text += f" It should start its script, or run torchbft doctor. {_removal(seen, name)}"
+    causes = [x.cause for ended in seen.rounds for x in ended.delays if x.member == name]
+    cause = causes[-1] if causes else "absent"
+    if not seen.is_finished and cause == "absent":
+        text += f" {REMEDIES[cause]}. {_removal(seen, name)}"
+    elif not seen.is_finished:
+        text += f" It was connected, but too late ({CAUSES[cause]}). {REMEDIES[cause]}"
     yield Finding("missing", text, name)
+
+
+def _slow(seen: RunSymptoms, delay: MemberDelay) -> Iterator[Finding]:
+    """An absent member has a finding of its own."""
+    is_costly = delay.share >= SLOW_SHARE and delay.seconds * len(seen.rounds) >= SLOW_SECONDS
+    if is_costly and len(seen.rounds) > STREAK and delay.cause != "absent":
+        text = f"{delay}. {REMEDIES[delay.cause]}"
+        yield Finding("slow", text, delay.member, needs_action=not seen.is_finished)
 
 
 def _removal(seen: RunSymptoms, name: str) -> str:

@@ -1,6 +1,6 @@
 """Prometheus metrics of a node, served as ``GET /metrics`` on a loopback port.
 
-The values are derived from the trace records and the traffic meter. Only ``finding`` names a peer.
+The values are derived from the trace records and the traffic meter. Only the health names peers.
 """
 
 from __future__ import annotations
@@ -97,4 +97,11 @@ def _health_metrics(health: Health) -> Iterator[Metric]:
     family = GaugeMetricFamily("torchbft_finding", "A warning or a note", labels=["code", "member"])
     for finding in health.findings:
         family.add_metric([finding.code, finding.member], 1)
+    yield family
+    description = "Seconds per round that a member has recently cost"
+    labels = ["member", "phase", "cause"]
+    family = GaugeMetricFamily("torchbft_delay_seconds", description, labels=labels)
+    for delay in health.delays:
+        for phase, seconds in delay.phases.items():
+            family.add_metric([delay.member, phase, delay.cause], seconds)
     yield family

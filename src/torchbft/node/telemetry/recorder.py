@@ -31,6 +31,7 @@ from torchbft.protocols.peer import BlockCommitted
 from torchbft.protocols.round.ledger import events
 from torchbft.protocols.round.ledger.messages import ABSTAIN_SLOT, Abstention
 from torchbft.protocols.round.ledger.state import RoundState
+from torchbft.protocols.round.roles.interface import Delayed
 from torchbft.tensors.advance import Advanced
 
 STATUS_SECONDS = 0.25
@@ -39,6 +40,7 @@ ROUNDS_KEPT = 4
 """Rounds with statistics in memory: the previous, current and next one, and a spare."""
 MAX_ACCUSATIONS = 4096
 """Accusations remembered for deduplication: 64 members with 8 faults in 8 rounds."""
+LEAST_DELAY = 0.01
 
 MARKS = ("start", "trained", "heard", "commit", "reveal", "decide", "fetch", "aggregate", "root")
 """The timestamps of a round, in order. Each ends the phase of the same name, with two exceptions.
@@ -67,6 +69,7 @@ class _RoundStats:
     outcomes: tuple[events.MemberOutcome, ...] = ()
     advanced: Advanced | None = None
     suspects: tuple[str, ...] | None = None
+    delays: list[telemetry.Delay] = field(default_factory=list)
 
     def is_complete(self, *, void: bool) -> bool:
         """Return whether this peer observed the whole round, so that its timings are valid."""
@@ -203,6 +206,12 @@ class TelemetryRecorder:
         """Record whom a round's screening speaks against."""
         self._stats(round_).suspects = suspects
 
+    def delayed(self, event: Delayed) -> None:
+        """Record a member's delay, unless it is too short to matter."""
+        if event.seconds >= LEAST_DELAY:
+            fields = {name: getattr(event, name) for name in telemetry.Delay.__struct_fields__}
+            self._stats(event.round).delays.append(telemetry.Delay(**fields))
+
     def train_loss(self, round_: int) -> float | None:
         """Return the training loss that the trainer reported for a recent round."""
         return self._stats(round_).train_loss
@@ -330,6 +339,7 @@ class TelemetryRecorder:
                 steps=dict(steps or {}),
                 train_loss=stats.train_loss,
                 suspects=stats.suspects,
+                delays=tuple(stats.delays),
             )
         )
 

@@ -112,6 +112,8 @@ class TelemetrySubscriber:
                 self._end_round(event.round, void=event.reason)
             case rounds.Waiting():
                 self._on_waiting(event, now)
+            case rounds.Delayed():
+                recorder.delayed(event)
             case rounds.ReportFault():
                 away = event.fault == Fault.ABSENT and event.peer not in self._control.connected()
                 reason = telemetry.NOT_CONNECTED if away else event.reason
@@ -208,6 +210,9 @@ class TelemetrySubscriber:
             whom += " (connected, and no round can count without it, so there is no timeout)"
         elif event.phase == "rollouts":  # no quorum applies to workers
             whom = f"any of {whom}" + (f" (not connected: {', '.join(away)})" if away else "")
+        elif event.phase == "payloads":
+            whom = f"the updates of {whom}, for as long as they keep arriving"
+            whom += f" (not connected: {', '.join(away)})" if away else ""
         elif event.phase == "screen":  # every judge is waited for
             whom += " to judge the last round's updates"
             whom += f" (not connected: {', '.join(away)})" if away else ""

@@ -34,7 +34,8 @@ Deviations from PBFT:
       transaction, a signed proposal from the leader, or messages from more than f validators. An
       idle validator sends only ``HeightStatus``, and a single Byzantine voter cannot force an idle
       network to change views.
-    - A leader that fails is skipped for a while (``leaders.py``).
+    - A leader that fails is skipped for a while (``leaders.py``). So is one that is always slow
+      (``slow_leaders.py``).
     - A finalize vote requires the certificate but not the block. More than f honest validators
       persisted the block before the certificate formed, and they serve it on ``BlockRequest``.
 
@@ -73,6 +74,7 @@ from torchbft.protocols.pbft.pacemaker import Pacemaker
 from torchbft.protocols.pbft.recovery import check_own_vote, read_record, read_votes, restore
 from torchbft.protocols.pbft.safety import required_digest
 from torchbft.protocols.pbft.signer import VoteSigner
+from torchbft.protocols.pbft.slow_leaders import LeaderTimes
 from torchbft.protocols.pbft.state import Finalized, PbftConfig, Tip
 from torchbft.protocols.pbft.voter import Voter
 
@@ -93,6 +95,8 @@ class PbftMachine:
         records: The ``votes`` and ``blocks`` logs from before a restart. The blocks are executed
             again. If ``blocks`` is a live view of the host's log, it is also used to serve peers
             that are far behind.
+        suffices: Returns whether the application can go on with the pending transactions, in which
+            case the leader waits only briefly for more.
 
     Raises:
         HaltError: If the logs are incomplete or belong to another run or key.
@@ -107,6 +111,8 @@ class PbftMachine:
         application: BlockApplication,
         gate: Gate,
         records: Mapping[str, Sequence[bytes]],
+        *,
+        suffices: Gate = lambda pending: False,
     ) -> None:
         blocks, keys = records.get("blocks", ()), KeyRing.of(key)
         self._recorded, signers = read_votes(records.get("votes", ()), config, keys, len(blocks))
@@ -116,7 +122,8 @@ class PbftMachine:
         self._pacemaker = Pacemaker(config)
         self._sync = BlockSync(config.me, blocks, self._out)
         self._mempool = Mempool(application)
-        self._builder = BlockBuilder(config, self._mempool, application, gate)
+        self._builder = BlockBuilder(config, self._mempool, application, gate, suffices)
+        self._leader_times = LeaderTimes(config)
         self._voter = Voter(self._chain, self._signer, self._pacemaker, self._out, self._advance)
         self._height_is_new = True  # messages buffered for this height have yet to be processed
         self._begin_height()
@@ -268,6 +275,8 @@ class PbftMachine:
     def _advance(self, finalized: m.FinalizedBlock, encoded: bytes) -> None:
         """Persist and execute a finalized block, then start the next height."""
         block, view = finalized.block, finalized.certificate.view
+        if (due_at := self._builder.due_at) is not None and due_at <= self._pacemaker.now:
+            self._leader_times.record(self._chain.leader(View(0)), self._pacemaker.now - due_at)
         self._out.persist("blocks", encoded)
         result = self._chain.execute(finalized)
         self._out.apply(Finalized(block.height, view, block, result, self._pacemaker.elapsed))
@@ -308,8 +317,12 @@ class PbftMachine:
             self._pacemaker.activate(self.view)
 
     def _await_block(self) -> None:
-        self._builder.start_wait(self._pacemaker.now)
         self._pacemaker.activate(self.view)
+        if self._signer.key(self.validators) is None:
+            return
+        self._builder.on_transaction(self._pacemaker.now)
+        if self.view == 0 and (due_at := self._builder.due_at) is not None:
+            self._pacemaker.shorten_view(due_at + self._leader_times.limit(self.leader))
 
     def _resend(self) -> None:
         """Resend what this height still needs, and poll some peers for their height."""

@@ -21,6 +21,9 @@ MAX_PENDING_BYTES = 8 * 1024 * 1024
 MAX_PENDING_PER_SENDER = 512
 """One eighth of the mempool, so that no peer can crowd out the others in a run of eight."""
 
+STRAGGLER_SHARE = 0.1
+"""Once the pending transactions suffice, a leader waits for more for this share of its wait."""
+
 Gate = Callable[[Sequence[bytes]], bool]
 """Returns whether the pending transactions are all that the application is waiting for."""
 
@@ -84,26 +87,43 @@ class BlockBuilder:
     """Decides when a leader stops waiting for more transactions, and builds the block.
 
     Attributes:
-        propose_at: When to propose even if the gate is still closed, or None if not waiting.
+        due_at: When a leader with these pending transactions proposes. None if there are none.
+        propose_at: The same while this validator leads and is waiting, and None otherwise.
     """
 
     def __init__(
-        self, config: PbftConfig, mempool: Mempool, application: BlockApplication, gate: Gate
+        self,
+        config: PbftConfig,
+        mempool: Mempool,
+        application: BlockApplication,
+        gate: Gate,
+        suffices: Gate,
     ) -> None:
-        self._config, self._mempool = config, mempool
-        self._application, self._gate = application, gate
+        self._config = config
+        self._mempool = mempool
+        self._application = application
+        self._gate = gate
+        self._suffices = suffices
         self.reset()
 
     def reset(self) -> None:
         """Start a new height."""
         self.propose_at: float | None = None
-        self._wait_ends: float | None = None
-        self._last_attempt: tuple[View, int, bool] | None = None
+        self.due_at: float | None = None
+        self._last_attempt: tuple[View, int] | None = None
 
-    def start_wait(self, now: float) -> None:
-        """Start ``proposal_wait`` at the first pending transaction of the height."""
-        if self._wait_ends is None:
-            self._wait_ends = now + self._config.proposal_wait
+    def on_transaction(self, now: float) -> None:
+        """Start ``proposal_wait`` at the height's first transaction, and shorten it if possible."""
+        wait = self._config.proposal_wait
+        if self.due_at is None:
+            self.due_at = now + wait
+        if self.due_at <= now:
+            return
+        pending = self._mempool.pending()
+        if self._gate(pending):
+            self.due_at = now
+        elif self._suffices(pending):
+            self.due_at = min(self.due_at, now + STRAGGLER_SHARE * wait)
 
     def expire_wait(self, now: float) -> None:
         """Clear ``propose_at`` once it has passed."""
@@ -112,18 +132,17 @@ class BlockBuilder:
 
     def build(self, tip: Tip, view: View, now: float) -> PbftBlock | None:
         """Return a block on ``tip``, or None if it is too early or there is nothing to propose."""
-        if self._wait_ends is None or not len(self._mempool):
+        self.propose_at = None
+        if self.due_at is None or not len(self._mempool):
             return None
-        waited = view > 0 or now >= self._wait_ends
-        attempt = (view, self._mempool.version, waited)
+        if view == 0 and now < self.due_at:
+            self.propose_at = self.due_at
+            return None
+        attempt = (view, self._mempool.version)
         if attempt == self._last_attempt:
             return None
         self._last_attempt = attempt
         pending, limit = self._mempool.pending(), self._config.max_block_bytes
-        if not waited and not self._gate(pending):
-            self.propose_at = self._wait_ends
-            return None
-        self.propose_at = None
         txs = self._application.prepare_proposal(tip.next_height, pending, limit)
         if not txs:
             self._mempool.recheck()

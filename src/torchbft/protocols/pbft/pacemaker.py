@@ -66,6 +66,11 @@ class Pacemaker:
         self.view_ends = self.now + self._config.view_seconds(view)
         self._schedule_resend(0)
 
+    def shorten_view(self, at: float) -> None:
+        """End the current view no later than this, if its timer is running."""
+        if self.view_ends is not None:
+            self.view_ends = min(self.view_ends, at)
+
     def pop_view_timeout(self) -> bool:
         """Return whether the view timer has expired, and stop it if so."""
         expired = self.view_ends is not None and self.now >= self.view_ends

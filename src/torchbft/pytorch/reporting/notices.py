@@ -21,13 +21,14 @@ from torchbft.runfile.runnable import stake_seat_hint
 
 _LATE = (
     "it arrived too late. That is normal after a restart; otherwise this member is slower than the"
-    " others. Use faster hardware, do less in on_round, or agree on longer timeouts in the run"
-    " file. A newcomer on probation gets only a short grace, which timing.open_floor lengthens"
+    " others. Use faster hardware, do less in on_round, or agree on a larger timing.factor in"
+    " the run file. A newcomer on probation gets only a short grace, which timing.open_floor"
+    " lengthens"
 )
 _UNDELIVERED = (
     "it did not reach enough members in time. Check this member's upload bandwidth and that the"
-    " others can reach its port, or agree on a smaller codec. The others wait for a few times as"
-    " long as most updates took, and at least for timing.attest_floor"
+    " others can reach its port, or agree on a smaller codec. With overlap, training hides the"
+    " transfer. A larger timing.factor makes the others wait longer"
 )
 _TWICE = "this member's key signed two different messages. Run only one node with these keys"
 _INVALID = (

@@ -10,7 +10,6 @@ from typing import Any
 from torchbft.primitives.errors import ConfigError
 from torchbft.primitives.runspec import Outer, RunSpec
 from torchbft.primitives.screening import Screening
-from torchbft.protocols.round.roles.timeouts import SLOWEST_LINK
 from torchbft.runfile.planner import timing
 from torchbft.runfile.planner.codecs import PLANNED, CodecProfile, profile_of
 from torchbft.runfile.planner.learning import HIGH, LAW, LOW
@@ -25,8 +24,6 @@ ROUNDS_SPACING = 1.05
 """Numbers of rounds that leave steps over are tried only this far apart."""
 MAX_LOST_STEPS = 0.005
 """The share of the steps that may be left over, if no equal rounds have them all."""
-TRANSFER_MARGIN = 2.0
-"""The timeout for payloads, as a multiple of their forecast transfer time."""
 NEGLIGIBLE = 0.02
 """A gain of this share is not worth a lossy codec, overlap or leftover steps."""
 
@@ -89,23 +86,15 @@ class Plan:
         highest = min(1 + HIGH * gain, self.job.members)
         return (1 + LOW * gain) * self.training_share, highest * self.training_share
 
-    @property
-    def transfer_timeout(self) -> float:
-        """A safe time for a round's payloads to arrive."""
-        return TRANSFER_MARGIN * timing.round_time(self.job, self.schedule).transfer
-
     def settings(self) -> dict[str, Any]:
         """Return the schedule as arguments of ``RunSettings``."""
         schedule = self.schedule
-        # The timeouts allow for the payloads' bytes, but only at the speed of SLOWEST_LINK.
-        is_link_slow = 1e6 * self.job.link / 8 < TRANSFER_MARGIN * SLOWEST_LINK
         return {
             "rounds": schedule.rounds,
             "inner_steps": schedule.inner_steps,
             "codec": schedule.codec.name,
             "overlap": schedule.overlap,
             "outer": self.outer,
-            "attest_floor": self.transfer_timeout if is_link_slow else 0.0,
         }
 
 

@@ -182,6 +182,11 @@ class RoundSimResult:
     messages: int
     stopped: bool = False
 
+    @property
+    def violations(self) -> list[str]:
+        """Both lists of failures."""
+        return [*self.safety_violations, *self.liveness_failures]
+
 
 class RoundFuzzer:
     """The run of one seed: schedules faults and operator actions, and checks progress."""
@@ -230,7 +235,7 @@ class RoundFuzzer:
     def plain_run(self, names: Sequence[PeerId]) -> RunSpec:
         """Return the run of these founders, without optional features."""
         drawn = self.parameters
-        timing = QUICK if drawn.timing == "quick" else Timing()
+        timing = QUICK if drawn.timing == "quick" else None
         return simulated_run(names, rounds=drawn.rounds, timing=timing, version=drawn.version)
 
     def harness_for(self, run: RunSpec, **peers: Any) -> RoundHarness:

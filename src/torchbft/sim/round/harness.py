@@ -14,6 +14,7 @@ from random import Random
 from typing import Any, TypeVar
 
 from torchbft.attacks.protocol.agent import Agent
+from torchbft.primitives import formats
 from torchbft.primitives.digests import sha256
 from torchbft.primitives.effects import Effect, Received
 from torchbft.primitives.errors import HaltError, MisuseError
@@ -29,6 +30,7 @@ from torchbft.primitives.runspec import (
     Timing,
     Training,
     new_member,
+    new_timing,
     voted_body,
 )
 from torchbft.primitives.topology import are_neighbours
@@ -45,7 +47,7 @@ from torchbft.protocols.peer import (
 from torchbft.protocols.round.ledger.application import RoundApplication
 from torchbft.protocols.round.ledger.assignment import sample_count
 from torchbft.protocols.round.ledger.changes import Admit, Move, Proposal, Replace, Rotate
-from torchbft.protocols.round.ledger.events import RevealsClosed
+from torchbft.protocols.round.ledger.events import CommitmentsClosed, RevealsClosed
 from torchbft.protocols.round.ledger.jury import counted
 from torchbft.protocols.round.ledger.membership.guests import guest_names
 from torchbft.protocols.round.ledger.messages import ParsedTx
@@ -99,6 +101,7 @@ AGGREGATE_PAYLOADS = 4
 
 
 _NOTIFICATIONS = (
+    rounds.Delayed,
     rounds.Finished,
     rounds.Halt,
     rounds.ProposalStatus,
@@ -162,6 +165,7 @@ def simulated_run(
     """Return a run of the named peers, of which the first ``validators`` vote, by default all."""
     names = sorted(names)
     committee = set(names[:validators])
+    is_new = formats.of(version).limits_lateness
     members = (
         new_member(
             name,
@@ -179,7 +183,7 @@ def simulated_run(
         members=tuple(members),
         data=Data(samples=10_000),
         training=Training(rounds=rounds),
-        timing=timing or Timing(),
+        timing=timing or (new_timing(is_adaptive=False) if is_new else Timing()),
         ledger=ledger or Ledger(),
     )
     run.check()
@@ -307,6 +311,8 @@ class RoundHarness(ClusterObserver):
         """How many times longer than the others a trainer takes per step."""
         self._training: dict[PeerId, tuple[Round, float, float]] = {}
         """For each trainer at work: its round, when it began, and its seconds per step."""
+        self._head_starts: dict[PeerId, tuple[int, float]] = {}
+        """The round that each trainer could begin with overlap, and when."""
         self._stoppers = set(self.byzantine)
         self._unreadable: set[bytes] = set()
         self._last_message = b""
@@ -323,7 +329,9 @@ class RoundHarness(ClusterObserver):
         members = {member.name: member for member in run.members}
         self.cluster.are_neighbours = partial(_are_linked, members, len(self.names))
         self.cluster.on_up_or_down = self._report_connections
-        self.plane = SimulatedDataPlane(self.cluster, self._on_stored, self._serves)
+        self.plane = SimulatedDataPlane(
+            self.cluster, self._on_stored, self._serves, self._on_progress
+        )
         self.models = {
             name: SimulatedModel(name, self.cluster, self.plane, is_honest=name in self.honest)
             for name in self.names
@@ -533,6 +541,8 @@ class RoundHarness(ClusterObserver):
             case rounds.DropRound():
                 self.models[peer].rollback(effect.round)
             case BlockCommitted():
+                for closed in (x for x in effect.events if isinstance(x, CommitmentsClosed)):
+                    self._head_starts[peer] = closed.round + 1, now
                 if any(isinstance(event, RevealsClosed) for event in effect.events):
                     self._report_payloads(peer)
             case _ if not isinstance(effect, _NOTIFICATIONS):
@@ -577,11 +587,15 @@ class RoundHarness(ClusterObserver):
         if training.is_adaptive or peer in self.slowness:
             samples = training.accumulate * training.batch_size
             seconds = step * (sample_count(effect.assignment) // samples)
-        self._training[peer] = (effect.round, self.cluster.clock.now, step)
-        done = partial(self._trained, peer, effect.round, effect.from_root)
+        now = self.cluster.clock.now
+        number, since = self._head_starts.get(peer, (None, now))
+        began = since if training.overlap and number == effect.round else now
+        self._training[peer] = (effect.round, began, step)
+        done = partial(self._trained, peer, effect.round, effect.from_root, seconds)
         if self.abstention_rate and self.random.random() < self.abstention_rate:
             done = partial(self.cluster.feed, peer, rounds.Abstained(effect.round, "simulated"))
-        self.cluster.call_later(peer, seconds + self.pauses.get(effect.round, 0.0), done)
+        left = max(began + seconds - now, 0.0)
+        self.cluster.call_later(peer, left + self.pauses.get(effect.round, 0.0), done)
 
     def _stop_training(self, peer: PeerId, number: Round) -> None:
         """Abstain after the step in progress. The machine then ignores the finished update."""
@@ -592,7 +606,7 @@ class RoundHarness(ClusterObserver):
             gave_up = rounds.Abstained(number, "too slow", steps)
             self.cluster.feed(peer, gave_up, steps * step - elapsed)
 
-    def _trained(self, peer: PeerId, number: Round, from_root: bytes) -> None:
+    def _trained(self, peer: PeerId, number: Round, from_root: bytes, seconds: float = 0.0) -> None:
         """Store a payload. Its root depends on the life, as retraining may give other bytes."""
         life = self.cluster.nodes[peer].life
         root = sha256("sim/payload", encode((peer, number, from_root, life)))
@@ -600,7 +614,7 @@ class RoundHarness(ClusterObserver):
         self.plane.put(peer, root, length)
         if peer in self._malformed:
             self._unreadable.add(root)
-        self.cluster.feed(peer, rounds.Trained(number, length, root, self.trace_root))
+        self.cluster.feed(peer, rounds.Trained(number, length, root, self.trace_root, seconds))
 
     def _fetch(self, peer: PeerId, effect: rounds.FetchPayload) -> None:
         root, number = effect.payload_root, effect.round
@@ -625,6 +639,9 @@ class RoundHarness(ClusterObserver):
             return
         any(part.on_stored(peer, root) for part in self.parts)
         self._report_payloads(peer, root)  # an audit and a scorer may both want it
+
+    def _on_progress(self, peer: PeerId, root: bytes) -> None:
+        self.cluster.feed(peer, rounds.TransferProgressed(root))
 
     def _serves(self, holder: PeerId) -> bool:
         """Return whether a holder answers a request. Byzantine peers answer half of them."""

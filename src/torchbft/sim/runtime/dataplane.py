@@ -17,7 +17,9 @@ REQUEST_BYTES = 100
 """The size of a request, which holds only a root and an offset."""
 
 TRY_SECONDS = 1.0
-"""Time until the next holder is asked, in addition to the expected transmission time."""
+"""Time until the next holder is asked, unless the blob is on its way."""
+
+PROGRESS_SECONDS = 2.0
 
 
 @dataclass(slots=True)
@@ -49,6 +51,11 @@ class SimulatedDataPlane:
         cluster: Provides the peers, the clock and the network.
         on_stored: Called with the peer and the root when a transfer reaches a running peer.
         serves: Returns whether a holder answers the current request.
+        on_progress: Called like ``on_stored``, at intervals while a transfer is under way.
+
+    Attributes:
+        uplinks: If not empty, each peer's bytes per second. Blobs then have connections of their
+            own, as in a node: messages do not queue behind them, and a push shares the uplink.
     """
 
     def __init__(
@@ -56,8 +63,14 @@ class SimulatedDataPlane:
         cluster: Cluster,
         on_stored: Callable[[PeerId, bytes], None],
         serves: Callable[[PeerId], bool] = lambda holder: True,
+        on_progress: Callable[[PeerId, bytes], None] = lambda peer, root: None,
     ) -> None:
-        self._cluster, self._on_stored, self._serves = cluster, on_stored, serves
+        self._cluster = cluster
+        self._on_stored = on_stored
+        self._on_progress = on_progress
+        self.serves = serves
+        self.uplinks: dict[PeerId, float] = {}
+        self._busy_until: dict[PeerId, float] = {}
         self._stores = {name: _BlobStore() for name in cluster.nodes}
 
     def has(self, peer: PeerId, root: bytes) -> bool:
@@ -81,15 +94,22 @@ class SimulatedDataPlane:
         """Store a blob durably."""
         self._stores[peer].blobs[root] = length
 
+    def deliver(self, peer: PeerId, root: bytes, length: int) -> None:
+        """Let a blob reach a peer at once, as over an unlimited link."""
+        self._store(peer, root, length)
+
     def drop(self, peer: PeerId, root: bytes) -> None:
         """Remove a blob."""
         self._stores[peer].blobs.pop(root, None)
 
     def push(self, sender: PeerId, root: bytes, to: Iterable[PeerId]) -> None:
         """Send a stored blob to the given peers, without retries."""
-        for peer in to:
-            if self.has(sender, root) and peer != sender:
-                self._transfer(sender, peer, root)
+        receivers = [peer for peer in to if peer != sender and self.has(sender, root)]
+        if self.uplinks:
+            self._stream(sender, receivers, root)
+            return
+        for peer in receivers:
+            self._transfer(sender, peer, root)
 
     def fetch(
         self,
@@ -120,13 +140,11 @@ class SimulatedDataPlane:
         if not node.is_running(fetch.life) or self.has(peer, root) or not fetch.wanted():
             del fetches[root]
             return
-        if fetch.holders:
+        if fetch.holders and root not in self._stores[peer].arriving:
             holder = fetch.holders[fetch.turn % len(fetch.holders)]
             fetch.turn += 1
             self._request(peer, holder, root)
-        bandwidth = self._cluster.network.conditions.bandwidth
-        retry_delay = TRY_SECONDS + 2 * fetch.length / bandwidth
-        self._cluster.clock.after(retry_delay, partial(self._attempt, peer, root, fetch))
+        self._cluster.clock.after(TRY_SECONDS, partial(self._attempt, peer, root, fetch))
 
     def _request(self, peer: PeerId, holder: PeerId, root: bytes) -> None:
         clock, network = self._cluster.clock, self._cluster.network
@@ -137,14 +155,34 @@ class SimulatedDataPlane:
         is_available = (
             holder in self._stores and self._cluster.is_up(holder) and self.has(holder, root)
         )
-        if is_available and self._serves(holder):
-            self._transfer(holder, peer, root)
+        if is_available and self.serves(holder) and root not in self._stores[peer].arriving:
+            self.push(holder, root, [peer])
+
+    def _stream(self, sender: PeerId, receivers: list[PeerId], root: bytes) -> None:
+        """Send to all at once, behind the sender's earlier blobs."""
+        clock = self._cluster.clock
+        receivers = [peer for peer in receivers if self._cluster.is_up(peer)]
+        if not receivers:
+            return
+        length = self.length(sender, root)
+        began = max(clock.now, self._busy_until.get(sender, 0.0))
+        self._busy_until[sender] = began + len(receivers) * length / self.uplinks[sender]
+        at = self._busy_until[sender] + self._cluster.network.conditions.latency
+        for peer in receivers:
+            self._expect(peer, root, length, at)
+            clock.at(at, partial(self._store, peer, root, length))
+
+    def _expect(self, to: PeerId, root: bytes, length: int, at: float) -> None:
+        clock = self._cluster.clock
+        self._stores[to].arriving.setdefault(root, (clock.now, at, length))
+        for count in range(1, int((at - clock.now) / PROGRESS_SECONDS) + 1):
+            clock.after(count * PROGRESS_SECONDS, partial(self._on_progress, to, root))
 
     def _transfer(self, sender: PeerId, to: PeerId, root: bytes) -> None:
         clock, network = self._cluster.clock, self._cluster.network
         length = self.length(sender, root)
         for at in network.arrivals(sender, to, length, clock.now)[:1]:
-            self._stores[to].arriving.setdefault(root, (clock.now, at, length))
+            self._expect(to, root, length, at)
             clock.at(at, partial(self._on_arrival, to, root, length))
 
     def _on_arrival(self, to: PeerId, root: bytes, length: int) -> None:

@@ -430,6 +430,20 @@ def is_proposal_complete(state: LedgerState, pending: Sequence[bytes]) -> bool:
     return state.phase == RoundPhase.ROOT and bool(authors["rooted"])
 
 
+def is_proposal_sufficient(state: LedgerState, pending: Sequence[bytes]) -> bool:
+    """Return whether ``pending`` can end the phase, although some expected members are missing.
+
+    A leader then waits only briefly for those, since they may be Byzantine.
+    """
+    if (awaited := awaited_statements(state)) is not None:
+        arrived = (x for x in map(try_parse, pending) if x and x.slot == awaited.slot)
+        silent = set(awaited.authors).difference(x.statement.author for x in arrived)
+        return len(silent) <= state.current.f
+    if state.phase != RoundPhase.ATTEST:
+        return False
+    return state.current.is_quorum(_authors_by_slot(state, pending)["attest"])
+
+
 def _authors_by_slot(state: LedgerState, pending: Sequence[bytes]) -> defaultdict[str, set[str]]:
     """Collect the current round's authors, recorded or pending, and those of any certificate."""
     authors: defaultdict[str, set[str]] = defaultdict(set)

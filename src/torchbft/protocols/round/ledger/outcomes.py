@@ -72,6 +72,14 @@ def payload_holders(current: RoundState, author: str) -> tuple[PeerId, ...]:
     return tuple(PeerId(name) for name in sorted({*attesters, author}))
 
 
+@cache_by_identity
+def without_all_payloads(decided: RoundState) -> frozenset[str]:
+    """Return the members that have not attested to holding every accepted payload."""
+    names = {member.name for member in decided.members}
+    holders = (payload_holders(decided, item.author) for item in decided.accepted)
+    return frozenset(names - names.intersection(*holders))
+
+
 def _commit_failure(current: RoundState, peer: PeerId, is_newcomer: bool) -> MemberOutcome | None:
     evidence = equivocation(current, peer)
     if evidence is not None:

@@ -536,7 +536,7 @@ class Guest(Wire, frozen=True):
     Attributes:
         has_arrived: Whether it has ever committed.
         missed: The consecutive rounds that it has missed.
-        failed: The recent void rounds in which it answered, but delivered no update.
+        failed: The recent void rounds in which it delivered no update.
     """
 
     name: Name

@@ -399,6 +399,8 @@ def _void(
     requeue = state.requeue + tuple(assignment for _, assignment in current.assignments)
     state = replace(state, current=current, requeue=requeue, void_streak=state.void_streak + 1)
     failed = {x.peer for x in results if x.outcome != ContributionOutcome.ABSENT}
+    if state.genesis.format.limits_lateness:  # a late commitment would undo a mere absence
+        failed = {x.peer for x in results}
     state = guests.record_failures(state, failed)
     state, changes = _apply_changes(state)
     state, more = _continue_run(state, RoundPhase.FINISHED)

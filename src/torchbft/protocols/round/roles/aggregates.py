@@ -66,9 +66,9 @@ class AggregateExchange:
         """Return the payload root of a round's aggregate, if this peer has stored it."""
         return self._held[number].root if number in self._held else None
 
-    def length(self, number: int) -> int:
-        """Return the length of a round's aggregate if it is being fetched, or else 0."""
-        return self._fetching[number][0].length if number in self._fetching else 0
+    def fetched(self, number: int) -> list[bytes]:
+        """Return the payload root of a round's aggregate, if it is being fetched."""
+        return [self._fetching[number][0].root] if number in self._fetching else []
 
     def on_stored(self, event: AggregateStored) -> list[Effect]:
         """Note an aggregate, and offer it if this peer computed it."""

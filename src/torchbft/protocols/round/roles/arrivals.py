@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Container
+from collections.abc import Container, Iterable, Mapping
 
 from torchbft.protocols.round.ledger.messages import ABSTAIN_SLOT, ParsedTx, PayloadStatus
 from torchbft.protocols.round.ledger.state import MAX_TXS_PER_SLOT, LedgerState, PayloadRef
@@ -10,6 +10,8 @@ from torchbft.protocols.round.roles.interface import PayloadRejected, PayloadSto
 
 MAX_HELD_SLOTS = 8192
 """The most slots whose transactions are held: 320 members × 3 rounds × 8 slots, rounded up."""
+
+MAX_TRANSFERS = 2048
 
 
 class ArrivalLog:
@@ -22,6 +24,7 @@ class ArrivalLog:
         self._times: dict[tuple[int, str], dict[str, float]] = {}
         self._txs: dict[tuple[int, str, str], tuple[bytes, ...]] = {}
         self._payloads: dict[tuple[int, str, bytes], int] = {}
+        self._progress: dict[bytes, float] = {}
 
     def record(self, number: int, kind: str, author: str, now: float) -> None:
         """Record a first arrival. An abstention also counts as an arrival in the commit window."""
@@ -50,6 +53,21 @@ class ArrivalLog:
             self._payloads[key] = PayloadStatus.HELD
         self._payloads.setdefault(key, PayloadStatus.MALFORMED)
         self.record(event.round, "payload", event.author, now)
+
+    def record_progress(self, root: bytes, now: float) -> None:
+        """Record that more of a payload or an aggregate has arrived."""
+        self._progress.pop(root, None)
+        self._progress[root] = now
+        if len(self._progress) > MAX_TRANSFERS:
+            del self._progress[next(iter(self._progress))]
+
+    def last_progress(self, roots: Iterable[bytes]) -> float | None:
+        """Return when any of these transfers last made progress, or None if none has."""
+        return max((self._progress[root] for root in roots if root in self._progress), default=None)
+
+    def times(self, number: int, kind: str) -> Mapping[str, float]:
+        """Return when each arrival of a kind came, by author."""
+        return self._times.get((number, kind), {})
 
     def time_of(self, number: int, kind: str, author: str) -> float | None:
         """Return when something first arrived, or None if it has not."""

@@ -2,16 +2,19 @@
 
 from __future__ import annotations
 
+import math
+
 from torchbft.primitives.ids import PeerId
 from torchbft.primitives.runspec import Timing
 from torchbft.primitives.wire import WIRE_VERSION
 from torchbft.protocols.round.ledger.application import RoundApplication
 from torchbft.protocols.round.ledger.jury import jury_of
+from torchbft.protocols.round.ledger.membership.guests import guest_names, permanent_jury
 from torchbft.protocols.round.ledger.messages import derive_secret
 from torchbft.protocols.round.ledger.state import Jury, LedgerState, RoundPhase, RoundState
 from torchbft.protocols.round.roles.arrivals import ArrivalLog
 from torchbft.protocols.round.roles.signed_log import SignedLog
-from torchbft.protocols.round.roles.timeouts import AdaptiveTimeouts
+from torchbft.protocols.round.roles.waits import Waits
 
 
 class RoundContext:
@@ -22,7 +25,7 @@ class RoundContext:
         application: This peer's copy of the ledger state. The roles only read it.
         log: What this peer has signed.
         arrivals: What it has received, and when.
-        timeouts: The timeouts predicted from earlier rounds.
+        waits: Decides how long it waits.
         phase_start: When this peer could begin its part of the current phase. None while the
             commit phase still waits for a quorum of votes for the previous root.
         head_start: With overlap, the next round and when the trainers could begin it.
@@ -40,7 +43,9 @@ class RoundContext:
     ) -> None:
         self.me, self.application, self.log = me, application, log
         self._secret, self.arrivals = secret, ArrivalLog()
-        self.timeouts = AdaptiveTimeouts(timing)
+        is_old = not application.state.genesis.format.limits_lateness
+        self.waits = Waits(timing, keeps_old_minimums=is_old)
+        self.waits.connected = {me}
         self.phase_start: float | None = None
         self.head_start: tuple[int, float] | None = None
         self.trains_from_ledger = False
@@ -74,9 +79,10 @@ class RoundContext:
             self._jury = state, known.number, jury_of(state, known)
         return self._jury[2]
 
-    def delays(self, known: RoundState, kind: str, start: float) -> list[float]:
-        """Return the delays of the jury's arrivals. Other members must not move a timeout."""
-        return self.arrivals.delays(known.number, kind, start, self.jury(known).uncounted)
+    def without_guests(self, jury: Jury) -> Jury:
+        """Return the permanent members with an f of their own, or without guests the jury."""
+        state = self.application.state
+        return permanent_jury(state) if guest_names(state) else jury
 
     def commitments(self, known: RoundState) -> dict[str, float]:
         """Return when the commitment of each member of the jury arrived."""
@@ -90,7 +96,7 @@ class RoundContext:
 
     def wake_at(self, at: float | None) -> None:
         """Ask to run again no later than ``at``."""
-        if at is not None:
+        if at is not None and at < math.inf:
             self.deadline = at if self.deadline is None else min(self.deadline, at)
 
     def wait_until(self, at: float, now: float) -> bool:

@@ -12,6 +12,7 @@ from torchbft.protocols.round.ledger.state import LedgerState, PayloadRef, Round
 from torchbft.protocols.round.roles.context import RoundContext
 from torchbft.protocols.round.roles.contributor import Contributor
 from torchbft.protocols.round.roles.interface import FetchPayload, StartTraining, StateAdvanced
+from torchbft.protocols.round.roles.wait import Wait
 
 
 class FeatureRole:
@@ -40,6 +41,10 @@ class FeatureRole:
     def step(self, state: LedgerState, applied: StateAdvanced | None, now: float) -> list[Effect]:
         """Do everything that is possible now. ``applied`` is this peer's model state."""
         return []
+
+    def open_wait(self, state: LedgerState) -> Wait | None:
+        """Return the answers that this feature is waiting for, if they hold up a round."""
+        return None
 
     def allows_training(self, state: LedgerState) -> bool:
         """Return whether this peer may begin to train the current round."""

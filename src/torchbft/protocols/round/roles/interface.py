@@ -77,6 +77,13 @@ class ConnectionsChanged:
 
 
 @dataclass(frozen=True, slots=True)
+class TransferProgressed:
+    """More of a requested payload or aggregate has arrived, or its checks are still running."""
+
+    root: bytes
+
+
+@dataclass(frozen=True, slots=True)
 class PayloadStored:
     """A payload is stored durably and has passed the content checks."""
 
@@ -338,6 +345,22 @@ class ProposalStatus:
     change: Proposal
     in_force: bool
     reason: str
+
+
+@dataclass(frozen=True, slots=True)
+class Delayed:
+    """A phase that has ended took longer because of one member.
+
+    Attributes:
+        phase: ``commit``, ``open``, ``attest`` (for payloads) or ``screen``.
+        cause: ``machine``, ``link``, or ``absent`` if the member is not connected.
+    """
+
+    round: Round
+    phase: str
+    member: PeerId
+    seconds: float
+    cause: str
 
 
 @dataclass(frozen=True, slots=True)

@@ -19,11 +19,12 @@ special path: this peer's statements come back from its log, and everything else
 
 The machine signs at most one statement per slot, persists it before sending it, and resends the
 same bytes until it is final or too late. A reveal is sent only after the commit window has closed.
-Every wait has a deadline that fires without any message. See ``docs/protocol/round.md``.
+``Waits`` sets the deadlines, which fire without any message. See ``docs/protocol/round.md``.
 """
 
 from __future__ import annotations
 
+import math
 from collections.abc import Iterator, Sequence
 
 from torchbft.primitives.effects import Effect, Received
@@ -126,11 +127,28 @@ class RoundMachine:
         """Process an input of ``interface`` or of a feature, and return the effects, in order."""
         if self._halted or (isinstance(event, io.TxReceived) and not self._on_tx(event.tx, now)):
             return []
+        if isinstance(event, io.TransferProgressed):  # it can only postpone a deadline
+            self._ctx.arrivals.record_progress(event.root, now)
+            return []
         return [*self._on_input(event, now), *self._run_roles(now)]
 
     def deadline(self) -> float | None:
         """Return when to call ``handle(Tick(), now)`` if no other input arrives first."""
         return None if self._halted else self._ctx.deadline
+
+    def awaits_until(self, name: str, number: int, phase: str) -> float:
+        """Return when this peer would give up on a member's answer, as things stand.
+
+        That is infinite before the phase has begun, and in the past once it has ended.
+        """
+        ctx = self._ctx
+        state = ctx.application.state
+        for wait in (self._voter.open_wait(state), *(x.open_wait(state) for x in self._features)):
+            if wait is not None and (wait.round, wait.phase) == (number, phase):
+                is_juror = wait.ready_at < math.inf and name in wait.jury.members
+                return ctx.waits.deadline_of(wait, name) if is_juror else ctx.waits.deadline(wait)
+        is_ahead = (number, RoundPhase.COMMIT) == (state.current.number, state.phase)
+        return math.inf if is_ahead and phase == "commit" else -math.inf
 
     def last_arrival(self, number: int, kind: str) -> float | None:
         """Return when a round's latest statement for a slot arrived, or None if none has."""
@@ -145,7 +163,8 @@ class RoundMachine:
         match event:
             case io.LedgerAdvanced():
                 self._observe_ledger(event.events, now)
-                return [effect for item in event.events for effect in self._on_ledger_event(item)]
+                effects = self._end_phase(state, now)
+                return effects + [x for item in event.events for x in self._on_ledger_event(item)]
             case io.Trained():
                 return self._contributor.on_trained(event, state, now)
             case io.Abstained():
@@ -153,7 +172,7 @@ class RoundMachine:
             case io.StopRequested():
                 self._contributor.on_stop_request(event)
             case io.ConnectionsChanged():
-                self._voter.connected = event.peers
+                ctx.waits.connected = {ctx.me, *event.peers}
             case io.PayloadStored() | io.PayloadRejected():
                 ctx.arrivals.record_payload(event, now)
             case io.StateAdvanced():
@@ -180,7 +199,7 @@ class RoundMachine:
         """Record another peer's transaction, and return whether the roles need to run.
 
         Blocks are what advances a round. A transaction matters only if it is the first of its kind
-        or moves the commit timeout.
+        or can move a deadline.
         """
         ctx = self._ctx
         if ctx.application.mempool_error(tx) is not None:
@@ -190,11 +209,14 @@ class RoundMachine:
             return False
         is_first = self.last_arrival(parsed.statement.round, parsed.slot) is None
         ctx.arrivals.record_tx(parsed, tx, now)
-        if is_first or parsed.slot not in ("commit", m.ABSTAIN_SLOT):
+        kind = "commit" if parsed.slot == m.ABSTAIN_SLOT else parsed.slot
+        if is_first or kind == "attest":
             return is_first
+        if kind not in ("commit", "open"):
+            return True
         jury = ctx.jury(current)
-        count = len(ctx.arrivals.delays(parsed.statement.round, "commit", now, jury.uncounted))
-        return count in (jury.f + 1, jury.quorum)
+        count = len(ctx.arrivals.delays(parsed.statement.round, kind, now, jury.uncounted))
+        return count == jury.f + 1 or count >= jury.quorum
 
     def _observe_ledger(self, events: Sequence[ev.Event], now: float) -> None:
         self._ctx.arrivals.record_ledger(self._ctx.application.state, now)
@@ -204,14 +226,14 @@ class RoundMachine:
         ctx = self._ctx
         match event:
             case ev.RoundDecided():
-                ctx.timeouts.round_ended(void=False)
+                ctx.waits.round_ended(needs_more_time=False)
                 self._void_streak = 0
                 return fault_reports(event)
             case ev.RoundVoid(number, reason):
                 # A longer timeout helps only if members were too slow. A round that was voted void
                 # has no outcomes.
                 if event.outcomes and not event.is_from_abstentions:
-                    ctx.timeouts.round_ended(void=True)
+                    ctx.waits.round_ended(needs_more_time=True)
                 self._void_streak += ctx.log.has_round(number) or ctx.arrivals.has_txs(number)
                 return [self._follower.drop_round(number, reason), *fault_reports(event)]
             case ev.RootSigned(number, root):
@@ -278,12 +300,15 @@ class RoundMachine:
             *(x for role in roles for x in role.step(state, self._follower.applied, now)),
         ]
 
+    def _end_phase(self, state: LedgerState, now: float) -> list[Effect]:
+        if self._phase is None or self._phase == (state.current.number, state.phase):
+            return []
+        return self._voter.end_phase(state, *self._phase, now)
+
     def _track_phase(self, state: LedgerState, now: float) -> None:
         """Notice a new phase, and start its timeout once this peer can do its part."""
         ctx, phase = self._ctx, (state.current.number, state.phase)
         if phase != self._phase:
-            if self._phase is not None:
-                self._voter.measure_phase(state, *self._phase, now)
             self._phase, ctx.phase_start = phase, None
             self._stalls.start_phase(now)
             for role in self._features:

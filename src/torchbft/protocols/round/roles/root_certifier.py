@@ -7,7 +7,6 @@ from __future__ import annotations
 
 from torchbft.primitives.effects import Broadcast, Effect, Received
 from torchbft.primitives.evidence import Fault
-from torchbft.primitives.faults import FaultModel
 from torchbft.primitives.ids import PeerId, Round
 from torchbft.protocols.round.ledger import messages as m
 from torchbft.protocols.round.ledger.state import LedgerState, RoundPhase, SignedRoot
@@ -78,7 +77,6 @@ class RootCertifier:
         if error := self.votes.add(parsed):
             number = Round(vote.round)
             return [io.ReportFault(event.sender, number, Fault.BAD_SIGNATURE, False, error)]
-        self._ctx.arrivals.record(vote.round, "root", vote.author, now)
         return []
 
     def certify(
@@ -120,7 +118,6 @@ class RootCertifier:
         if tx is None:
             return effects
         votes.add(m.parse(tx))
-        ctx.arrivals.record(number, "root", ctx.me, now)
         if self._sent_at is None or now >= self._sent_at + RESEND_SECONDS:
             self._sent_at = now
             effects.append(Broadcast(tx))
@@ -130,9 +127,6 @@ class RootCertifier:
     def _on_quorum(self, votes: RootVotes, root: bytes, now: float) -> None:
         ctx = self._ctx
         self._quorum_root, self.quorum_at = SignedRoot(votes.round.number, root), now
-        delays = ctx.arrivals.delays(votes.round.number, "root", self._started_at)
-        quorum = FaultModel(len(votes.round.validators)).quorum
-        ctx.timeouts.observe("root", delays, quorum, now - self._started_at)
         if ctx.phase_start is None:  # The next commit window's timeout starts now.
             ctx.start_phase(now)
 
@@ -143,8 +137,8 @@ class RootCertifier:
         """
         if votes.is_quorum_possible():
             return []
-        size = sum(item.payload_length for item in votes.round.accepted)
-        at = self._started_at + self._ctx.timeouts.timeout("root", size=size)
+        waits = self._ctx.waits
+        at = self._started_at + waits.patience("root", waits.usual("attest"))
         return [] if self._ctx.wait_until(at, now) else [io.Halt(votes.describe_split())]
 
     def _submit_certificate(

@@ -5,6 +5,7 @@ See ``docs/protocol/round.md``, "Halting".
 
 from __future__ import annotations
 
+import math
 from collections.abc import Iterable
 
 from torchbft.primitives.effects import Effect
@@ -68,7 +69,7 @@ class StallDetector:
         # What the votes list may be in the mempool: a network partition stops all blocks.
         is_hopeless = current.power(invalid) > current.voting.f and not ctx.application.pending()
         least = INVALID_VOTES_LIMIT if is_hopeless else SILENCE_LIMIT
-        limit = max(HALT_TIMEOUTS * self._voter.predicted_timeout(state, ctx.phase_start), least)
+        limit = max(HALT_TIMEOUTS * ctx.waits.patience(window or "attest"), least)
         if ctx.wait_until(voted_at + limit, now):
             return []
         return [Halt(_no_quorum_message(current, slot, invalid))]
@@ -78,9 +79,9 @@ class StallDetector:
         ctx, current, start = self._ctx, state.current, self._ctx.phase_start
         if state.phase != RoundPhase.COMMIT or start is None:
             return []
-        if self._voter.closes_at(state, start) is not None:
+        if self._voter.closes_at(state) < math.inf:
             return []
-        limit = max(HALT_TIMEOUTS * self._voter.predicted_timeout(state, start), SILENCE_LIMIT)
+        limit = max(HALT_TIMEOUTS * ctx.waits.patience("commit"), SILENCE_LIMIT)
         if ctx.wait_until(start + limit, now):
             return []
         silent = self._silent(current, "commit", (member.name for member in current.contributors))
@@ -102,7 +103,8 @@ class StallDetector:
         phase, peers, until = self._awaited(state)
         if not peers:  # Everything has arrived, but no block contains it yet.
             phase, until = "ledger", None
-        needed = self._voter.needed_members(state) if phase == "commit" else set()
+        wait = self._voter.open_wait(state) if phase == "commit" else None
+        needed = wait.indispensable(self._ctx.waits.connected) if wait else set()
         if needed and self._ctx.me not in needed:
             peers = tuple(map(PeerId, sorted(needed)))
             return [Waiting(Round(state.current.number), phase, peers, None, are_needed=True)]
@@ -110,17 +112,21 @@ class StallDetector:
 
     def _awaited(self, state: LedgerState) -> tuple[str, tuple[PeerId, ...], float | None]:
         """Return what is awaited, from whom, and until when."""
-        current, window, start = state.current, WINDOWS.get(state.phase), self._ctx.phase_start
+        current, window = state.current, WINDOWS.get(state.phase)
         validators = [member.name for member in current.validators]
         if (awaited := awaited_statements(state)) is not None:
             kind, _, _ = awaited.slot.partition("/")
             return kind, tuple(map(PeerId, awaited.authors)), None
         if self._roots.is_waiting(state):
             return "root", self._roots.votes.missing() if self._roots.votes else (), None
+        closes_at = self._voter.closes_at(state)
+        until = closes_at if closes_at < math.inf else None
+        wait = self._voter.open_wait(state) if state.phase == RoundPhase.ATTEST else None
+        if wait and wait.owing and self._ctx.log.get(current.number, "attest") is None:
+            return "payloads", tuple(map(PeerId, sorted(wait.owing))), until
         if window is None:
             slot = "rooted" if state.phase == RoundPhase.ROOT else str(state.phase)
             return slot, self._silent(current, slot, validators), None
-        until = self._voter.closes_at(state, start) if start is not None else None
         if self._ctx.log.get(current.number, f"close-{window}") is not None:
             return window, self._silent(current, f"close-{window}", validators), None
         expected = set(current.expected)

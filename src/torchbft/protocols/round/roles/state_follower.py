@@ -174,8 +174,7 @@ class StateFollower:
         # The latest quorum keeps moving, or this peer has seen it only on the ledger.
         if quorum_at is None or state.round_of(number) is None:
             quorum_at = self._waiting_since(number, now)
-        size = sum(item.payload_length for item in missing)
-        if ctx.wait_until(quorum_at + ctx.timeouts.timeout("attest", size=size), now):
+        if self._awaits_transfers(quorum_at, "attest", [x.payload_root for x in missing], now):
             return effects
         return [*effects, *self._copy_state(state, newest, applied)]
 
@@ -188,10 +187,16 @@ class StateFollower:
             return self._step(state, decided, applied, aggregate)
         if newest is None or newest.round < number:
             return []
-        sharing = -(-len(decided.members) // len(decided.validators))  # one validator's uplink
-        timeout = self._ctx.timeouts.timeout("root", size=sharing * self._aggregates.length(number))
-        is_early = self._ctx.wait_until(self._waiting_since(number, now) + timeout, now)
+        since = self._waiting_since(number, now)
+        is_early = self._awaits_transfers(since, "root", self._aggregates.fetched(number), now)
         return [] if is_early else self._copy_state(state, newest, applied)
+
+    def _awaits_transfers(self, since: float, phase: str, roots: list[bytes], now: float) -> bool:
+        """A state is larger than a round's data, so copy it only if that transfer stalls."""
+        waits = self._ctx.waits
+        progress_at = self._ctx.arrivals.last_progress(roots)
+        at = waits.end_of_transfer(since, waits.patience(phase), progress_at)
+        return self._ctx.wait_until(at, now)
 
     def _waiting_since(self, number: int, now: float) -> float:
         self._replaying = self._replaying if self._replaying[0] == number else (number, now)

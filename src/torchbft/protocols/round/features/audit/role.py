@@ -59,7 +59,6 @@ from torchbft.protocols.round.roles.contributor import Contributor
 from torchbft.protocols.round.roles.feature_role import FeatureRole
 from torchbft.protocols.round.roles.interface import StartTraining, StateAdvanced, Waiting
 from torchbft.protocols.round.roles.retries import Backoff
-from torchbft.protocols.round.roles.timeouts import SLOWEST_LINK
 
 PATIENCE_ROUNDS = 16
 """The timeout of an audit's turn, in durations of a round. Audit work yields to training, and an
@@ -67,6 +66,9 @@ answer may have to wait for one replay before it repeats a round itself."""
 
 FINAL_PATIENCE_ROUNDS = 6
 """The same after the last round, when nobody trains."""
+
+SLOWEST_LINK = 1_000_000.0
+"""The bytes per second that an opening must keep up: 10 Mbit/s less protocol overhead."""
 
 NOTICE_SECONDS = 10.0
 """The interval between reports of whose verdicts the end of the run waits for."""

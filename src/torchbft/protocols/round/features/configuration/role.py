@@ -85,7 +85,7 @@ class ConfigurationRole(FeatureRole):
         ctx = self._ctx
         signer_names = signers(state).members
         if self._hold_until is None:
-            seconds = min(HOLD_SECONDS, ctx.timeouts.timeout("commit") / 2)
+            seconds = min(HOLD_SECONDS, ctx.waits.patience("commit") / 2)
             self._hold_until = now + seconds
             effects.append(
                 ConfigurationAwaited(tuple(x for x in signer_names if x != ctx.me), seconds)

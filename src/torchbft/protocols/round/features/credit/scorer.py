@@ -114,7 +114,7 @@ class Scorer(FeatureRole):
         ctx = self._ctx
         since = self._waiting_since.setdefault((scoring.round, scoring.sealed), now)
         if ctx.wait_until(
-            since + ctx.timeouts.timeout("open" if scoring.sealed else "commit"), now
+            since + ctx.waits.patience("open" if scoring.sealed else "commit"), now
         ):
             return []
         header = ctx.header(state.current.number)

@@ -38,8 +38,13 @@ TOLERANCE, JITTER_SECONDS = 1.1, 0.05
 
 GIVE_UP, GIVE_UP_IF_NEEDED, GRACE_SECONDS = 1.25, 2.0, 0.5
 """Multiples of the target at which a member gives up a round, depending on whether the round can
-count without it, and the least delay for that. Both come before the commit window's timeout, unless
-a needed member began late: its time counts from then, since giving up would void the round."""
+count without it, and the least delay for that. A needed member gives up only before it has timed a
+round, since that voids the round. Its time counts from when it could begin."""
+
+STEADY_ROUNDS = (1, 4, 16, 64)
+"""After the first void round, the second and so on, no member raises its steps for so many rounds.
+An attacker could otherwise raise and lower the target in turn, and withhold its update whenever
+that makes an honest member late."""
 
 HOLD = 0.9
 """With overlap, a commitment is not sent before this fraction of its training time has passed."""
@@ -77,11 +82,20 @@ class Pacer(FeatureRole):
         self._attempts: dict[int, _Attempt] = {}
         self._held: tuple[float, io.Trained] | None = None
         self._target: float | None = None
+        self._training_seconds = 0.0
+        self._has_timed = False
+        self._void_rounds = 0
+        self._steady_until = 0
 
     def on_phase(self, state: LedgerState, now: float) -> None:
         """Note that the ledger has entered a phase."""
         if self._settings.overlap and state.phase == RoundPhase.REVEAL:
             self._ctx.head_start = (state.current.number + 1, now)
+            self._ctx.waits.hidden_until = now + HOLD * self._training_seconds
+        if state.phase == RoundPhase.COMMIT and state.void_streak:
+            rounds = STEADY_ROUNDS[min(self._void_rounds, len(STEADY_ROUNDS) - 1)]
+            self._steady_until = state.current.number + rounds
+            self._void_rounds += 1
 
     def on_training(self, state: LedgerState, start: io.StartTraining) -> io.StartTraining:
         """Begin to time a round, and with overlap add the samples of the next."""
@@ -102,6 +116,7 @@ class Pacer(FeatureRole):
 
     def _on_trained(self, event: io.Trained, state: LedgerState, now: float) -> list[Effect]:
         """Commit to an update, or hold it until ``step`` does."""
+        self._training_seconds = event.seconds
         if (attempt := self._attempts.get(event.round)) is not None:
             due = attempt.start + HOLD * event.seconds
             if self._settings.overlap and now < due:
@@ -168,6 +183,8 @@ class Pacer(FeatureRole):
             return False
         start, factor = attempt.start, GIVE_UP
         if count < current.m_min:
+            if self._has_timed:
+                return False
             start, factor = attempt.ready_at, GIVE_UP_IF_NEEDED
         allowed = max(factor * self._target, self._target + GRACE_SECONDS)
         return not self._ctx.wait_until(start + allowed, now)
@@ -192,12 +209,15 @@ class Pacer(FeatureRole):
         ctx = self._ctx
         if self._target is None:
             return []
+        self._has_timed = True
         fitting = most = full_steps(state.genesis, self._settings)
         trained = min(trained or seconds, seconds)
         fixed = seconds - max(trained, free)
         if max(trained * most / steps, free) + fixed > TOLERANCE * self._target + JITTER_SECONDS:
             available = max(AIM * self._target - fixed, free)
             fitting = max(int(min(steps * available / trained, most)), 1) if trained else most
-        if fitting == dict(extension(state, Paces).declared).get(ctx.me, most):
+        declared = dict(extension(state, Paces).declared).get(ctx.me, most)
+        is_steady = state.current.number < self._steady_until
+        if fitting == declared or (is_steady and fitting > declared):
             return []
         return ctx.log.sign(Pace(*ctx.header(state.current.number), fitting))

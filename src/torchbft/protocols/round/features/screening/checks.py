@@ -7,6 +7,7 @@
 
 From f + 1 to 2f scores are tallied too, so that a silent attacker gains nothing from a late member.
 They cannot show that a candidate is harmless, so such a round is reported as not screened.
+From version 6 on, so is one whose last attempt times out while silent judges could overturn it.
 """
 
 from __future__ import annotations
@@ -134,7 +135,10 @@ def final_answers(
     is_settled = attempts.is_settled(screened, ledger.open_attempt(state), rows, silent)
     if silent and not is_settled and not ledger.has_timed_out(state, decided):
         return None
-    return rows, ledger.TOO_FEW_JUDGES if len(rows) < needed else ""
+    if len(rows) < needed:
+        return rows, ledger.TOO_FEW_JUDGES
+    is_unsettled = silent and not is_settled and state.genesis.format.limits_lateness
+    return rows, ledger.UNSETTLED if is_unsettled else ""
 
 
 def _close(state: LedgerState, decided: RoundState, why: str, is_rejected: bool = False) -> Step:
@@ -146,7 +150,8 @@ def _close(state: LedgerState, decided: RoundState, why: str, is_rejected: bool 
     rejected = [x for x in checks.rejected if x > decided.number - KEPT_ROUNDS]
     if is_rejected:
         rejected.append(decided.number)
-    if why and last.number == 1:  # too few judges answered the round's only trial
+    had_too_few_judges = why not in ("", ledger.UNSETTLED)
+    if had_too_few_judges and last.number == 1:  # that was the round's only trial
         history = replace(history, was_tried=False)
     untried = None if last.number else extension(state, Screenings).open
     tried = checks.tried + history.was_tried

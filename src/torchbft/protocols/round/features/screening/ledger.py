@@ -43,6 +43,7 @@ NO_SPARE_UPDATE = "the rule needs every accepted update"
 NO_ATTACKER = "the round tolerates no Byzantine update"
 TOO_FEW_JUDGES = "fewer than 2f+1 members judged the updates"
 TOO_SLOW = "fewer than 2f+1 scores arrived in time"
+UNSETTLED = "a judge whose scores could have changed the result did not answer in time"
 
 
 # --- Queries --------------------------------------------------------------------------------------

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import math
-from dataclasses import dataclass, field
+from dataclasses import dataclass, replace
 
 from torchbft.primitives.effects import Effect
 from torchbft.protocols.round.features.credit.scores import encode_scores
@@ -25,38 +25,39 @@ from torchbft.protocols.round.features.screening.records import (
 )
 from torchbft.protocols.round.features.screening.review import delays_stop
 from torchbft.protocols.round.ledger.messages import encode_bitmap
+from torchbft.protocols.round.ledger.outcomes import without_all_payloads
 from torchbft.protocols.round.ledger.progress import has_stop_quorum
 from torchbft.protocols.round.ledger.rules import steps_of
-from torchbft.protocols.round.ledger.state import LedgerState, RoundState
+from torchbft.protocols.round.ledger.state import Jury, LedgerState, RoundState
 from torchbft.protocols.round.roles.feature_role import FeatureRole
 from torchbft.protocols.round.roles.interface import GENESIS_ROUND, StateAdvanced
 from torchbft.protocols.round.roles.state_follower import advance_effect
+from torchbft.protocols.round.roles.wait import Wait
 
-PATIENCE = 4
-"""While more than f judges are silent, an attempt may take so many commit timeouts. One of them is
-honest, so attackers cannot cause that wait."""
+JUDGING_ROUNDS = 4
+"""A trial can take far longer than the checks before it, but hardly so many rounds' training."""
 
 
-@dataclass(slots=True)
-class _AttemptClock:
-    """When this peer saw an attempt open, and the seconds from then to each score."""
+@dataclass(frozen=True, slots=True)
+class _OpenAttempt:
+    """An attempt, and when this peer saw it open."""
 
-    attempt: tuple[int, int]
+    screening: OpenScreening
+    scores_slot: str
+    timeout_slot: str
     opened: float
-    delays: list[float] = field(default_factory=list)
 
 
 class ScreeningRole(FeatureRole):
     """Signs this peer's scores, and as a validator votes to stop waiting for the last judges."""
 
     inputs = (Screened,)
-    _clock: _AttemptClock | None = None
-    _least_commit_timeout = math.inf
+    _attempt: _OpenAttempt | None = None
     _repair_began = math.inf
 
     def step(self, state: LedgerState, applied: StateAdvanced | None, now: float) -> list[Effect]:
         """Do this peer's part of the open screening, if there is one."""
-        effects = self._vote_stop_now(state, now)
+        effects = [*self._follow_attempts(state, now), *self._vote_stop_now(state, now)]
         if (found := ledger.open_screening(state)) is None:
             return effects
         screening, decided = found
@@ -64,7 +65,9 @@ class ScreeningRole(FeatureRole):
         if ctx.me in screening.judges and not self._has_signed(state, decided, SCORES_SLOT):
             effects += self._request(state, screening, decided, applied)
         if ctx.is_validator(decided) and not self._has_signed(state, decided, TIMEOUT_SLOT):
-            closes_at = self._closes_at(state, screening, decided, now)
+            wait = self.open_wait(state)
+            assert wait is not None, "an attempt is open"
+            closes_at = ctx.waits.deadline(wait)
             effects += [] if ctx.wait_until(closes_at, now) else self._vote_timeout(state, decided)
         return effects
 
@@ -72,6 +75,8 @@ class ScreeningRole(FeatureRole):
         """Sign the scores or the abstention, unless the attempt is over."""
         if ledger.open_place(state) != (event.round, event.attempt):
             return []
+        slot = ledger.open_slot(state, SCORES_SLOT)
+        self._ctx.arrivals.record(event.round, slot, self._ctx.me, now)
         header = self._ctx.header(event.round)
         scores = encode_scores(event.scores or ())
         if not state.genesis.format.checks_candidates:
@@ -110,51 +115,51 @@ class ScreeningRole(FeatureRole):
         candidate = advance_effect(state, decided, kept, screening.base or applied.root)
         return [ScreenUpdates(question, candidate)]
 
-    def _closes_at(
-        self, state: LedgerState, screening: OpenScreening, decided: RoundState, now: float
-    ) -> float:
-        """Return when to vote to end the open attempt."""
-        attempt = screening.round, ledger.open_attempt(state).number
-        if self._clock is None or self._clock.attempt != attempt:
-            self._clock = _AttemptClock(attempt, now)
-        clock = self._clock
-        arrived = len(ledger.score_rows(state, decided)) - len(clock.delays)
-        clock.delays += [now - clock.opened] * arrived
-        size = sum(item.payload_length for item in decided.accepted)
+    def open_wait(self, state: LedgerState) -> Wait | None:
+        """Return the scores that the open attempt waits for."""
+        attempt = self._attempt
+        decided = state.round_of(attempt.screening.round) if attempt else None
+        if attempt is None or decided is None:
+            return None
+        ctx = self._ctx
+        judges = attempt.screening.judges
+        jury = Jury(decided.number, judges, attempt.screening.f)
+        answers = dict(ctx.arrivals.times(decided.number, attempt.scores_slot))
+        silent = frozenset(judges).difference(answers)
         # A slow member trains fewer steps, but has as much to judge as the others.
         steps = steps_of(state.genesis, decided)
-        silent = ledger.silent_judges(state, screening, decided)
-        paces = [max(steps.values()) / steps[name] if steps.get(name) else 1.0 for name in silent]
-        return clock.opened + self._timeout(clock.delays, paces, screening.f, size)
+        paces = (max(steps.values()) / steps[name] for name in silent if steps.get(name))
+        training = max(paces, default=1.0) * ctx.waits.usual("commit")
+        return Wait(
+            phase="screen",
+            round=decided.number,
+            start=attempt.opened,
+            jury=jury,
+            permanent=ctx.without_guests(jury),
+            owing=silent,
+            awaited=frozenset(judges),
+            answers=answers,
+            needed=jury.quorum,
+            usual_work=JUDGING_ROUNDS * training + ctx.waits.usual("attest"),
+            fetching=without_all_payloads(decided),
+        )
 
-    def _timeout(self, delays: list[float], paces: list[float], f: int, size: int) -> float:
-        """Return the seconds that an attempt may take.
-
-        Ending it without 2f + 1 scores weakens it, so early Byzantine scores must not shorten that
-        wait. It may take as long as fetching the payloads and training a full round.
-
-        Args:
-            delays: Those of the scores so far.
-            paces: How many times slower than the fastest member each silent judge trains.
-            f: How many judges may be Byzantine.
-            size: The bytes of the round's payloads.
-        """
-        timeouts = self._ctx.timeouts
-        training = timeouts.timeout("commit")
-        self._least_commit_timeout = min(self._least_commit_timeout, training)
-        if len(delays) > 2 * f:
-            return max(timeouts.factor * delays[2 * f], timeouts.timeout("open"))
-        fetching = timeouts.timeout("attest", size=size)
-        pace = max(paces, default=1.0)
-        measured = timeouts.factor * delays[min(f, len(delays) - 1)] if delays else 0.0
-        if len(paces) > f:
-            if self._ctx.application.state.genesis.rounds == 1:
-                # The closing round of a gossip run has no training to go by.
-                measured = max(measured, timeouts.first_round)
-            return fetching + pace * max(PATIENCE * training, measured)
-        # The missing scores may now all be Byzantine. With overlap, this wait lengthens the next
-        # commit timeout, so going by the current one would let them double it in every round.
-        return fetching + pace * max(self._least_commit_timeout, measured)
+    def _follow_attempts(self, state: LedgerState, now: float) -> list[Effect]:
+        """Account for an attempt that has ended, and note when the next one opens."""
+        found = ledger.open_screening(state)
+        slot = ledger.open_slot(state, SCORES_SLOT)
+        before = self._attempt
+        if found and before and (found[0], slot) == (before.screening, before.scores_slot):
+            return []
+        effects: list[Effect] = []
+        if before is not None and (wait := self.open_wait(state)) is not None:
+            decided = state.round_of(wait.round)
+            if decided is not None and not decided.is_quorum(decided.authors(before.timeout_slot)):
+                wait = replace(wait, awaited=wait.awaited - wait.missing)  # nobody waited for them
+            effects += self._ctx.waits.settle(wait, now)
+        timeout_slot = ledger.open_slot(state, TIMEOUT_SLOT)
+        self._attempt = _OpenAttempt(found[0], slot, timeout_slot, now) if found else None
+        return effects
 
     def _vote_timeout(self, state: LedgerState, decided: RoundState) -> list[Effect]:
         """List the scores that this peer holds and the ledger lacks, and relay them."""
@@ -187,6 +192,6 @@ class ScreeningRole(FeatureRole):
             if ledger.is_reviewing(state) or len(ctx.commitments(current)) >= current.m_min:
                 return []
             self._repair_began = min(self._repair_began, now)
-            if ctx.wait_until(self._repair_began + ctx.timeouts.timeout("commit"), now):
+            if ctx.wait_until(self._repair_began + ctx.waits.patience("commit"), now):
                 return []
         return ctx.log.sign(StopNow(*ctx.header(current.number)))

@@ -6,7 +6,7 @@ from collections import Counter
 
 from torchbft.protocols.round.features.credit.scores import decode_scores
 from torchbft.protocols.round.features.screening.counts import ScreeningSummary
-from torchbft.protocols.round.features.screening.ledger import TOO_FEW_JUDGES, TOO_SLOW
+from torchbft.protocols.round.features.screening.ledger import TOO_FEW_JUDGES, TOO_SLOW, UNSETTLED
 from torchbft.protocols.round.features.screening.records import (
     SCORES_SLOT,
     Checks,
@@ -88,7 +88,7 @@ def _shortage(event: RoundScreened) -> str:
     if not (event.why_unscreened and event.is_news):
         return ""
     text = f"the rule runs without screening, because {event.why_unscreened}"
-    if event.named:
+    if event.named or event.why_unscreened == UNSETTLED:
         text = f"screening is incomplete, because {event.why_unscreened}"
     if event.why_unscreened == TOO_FEW_JUDGES:
         text += (
@@ -97,6 +97,8 @@ def _shortage(event: RoundScreened) -> str:
     elif event.why_unscreened == TOO_SLOW:
         text += (
             "; check that every member's script calls swarm.score_with, and if judging is slow,"
-            " lower screening.batches or raise timing.commit_floor"
+            " lower screening.batches or raise timing.factor"
         )
+    elif event.why_unscreened == UNSETTLED:
+        text += "; torchbft status shows who is late"
     return text

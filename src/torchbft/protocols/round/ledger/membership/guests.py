@@ -4,7 +4,8 @@ The other members are *permanent*. Runs before version 5 have only those.
 
 - Upon a commit window that closes without a guest's commitment or abstention, even a late one for
   the round before, count a *missed* round. Void rounds count too.
-- Upon a void round in which a guest answers but delivers no update, count a *failed* round.
+- Upon a void round in which a guest delivers no update, count a *failed* round. In version 5, it
+  must have answered in time.
 - Upon ``AWAY_ROUNDS`` of either kind, the guest is *away*. It is then not on the jury, so n, f and
   ``m_min`` shrink.
 - Upon its next commitment, or after failed rounds its next delivered update, it is back.
@@ -121,7 +122,7 @@ def record_attendance(state: LedgerState) -> LedgerState:
 
 
 def record_failures(state: LedgerState, names: Collection[str]) -> LedgerState:
-    """Count a void round against the guests that answered, but delivered no update."""
+    """Count a void round against the guests that delivered no update."""
     return _with_each(state, lambda x: replace(x, failed=x.failed + (x.name in names)))
 
 

@@ -1,0 +1,163 @@
+"""The rules that decide every wait, without a ledger."""
+
+import math
+
+import pytest
+
+from torchbft.primitives.runspec import Timing, new_timing
+from torchbft.protocols.round.ledger.state import Jury
+from torchbft.protocols.round.roles import waits as rules
+from torchbft.protocols.round.roles.wait import Wait
+from torchbft.protocols.round.roles.waits import Waits
+
+TIMING = new_timing(is_adaptive=False)
+
+
+class Peer:
+    """One validator's view of a run. ``now`` is the start of the next phase."""
+
+    def __init__(self, names="abcd", timing=TIMING, **options):
+        self.names = names
+        self.waits = Waits(timing, **options)
+        self.waits.connected = set(names)
+        self.now = 0.0
+        self.round = 0
+
+    def wait(self, phase, delays, **facts):
+        """The members answer after these delays, in order. None is no answer."""
+        jury = Jury(0, tuple(self.names), (len(self.names) - 1) // 3)
+        pairs = zip(self.names, delays, strict=False)
+        answers = {name: self.now + delay for name, delay in pairs if delay is not None}
+        everyone = frozenset(self.names)
+        known = {"jury": jury, "permanent": jury, "needed": jury.quorum, "answers": answers}
+        known |= {"awaited": everyone, "owing": everyone.difference(answers)}
+        return Wait(phase=phase, round=self.round, start=self.now, **known | facts)
+
+    def timeout(self, phase, *delays, **facts):
+        return self.waits.deadline(self.wait(phase, delays, **facts)) - self.now
+
+    def play(self, phase, *delays):
+        wait = self.wait(phase, delays)
+        self.now = self.waits.deadline(wait) if wait.missing else max(wait.answers.values())
+        self.round += phase == "commit"
+        return self.waits.settle(wait, self.now)
+
+    def keep_pace(self, rounds):
+        for _ in range(rounds):
+            self.play("commit", *[10] * len(self.names))
+        return self
+
+
+def test_a_member_gets_its_share_and_what_it_has_saved():
+    assert Peer().keep_pace(3).timeout("commit", 10, 10, 10) == 10 + 10 + rules.RESERVE + 30
+
+
+def test_savings_are_limited():
+    assert Peer().keep_pace(50).timeout("commit", 10, 10, 10) == 20 + 10 * rules.SAVED_ROUNDS
+
+
+def test_an_outage_does_not_raise_that_limit_or_the_patience():
+    peer = Peer().keep_pace(50)
+    before = peer.timeout("commit", 10, 10, 10), peer.waits.patience("commit")
+    peer.play("commit", 3600, 3600, 3600, 3600)
+    assert (peer.timeout("commit", 10, 10, 10), peer.waits.patience("commit")) == before
+
+
+def test_a_member_that_is_not_connected_gets_only_its_share():
+    peer = Peer().keep_pace(50)
+    peer.waits.connected = set("abc")
+    assert peer.timeout("commit", 10, 10, 10) == 20
+
+
+def test_all_phases_spend_the_same_savings_and_only_those_of_the_late_member():
+    peer = Peer().keep_pace(50)
+    peer.play("open", 0, 0, 0, 79)
+    assert peer.timeout("commit", 10, 10, 10) == 21
+    assert peer.timeout("commit", 10, 10, None, 0) == 100
+
+
+def test_a_member_that_is_twice_as_slow_is_always_awaited_but_saves_nothing():
+    peer = Peer().keep_pace(1)
+    for _ in range(30):
+        peer.play("commit", 10, 10, 20, 0)
+    assert peer.timeout("commit", 10, 10, None, 0) == 20 + 10 + rules.RESERVE
+
+
+def test_two_attackers_of_seven_save_a_fifth_as_fast():
+    peer = Peer("abcdefg").keep_pace(5)
+    assert peer.timeout("commit", *[10] * 5) == 20 + rules.RESERVE + 10
+
+
+def test_a_judge_that_never_answers_costs_little_more_than_its_share():
+    peer = Peer()
+    for _ in range(100):
+        peer.play("commit", 10, 10, 10, 10)
+        peer.play("screen", 0.2, 0.2, 0.2)
+    assert peer.now < 1.1 * 100 * 10.2
+
+
+def test_it_saves_again_once_it_has_answered():
+    peer = Peer().keep_pace(1)
+    for delay in (None, None, None, 1):
+        peer.keep_pace(1).play("screen", 1, 1, 1, delay)
+    assert peer.keep_pace(3).timeout("screen", 1, 1, 1) >= 30
+
+
+def test_time_that_overlap_hides_is_free():
+    peer = Peer().keep_pace(1)
+    peer.waits.hidden_until = peer.now + 90
+    assert peer.timeout("attest", 0, 20, 20) >= 90 + 20
+    assert peer.play("attest", 0, 20, 20, 85) == []
+
+
+def test_a_judge_gets_the_time_to_fetch_one_payload():
+    peer = Peer().keep_pace(1)
+    peer.play("attest", 0, 30, 30, 30)
+    assert peer.timeout("screen", 1, 1, 1, fetching="d") == peer.timeout("screen", 1, 1, 1) + 10
+
+
+def test_training_at_more_than_f_connected_members_has_no_timeout():
+    peer = Peer().keep_pace(5)
+    assert peer.timeout("commit", 10, 10) == math.inf
+    assert peer.timeout("commit", 10, 10, may_stay_open=False) == rules.PATIENCE * 10
+    assert peer.timeout("commit", 10, 10, 10, unusable="c") == rules.PATIENCE * 10
+
+
+@pytest.mark.parametrize(
+    ("facts", "periods"),
+    [
+        ({}, rules.INDISPENSABLE_QUIET_PERIODS),
+        ({"owing": frozenset("d")}, rules.QUIET_PERIODS),
+    ],
+)
+def test_a_transfer_is_awaited_while_it_progresses_but_not_for_ever(facts, periods):
+    peer, quiet = Peer(), TIMING.first_round
+    assert peer.timeout("attest", 0, 1, progress_at=200.0, **facts) == 200 + quiet
+    assert peer.timeout("attest", 0, 1, progress_at=1e9, **facts) == periods * quiet
+
+
+def test_void_rounds_double_the_waits_until_one_is_decided():
+    peer = Peer().keep_pace(5)
+    for count in range(1, rules.MAX_DOUBLINGS + 3):
+        peer.waits.round_ended(needs_more_time=True)
+        assert peer.waits.patience("commit") == 30 * 2 ** min(count, rules.MAX_DOUBLINGS)
+    peer.waits.round_ended(needs_more_time=False)
+    assert peer.waits.patience("commit") == 30
+
+
+def test_an_older_run_still_gives_a_late_payload_its_seconds_per_megabyte():
+    old, new = Peer(timing=Timing(), keeps_old_minimums=True), Peer(timing=Timing())
+    assert old.timeout("attest", 0, 1, 1, size=40_000_000) == 41
+    assert new.timeout("attest", 0, 1, 1, size=40_000_000) == 3 + rules.RESERVE
+
+
+def test_a_delay_is_split_among_the_late_members_with_its_cause():
+    peer = Peer().keep_pace(1)
+
+    def costs(*arguments):
+        return [(x.member, x.seconds, x.cause) for x in peer.play(*arguments)]
+
+    assert costs("commit", 10, 10, 12, 15) == [("c", 1, "machine"), ("d", 4, "machine")]
+    assert costs("attest", 0, 5, 5, 9) == [("d", 4, "link")]
+    peer.waits.connected = set("abc")
+    assert costs("commit", 10, 10, 10) == [("d", 10, "absent")]

@@ -1,0 +1,141 @@
+"""Attackers cannot slow a run beyond the bound, and honest members that are slow still count."""
+
+import dataclasses
+
+import pytest
+
+from torchbft.protocols.peer import BlockCommitted
+from torchbft.protocols.round.features.screening.ledger import UNSETTLED
+from torchbft.protocols.round.roles import waits
+from torchbft.protocols.round.roles.interface import Delayed, RootAgreed
+from torchbft.sim.round import slowdown
+from torchbft.sim.round.slowdown import Job, Stalling, measure
+
+EVERYTHING = "commit open attest screen partial no_votes leader"
+
+
+def job(*tricks, **settings):
+    return Job(tricks=tuple(frozenset(x.split()) for x in tricks), **{"rounds": 10} | settings)
+
+
+def played(job, prepare=lambda stalling: None):
+    """Return the run, after checking that no honest update was lost."""
+    stalling = Stalling(job)
+    prepare(stalling)
+    stalling.round_seconds()
+    harness = stalling.harness
+    assert (harness.sets.void, harness.halted, harness.violations()) == ({}, {}, [])
+    assert all(set(harness.honest) <= set(authors) for authors in harness.sets.decided.values())
+    return stalling
+
+
+@pytest.mark.parametrize("adaptive", [False, True])
+@pytest.mark.parametrize("overlap", [False, True])
+def test_an_attacker_that_is_late_in_every_phase_stays_within_the_bound(overlap, adaptive):
+    found = measure(job(EVERYTHING, overlap=overlap, adaptive=adaptive, abstaining=1))
+    assert found.violations == []
+    assert found.ratio > 1.1, "the attack has an effect"
+
+
+def test_the_check_fails_if_lateness_costs_no_savings(monkeypatch):
+    monkeypatch.setattr(waits.Waits, "_charge", lambda *arguments: None)
+    monkeypatch.setattr(waits, "RESERVE", 10.0)
+    assert "but the bound is" in measure(job(EVERYTHING)).violations[0]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("peers", "seed"), [*((4, x) for x in range(8)), (7, 0), (7, 1)])
+def test_drawn_jobs_stay_within_the_bound(peers, seed):
+    assert slowdown.run(seed, peers, (peers - 1) // 3).violations == []
+
+
+@pytest.mark.parametrize("tricks", ["", EVERYTHING])
+@pytest.mark.parametrize("overlap", [False, True])
+def test_a_member_that_is_twice_as_slow_counts(tricks, overlap):
+    played(job(tricks, slowness=(2.0, 1.0, 1.0, 0.01), overlap=overlap))
+
+
+@pytest.mark.parametrize("adaptive", [False, True])
+def test_overlap_hides_a_quarter_of_the_uplink(adaptive):
+    settings = {"training": 10.0, "uplinks": (0.25,), "overlap": True, "adaptive": adaptive}
+    played(job("", **settings))
+
+
+def test_a_member_that_evaluates_now_and_then_counts():
+    def prepare(stalling):
+        def pause(peer, effect):
+            if isinstance(effect, RootAgreed):
+                stalling.harness.slowness[stalling.harness.names[0]] = 1 + 7 * (effect.round == 5)
+
+        stalling.harness.listeners.insert(0, pause)
+
+    assert max(played(job(""), prepare).signed_at.values()) > 100
+
+
+@pytest.mark.parametrize("link", [0.5, 5.0])
+def test_a_slow_link_makes_no_round_void(link):
+    played(job(link=link, megabytes=2.0, rounds=6))
+
+
+def test_a_needed_member_is_awaited_while_its_payload_arrives():
+    stalling = Stalling(job("crash", rounds=6, uplinks=(0.02,)))
+    stalling.round_seconds()
+    assert stalling.harness.sets.void == {}
+
+
+def test_a_judge_that_gets_a_payload_second_hand_is_heard():
+    def prepare(stalling):
+        judges = stalling.judges
+        first, *_, attacker = stalling.harness.names
+        scores = judges.scores
+
+        def skewed(peer, effect):
+            judges.harmful = set() if peer in (first, attacker) else {attacker}
+            return scores(peer, effect)
+
+        judges.scores = skewed
+        judges._check_dropped = lambda event: None
+
+    stalling = played(job("partial", training=60.0, megabytes=100.0, judging=1.0), prepare)
+    assert all(result.dropped for result in stalling.judges.results.values())
+
+
+@pytest.mark.parametrize("is_objecting", [False, True])
+def test_an_attempt_that_times_out_unsettled_is_not_screened(is_objecting):
+    stalling = Stalling(job("mute", rounds=6))
+    first = stalling.harness.names[0]
+    stalling.judges.scores = lambda peer, _: (int(is_objecting and peer == first), 0, 0, 0, 0)
+    stalling.round_seconds()
+    reasons = {result.why_unscreened for result in stalling.judges.results.values()}
+    assert reasons == {UNSETTLED if is_objecting else ""}
+
+
+@pytest.mark.parametrize("tricks", ["", "leader"])
+def test_only_a_leader_that_is_always_slow_loses_its_turn(tricks):
+    views = []
+
+    def note(peer, effect):
+        views.extend([effect.view] if isinstance(effect, BlockCommitted) else [])
+
+    played(job(tricks), lambda stalling: stalling.harness.listeners.append(note))
+    assert any(views) == bool(tricks)
+
+
+@pytest.mark.parametrize(
+    ("settings", "culprit"),
+    [
+        ({"slowness": (1.8,)}, (0, "commit", "machine")),
+        ({"uplinks": (0.5,)}, (0, "attest", "link")),
+        ({"tricks": (frozenset({"crash"}),)}, (3, "commit", "absent")),
+    ],
+)
+def test_the_longest_delay_names_its_member_phase_and_cause(settings, culprit):
+    delays = []
+
+    def note(peer, effect):
+        delays.extend([effect] if isinstance(effect, Delayed) else [])
+
+    slow = dataclasses.replace(job(rounds=6), **settings)
+    names = played(slow, lambda stalling: stalling.harness.listeners.append(note)).harness.names
+    worst = max(delays, key=lambda delay: delay.seconds)
+    assert (names.index(worst.member), worst.phase, worst.cause) == culprit
