@@ -9,7 +9,6 @@ from torchbft.node.context import NodeContext
 from torchbft.node.telemetry.events import StatusChanged
 from torchbft.primitives.ids import PeerId
 from torchbft.protocols.round.ledger.state import RoundPhase
-from torchbft.protocols.round.roles.timeouts import SLOWEST_LINK
 
 LINGER_SECONDS = 20.0
 """How long a node keeps serving once no member is known to be behind, and how often it checks."""
@@ -17,6 +16,8 @@ LATE_SECONDS = 3600.0
 """How long a finished node waits for members that have not confirmed the final state. They could
 not get the model otherwise. The time to transfer it over a slow link is added.
 """
+SLOWEST_LINK = 50_000.0
+"""That link's bytes per second: 0.5 Mbit/s less protocol overhead."""
 FINISHED = b"\x05"
 """Control message: the sender holds the final agreed state."""
 PROPOSAL = b"\x07"
