@@ -495,3 +495,9 @@ def test_a_local_swarm_that_is_stopped_tries_its_last_model(
 def test_a_local_swarm_names_the_features_that_it_does_not_run(caplog):
     LocalSwarm(local_run(4, screening={}, credit={}))
     assert ["[credit]" in message for message in caplog.messages] == [True]
+
+
+def test_suspicions_disclose_only_the_order_of_the_slopes():
+    for values in ((0.1, -3.0, 0.7, 0.2), (1.0, 0.5, 900.0, 2.0)):
+        _, suspicions = JudgeMemory().check(1.0, 1.0, dict(zip("abcd", values, strict=True)), f=1)
+        assert suspicions == {"a": -1, "b": -2, "c": 1, "d": 0}

@@ -8,6 +8,7 @@ slopes have stood out for long enough (a CUSUM test; Page 1954).
 
 from __future__ import annotations
 
+import bisect
 import math
 import statistics
 from collections import deque
@@ -15,8 +16,6 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 
 import numpy as np
-
-from torchbft.protocols.round.features.credit.scores import MAX_SCORE
 
 REMEMBERED_ROUNDS = 8
 """A usual value is the median of so many rounds."""
@@ -35,8 +34,6 @@ REJECTED_RISE = (0.1, 0.5)
 """A judge rejects an unusual rise. That limit stays between these shares of the loss, but doubles
 with each round whose last candidate it rejects. Otherwise training that has to pass through a
 higher loss would never begin."""
-
-_SUSPICION_UNIT = 200
 
 
 @dataclass(slots=True)
@@ -129,7 +126,7 @@ class JudgeMemory:
         has_suspect = max(evidence.values()) > self._evidence_tolerance * EVIDENCE_LIMIT
         has_risen = after - before > self.alarming_rise(before)
         self._latest = _Check(after - before, spread, evidence, has_risen, has_suspect)
-        return has_risen or has_suspect, {name: _suspicion(total) for name, total in totals.items()}
+        return has_risen or has_suspect, _ranks(totals, f)
 
     def suspects(self) -> set[str]:
         """Return the members against which the latest check has enough evidence."""
@@ -154,5 +151,12 @@ def _spread(ordered: Sequence[float], f: int) -> float:
     return float(windows.std(axis=1, ddof=1).min())
 
 
-def _suspicion(total: float) -> int:
-    return round(max(-MAX_SCORE, min(_SUSPICION_UNIT * math.asinh(total), MAX_SCORE)))
+def _ranks(totals: Mapping[str, float], f: int) -> dict[str, int]:
+    """Return each update's place in the order of suspicion, which is positive for the f worst.
+
+    The tally needs only that order. A slope itself would disclose the judge's gradient in a
+    direction that the update's author has chosen.
+    """
+    ordered = sorted(totals.values())
+    origin = len(ordered) - f - 1
+    return {name: bisect.bisect_left(ordered, total) - origin for name, total in totals.items()}

@@ -52,6 +52,8 @@ MIN_COMPARED = 3
 """The median of fewer alternatives may be the best one."""
 SMALLEST_REGRET = 2.0**-11
 """The share of the loss that gets the score 0."""
+REGRET_STEP = DOUBLED_REGRET // 4
+"""Scores are multiples of this. The tally compares factors of two, and they are public."""
 
 
 class Gain(NamedTuple):
@@ -146,7 +148,8 @@ def regret_score(regret: float, loss: float) -> int:
         [0, 900, 1000, 4000]
     """
     ratio = max(regret / (loss or 1.0) / SMALLEST_REGRET, 1.0)
-    return round(min(DOUBLED_REGRET * math.log2(ratio), MAX_SCORE))
+    score = min(DOUBLED_REGRET * math.log2(ratio), MAX_SCORE)
+    return REGRET_STEP * math.ceil(score / REGRET_STEP)
 
 
 class Alternative(NamedTuple):
