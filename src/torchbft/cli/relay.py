@@ -7,8 +7,7 @@ import re
 import resource
 import signal
 import socket
-import ssl
-from contextlib import AsyncExitStack
+from contextlib import AsyncExitStack, suppress
 from pathlib import Path
 from typing import Annotated
 
@@ -17,6 +16,7 @@ import typer
 from torchbft.cli.options import Json
 from torchbft.cli.output import print_result, print_status
 from torchbft.net.ports import format_address, is_loopback, listening_sockets, parse_address
+from torchbft.net.relay.certificate import RenewedCertificate
 from torchbft.net.relay.server import RelayServer
 from torchbft.primitives.errors import ConfigError
 from torchbft.primitives.relay_url import parse_relay_url, relay_address
@@ -57,6 +57,7 @@ def relay(
 
     A relay has no vote, stores nothing, and cannot read or change what members send each other.
     It runs until it is stopped. For HTTPS, give it a certificate, or put a web server in front.
+    It loads a renewed certificate by itself, and on SIGHUP.
 
     Example: torchbft relay https://relay.example.org --founder IDENTITY --listen 127.0.0.1:7800
     """
@@ -68,21 +69,24 @@ def relay(
     if certificate and not url.startswith("https"):
         what = f"members would dial {url} without TLS"
         raise ConfigError(what, code="relay-certificate", hint="use https://, or no --certificate")
-    tls = _tls_context(certificate, key) if certificate else None
+    tls = RenewedCertificate(certificate, key, _notice) if certificate else None
     host, port = relay_address(url)
     address = parse_address(listen) if listen else (host if is_loopback(host) else "*", port)
     _limit_open_files(max_connections)
 
     def log(identity: bytes, is_connected: bool) -> None:
-        print_status(f"member {identity.hex()[:16]}… {'connected' if is_connected else 'left'}")
+        _notice(f"member {identity.hex()[:16]}… {'connected' if is_connected else 'left'}")
 
     async def serve() -> None:
         server = RelayServer(url, founders, max_connections, log)
         stopped = asyncio.Event()
-        asyncio.get_running_loop().add_signal_handler(signal.SIGTERM, stopped.set)
+        loop = asyncio.get_running_loop()
+        loop.add_signal_handler(signal.SIGTERM, stopped.set)
+        loop.add_signal_handler(signal.SIGHUP, tls.reload if tls else lambda: None)
+        context = tls.context if tls else None
         async with AsyncExitStack() as stack:
             for sock in await _bind(*address):
-                await stack.enter_async_context(await server.serve(sock, tls))
+                await stack.enter_async_context(await server.serve(sock, context))
             bound = format_address(address[0], sock.getsockname()[1])
             data = {"url": url, "listen": bound, "max_connections": max_connections}
             text = f"relay {url} listens on {bound}, and waits for members"
@@ -90,6 +94,11 @@ def relay(
             await stopped.wait()
 
     asyncio.run(serve())
+
+
+def _notice(text: str) -> None:
+    with suppress(OSError):  # its terminal may have been closed
+        print_status(text)
 
 
 async def _bind(host: str, port: int) -> list[socket.socket]:
@@ -110,20 +119,6 @@ def _founders(identities: list[str], run_files: list[Path]) -> set[bytes]:
     if not (identities or listed):
         raise ConfigError("a relay must know whom it serves", code="relay-founder", hint=hint)
     return set(map(bytes.fromhex, identities + listed))
-
-
-def _tls_context(certificate: Path, key: Path | None) -> ssl.SSLContext:
-    context = ssl.create_default_context(ssl.Purpose.CLIENT_AUTH)
-    try:
-        context.load_cert_chain(certificate, key, password="")
-    except OSError as error:
-        raise ConfigError(
-            f"cannot load the certificate and its key ({error.strerror})",
-            code="relay-certificate",
-            where=str(certificate),
-            hint="pass the chain as --certificate and its unencrypted key as --key, both in PEM",
-        ) from None
-    return context
 
 
 def _limit_open_files(connections: int) -> None:

@@ -7,6 +7,7 @@ import logging
 from collections import deque
 from contextlib import AsyncExitStack, closing
 from dataclasses import dataclass, field
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -18,6 +19,7 @@ from torchbft.net.metering import Meter
 from torchbft.node.telemetry.recorder import TelemetryRecorder
 from torchbft.primitives.ids import PeerId
 from torchbft.primitives.runspec import Member, RunSpec
+from torchbft.primitives.telemetry import RelayOutage
 from torchbft.storage.lock import DirectoryLock
 from torchbft.storage.run_archive import archive_previous_run, save_started_run
 from torchbft.storage.wal import AppendLog
@@ -88,12 +90,15 @@ class NodeShell:
         """Listen unless the member is behind NAT, and dial the others."""
         if address := ListenSetting(self.listen).of_node(member):
             await control.endpoint.listen(*address)
-        control.endpoint.listen_at_relays(self.run, self._on_relay_notice)
+        control.endpoint.listen_at_relays(self.run, partial(self._on_relay_notice, control))
         control.connect_all()
 
-    def _on_relay_notice(self, text: str) -> None:
+    def _on_relay_notice(self, control: ControlChannel, text: str) -> None:
         self._recorder.notice(text, logging.WARNING)
         self._warnings.append(text)
+        failures = [relay.failure for relay in control.endpoint.routes.relays]
+        causes = tuple(filter(None, failures))
+        self._recorder.relays_changed(RelayOutage(causes, all(failures)) if causes else None)
 
     def new_warnings(self) -> list[str]:
         """Return what the trainer has not been told of the relays and of the run's health."""

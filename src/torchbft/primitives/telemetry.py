@@ -98,6 +98,17 @@ class Delay(msgspec.Struct, frozen=True):
     cause: Literal["machine", "link", "absent"]
 
 
+class RelayOutage(msgspec.Struct, frozen=True):
+    """Why a node cannot use some of its relays, and whether that is all of them."""
+
+    causes: tuple[str, ...]
+    is_total: bool
+
+    def __str__(self) -> str:
+        which = "any relay" if self.is_total else "every relay"
+        return f"is not connected to {which}: {'; '.join(self.causes)}"
+
+
 class RoundEnded(Record, frozen=True, tag="round"):
     """The outcome and the cost of a round."""
 

@@ -32,6 +32,11 @@ def health_of(view: RunView) -> Health:
         loss = median(peer.evaluations[number].loss for peer in peers if number in peer.evaluations)
         if loss is not None:
             losses[number] = loss
+    outages = {
+        peer.name: peer.status.relay_outage
+        for peer in peers
+        if peer.is_running and peer.status and peer.status.relay_outage
+    }
     symptoms = RunSymptoms(
         view.spec,
         rounds,
@@ -39,6 +44,7 @@ def health_of(view: RunView) -> Health:
         screening_view(view),
         standings_view(view),
         view.end,
+        outages,
     )
     health = diagnose(symptoms)
     return replace(health, findings=(*_not_running(view), *health.findings))

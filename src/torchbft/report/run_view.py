@@ -39,6 +39,7 @@ from torchbft.primitives.telemetry import (
     MemberStanding,
     Notice,
     PhaseTimed,
+    RelayOutage,
     RoundEnded,
     RunEnded,
     RunStarted,
@@ -104,6 +105,7 @@ class PeerStatus(msgspec.Struct, frozen=True):
     threshold: Threshold | None = None
     validators: tuple[str, ...] = ()
     contacts: tuple[MemberContact, ...] = ()
+    relay_outage: RelayOutage | None = None
 
 
 @dataclass(frozen=True, slots=True)

@@ -271,6 +271,51 @@ def test_neither_strangers_nor_a_member_with_accomplices_crowd_others_out():
     play(scenario)
 
 
+def test_invented_runs_crowd_nobody_out_and_fill_no_table(monkeypatch):
+    monkeypatch.setattr("torchbft.net.relay.server.REMEMBERED_KEYS", 8)
+
+    async def scenario(world):
+        relay = await world.relay(limit=16)
+        accepted = await world.listener("b")
+        await world.listener("c")
+        near = await world.dial("c", "b")
+        for name in (f"x{number}" for number in range(30)):
+            request = client._listen_request(run_of("a", "b", name))
+            async with world.client(name)._request(request) as connection:
+                world.callback(connection.transport.abort)
+        assert await carries(near, await accepted.get())
+        assert await carries(await world.dial("c", "b"), await accepted.get())
+        assert len(relay._runs[key("a").public]) <= 8 + 3
+
+    play(scenario)
+
+
+def test_members_go_on_to_a_run_that_the_founder_has_not_signed():
+    async def scenario(world):
+        await world.relay()
+        assert await result_of(world.client("c").test(run_of("b", "c"))) == RelayResult.NOT_SERVED
+        await world.listener("b")
+        assert await result_of(world.client("c").test(run_of("b", "c"))) == RelayResult.OK
+
+    play(scenario)
+
+
+@pytest.mark.parametrize(("status", "named"), [(302, "to https://login.test/ "), (401, "password")])
+def test_a_web_servers_answer_is_named(monkeypatch, status, named):
+    def answer(connection, _):
+        response = connection.respond(status, "")
+        response.headers["Location"] = "https://login.test/?token=1"
+        return response
+
+    async def scenario(world):
+        await world.relay()
+        with pytest.raises(HopError, match=named):
+            await world.client("a").test(RUN)
+
+    monkeypatch.setattr("torchbft.net.relay.server._answer_plain_request", answer)
+    play(scenario)
+
+
 def test_a_newcomer_does_not_crowd_out_another(impatient):
     async def scenario(world):
         relay = await world.relay(limit=12)

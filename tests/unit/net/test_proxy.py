@@ -2,9 +2,11 @@
 
 import asyncio
 import base64
+from types import SimpleNamespace
 
 import pytest
 
+from torchbft.net import proxy
 from torchbft.net.proxy import HopError, connect_through, https_context, proxy_for
 
 
@@ -32,6 +34,7 @@ def test_no_proxy(monkeypatch, exceptions, host, is_proxied):
 def ask(reply):
     """Return the request that a proxy with this reply gets, and the first bytes of the tunnel."""
     requests = []
+    proxy._login.cache_clear()  # a port can come up twice
 
     async def answer(reader, writer):
         requests.append(await reader.readuntil(b"\r\n\r\n"))
@@ -77,3 +80,41 @@ def test_an_unreadable_authority_is_named(monkeypatch, tmp_path):
     monkeypatch.setenv("CURL_CA_BUNDLE", str(tmp_path / "missing.pem"))
     with pytest.raises(HopError, match="CURL_CA_BUNDLE"):
         https_context()
+
+
+@pytest.mark.parametrize(
+    ("reply", "named"),
+    [
+        (b'401 X\r\nWWW-Authenticate: Basic realm="a, b"', "rejects the user or password"),
+        (b"407 X\r\nProxy-Authenticate: Negotiate, NTLM", "only Negotiate or NTLM"),
+        (b"407 X\r\nProxy-Authenticate: NTLM\r\nProxy-Authenticate: basic", "rejects the user"),
+        (b"302 X\r\nLocation: http://login.test/?token=1", "redirects to http://login.test/ "),
+    ],
+)
+def test_the_cause_of_a_rejection_is_named(reply, named):
+    with pytest.raises(HopError, match=named):
+        ask(b"HTTP/1.1 %s\r\n\r\n" % reply)
+
+
+def test_a_rejected_password_is_sent_again_only_after_long_pauses(monkeypatch):
+    clock = SimpleNamespace(now=0, monotonic=lambda: clock.now)
+    monkeypatch.setattr(proxy, "time", clock)
+    logins = []
+
+    async def reject(reader, writer):
+        await reader.readuntil(b"\r\n\r\n")
+        logins.append(clock.now)
+        writer.write(b"HTTP/1.1 407 X\r\n\r\n")
+        writer.close()
+
+    async def main():
+        async with await asyncio.start_server(reject, "127.0.0.1") as server:
+            url = f"http://ann:old@127.0.0.1:{server.sockets[0].getsockname()[1]}"
+            for now in range(0, 8000, 20):
+                clock.now = now
+                attempts = (connect_through(url, "relay.test", 443) for _ in range(5))
+                errors = await asyncio.gather(*attempts, return_exceptions=True)
+                assert all("password" in str(error) for error in errors)
+
+    asyncio.run(main())
+    assert logins == [0, 60, 660, 4260, 7860]

@@ -31,6 +31,10 @@ from torchbft.primitives.runspec import RunSpec
 
 PING_SECONDS = 2.0
 RETRY_SECONDS = 2.0
+MAX_REPORTED = 16
+"""Different failures that are reported in one outage."""
+_EXPIRED, _WRONG_HOST = (9, 10), (62, 64)
+"""OpenSSL's codes for a certificate's dates, and for its names."""
 ANSWERS_RATE = 2.0
 ANSWERS_BURST = 32.0
 """Calls taken from one key at one relay. The relay could make them up."""
@@ -79,10 +83,15 @@ class Callee:
 
 
 class RelayClient:
-    """Uses the relay at ``url`` as the holder of ``key``. Cancel ``tasks`` to close its tunnels."""
+    """Uses the relay at ``url`` as the holder of ``key``. Cancel ``tasks`` to close its tunnels.
+
+    Attributes:
+        failure: Why ``listen`` is not connected, with the remedy. Empty while it is.
+    """
 
     def __init__(self, url: str, key: SigningKey, tasks: TaskSet) -> None:
         self.url = url
+        self.failure = ""
         self._key = key
         self._tasks = tasks
         self._answers = defaultdict[bytes, TokenBucket](
@@ -107,6 +116,7 @@ class RelayClient:
             try:
                 async with self._request(request) as connection:
                     connection.admit()
+                    self.failure = ""
                     if reported:
                         callee.notice(f"relay {self.url}: connected")
                     await TaskSet.race(
@@ -114,9 +124,11 @@ class RelayClient:
                         _keep_alive(connection, callee, on_alive=reported.clear),
                     )
             except HopError as error:
-                if str(error) not in reported:
+                is_news = not self.failure or str(error) not in reported
+                self.failure = f"{error}; trying again" + (error.hint and f" ({error.hint})")
+                if is_news and len(reported) < MAX_REPORTED:
                     reported.add(str(error))
-                    callee.notice(f"{error}; trying again" + (error.hint and f" ({error.hint})"))
+                    callee.notice(self.failure)
             await asyncio.sleep(RETRY_SECONDS * random.uniform(0.5, 1.5))
 
     async def _take_calls(self, connection: ClientConnection, callee: Callee) -> None:
@@ -223,14 +235,27 @@ def _listen_request(run: RunSpec) -> messages.Listen:
 def _handshake_error(url: str, error: Exception) -> HopError:
     if isinstance(error, ssl.SSLCertVerificationError):
         hint = "if a proxy inspects TLS, set SSL_CERT_FILE to your organisation's authority"
+        if error.verify_code in _EXPIRED:
+            hint = "have the relay's operator renew it, and check this machine's clock"
+        elif error.verify_code in _WRONG_HOST:
+            hint = "the relay needs a certificate for the host in its URL"
         return HopError(f"certificate of {url}", error.verify_message, hint)
     if isinstance(error, ssl.SSLError):
         hint = "the relay needs --certificate, or a web server in front of it"
         return HopError(f"TLS to {url}", "the handshake failed", hint)
     hint = "check the URL, and that each proxy and web server on the way allows WebSocket upgrades"
+    if isinstance(error.__context__, InvalidStatus):  # a redirect, which is not followed
+        error = error.__context__
     if not isinstance(error, InvalidStatus):
         return HopError(f"WebSocket to {url}", "no valid answer", hint)
     status = error.response.status_code
+    if status // 100 == 3:
+        cause = proxy.describe_redirect(status, "".join(error.response.headers.get_all("Location")))
+        hint = "use the relay's final URL; if that is a sign-in page, have the relay exempted"
+        return HopError(f"WebSocket to {url}", cause, hint)
+    if status == 401:
+        hint = "remove the login from the relay's web server; members authenticate with their keys"
+        return HopError(f"WebSocket to {url}", "it asks for a password (HTTP 401)", hint)
     if status >= 500:
         hint = "check that torchbft relay is running behind its web server"
     return HopError(f"WebSocket to {url}", f"HTTP {status}", hint)

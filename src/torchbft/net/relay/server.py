@@ -3,9 +3,7 @@
 A key may *listen* if it is a founder's, is in a run file that a founder has signed, or is vouched
 for by such a member. Anyone may ask for a tunnel, but gets one only if the listener answers.
 
-Each connection is charged to a key and to an *account*: that of a member, of a member's guests, or
-of all strangers. When the relay is full, the key with the most connections in the largest account
-loses one, so that neither many connections nor many keys crowd out the members.
+Each connection is charged to whoever vouched for its key; see ``accounts``.
 """
 
 from __future__ import annotations
@@ -14,13 +12,13 @@ import asyncio
 import secrets
 import socket
 import ssl
-from collections import Counter, defaultdict
+from collections import Counter
 from collections.abc import Callable, Collection
 from contextlib import suppress
 from dataclasses import dataclass, field
 from functools import partial
 from http import HTTPStatus
-from typing import Any
+from typing import Annotated, Any
 
 import msgspec
 from websockets.asyncio.server import Server, ServerConnection, serve
@@ -28,45 +26,47 @@ from websockets.http11 import Request, Response
 
 from torchbft.net.metering import BBR, set_congestion_control
 from torchbft.net.relay import messages
+from torchbft.net.relay.accounts import STRANGERS, Account, RelayAccounts
 from torchbft.net.relay.guard import GuardedConnection
 from torchbft.net.relay.messages import STEP_SECONDS, RelayResult, receive, receive_bytes
 from torchbft.net.tasks import TaskSet
 from torchbft.primitives import wire
 from torchbft.primitives.keys import verify
-from torchbft.primitives.runspec import SIGN_DOMAIN, run_id_of
+from torchbft.primitives.runspec import MAX_ROSTER, SIGN_DOMAIN, run_id_of
 
 IDLE_SECONDS = 60.0
 """A client that sends nothing for so long is gone. A live one reports or pings far more often."""
-_STRANGERS = b""
-"""The account of the connections that have not shown a right to be served."""
+REMEMBERED_KEYS = 4 * MAX_ROSTER
+"""For each founder. They may go on to a continued run that no founder has signed."""
+
+_Accounts = RelayAccounts[ServerConnection]
 
 
-class _Accounts:
-    """The open connections by account, oldest first, each with its key."""
+class _ListedMember(msgspec.Struct):
+    identity: Annotated[str, msgspec.Meta(pattern=r"\A[0-9a-fA-F]{64}\Z")]
 
-    def __init__(self, limit: int) -> None:
-        self._limit = limit
-        self._held = defaultdict[bytes, dict[ServerConnection, bytes]](dict)
-        self._owners: dict[ServerConnection, bytes] = {}
 
-    def charge(self, connection: ServerConnection, account: bytes, key: bytes = b"") -> None:
-        self.release(connection)
-        if connection.transport.is_closing():
-            return
-        self._held[account][connection] = key
-        if key and isinstance(connection, GuardedConnection):
-            connection.admit()
-        self._owners[connection] = account
-        if len(self._owners) > self._limit:
-            largest = max(self._held.values(), key=len)
-            counts = Counter(largest.values())
-            oldest = max(largest, key=lambda held: counts[largest[held]])
-            self.release(oldest)
-            oldest.transport.abort()
+class _ListedRun(msgspec.Struct):
+    """What a relay reads of a run file."""
 
-    def release(self, connection: ServerConnection) -> None:
-        if connection in self._owners:
-            del self._held[self._owners.pop(connection)][connection]
+    members: Annotated[list[_ListedMember], msgspec.Meta(max_length=MAX_ROSTER)]
+
+
+def _listed_keys(run: bytes) -> set[bytes]:
+    try:
+        members = msgspec.msgpack.decode(run, type=_ListedRun).members
+    except (msgspec.DecodeError, RecursionError, ValueError):
+        return set()
+    return {bytes.fromhex(member.identity) for member in members}
+
+
+def _charge(accounts: _Accounts, connection: ServerConnection, account: Account) -> None:
+    if connection.transport.is_closing():
+        return
+    if account != STRANGERS and isinstance(connection, GuardedConnection):
+        connection.admit()
+    if (evicted := accounts.charge(connection, account)) is not None:
+        evicted.transport.abort()
 
 
 class _ChargedConnection(GuardedConnection, ServerConnection):
@@ -80,7 +80,7 @@ class _ChargedConnection(GuardedConnection, ServerConnection):
         super().connection_made(transport)
         with suppress(OSError):
             transport.get_extra_info("socket").setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-        self._accounts.charge(self, _STRANGERS)
+        _charge(self._accounts, self, STRANGERS)
 
     def connection_lost(self, exc: Exception | None) -> None:
         self._accounts.release(self)
@@ -89,13 +89,18 @@ class _ChargedConnection(GuardedConnection, ServerConnection):
 
 @dataclass
 class _Listener:
-    """A member that takes calls. ``sponsor`` is itself, or the member that vouched for it."""
+    """A member that takes calls. Only one that ``is_listed`` in a run file can vouch."""
 
     connection: ServerConnection
-    sponsor: bytes
+    account: Account
+    is_listed: bool
     vouched: frozenset[bytes] = frozenset()
     tunnels: Counter[bytes] = field(default_factory=Counter)
     calls: dict[bytes, asyncio.Future[ServerConnection | None]] = field(default_factory=dict)
+
+    def account_of_guest(self, key: bytes) -> Account:
+        """Its guests share one branch, so that they cannot crowd out its own connections."""
+        return (*self.account, b"guests", key)
 
 
 class RelayServer:
@@ -116,8 +121,8 @@ class RelayServer:
         on_member: Callable[[bytes, bool], None] = lambda key, is_connected: None,
     ) -> None:
         self._url = url
-        self._founders = frozenset(founders)
-        self._members = set(founders)
+        self._runs: dict[bytes, dict[bytes, bytes]] = {founder: {} for founder in founders}
+        """By founder and key, the id of the latest run in which it has listed that key."""
         self._accounts = _Accounts(max_connections)
         self._listeners: dict[bytes, _Listener] = {}
         self._on_member = on_member
@@ -153,49 +158,56 @@ class RelayServer:
             elif _settle(self._listeners.get(greeting.key), request.ticket, connection):
                 await connection.wait_closed()  # the caller's task has taken it over
 
-    def _sponsor(self, key: bytes, request: messages.Listen) -> bytes | None:
-        """Return the member on whose account a key may listen, or None."""
-        run_id = run_id_of(request.run)
-        signatures = dict(request.signatures)
-        signers = self._founders & signatures.keys()
-        if any(verify(signer, SIGN_DOMAIN, run_id, signatures[signer]) for signer in signers):
-            listed = msgspec.msgpack.decode(request.run)["members"]
-            self._members.update(bytes.fromhex(member["identity"]) for member in listed)
-        if key in self._members:
-            return key
-        sponsors = [other.sponsor for other in self._listeners.values() if key in other.vouched]
-        return secrets.choice(sponsors) if sponsors else None
+    def _member_accounts(self, key: bytes, request: messages.Listen) -> list[Account]:
+        """Return the accounts on which a key may listen as a founder, or a member of its runs.
 
-    def _account(self, key: bytes, sponsor: bytes) -> bytes:
-        return key if key in self._members else b"guests of " + sponsor
+        The run that it shows comes first, or another founder could claim it for an invented one.
+        """
+        run_id = run_id_of(request.run)
+        signers = [
+            signer
+            for signer, signature in dict(request.signatures).items()
+            if signer in self._runs and verify(signer, SIGN_DOMAIN, run_id, signature)
+        ]
+        listed = _listed_keys(request.run) if signers else set()
+        for signer in signers:
+            older = [entry for entry in self._runs[signer].items() if entry[0] not in listed]
+            self._runs[signer] = dict(older[-REMEMBERED_KEYS:]) | dict.fromkeys(listed, run_id)
+        if key in self._runs:
+            return [(key, run_id, key)]
+        if key in listed:
+            return [(signer, run_id, key) for signer in signers]
+        return [(founder, runs[key], key) for founder, runs in self._runs.items() if key in runs]
 
     async def _listen(
         self, connection: ServerConnection, key: bytes, request: messages.Listen
     ) -> None:
-        if (sponsor := self._sponsor(key, request)) is None:
+        own = self._member_accounts(key, request)
+        vouched = (x.account_of_guest(key) for x in self._listeners.values() if key in x.vouched)
+        if (account := min(own or vouched, key=self._accounts.load, default=None)) is None:
             return await _reply(connection, RelayResult.NOT_SERVED)
-        self._accounts.charge(connection, self._account(key, sponsor), key)
+        _charge(self._accounts, connection, account)
         await _reply(connection, RelayResult.OK)
         if request.is_test:
             async with asyncio.timeout(STEP_SECONDS):
                 return await connection.wait_closed()
         if key in self._listeners:  # the member has restarted
             self._listeners[key].connection.transport.abort()
-        listener = self._listeners[key] = _Listener(connection, sponsor)
+        listener = self._listeners[key] = _Listener(connection, account, is_listed=bool(own))
         self._on_member(key, True)
         try:
-            await TaskSet.race(self._follow(key, listener), _ping(connection))
+            await TaskSet.race(self._follow(listener), _ping(connection))
         finally:
             if self._listeners.get(key) is listener:
                 del self._listeners[key]
                 self._on_member(key, False)
 
-    async def _follow(self, key: bytes, listener: _Listener) -> None:
+    async def _follow(self, listener: _Listener) -> None:
         while True:
             message = await receive(listener.connection, messages.Vouch | messages.Decline)
             if isinstance(message, messages.Decline):
                 _settle(listener, message.ticket, None)
-            elif key in self._members:
+            elif listener.is_listed:
                 listener.vouched = frozenset(message.members)
 
     async def _dial(self, near: ServerConnection, caller: bytes, member: bytes) -> None:
@@ -203,8 +215,10 @@ class RelayServer:
             return await _reply(near, RelayResult.ABSENT)
         if listener.tunnels[caller] >= messages.TUNNELS_PER_PAIR:
             return await _reply(near, RelayResult.BUSY)
-        if caller in self._members:
-            self._accounts.charge(near, caller, caller)
+        account = listener.account_of_guest(caller)
+        if (known := self._listeners.get(caller)) is not None and known.is_listed:
+            account = known.account
+            _charge(self._accounts, near, account)
         ticket = secrets.token_bytes(32)
         answer = listener.calls[ticket] = asyncio.get_running_loop().create_future()
         listener.tunnels[caller] += 1
@@ -215,7 +229,7 @@ class RelayServer:
             if not answer.done() or (far := answer.result()) is None:
                 return await _reply(near, RelayResult.DECLINED)
             for end in (near, far):
-                self._accounts.charge(end, self._account(caller, listener.sponsor), caller)
+                _charge(self._accounts, end, account)
                 await _reply(end, RelayResult.OK)
             await TaskSet.race(self._forward(near, far), self._forward(far, near))
         finally:

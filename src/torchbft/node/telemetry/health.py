@@ -17,7 +17,13 @@ import msgspec
 from torchbft.node.telemetry.delays import CAUSES, REMEDIES, MemberDelay, member_delays
 from torchbft.primitives.runspec import RunSpec
 from torchbft.primitives.shares import shares
-from torchbft.primitives.telemetry import NOT_JOINED, MemberStanding, RoundEnded, RunEnded
+from torchbft.primitives.telemetry import (
+    NOT_JOINED,
+    MemberStanding,
+    RelayOutage,
+    RoundEnded,
+    RunEnded,
+)
 
 if TYPE_CHECKING:
     from torchbft.protocols.round.features.screening.counts import ScreeningSummary
@@ -101,6 +107,7 @@ class RunSymptoms:
         rounds: The latest ``WINDOW`` rounds, oldest first.
         losses: The agreed model's loss after some rounds. Without any, training losses are used.
         end: How the run has ended, if it has.
+        outages: By running member, the relays that it cannot use.
     """
 
     run: RunSpec
@@ -109,6 +116,7 @@ class RunSymptoms:
     screening: ScreeningSummary | None = None
     standings: Mapping[str, MemberStanding] = field(default_factory=dict)
     end: RunEnded | None = None
+    outages: Mapping[str, RelayOutage] = field(default_factory=dict)
 
     @property
     def is_finished(self) -> bool:
@@ -120,7 +128,11 @@ def diagnose(seen: RunSymptoms) -> Health:
     """Return a run's health."""
     learning, learning_remedy = _learning(seen)
     protected, protection_remedy = _protection(seen)
-    findings = []
+    findings = [
+        Finding("relay-down", f"{name} {outage}", name, needs_action=outage.is_total)
+        for name, outage in seen.outages.items()
+        if not seen.end
+    ]
     if learning_remedy:
         text = f"the run is not learning: {learning.reason}. {learning_remedy}"
         findings.append(Finding("not-learning", text))

@@ -21,6 +21,7 @@ class HealthWatch:
     def __init__(self, status: Mapping[str, Any]) -> None:
         self.run: RunSpec | None = None
         self._status = status
+        self._peer = ""
         self._rounds: deque[telemetry.RoundEnded] = deque(maxlen=WINDOW)
         self._evaluations: deque[telemetry.Evaluated] = deque(maxlen=2 * WINDOW)
         self._ended: telemetry.RunEnded | None = None
@@ -34,6 +35,7 @@ class HealthWatch:
             case telemetry.Evaluated():
                 self._evaluations.append(record)
             case telemetry.RunStarted():
+                self._peer = record.peer
                 self._ended = None
             case telemetry.RunEnded():
                 self._ended = record
@@ -42,6 +44,7 @@ class HealthWatch:
         """Return the diagnosis, or None before the run has started."""
         if self.run is None:
             return None
+        outage = self._status.get("relay_outage")
         symptoms = RunSymptoms(
             self.run,
             list(self._rounds),
@@ -49,6 +52,7 @@ class HealthWatch:
             self._status.get("screening"),
             self._status.get("standings", {}),
             self._ended,
+            {self._peer: outage} if outage else {},
         )
         return diagnose(symptoms)
 

@@ -70,6 +70,8 @@ class _RoundStats:
     advanced: Advanced | None = None
     suspects: tuple[str, ...] | None = None
     delays: list[telemetry.Delay] = field(default_factory=list)
+    had_outage: bool = False
+    """A relay failed or came back, so the round's times say nothing about the members."""
 
     def is_complete(self, *, void: bool) -> bool:
         """Return whether this peer observed the whole round, so that its timings are valid."""
@@ -212,6 +214,12 @@ class TelemetryRecorder:
             fields = {name: getattr(event, name) for name in telemetry.Delay.__struct_fields__}
             self._stats(event.round).delays.append(telemetry.Delay(**fields))
 
+    def relays_changed(self, outage: telemetry.RelayOutage | None) -> None:
+        """Record that a relay has failed or is back."""
+        for stats in self._rounds.values():
+            stats.had_outage = True
+        self.update_status(force=True, relay_outage=outage)
+
     def train_loss(self, round_: int) -> float | None:
         """Return the training loss that the trainer reported for a recent round."""
         return self._stats(round_).train_loss
@@ -300,7 +308,7 @@ class TelemetryRecorder:
             self.write(
                 telemetry.PhaseTimed(at=time.time(), round=round_, name=name, seconds=seconds)
             )
-        if round_ and "train" in phases and not void:
+        if round_ and "train" in phases and not (void or stats.had_outage):
             self.timed_rounds += 1
             self.train_seconds += stats.train_seconds
             for name, seconds in phases.items():
@@ -339,7 +347,7 @@ class TelemetryRecorder:
                 steps=dict(steps or {}),
                 train_loss=stats.train_loss,
                 suspects=stats.suspects,
-                delays=tuple(stats.delays),
+                delays=() if stats.had_outage else tuple(stats.delays),
             )
         )
 

@@ -13,7 +13,7 @@ from torchbft.primitives.console import print_status
 from torchbft.primitives.nesting import decode_json
 from torchbft.primitives.printable import printable_record
 from torchbft.primitives.runspec import RunSpec
-from torchbft.primitives.telemetry import SEAT_ENDED, VOTED_OUT
+from torchbft.primitives.telemetry import SEAT_ENDED, VOTED_OUT, RelayOutage
 from torchbft.primitives.timers import warn_if_slow
 from torchbft.pytorch.links.base import RoundOutcome, RunOver
 from torchbft.pytorch.reporting.contribution import describe_contribution
@@ -55,6 +55,7 @@ class _NodeStatus(msgspec.Struct):
     phase: str = ""
     round: int = 0
     waiting_for: tuple[str, ...] = ()
+    relay_outage: RelayOutage | None = None
 
 
 def _node_status(folder: Path) -> _NodeStatus:
@@ -202,7 +203,9 @@ class Notices:
         self._wait_seconds *= 2
         self._waited = True
         status = _node_status(folder)
-        if status.phase == "replay":
+        if status.relay_outage and status.relay_outage.is_total:
+            _log.warning("%s is waiting, and %s", self._peer, str(status.relay_outage))
+        elif status.phase == "replay":
             _log.warning(
                 "%s is waiting for its node, which repeats the rounds since its last checkpoint and"
                 " is at round %d", self._peer, status.round,
