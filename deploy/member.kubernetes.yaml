@@ -14,7 +14,9 @@ spec:
         runAsUser: 1000  # no fsGroup, which would make the keys readable by the group
       containers:
         - name: member
-          image: torchbft  # built from the Dockerfile, and pushed to your registry
+          # The default image has no CUDA. Build this one, and push it to your registry:
+          #     docker build --build-arg TORCH_BACKEND= --tag torchbft:cuda .
+          image: torchbft:cuda
           workingDir: /member
           command:
             - sh

@@ -2,6 +2,8 @@
 # One member as a Slurm job. In the directory with run.toml and peers/, run:
 #     sbatch --gpus=1 --mem=32G --time=4:00:00 member.sbatch train.py ARGUMENTS
 #SBATCH --job-name=torchbft
+# For the script, the node, the consensus engine and one DataLoader worker.
+#SBATCH --cpus-per-task=4
 #SBATCH --requeue
 #SBATCH --open-mode=append
 #SBATCH --signal=B:USR1@60

@@ -139,3 +139,25 @@ def test_the_relay_imports_no_torch():
         "assert 'torchbft.net.relay.server' in sys.modules and 'torch' not in sys.modules"
     )
     subprocess.run([sys.executable, "-c", code], check=True)
+
+
+def test_a_trainer_whose_node_gets_sigterm_saves_its_checkpoint(folder):
+    import transformers
+
+    from framework_members import SAMPLES, tiny_gpt2
+    from torchbft.integrations.huggingface import SwarmCallback
+
+    init("a", "--private", "--rounds", "100000", "--inner-steps", "2", "--batch-size", "8")
+    callback = SwarmCallback("run.toml")
+    callback.on_round(lambda n: os.kill(lock_holder(folder), signal.SIGTERM) if n == 1 else None)
+    handler = signal.getsignal(signal.SIGTERM)
+    options = {"use_cpu": True, "save_strategy": "no", "enable_jit_checkpoint": True}
+    arguments = transformers.TrainingArguments("out", report_to=[], **options)
+    trainer = transformers.Trainer(
+        tiny_gpt2(), arguments, train_dataset=SAMPLES, callbacks=[callback]
+    )
+    try:
+        step = trainer.train().global_step
+    finally:
+        signal.signal(signal.SIGTERM, handler)
+    assert (folder.parents[1] / f"out/checkpoint-{step}/model.safetensors").exists()

@@ -179,6 +179,10 @@ class SwarmCallback(BaseSwarmCallback, TrainerCallback):  # type: ignore[misc]
         if state.global_step == self._handled:
             control.should_evaluate = control.should_save = False
         self._handled = state.global_step
+        # SIGTERM can stop the node before the Trainer's own handler asks for its checkpoint.
+        over = self._joined().over
+        if args.enable_jit_checkpoint and over is not None and over.status == "stopped":
+            control.should_save = True
 
     def on_evaluate(self, args: Any, state: Any, control: Any, **parts: Any) -> None:
         """Report the evaluation's metrics."""

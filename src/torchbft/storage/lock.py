@@ -17,6 +17,7 @@ from __future__ import annotations
 
 import contextlib
 import fcntl
+import logging
 import os
 import signal
 import tempfile
@@ -24,6 +25,7 @@ import time
 from pathlib import Path
 
 from torchbft.primitives.errors import StorageError
+from torchbft.storage import heartbeat
 from torchbft.storage.fsync import storage_error
 from torchbft.storage.heartbeat import Heartbeat, read_beat, request_signal
 
@@ -37,6 +39,11 @@ ALONE = b"alone"
 
 LEAVE_SECONDS = 15.0
 """Time that a node gets to close its logs and connections after SIGTERM."""
+
+DEAD_LOCK_SECONDS = 300.0
+"""How long a file server may keep a dead host's lock. An NFSv4 lease usually has 90 s."""
+
+_log = logging.getLogger(__name__)
 
 
 def lock_holder(folder: Path, name: str = LOCK_NAME) -> int | None:
@@ -139,7 +146,7 @@ def stop_lock_holder(folder: Path, pid: int, name: str = LOCK_NAME) -> bool:
 def _try_lock(descriptor: int, kind: int) -> bool:
     try:
         fcntl.flock(descriptor, kind | fcntl.LOCK_NB)
-    except BlockingIOError:
+    except (BlockingIOError, PermissionError):  # the second on SMB
         return False
     except OSError as error:
         raise StorageError(
@@ -151,9 +158,16 @@ def _try_lock(descriptor: int, kind: int) -> bool:
     return True
 
 
+def _read_record(descriptor: int) -> bytes:
+    try:
+        return os.pread(descriptor, 32, 0)
+    except (BlockingIOError, PermissionError):  # on SMB, only the holder can read a locked file
+        return b""
+
+
 def _recorded_pid(descriptor: int) -> int | None:
     """Return the PID in the lock file, if that process has the file open."""
-    text = os.pread(descriptor, 32, 0).partition(b" ")[0].strip()
+    text = _read_record(descriptor).partition(b" ")[0].strip()
     if not text.isdigit():
         return None
     pid, file = int(text), os.fstat(descriptor)
@@ -196,7 +210,7 @@ class DirectoryLock:
             raise
 
     def _acquire(self, folder: Path) -> None:
-        if not self._take() and not self._take_over(folder):
+        if not (self._take() or self._take_over(folder) or self._outlast_dead_host(folder)):
             raise StorageError(
                 f"the directory is in use by process {_describe_holder(folder)}",
                 where=str(folder),
@@ -224,16 +238,40 @@ class DirectoryLock:
 
     def _take_over(self, folder: Path) -> bool:
         """Stop a holder that has no trainer and take its lock. Return False for other holders."""
-        if ALONE not in os.pread(self._descriptor, 32, 0):
+        if ALONE not in _read_record(self._descriptor):
             return False
         holder = visible_holder(folder)
         if holder is not None:
-            if os.pread(self._descriptor, 32, 0).strip() != b"%d %s" % (holder, ALONE):
+            if _read_record(self._descriptor).strip() != b"%d %s" % (holder, ALONE):
                 return False  # another process has taken it meanwhile
             stop_lock_holder(folder, holder)
-        elif ALONE in os.pread(self._descriptor, 32, 0):
+        elif ALONE in _read_record(self._descriptor):
             stop_distant_holder(folder, LOCK_NAME)
         return self._take()
+
+    def _outlast_dead_host(self, folder: Path) -> bool:
+        """Wait until the file server frees a silent host's lock. Return False if it is alive."""
+        last = read_beat(folder)
+        if last is None or not last.is_foreign:
+            return False
+        _log.warning(
+            "host %s has locked the directory; if it has died, waiting up to %.0f s for the file"
+            " server to release its lock", last.host, DEAD_LOCK_SECONDS,
+        )  # fmt: skip
+        deadline = time.monotonic() + DEAD_LOCK_SECONDS
+        while time.monotonic() < deadline:
+            time.sleep(heartbeat.BEAT_SECONDS)
+            if self._take():
+                return True
+            if read_beat(folder) not in (last, None):
+                return False
+        raise StorageError(
+            f"host {last.host} is silent, but the file server still holds its lock",
+            where=str(folder),
+            hint="if its job is suspended, end it. If the host is dead, restart it, or have the"
+            " server's administrator clear its locks, which NFSv3 keeps for ever",
+            code="directory-locked",
+        )
 
     def allow_takeover(self) -> None:
         """Mark the holder as a node without a trainer, which a new process may stop."""

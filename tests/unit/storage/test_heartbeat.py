@@ -85,3 +85,23 @@ def test_pruning_leaves_the_files_that_nfs_keeps_open(tmp_path):
         (tmp_path / name).touch()
     prune_by_digest(tmp_path, ())
     assert [path.name for path in tmp_path.iterdir()] == [".nfs0001"]
+
+
+@pytest.mark.parametrize("error", [BlockingIOError, PermissionError], ids=["NFS", "SMB"])
+@pytest.mark.parametrize("host", ["alive", "dead", "dead, and its lock stays"])
+def test_a_lock_that_the_file_server_holds(tmp_path, other_host, monkeypatch, error, host):
+    monkeypatch.setattr(heartbeat, "LEASE_SECONDS", 0.05)
+    monkeypatch.setattr("os.pread", mock.Mock(side_effect=error))
+    answers = [error] * 10 + [None] if host == "dead" else error
+    monkeypatch.setattr("fcntl.flock", mock.Mock(side_effect=answers))
+    monkeypatch.setattr(lock, "POLL_SECONDS", 0)
+    if host != "alive":
+        other_host.kill()
+        other_host.wait()
+    if host == "dead":
+        with lock.DirectoryLock(tmp_path):
+            assert not heartbeat.read_beat(tmp_path).is_foreign
+        return
+    monkeypatch.setattr(lock, "DEAD_LOCK_SECONDS", 60 if host == "alive" else 0.05)
+    with pytest.raises(StorageError, match="in use" if host == "alive" else "is silent"):
+        lock.DirectoryLock(tmp_path)
