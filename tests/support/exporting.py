@@ -4,6 +4,7 @@ from types import SimpleNamespace
 
 import torch
 
+from torchbft.primitives import formats
 from torchbft.verify import signed_checkpoint as signed
 
 TOKENS = torch.randint(1, 300, (8, 12), generator=torch.Generator().manual_seed(0))
@@ -16,7 +17,10 @@ def outputs(model):
 
 
 def pretend_signed(monkeypatch, checkpoint):
-    """Make a checkpoint the newest signed one, without a ledger."""
-    ledger = SimpleNamespace(state=SimpleNamespace(genesis=checkpoint.run))
+    """Make a checkpoint the newest signed one, without a ledger.
+
+    So no config is signed, and it gets the checks of a run of version 5.
+    """
+    ledger = SimpleNamespace(state=SimpleNamespace(genesis=SimpleNamespace(format=formats.of(5))))
     monkeypatch.setattr(signed, "read_ledger", lambda *_: ledger)
     monkeypatch.setattr(signed, "checkpoint_of", lambda *_: checkpoint)

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from enum import StrEnum
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated
@@ -14,6 +14,7 @@ from torchbft.cli.output import print_result, print_status
 from torchbft.cli.round_choice import Best, BestMetric, RoundChoice, RoundNumber
 from torchbft.primitives.console import report_if_slow
 from torchbft.primitives.errors import ConfigError
+from torchbft.primitives.printable import printable
 
 if TYPE_CHECKING:
     from torch import Tensor
@@ -21,6 +22,7 @@ if TYPE_CHECKING:
     from torchbft.pytorch.export.model_config import ModelConfig
     from torchbft.verify.signed_checkpoint import SignedCheckpoint
 
+MAX_NAMED = 12
 _LOAD_WITH = {
     "state_dict": "model.load_state_dict(safetensors.torch.load_file({weights!r}))",
     "transformers": "the model class's from_pretrained({folder!r})",
@@ -55,6 +57,9 @@ def export(
     number: RoundNumber = None,
     best: Best = False,
     metric: BestMetric = "",
+    trust_config: Annotated[
+        bool, typer.Option("--trust-config", help="Use a stored config that no member has signed.")
+    ] = False,
 ) -> None:
     """Export the trained model for PyTorch, transformers or peft.
 
@@ -72,18 +77,21 @@ def export(
     """
     choice = RoundChoice(number, best, metric)
     with report_if_slow("checking the ledger"):
-        from torchbft.pytorch.export.model_config import PLAIN, load_constants
         from torchbft.verify.exported_model import ExportedModel, check_complete
-        from torchbft.verify.features.configuration import common_config
         from torchbft.verify.run_directory import member_directories, member_name
         from torchbft.verify.signed_checkpoint import read_ledger
+        from torchbft.verify.stored_form import choose_form
 
         ledger = read_ledger(run_dir, name)
     checkpoint = choice.checkpoint(ledger)
     for reason in checkpoint.skipped:
         print_status(f"warning: {reason}")
     folders = [checkpoint.folder] if name else member_directories(run_dir, checkpoint.run.run_id)
-    config, source = common_config(folders, ledger.state, _warn) or (PLAIN, checkpoint.folder)
+    layout = checkpoint.state.layout
+    form = choose_form(
+        folders or [checkpoint.folder], ledger.state, layout, _warn, is_trusted=trust_config
+    )
+    config = form.config
     local = _local_tensors(checkpoint, folders)
     is_dcp = file_format == ExportFormat.DCP
     targets = _targets(out := out or run_dir / "export", config, is_dcp=is_dcp)
@@ -94,13 +102,12 @@ def export(
         hint = "choose another --out, or add --force"
         raise ConfigError("already exists", code="output-exists", where=str(existing[0]), hint=hint)
     with report_if_slow(f"writing {weights}"):
-        constants = load_constants(source) if any(x.constants for x in targets.values()) else {}
         every = [part for _, part in _parts(out, config)]
         models = {
-            path: ExportedModel(checkpoint, part, local, constants, every)
+            path: ExportedModel(checkpoint, part, local, form.constants, every)
             for path, part in targets.items()
         }
-        check_complete(checkpoint.state.layout, models.values())
+        check_complete(layout, models.values())
         for path, model in models.items():
             (path if is_dcp else path.parent).mkdir(parents=True, exist_ok=True)
             (model.save_dcp if is_dcp else model.save_safetensors)(path)
@@ -109,6 +116,12 @@ def export(
     root = checkpoint.state.root().hex()
     if not (checkpoint.is_final or choice.is_given):
         print_status("warning: this is not the final model of a finished run")
+    unchecked = [*form.unchecked, *(f"local tensor {name}" for name in local)]
+    if form.unchecked:
+        whose = f"too few members have signed these, so they rest on {member_name(form.folder)}"
+        _warn(f"{whose}: {_listed(form.unchecked)}")
+    if local:
+        print_status(f"this member's own tensors are not signed: {_listed([*local])}")
     result = {
         "format": "dcp" if is_dcp else config.library,
         "weights": str(weights),
@@ -119,6 +132,7 @@ def export(
         "root": root,
         "final": checkpoint.is_final,
         "member": member_name(checkpoint.folder),
+        "unchecked": unchecked,
     }
     last = checkpoint.state.round - 1
     text = f"wrote {weights}: the model after round {last}, signed root {root}"
@@ -149,6 +163,11 @@ def _local_tensors(checkpoint: SignedCheckpoint, folders: list[Path]) -> dict[st
     return {}
 
 
+def _listed(names: Sequence[str]) -> str:
+    more = f"; and {len(names) - MAX_NAMED} more (see --json)" if len(names) > MAX_NAMED else ""
+    return printable("; ".join(name[:200] for name in names[:MAX_NAMED])) + more
+
+
 def _warn(text: str) -> None:
     print_status(f"warning: {text}")
 
@@ -170,10 +189,11 @@ def _targets(out: Path, config: ModelConfig, *, is_dcp: bool) -> dict[Path, Mode
 
 
 def _parts(directory: Path, config: ModelConfig) -> Iterator[tuple[Path, ModelConfig]]:
-    stem = "adapter_model" if config.library == "peft" else "model"
-    yield directory / f"{stem}.safetensors", config
-    for name, part in config.parts.items():
-        yield from _parts(directory / name, part)
+    from torchbft.pytorch.export.model_config import all_parts
+
+    for place, part in all_parts(config, directory):
+        stem = "adapter_model" if part.library == "peft" else "model"
+        yield place / f"{stem}.safetensors", part
 
 
 def _files(targets: dict[Path, ModelConfig], is_dcp: bool) -> list[Path]:

@@ -7,18 +7,23 @@ the wire each name is a hash, so that a large model's configuration fits in one 
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+import os
+from collections.abc import Iterable, Mapping
 from pathlib import Path
 from typing import Annotated
 
 import msgspec
 
 from torchbft.primitives.digests import sha256
-from torchbft.primitives.errors import ConfigError
+from torchbft.primitives.errors import ConfigError, DecodeError
 from torchbft.primitives.nesting import decode_json
 from torchbft.primitives.printable import printable
+from torchbft.primitives.wire import Bytes32, Wire, decode
 
 CONFIGURATION_FILE = "configuration.json"
+FORM_FILE = "model_config.digests"
+ACCEPT_VARIABLE = "TORCHBFT_ACCEPT_DIFFERENCES"
+ACCEPT_HINT = f"If a setting does not affect the model, name it in {ACCEPT_VARIABLE}=NAME,NAME"
 MAX_VALUE_CHARS = 24
 MAX_ENTRIES = 400
 MAX_ENTRIES_BYTES = 3700
@@ -31,6 +36,18 @@ Configuration = Mapping[str, str]
 _Name = Annotated[bytes, msgspec.Meta(min_length=_NAME_BYTES, max_length=_NAME_BYTES)]
 _Value = Annotated[str, msgspec.Meta(max_length=MAX_VALUE_CHARS)]
 Entries = Annotated[tuple[tuple[_Name, _Value], ...], msgspec.Meta(max_length=MAX_ENTRIES)]
+
+
+class ExportForm(Wire, frozen=True):
+    """The digests of all that an export takes from a member, besides the agreed tensors.
+
+    Attributes:
+        tensors: That of the tensors' keys, the constants and the directories.
+        files: That of the config files.
+    """
+
+    tensors: Bytes32
+    files: Bytes32
 
 
 def hash_name(name: str) -> bytes:
@@ -50,17 +67,17 @@ def are_compatible(first: Entries, second: Entries) -> bool:
     return all(values.get(name, value) == value for name, value in second)
 
 
-def missing_entries(own: Configuration, other: Entries) -> dict[bytes, str]:
+def missing_entries(own: Iterable[str], other: Entries) -> dict[bytes, str]:
     """Return the other's entries that ``own`` lacks, although it has their source."""
     names = {*map(hash_name, own)}
     sources = {name[:_SOURCE_BYTES] for name in names}
     return {x: value for x, value in other if x not in names and x[:_SOURCE_BYTES] in sources}
 
 
-def count_unmatched(own: Configuration, other: Entries) -> int:
-    """Return how many of ``own`` come from a source of which the other has nothing."""
-    sources = {name[:_SOURCE_BYTES] for name, _ in other}
-    return sum(hash_name(name)[:_SOURCE_BYTES] not in sources for name in own)
+def is_accepted(name: str) -> bool:
+    """Return whether the user accepts a difference in a setting, by its full name or its end."""
+    given = filter(None, map(str.strip, os.environ.get(ACCEPT_VARIABLE, "").split(",")))
+    return any(name == end or name.endswith((f": {end}", f".{end}")) for end in given)
 
 
 def describe_differences(own: Configuration, other: Entries, where: str) -> str:
@@ -82,7 +99,8 @@ def mismatch_error(differences: str) -> ConfigError:
     """Return the error for a member whose model computes another function."""
     return ConfigError(
         f"the members' models are configured differently: {differences}",
-        hint="build the model and the tokenizer alike at every member, and start the script again",
+        hint="build the model and the tokenizer alike at every member, and start the script again."
+        f" {ACCEPT_HINT}",
         code="configuration-differs",
     )
 
@@ -93,3 +111,11 @@ def load_configuration(folder: Path) -> Configuration:
         return decode_json((folder / CONFIGURATION_FILE).read_bytes(), dict[str, _Value])
     except FileNotFoundError:
         return {}
+
+
+def load_form(folder: Path) -> ExportForm | None:
+    """Return the digests that the trainer has written into its member's directory, if any."""
+    try:
+        return decode((folder / FORM_FILE).read_bytes(), ExportForm)
+    except (OSError, DecodeError):
+        return None

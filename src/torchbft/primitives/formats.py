@@ -383,6 +383,15 @@ class Format:
         ("An attempt that times out unsettled counts as screened", "yes", "no"),
         ("A guest fails in a void round", "if it answered in time", "if it delivered no update"),
     )
+    keeps_exclusions = Flag(6, ("Screening's exclusions beyond f, when f falls", "end", "run on"))
+    signs_export_forms = Flag(
+        6,
+        (
+            "[Signed for an export](docs/protocol/configuration.md#export-and-verification)",
+            "the settings that decide the model's function, as its library spells them",
+            "also the whole config files, the tensors' keys and the constants",
+        ),
+    )
 
 
 @lru_cache(maxsize=16)  # bounded, because a version may come from an untrusted file

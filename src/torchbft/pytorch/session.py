@@ -35,7 +35,7 @@ from torchbft.pytorch.driver import SCHEDULER_CADENCE_FILE as SCHEDULER_CADENCE_
 from torchbft.pytorch.driver import WAIT_SECONDS as WAIT_SECONDS
 from torchbft.pytorch.driver import LoopDriver
 from torchbft.pytorch.export.configuration import save_configuration
-from torchbft.pytorch.export.model_config import save_model_config
+from torchbft.pytorch.export.model_config import update_model_config
 from torchbft.pytorch.features.extension import (
     LossFunction,
     LossMeasure,
@@ -656,7 +656,9 @@ def join(
             return link
         assert directory is not None
         connect.check_member(spec, directory)
-        save_configuration(unwrap(without_privacy_wrapper(model)), tokenizer, directory)
+        save_configuration(
+            unwrap(without_privacy_wrapper(model)), tokenizer, directory, spec.format
+        )
         node = connect.connect(run, directory, listen)
         on_failure.callback(connect.stop_node, node)
         return node
@@ -693,7 +695,7 @@ def join(
         )
         on_failure.pop_all()
     if directory is not None:
-        save_model_config(swarm.model, directory)
+        update_model_config(swarm.model, directory, spec, swarm.inner_step)
     if directory is not None and process_group is None:
         notebooks.remember_session(directory, swarm._driver)
         swarm._join_again = partial(join, **arguments)

@@ -11,7 +11,7 @@ from torchbft.primitives.features import parts
 from torchbft.primitives.runspec import RunSpec, load_run
 from torchbft.pytorch.data import MapStyle, is_map_style
 from torchbft.pytorch.export.configuration import save_configuration, tokenizer_of
-from torchbft.pytorch.export.model_config import save_model_config
+from torchbft.pytorch.export.model_config import update_model_config
 from torchbft.pytorch.features.extension import LossMeasure, TaskMember, TrainerExtension, task_loss
 from torchbft.pytorch.links.base import NodeLink, RunOver, TrainerHook
 from torchbft.pytorch.links.client import NodeClient
@@ -132,7 +132,7 @@ def train_with(
         torch.set_num_threads(threads)
         model = build_start_model(task, run, folder)
         if folder is not None:
-            save_configuration(model, tokenizer_of(task), folder)
+            save_configuration(model, tokenizer_of(task), folder, run.format)
         for extension in parts("trainer"):
             extension.check_task(task, run)
         extensions: list[TrainerExtension] = [create(run) for create in parts("trainer", run)]
@@ -158,7 +158,7 @@ def train_with(
         extensions=extensions,
     ) as swarm:
         if folder is not None:
-            save_model_config(model, folder)
+            update_model_config(model, folder, run, swarm.inner_step)
         evaluated_step = swarm.state.inner_step
 
         def measure(round: int) -> tuple[float, float | None] | None:

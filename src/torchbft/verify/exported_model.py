@@ -32,7 +32,10 @@ _PROMPT_ENCODERS = {
     "PREFIX_TUNING": "PrefixEncoder",
     "P_TUNING": "PromptEncoder",
 }
-_OTHER_CONFIG = "use another member's config (--name), or delete model_config.json in peers/*/"
+_OTHER_CONFIG = (
+    "use another member's config (--name), or delete model_config.json in peers/*/ and add"
+    " --trust-config"
+)
 
 
 class ExportedModel:
@@ -65,6 +68,7 @@ class ExportedModel:
     ) -> None:
         self._checkpoint, self._root = checkpoint, checkpoint.state.root()
         self._config = config = config or PLAIN
+        _check_local(local, checkpoint.state.layout)
         sources = _sources(checkpoint.state.layout, local, config, adapters)
         self.names = set(sources.values()) - local.keys()
         found = {name: TensorEntry.of(tensor) for name, tensor in local.items()}
@@ -176,6 +180,15 @@ def check_complete(layout: StateLayout, models: Iterable[ExportedModel]) -> None
             code="export-incomplete",
             hint=f"several adapters need a directory as --out. Otherwise {_OTHER_CONFIG}",
         )
+
+
+def _check_local(names: Iterable[str], layout: StateLayout) -> None:
+    """Nobody signs local tensors, so none may take the place of an agreed one."""
+    agreed = {*map(without_wrappers, (*layout.specs, *dict(layout.aliases)))}
+    for name in names:
+        if without_wrappers(name) in agreed:
+            what = f"the saved local tensors include {name!r:.200}, which the members share"
+            raise DecodeError(what, code="local-mismatch", hint="pick another member with --name")
 
 
 def _sources(

@@ -7,6 +7,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from torchbft.protocols.round.ledger.state import LedgerState
+from torchbft.tensors.layout import StateLayout
 from torchbft.verify.findings import Findings, LedgerFault
 
 
@@ -15,6 +16,8 @@ class FeatureLog:
     """Follows the replay of the ledger. Every method does nothing unless it is overridden."""
 
     findings: Findings
+    layout: StateLayout | None = None
+    """That of the agreed state, after a replay that had one."""
 
     def on_event(self, event: object, state: LedgerState, place: str) -> None:
         """Take note of an event of the block at ``place``, which led to ``state``."""

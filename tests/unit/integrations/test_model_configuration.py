@@ -14,8 +14,11 @@ from framework_members import SAMPLES, tiny_gpt2
 from torchbft.cli.main import main
 from torchbft.net.ports import free_ports
 from torchbft.node.configuration_watch import ConfigurationWatch
+from torchbft.primitives import formats
+from torchbft.primitives.configuration import ACCEPT_VARIABLE, load_configuration
 from torchbft.primitives.errors import ConfigError
-from torchbft.pytorch.export.configuration import save_configuration
+from torchbft.pytorch.export.configuration import _of_files, save_configuration
+from torchbft.pytorch.export.model_config import ModelConfig
 from torchbft.verify.run import verify
 
 
@@ -57,6 +60,41 @@ def test_only_what_decides_the_function_differs(model, tokenizer, named, tmp_pat
     assert [str(named) in text for text in own.new_warnings()] == [True] * bool(named)
 
 
+def settings_of(table, version=6):
+    config = ModelConfig("transformers", {"config.json": json.dumps(table)})
+    return _of_files(config, formats.of(version))
+
+
+@pytest.mark.parametrize(
+    ("key", "first", "second", "are_equal"),
+    [
+        ("model_type", "qwen2_vl", "qwen2_vl_vision", True),
+        ("model_type", "llama", "gemma", False),
+        ("layers_block_type", ["mamba", "hybrid"], ["linear_attention", "hybrid"], True),
+        ("layers_block_type", ["mamba", "hybrid"], ["hybrid", "mamba"], False),
+        ("use_mamba_kernels", True, False, True),
+        ("backend", "auto", "torch", True),
+        ("conv_kernel", 3, 4, False),
+    ],
+)
+def test_spellings_and_kernels_do_not_count(key, first, second, are_equal):
+    own, other = (settings_of({"part_config": {key: value}}) for value in (first, second))
+    assert (own == other) == are_equal
+
+
+def test_version_5_keeps_the_spelling_that_it_has_signed():
+    assert settings_of({"layer_types": ["mamba"]}, 5) == {"config.json: layer_types": '["mamba"]'}
+
+
+def test_an_accepted_difference_is_not_compared(tmp_path, monkeypatch):
+    save_configuration(adapted(), None, tmp_path)
+    usual = load_configuration(tmp_path)
+    monkeypatch.setenv(ACCEPT_VARIABLE, "alpha, n_head,adapter_config.json: r,")
+    save_configuration(adapted(), None, tmp_path)
+    dropped = usual.keys() - load_configuration(tmp_path).keys()
+    assert dropped == {"config.json: n_head", "adapter_config.json: r"}
+
+
 def test_too_many_settings_are_reported(tmp_path, caplog):
     save_configuration(adapted({f"setting_{x}": x for x in range(500)}), None, tmp_path)
     assert "only the first" in caplog.text
@@ -87,8 +125,9 @@ def test_a_restart_an_export_and_verify_hold_to_the_signed_configuration(tmp_pat
     stored.write_text(json.dumps(json.loads(right) | {"module": "base_model."}))
     assert "signed model configurations" not in verify(tmp_path).checked
     stored.write_text(right.replace("lora_alpha", "misspelled"))
-    assert main(["export", "--out", "lacking"]) == 0
-    assert "lacks 1 signed" in capsys.readouterr().err
+    assert main(["export", "--out", "lacking"]) != 0
+    assert main(["export", "--out", "lacking", "--trust-config"]) == 0
+    assert "signed as 16" in capsys.readouterr().err
 
     with raises(ConfigError, "configuration-differs"):
         train(adapted(lora_alpha=64))

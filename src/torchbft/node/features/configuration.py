@@ -7,8 +7,14 @@ from collections.abc import Callable, Mapping
 from typing import Any
 
 from torchbft.node.feature_service import FeatureService
-from torchbft.primitives.configuration import load_configuration, mismatch_error
+from torchbft.primitives.configuration import (
+    ExportForm,
+    load_configuration,
+    load_form,
+    mismatch_error,
+)
 from torchbft.primitives.errors import ConfigError
+from torchbft.protocols.peer import BlockCommitted
 from torchbft.protocols.round.features.configuration.role import (
     ConfigurationAwaited,
     ConfigurationRejected,
@@ -19,6 +25,8 @@ from torchbft.protocols.round.features.configuration.role import (
 class ConfigurationService(FeatureService):
     """Gives the role the trainer's configuration, and ends a trainer whose own differs."""
 
+    _form: ExportForm | None = None
+
     def handlers(self) -> Mapping[type, Callable[[Any], None]]:
         """See ``FeatureService``."""
         return {ConfigurationAwaited: self._report_wait, ConfigurationRejected: self._reject}
@@ -27,6 +35,13 @@ class ConfigurationService(FeatureService):
         """See ``FeatureService``."""
         self._dismiss = dismiss
         self._node.effects.feed(Configured(load_configuration(self._node.folder)))
+
+    def on_block(self, block: BlockCommitted) -> None:
+        """Look for new digests. A trainer stores them only once its model holds the weights."""
+        form = load_form(self._node.folder)
+        if form is not None and form != self._form:
+            self._form = form
+            self._node.effects.feed(form)
 
     def _report_wait(self, effect: ConfigurationAwaited) -> None:
         if effect.names:

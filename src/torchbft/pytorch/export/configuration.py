@@ -7,19 +7,21 @@ import copy
 import json
 import logging
 import re
+import string
 from collections.abc import Iterator, Mapping
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 
-import msgspec
 from torch import nn
 
-from torchbft.primitives import configuration
+from torchbft.primitives import configuration, formats
 from torchbft.primitives.configuration import Configuration, Entries
 from torchbft.primitives.digests import sha256
 from torchbft.primitives.errors import MisuseError
+from torchbft.primitives.formats import LATEST_VERSION, Format
 from torchbft.primitives.nesting import decode_python_json
 from torchbft.primitives.wire import encode
+from torchbft.pytorch.export.model_config import file_settings
 from torchbft.pytorch.export.saved_form import ModelConfig, SavedForm, library_models
 from torchbft.storage.fsync import replace_file
 
@@ -32,6 +34,10 @@ _IRRELEVANT = re.compile(
     | chunk_size_.* | gradient_checkpointing | torchscript | inference_mode | runtime_config
     | task_type | label2id | (bos|eos)_token_id | task_specific_params | max_length | num_beams
     | forced_decoder_ids | .*suppress_tokens
+    # which kernels and devices a machine uses
+    | (use|disable)_.*kernels? | use_.*mambapy | use_associative_scan | use_exllama | exllama_config
+    | (chunkwise|sequence|step)_kernel | attn_impl(ementation)? | .*flash_att.* | reference_compile
+    | (.*_)?backend | (init_)?device(_map)? | .*cpu_offload | use_cuda_fp16
     # how it is initialized and trained
     | initializer_.* | init_std | .*dropout.* | .*pdrop | .*layerdrop | drop_path_rate
     | mask_(time|feature)_.* | apply_spec_augment | problem_type | .*loss_(coef|coefficient|type)
@@ -40,17 +46,44 @@ _IRRELEVANT = re.compile(
     """,
     re.VERBOSE,
 )
-_UNSET = {"pad_token_id": (None,), "init_lora_weights": (True, False, "gaussian")}
+_UNSET = {
+    "pad_token_id": (None,),
+    "init_lora_weights": (True, False, "gaussian"),
+    "model_type": ("",),
+}
 """The Trainer fills in the first. Other values of the second also change the base model."""
 _NESTED = ("config", "parameters", "scaling", "encoder", "decoder")
-_OMITTED_DEFAULTS = ("id2label", "tie_word_embeddings")
-_EMPTY = ("null", "false", "0", "[]", "{}")
+_OMITTED_DEFAULTS = {
+    "id2label": {"0": "LABEL_0", "1": "LABEL_1"},
+    "is_encoder_decoder": False,
+    "tie_word_embeddings": True,
+}
+"""transformers may leave a setting out of a file if it has this value."""
+_SYNONYMS = {"mamba": "linear_attention", "attention": "full_attention", "axial": "default"}
+"""Types of layers and of position encodings that transformers has renamed."""
+_LATEST = formats.of(LATEST_VERSION)
 _PROBE = "The naïve Tokenizer's 12345 tests:\n\tmixed  CASE, 文字."
 
 _log = logging.getLogger(__name__)
 
 
-def save_configuration(model: nn.Module, tokenizer: object, folder: Path) -> None:
+class SettingsCheck(NamedTuple):
+    """How stored config files compare with the signed settings.
+
+    Attributes:
+        differences: Describes the values that differ.
+        missing: The signed values that they lack. Their names are signed only as hashes.
+        unsigned: The names of their other settings.
+    """
+
+    differences: str
+    missing: list[str]
+    unsigned: list[str]
+
+
+def save_configuration(
+    model: nn.Module, tokenizer: object, folder: Path, flags: Format = _LATEST
+) -> None:
     """Write what the member's node compares with the others. Not collective.
 
     Raises:
@@ -59,9 +92,12 @@ def save_configuration(model: nn.Module, tokenizer: object, folder: Path) -> Non
     tokenizer = tokenizer_of(model) if tokenizer is None else tokenizer
     found = _of_tokenizer(tokenizer) if tokenizer is not None else {}
     try:
-        found |= _of_model(model)
+        found |= _of_model(model, flags)
     except Exception as error:  # noqa: BLE001  (the model's own hooks have run)
         _log.warning("the model's configuration cannot be compared with the others': %s", error)
+    if accepted := [*filter(configuration.is_accepted, found)]:
+        _log.warning("not compared with the other members: %s", ", ".join(accepted))
+    found = {name: value for name, value in found.items() if name not in accepted}
     total = len(found)
     while len(encode(configuration.entries_of(found))) > configuration.MAX_ENTRIES_BYTES:
         found.popitem()
@@ -88,58 +124,80 @@ def _is_tokenizer(value: object) -> bool:
     return hasattr(getattr(value, "tokenizer", value), "get_vocab")
 
 
-def stored_differences(config: ModelConfig, signed: Entries) -> str:
-    """Describe how the config files that a member has stored differ from the signed settings."""
-    try:
-        own = _of_files(config)
-    except (ValueError, AttributeError, msgspec.DecodeError):
-        return "a config file is not a JSON object"
-    return configuration.describe_differences(own, signed, "in the signed configuration")
+def check_settings(config: ModelConfig, signed: Entries, flags: Format) -> SettingsCheck:
+    """Compare a member's stored config files with the signed settings. Raises DecodeError."""
+    found = _of_files(config, flags)
+    own = {name: value for name, value in found.items() if not configuration.is_accepted(name)}
+    differences = configuration.describe_differences(own, signed, "in the signed configuration")
+    names = [name for file, table in _tables(config) for name, _, _ in _flattened(file, table)]
+    prefixes = {name.rstrip(string.ascii_letters + string.digits + "_") for name in names}
+    defaults = configuration.entries_of(
+        {x + key: _text(value) for x in prefixes for key, value in _OMITTED_DEFAULTS.items()}
+    )
+    absent = configuration.missing_entries([*names, *dict(_tables(config))], signed)
+    missing = sorted(value for _, value in absent.items() - defaults)
+    hashes = dict(signed)
+    unsigned = [x for x in names if x not in own or configuration.hash_name(x) not in hashes]
+    return SettingsCheck(differences, missing, unsigned)
 
 
-def count_missing(config: ModelConfig, signed: Entries) -> int:
-    """Return how many signed settings valid config files lack, apart from usual defaults.
-
-    A file that is stored under another module's name than the signed one lacks all of them.
-    """
-    own = _of_files(config)
-    unmatched = configuration.count_unmatched(own, signed)
-    prefixes = {re.sub(r"\w*$", "", name) for name in own}
-    own |= {prefix + key: "" for prefix in prefixes for key in (*_OMITTED_DEFAULTS, *_UNSET)}
-    missing = configuration.missing_entries(own, signed)
-    return unmatched + sum(value not in _EMPTY for value in missing.values())
-
-
-def _of_model(model: nn.Module) -> Configuration:
+def _of_model(model: nn.Module, flags: Format) -> Configuration:
     inner: dict[str, Any] = dict(library_models(model))
-    found = _of_files(SavedForm(model).config) if inner else {}
+    found = _of_files(SavedForm(model).config, flags) if inner else {}
     # A config file leaves out some defaults, and an adapter's says nothing of its base model.
     for path, item in inner.items():
         if hasattr(config := getattr(item, "config", None), "to_json_string"):
             whole = decode_python_json(config.to_json_string(use_diff=False))  # type: ignore[union-attr]
-            found = {**found, **dict(_settings(f"{path}config.json: ", whole)), **found}
+            found = {**found, **dict(_settings(f"{path}config.json: ", whole, flags)), **found}
     return found
 
 
-def _of_files(config: ModelConfig, adapter: str = "") -> dict[str, str]:
+def _of_files(config: ModelConfig, flags: Format = _LATEST) -> dict[str, str]:
     found: dict[str, str] = {}
-    for name in sorted(config.files.keys() - {"generation_config.json"}):
-        table = decode_python_json(config.files[name])
-        found.update(_settings(f"{config.module}{adapter}{name}: ", table))
-    for directory, part in config.parts.items():
-        found |= _of_files(part, f"{directory}/" if config.library == "peft" else "")
+    for prefix, table in _tables(config):
+        if not prefix.endswith("generation_config.json: "):
+            found.update(_settings(prefix, table, flags))
     return found
 
 
-def _settings(prefix: str, table: Mapping[str, Any]) -> Iterator[tuple[str, str]]:
+def _tables(config: ModelConfig, adapter: str = "") -> Iterator[tuple[str, dict[str, Any]]]:
+    """Yield each file's settings, after what precedes their names."""
+    for name, table in file_settings(config).items():
+        yield f"{config.module}{adapter}{name}: ", table
+    for directory, part in config.parts.items():
+        yield from _tables(part, f"{directory}/" if config.library == "peft" else "")
+
+
+def _flattened(prefix: str, table: Mapping[str, Any]) -> Iterator[tuple[str, str, Any]]:
+    """Yield each setting's full name, key and value, and then those inside it."""
     for key, value in table.items():
+        yield prefix + key, key, value
+        if _is_nested(key, value):
+            yield from _flattened(f"{prefix}{key}.", value)
+
+
+def _is_nested(key: str, value: object) -> bool:
+    is_table = isinstance(value, dict) and bool(value)
+    return is_table and key.endswith(_NESTED) and not _IRRELEVANT.fullmatch(key)
+
+
+def _settings(prefix: str, table: Mapping[str, Any], flags: Format) -> Iterator[tuple[str, str]]:
+    for name, key, value in _flattened(prefix, table):
         if _IRRELEVANT.fullmatch(key) or value in _UNSET.get(key, ()):
             continue
-        if isinstance(value, dict) and value and key.endswith(_NESTED):
-            yield prefix + key, "set"
-            yield from _settings(f"{prefix}{key}.", value)
+        if _is_nested(key, value):
+            yield name, "set"
+        elif flags.signs_export_forms and key.endswith(("_type", "_types")):
+            yield name, _text(_common_spelling(value))
         else:
-            yield prefix + key, _text(value)
+            yield name, _text(value)
+
+
+def _common_spelling(value: object) -> object:
+    """Older versions of transformers give a vision tower the type of the whole model."""
+    if isinstance(value, list):
+        return [*map(_common_spelling, value)]
+    return _SYNONYMS.get(value, value).removesuffix("_vision") if isinstance(value, str) else value
 
 
 def _of_tokenizer(given: Any) -> dict[str, str]:
@@ -165,7 +223,7 @@ def _of_tokenizer(given: Any) -> dict[str, str]:
         settings["encoding of a sample text"] = getattr(encoded, "ids", encoded)
     except Exception:  # noqa: BLE001  (it has no token for unknown words, or needs more than text)
         settings["encoding of a sample text"] = None
-    return dict(_settings("tokenizer: ", settings))
+    return {f"tokenizer: {name}": _text(value) for name, value in settings.items()}
 
 
 def _text(value: object) -> str:

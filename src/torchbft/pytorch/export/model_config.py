@@ -1,30 +1,40 @@
 """Record what ``torchbft export`` needs, besides tensors, to write a transformers or peft model.
 
 A checkpoint holds only named tensors, and ``export`` does not have the user's code. So each member
-stores the library's config files in its directory when it joins, as JSON. ``configuration``
-compares them with what a quorum has signed.
+stores the library's config files in its directory when it joins, as JSON. Its node signs their
+digests, which ``verify/stored_form.py`` checks.
 """
 
 from __future__ import annotations
 
+import json
 import logging
+from collections.abc import Iterator, Mapping
 from pathlib import Path
+from typing import Any
 
 import msgspec
+from msgspec.structs import replace
 from torch import Tensor, nn
 
+from torchbft.primitives.configuration import FORM_FILE, ExportForm
+from torchbft.primitives.digests import sha256
 from torchbft.primitives.errors import INPUT_ERRORS, DecodeError
 from torchbft.primitives.filemap import map_file
-from torchbft.primitives.nesting import decode_json
+from torchbft.primitives.nesting import decode_json, decode_python_json
+from torchbft.primitives.runspec import RunSpec
+from torchbft.primitives.wire import encode
 from torchbft.pytorch.export.saved_form import ModelConfig as ModelConfig
 from torchbft.pytorch.export.saved_form import SavedForm
 from torchbft.tensors.files import tensor_file
+from torchbft.tensors.state import values_digest
 
 MODEL_CONFIG = "model_config.json"
 MODEL_CONSTANTS = "model_constants.safetensors"
 MAX_CONFIG_BYTES = 1 << 26
 PLAIN = ModelConfig("state_dict", {})
 """A model whose keys are the names of its tensors."""
+_PROVENANCE = ("transformers_version", "peft_version")
 
 _log = logging.getLogger(__name__)
 
@@ -42,19 +52,29 @@ def save_model_config(model: nn.Module, folder: Path) -> None:
     """
     path = folder / MODEL_CONFIG
     try:
-        path.unlink(missing_ok=True)  # it may describe an earlier run's model
+        for stale in (path, folder / FORM_FILE):  # they may describe an earlier run's model
+            stale.unlink(missing_ok=True)
         form = SavedForm(model)
         if entries := {name: tensor_file.TensorEntry.of(x) for name, x in form.constants.items()}:
             with (folder / MODEL_CONSTANTS).open("wb") as file:
                 file.writelines(tensor_file.encode(entries, {}))
         if form.config != PLAIN:
             path.write_bytes(msgspec.json.encode(form.config, order="sorted"))
+            digests = export_form(form.config, load_constants(folder) if entries else {})
+            (folder / FORM_FILE).write_bytes(encode(digests))
     except Exception as error:  # noqa: BLE001 - the model's own hooks have run
         _log.warning(
             "the model's config was not stored, so torchbft export will write a plain state dict"
             " for load_state_dict: %s",
             error,
         )
+
+
+def update_model_config(model: nn.Module, folder: Path, run: RunSpec, inner_step: int) -> None:
+    """Store a model's config, but keep a signed one once the run is too far to sign another."""
+    is_over = inner_step >= run.training.rounds * run.training.inner_steps
+    if not (is_over and run.format.signs_export_forms and (folder / MODEL_CONFIG).exists()):
+        save_model_config(model, folder)
 
 
 def load_model_config(folder: Path) -> ModelConfig | None:
@@ -80,5 +100,39 @@ def load_constants(folder: Path) -> dict[str, Tensor]:
     try:
         return tensor_file.decode(map_file(path))[0]
     except (OSError, DecodeError) as error:
-        hint = "pick another member with --name, or run the training script again to rewrite it"
+        hint = f"pick another member with --name, or delete {MODEL_CONFIG} and run the script again"
         raise DecodeError(f"cannot be read: {error}", where=str(path), hint=hint) from None
+
+
+def all_parts(config: ModelConfig, directory: Path = Path()) -> Iterator[tuple[Path, ModelConfig]]:
+    """Yield a config and those inside it, each with its directory."""
+    yield directory, config
+    for name, part in sorted(config.parts.items()):
+        yield from all_parts(part, directory / name)
+
+
+def file_settings(config: ModelConfig) -> dict[str, dict[str, Any]]:
+    """Return each file's settings, without the library's version. Raises DecodeError."""
+    found: dict[str, dict[str, Any]] = {}
+    for name, text in sorted(config.files.items()):
+        try:
+            settings = decode_python_json(text).items()
+        except (ValueError, AttributeError, msgspec.DecodeError):
+            raise DecodeError(f"its {name} is not a JSON object") from None
+        found[name] = {key: value for key, value in settings if key not in _PROVENANCE}
+    return found
+
+
+def export_form(config: ModelConfig, constants: Mapping[str, Tensor]) -> ExportForm:
+    """Return the digests of a config and its constants. Raises DecodeError."""
+    parts = {str(directory): part for directory, part in all_parts(config)}
+    keys = {directory: replace(part, files={}, parts={}) for directory, part in parts.items()}
+    values = {
+        name: (str(x.dtype), [*x.shape], values_digest(x, x.dtype)) for name, x in constants.items()
+    }
+    # A file's settings keep their order, since peft takes the first pattern that matches.
+    files = {directory: file_settings(part) for directory, part in parts.items()}
+    return ExportForm(
+        sha256("export/tensors", msgspec.json.encode((keys, values), order="sorted")),
+        sha256("export/files", json.dumps(files).encode()),
+    )

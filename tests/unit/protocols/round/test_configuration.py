@@ -5,18 +5,20 @@ from msgspec.structs import replace
 
 from torchbft.primitives.configuration import entries_of
 from torchbft.primitives.runspec import Aggregation
+from torchbft.protocols.round.features.configuration.forms import ExportForms
 from torchbft.protocols.round.features.configuration.role import Configured
 from torchbft.protocols.round.features.configuration.rules import signed_configuration
-from torchbft.sim.round.features.configuration import HONEST, SimulatedConfigurations
+from torchbft.protocols.round.ledger.state import extension
+from torchbft.sim.round.features.configuration import HONEST, SimulatedConfigurations, form_of
 from torchbft.sim.round.harness import RoundHarness, simulated_run
 
 OTHER = HONEST | {"alpha": "64"}
 
 
-def play(*configurations):
+def play(*configurations, version=5):
     own = dict(zip("abcdefg", configurations, strict=False))
     part = SimulatedConfigurations(own)
-    harness = RoundHarness(simulated_run([*own], rounds=2, version=5), parts=[part])
+    harness = RoundHarness(simulated_run([*own], rounds=2, version=version), parts=[part])
     harness.start()
     harness.cluster.run(90.0, lambda: len(harness.finished) == len(own))
     return harness, part
@@ -69,3 +71,14 @@ def test_plain_modules_sign_nothing():
 def test_the_simulator_notices_a_wrong_signed_configuration():
     _, part = play(OTHER, OTHER, OTHER, HONEST)
     assert len({*part.violations}) == 2
+
+
+@pytest.mark.parametrize("others", [1, 2])
+def test_an_export_form_is_agreed_once_more_than_f_members_have_it(others):
+    other = {"rank": "8"}
+    harness, part = play(*[other] * others, *[HONEST] * (4 - others), version=6)
+    forms = extension(harness.state, ExportForms)
+    assert forms.of("a") == form_of(other)
+    assert form_of(HONEST).files in forms.files
+    assert (form_of(other).files in forms.files) == (others > 1)
+    assert any("export form" in text for text in part.violations) == (others > 1)

@@ -5,16 +5,19 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from random import Random
 
-from torchbft.primitives.configuration import Configuration, entries_of
+from torchbft.primitives.configuration import Configuration, ExportForm, entries_of
+from torchbft.primitives.digests import sha256
 from torchbft.primitives.effects import Effect
 from torchbft.primitives.ids import PeerId
+from torchbft.primitives.wire import encode
+from torchbft.protocols.round.features.configuration.forms import ExportForms
 from torchbft.protocols.round.features.configuration.role import (
     ConfigurationAwaited,
     ConfigurationRejected,
     Configured,
 )
 from torchbft.protocols.round.features.configuration.rules import signed_configuration
-from torchbft.protocols.round.ledger.state import LedgerState
+from torchbft.protocols.round.ledger.state import LedgerState, extension
 from torchbft.sim.round.harness import FeaturePart
 
 HONEST = {"alpha": "16", "rank": "8"}
@@ -24,6 +27,12 @@ FORGED: tuple[dict[str, str], ...] = (
     {"rank": "8", "scale": "2"},
     {},
 )
+
+
+def form_of(own: Configuration) -> ExportForm:
+    """Return the digests of a simulated model."""
+    digest = sha256("sim/form", encode(entries_of(own)))
+    return ExportForm(digest, digest)
 
 
 class SimulatedConfigurations(FeaturePart):
@@ -49,6 +58,8 @@ class SimulatedConfigurations(FeaturePart):
         """Attach its trainer."""
         if peer in self.own:
             self.harness.cluster.feed(peer, Configured(self.own[peer]))
+        if self.own.get(peer):
+            self.harness.cluster.feed(peer, form_of(self.own[peer]))
 
     def on_effect(self, peer: PeerId, effect: Effect) -> bool:
         """Note a rejection."""
@@ -64,3 +75,6 @@ class SimulatedConfigurations(FeaturePart):
         """Check the signed configuration."""
         if signed_configuration(state) not in (None, entries_of(HONEST)):
             self.violations.append("the signed configuration is not the honest one")
+        forms = extension(state, ExportForms)
+        if {*forms.tensors, *forms.files} - {form_of(HONEST).files}:
+            self.violations.append("an agreed export form is not the honest one")

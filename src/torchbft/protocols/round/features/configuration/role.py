@@ -2,26 +2,33 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from dataclasses import dataclass
+from functools import partial
 
 from torchbft.primitives.configuration import (
     Configuration,
     Entries,
+    ExportForm,
     are_compatible,
     describe_differences,
     entries_of,
 )
 from torchbft.primitives.effects import Effect
-from torchbft.protocols.round.features.configuration.rules import (
+from torchbft.protocols.round.features.configuration.forms import (
     MAX_REVISIONS,
+    DeclareForm,
+    ExportForms,
+)
+from torchbft.protocols.round.features.configuration.rules import (
     Configure,
     needed_statements,
     signed_configuration,
     signers,
     stated_configurations,
 )
-from torchbft.protocols.round.ledger.messages import parse
-from torchbft.protocols.round.ledger.state import LedgerState, RoundPhase
+from torchbft.protocols.round.ledger.messages import Statement, parse
+from torchbft.protocols.round.ledger.state import LedgerState, RoundPhase, extension
 from torchbft.protocols.round.roles.feature_role import FeatureRole
 from torchbft.protocols.round.roles.interface import StateAdvanced
 
@@ -54,15 +61,21 @@ class ConfigurationRejected:
 class ConfigurationRole(FeatureRole):
     """A peer whose model has no configuration signs only if another's has, and never waits."""
 
-    inputs = (Configured,)
+    inputs = (Configured, ExportForm)
+    _form: ExportForm | None = None
     _own: Configuration | None = None
     """None before the trainer has attached, and once the comparison is over."""
     _entries: Entries = ()
     _hold_until: float | None = None
     _may_train = True
 
-    def on_input(self, event: Configured, state: LedgerState, now: float) -> list[Effect]:
-        """Take the trainer's configuration."""
+    def on_input(
+        self, event: Configured | ExportForm, state: LedgerState, now: float
+    ) -> list[Effect]:
+        """Take the trainer's configuration, or the digests of what it has stored."""
+        if isinstance(event, ExportForm):
+            self._form = event
+            return []
         self._own = event.own
         self._entries = entries_of(event.own)
         self._may_train = not event.own
@@ -73,6 +86,10 @@ class ConfigurationRole(FeatureRole):
         return self._may_train
 
     def step(self, state: LedgerState, applied: StateAdvanced | None, now: float) -> list[Effect]:
+        """See ``FeatureRole``."""
+        return [*self._declare_form(state), *self._compare(state, now)]
+
+    def _compare(self, state: LedgerState, now: float) -> list[Effect]:
         """Compare with the signed configuration, or help to sign one."""
         if (own := self._own) is None:
             return []
@@ -108,15 +125,27 @@ class ConfigurationRole(FeatureRole):
         return [ConfigurationRejected(differences)] if differences else []
 
     def _state_own(self, state: LedgerState, stated: dict[str, Entries]) -> list[Effect]:
+        me = self._ctx.me
+        if stated.get(me) == self._entries or me not in signers(state).members:
+            return []
+        return self._revise(state, partial(Configure, entries=self._entries))
+
+    def _declare_form(self, state: LedgerState) -> list[Effect]:
+        me = self._ctx.me
+        if self._form is None or not state.genesis.format.signs_export_forms:
+            return []
+        if extension(state, ExportForms).of(me) == self._form or state.current.member(me) is None:
+            return []
+        return self._revise(state, partial(DeclareForm, form=self._form))
+
+    def _revise(self, state: LedgerState, build: Callable[..., Statement]) -> list[Effect]:
+        """Sign the round's next revision of a statement, unless the latest says the same."""
         ctx = self._ctx
         number = state.current.number
-        if stated.get(ctx.me) == self._entries or ctx.me not in signers(state).members:
-            return []
-        latest = None
+        is_pending = False
         for revision in range(MAX_REVISIONS):
-            statement = Configure(*ctx.header(number), revision, self._entries)
+            statement = build(*ctx.header(number), revision)
             if (tx := ctx.log.get(number, statement.slot)) is None:
-                is_pending = isinstance(latest, Configure) and latest.entries == self._entries
                 return [] if is_pending else ctx.log.sign(statement)
-            latest = parse(tx).statement
+            is_pending = parse(tx).statement == statement
         return []

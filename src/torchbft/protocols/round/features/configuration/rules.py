@@ -16,14 +16,16 @@ import msgspec
 from torchbft.primitives.configuration import Entries, are_compatible
 from torchbft.primitives.formats import Format
 from torchbft.primitives.wire import Count, Name, Wire
+from torchbft.protocols.round.features.configuration.forms import (
+    MAX_REVISIONS,
+    DeclareForm,
+    ExportForms,
+)
 from torchbft.protocols.round.ledger.events import Event
 from torchbft.protocols.round.ledger.jury import committee_of, jury_of
 from torchbft.protocols.round.ledger.messages import Statement
 from torchbft.protocols.round.ledger.rules import FeatureRules, Role, Step, feature_statement
 from torchbft.protocols.round.ledger.state import Jury, LedgerState, extension, with_extension
-
-MAX_REVISIONS = 16
-"""How often a member can correct its configuration within one round."""
 
 
 class ConfigurationSettings(Wire, frozen=True, tag="configuration"):
@@ -103,6 +105,17 @@ def _apply_configure(statement: Configure, state: LedgerState) -> Step:
     return with_extension(state, Configurations(tuple(stated.values()))), []
 
 
+def _form_error(statement: DeclareForm, state: LedgerState) -> str | None:
+    is_current = statement.round == state.current.number
+    return None if is_current else f"round {statement.round} takes no export form"
+
+
+def _apply_form(statement: DeclareForm, state: LedgerState) -> Step:
+    members = {member.name for member in state.members}
+    forms = extension(state, ExportForms).after(statement, members, signers(state))
+    return with_extension(state, forms), []
+
+
 def _counts(configurations: Iterable[Entries]) -> Counter[tuple[bytes, str]]:
     return Counter(entry for entries in configurations for entry in entries)
 
@@ -132,11 +145,14 @@ def _tally(state: LedgerState, events: Sequence[Event]) -> Step:
 RULES = FeatureRules(
     settings=(ConfigurationSettings,),
     from_run=lambda run: [ConfigurationSettings()],
-    extensions=(Configurations,),
+    extensions=(Configurations, ExportForms),
     statements={
         Configure: feature_statement(
             Role.CONTRIBUTOR, _configure_error, _apply_configure, needs=Format.signs_configuration
-        )
+        ),
+        DeclareForm: feature_statement(
+            Role.MEMBER, _form_error, _apply_form, needs=Format.signs_export_forms
+        ),
     },
     follows_secrets=False,
     on_events=_tally,

@@ -113,9 +113,7 @@ class Scorer(FeatureRole):
     def _vote_timeout(self, state: LedgerState, scoring: RoundScores, now: float) -> list[Effect]:
         ctx = self._ctx
         since = self._waiting_since.setdefault((scoring.round, scoring.sealed), now)
-        if ctx.wait_until(
-            since + ctx.waits.patience("open" if scoring.sealed else "commit"), now
-        ):
+        if ctx.wait_until(since + ctx.waits.patience("open" if scoring.sealed else "commit"), now):
             return []
         header = ctx.header(state.current.number)
         return ctx.log.sign(ScoreTimeout(*header, scoring.round, scoring.sealed))

@@ -60,7 +60,10 @@ def history_after(
     history = extension(state, Checks).history
     number = counted_round(state)
     was_known = _schedule(state).is_known(history, number)
-    return history.after(number, last, decided.f, was_known=was_known)
+    places = decided.f
+    if state.genesis.format.keeps_exclusions:  # a guest can lower f by staying away
+        places = max(places, len(history.running(number)))
+    return history.after(number, last, places, was_known=was_known)
 
 
 def _first_attempt(state: LedgerState, decided: RoundState) -> attempts.Attempt:

@@ -42,9 +42,13 @@ class ScreeningHistory(Wire, frozen=True):
     exclusions: tuple[Exclusion, ...] = ()
     was_tried: bool = False
 
+    def running(self, number: int) -> tuple[Exclusion, ...]:
+        """Return the exclusions whose terms include a round."""
+        return tuple(one for one in self.exclusions if one.until > number)
+
     def in_force(self, number: int, f: int) -> tuple[Exclusion, ...]:
         """Return a round's exclusions: at most the newest f, even if f has fallen."""
-        running = tuple(one for one in self.exclusions if one.until > number)
+        running = self.running(number)
         return running[max(len(running) - f, 0) :]
 
     def first_attempt(self, number: int, authors: Collection[str], limit: int) -> Attempt:

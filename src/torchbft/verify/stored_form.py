@@ -1,0 +1,153 @@
+"""Check what an export takes from a member's directory besides the agreed state.
+
+That is a config and its constants. See ``docs/protocol/configuration.md``.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass, field
+from pathlib import Path
+
+from torch import Tensor
+
+from torchbft.primitives.configuration import ACCEPT_HINT
+from torchbft.primitives.errors import ConfigError, DecodeError
+from torchbft.protocols.round.features.configuration.forms import ExportForms
+from torchbft.protocols.round.features.configuration.rules import signed_configuration
+from torchbft.protocols.round.ledger.state import LedgerState, extension
+from torchbft.pytorch.export.configuration import check_settings
+from torchbft.pytorch.export.model_config import (
+    MODEL_CONFIG,
+    PLAIN,
+    ModelConfig,
+    all_parts,
+    export_form,
+    load_constants,
+    load_model_config,
+)
+from torchbft.tensors.layout import StateLayout
+from torchbft.verify.run_directory import member_name
+from torchbft.verify.tensor_keys import unchecked_keys
+
+_OTHER_MEMBER = "export from another member's directory"
+_TRUST_HINT = f"{_OTHER_MEMBER}. If you have written this one yourself, add --trust-config"
+
+
+@dataclass(frozen=True)
+class StoredForm:
+    """A member's config and constants, in which nothing contradicts the ledger.
+
+    Attributes:
+        unchecked: What in them rests on too few members, so that no honest one need have it.
+        why_unsigned: Why they are not what this run's version has its members sign, if so.
+        has_signed_settings: A quorum has signed settings, and the files lack none of them.
+    """
+
+    folder: Path
+    config: ModelConfig = PLAIN
+    constants: Mapping[str, Tensor] = field(default_factory=dict)
+    unchecked: Sequence[str] = ()
+    why_unsigned: str = ""
+    has_signed_settings: bool = False
+
+
+def check_form(folder: Path, state: LedgerState, layout: StateLayout | None) -> StoredForm | None:
+    """Read and check a member's config, if it has one. ``layout`` is the agreed one, if known.
+
+    Raises:
+        DecodeError: A file is damaged.
+        ConfigError: It contradicts the signed settings or the agreed state.
+    """
+    if (config := load_model_config(folder)) is None:
+        return None
+    has_constants = any(part.constants for _, part in all_parts(config))
+    # Copies, so that the file cannot change between the check and the export.
+    constants = {k: x.clone() for k, x in load_constants(folder).items()} if has_constants else {}
+    flags = state.genesis.format
+    forms = extension(state, ExportForms)
+    place = str(folder / MODEL_CONFIG)
+    try:
+        own = export_form(config, constants)
+        settings = check_settings(config, signed_configuration(state) or (), flags)
+        keys = []
+        if own.tensors not in forms.tensors:
+            keys = unchecked_keys(config, constants, layout) if layout else ["every key"]
+    except DecodeError as error:
+        code = "configuration-differs"
+        raise ConfigError(error.what, where=place, hint=_OTHER_MEMBER, code=code) from None
+    if settings.differences:
+        hint = f"{_OTHER_MEMBER}, or correct the script and run it again. {ACCEPT_HINT}"
+        raise ConfigError(
+            settings.differences, where=place, hint=hint, code="configuration-differs"
+        )
+
+    unchecked = []
+    if own.tensors not in forms.tensors:
+        unchecked += ["which tensors go into which file", *(f"tensor {key}" for key in keys)]
+    if own.files not in forms.files:
+        unchecked += (f"a missing setting that was signed as {x}" for x in settings.missing)
+        unchecked += settings.unsigned
+    why = ""
+    is_agreed = own.tensors in forms.tensors and own.files in forms.files
+    if flags.signs_export_forms and not is_agreed:
+        if all(own != one.form for one in forms.declared):
+            why = "no member has signed this config and its constants"
+        elif layout and keys and forms.tensors:
+            why = f"the other members have signed other tensors than its {keys[0]!r:.200}"
+    is_complete = bool(signed_configuration(state)) and not (settings.missing or why)
+    return StoredForm(folder, config, constants, unchecked, why, is_complete)
+
+
+def has_declared(folder: Path, state: LedgerState) -> bool:
+    """Return whether a directory's member has signed a config."""
+    return extension(state, ExportForms).of(member_name(folder)) is not None
+
+
+def choose_form(
+    folders: Sequence[Path],
+    state: LedgerState,
+    layout: StateLayout,
+    warn: Callable[[str], None],
+    *,
+    is_trusted: bool,
+) -> StoredForm:
+    """Return the form to export: an agreed one, or else the most common.
+
+    Raises:
+        ConfigError: Each one contradicts the ledger, or is unsigned and not ``is_trusted``.
+    """
+    found, errors = [], []
+    for folder in folders:
+        try:
+            if form := check_form(folder, state, layout):
+                found.append(form)
+        except DecodeError as error:
+            warn(str(error))
+        except ConfigError as error:
+            errors.append(error)
+    if errors and not found:
+        raise errors[0]
+    configs = [form.config for form in found]
+
+    def doubt(form: StoredForm) -> tuple[int, ...]:
+        flaws = form.why_unsigned, form.unchecked, not form.has_signed_settings
+        return *map(bool, flaws), -configs.count(form.config)
+
+    best = min(found, key=doubt) if found else _without_config(folders, state)
+    if best.why_unsigned and not is_trusted:
+        place = str(best.folder / MODEL_CONFIG)
+        raise ConfigError(best.why_unsigned, where=place, hint=_TRUST_HINT, code="config-unsigned")
+    if best.unchecked and configs.count(best.config) < len(configs):
+        warn("the members' model configs differ; using the most common (--name picks one)")
+    return best
+
+
+def _without_config(folders: Sequence[Path], state: LedgerState) -> StoredForm:
+    """The agreed tensors keep their own names."""
+    has_config = extension(state, ExportForms).tensors or signed_configuration(state)
+    unchecked = ["that the model needs no config"] if has_config else []
+    if lost := [folder for folder in folders if has_declared(folder, state)]:
+        why = "the config that this member has signed is missing or damaged"
+        return StoredForm(lost[0], unchecked=unchecked, why_unsigned=why)
+    return StoredForm(folders[0], unchecked=unchecked)
