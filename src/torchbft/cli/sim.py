@@ -77,8 +77,9 @@ def sim(
     """
     from torchbft.sim.round import feature_fuzz, fuzz
 
-    if slowdown and (features is not None or run_version != LATEST_VERSION):
-        what, hint = "draws its own features, in the latest version", "omit the other option"
+    if slowdown and (features is not None or not formats.of(run_version).limits_lateness):
+        what = "draws its own features, in the latest version"
+        hint = "omit --features and --run-version"
         raise ConfigError(what, where="--slowdown", hint=hint, code="conflicting-options")
     if slowdown:
         _check_slowdown(parse_seeds(seeds), peers, byzantine, jobs, as_json=as_json)
@@ -133,9 +134,11 @@ def _check_slowdown(seeds: range, peers: int, byzantine: int, jobs: int, *, as_j
     worst = max(results, key=lambda result: result.ratio)
     data = {"seeds": len(results), "worst_seed": worst.seed, "failures": failures}
     data["worst_slowdown"] = worst.ratio if worst.ratio < math.inf else None
+    data["worst_bound"] = worst.job.bound(worst.undisturbed) / worst.undisturbed
     text = (
-        f"{len(results)} seeds: {len(failures)} failed; with seed {worst.seed}, a round of"
+        f"{len(failures)} of {len(results)} seeds failed; with seed {worst.seed}, a round of"
         f" {worst.undisturbed:.3g} s took {worst.ratio:.2f} times as long"
+        f" (its bound is {data['worst_bound']:.2f})"
     )
     print_result(data, as_json=as_json, text=text)
     if failures:

@@ -95,7 +95,7 @@ class Delay(msgspec.Struct, frozen=True):
     member: str
     phase: Literal["commit", "open", "attest", "screen"]
     seconds: Annotated[float, msgspec.Meta(ge=0.0, le=MAX_TIMESTAMP)]
-    cause: Literal["machine", "link", "absent"]
+    cause: Literal["machine", "link", "fetch", "absent"]
 
 
 class RelayOutage(msgspec.Struct, frozen=True):

@@ -21,3 +21,20 @@ def warn_if_slow(seconds: float, notify: Callable[[], None]) -> Iterator[None]:
     finally:
         timer.cancel()
         timer.join()
+
+
+@contextmanager
+def poll_while_slow(seconds: float, poll: Callable[[], None]) -> Iterator[None]:
+    """Like ``warn_if_slow``, but call ``poll`` again every ``seconds``."""
+    is_over = threading.Event()
+
+    def repeat() -> None:
+        poll()
+        while not is_over.wait(seconds):
+            poll()
+
+    with warn_if_slow(seconds, repeat):
+        try:
+            yield
+        finally:
+            is_over.set()

@@ -7,7 +7,6 @@ import signal
 import subprocess
 import sys
 from contextlib import contextmanager
-from itertools import islice
 from pathlib import Path
 
 import pytest
@@ -26,8 +25,10 @@ from warm_python import warm_python
 
 KEY = ec.generate_private_key(ec.SECP256R1())
 MEMBER = """
-import torch, torchbft, torchbft.pytorch.driver
-torchbft.pytorch.driver.WAIT_SECONDS = 0.5
+import signal, torch, torchbft
+from torchbft.pytorch.reporting import notices
+notices.RELAY_POLL_SECONDS = 0.1
+signal.alarm(120)
 model = torch.nn.Linear(2, 1)
 optimizer = torch.optim.SGD(model.parameters())
 torchbft.join("run.toml", model, optimizer, private=True, name="a").begin()
@@ -104,10 +105,10 @@ def test_the_script_and_status_name_a_relay_that_is_down(tmp_path, monkeypatch, 
     command = [*warm_python(), "-c", MEMBER]
     with subprocess.Popen(command, stderr=subprocess.PIPE, text=True) as script:
         try:
-            assert any(url in line for line in islice(script.stderr, 7))
+            assert any(url in line for line in script.stderr)
             assert has_warning()
             with relay(url, "--run", "run.toml"):
-                assert any("other members" in line for line in islice(script.stderr, 4))
+                assert any("relays again" in line for line in script.stderr)
                 assert not has_warning()
         finally:
             main(["leave", "--name", "a"])

@@ -41,6 +41,9 @@ class Scripted:
     def deadline(self) -> float | None:
         return None
 
+    def awaits_until(self, name: str, number: int, phase: str) -> float:
+        return 1.0
+
 
 def statement(author: str, round: int, attests: bool) -> bytes:
     head = (WIRE_VERSION, b"\7" * 32, 0, round, author)

@@ -15,6 +15,7 @@ from torchbft.primitives.errors import ConfigError
 PAGE = Path(__file__).parents[3] / "docs" / "reference" / "attacks.md"
 HEAD = "| Attack | Kind | Knowledge | Strength | Outcome |"
 STANDARD = {
+    "staller",
     *("sign_flip", "gaussian", "alie", "ipm", "label_flip", "nan", "inf", "scaled", "copycat"),
     *("equivocator", "withholder", "bad_opener", "replayer", "straggler", "crasher"),
     *("double_voter", "forger", "oversized", "censoring_leader", "selective_sender"),

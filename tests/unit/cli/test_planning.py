@@ -4,7 +4,7 @@ import shlex
 
 import pytest
 
-from torchbft.primitives.runspec import NEW_OUTER, Timing, load_run
+from torchbft.primitives.runspec import NEW_OUTER, load_run, new_timing
 from torchbft.runfile.planner.codecs import TWO_BITS
 
 JOB = "--steps 20000 --parameters 124M --step-time 0.3 --link 50"
@@ -27,7 +27,7 @@ def test_a_stated_job_gets_planned_settings_and_a_range(init):
     assert run.training.rounds * run.training.inner_steps == 20_000
     assert (run.aggregation.codec, run.training.is_overlapped) == (TWO_BITS.name, True)
     assert run.outer.learning_rate == TWO_BITS.outer_rate
-    assert run.timing == Timing()
+    assert run.timing == new_timing(is_adaptive=False)
     low, high = plan["forecast"]["speedup"]
     assert 1 < low < high <= 4
     assert f"{low:.1f} to {high:.1f}" in ran.err
@@ -48,9 +48,9 @@ def test_a_released_command_line_is_not_planned(init):
     assert (run.outer, run.aggregation.codec, ran.data["plan"]) == (NEW_OUTER, "compact", None)
 
 
-def test_a_fractional_link_gets_time_for_its_payloads(init):
+def test_a_fractional_link_needs_no_timing_of_its_own(init):
     ran, run = init("--steps 50000 --parameters 1M --step-time 0.5 --link 0.6 --codec compact")
-    assert run.timing.attest_floor > 3 * 1e6 * 8 / 0.6e6
+    assert run.timing == new_timing(is_adaptive=False)
     assert ran.data["plan"]["link"] == 0.6
 
 

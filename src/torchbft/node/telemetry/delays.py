@@ -10,10 +10,17 @@ import msgspec
 from torchbft.primitives.telemetry import RoundEnded
 
 PHASES = {"commit": "training", "open": "reveals", "attest": "transfers", "screen": "judging"}
-CAUSES = {"machine": "slow machine", "link": "slow link", "absent": "absent"}
+CAUSES = {
+    "machine": "slow machine",
+    "link": "slow link",
+    "fetch": "fetching an update",
+    "absent": "absent",
+}
 REMEDIES = {
-    "machine": "It needs a faster device or less work in on_round, or the run adaptive_steps",
-    "link": "It needs a faster uplink, or the run overlap or a smaller codec",
+    "machine": "It needs a faster device, less work in on_round, or a run with adaptive steps",
+    "link": "It needs a faster uplink, or a run with smaller updates or longer, overlapping rounds",
+    "fetch": "Its download is slow, or an author did not send it an update. Its own status shows"
+    " whose updates are late",
     "absent": "It should start its script, or run torchbft doctor",
 }
 LEAST_SHARE = 0.01
@@ -27,7 +34,7 @@ class MemberDelay(msgspec.Struct, frozen=True):
         seconds: Per round.
         share: Of a round's time.
         phases: The seconds per round in each phase, longest first.
-        cause: The main one: ``machine``, ``link`` or ``absent``.
+        cause: The main one: ``machine``, ``link``, ``fetch`` or ``absent``.
     """
 
     member: str
@@ -37,7 +44,10 @@ class MemberDelay(msgspec.Struct, frozen=True):
     cause: str
 
     def __str__(self) -> str:
-        parts = (f"{PHASES[phase]} {seconds:.2g} s" for phase, seconds in self.phases.items())
+        parts = (
+            f"{PHASES[phase]} {seconds:.{2 if seconds < 10 else 0}f} s"
+            for phase, seconds in self.phases.items()
+        )
         return (
             f"{self.member} costs {100 * self.share:.0f} % of each round"
             f" ({CAUSES[self.cause]}: {', '.join(parts)})"

@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import logging
 from collections import Counter
-from contextlib import AbstractContextManager, nullcontext, suppress
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
 from pathlib import Path
 
 import msgspec
@@ -14,10 +15,12 @@ from torchbft.primitives.nesting import decode_json
 from torchbft.primitives.printable import printable_record
 from torchbft.primitives.runspec import RunSpec
 from torchbft.primitives.telemetry import SEAT_ENDED, VOTED_OUT, RelayOutage
-from torchbft.primitives.timers import warn_if_slow
+from torchbft.primitives.timers import poll_while_slow, warn_if_slow
 from torchbft.pytorch.links.base import RoundOutcome, RunOver
 from torchbft.pytorch.reporting.contribution import describe_contribution
 from torchbft.runfile.runnable import stake_seat_hint
+
+RELAY_POLL_SECONDS = 5.0
 
 _LATE = (
     "it arrived too late. That is normal after a restart; otherwise this member is slower than the"
@@ -83,6 +86,7 @@ class Notices:
         self._wait_seconds, self._quiet, self._waited = wait_seconds, quiet, False
         self._counts: Counter[str] = Counter()
         self._has_trained = False
+        self._outage: RelayOutage | None = None
 
     def once(self, message: str) -> None:
         """Log a message unless it was logged before."""
@@ -90,11 +94,17 @@ class Notices:
         if self._counts[message] == 1 and not self._quiet:
             _log.warning("%s", message)
 
-    def waiting(self) -> AbstractContextManager[None]:
-        """Return a context manager that logs a long wait for the other members."""
+    @contextmanager
+    def waiting(self) -> Iterator[None]:
+        """Log a long wait for the other members, and a relay that fails or returns meanwhile."""
         if (folder := self._folder) is None:
-            return nullcontext()
-        return warn_if_slow(self._wait_seconds, lambda: self._report_wait(folder))
+            yield
+            return
+        with (
+            warn_if_slow(self._wait_seconds, lambda: self._report_wait(folder)),
+            poll_while_slow(RELAY_POLL_SECONDS, lambda: self._report_relays(folder)),
+        ):
+            yield
 
     def opened(self, round: int) -> None:
         """Log that a wait is over, if its start was logged."""
@@ -199,13 +209,17 @@ class Notices:
         if count.bit_count() == 1 and count.bit_length() % 2 and not self._quiet:
             _log.warning("%s%s", message, f" ({count} times so far)" if count > 1 else "")
 
+    def _report_relays(self, folder: Path) -> None:
+        outage = _node_status(folder).relay_outage
+        if outage != self._outage:
+            self._outage = outage
+            _log.warning("%s %s", self._peer, str(outage or "is connected to its relays again"))
+
     def _report_wait(self, folder: Path) -> None:
         self._wait_seconds *= 2
         self._waited = True
         status = _node_status(folder)
-        if status.relay_outage and status.relay_outage.is_total:
-            _log.warning("%s is waiting, and %s", self._peer, str(status.relay_outage))
-        elif status.phase == "replay":
+        if status.phase == "replay":
             _log.warning(
                 "%s is waiting for its node, which repeats the rounds since its last checkpoint and"
                 " is at round %d", self._peer, status.round,

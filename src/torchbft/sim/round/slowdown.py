@@ -11,7 +11,6 @@ import math
 from collections.abc import Callable, Collection
 from dataclasses import dataclass
 from functools import partial
-from itertools import zip_longest
 from random import Random
 from typing import Any
 
@@ -41,7 +40,7 @@ TRICKS = {
     "open": "reveals just in time",
     "attest": "delivers its payload just in time",
     "screen": "judges just in time",
-    "partial": "delivers its payload to only f + 1 validators, itself included",
+    "partial": "delivers its payload to only f + 1 honest validators",
     "no_votes": "sends no attestation and no timeout vote",
     "leader": "proposes late",
     "mute": "never judges",
@@ -92,7 +91,7 @@ class Job:
         random = Random(f"slowdown/{seed}")
         training = random.choice([0.5, 5.0, 60.0])
         counts = [random.randint(1, 6) for _ in range(byzantine)]
-        return cls(
+        job = cls(
             members=members,
             training=training,
             megabytes=training * random.choice([0.1, 2.0, 6.0]) * 3 / max(members - 1, 1),
@@ -105,6 +104,10 @@ class Job:
             rounds=12,
             seed=seed,
         )
+        # With adaptive steps, a slow member may give up a round.
+        slow = 1.0 if job.adaptive else 0.9 * job.run.timing.factor
+        slowness, uplink = random.choice([(1.0, 1.0), (slow, 1.0), (1.0, 1 / slow)])
+        return dataclasses.replace(job, slowness=(slowness,), uplinks=(uplink,))
 
     @property
     def run(self) -> RunSpec:
@@ -128,14 +131,16 @@ class Job:
         """Return the longest mean round that the attackers may cause, given that without them."""
         run = self.run
         f = len(self.tricks)
-        lateness = (run.timing.factor - 1) * (1 + (f > 1) / SAVING_PRICE)
+        lateness = (run.timing.factor - 1) * (1 + (f > 1) * run.timing.factor / SAVING_PRICE)
         fetching = f * 8 * self.megabytes / self.link
         graces = 3 * max(GRACE_SHARE * self.training, LEAST_GRACE) * bool(self.guests)
-        return (1 + lateness) * (undisturbed + fetching + LEDGER_SECONDS) + graces
+        # Without attackers, an attempt can end before the slowest judge has answered.
+        judging = (max((1.0, *self.slowness)) - 1) * self.judging
+        return (1 + lateness) * (undisturbed + judging + fetching + LEDGER_SECONDS) + graces
 
 
 class _Puppet(Agent):
-    """Hands the answers of which it is late with to a ``Stalling``, which sends them."""
+    """Hands the answers that it delays to a ``Stalling``, which sends them."""
 
     name = "puppet"
     tricks: Collection[str] = ()
@@ -197,12 +202,12 @@ class Stalling:
             trainer=SimulatedTrainer(job.training, 0.02 * job.training, int(1e6 * job.megabytes)),
             parts=[self.judges],
         )
-        for name, slowness, uplink in zip_longest(
-            harness.names, job.slowness, job.uplinks, fillvalue=1.0
-        ):
-            harness.slowness[name] = slowness
-            harness.plane.uplinks[name] = uplink * job.link * 1e6 / 8
-            self.judges.seconds[name] = slowness * job.judging
+        slowness = dict(zip(names, job.slowness, strict=False))
+        uplinks = dict(zip(names, job.uplinks, strict=False))
+        for name in harness.names:
+            harness.slowness[name] = slowness.get(name, 1.0)
+            harness.plane.uplinks[name] = uplinks.get(name, 1.0) * job.link * 1e6 / 8
+            self.judges.seconds[name] = slowness.get(name, 1.0) * job.judging
         harness.plane.serves = lambda holder: holder not in self._tricks
         self.judges.abstaining = set(names[: job.abstaining])
         self.judges.mute = {name for name, tricks in self._tricks.items() if "mute" in tricks}
@@ -305,6 +310,6 @@ def run(seed: int, peers: int, byzantine: int) -> Slowdown:
         PreconditionError: If ``peers`` members cannot tolerate that many Byzantine peers.
     """
     if not 0 <= byzantine <= (f := FaultModel(peers).f):
-        message = f"{peers} peers tolerate between 0 and {f} Byzantine peers, got {byzantine}"
+        message = f"{peers} peers tolerate at most {f} Byzantine, but --byzantine is {byzantine}"
         raise PreconditionError(message, hint=f"use --byzantine {f}", code="too-many-byzantine")
     return measure(Job.draw(seed, peers, byzantine))

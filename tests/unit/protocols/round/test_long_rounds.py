@@ -6,7 +6,6 @@ from round_scenario import HONEST, NEVER, TIMING, Scenario, Script, byzantine, o
 from torchbft.protocols.round.ledger import messages as m
 from torchbft.protocols.round.roles import interface as io
 from torchbft.protocols.round.roles.stall_detector import MAX_NOTICE_GAP, SILENCE_LIMIT
-from torchbft.protocols.round.roles.window_voter import STRAGGLER_FACTOR
 
 LONG = 1e6
 HOURS = 4 * 3600.0
@@ -43,7 +42,8 @@ def test_an_attacker_that_never_commits_extends_a_pause_by_a_bounded_factor() ->
     attacker = byzantine(slow_rounds={2: NEVER})
     run = Scenario(pausing(100), pausing(110), pausing(120), attacker).begin()
     run.finish(LONG).check_no_honest_update_lost()
-    assert run.signed_at[2] - run.signed_at[1] == pytest.approx(STRAGGLER_FACTOR * 120, abs=1.0)
+    longest = TIMING.factor * 120 + TIMING.first_round  # its share, and the savings of short rounds
+    assert run.signed_at[2] - run.signed_at[1] == pytest.approx(longest, abs=1.0)
 
 
 def test_a_dead_member_does_not_void_the_round_of_a_pause() -> None:

@@ -176,7 +176,7 @@ def test_the_attestation_timeout_starts_when_the_reveal_window_closes() -> None:
     driver.give(io.PayloadStored(0, B, roots[B]), 2.1)
     driver.give(io.PayloadRejected(0, C, roots[C], "nan"))
     assert submitted(driver.give(Tick(), 2.9), m.Attestation) == []
-    [attestation] = submitted(driver.give(Tick(), 2.1 + 4 * TIMING.attest_floor), m.Attestation)
+    [attestation] = submitted(driver.give(Tick(), 2.0 + TIMING.first_round), m.Attestation)
     status = m.PayloadStatus
     assert list(attestation.statuses) == [
         status.MISSING,
@@ -263,11 +263,11 @@ def test_a_round_that_is_first_seen_signed_is_aggregated_from_its_payloads(monke
 @pytest.mark.parametrize(("absent", "factor"), [((), 1), ((B, C), 2)])
 def test_a_void_round_doubles_the_timeouts_only_if_members_missed_it(absent, factor) -> None:
     driver = started()
-    timeouts = driver.machine._ctx.timeouts
-    before = timeouts.timeout("open")
+    waits = driver.machine._ctx.waits
+    before = waits.patience("open")
     outcomes = tuple(MemberOutcome(name, "absent", "no-commitment") for name in absent)
     driver.give(io.LedgerAdvanced(1, (RoundVoid(0, "", outcomes),)))
-    assert timeouts.timeout("open") == factor * before
+    assert waits.patience("open") == factor * before
 
 
 def test_the_rule_runs_with_f_less_the_members_proven_faulty() -> None:

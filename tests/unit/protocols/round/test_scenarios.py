@@ -117,7 +117,7 @@ def test_each_failure_has_its_outcome_and_reason(attack: str, outcome: str, reas
     assert {run.outcome(0, name).outcome for name in run.honest} == {ContributionOutcome.ACCEPTED}
 
 
-def test_a_commitment_just_after_the_timeout_is_not_accepted() -> None:
+def test_a_commitment_just_after_the_timeout_is_not_accepted(without_savings) -> None:
     run = with_faulty(byzantine(seconds=0.62), rounds=3).finish()
     found = {run.outcome(number, D).outcome for number in range(3)}
     assert found <= {ContributionOutcome.LATE, ContributionOutcome.ABSENT}
@@ -159,6 +159,13 @@ def test_each_secret_is_revealed_on_schedule_and_matches_its_hash() -> None:
 # --- Reporting a wait -----------------------------------------------------------------------------
 
 
+@pytest.fixture
+def without_savings(monkeypatch):
+    """A member's first seconds of lateness would outlast these short rounds."""
+    monkeypatch.setattr("torchbft.protocols.round.roles.waits.RESERVE", 0.0)
+    monkeypatch.setattr("torchbft.protocols.round.roles.waits.SAVED_ROUNDS", 0)
+
+
 def first_wait(run: Scenario, limit: float) -> tuple[str, tuple[str, ...]]:
     waiting = run.until(lambda: run.of(A, io.Waiting), limit).of(A, io.Waiting)[0]
     return waiting.phase, waiting.for_whom
@@ -176,7 +183,7 @@ def test_every_phase_reports_whom_it_waits_for(omitted: type, phase: str) -> Non
     assert first_wait(run, 20.0) == (phase, (C, D))
 
 
-def test_after_its_own_timeout_vote_a_peer_reports_whose_votes_are_missing() -> None:
+def test_after_its_own_timeout_vote_a_peer_reports_whose_votes_are_missing(without_savings) -> None:
     no_votes = omits(m.WindowTimeout)
     scripts = byzantine(tamper=no_votes), byzantine(tamper=no_votes, seconds=NEVER)
     assert first_wait(Scenario(HONEST, HONEST, *scripts).begin(), 60.0) == ("commit", (C, D))
@@ -266,7 +273,9 @@ def test_more_than_f_convictions_halt_the_run_and_name_the_members() -> None:
 
 
 @pytest.mark.parametrize("m_min", [1, 3])
-def test_the_run_recovers_after_most_honest_peers_miss_two_rounds(m_min: int) -> None:
+def test_the_run_recovers_after_most_honest_peers_miss_two_rounds(
+    m_min: int, without_savings
+) -> None:
     slow = Script(slow_rounds={2: 4.0, 3: 4.0})
     run = Scenario(slow, slow, HONEST, byzantine(), rounds=8, m_min=m_min).begin().finish()
     short = {number for number, authors in run.decided.items() if len(authors) == 2}

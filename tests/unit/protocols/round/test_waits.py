@@ -161,3 +161,15 @@ def test_a_delay_is_split_among_the_late_members_with_its_cause():
     assert costs("attest", 0, 5, 5, 9) == [("d", 4, "link")]
     peer.waits.connected = set("abc")
     assert costs("commit", 10, 10, 10) == [("d", 10, "absent")]
+
+
+def test_a_member_that_fetches_a_decided_payload_is_not_called_slow():
+    peer = Peer().keep_pace(1)
+    peer.play("attest", 0, 30, 30, 30)
+    (delay,) = peer.waits.settle(peer.wait("screen", (1, 1, 1, 11), fetching={"d"}), peer.now + 11)
+    assert delay.cause == "fetch"
+
+
+def test_an_older_run_still_awaits_a_needed_judge_with_fewer_steps():
+    old = Peer(timing=Timing(), keeps_old_minimums=True)
+    assert old.timeout("screen", 0, 1, 1, slow_training=100) == 300

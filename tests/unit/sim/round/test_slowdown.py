@@ -5,7 +5,9 @@ import dataclasses
 import pytest
 
 from torchbft.protocols.peer import BlockCommitted
+from torchbft.protocols.round.features.pacing.records import Paces
 from torchbft.protocols.round.features.screening.ledger import UNSETTLED
+from torchbft.protocols.round.ledger.state import extension
 from torchbft.protocols.round.roles import waits
 from torchbft.protocols.round.roles.interface import Delayed, RootAgreed
 from torchbft.sim.round import slowdown
@@ -126,6 +128,7 @@ def test_only_a_leader_that_is_always_slow_loses_its_turn(tricks):
     [
         ({"slowness": (1.8,)}, (0, "commit", "machine")),
         ({"uplinks": (0.5,)}, (0, "attest", "link")),
+        ({"uplinks": (0.5,), "members": 3}, (0, "attest", "link")),
         ({"tricks": (frozenset({"crash"}),)}, (3, "commit", "absent")),
     ],
 )
@@ -139,3 +142,12 @@ def test_the_longest_delay_names_its_member_phase_and_cause(settings, culprit):
     names = played(slow, lambda stalling: stalling.harness.listeners.append(note)).harness.names
     worst = max(delays, key=lambda delay: delay.seconds)
     assert (names.index(worst.member), worst.phase, worst.cause) == culprit
+
+
+def test_a_late_reveal_does_not_push_out_a_member_with_a_slower_link():
+    played(job("open", megabytes=50.0, uplinks=(0.52,)))
+
+
+def test_a_member_that_has_to_fetch_a_payload_keeps_its_steps():
+    stalling = played(job("partial", megabytes=50.0, adaptive=True, rounds=8))
+    assert not extension(stalling.harness.state, Paces).declared

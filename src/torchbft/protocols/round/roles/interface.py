@@ -353,7 +353,7 @@ class Delayed:
 
     Attributes:
         phase: ``commit``, ``open``, ``attest`` (for payloads) or ``screen``.
-        cause: ``machine``, ``link``, or ``absent`` if the member is not connected.
+        cause: ``machine``, ``link``, ``fetch``, or ``absent`` if the member is not connected.
     """
 
     round: Round

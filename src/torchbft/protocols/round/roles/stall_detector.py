@@ -55,6 +55,7 @@ class StallDetector:
     def start_phase(self, now: float) -> None:
         """Restart the schedule of ``Waiting`` reports."""
         self._notice_at, self._notice_gap = now + FIRST_NOTICE, FIRST_NOTICE
+        self._noticed_at = now
 
     def check_votes(self, state: LedgerState, now: float) -> list[Effect]:
         """Halt if this peer's timeout vote or attestation is final and no quorum follows."""
@@ -94,18 +95,21 @@ class StallDetector:
 
     def report_waiting(self, state: LedgerState, now: float) -> list[Effect]:
         """Report whom the phase waits for, at doubling intervals."""
+        wait = self._voter.open_wait(state)
+        if wait and self._noticed_at < wait.ready_at:  # earlier reports named nearly everyone
+            self._notice_at = min(self._notice_at, wait.ready_at + FIRST_NOTICE)
         is_trained = state.phase in (RoundPhase.ROOT, RoundPhase.FINISHED)
         if (is_trained and not state.unsigned_round) or self._ctx.wait_until(self._notice_at, now):
             return []
+        self._noticed_at = now
         self._notice_gap = min(2 * self._notice_gap, MAX_NOTICE_GAP)
         self._notice_at = now + self._notice_gap
         self._ctx.wake_at(self._notice_at)
         phase, peers, until = self._awaited(state)
         if not peers:  # Everything has arrived, but no block contains it yet.
             phase, until = "ledger", None
-        wait = self._voter.open_wait(state) if phase == "commit" else None
         needed = wait.indispensable(self._ctx.waits.connected) if wait else set()
-        if needed and self._ctx.me not in needed:
+        if phase == "commit" and needed and self._ctx.me not in needed:
             peers = tuple(map(PeerId, sorted(needed)))
             return [Waiting(Round(state.current.number), phase, peers, None, are_needed=True)]
         return [Waiting(Round(state.current.number), phase, peers, until)]

@@ -28,6 +28,7 @@ class Wait:
         someone_done_at: A time by which an honest member was done, if the answers do not show one.
         progress_at: When bytes of a missing answer last arrived.
         usual_work: How long an answer may take, in a phase whose own times say little.
+        slow_training: A full round's time at a needed judge that has declared fewer steps.
         fetching: The members that may have lacked a decided payload when the phase began.
         size: The bytes of the answers, if they are payloads.
     """
@@ -46,6 +47,7 @@ class Wait:
     someone_done_at: float = math.inf
     progress_at: float | None = None
     usual_work: float = 0.0
+    slow_training: float = 0.0
     fetching: Collection[str] = ()
     size: int = 0
 

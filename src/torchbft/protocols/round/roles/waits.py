@@ -78,6 +78,7 @@ class Waits:
     Attributes:
         connected: This peer, and the members that it has a connection to.
         hidden_until: With overlap, until when the trainers are busy anyway.
+        fetch_seconds: How long a member may take to fetch the decided payloads that it lacks.
     """
 
     def __init__(self, timing: Timing, *, keeps_old_minimums: bool = False) -> None:
@@ -99,7 +100,10 @@ class Waits:
         self._losses = deque[tuple[float, float]](maxlen=16)
         """When recent phases ended, and how much of each was not honest time."""
         self._fetched_by = -math.inf
+        self._head_starts: dict[str, float] = {}
+        """How long each payload had been on its way when the latest reveals ended."""
         self._doublings = 0
+        self.fetch_seconds = 0.0
         self.connected: Collection[str] = ()
         self.hidden_until = -math.inf
 
@@ -123,7 +127,9 @@ class Waits:
     def deadline_of(self, wait: Wait, name: str) -> float:
         """Return until when a member of the jury is awaited, once the round could go on."""
         savings = self._accounts[name].savings if name in self.connected else 0.0
-        return max(self._free_until(wait, name) + self._share(wait) + savings, self._minimum(wait))
+        return max(
+            self._free_until(wait, name) + self._share(wait, name) + savings, self._minimum(wait)
+        )
 
     def patience(self, phase: str, seconds: float = 0.0) -> float:
         """Return how long to wait for work that takes a phase's usual time, or else ``seconds``."""
@@ -166,16 +172,21 @@ class Waits:
             at += max(self._fetched_by - max(wait.start, self._last_end), 0.0)
         return at if wait.phase == "commit" else max(at, self.hidden_until)
 
-    def _share(self, wait: Wait) -> float:
+    def _share(self, wait: Wait, name: str = "") -> float:
         """With overlap, training began before earlier waits, which have used up some of it."""
         is_first = wait.phase == "commit" and not self._recent["commit"]  # members start unevenly
         allowed = self._doubled(self._honest_seconds(wait)) * (self._timing.factor + is_first)
-        return max(allowed - (wait.ready_at - wait.start), 0.0)
+        share = max(allowed - (wait.ready_at - wait.start), 0.0)
+        if wait.phase == "attest":  # another's late reveal must not shorten this one's share
+            share += (self._timing.factor - 1) * self._head_starts.get(name, 0.0)
+        return share
 
     def _minimum(self, wait: Wait) -> float:
         """Return the time before which no phase ends by a timeout."""
         seconds = self._floors[wait.phase]
-        if self._keeps_old_minimums and wait.phase != "screen":
+        if self._keeps_old_minimums and wait.phase == "screen":
+            seconds = max(seconds, self._timing.factor * wait.slow_training)
+        elif self._keeps_old_minimums:
             factor = self._timing.factor
             grace = max(factor * self._honest_seconds(wait), OLD_TRANSFER_GRACE)
             transfer = min(wait.size / OLD_LINK, grace)
@@ -209,8 +220,12 @@ class Waits:
         seconds = self._honest_seconds(wait)
         self._recent[wait.phase].append(seconds)
         self._losses.append((now, lost))
+        if wait.phase == "open":
+            last = max(ends.values(), default=now)
+            self._head_starts = {x: max(last - max(at, wait.start), 0.0) for x, at in ends.items()}
         if wait.phase == "attest":  # that was the time for n - 1 payloads, of which f may be late
-            self._fetched_by = now + seconds * wait.jury.f / max(len(wait.jury.members) - 1, 1)
+            self.fetch_seconds = seconds * wait.jury.f / max(len(wait.jury.members) - 1, 1)
+            self._fetched_by = now + self.fetch_seconds
         return costs
 
     def round_ended(self, *, needs_more_time: bool) -> None:
@@ -224,8 +239,8 @@ class Waits:
             self._round_seconds = 0.0
         limit = max(SAVED_ROUNDS * statistics.median_low(self._rounds or [0.0]), self._reserve)
         price = 1 + SAVING_PRICE * max(wait.jury.f - 1, 0)
-        share = self._share(wait)
         for name in wait.jury.members:
+            share = self._share(wait, name)
             account = self._accounts[name]
             end = min(ends.get(name, -math.inf), self.deadline_of(wait, name))
             late = max(end - self._free_until(wait, name), 0.0)
@@ -238,7 +253,9 @@ class Waits:
     def _costs(self, wait: Wait, ends: dict[str, float]) -> list[Delayed]:
         """Split the time after half the answers among the members that were still missing."""
         members = wait.jury.members
-        half = (len(members) + 1) // 2 + (wait.phase == "attest")  # its own payload takes no time
+        half = (len(members) + 1) // 2
+        if wait.phase == "attest":  # its own payload takes no time
+            half = len(members) // 2 + 1
         at = wait.time_of(min(half, sum(name in wait.answers for name in members)), members)
         if wait.phase != "commit":
             at = max(at, self.hidden_until)
@@ -255,8 +272,11 @@ class Waits:
     def _cause(self, wait: Wait, name: str, end: float) -> str:
         if name in wait.missing and name not in self.connected:
             return "absent"
-        was_fetching = self._free_until(wait) < end <= self._free_until(wait, name)
-        return "link" if wait.phase in _TRANSFERS or was_fetching else "machine"
+        late = end - self._free_until(wait)
+        excused = self._free_until(wait, name) - self._free_until(wait)
+        if 0 < late < 2 * excused:
+            return "fetch"
+        return "link" if wait.phase in _TRANSFERS else "machine"
 
 
 def _count_misses(account: _Account, wait: Wait, *, is_missed: bool) -> None:

@@ -24,6 +24,7 @@ from torchbft.protocols.round.features.pacing.ledger import (
 )
 from torchbft.protocols.round.features.pacing.records import Paces, PaceSettings
 from torchbft.protocols.round.features.pacing.statements import Pace
+from torchbft.protocols.round.ledger.outcomes import without_all_payloads
 from torchbft.protocols.round.ledger.state import LedgerState, RoundPhase, extension, feature
 from torchbft.protocols.round.roles import interface as io
 from torchbft.protocols.round.roles.context import RoundContext
@@ -42,9 +43,9 @@ count without it, and the least delay for that. A needed member gives up only be
 round, since that voids the round. Its time counts from when it could begin."""
 
 STEADY_ROUNDS = (1, 4, 16, 64)
-"""After the first void round, the second and so on, no member raises its steps for so many rounds.
-An attacker could otherwise raise and lower the target in turn, and withhold its update whenever
-that makes an honest member late."""
+"""After the first void round that a member has given up, the second and so on, it does not raise
+its steps for so many rounds. An attacker could otherwise raise and lower the target in turn, and
+withhold its update whenever that makes an honest member late."""
 
 HOLD = 0.9
 """With overlap, a commitment is not sent before this fraction of its training time has passed."""
@@ -57,6 +58,7 @@ class _Attempt:
     Attributes:
         start: When the clock for this round started.
         ready_at: When the trainer could begin: later than ``start`` if it had to copy the state.
+        excused: The seconds after ``start`` in which it was fetching a decided payload.
         head_start: The seconds from ``start`` until the agreed model was there. 0 without overlap.
         result: Once it has ended: its steps, its seconds, and how many of those the steps took.
     """
@@ -64,6 +66,7 @@ class _Attempt:
     start: float
     steps: int
     ready_at: float = 0.0
+    excused: float = 0.0
     head_start: float | None = None
     result: tuple[int, float, float] | None = None
     is_stopped: bool = False
@@ -84,6 +87,7 @@ class Pacer(FeatureRole):
         self._target: float | None = None
         self._training_seconds = 0.0
         self._has_timed = False
+        self._given_up: int | None = None
         self._void_rounds = 0
         self._steady_until = 0
 
@@ -92,7 +96,8 @@ class Pacer(FeatureRole):
         if self._settings.overlap and state.phase == RoundPhase.REVEAL:
             self._ctx.head_start = (state.current.number + 1, now)
             self._ctx.waits.hidden_until = now + HOLD * self._training_seconds
-        if state.phase == RoundPhase.COMMIT and state.void_streak:
+        has_caused_void = state.void_streak and self._given_up == state.current.number - 1
+        if state.phase == RoundPhase.COMMIT and has_caused_void:
             rounds = STEADY_ROUNDS[min(self._void_rounds, len(STEADY_ROUNDS) - 1)]
             self._steady_until = state.current.number + rounds
             self._void_rounds += 1
@@ -122,7 +127,7 @@ class Pacer(FeatureRole):
             if self._settings.overlap and now < due:
                 self._held, attempt.is_stopped = (due, event), True
                 return []
-            attempt.result = (attempt.steps, now - attempt.start, event.seconds)
+            attempt.result = (attempt.steps, now - attempt.start - attempt.excused, event.seconds)
         return self._contributor.on_trained(event, state, now)
 
     def _on_abstained(self, event: io.Abstained, state: LedgerState, now: float) -> list[Effect]:
@@ -130,7 +135,7 @@ class Pacer(FeatureRole):
         attempt = self._attempts.pop(event.round, None)
         effects: list[Effect] = []
         if attempt is not None and event.steps:
-            effects = self._declare(state, event.steps, now - attempt.start)
+            effects = self._declare(state, event.steps, now - attempt.start - attempt.excused)
         return [*effects, *self._contributor.on_abstained(event, state, now)]
 
     def step(
@@ -146,6 +151,7 @@ class Pacer(FeatureRole):
                 continue
             if attempt.head_start is None:
                 attempt.ready_at = now
+                attempt.excused = min(now - attempt.start, self._fetching_time(state, number))
                 attempt.head_start = now - attempt.start if self._settings.overlap else 0.0
             self._update_target(state, self._settings, number, attempt.start)
             is_open = (number, RoundPhase.COMMIT) == (state.current.number, state.phase)
@@ -154,8 +160,17 @@ class Pacer(FeatureRole):
                 effects += self._declare(state, *attempt.result, attempt.head_start)
             elif attempt.result is None and not attempt.is_stopped:
                 attempt.is_stopped = not is_open or self._is_overdue(state, attempt, now)
-                effects += [io.StopTraining(Round(number))] if attempt.is_stopped else []
+                if attempt.is_stopped:
+                    self._given_up = number
+                    effects.append(io.StopTraining(Round(number)))
         return effects
+
+    def _fetching_time(self, state: LedgerState, number: int) -> float:
+        """An author that sends its payload only to others must not cost this member its steps."""
+        before = state.round_of(number - 1)
+        if self._settings.overlap or before is None:
+            return 0.0
+        return self._ctx.waits.fetch_seconds * (self._ctx.me in without_all_payloads(before))
 
     def _update_target(
         self, state: LedgerState, settings: PaceSettings, number: int, start: float
@@ -181,7 +196,7 @@ class Pacer(FeatureRole):
         # That must not make two rounds in a row void.
         if state.void_streak:
             return False
-        start, factor = attempt.start, GIVE_UP
+        start, factor = attempt.start + attempt.excused, GIVE_UP
         if count < current.m_min:
             if self._has_timed:
                 return False

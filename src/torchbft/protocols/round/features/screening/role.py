@@ -129,7 +129,9 @@ class ScreeningRole(FeatureRole):
         # A slow member trains fewer steps, but has as much to judge as the others.
         steps = steps_of(state.genesis, decided)
         paces = (max(steps.values()) / steps[name] for name in silent if steps.get(name))
-        training = max(paces, default=1.0) * ctx.waits.usual("commit")
+        pace = max(paces, default=1.0)
+        training = pace * ctx.waits.usual("commit")
+        needs_slow_judge = pace > 1 and len(ledger.score_rows(state, decided)) <= 2 * jury.f
         return Wait(
             phase="screen",
             round=decided.number,
@@ -141,6 +143,7 @@ class ScreeningRole(FeatureRole):
             answers=answers,
             needed=jury.quorum,
             usual_work=JUDGING_ROUNDS * training + ctx.waits.usual("attest"),
+            slow_training=training if needs_slow_judge else 0.0,
             fetching=without_all_payloads(decided),
         )
 
