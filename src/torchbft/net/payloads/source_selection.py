@@ -3,8 +3,8 @@
 The cheapest attack by a holder is to send very slowly. A trickling payload delays a round as much
 as a missing one, yet the connection looks alive. So every holder is measured in short trials:
 
-- A holder that is slower than the round timeouts assume is replaced after one trial, as long as
-  another holder is untried.
+- A holder that is slower than ``FAIR_RATE`` is replaced after one trial, as long as another
+  holder is untried.
 - Once all have been tried, the fastest continues. It is replaced when its latest trial shows that
   another would be twice as fast.
 
@@ -25,8 +25,7 @@ from torchbft.primitives.ids import PeerId
 
 TRIAL_SECONDS = 3.0
 """How long a holder is measured, and the timeout for reaching it. It covers the retransmission of
-two lost packets. Large payloads have round timeouts of ten minutes, of which 21 Byzantine holders
-use one.
+two lost packets.
 """
 
 STALL_SECONDS = 10.0
@@ -34,9 +33,7 @@ STALL_SECONDS = 10.0
 delays of two lost packets."""
 
 FAIR_RATE = 1e6
-"""Bytes per second that the round timeouts assume (10 Mbit/s less overhead). A slower holder may be
-replaced.
-"""
+"""Bytes per second below which a holder may be replaced: 10 Mbit/s less overhead."""
 
 FLOOR_RATE = 32e3
 """Bytes per second below which a trial has failed: a 10 Mbit/s link shared by 39 transfers."""
@@ -58,7 +55,7 @@ one 64 KiB chunk takes 48 s.
 """
 
 FIRST_TRIAL_SECONDS = 0.25
-"""The first trial of a decided payload: an eighth of the default ``timing.commit_floor``."""
+"""The first trial of a decided payload, which the round is waiting for."""
 
 GROWTH_PER_ATTEMPT, GROWTH_PER_TRIAL = 1.5, 1.1
 """How those trials lengthen, to outlast a distant holder's latency and a lossy link's pauses."""

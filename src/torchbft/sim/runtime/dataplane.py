@@ -19,6 +19,9 @@ REQUEST_BYTES = 100
 TRY_SECONDS = 1.0
 """Time until the next holder is asked, unless the blob is on its way."""
 
+SWITCH_SECONDS = 0.25
+"""After so long, a node replaces a silent source of a decided payload."""
+
 PROGRESS_SECONDS = 2.0
 
 
@@ -128,6 +131,10 @@ class SimulatedDataPlane:
         pending = fetches.get(root)
         others = [name for name in holders if name != peer]
         if pending is not None and pending.life == life:
+            if self.uplinks and others:  # the ledger has named the holders
+                self._cluster.clock.after(
+                    SWITCH_SECONDS, partial(self._switch, peer, others[0], root)
+                )
             pending.holders = others
             return
         fetches[root] = _Fetch(life, length, wanted, others)
@@ -145,6 +152,10 @@ class SimulatedDataPlane:
             fetch.turn += 1
             self._request(peer, holder, root)
         self._cluster.clock.after(TRY_SECONDS, partial(self._attempt, peer, root, fetch))
+
+    def _switch(self, peer: PeerId, holder: PeerId, root: bytes) -> None:
+        if not self.has(peer, root):
+            self._request(peer, holder, root)
 
     def _request(self, peer: PeerId, holder: PeerId, root: bytes) -> None:
         clock, network = self._cluster.clock, self._cluster.network

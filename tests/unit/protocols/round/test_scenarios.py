@@ -280,7 +280,9 @@ def test_the_run_recovers_after_most_honest_peers_miss_two_rounds(
     run = Scenario(slow, slow, HONEST, byzantine(), rounds=8, m_min=m_min).begin().finish()
     short = {number for number, authors in run.decided.items() if len(authors) == 2}
     assert (set(run.void) if m_min == 3 else short) == {2, 3}
-    assert [run.decided[number] for number in range(4, 8)] == [run.names] * 4
+    # Unless a round was void, one of them is inactive for a while, and so is not awaited.
+    assert min(len(run.decided[number]) for number in range(4, 8)) >= (4 if run.void else 3)
+    assert run.decided[7] == run.names
     assert run.state.current.expected == run.names
 
 
