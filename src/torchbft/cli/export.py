@@ -58,7 +58,8 @@ def export(
     best: Best = False,
     metric: BestMetric = "",
     trust_config: Annotated[
-        bool, typer.Option("--trust-config", help="Use a stored config that no member has signed.")
+        bool,
+        typer.Option("--trust-config", help="Export although the config is unsigned or missing."),
     ] = False,
 ) -> None:
     """Export the trained model for PyTorch, transformers or peft.
@@ -72,6 +73,9 @@ def export(
     Further adapters, and the transformers or peft models inside a wrapper, go into subdirectories.
     If the run has local tensors, those of one member are included. The model need not fit in
     memory.
+
+    Whatever the ledger cannot confirm is named in a warning, and under "unchecked" with --json. If
+    the member trained with TORCHBFT_ACCEPT_DIFFERENCES, set that here too.
 
     Example: torchbft export runs/demo --out adapter
     """
@@ -116,9 +120,10 @@ def export(
     root = checkpoint.state.root().hex()
     if not (checkpoint.is_final or choice.is_given):
         print_status("warning: this is not the final model of a finished run")
-    unchecked = [*form.unchecked, *(f"local tensor {name}" for name in local)]
+    own = [*local] or checkpoint.run.training.local_patterns
+    unchecked = [*form.unchecked, *(f"local tensor {name}" for name in own)]
     if form.unchecked:
-        whose = f"too few members have signed these, so they rest on {member_name(form.folder)}"
+        whose = f"not verified, and taken from the directory of {member_name(form.folder)}"
         _warn(f"{whose}: {_listed(form.unchecked)}")
     if local:
         print_status(f"this member's own tensors are not signed: {_listed([*local])}")

@@ -18,7 +18,7 @@ from torchbft.primitives.digests import sha256
 from torchbft.primitives.errors import ConfigError, DecodeError
 from torchbft.primitives.nesting import decode_json
 from torchbft.primitives.printable import printable
-from torchbft.primitives.wire import Bytes32, Wire, decode
+from torchbft.primitives.wire import Bytes32, Wire, decode, encode
 
 CONFIGURATION_FILE = "configuration.json"
 FORM_FILE = "model_config.digests"
@@ -44,10 +44,12 @@ class ExportForm(Wire, frozen=True):
     Attributes:
         tensors: That of the tensors' keys, the constants and the directories.
         files: That of the config files.
+        bases: That of the adapters' base models, whose paths often differ between members.
     """
 
     tensors: Bytes32
     files: Bytes32
+    bases: Bytes32
 
 
 def hash_name(name: str) -> bytes:
@@ -72,6 +74,18 @@ def missing_entries(own: Iterable[str], other: Entries) -> dict[bytes, str]:
     names = {*map(hash_name, own)}
     sources = {name[:_SOURCE_BYTES] for name in names}
     return {x: value for x, value in other if x not in names and x[:_SOURCE_BYTES] in sources}
+
+
+def unknown_sources(own: Configuration, signed: Entries) -> list[str]:
+    """Return the files of which nothing is signed, although all of the model's settings fit."""
+    sources = {name[:_SOURCE_BYTES] for name, _ in signed} - {
+        hash_name("tokenizer")[:_SOURCE_BYTES]
+    }
+    may_be_cut = len(encode(signed)) > MAX_ENTRIES_BYTES * 3 // 4
+    if may_be_cut or not sources:
+        return []
+    unknown = (name for name in own if hash_name(name)[:_SOURCE_BYTES] not in sources)
+    return sorted({name.partition(": ")[0] for name in unknown})
 
 
 def is_accepted(name: str) -> bool:

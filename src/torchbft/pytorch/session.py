@@ -695,7 +695,7 @@ def join(
         )
         on_failure.pop_all()
     if directory is not None:
-        update_model_config(swarm.model, directory, spec, swarm.inner_step)
+        update_model_config(swarm.model, directory, spec)
     if directory is not None and process_group is None:
         notebooks.remember_session(directory, swarm._driver)
         swarm._join_again = partial(join, **arguments)

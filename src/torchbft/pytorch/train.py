@@ -158,7 +158,7 @@ def train_with(
         extensions=extensions,
     ) as swarm:
         if folder is not None:
-            update_model_config(model, folder, run, swarm.inner_step)
+            update_model_config(model, folder, run)
         evaluated_step = swarm.state.inner_step
 
         def measure(round: int) -> tuple[float, float | None] | None:

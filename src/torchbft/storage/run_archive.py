@@ -29,6 +29,7 @@ NOT_ARCHIVED = (
     "*.toml",
     "*.tmp",
     ".nfs*",
+    "configuration.json",  # the next run's trainer has just written it
     "contacts",
     "heartbeat*",
     "invitations",

@@ -18,10 +18,12 @@ from torchbft.protocols.round.features.configuration.rules import signed_configu
 from torchbft.protocols.round.ledger.state import LedgerState, extension
 from torchbft.pytorch.export.configuration import check_settings
 from torchbft.pytorch.export.model_config import (
+    BASE_SETTING,
     MODEL_CONFIG,
     PLAIN,
     ModelConfig,
     all_parts,
+    base_models,
     export_form,
     load_constants,
     load_model_config,
@@ -42,6 +44,7 @@ class StoredForm:
         unchecked: What in them rests on too few members, so that no honest one need have it.
         why_unsigned: Why they are not what this run's version has its members sign, if so.
         has_signed_settings: A quorum has signed settings, and the files lack none of them.
+        agreed: Whether each digest of its ``ExportForm`` is agreed.
     """
 
     folder: Path
@@ -50,6 +53,7 @@ class StoredForm:
     unchecked: Sequence[str] = ()
     why_unsigned: str = ""
     has_signed_settings: bool = False
+    agreed: tuple[bool, ...] = ()
 
 
 def check_form(folder: Path, state: LedgerState, layout: StateLayout | None) -> StoredForm | None:
@@ -87,16 +91,20 @@ def check_form(folder: Path, state: LedgerState, layout: StateLayout | None) -> 
         unchecked += ["which tensors go into which file", *(f"tensor {key}" for key in keys)]
     if own.files not in forms.files:
         unchecked += (f"a missing setting that was signed as {x}" for x in settings.missing)
-        unchecked += settings.unsigned
+        unchecked += (name for name in settings.unsigned if not name.endswith(BASE_SETTING))
+    if own.bases not in forms.bases:
+        unchecked[:0] = (f"the base model {base!r}" for base in base_models(config))
+    agreed = own.tensors in forms.tensors, own.files in forms.files, own.bases in forms.bases
     why = ""
-    is_agreed = own.tensors in forms.tensors and own.files in forms.files
-    if flags.signs_export_forms and not is_agreed:
-        if all(own != one.form for one in forms.declared):
+    if not all(agreed):
+        if flags.signs_export_forms and all(own != one.form for one in forms.declared):
             why = "no member has signed this config and its constants"
+        elif settings.unknown:
+            why = f"the signed model has no {settings.unknown[0]!r:.200}"
         elif layout and keys and forms.tensors:
             why = f"the other members have signed other tensors than its {keys[0]!r:.200}"
     is_complete = bool(signed_configuration(state)) and not (settings.missing or why)
-    return StoredForm(folder, config, constants, unchecked, why, is_complete)
+    return StoredForm(folder, config, constants, unchecked, why, is_complete, agreed)
 
 
 def has_declared(folder: Path, state: LedgerState) -> bool:
@@ -130,16 +138,17 @@ def choose_form(
         raise errors[0]
     configs = [form.config for form in found]
 
-    def doubt(form: StoredForm) -> tuple[int, ...]:
-        flaws = form.why_unsigned, form.unchecked, not form.has_signed_settings
-        return *map(bool, flaws), -configs.count(form.config)
+    def standing(form: StoredForm) -> tuple[object, ...]:
+        is_signed = not form.why_unsigned
+        return is_signed, form.agreed, form.has_signed_settings, configs.count(form.config)
 
-    best = min(found, key=doubt) if found else _without_config(folders, state)
+    best = max(found, key=standing) if found else _without_config(folders, state)
     if best.why_unsigned and not is_trusted:
         place = str(best.folder / MODEL_CONFIG)
         raise ConfigError(best.why_unsigned, where=place, hint=_TRUST_HINT, code="config-unsigned")
     if best.unchecked and configs.count(best.config) < len(configs):
-        warn("the members' model configs differ; using the most common (--name picks one)")
+        name = member_name(best.folder)
+        warn(f"the members' model configs differ; using that of {name} (--name picks one)")
     return best
 
 

@@ -41,7 +41,8 @@ class _AgreedNames:
         for key, name in (part.adapter_keys | part.renamed).items():
             aliases = self._aliases[self._stored.get(without_wrappers(name))]
             if not any(_is_key_of(part, key, alias) for alias in aliases):
-                if self._owner(part, key) is not None:
+                is_outside = aliases and not any(x.startswith(part.module) for x in aliases)
+                if is_outside or self._owner(part, key) is not None:
                     raise _contradiction(key, repr(name))
                 yield key
         for key, name in part.constants.items():

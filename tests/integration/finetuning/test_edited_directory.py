@@ -174,6 +174,7 @@ def test_an_older_run_rejects_keys_that_contradict_the_agreed_state(
 
     assert not any(x.startswith("tensor ") for x in export({}).data["unchecked"])
     assert export({first: names[second], second: names[first]}).code == 2
+    assert export({first: names[second], second: names[first]}, module="x.").code == 2
     assert export({"unused": names[first]}, constants={first: "own"}).code == 2
     assert "tensor extra" in export({}, constants={"extra": "own"}).data["unchecked"]
 
@@ -185,9 +186,12 @@ def test_an_older_run_names_deleted_and_added_settings(name, value):
         return ModelConfig("transformers", {"config.json": json.dumps({"width": 8} | settings)})
 
     signed = entries_of(_of_files(config(**{name: value}, is_encoder_decoder=False)))
-    assert check_settings(config(**{name: value}), signed, of(5)) == ("", [], [])
+    assert check_settings(config(**{name: value}), signed, of(5)) == ("", [], [], [])
     found = check_settings(config(new=1), signed, of(5))
-    assert found == ("", [json.dumps(value)], ["config.json: new"])
+    assert found == ("", [json.dumps(value)], ["config.json: new"], [])
+    assert check_settings(replace(config(), module="x."), signed, of(5)).unknown == [
+        "x.config.json"
+    ]
 
 
 def test_a_local_tensor_cannot_replace_an_agreed_one(trained, torchbft, tmp_path, monkeypatch):

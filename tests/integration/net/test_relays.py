@@ -290,6 +290,16 @@ def test_invented_runs_crowd_nobody_out_and_fill_no_table(monkeypatch):
     play(scenario)
 
 
+def test_a_member_that_does_not_listen_pays_for_its_own_tunnels():
+    async def scenario(world):
+        relay = await world.relay()
+        await world.listener("b")
+        await world.dial("c", "b")
+        assert relay._accounts.load((key("a").public, RUN.run_id, key("c").public))[-1] == 2
+
+    play(scenario)
+
+
 def test_members_go_on_to_a_run_that_the_founder_has_not_signed():
     async def scenario(world):
         await world.relay()

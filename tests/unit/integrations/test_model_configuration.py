@@ -19,6 +19,7 @@ from torchbft.primitives.configuration import ACCEPT_VARIABLE, load_configuratio
 from torchbft.primitives.errors import ConfigError
 from torchbft.pytorch.export.configuration import _of_files, save_configuration
 from torchbft.pytorch.export.model_config import ModelConfig
+from torchbft.storage.run_archive import archive_previous_run
 from torchbft.verify.run import verify
 
 
@@ -134,3 +135,10 @@ def test_a_restart_an_export_and_verify_hold_to_the_signed_configuration(tmp_pat
     assert [problem.code for problem in verify(tmp_path).problems] == ["configuration-differs"]
     assert main(["export", "--out", "wrong"]) != 0
     assert not (tmp_path / "wrong").exists()
+
+
+def test_the_next_run_in_a_directory_finds_its_configuration(tmp_path):
+    archive_previous_run(tmp_path, b"a" * 32)
+    save_configuration(adapted(), None, tmp_path)
+    archive_previous_run(tmp_path, b"b" * 32)
+    assert load_configuration(tmp_path)

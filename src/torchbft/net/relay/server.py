@@ -158,11 +158,8 @@ class RelayServer:
             elif _settle(self._listeners.get(greeting.key), request.ticket, connection):
                 await connection.wait_closed()  # the caller's task has taken it over
 
-    def _member_accounts(self, key: bytes, request: messages.Listen) -> list[Account]:
-        """Return the accounts on which a key may listen as a founder, or a member of its runs.
-
-        The run that it shows comes first, or another founder could claim it for an invented one.
-        """
+    def _shown_accounts(self, key: bytes, request: messages.Listen) -> list[Account]:
+        """Remember the run that a key shows, and return the accounts that it has in that run."""
         run_id = run_id_of(request.run)
         signers = [
             signer
@@ -175,16 +172,22 @@ class RelayServer:
             self._runs[signer] = dict(older[-REMEMBERED_KEYS:]) | dict.fromkeys(listed, run_id)
         if key in self._runs:
             return [(key, run_id, key)]
-        if key in listed:
-            return [(signer, run_id, key) for signer in signers]
+        return [(signer, run_id, key) for signer in signers if key in listed]
+
+    def _remembered_accounts(self, key: bytes) -> list[Account]:
+        if key in self._runs:
+            return [(key, self._runs[key].get(key, b""), key)]
         return [(founder, runs[key], key) for founder, runs in self._runs.items() if key in runs]
 
     async def _listen(
         self, connection: ServerConnection, key: bytes, request: messages.Listen
     ) -> None:
-        own = self._member_accounts(key, request)
+        shown = self._shown_accounts(key, request)
+        own = self._remembered_accounts(key)
         vouched = (x.account_of_guest(key) for x in self._listeners.values() if key in x.vouched)
-        if (account := min(own or vouched, key=self._accounts.load, default=None)) is None:
+        # Any founder can list a key in an invented run, so that alone must not decide.
+        accounts = shown or [*own, *vouched]
+        if (account := min(accounts, key=self._accounts.load, default=None)) is None:
             return await _reply(connection, RelayResult.NOT_SERVED)
         _charge(self._accounts, connection, account)
         await _reply(connection, RelayResult.OK)
@@ -215,9 +218,10 @@ class RelayServer:
             return await _reply(near, RelayResult.ABSENT)
         if listener.tunnels[caller] >= messages.TUNNELS_PER_PAIR:
             return await _reply(near, RelayResult.BUSY)
-        account = listener.account_of_guest(caller)
-        if (known := self._listeners.get(caller)) is not None and known.is_listed:
-            account = known.account
+        known = self._listeners.get(caller)
+        own = [known.account] if known else self._remembered_accounts(caller)
+        account = min(own, key=self._accounts.load, default=listener.account_of_guest(caller))
+        if own:
             _charge(self._accounts, near, account)
         ticket = secrets.token_bytes(32)
         answer = listener.calls[ticket] = asyncio.get_running_loop().create_future()

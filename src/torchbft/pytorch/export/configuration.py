@@ -74,11 +74,13 @@ class SettingsCheck(NamedTuple):
         differences: Describes the values that differ.
         missing: The signed values that they lack. Their names are signed only as hashes.
         unsigned: The names of their other settings.
+        unknown: The files that the signed model does not have.
     """
 
     differences: str
     missing: list[str]
     unsigned: list[str]
+    unknown: list[str]
 
 
 def save_configuration(
@@ -138,7 +140,7 @@ def check_settings(config: ModelConfig, signed: Entries, flags: Format) -> Setti
     missing = sorted(value for _, value in absent.items() - defaults)
     hashes = dict(signed)
     unsigned = [x for x in names if x not in own or configuration.hash_name(x) not in hashes]
-    return SettingsCheck(differences, missing, unsigned)
+    return SettingsCheck(differences, missing, unsigned, configuration.unknown_sources(own, signed))
 
 
 def _of_model(model: nn.Module, flags: Format) -> Configuration:

@@ -23,6 +23,7 @@ from torchbft.primitives.errors import INPUT_ERRORS, DecodeError
 from torchbft.primitives.filemap import map_file
 from torchbft.primitives.nesting import decode_json, decode_python_json
 from torchbft.primitives.runspec import RunSpec
+from torchbft.primitives.telemetry import RunEnded, read_trace
 from torchbft.primitives.wire import encode
 from torchbft.pytorch.export.saved_form import ModelConfig as ModelConfig
 from torchbft.pytorch.export.saved_form import SavedForm
@@ -34,6 +35,7 @@ MODEL_CONSTANTS = "model_constants.safetensors"
 MAX_CONFIG_BYTES = 1 << 26
 PLAIN = ModelConfig("state_dict", {})
 """A model whose keys are the names of its tensors."""
+BASE_SETTING = "base_model_name_or_path"
 _PROVENANCE = ("transformers_version", "peft_version")
 
 _log = logging.getLogger(__name__)
@@ -70,11 +72,13 @@ def save_model_config(model: nn.Module, folder: Path) -> None:
         )
 
 
-def update_model_config(model: nn.Module, folder: Path, run: RunSpec, inner_step: int) -> None:
-    """Store a model's config, but keep a signed one once the run is too far to sign another."""
-    is_over = inner_step >= run.training.rounds * run.training.inner_steps
-    if not (is_over and run.format.signs_export_forms and (folder / MODEL_CONFIG).exists()):
-        save_model_config(model, folder)
+def update_model_config(model: nn.Module, folder: Path, run: RunSpec) -> None:
+    """Store a model's config, but keep that of a finished run, which can sign no other."""
+    if run.format.signs_export_forms and (folder / MODEL_CONFIG).exists():
+        records = read_trace(folder / "trace.jsonl")
+        if any(isinstance(x, RunEnded) and x.status == "finished" for x in records):
+            return
+    save_model_config(model, folder)
 
 
 def load_model_config(folder: Path) -> ModelConfig | None:
@@ -123,6 +127,12 @@ def file_settings(config: ModelConfig) -> dict[str, dict[str, Any]]:
     return found
 
 
+def base_models(config: ModelConfig) -> list[object]:
+    """Return the name or path that each adapter gives for its base model. Raises DecodeError."""
+    tables = (file_settings(part).get("adapter_config.json") for _, part in all_parts(config))
+    return [table.get(BASE_SETTING) for table in tables if table is not None]
+
+
 def export_form(config: ModelConfig, constants: Mapping[str, Tensor]) -> ExportForm:
     """Return the digests of a config and its constants. Raises DecodeError."""
     parts = {str(directory): part for directory, part in all_parts(config)}
@@ -132,7 +142,10 @@ def export_form(config: ModelConfig, constants: Mapping[str, Tensor]) -> ExportF
     }
     # A file's settings keep their order, since peft takes the first pattern that matches.
     files = {directory: file_settings(part) for directory, part in parts.items()}
+    for tables in files.values():
+        tables.get("adapter_config.json", {}).pop(BASE_SETTING, None)
     return ExportForm(
         sha256("export/tensors", msgspec.json.encode((keys, values), order="sorted")),
         sha256("export/files", json.dumps(files).encode()),
+        sha256("export/bases", json.dumps(base_models(config)).encode()),
     )

@@ -28,7 +28,8 @@ class ConfigurationLog(FeatureLog):
         if form is None:
             return
         # A member that came after the run's end has had no chance to sign its own.
-        if form.why_unsigned and has_declared(folder, state):
+        is_excused = state.genesis.format.signs_export_forms and not has_declared(folder, state)
+        if form.why_unsigned and not is_excused:
             self.findings.problem(place, form.why_unsigned, code="config-unsigned")
             return
         if form.has_signed_settings:

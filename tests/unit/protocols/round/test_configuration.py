@@ -82,3 +82,8 @@ def test_an_export_form_is_agreed_once_more_than_f_members_have_it(others):
     assert form_of(HONEST).files in forms.files
     assert (form_of(other).files in forms.files) == (others > 1)
     assert any("export form" in text for text in part.violations) == (others > 1)
+
+
+def test_one_of_three_members_gets_no_export_form_agreed():
+    harness, _ = play({"rank": "8"}, HONEST, HONEST, version=6)
+    assert extension(harness.state, ExportForms).tensors == (form_of(HONEST).tensors,)

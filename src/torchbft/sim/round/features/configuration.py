@@ -32,7 +32,7 @@ FORGED: tuple[dict[str, str], ...] = (
 def form_of(own: Configuration) -> ExportForm:
     """Return the digests of a simulated model."""
     digest = sha256("sim/form", encode(entries_of(own)))
-    return ExportForm(digest, digest)
+    return ExportForm(digest, digest, digest)
 
 
 class SimulatedConfigurations(FeaturePart):
@@ -76,5 +76,5 @@ class SimulatedConfigurations(FeaturePart):
         if signed_configuration(state) not in (None, entries_of(HONEST)):
             self.violations.append("the signed configuration is not the honest one")
         forms = extension(state, ExportForms)
-        if {*forms.tensors, *forms.files} - {form_of(HONEST).files}:
+        if {*forms.tensors, *forms.files, *forms.bases} - {form_of(HONEST).files}:
             self.violations.append("an agreed export form is not the honest one")

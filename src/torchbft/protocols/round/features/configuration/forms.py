@@ -2,6 +2,7 @@
 
 - Upon a member's statement, replace its earlier one.
 - Upon more than f signers with one digest, record it as *agreed*. An honest member has it.
+  Even with f = 0, one of several signers is not enough.
 
 Honest members can differ here, in a path or a library's version, so no form stops a member.
 """
@@ -50,6 +51,7 @@ class ExportForms(Wire, frozen=True, tag="export-forms"):
     declared: tuple[DeclaredForm, ...] = ()
     tensors: tuple[Bytes32, ...] = ()
     files: tuple[Bytes32, ...] = ()
+    bases: tuple[Bytes32, ...] = ()
 
     def of(self, name: str) -> ExportForm | None:
         """Return what a member has stated."""
@@ -62,10 +64,12 @@ class ExportForms(Wire, frozen=True, tag="export-forms"):
         if new.author not in declared or declared[new.author].place < new.place:
             declared[new.author] = new
         counted = [one.form for one in declared.values() if one.author in signers.members]
+        f = max(signers.f, int(len(signers.members) > 1))
         return ExportForms(
             tuple(declared.values()),
-            _agreed(self.tensors, [form.tensors for form in counted], signers.f),
-            _agreed(self.files, [form.files for form in counted], signers.f),
+            _agreed(self.tensors, [form.tensors for form in counted], f),
+            _agreed(self.files, [form.files for form in counted], f),
+            _agreed(self.bases, [form.bases for form in counted], f),
         )
 
 
