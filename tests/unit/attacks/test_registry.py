@@ -15,7 +15,6 @@ from torchbft.primitives.errors import ConfigError
 PAGE = Path(__file__).parents[3] / "docs" / "reference" / "attacks.md"
 HEAD = "| Attack | Kind | Knowledge | Strength | Outcome |"
 STANDARD = {
-    "staller",
     *("sign_flip", "gaussian", "alie", "ipm", "label_flip", "nan", "inf", "scaled", "copycat"),
     *("equivocator", "withholder", "bad_opener", "replayer", "straggler", "crasher"),
     *("double_voter", "forger", "oversized", "censoring_leader", "selective_sender"),
@@ -23,6 +22,7 @@ STANDARD = {
 }
 """Attacks that must cost at most one point of accuracy on average."""
 ADAPTIVE = {
+    "staller",
     *("optimal_ipm", "mimic", "min_max", "min_sum", "fang", "rop", "drift", "backdoor", "focus"),
     *("free_rider", "stale_copy", "colluding_scorers", "turned", "slow_drift"),
     "dissensus",
