@@ -173,6 +173,8 @@ def test_a_panel_does_not_widen_to_a_member_admitted_since(version):
     assert harness.cluster.run(200.0, lambda: bool(ended()))
     assert harness.application("a").state.current.f == 2
     assert ended()[0].outcome == ("expired" if version == 3 else "convicted")
+    is_reported = any("failed an audit of its honest" in text for text in harness.violations())
+    assert is_reported == (version == 2)
 
 
 @both_versions

@@ -11,7 +11,7 @@ from torchbft.primitives.runspec import Audit
 from torchbft.protocols.round.features.credit.claims import Seat
 from torchbft.protocols.round.ledger import liveness
 from torchbft.protocols.round.ledger.jury import jury_of
-from torchbft.protocols.round.roles import window_voter
+from torchbft.protocols.round.roles import waits
 from torchbft.sim.round.features.credit import Stakes, application_of
 from torchbft.sim.round.harness import RoundHarness, SimulatedTrainer, simulated_run
 
@@ -50,7 +50,7 @@ def test_a_newcomer_on_probation_lengthens_a_round_by_at_most_the_grace(version,
 
 @pytest.mark.slow
 def test_without_the_grace_it_would_set_the_pace(monkeypatch):
-    monkeypatch.setattr(window_voter, "GRACE_SHARE", 100.0)
+    monkeypatch.setattr(waits, "GRACE_SHARE", 100.0)
     assert statistics.median(with_newcomer(2.8)[1]) > 2.5 * TRAINING_SECONDS
 
 

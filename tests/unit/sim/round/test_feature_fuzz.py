@@ -61,7 +61,6 @@ def test_an_unknown_feature_is_rejected(text):
     [
         ("stake", 38, 4, "but the rule's f is 0"),
         ("rollouts", 15, 4, "is suspended for its honest batch"),
-        pytest.param("audits", 1960, 7, "failed an audit of its honest", marks=pytest.mark.slow),
     ],
 )
 def test_it_finds_the_faults_of_version_2_and_not_in_version_3(feature, seed, peers, fault):
@@ -108,7 +107,7 @@ def _admitting_at_once(patch):
 
 
 PLANTED_BUGS = [
-    (_without_draws, 1, "but does not audit it"),
+    (_without_draws, 2, "but does not audit it"),
     (_paying_the_restricted, 2, "were due"),
     (_without_forfeits, 26, "keeps its escrow"),
     (_without_audit_probation, 1, "must be audited"),

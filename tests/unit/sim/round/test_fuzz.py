@@ -160,6 +160,8 @@ def test_a_mutant_is_reported(
     monkeypatch: pytest.MonkeyPatch, mutate, symptom: str, attackers: tuple[str, str]
 ) -> None:
     mutate(monkeypatch)
+    # Some symptoms need a timeout, and the members' first savings would outlast the faults.
+    monkeypatch.setattr("torchbft.protocols.round.roles.waits.RESERVE", 0.0)
     harsh = RoundScenario(
         conditions=NetworkConditions(jitter=0.05, loss=0.1),
         attackers=attackers,
