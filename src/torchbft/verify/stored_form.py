@@ -41,8 +41,8 @@ class StoredForm:
     """A member's config and constants, in which nothing contradicts the ledger.
 
     Attributes:
-        unchecked: What in them rests on too few members, so that no honest one need have it.
-        why_unsigned: Why they are not what this run's version has its members sign, if so.
+        unchecked: The settings and tensors that too few members have signed.
+        why_unsigned: Why an export needs ``--trust-config``, or empty.
         has_signed_settings: A quorum has signed settings, and the files lack none of them.
         agreed: Whether each digest of its ``ExportForm`` is agreed.
     """
@@ -75,8 +75,8 @@ def check_form(folder: Path, state: LedgerState, layout: StateLayout | None) -> 
         own = export_form(config, constants)
         settings = check_settings(config, signed_configuration(state) or (), flags)
         keys = []
-        if own.tensors not in forms.tensors:
-            keys = unchecked_keys(config, constants, layout) if layout else ["every key"]
+        if layout and own.tensors not in forms.tensors:
+            keys = unchecked_keys(config, constants, layout)
     except DecodeError as error:
         code = "configuration-differs"
         raise ConfigError(error.what, where=place, hint=_OTHER_MEMBER, code=code) from None
@@ -101,7 +101,7 @@ def check_form(folder: Path, state: LedgerState, layout: StateLayout | None) -> 
             why = "no member has signed this config and its constants"
         elif settings.unknown:
             why = f"the signed model has no {settings.unknown[0]!r:.200}"
-        elif layout and keys and forms.tensors:
+        elif keys and forms.tensors:
             why = f"the other members have signed other tensors than its {keys[0]!r:.200}"
     is_complete = bool(signed_configuration(state)) and not (settings.missing or why)
     return StoredForm(folder, config, constants, unchecked, why, is_complete, agreed)

@@ -2,11 +2,11 @@
 
 import pytest
 
-from torchbft.net.relay.accounts import STRANGERS, RelayAccounts
+from torchbft.net.relay.accounts import ANONYMOUS, RelayAccounts
 
 HONEST = [("a", "run", member) for member in "abc" for _ in range(8)]
 FLOODS = {
-    "strangers": lambda number: STRANGERS,
+    "anonymous": lambda number: ANONYMOUS,
     "a member's guests": lambda number: ("a", "run", "d", "guests", number),
     "another founder's runs": lambda number: ("d", number, number),
     "the founder's runs": lambda number: ("a", number, number),

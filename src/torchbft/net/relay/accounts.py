@@ -12,9 +12,9 @@ from collections import Counter
 from typing import Generic, TypeVar
 
 Account = tuple[bytes, ...]
-STRANGERS: Account = ()
+ANONYMOUS: Account = ()
 """The account of the connections that have not shown a right to be served."""
-STRANGERS_SHARE, LEAST_STRANGERS = 1 / 8, 4
+ANONYMOUS_SHARE, LEAST_ANONYMOUS = 1 / 8, 4
 """What they keep of a full relay. Every connection begins as one of them."""
 
 _RUN_DEPTH = 1
@@ -49,16 +49,16 @@ class RelayAccounts(Generic[_Connection]):
 
     def release(self, connection: _Connection) -> None:
         """Forget a connection, if it is known."""
-        for path in _prefixes(self._owners.pop(connection, STRANGERS)):
+        for path in _prefixes(self._owners.pop(connection, ANONYMOUS)):
             self._loads[path] -= 1
             if not self._loads[path]:
                 del self._loads[path]
 
     def _losing_account(self) -> Account:
-        accounts = [account for account in self._owners.values() if account != STRANGERS]
-        strangers = len(self._owners) - len(accounts)
-        if not accounts or strangers > max(STRANGERS_SHARE * self._limit, LEAST_STRANGERS):
-            return STRANGERS
+        accounts = [account for account in self._owners.values() if account != ANONYMOUS]
+        anonymous = len(self._owners) - len(accounts)
+        if not accounts or anonymous > max(ANONYMOUS_SHARE * self._limit, LEAST_ANONYMOUS):
+            return ANONYMOUS
         depth = 0
         while len(set(accounts)) > 1:
             branches = Counter(account[: depth + 1] for account in accounts)

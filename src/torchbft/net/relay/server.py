@@ -26,7 +26,7 @@ from websockets.http11 import Request, Response
 
 from torchbft.net.metering import BBR, set_congestion_control
 from torchbft.net.relay import messages
-from torchbft.net.relay.accounts import STRANGERS, Account, RelayAccounts
+from torchbft.net.relay.accounts import ANONYMOUS, Account, RelayAccounts
 from torchbft.net.relay.guard import GuardedConnection
 from torchbft.net.relay.messages import STEP_SECONDS, RelayResult, receive, receive_bytes
 from torchbft.net.tasks import TaskSet
@@ -37,7 +37,7 @@ from torchbft.primitives.runspec import MAX_ROSTER, SIGN_DOMAIN, run_id_of
 IDLE_SECONDS = 60.0
 """A client that sends nothing for so long is gone. A live one reports or pings far more often."""
 REMEMBERED_KEYS = 4 * MAX_ROSTER
-"""For each founder. They may go on to a continued run that no founder has signed."""
+"""Members of earlier runs, per founder. They may continue a run without any founder."""
 
 _Accounts = RelayAccounts[ServerConnection]
 
@@ -63,7 +63,7 @@ def _listed_keys(run: bytes) -> set[bytes]:
 def _charge(accounts: _Accounts, connection: ServerConnection, account: Account) -> None:
     if connection.transport.is_closing():
         return
-    if account != STRANGERS and isinstance(connection, GuardedConnection):
+    if account != ANONYMOUS and isinstance(connection, GuardedConnection):
         connection.admit()
     if (evicted := accounts.charge(connection, account)) is not None:
         evicted.transport.abort()
@@ -80,7 +80,7 @@ class _ChargedConnection(GuardedConnection, ServerConnection):
         super().connection_made(transport)
         with suppress(OSError):
             transport.get_extra_info("socket").setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-        _charge(self._accounts, self, STRANGERS)
+        _charge(self._accounts, self, ANONYMOUS)
 
     def connection_lost(self, exc: Exception | None) -> None:
         self._accounts.release(self)

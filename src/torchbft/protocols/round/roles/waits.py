@@ -39,7 +39,7 @@ RESERVE = 4.0
 SAVED_ROUNDS = 8
 """Savings are at most the honest time of so many rounds. A hung member costs that once."""
 SAVING_PRICE = 4
-"""Each further attacker divides the savings by so much more, so that all together add a quarter."""
+"""Savings grow 1 + this × (f - 1) times as slowly, since f attackers can spend theirs in turn."""
 MISSES, PENALTY_ROUNDS = 2, 16
 
 GRACE_SHARE, LEAST_GRACE = 0.15, 1.0

@@ -28,7 +28,7 @@ from torchbft.protocols.round.features.rollouts.ledger import REVIEW_ROUNDS
 from torchbft.protocols.round.features.rollouts.records import Order, Policy, Ticket
 from torchbft.pytorch import task as supervised
 from torchbft.pytorch.data import check_dataset
-from torchbft.pytorch.export.model_config import save_model_config
+from torchbft.pytorch.export.model_config import update_model_config
 from torchbft.pytorch.features.extension import LossMeasure, TaskMember, TrainerExtension
 from torchbft.pytorch.features.rl.batches import Rollouts, copy_policy, max_batch_bytes
 from torchbft.pytorch.features.rl.grpo import Group
@@ -226,7 +226,7 @@ class RolloutMember:
     def serve(self, node: NodeClient, folder: Path | None) -> RunOver:
         """Take part only as a worker: run jobs until the run is over. The caller then leaves."""
         if folder is not None:
-            save_model_config(self._model, folder)
+            update_model_config(self._model, folder, self._run)
         node.start(initial_state(self._model, self._run, folder))
         over = node.next_round()
         assert isinstance(over, RunOver), "a member that does not contribute gets no round"
