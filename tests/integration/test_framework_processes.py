@@ -62,6 +62,10 @@ def test_members_on_four_frameworks_train_one_model(
     assert len({each["root"] for each in found}) == 1
     assert sum(len(each["exchanges"]) for each in found) >= 3 * 3, "a round needs three members"
     cli("verify", ".")
+    cli("export", ".")
+    assert (tmp_path / "export" / "config.json").exists()
+    # Lightning's module holds the same tensors, but its config is not the signed one.
+    assert main(["export", ".", "--name", "m2", "--out", "wrapped"]) == 2
 
 
 @pytest.mark.parametrize("framework", ["with_trainer", "with_lightning"])

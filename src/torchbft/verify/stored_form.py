@@ -45,6 +45,7 @@ class StoredForm:
         why_unsigned: Why an export needs ``--trust-config``, or empty.
         has_signed_settings: A quorum has signed settings, and the files lack none of them.
         agreed: Whether each digest of its ``ExportForm`` is agreed.
+        is_edited: Its member has signed another form, and nobody this one.
     """
 
     folder: Path
@@ -54,6 +55,7 @@ class StoredForm:
     why_unsigned: str = ""
     has_signed_settings: bool = False
     agreed: tuple[bool, ...] = ()
+    is_edited: bool = False
 
 
 def check_form(folder: Path, state: LedgerState, layout: StateLayout | None) -> StoredForm | None:
@@ -95,19 +97,22 @@ def check_form(folder: Path, state: LedgerState, layout: StateLayout | None) -> 
     if own.bases not in forms.bases:
         unchecked[:0] = (f"the base model {base!r}" for base in base_models(config))
     agreed = own.tensors in forms.tensors, own.files in forms.files, own.bases in forms.bases
+    is_declared = all(agreed) or any(own == one.form for one in forms.declared)
     why = ""
     if not all(agreed):
-        if flags.signs_export_forms and all(own != one.form for one in forms.declared):
+        if flags.signs_export_forms and not is_declared:
             why = "no member has signed this config and its constants"
         elif settings.unknown:
             why = f"the signed model has no {settings.unknown[0]!r:.200}"
         elif keys and forms.tensors:
             why = f"the other members have signed other tensors than its {keys[0]!r:.200}"
     is_complete = bool(signed_configuration(state)) and not (settings.missing or why)
-    return StoredForm(folder, config, constants, unchecked, why, is_complete, agreed)
+    # A member that came after the run's end has had no chance to sign its own.
+    is_edited = not is_declared and _has_declared(folder, state)
+    return StoredForm(folder, config, constants, unchecked, why, is_complete, agreed, is_edited)
 
 
-def has_declared(folder: Path, state: LedgerState) -> bool:
+def _has_declared(folder: Path, state: LedgerState) -> bool:
     """Return whether a directory's member has signed a config."""
     return extension(state, ExportForms).of(member_name(folder)) is not None
 
@@ -156,7 +161,7 @@ def _without_config(folders: Sequence[Path], state: LedgerState) -> StoredForm:
     """The agreed tensors keep their own names."""
     has_config = extension(state, ExportForms).tensors or signed_configuration(state)
     unchecked = ["that the model needs no config"] if has_config else []
-    if lost := [folder for folder in folders if has_declared(folder, state)]:
+    if lost := [folder for folder in folders if _has_declared(folder, state)]:
         why = "the config that this member has signed is missing or damaged"
         return StoredForm(lost[0], unchecked=unchecked, why_unsigned=why)
     return StoredForm(folders[0], unchecked=unchecked)

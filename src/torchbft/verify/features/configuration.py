@@ -8,7 +8,7 @@ from torchbft.primitives.errors import ConfigError, DecodeError
 from torchbft.protocols.round.ledger.state import LedgerState
 from torchbft.pytorch.export.model_config import MODEL_CONFIG
 from torchbft.verify.feature_log import FeatureLog
-from torchbft.verify.stored_form import check_form, has_declared
+from torchbft.verify.stored_form import check_form
 
 
 class ConfigurationLog(FeatureLog):
@@ -27,9 +27,8 @@ class ConfigurationLog(FeatureLog):
             return
         if form is None:
             return
-        # A member that came after the run's end has had no chance to sign its own.
-        is_excused = state.genesis.format.signs_export_forms and not has_declared(folder, state)
-        if form.why_unsigned and not is_excused:
+        # An honest member may wrap the same tensors in other modules than the rest.
+        if form.is_edited:
             self.findings.problem(place, form.why_unsigned, code="config-unsigned")
             return
         if form.has_signed_settings:
