@@ -16,7 +16,7 @@ from dashboard_page import dashboard_page, needs_chromium
 from torchbft.cli.main import main
 from torchbft.net.ports import free_ports
 from torchbft.primitives.runspec import load_run
-from torchbft.report.run_view import load_run_view
+from torchbft.storage.checkpoints import checkpoint_name
 from torchbft.storage.lock import lock_holder
 from torchbft.verify.run import verify
 from warm_python import warm_python
@@ -156,8 +156,9 @@ def test_the_tutorial_starts_four_members_and_adds_a_fifth_behind_nat(
         page.wait_for_selector(f"#now :text('Round {PAUSE_AFTER}')")
         page.wait_for_selector("#now :text('3 of 3 needed votes')")
         machines.allow_rounds(PAUSE_AFTER + 2)
-        newcomer = machines.root / NEWCOMER
-        machines.wait_until(lambda: load_run_view(newcomer).last_round >= PAUSE_AFTER)
+        # The remaining rounds are so short that a newcomer which is still behind may miss them all.
+        checkpoints = machines.root / NEWCOMER / "peers" / NEWCOMER / "checkpoints"
+        machines.wait_until((checkpoints / checkpoint_name(PAUSE_AFTER + 2)).exists)
         machines.allow_rounds(2 * ROUNDS)
         machines.wait_until(lambda: all(p.poll() == 0 for p in machines.processes.values()))
         page.wait_for_selector("#now :text('The run finished')")
