@@ -1,6 +1,7 @@
 """The rules that decide every wait, without a ledger."""
 
 import math
+from dataclasses import replace
 
 import pytest
 
@@ -108,6 +109,15 @@ def test_time_that_overlap_hides_is_free():
     peer.waits.hidden_until = peer.now + 90
     assert peer.timeout("attest", 0, 20, 20) >= 90 + 20
     assert peer.play("attest", 0, 20, 20, 85) == []
+
+
+def test_a_transfer_beside_training_earns_no_savings_on_top_of_the_share():
+    peer = Peer().keep_pace(1)
+    without_transfer = peer.timeout("commit", 10, 10, 10)
+    began = peer.now
+    peer.play("attest", 0, 6, 6, 6)
+    overlapped = replace(peer.wait("commit", (4, 4, 4)), start=began)
+    assert peer.waits.deadline(overlapped) - began == without_transfer
 
 
 def test_a_judge_gets_the_time_to_fetch_one_payload():

@@ -126,10 +126,8 @@ class Waits:
 
     def deadline_of(self, wait: Wait, name: str) -> float:
         """Return until when a member of the jury is awaited, once the round could go on."""
-        savings = self._accounts[name].savings if name in self.connected else 0.0
-        return max(
-            self._free_until(wait, name) + self._share(wait, name) + savings, self._minimum(wait)
-        )
+        allowance = self._share(wait, name) + self._savings(wait, name)
+        return max(self._free_until(wait, name) + allowance, self._minimum(wait))
 
     def patience(self, phase: str, seconds: float = 0.0) -> float:
         """Return how long to wait for work that takes a phase's usual time, or else ``seconds``."""
@@ -181,6 +179,13 @@ class Waits:
             share += (self._timing.factor - 1) * self._head_starts.get(name, 0.0)
         return share
 
+    def _savings(self, wait: Wait, name: str) -> float:
+        """With overlap, the share already covers the phases that ended since training began."""
+        if name not in self.connected:
+            return 0.0
+        counted_twice = (self._timing.factor - 1) * self._honest_between(wait.start, self._last_end)
+        return max(self._accounts[name].savings - counted_twice / _saving_price(wait), 0.0)
+
     def _minimum(self, wait: Wait) -> float:
         """Return the time before which no phase ends by a timeout."""
         seconds = self._floors[wait.phase]
@@ -194,8 +199,11 @@ class Waits:
         return wait.start + self._doubled(seconds)
 
     def _honest_seconds(self, wait: Wait) -> float:
-        lost = sum(seconds for end, seconds in self._losses if end > wait.start)
-        return max(wait.ready_at - wait.start - lost, 0.0)
+        return self._honest_between(wait.start, wait.ready_at)
+
+    def _honest_between(self, start: float, end: float) -> float:
+        lost = sum(seconds for at, seconds in self._losses if at > start)
+        return max(end - start - lost, 0.0)
 
     def _doubled(self, seconds: float) -> float:
         return min(seconds * 2.0**self._doublings, MAX_SECONDS)
@@ -238,7 +246,7 @@ class Waits:
             self._rounds.append(self._round_seconds)
             self._round_seconds = 0.0
         limit = max(SAVED_ROUNDS * statistics.median_low(self._rounds or [0.0]), self._reserve)
-        price = 1 + SAVING_PRICE * max(wait.jury.f - 1, 0)
+        price = _saving_price(wait)
         for name in wait.jury.members:
             share = self._share(wait, name)
             account = self._accounts[name]
@@ -277,6 +285,10 @@ class Waits:
         if 0 < late < 2 * excused:
             return "fetch"
         return "link" if wait.phase in _TRANSFERS else "machine"
+
+
+def _saving_price(wait: Wait) -> int:
+    return 1 + SAVING_PRICE * max(wait.jury.f - 1, 0)
 
 
 def _count_misses(account: _Account, wait: Wait, *, is_missed: bool) -> None:
