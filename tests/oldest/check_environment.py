@@ -19,13 +19,17 @@ from torchbft.cli.main import COMMANDS
 ROOT = Path(__file__).resolve().parents[2]
 PROJECT = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]
 EXTRAS = [group for name, group in PROJECT["optional-dependencies"].items() if name != "dev"]
+DEPENDENCIES = {text for group in (PROJECT["dependencies"], *EXTRAS) for text in group}
 INSTALLED = Path(torchbft.__file__).parent
 SECONDS = 600.0
 
 
-@pytest.mark.parametrize(
-    "text", sorted({text for group in (PROJECT["dependencies"], *EXTRAS) for text in group})
-)
+def applies_here(text: str) -> bool:
+    marker = Requirement(text).marker
+    return marker is None or marker.evaluate()
+
+
+@pytest.mark.parametrize("text", sorted(filter(applies_here, DEPENDENCIES)))
 def test_a_dependency_is_at_its_lower_bound(text: str) -> None:
     requirement = Requirement(text)
     (bound,) = (item.version for item in requirement.specifier if item.operator == ">=")
