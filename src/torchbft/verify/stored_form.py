@@ -5,9 +5,10 @@ That is a config and its constants. See ``docs/protocol/configuration.md``.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
+from typing import NamedTuple
 
 from torch import Tensor
 
@@ -16,7 +17,7 @@ from torchbft.primitives.errors import ConfigError, DecodeError
 from torchbft.protocols.round.features.configuration.forms import ExportForms
 from torchbft.protocols.round.features.configuration.rules import signed_configuration
 from torchbft.protocols.round.ledger.state import LedgerState, extension
-from torchbft.pytorch.export.configuration import check_settings
+from torchbft.pytorch.export.configuration import SettingsCheck, check_settings
 from torchbft.pytorch.export.model_config import (
     BASE_SETTING,
     MODEL_CONFIG,
@@ -36,6 +37,14 @@ _OTHER_MEMBER = "export from another member's directory"
 _TRUST_HINT = f"{_OTHER_MEMBER}. If you have written this one yourself, add --trust-config"
 
 
+class AgreedDigests(NamedTuple):
+    """Whether each digest of an ``ExportForm`` is agreed."""
+
+    tensors: bool = False
+    files: bool = False
+    bases: bool = False
+
+
 @dataclass(frozen=True)
 class StoredForm:
     """A member's config and constants, in which nothing contradicts the ledger.
@@ -44,7 +53,6 @@ class StoredForm:
         unchecked: The settings and tensors that too few members have signed.
         why_unsigned: Why an export needs ``--trust-config``, or empty.
         has_signed_settings: A quorum has signed settings, and the files lack none of them.
-        agreed: Whether each digest of its ``ExportForm`` is agreed.
         is_edited: Its member has signed another form, and nobody this one.
     """
 
@@ -54,7 +62,7 @@ class StoredForm:
     unchecked: Sequence[str] = ()
     why_unsigned: str = ""
     has_signed_settings: bool = False
-    agreed: tuple[bool, ...] = ()
+    agreed: AgreedDigests = field(default_factory=AgreedDigests)
     is_edited: bool = False
 
 
@@ -88,28 +96,42 @@ def check_form(folder: Path, state: LedgerState, layout: StateLayout | None) -> 
             settings.differences, where=place, hint=hint, code="configuration-differs"
         )
 
-    unchecked = []
-    if own.tensors not in forms.tensors:
-        unchecked += ["which tensors go into which file", *(f"tensor {key}" for key in keys)]
-    if own.files not in forms.files:
-        unchecked += (f"a missing setting that was signed as {x}" for x in settings.missing)
-        unchecked += (name for name in settings.unsigned if not name.endswith(BASE_SETTING))
-    if own.bases not in forms.bases:
-        unchecked[:0] = (f"the base model {base!r}" for base in base_models(config))
-    agreed = own.tensors in forms.tensors, own.files in forms.files, own.bases in forms.bases
+    agreed = AgreedDigests(
+        own.tensors in forms.tensors, own.files in forms.files, own.bases in forms.bases
+    )
     is_declared = all(agreed) or any(own == one.form for one in forms.declared)
     why = ""
-    if not all(agreed):
-        if flags.signs_export_forms and not is_declared:
-            why = "no member has signed this config and its constants"
-        elif settings.unknown:
-            why = f"the signed model has no {settings.unknown[0]!r:.200}"
-        elif keys and forms.tensors:
-            why = f"the other members have signed other tensors than its {keys[0]!r:.200}"
-    is_complete = bool(signed_configuration(state)) and not (settings.missing or why)
-    # A member that came after the run's end has had no chance to sign its own.
-    is_edited = not is_declared and _has_declared(folder, state)
-    return StoredForm(folder, config, constants, unchecked, why, is_complete, agreed, is_edited)
+    if flags.signs_export_forms and not is_declared:
+        why = "no member has signed this config and its constants"
+    elif settings.unknown and not all(agreed):
+        why = f"the signed model has no {settings.unknown[0]!r:.200}"
+    elif keys and forms.tensors:
+        why = f"the other members have signed other tensors than its {keys[0]!r:.200}"
+    return StoredForm(
+        folder,
+        config,
+        constants,
+        unchecked=[*_unchecked(config, agreed, settings, keys)],
+        why_unsigned=why,
+        has_signed_settings=bool(signed_configuration(state)) and not (settings.missing or why),
+        agreed=agreed,
+        # A member that came after the run's end has had no chance to sign its own.
+        is_edited=not is_declared and _has_declared(folder, state),
+    )
+
+
+def _unchecked(
+    config: ModelConfig, agreed: AgreedDigests, settings: SettingsCheck, keys: Sequence[str]
+) -> Iterator[str]:
+    """Yield the parts of a config that rest on too few members."""
+    if not agreed.bases:
+        yield from (f"the base model {base!r}" for base in base_models(config))
+    if not agreed.tensors:
+        yield "which tensors go into which file"
+        yield from (f"tensor {key}" for key in keys)
+    if not agreed.files:
+        yield from (f"a missing setting that was signed as {x}" for x in settings.missing)
+        yield from (name for name in settings.unsigned if not name.endswith(BASE_SETTING))
 
 
 def _has_declared(folder: Path, state: LedgerState) -> bool:
