@@ -21,17 +21,17 @@ from __future__ import annotations
 
 import argparse
 import json
-import os
-import subprocess
 import sys
-from collections.abc import Iterable, Iterator
+from collections.abc import Collection, Iterable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import asdict, replace
 from itertools import product
 from pathlib import Path
 
+from parts.arena.workloads import Workload
 from parts.finetuning import flower, members, summary
 from parts.finetuning.sites import Case, Row, one_machine
+from parts.finetuning.workers import Workers, serve
 from parts.finetuning.workloads import PRETRAINED, WORKLOADS
 from support.host import Host
 
@@ -47,36 +47,38 @@ RATES = (1.0, 0.5, 2.0)
 MOMENTA = (0.3, 0.6)
 
 
-def measure(case: Case) -> list[Row]:
+def measure(case: Case, work: Workload) -> list[Row]:
     """Run a case in this process. A row's ``score`` is its quality, negated if that is a loss."""
-    work = WORKLOADS[case.workload]()
     work = replace(work, rounds=case.rounds or work.rounds)
     work = replace(work, inner_steps=case.inner_steps or work.inner_steps)
-    work.build_model()  # so that the forked sites share its imports
     sign = 1 if work.is_accuracy else -1
     return [row | {"score": sign * row["quality"]} for row in METHODS[case.method](case, work)]
 
 
 class StoredRuns:
-    """The results in a file, with one line for each run."""
+    """The results in a file, with one line for each run.
 
-    def __init__(self, path: Path) -> None:
+    Args:
+        path: The file.
+        methods: Flower's best strategy is chosen among these.
+    """
+
+    def __init__(self, path: Path, methods: Collection[str] = flower.STRATEGIES) -> None:
         path.parent.mkdir(parents=True, exist_ok=True)
         path.touch()
         self._path = path
+        self._methods = methods
+        self._workers = Workers(__file__, "--serve")
         lines = map(json.loads, path.read_text().splitlines())
         self._rows = {Case(**line["case"]): line["rows"] for line in lines}
 
     def rows(self, case: Case) -> list[Row]:
-        """Return a case's rows, after running it in a new process if necessary."""
+        """Return a case's rows, after running it in a process of its own if necessary."""
         case = _stored_as(case)
         if case not in self._rows:
-            print("running", case, file=sys.stderr)
+            sys.stderr.write(f"running {case}\n")  # in one piece, since runs come in pairs
             python = FLOWER_PYTHON if case.method in flower.STRATEGIES else sys.executable
-            command = [python, __file__, "--case", json.dumps(asdict(case))]
-            environment = os.environ | {"OMP_NUM_THREADS": "1", "TOKENIZERS_PARALLELISM": "false"}
-            output = subprocess.check_output(command, env=environment)
-            self._rows[case] = json.loads(output.splitlines()[-1])
+            self._rows[case] = self._workers.run(str(python), case)
             with self._path.open("a") as file:
                 print(json.dumps({"case": asdict(case), "rows": self._rows[case]}), file=file)
         return self._rows[case]
@@ -101,13 +103,13 @@ class StoredRuns:
     def _is_contender(self, case: Case) -> bool:
         if case.method not in flower.STRATEGIES:
             return case.seed == TUNING_SEED or case.method != "one_site"
-        if case.seed == TUNING_SEED:
-            return case.method in _strategies(case)
-        return case.method == self._best_strategy(case)
+        if case.method not in _strategies(case):
+            return False
+        return case.seed == TUNING_SEED or case.method == self._best_strategy(case)
 
     def _best_strategy(self, case: Case) -> str:
-        strategies = (self._tuned(replace(case, method=name)) for name in _strategies(case))
-        return self._best(strategies).method
+        names = [name for name in _strategies(case) if name in self._methods]
+        return self._best(self._tuned(replace(case, method=name)) for name in names).method
 
     def _tuned(self, case: Case) -> Case:
         """Flower's strategies share FedAvg's rate, and all other methods that of pooled data."""
@@ -163,15 +165,15 @@ def main() -> None:
     parser.add_argument("--untuned", action="store_true", help="do not tune the references")
     parser.add_argument("--results", type=Path, default=Path("runs/finetuning/results.jsonl"))
     parser.add_argument("--json", action="store_true")
-    parser.add_argument("--case", type=json.loads, help=argparse.SUPPRESS)
+    parser.add_argument("--serve", action="store_true", help=argparse.SUPPRESS)
     given = parser.parse_args()
-    if given.case:
-        print(json.dumps(measure(Case(**given.case))))
+    if given.serve:
+        serve(measure)
         return
     if {*given.methods} & {*flower.STRATEGIES} and not FLOWER_PYTHON.exists():
         parser.error("Flower is not installed; run make flower")
     host = Host()
-    runs = StoredRuns(given.results)
+    runs = StoredRuns(given.results, given.methods)
     chosen = cases(given) if given.untuned else runs.contenders(cases(given))
     curves = summary.curves_of(runs.rows_of(chosen))
     summary.plot(curves, given.results.with_suffix(".svg"))

@@ -39,14 +39,20 @@ def test_a_method_counts_its_seconds_up_to_the_pooled_quality():
     assert summary.time_ratio(curves["costly"], curves["stuck"]) == 6
 
 
-def test_only_the_best_strategy_runs_on_further_seeds_and_with_its_best_settings(tmp_path):
+@pytest.mark.parametrize(
+    ("strategies", "best"),
+    [(("FedAvg", "FedAvgM"), ("FedAvgM", 2.0, 0.6)), (("FedAvg",), ("FedAvg", 2.0, 0.0))],
+)
+def test_only_the_best_strategy_runs_on_further_seeds_and_with_its_best_settings(
+    tmp_path, strategies, best
+):
     def rows(case):
         assert case.seed == finetuning.TUNING_SEED
-        assert case.method != "torchbft"
+        assert case.method in ("pooled", *strategies)
         return curve(1, -case.rate if case.method == "pooled" else case.rate + case.momentum)
 
-    runs = finetuning.StoredRuns(tmp_path / "results.jsonl")
+    runs = finetuning.StoredRuns(tmp_path / "results.jsonl", strategies)
     runs.rows = rows
-    cases = [Case("tiny", 0.0, method, 2) for method in ("FedAvg", "FedAvgM", "torchbft")]
+    cases = [Case("tiny", 0.0, method, 2) for method in (*strategies, "torchbft")]
     found = [(each.method, each.rate, each.momentum) for each in runs.contenders(cases)]
-    assert found == [("FedAvgM", 2.0, 0.6), ("torchbft", 0.5, 0.0)]
+    assert found == [best, ("torchbft", 0.5, 0.0)]
