@@ -14,7 +14,7 @@ from functools import partial
 from random import Random
 from typing import Any
 
-from msgspec.structs import replace
+from msgspec.structs import astuple, replace
 
 from torchbft.attacks.protocol.agent import Agent, ledger_message
 from torchbft.primitives.effects import Broadcast, Effect, Received, Send
@@ -26,6 +26,7 @@ from torchbft.primitives.runspec import LATEST_VERSION, RunSpec, new_timing
 from torchbft.primitives.screening import Screening
 from torchbft.protocols.pbft.messages import Proposal
 from torchbft.protocols.peer import PbftPeer
+from torchbft.protocols.round.ledger.messages import Statement, WindowTimeout, encode_bitmap
 from torchbft.protocols.round.roles import interface as rounds
 from torchbft.protocols.round.roles.waits import GRACE_SHARE, LEAST_GRACE, SAVING_PRICE
 from torchbft.sim.round.adversaries import from_agent
@@ -42,6 +43,7 @@ TRICKS = {
     "screen": "judges just in time",
     "partial": "delivers its payload to only f + 1 honest validators",
     "no_votes": "sends no attestation and no timeout vote",
+    "early_votes": "votes to close the commit window as soon as it has trained",
     "leader": "proposes late",
     "mute": "never judges",
     "crash": "crashes after the first round",
@@ -151,6 +153,8 @@ class _Puppet(Agent):
 
     def _is_withheld(self, slot: str) -> bool:
         phase = self._phase(slot)
+        if phase == "close-commit" and "early_votes" in self.tricks:
+            return True  # a second vote would convict it
         if phase in ("attest", "close-commit", "close-open", "screen-timeout"):
             return "no_votes" in self.tricks
         return phase in self.tricks
@@ -160,7 +164,10 @@ class _Puppet(Agent):
         return own is None or not self._is_withheld(own.slot)
 
     def on_effect(self, effect: Effect, now: float) -> list[Effect]:
-        if (own := self.own_broadcast(effect)) is not None and self._is_withheld(own.slot):
+        own = self.own_broadcast(effect)
+        if own is not None and own.slot == "commit" and "early_votes" in self.tricks:
+            self.delay(now, self._timeout_vote(own.statement))
+        if own is not None and self._is_withheld(own.slot):
             if (phase := self._phase(own.slot)) in ("commit", "open", "screen"):
                 self.hold(self.me, own.statement.round, phase, own.slot, effect)
             return []
@@ -172,6 +179,12 @@ class _Puppet(Agent):
             self.delay(now + LEADER_DELAY, effect)
             return []
         return [] if isinstance(effect, rounds.StopTraining) else [effect]
+
+    def _timeout_vote(self, commitment: Statement) -> Effect:
+        version, run_id, epoch, number, author, *_ = astuple(commitment)
+        nobody = encode_bitmap((), len(self.application.state.current.members))
+        vote = WindowTimeout(version, run_id, epoch, number, author, "commit", nobody)
+        return Broadcast(self.signed(vote))
 
     def _is_proposal(self, effect: Any) -> bool:
         return isinstance(ledger_message(effect.message), Proposal)

@@ -43,6 +43,15 @@ class Peer:
         self.round += phase == "commit"
         return self.waits.settle(wait, self.now)
 
+    def begin_head_start(self):
+        """Train for 10 seconds beside the next phases."""
+        self.waits.hidden_until = self.now + 9
+        self.waits.own_training = 10
+        return self.now
+
+    def commit_timeout_since(self, began, delay):
+        return self.waits.deadline(replace(self.wait("commit", [delay] * 3), start=began)) - began
+
     def keep_pace(self, rounds):
         for _ in range(rounds):
             self.play("commit", *[10] * len(self.names))
@@ -114,10 +123,29 @@ def test_time_that_overlap_hides_is_free():
 def test_a_transfer_beside_training_earns_no_savings_on_top_of_the_share():
     peer = Peer().keep_pace(1)
     without_transfer = peer.timeout("commit", 10, 10, 10)
-    began = peer.now
+    began = peer.begin_head_start()
     peer.play("attest", 0, 6, 6, 6)
-    overlapped = replace(peer.wait("commit", (4, 4, 4)), start=began)
-    assert peer.waits.deadline(overlapped) - began == without_transfer
+    assert peer.commit_timeout_since(began, 4) == without_transfer
+
+
+@pytest.mark.parametrize("rounds", [1, 50])
+@pytest.mark.parametrize("reveal", [9, 10, 12])
+def test_a_late_reveal_beside_training_does_not_move_the_deadline_of_another(rounds, reveal):
+    peer = Peer().keep_pace(rounds)
+    undisturbed = peer.timeout("commit", 10, 10, 10)
+    began = peer.begin_head_start()
+    peer.play("open", 0, 0, reveal, 0)
+    assert peer.commit_timeout_since(began, max(10 - reveal, 0)) == undisturbed
+
+
+def test_a_transfer_leaves_judging_its_part_of_the_hidden_time():
+    def timeout(judging):
+        peer = Peer().keep_pace(50)
+        peer.play("screen", *[judging] * 4)
+        peer.begin_head_start()
+        return peer.timeout("open", 0, 0, 0)
+
+    assert timeout(0) - timeout(7) == 7
 
 
 def test_a_judge_gets_the_time_to_fetch_one_payload():

@@ -6,6 +6,7 @@ import pytest
 
 from torchbft.protocols.peer import BlockCommitted
 from torchbft.protocols.round.features.pacing.records import Paces
+from torchbft.protocols.round.features.pacing.role import Pacer
 from torchbft.protocols.round.features.screening.ledger import UNSETTLED
 from torchbft.protocols.round.ledger.state import extension
 from torchbft.protocols.round.roles import waits
@@ -55,6 +56,19 @@ def test_drawn_jobs_stay_within_the_bound(peers, seed):
 @pytest.mark.parametrize("overlap", [False, True])
 def test_a_member_that_is_twice_as_slow_counts(tricks, overlap):
     played(job(tricks, slowness=(2.0, 1.0, 1.0, 0.01), overlap=overlap))
+
+
+def test_a_late_reveal_and_an_early_vote_do_not_push_out_a_slower_member(monkeypatch):
+    attacked = job("open early_votes", training=60.0, slowness=(2.0,), overlap=True, rounds=6)
+    assert measure(attacked).violations == []
+    monkeypatch.setattr(Pacer, "_note_own_training", lambda *arguments: None)
+    assert "lacks the updates" in measure(attacked).violations[0]
+
+
+def test_time_that_overlap_hides_does_not_lengthen_the_share_for_a_commitment():
+    found = measure(job("open commit", training=60.0, judging=12.0, overlap=True))
+    assert found.violations == []
+    assert found.ratio > 1.5, "the attack has an effect"
 
 
 @pytest.mark.parametrize("adaptive", [False, True])

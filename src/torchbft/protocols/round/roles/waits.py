@@ -9,7 +9,8 @@ With r = ``timing.factor`` - 1, the rules are:
 3. A member saves what it does not use of r times the run's honest time. It can spend its *savings*
    in any phase, while it is connected. After two missed answers in a row, it saves nothing for a
    while.
-4. Time that overlap hides is free, and so is the time to fetch a decided payload.
+4. Time that overlap hides is free, and so is the time to fetch a decided payload. With overlap, the
+   commit window spans the other phases, so savings grow only when it ends.
 5. Members outside the jury get only a short grace.
 6. A void round doubles the shares and the patience, until a round is decided.
 
@@ -61,9 +62,14 @@ _TRANSFERS = ("open", "attest")
 
 @dataclass(slots=True)
 class _Account:
-    """One member's savings in seconds, and its consecutive missed answers by phase."""
+    """One member's savings in seconds, and its consecutive missed answers by phase.
+
+    Attributes:
+        pending: What it has earned, less the shares that it has used, since its savings last grew.
+    """
 
     savings: float
+    pending: float = 0.0
     misses: Counter[str] = field(default_factory=Counter)
     saves_from: int = 0
 
@@ -78,6 +84,7 @@ class Waits:
     Attributes:
         connected: This peer, and the members that it has a connection to.
         hidden_until: With overlap, until when the trainers are busy anyway.
+        own_training: With overlap, how long this peer's steps of the round took. None during them.
         fetch_seconds: How long a member may take to fetch the decided payloads that it lacks.
     """
 
@@ -106,6 +113,7 @@ class Waits:
         self.fetch_seconds = 0.0
         self.connected: Collection[str] = ()
         self.hidden_until = -math.inf
+        self.own_training: float | None = 0.0
 
     # --- Deadlines --------------------------------------------------------------------------------
 
@@ -126,8 +134,10 @@ class Waits:
 
     def deadline_of(self, wait: Wait, name: str) -> float:
         """Return until when a member of the jury is awaited, once the round could go on."""
-        allowance = self._share(wait, name) + self._savings(wait, name)
-        return max(self._free_until(wait, name) + allowance, self._minimum(wait))
+        savings = self._accounts[name].savings if name in self.connected else 0.0
+        return max(
+            self._free_until(wait, name) + self._share(wait, name) + savings, self._minimum(wait)
+        )
 
     def patience(self, phase: str, seconds: float = 0.0) -> float:
         """Return how long to wait for work that takes a phase's usual time, or else ``seconds``."""
@@ -168,7 +178,11 @@ class Waits:
         at = wait.ready_at
         if name in wait.fetching:
             at += max(self._fetched_by - max(wait.start, self._last_end), 0.0)
-        return at if wait.phase == "commit" else max(at, self.hidden_until)
+        if wait.phase == "commit":
+            return at
+        # The judging that follows a transfer needs its own part of the hidden time.
+        judging = min(self._recent["screen"], default=0.0) if wait.phase in _TRANSFERS else 0.0
+        return max(at, self.hidden_until - judging)
 
     def _share(self, wait: Wait, name: str = "") -> float:
         """With overlap, training began before earlier waits, which have used up some of it."""
@@ -178,13 +192,6 @@ class Waits:
         if wait.phase == "attest":  # another's late reveal must not shorten this one's share
             share += (self._timing.factor - 1) * self._head_starts.get(name, 0.0)
         return share
-
-    def _savings(self, wait: Wait, name: str) -> float:
-        """With overlap, the share already covers the phases that ended since training began."""
-        if name not in self.connected:
-            return 0.0
-        counted_twice = (self._timing.factor - 1) * self._honest_between(wait.start, self._last_end)
-        return max(self._accounts[name].savings - counted_twice / _saving_price(wait), 0.0)
 
     def _minimum(self, wait: Wait) -> float:
         """Return the time before which no phase ends by a timeout."""
@@ -199,11 +206,16 @@ class Waits:
         return wait.start + self._doubled(seconds)
 
     def _honest_seconds(self, wait: Wait) -> float:
-        return self._honest_between(wait.start, wait.ready_at)
+        """Return a phase's honest time until it was ready.
 
-    def _honest_between(self, start: float, end: float) -> float:
-        lost = sum(seconds for at, seconds in self._losses if at > start)
-        return max(end - start - lost, 0.0)
+        With overlap, training goes on during earlier waits, so the commitments need not show how
+        long it took. But a timeout needs the votes of f + 1 honest peers, who each know their own.
+        """
+        elapsed = wait.ready_at - wait.start
+        lost = sum(seconds for end, seconds in self._losses if end > wait.start)
+        if wait.phase != "commit":
+            return max(elapsed - lost, 0.0)
+        return elapsed if self.own_training is None else max(elapsed - lost, self.own_training)
 
     def _doubled(self, seconds: float) -> float:
         return min(seconds * 2.0**self._doublings, MAX_SECONDS)
@@ -221,11 +233,13 @@ class Waits:
             return self._costs(wait, {x: wait.answers.get(x, now) for x in wait.awaited})
         cut_at = min(now, self.deadline(wait))
         ends = {name: wait.answers.get(name, cut_at) for name in wait.awaited}
-        lost = max(max(ends.values(), default=-math.inf) - self._free_until(wait), 0.0)
+        seconds = self._honest_seconds(wait)
+        lost = max(max(ends.values(), default=-math.inf) - wait.ready_at, 0.0)
         honest = now - (self._last_end if self._losses else wait.start) - lost
+        if wait.phase == "commit":  # with overlap, a hidden wait was training time too
+            honest = max(honest, seconds - self._round_seconds)
         self._charge(wait, ends, max(honest, 0.0))
         costs = self._costs(wait, ends)
-        seconds = self._honest_seconds(wait)
         self._recent[wait.phase].append(seconds)
         self._losses.append((now, lost))
         if wait.phase == "open":
@@ -246,7 +260,8 @@ class Waits:
             self._rounds.append(self._round_seconds)
             self._round_seconds = 0.0
         limit = max(SAVED_ROUNDS * statistics.median_low(self._rounds or [0.0]), self._reserve)
-        price = _saving_price(wait)
+        price = 1 + SAVING_PRICE * max(wait.jury.f - 1, 0)
+        has_overlap = self.hidden_until > -math.inf
         for name in wait.jury.members:
             share = self._share(wait, name)
             account = self._accounts[name]
@@ -255,7 +270,11 @@ class Waits:
             if name in wait.awaited:
                 _count_misses(account, wait, is_missed=name in wait.missing)
             income = (self._timing.factor - 1) * honest if wait.round >= account.saves_from else 0.0
-            change = (income - min(late, share)) / price - max(late - share, 0.0)
+            account.pending += (income - min(late, share)) / price
+            change = -max(late - share, 0.0)
+            if wait.phase == "commit" or not has_overlap:
+                change += account.pending
+                account.pending = 0.0
             account.savings = min(max(account.savings + change, 0.0), limit)
 
     def _costs(self, wait: Wait, ends: dict[str, float]) -> list[Delayed]:
@@ -285,10 +304,6 @@ class Waits:
         if 0 < late < 2 * excused:
             return "fetch"
         return "link" if wait.phase in _TRANSFERS else "machine"
-
-
-def _saving_price(wait: Wait) -> int:
-    return 1 + SAVING_PRICE * max(wait.jury.f - 1, 0)
 
 
 def _count_misses(account: _Account, wait: Wait, *, is_missed: bool) -> None:

@@ -109,6 +109,7 @@ class Pacer(FeatureRole):
             recent = list(self._attempts.items())[-1:]
             steps = steps_of(state.genesis, state.current).get(ctx.me, 0)
             self._attempts = dict(recent) | {start.round: _Attempt(ctx.phase_start, steps)}
+        self._note_own_training(None)
         return replace(start, upcoming=upcoming_assignment(state, ctx.me))
 
     def on_input(
@@ -122,6 +123,7 @@ class Pacer(FeatureRole):
     def _on_trained(self, event: io.Trained, state: LedgerState, now: float) -> list[Effect]:
         """Commit to an update, or hold it until ``step`` does."""
         self._training_seconds = event.seconds
+        self._note_own_training(event.seconds)
         if (attempt := self._attempts.get(event.round)) is not None:
             due = attempt.start + HOLD * event.seconds
             if self._settings.overlap and now < due:
@@ -132,11 +134,16 @@ class Pacer(FeatureRole):
 
     def _on_abstained(self, event: io.Abstained, state: LedgerState, now: float) -> list[Effect]:
         """Abstain. If the trainer gave up, first declare a pace for the rounds to come."""
+        self._note_own_training(0.0)
         attempt = self._attempts.pop(event.round, None)
         effects: list[Effect] = []
         if attempt is not None and event.steps:
             effects = self._declare(state, event.steps, now - attempt.start - attempt.excused)
         return [*effects, *self._contributor.on_abstained(event, state, now)]
+
+    def _note_own_training(self, seconds: float | None) -> None:
+        if self._settings.overlap:
+            self._ctx.waits.own_training = seconds
 
     def step(
         self, state: LedgerState, applied: io.StateAdvanced | None, now: float
