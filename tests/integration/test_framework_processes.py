@@ -33,7 +33,7 @@ def cli(*words: object) -> None:
 
 
 def test_members_on_four_frameworks_train_one_model(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     monkeypatch.chdir(tmp_path)
     monkeypatch.setenv("OMP_NUM_THREADS", "1")
@@ -66,6 +66,7 @@ def test_members_on_four_frameworks_train_one_model(
     assert (tmp_path / "export" / "config.json").exists()
     # Lightning's module holds the same tensors, but its config is not the signed one.
     assert main(["export", ".", "--name", "m2", "--out", "wrapped"]) == 2
+    assert "[config-unsigned]" in capsys.readouterr().err
 
 
 @pytest.mark.parametrize("framework", ["with_trainer", "with_lightning"])

@@ -53,7 +53,7 @@ class StoredForm:
         unchecked: The settings and tensors that too few members have signed.
         why_unsigned: Why an export needs ``--trust-config``, or empty.
         has_signed_settings: A quorum has signed settings, and the files lack none of them.
-        is_edited: Its member has signed another form, and nobody this one.
+        is_edited: No member has signed this form, although its own member has signed another.
     """
 
     folder: Path
@@ -130,6 +130,7 @@ def _unchecked(
         yield "which tensors go into which file"
         yield from (f"tensor {key}" for key in keys)
     if not agreed.files:
+        yield "which settings the config files have, and their order"
         yield from (f"a missing setting that was signed as {x}" for x in settings.missing)
         yield from (name for name in settings.unsigned if not name.endswith(BASE_SETTING))
 

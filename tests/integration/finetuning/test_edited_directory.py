@@ -173,6 +173,7 @@ def test_an_older_run_rejects_keys_that_contradict_the_agreed_state(
         return torchbft("export", tmp_path, "--json", "--force")
 
     assert not any(x.startswith("tensor ") for x in export({}).data["unchecked"])
+    assert any("which settings" in x for x in export({}).data["unchecked"])
     assert export({first: names[second], second: names[first]}).code == 2
     assert export({first: names[second], second: names[first]}, module="x.").code == 2
     assert export({"unused": names[first]}, constants={first: "own"}).code == 2
