@@ -60,7 +60,7 @@ def main() -> None:
     )
     parser.add_argument("--members", nargs="+", type=int, default=[4, 7])
     parser.add_argument("--jobs", nargs="+", choices=JOBS, default=[*JOBS])
-    parser.add_argument("--rounds", type=int, default=40)
+    parser.add_argument("--rounds", type=int, default=24)
     parser.add_argument("--json", action="store_true")
     given = parser.parse_args()
     rows = {}

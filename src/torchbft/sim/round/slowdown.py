@@ -182,7 +182,7 @@ class _Puppet(Agent):
 
     def _timeout_vote(self, commitment: Statement) -> Effect:
         version, run_id, epoch, number, author, *_ = astuple(commitment)
-        nobody = encode_bitmap((), len(self.application.state.current.members))
+        nobody = encode_bitmap(set(), len(self.application.state.current.members))
         vote = WindowTimeout(version, run_id, epoch, number, author, "commit", nobody)
         return Broadcast(self.signed(vote))
 
