@@ -27,7 +27,7 @@ class ConfigurationLog(FeatureLog):
             return
         if form is None:
             return
-        # An honest member may wrap the same tensors in other modules than the rest.
+        # Other reasons in ``why_unsigned`` can be honest, such as a differently wrapped model.
         if form.is_edited:
             self.findings.problem(place, form.why_unsigned, code="config-unsigned")
             return

@@ -65,7 +65,7 @@ class _Account:
     """One member's savings in seconds, and its consecutive missed answers by phase.
 
     Attributes:
-        pending: What it has earned, less the shares that it has used, since its savings last grew.
+        pending: Income minus used shares, not yet added to ``savings``.
     """
 
     savings: float
@@ -84,7 +84,7 @@ class Waits:
     Attributes:
         connected: This peer, and the members that it has a connection to.
         hidden_until: With overlap, until when the trainers are busy anyway.
-        own_training: With overlap, how long this peer's steps of the round took. None during them.
+        own_training: With overlap, this peer's training time in the round. None while it trains.
         fetch_seconds: How long a member may take to fetch the decided payloads that it lacks.
     """
 
@@ -180,7 +180,7 @@ class Waits:
             at += max(self._fetched_by - max(wait.start, self._last_end), 0.0)
         if wait.phase == "commit":
             return at
-        # The judging that follows a transfer needs its own part of the hidden time.
+        # Judging comes after the transfers, and must also end before training does.
         judging = min(self._recent["screen"], default=0.0) if wait.phase in _TRANSFERS else 0.0
         return max(at, self.hidden_until - judging)
 
@@ -208,8 +208,9 @@ class Waits:
     def _honest_seconds(self, wait: Wait) -> float:
         """Return a phase's honest time until it was ready.
 
-        With overlap, training goes on during earlier waits, so the commitments need not show how
-        long it took. But a timeout needs the votes of f + 1 honest peers, who each know their own.
+        With overlap, training continues during earlier waits, so subtracting those can leave too
+        little. This peer's own training time is therefore a lower limit. A timeout needs f + 1
+        honest votes, so the slowest of those peers sets the deadline.
         """
         elapsed = wait.ready_at - wait.start
         lost = sum(seconds for end, seconds in self._losses if end > wait.start)
