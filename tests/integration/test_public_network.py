@@ -14,9 +14,10 @@ import pytest
 from torchbft.cli.invitation import enrolment
 from torchbft.cli.main import main
 from torchbft.net.ports import free_ports
+from torchbft.primitives.runspec import load_run
 from torchbft.primitives.telemetry import VOTED_OUT
 from torchbft.report.accounts import accounts_view
-from torchbft.report.run_view import load_run_view
+from torchbft.report.run_view import load_run_view, read_status
 from warm_python import warm_python
 
 SCRIPT = Path(__file__).with_name("public_member.py")
@@ -50,13 +51,20 @@ def test_a_newcomer_with_the_public_token_is_paid_and_can_vanish_return_and_leav
     def wait_for_status(name, status):
         wait_until(lambda seen: seen.accounts[name].status == status)
 
+    def has_passed_its_audits(name):
+        status = read_status(founder.parent / "peers" / "a" / "status.json")
+        (own,) = (member for member in status.audits.members if member.name == name)
+        return own.passed >= audit.probation and not own.open
+
     founder, guest, members = tmp_path / "a" / "run.toml", tmp_path / "e" / "run.toml", {}
     options = ("--preset", "public", "--rule", "mean", "--samples", 16_384, "--rounds", 100_000)
     printed("init", founder, "--name", "a", "--port", free_ports(1)[0], *options)
     # A round takes milliseconds here, and the newcomer's script needs seconds to start.
-    founder.write_text(
-        founder.read_text().replace("probation_limit = 128", "probation_limit = 4096")
-    )
+    text = founder.read_text().replace("probation_limit = 128", "probation_limit = 4096")
+    # A member that vanishes while it owes an audit is suspended, so only probation is audited.
+    founder.write_text(text.replace("[audit]\nrate = 0.1\n", "[audit]\nrate = 1e-9\n"))
+    audit = load_run(founder).audit
+    assert audit.rate == 1e-9
     printed("admit", founder)
     try:
         start(founder)
@@ -66,6 +74,7 @@ def test_a_newcomer_with_the_public_token_is_paid_and_can_vanish_return_and_leav
         start(guest)
         wait_until_paid(name)
         wait_for_status(name, "active")
+        wait_until(lambda _: has_passed_its_audits(name))
         assert main(["stop", str(guest)]) == 2
         members.pop(guest).kill()
         assert not printed("leave", guest, "--keep-seat")["gave_up_seat"]
