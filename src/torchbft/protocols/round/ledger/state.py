@@ -585,7 +585,10 @@ def feature(source: LedgerState | GenesisConfig, kind: type[_W]) -> _W | None:
 def extension(state: LedgerState, kind: type[_W]) -> _W:
     """Return the state's extension of a type, or that type's default."""
     held = state.extensions if isinstance(state, ExtendedState) else ()
-    return next((one for one in held if isinstance(one, kind)), kind())
+    for one in held:
+        if isinstance(one, kind):
+            return one
+    return kind()
 
 
 def with_extension(state: LedgerState, value: Wire) -> LedgerState:

@@ -62,9 +62,10 @@ def openings_of(state: LedgerState, case: Case) -> list[tuple[bytes, int]]:
 
 def payload_of(state: LedgerState, case: Case) -> tuple[bytes, int] | None:
     """Return the root and the length of an audit's payload, if a judge may have to fetch it."""
-    held = extension(state, PayloadLengths).held
-    lengths = (length for *place, length in held if place == [case.round, case.member])
-    return next(((case.claim.payload_root, length) for length in lengths), None)
+    for number, member, length in extension(state, PayloadLengths).held:
+        if number == case.round and member == case.member:
+            return case.claim.payload_root, length
+    return None
 
 
 def with_deadline(state: LedgerState, number: int, *, is_owed: bool) -> LedgerState:
