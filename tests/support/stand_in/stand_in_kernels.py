@@ -6,11 +6,11 @@ out of range makes the device unusable. It covers the thread that initializes CU
 
 import ctypes
 import re
+from functools import cache
 
 import torch
 from torch import Tensor
 from torch.utils._python_dispatch import TorchDispatchMode
-from torch.utils._pytree import tree_leaves, tree_map
 
 CPU = torch.device("cpu")
 ERROR_ASSERT = 710
@@ -41,6 +41,35 @@ def host_view(tensor):
     )
     view = torch.empty(0, dtype=tensor.dtype, device=CPU)
     return view.set_(shared, tensor.storage_offset(), tensor.shape, tensor.stride())
+
+
+def converted(convert, value):
+    """Convert a value or its items. This is several times faster than a pytree."""
+    if isinstance(value, list):
+        return [converted(convert, item) for item in value]
+    if isinstance(value, tuple):
+        return tuple(converted(convert, item) for item in value)
+    return convert(value)
+
+
+def tensors_in(values):
+    found = []
+    for value in values:
+        if isinstance(value, Tensor):
+            found.append(value)
+        elif isinstance(value, list | tuple):
+            found += tensors_in(value)
+    return found
+
+
+@cache
+def has_kernel(operator):
+    return not (
+        operator.is_view
+        or torch.Tag.inplace_view in operator.tags
+        or WITHOUT_KERNEL.fullmatch(operator._opname)
+        or operator.namespace not in ("aten", "fsdp")
+    )
 
 
 def check_devices(operator, tensors, generator):
@@ -76,17 +105,13 @@ class Kernels(TorchDispatchMode):
         if any(hasattr(kind, "__tensor_flatten__") for kind in types):
             return NotImplemented  # a DTensor unwraps itself first
         kwargs = kwargs or {}
-        tensors = [each for each in tree_leaves((args, kwargs)) if isinstance(each, Tensor)]
+        is_fake = torch._C._get_dispatch_mode(torch._C._TorchDispatchModeKey.FAKE) is not None
+        if is_fake or not has_kernel(operator):
+            return operator(*args, **kwargs)
+        tensors = tensors_in((*args, *kwargs.values()))
         devices = [kwargs.get("device"), *(each.device for each in tensors if each.is_cuda)]
         devices = [each for each in devices if each is not None]
-        has_kernel = not (
-            operator.is_view
-            or torch.Tag.inplace_view in operator.tags
-            or WITHOUT_KERNEL.fullmatch(operator._opname)
-            or operator.namespace not in ("aten", "fsdp")
-            or torch._C._get_dispatch_mode(torch._C._TorchDispatchModeKey.FAKE) is not None
-        )
-        if not has_kernel or all(each.type != "cuda" for each in devices):
+        if all(each.type != "cuda" for each in devices):
             return operator(*args, **kwargs)
         if not status.value:
             check_devices(operator, tensors, kwargs.get("generator"))
@@ -119,5 +144,8 @@ class Kernels(TorchDispatchMode):
             host_view(new).copy_(value)
             return new
 
-        operands = tree_map(to_host, (args, kwargs))
-        return tree_map(to_device, run_on_cpu(operator, *operands, kwargs.get("generator")))
+        host_kwargs = {name: converted(to_host, value) for name, value in kwargs.items()}
+        result = run_on_cpu(
+            operator, converted(to_host, args), host_kwargs, kwargs.get("generator")
+        )
+        return converted(to_device, result)
