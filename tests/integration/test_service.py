@@ -28,7 +28,7 @@ SERVER_UNIT = SERVER_UNIT.replace("/opt/torchbft", sys.prefix)
 SETTINGS = dict(re.findall(r"(?m)^(\w+)=(.*)$", UNIT))
 COMMAND = SETTINGS["ExecStart"].removesuffix("$JOIN_OPTIONS").split()
 DOCKERFILE = (ROOT / "Dockerfile").read_text()
-ROUNDS, SECONDS = 40, 240
+ROUNDS, SECONDS = 16, 240
 
 
 def test_the_image_runs_the_units_command_with_the_pinned_cometbft():

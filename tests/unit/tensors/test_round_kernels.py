@@ -148,7 +148,7 @@ levels[0].round._count(0, short.ctypes.data + 1490, edges.ctypes.data, 1, counts
 @pytest.mark.slow
 @pytest.mark.skipif(sys.platform != "linux", reason="preloads GCC's libasan")
 def test_the_sanitizers_find_nothing_but_a_deliberate_overflow():
-    library = built("-O1", "-fsanitize=address,undefined", "-fno-sanitize-recover=all")
+    library = built("-O0", "-fsanitize=address,undefined", "-fno-sanitize-recover=all")
     preloaded = [
         subprocess.check_output([COMPILER, f"-print-file-name={name}"], text=True).strip()
         for name in ("libasan.so", "libstdc++.so")

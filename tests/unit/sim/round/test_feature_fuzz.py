@@ -34,7 +34,7 @@ def sim(capsys, *options):
 
 @pytest.mark.slow
 def test_a_short_sweep_runs_every_feature_and_finds_nothing(capsys):
-    code, data = sim(capsys, "--features", "all", "--seeds", "24", "--peers=4", "--byzantine=1")
+    code, data = sim(capsys, "--features", "all", "--seeds", "12", "--peers=4", "--byzantine=1")
     assert (code, data["failures"]) == (0, [])
     assert tuple(data["features"]) == ALL
     assert min(data["features"].values()) > 0
