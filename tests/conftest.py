@@ -3,11 +3,16 @@
 import gc
 import os
 import signal
+import subprocess
 import sys
 from collections.abc import Iterator
+from importlib.util import find_spec
+from types import SimpleNamespace
 
 import pytest
 from hypothesis import HealthCheck, settings
+
+from warm_python import forking_popen, warm_python
 
 # No test fails because a machine is busy.
 settings.register_profile("torchbft", deadline=None, suppress_health_check=[HealthCheck.too_slow])
@@ -48,8 +53,24 @@ def _freeze_heap() -> None:
     gc.freeze()
 
 
+@pytest.fixture(autouse=True, scope="session")
+def _keep_heap_frozen() -> Iterator[None]:
+    """Keep a local run from undoing ``_freeze_heap``, or the next one would scan the heap."""
+    with pytest.MonkeyPatch.context() as patch:
+        if find_spec("torchbft"):  # the contract's environment lacks it
+            collector = SimpleNamespace(collect=gc.collect, freeze=gc.freeze, unfreeze=lambda: None)
+            patch.setattr("torchbft.local.supervisor.gc", collector)
+        yield
+
+
 def pytest_sessionfinish() -> None:
     gc.unfreeze()  # so that pytest's last collection reports the errors of every finalizer
+
+
+@pytest.fixture
+def warm_children(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Fork the nodes and members that this process starts. See ``warm_python`` for the limits."""
+    monkeypatch.setattr(subprocess, "Popen", forking_popen(warm_python()))
 
 
 @pytest.fixture(scope="session")

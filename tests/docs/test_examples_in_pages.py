@@ -1,9 +1,7 @@
 """Code blocks that follow a ``<!-- test: NAME -->`` line run as they are printed."""
 
-import os
 import re
 import subprocess
-import sys
 import tarfile
 import tomllib
 from pathlib import Path
@@ -18,6 +16,7 @@ from torchbft.pytorch.links import connect
 from torchbft.pytorch.solo import SoloNode, local_run
 from torchbft.pytorch.task import load_task
 from torchbft.pytorch.tasks.digits import Digits
+from warm_python import shell_environment
 
 ROOT = Path(__file__).resolve().parents[2]
 ROUNDS = 2
@@ -29,11 +28,14 @@ def block(page, name):
     return code
 
 
-def run_shell(script, directory):
-    environment = {**os.environ, "OMP_NUM_THREADS": "1"}
-    environment["PATH"] = f"{Path(sys.executable).parent}{os.pathsep}{os.environ['PATH']}"
+def run_shell(script, directory, environment=None):
     command = ["bash", "-ec", script]
     return subprocess.check_output(command, cwd=directory, env=environment, timeout=300)
+
+
+@pytest.fixture
+def shell(tmp_path_factory):
+    return shell_environment(tmp_path_factory.mktemp("bin")) | {"OMP_NUM_THREADS": "1"}
 
 
 @pytest.fixture
@@ -72,10 +74,10 @@ def test_the_example_grid_parses():
 @pytest.mark.slow
 @pytest.mark.integration
 @pytest.mark.xdist_group("swarms")
-def test_the_tutorial_trains_one_model_with_four_members(tmp_path):
+def test_the_tutorial_trains_one_model_with_four_members(tmp_path, shell):
     page = "docs/tutorials/your-own-model.md"
     (tmp_path / "train.py").write_text(block(page, "script"))
-    output = run_shell(block(page, "train"), tmp_path)
+    output = run_shell(block(page, "train"), tmp_path, shell)
     assert output.splitlines()[-1].endswith(b"--samples 2000 --rounds 5")
     assert b"warning" not in output
     accuracies = re.findall(rb"accuracy (\d\.\d+)", output)
@@ -86,10 +88,10 @@ def test_the_tutorial_trains_one_model_with_four_members(tmp_path):
 @pytest.mark.slow
 @pytest.mark.integration
 @pytest.mark.xdist_group("swarms")
-def test_the_example_task_exports_a_trained_model(tmp_path):
+def test_the_example_task_exports_a_trained_model(tmp_path, shell):
     page = "docs/guides/tasks.md"
     (tmp_path / "task.py").write_text(block(page, "task"))
-    run_shell(block(page, "train"), tmp_path)
+    run_shell(block(page, "train"), tmp_path, shell)
     task = load_task(f"{tmp_path / 'task.py'}:Digits")
     model = task.build_model()
     model.load_state_dict(load_file(tmp_path / "runs/digits/export/model.safetensors"))

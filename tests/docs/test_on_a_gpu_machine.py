@@ -46,7 +46,7 @@ def on_loopback(block):
 def test_the_demo_and_a_task_on_the_gpu(tmp_path, stand_in):
     makefile = (ROOT / "Makefile").read_text().replace("\\\n", "")
     demo = re.search(r"torchbft demo .*", makefile)[0]
-    with Hosts(tmp_path, ["a"], env=stand_in) as hosts:
+    with Hosts(tmp_path, ["a"], gpu=stand_in) as hosts:
         (printed,) = hosts.run("a", f"{demo} --rounds 2 --inner-steps 20 --no-references")
         assert re.search(r"same model: +yes", printed)
         assert re.search(r"screening: .* of 2 Byzantine", printed)
@@ -58,7 +58,7 @@ def test_the_demo_and_a_task_on_the_gpu(tmp_path, stand_in):
 def test_public_pretraining(tmp_path, stand_in):
     page = "docs/paths/public-pretraining.md"
     rehearse, found, join, publish, enter, finish = map(on_loopback, blocks(page))
-    with Hosts(tmp_path, "abe", env=stand_in) as hosts:
+    with Hosts(tmp_path, "abe", gpu=stand_in) as hosts:
         for name in hosts.names:
             (tmp_path / name / "task.py").write_text(blocks(page, "python")[0])
             (tmp_path / name / "corpus.txt").write_text("".join(map(str, range(25_000))))
@@ -85,7 +85,8 @@ def test_verified_serving(tmp_path, stand_in):
     found, join, _, serve, verify = blocks(page)
     (port,) = free_ports(1)
     name_of_model = re.search(r"serve (\S+)", serve)[1]
-    with Hosts(tmp_path, "abcd", env=stand_in | {"TORCHBFT_API_KEY": "k" * 32}) as hosts:
+    with Hosts(tmp_path, "abcd", gpu=stand_in) as hosts:
+        hosts.env["TORCHBFT_API_KEY"] = "k" * 32
         init, invite = found.splitlines()
         hosts.run("a", on_loopback(init))
         waiting = [hosts.start("a", invite)]

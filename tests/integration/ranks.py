@@ -16,6 +16,17 @@ from typing import IO, Any
 
 from torchbft.net.ports import free_ports
 
+sys.path.append(str(Path(__file__).parents[1] / "support"))  # it also runs as a script
+
+from warm_python import LIBRARIES, preload
+
+MODULES = (
+    *LIBRARIES,
+    "transformers.trainer",
+    "lightning",
+    "torchbft.distributed.process_group",
+    "torchbft.inference.serving",
+)
 SECONDS = 600.0
 """Timeout of one job, for a busy machine. An idle one needs a few seconds."""
 MAX_JOB_BYTES = 1 << 16
@@ -87,11 +98,8 @@ def _wait_for_all(processes: list[int]) -> list[int]:
 
 
 def main() -> None:
-    import sklearn.datasets  # noqa: F401
-    import torch._dynamo
-
-    import torchbft.distributed.process_group
-    import torchbft.inference.serving  # noqa: F401
+    preload(MODULES)
+    import torch
 
     torch.set_num_threads(1)
     jobs = socket.socket(fileno=int(sys.argv[1]))

@@ -24,7 +24,12 @@ from torchbft.primitives.runspec import load_run
 from torchbft.pytorch.links.ipc import ProcessLink
 from torchbft.verify.run import verify
 
-pytestmark = [pytest.mark.integration, pytest.mark.slow, pytest.mark.xdist_group("features")]
+pytestmark = [
+    pytest.mark.integration,
+    pytest.mark.slow,
+    pytest.mark.xdist_group("features"),
+    pytest.mark.usefixtures("warm_children"),
+]
 
 
 def cli(line):

@@ -27,7 +27,11 @@ NAMES = ("bank-a", "bank-b", "clinic-c", "clinic-d")
 SECONDS, PAUSE = 60.0, 0.05
 """Time limit and polling interval of the wait for a failed node to exit."""
 
-pytestmark = [pytest.mark.integration, pytest.mark.xdist_group("swarms")]
+pytestmark = [
+    pytest.mark.integration,
+    pytest.mark.xdist_group("swarms"),
+    pytest.mark.usefixtures("warm_children"),
+]
 
 
 @dataclass

@@ -23,7 +23,11 @@ from torchbft.pytorch.links.ipc import ProcessLink
 from torchbft.pytorch.round.local_round import LocalRound
 from torchbft.pytorch.session import Swarm
 
-pytestmark = [pytest.mark.integration, pytest.mark.xdist_group("swarms")]
+pytestmark = [
+    pytest.mark.integration,
+    pytest.mark.xdist_group("swarms"),
+    pytest.mark.usefixtures("warm_children"),
+]
 
 Nodes = list[subprocess.Popen[bytes]]
 

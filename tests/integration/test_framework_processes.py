@@ -15,7 +15,7 @@ from ranks import SECONDS, Ranks
 
 from torchbft.cli.main import main
 from torchbft.net.ports import free_ports
-from warm_python import warm_python
+from warm_python import WITH_FRAMEWORKS, warm_python
 
 SCRIPT = Path(__file__).with_name("framework_member.py")
 EXAMPLE = Path(__file__).parents[2] / "examples" / "accelerate_loop.py"
@@ -49,7 +49,7 @@ def test_members_on_four_frameworks_train_one_model(
     with ExitStack() as stack:
         processes = []
         for framework, name in zip(FRAMEWORKS, names, strict=True):
-            command = [*warm_python(), SCRIPT, framework, "run.toml", name]
+            command = [*warm_python(WITH_FRAMEWORKS), SCRIPT, framework, "run.toml", name]
             processes.append(subprocess.Popen(command, stdin=PIPE, stdout=PIPE, text=True))
             stack.callback(main, ["leave", "--name", name])
             stack.callback(processes[-1].kill)

@@ -12,6 +12,7 @@ from pathlib import Path
 import pytest
 
 from torchbft.net.ports import free_ports
+from warm_python import LIBRARIES, warm_python
 
 sys.path.insert(0, str(Path(__file__).parent / "cometbft"))
 
@@ -44,18 +45,15 @@ class RecordedCli:
     """Runs commands in a directory, and records what their processes import."""
 
     directory: Path
+    site: Path
 
     def run(self, *arguments: str) -> None:
-        site = self.directory / "site"
-        site.mkdir(exist_ok=True)
-        (site / "sitecustomize.py").write_text(RECORDER)
-        search_path = [str(site), *filter(None, [os.environ.get("PYTHONPATH")])]
-        variables = {
-            "PYTHONPATH": os.pathsep.join(search_path),
-            "IMPORT_LOG": str(self.directory / "imports.log"),
-        }
+        search_path = [str(self.site), *filter(None, [os.environ.get("PYTHONPATH")])]
+        variables = {"PYTHONPATH": os.pathsep.join(search_path)}
+        python = warm_python(LIBRARIES, variables | {"IMPORT_LOG": str(self.site / "imports.log")})
+        variables["IMPORT_LOG"] = str(self.directory / "imports.log")
         done = subprocess.run(
-            [sys.executable, "-m", "torchbft.cli.main", *arguments],
+            [*python, "-m", "torchbft.cli.main", *arguments],
             capture_output=True,
             text=True,
             cwd=self.directory,
@@ -65,7 +63,7 @@ class RecordedCli:
         assert done.returncode == 0, done.stderr
 
     def join_alone(self, ledger: str) -> None:
-        """Found a run of one member and train it. ``join`` spawns the node as a new interpreter."""
+        """Found a run of one member and train it. ``join`` starts the node as a command."""
         port, ledger_port = map(str, free_ports(2))
         address = ("--host", "127.0.0.1", "--port", port, "--ledger-port", ledger_port)
         self.run("init", "--name", "a", "--task", "digits", "--ledger", ledger, *address, *SHORT)
@@ -73,16 +71,25 @@ class RecordedCli:
 
     @property
     def modules(self) -> set[str]:
-        return set((self.directory / "imports.log").read_text().split())
+        """What the commands imported, and the server that they were forked from."""
+        logs = (folder / "imports.log" for folder in (self.directory, self.site))
+        return {name for log in logs if log.exists() for name in log.read_text().split()}
 
     @property
     def cometbft_packages(self) -> set[str]:
         return self.modules.intersection(COMETBFT)
 
 
+@pytest.fixture(scope="module")
+def site(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    directory = tmp_path_factory.mktemp("site")
+    (directory / "sitecustomize.py").write_text(RECORDER)
+    return directory
+
+
 @pytest.fixture
-def cli(tmp_path: Path) -> RecordedCli:
-    return RecordedCli(tmp_path)
+def cli(tmp_path: Path, site: Path) -> RecordedCli:
+    return RecordedCli(tmp_path, site)
 
 
 @pytest.mark.slow

@@ -25,7 +25,12 @@ from torchbft.primitives.runspec import Timing, dump_run, load_run, new_member
 from torchbft.pytorch.links.ranks import RankClient
 from torchbft.storage.peer_keys import PeerKeys
 
-pytestmark = [pytest.mark.integration, pytest.mark.slow, pytest.mark.xdist_group("swarms")]
+pytestmark = [
+    pytest.mark.integration,
+    pytest.mark.slow,
+    pytest.mark.xdist_group("swarms"),
+    pytest.mark.usefixtures("warm_children"),
+]
 
 SCRIPT = Path(__file__).resolve().parents[2] / "examples" / "pretrain.py"
 ROUNDS, SECONDS = 4, 400

@@ -16,7 +16,7 @@ from torchbft.net.ports import free_ports
 from torchbft.storage.lock import is_in_use, lock_holder
 from warm_python import warm_python
 
-pytestmark = [pytest.mark.integration, pytest.mark.slow]
+pytestmark = [pytest.mark.integration, pytest.mark.slow, pytest.mark.usefixtures("warm_children")]
 
 SETUP = """
 import signal, time, torch, torchbft

@@ -2,6 +2,7 @@
 
 import json
 import shlex
+import subprocess
 from pathlib import Path
 
 import pytest
@@ -16,6 +17,7 @@ from torchbft.primitives.runspec import load_run
 from torchbft.pytorch.loading.rehearsal import Rehearsal
 from torchbft.report.run_view import load_run_view
 from torchbft.storage.lock import is_in_use
+from warm_python import WITH_FRAMEWORKS, forking_popen, warm_python
 
 pytestmark = pytest.mark.integration
 
@@ -77,6 +79,7 @@ def up(tmp_path, monkeypatch, capfd):
 
 
 @pytest.mark.slow
+@pytest.mark.usefixtures("warm_children")
 def test_a_script_is_compared_together_attacked_and_alone(up):
     code, result, err = up(LOOP, "--rounds 12 --alpha 0.3 --attack sign_flip --alone -- 99")
     assert code == 0, err
@@ -92,6 +95,7 @@ def test_a_script_is_compared_together_attacked_and_alone(up):
 
 
 @pytest.mark.slow
+@pytest.mark.usefixtures("warm_children")
 def test_a_long_job_is_measured_planned_and_rehearsed_briefly(up):
     code, result, err = up(LOOP, "--steps 50000 --link 0.5 -- 99")
     assert code == 0, err
@@ -105,6 +109,7 @@ def test_a_long_job_is_measured_planned_and_rehearsed_briefly(up):
 
 
 @pytest.mark.slow
+@pytest.mark.usefixtures("warm_children")
 def test_timing_a_script_takes_no_more_steps_than_its_job(up):
     limit = "    assert swarm.inner_step + swarm.batch_index < 24\n"
     code, result, err = up(LOOP + limit, "--steps 24 --peers 1 -- 99")
@@ -112,7 +117,8 @@ def test_timing_a_script_takes_no_more_steps_than_its_job(up):
 
 
 @pytest.mark.slow
-def test_the_trainer_and_lightning_share_a_split_dataset_and_no_checkpoint(up):
+def test_the_trainer_and_lightning_share_a_split_dataset_and_no_checkpoint(up, monkeypatch):
+    monkeypatch.setattr(subprocess, "Popen", forking_popen(warm_python(WITH_FRAMEWORKS)))
     code, result, err = up(FRAMEWORKS, "--rounds 2 --alpha 1 --each lightning --each hf -- {each}")
     assert (code, result and result["rounds_counted"]) == (0, 2), err
     assert {path.parent.name for path in Path("run/outputs").glob("*/*")} == {"peer-1", "peer-2"}

@@ -6,6 +6,7 @@ import subprocess
 import sys
 
 import pytest
+from parts.wan.network import support_error
 
 from warm_python import warm_python
 
@@ -45,6 +46,23 @@ def test_a_signal_ends_the_process_and_closes_its_files(number):
         process.send_signal(number)
         assert pipe.read() == b""
     assert process.returncode == -number
+
+
+def test_an_interrupt_reaches_the_process():
+    code = "import time\ntry: print(flush=True); time.sleep(60)\nexcept KeyboardInterrupt: exit(7)"
+    with subprocess.Popen([*warm_python(), "-c", code], stdout=subprocess.PIPE) as process:
+        process.stdout.readline()
+        process.send_signal(signal.SIGINT)
+    assert process.returncode == 7
+
+
+@pytest.mark.skipif(bool(support_error(nat=False)), reason="needs network namespaces")
+def test_the_process_is_in_the_clients_network_namespace():
+    code = "import os; print(os.readlink('/proc/self/ns/net'))"
+    own = os.readlink("/proc/self/ns/net")
+    command = [*warm_python(), "-c", code]
+    assert subprocess.check_output(command, text=True).strip() == own
+    assert subprocess.check_output(["unshare", "--net", *command], text=True).strip() != own
 
 
 def test_processes_draw_different_random_numbers():

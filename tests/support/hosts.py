@@ -5,17 +5,16 @@ import re
 import shlex
 import signal
 import subprocess
-import sys
 import time
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from pathlib import Path
 
 from torchbft.storage.lock import lock_holder
+from warm_python import WITH_FRAMEWORKS, warm_python
 
 ROOT = Path(__file__).resolve().parents[2]
 SECONDS = 300.0
-PROGRAMS = {"torchbft": [sys.executable, "-m", "torchbft.cli.main"], "python": [sys.executable]}
 
 
 def blocks(page, language="console"):
@@ -27,12 +26,13 @@ def blocks(page, language="console"):
 class Command:
     """A running command, whose prompts are answered with yes."""
 
-    def __init__(self, line, folder, log, env):
+    def __init__(self, line, folder, log, env, python):
+        programs = {"torchbft": [*python, "-m", "torchbft.cli.main"], "python": python}
         program, *words = shlex.split(line, comments=True)
         self.line, self._log = line, log
         with log.open("w") as out:
             self.process = subprocess.Popen(
-                [*PROGRAMS.get(program, [program]), *words],
+                [*programs.get(program, [program]), *words],
                 cwd=folder, env=env, stdin=subprocess.PIPE, stdout=out, stderr=out, text=True,
             )  # fmt: skip
         with suppress(BrokenPipeError), self.process.stdin:  # it may have ended already
@@ -65,11 +65,15 @@ class Command:
 
 
 class Hosts:
-    """The members' machines. With ``network``, each is in its own network namespace."""
+    """The members' machines. With ``network``, each is in its own network namespace.
 
-    def __init__(self, root, names, network=None, env=None):
+    ``gpu`` is the value of the ``stand_in`` fixture.
+    """
+
+    def __init__(self, root, names, network=None, gpu=None):
         self.root, self.names, self._network = root, list(names), network
-        self.env = {**os.environ, "PYTHONUNBUFFERED": "1", **(env or {})}
+        self.env = {**os.environ, "PYTHONUNBUFFERED": "1", **(gpu or {})}
+        self._python = warm_python(variables=gpu) if gpu else warm_python(WITH_FRAMEWORKS)
         self.own_env = {}
         self._commands = []
         for name in names:
@@ -92,7 +96,8 @@ class Hosts:
             if self._network is not None:
                 self._network.enter(self.names.index(name))
             log = self.root / f"{len(self._commands):02}-{name}.out"
-            return Command(line, self.root / name, log, self.env | self.own_env.get(name, {}))
+            env = self.env | self.own_env.get(name, {})
+            return Command(line, self.root / name, log, env, self._python)
 
         with ThreadPoolExecutor(1) as thread:  # only this thread enters the namespace
             self._commands.append(thread.submit(start).result())

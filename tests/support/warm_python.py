@@ -1,34 +1,60 @@
-"""A replacement for ``[sys.executable]`` that saves a process, and its node, the import of torch.
+"""A replacement for ``[sys.executable]`` that saves a process the import of torch.
 
 Importing torch takes several times the CPU time that a small run trains for. So a server imports it
 once and forks for each command. The command itself is a small client, which passes on its
-arguments, environment, directory, open files and SIGTERM, and ends as the forked process does. If
-the client dies, that process is killed.
+arguments, environment, directory, open files, network namespace, SIGTERM and SIGINT, and ends as
+the forked process does. If the client dies, that process is killed. The nodes and members that a
+forked process starts are forked too.
 
-Variables that Python or torch read at start-up keep the server's values. Use ``sys.executable`` in
-a test of those, of imports, GPUs, other signals, process trees or interpreter shutdown.
+Variables that Python or a library reads at start-up keep the server's values. Use
+``sys.executable`` in a test of other signals, process trees or interpreter shutdown.
 """
 
 import atexit
+import ctypes
 import fcntl
 import functools
 import gc
-import importlib
+import importlib.util
 import itertools
 import json
 import os
 import runpy
 import select
+import shlex
 import signal
 import socket
 import subprocess
 import sys
 import tempfile
 import threading
+import weakref
 from contextlib import suppress
 
 LIBRARIES = ("torch", "torch._dynamo", "sklearn.datasets", "jinja2", "networkx")
-NODE = [sys.executable, "-P", "-m", "torchbft.node"]
+WITH_TORCHBFT = (
+    *LIBRARIES,
+    "tomlkit",
+    "typer._adapters",
+    "torchbft.cli.join",
+    "torchbft.node.driver",
+    "torchbft.node.features.screening",
+    "torchbft.protocols.round.features.audit.rules",
+    "torchbft.protocols.round.features.credit.rules",
+    "torchbft.pytorch.features.audit.extension",
+    "torchbft.pytorch.features.rl.member",
+    "torchbft.pytorch.features.screening.extension",
+    "torchbft.pytorch.features.screening.gossip",
+    "torchbft.pytorch.session",
+    "torchbft.verify.run",
+)
+WITH_FRAMEWORKS = (*WITH_TORCHBFT, "transformers.trainer", "peft.tuners.lora.bnb", "lightning")
+"""These cannot download, or have a GPU: their import initializes it, which forbids forking."""
+CHILD = [sys.executable, "-P", "-m"]
+"""How torchbft starts one of its modules."""
+FORWARDED_SIGNALS = (signal.SIGTERM, signal.SIGINT)
+NAMESPACE = "/proc/thread-self/ns/net"
+CLONE_NEWNET = 0x40000000
 MAX_JOB_BYTES = 1 << 17
 MAX_FILES = 32
 
@@ -36,11 +62,41 @@ _ENVIRONMENT = dict(os.environ)  # from before any test patches it
 _TURNS = itertools.cycle(range(2))  # two servers, so that a run's members differ in their hash seed
 
 
-def warm_python():
-    """Return the start of a command line. Add a script, ``-m`` or ``-c`` to it."""
+def warm_python(modules=WITH_TORCHBFT, variables=None):
+    """Return the start of a command line. Add a script, ``-m`` or ``-c`` to it.
+
+    Each combination of the arguments costs a server, so prefer one that exists.
+
+    Args:
+        modules: What the server imports.
+        variables: Environment variables that the server starts with. Pass them to the command too.
+    """
     if sys.platform != "linux":  # elsewhere, a process that has imported torch must not fork
         return [sys.executable]
-    return _client_command(_start_server(next(_TURNS)))
+    variables = tuple(sorted((variables or {}).items()))
+    number = next(_TURNS) if modules == WITH_TORCHBFT and not variables else 0
+    return _client_command(_start_server(number, modules, variables))
+
+
+def shell_environment(directory):
+    """Return an environment in which a shell's ``python`` and ``torchbft`` are forked."""
+    python = shlex.join(warm_python())
+    for name, command in {"python": python, "torchbft": f"{python} -m torchbft.cli.main"}.items():
+        (directory / name).write_text(f'#!/bin/sh\nexec {command} "$@"\n')
+        (directory / name).chmod(0o700)
+    return os.environ | {"PATH": f"{directory}{os.pathsep}{os.environ['PATH']}"}
+
+
+def forking_popen(python):
+    """Return a ``Popen`` that starts torchbft's modules with ``python``, from ``warm_python``."""
+
+    class Popen(subprocess.Popen):
+        def __init__(self, args, *positional, **options):
+            if isinstance(args, list) and args[: len(CHILD)] == CHILD:
+                args = [*python, *args[1:]]
+            super().__init__(args, *positional, **options)
+
+    return Popen
 
 
 def _client_command(address):
@@ -48,18 +104,19 @@ def _client_command(address):
 
 
 @functools.cache
-def _start_server(number):
+def _start_server(number, modules, variables):
     """Start a server that lives as long as this process, and return its address."""
     directory = tempfile.TemporaryDirectory(prefix="warm-")
     address = os.path.join(directory.name, str(number))
+    environment = _ENVIRONMENT | {"HF_HUB_OFFLINE": "1"} | dict(variables)
     with socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET) as listener:
         listener.bind(address)
         listener.listen()
         # The streams are pipes, or sys.stdout would assume that a command's stream can seek.
         server = subprocess.Popen(
-            [sys.executable, "-P", __file__, "serve", str(listener.fileno())],
+            [sys.executable, "-P", __file__, "serve", str(listener.fileno()), *modules],
             stdin=subprocess.PIPE, stdout=subprocess.PIPE, stderr=subprocess.STDOUT,
-            pass_fds=[listener.fileno()], env=_ENVIRONMENT,
+            pass_fds=[listener.fileno()], env=environment,
         )  # fmt: skip
 
     @atexit.register
@@ -82,15 +139,17 @@ def _run_client(address, *arguments):
     }
     with socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET) as server:
         server.connect(address)
-        socket.send_fds(server, [json.dumps(job).encode()], files)
+        namespace = os.open(NAMESPACE, os.O_RDONLY)
+        socket.send_fds(server, [json.dumps(job).encode()], [namespace, *files])
         for file in set(files) - {0, 1, 2}:  # or locks and sockets would outlive the process
             os.close(file)
 
-        def forward(*_):
+        def forward(number, _):
             with suppress(OSError):
-                server.send(b"terminate")
+                server.send(b"%d" % number)
 
-        signal.signal(signal.SIGTERM, forward)
+        for number in FORWARDED_SIGNALS:
+            signal.signal(number, forward)
         code = int(server.recv(MAX_JOB_BYTES))
     if code < 0:
         with suppress(OSError):  # SIGKILL has no handler to reset
@@ -99,14 +158,21 @@ def _run_client(address, *arguments):
     sys.exit(code)
 
 
-def _serve(descriptor):
+def preload(modules):
+    """Import those of the modules that are installed, in a process that is about to fork."""
     gc.disable()
-    for name in LIBRARIES:
+    for name in filter(importlib.util.find_spec, modules):
         importlib.import_module(name)
-    gc.freeze()
+    for finalizer in weakref.finalize._registry:
+        finalizer.atexit = False  # or each process would unregister torch's operators at its end
+    gc.freeze()  # or each process's collector would copy the libraries' pages
     gc.enable()
+
+
+def _serve(descriptor, *modules):
+    preload(modules)
     listener = socket.socket(fileno=int(descriptor))
-    _fork_nodes_from(listener.getsockname())
+    subprocess.Popen = forking_popen(_client_command(listener.getsockname()))
     signal.signal(signal.SIGCHLD, _reap_monitors)
     while sys.stdin not in select.select([listener, sys.stdin], [], [])[0]:  # until the tests end
         with listener.accept()[0] as client:
@@ -123,33 +189,22 @@ def _reap_monitors(*_):
             pass
 
 
-def _fork_nodes_from(address):
-    """Make a member that starts its node start a client of this server instead."""
-
-    class Popen(subprocess.Popen):
-        def __init__(self, args, *positional, **options):
-            if isinstance(args, list) and args[: len(NODE)] == NODE:
-                args = [*_client_command(address), *args[1:]]
-            super().__init__(args, *positional, **options)
-
-    subprocess.Popen = Popen
-
-
 def _monitor(client):
     """Fork the client's process, and send the client its exit code. Never returns."""
     job, files, _, _ = socket.recv_fds(client, MAX_JOB_BYTES, MAX_FILES)
     pid = os.fork()
     if pid == 0:
         client.close()
-        _enter(json.loads(job), files)
+        _enter_namespace(files[0])
+        _enter(json.loads(job), files[1:])
         os._exit(_interpret())
     for file in files:
         os.close(file)
 
     def follow_client():
         with suppress(OSError):
-            while client.recv(MAX_JOB_BYTES):
-                os.kill(pid, signal.SIGTERM)
+            while number := client.recv(MAX_JOB_BYTES):
+                os.kill(pid, int(number))
         with suppress(ProcessLookupError):
             os.kill(pid, signal.SIGKILL)
 
@@ -165,6 +220,13 @@ def _monitor(client):
     os._exit(0)
 
 
+def _enter_namespace(namespace):
+    """Move to the client's network namespace, if it has another. Only root may."""
+    if not os.path.samestat(os.fstat(namespace), os.stat(NAMESPACE)):
+        assert ctypes.CDLL(None).setns(namespace, CLONE_NEWNET) == 0, "setns failed"
+    os.close(namespace)
+
+
 def _enter(job, files):
     """Take over the client's surroundings, and draw new random seeds as a new process would."""
     # A received file may have the number that another one needs, so move them all out of the way.
@@ -178,6 +240,7 @@ def _enter(job, files):
     os.chdir(job["directory"])
     os.environ.clear()
     os.environ.update(job["environment"])
+    sys.stdout.reconfigure(line_buffering="PYTHONUNBUFFERED" in os.environ)
     sys.argv = job["arguments"]
     sys.modules["torch"].default_generator.seed()
     importlib.import_module("numpy.random").seed()

@@ -23,6 +23,11 @@ pytestmark = [
 ]
 
 
+@pytest.fixture(scope="module")
+def model(save_model):
+    return save_model("gpt2", num_hidden_layers=1)
+
+
 def follow_the_path(hosts, options, relays=None):
     """Type the page's commands. ``options`` are added to the script's."""
     _, found, join, train, export, look, propose, sign, again, stop, final = blocks(
@@ -77,12 +82,12 @@ def follow_the_path(hosts, options, relays=None):
     assert first.run_id.hex()[:8] in verified
 
 
-def test_a_consortium_trains_continues_and_stops(tmp_path, peft, tiny_gpt2, stand_in):
+def test_a_consortium_trains_continues_and_stops(tmp_path, peft, model, stand_in):
     with (
         WideAreaNetwork(4, Link(0.01, loss=0.0)) as net,
         Hosts(tmp_path, NAMES, net, stand_in) as hosts,
     ):
-        follow_the_path(hosts, f"--model {tiny_gpt2}")
+        follow_the_path(hosts, f"--model {model}")
     for name, folder in [(FOUNDER, "adapter"), (GUESTS[0], "best"), (GUESTS[1], "final")]:
         peft.AutoPeftModelForCausalLM.from_pretrained(tmp_path / name / folder)
 
@@ -108,14 +113,13 @@ class Relays:
 
 
 @pytest.mark.skipif(bool(site_servers.missing_servers()), reason=site_servers.missing_servers())
-def test_a_consortium_needs_only_outbound_https(tmp_path, peft, tiny_gpt2):
+def test_a_consortium_needs_only_outbound_https(tmp_path, model):
     with (
         WideAreaNetwork(7, Link(0.005, loss=0.0), behind_nat=range(4)) as net,
         site_servers.server_files([address(4), address(5)]) as files,
         Hosts(tmp_path, [*NAMES, "relay-1", "relay-2", "proxy"], net) as hosts,
     ):
         hosts.env |= {"SSL_CERT_FILE": f"{files}/public.pem", "https_proxy": "", "no_proxy": ""}
-        hosts.env["HF_HUB_OFFLINE"] = "1"  # or importing bitsandbytes waits for the proxy
         proxy = f"http://{site_servers.CREDENTIALS}@{address(6)}"
         hosts.own_env[FOUNDER] = {"https_proxy": f"{proxy}:{site_servers.PROXY_PORT}"}
         hosts.own_env[GUESTS[0]] = {
@@ -124,7 +128,7 @@ def test_a_consortium_needs_only_outbound_https(tmp_path, peft, tiny_gpt2):
         }
         for name, number in product(hosts.own_env, (4, 5)):
             hosts.run(name, f"ip route add unreachable {address(number)}")
-        follow_the_path(hosts, f"--model {tiny_gpt2}", Relays(hosts, files))
+        follow_the_path(hosts, f"--model {model}", Relays(hosts, files))
 
         del hosts.own_env[GUESTS[0]]["SSL_CERT_FILE"]
         hosts.start(GUESTS[0], "torchbft doctor").wait_for("fail .*certificate of")

@@ -13,7 +13,7 @@ from torchbft.net.ports import free_ports
 from torchbft.pytorch.task import evaluate
 from torchbft.pytorch.tasks import DEFAULT_LANGUAGE_MODEL
 from torchbft.pytorch.tasks.lora import DEFAULT_TEXT, LoraFineTuning
-from warm_python import warm_python
+from warm_python import WITH_FRAMEWORKS, warm_python
 
 EXAMPLE = Path(__file__).parents[3] / "examples" / "finetune_lora.py"
 TIMEOUT = 3000
@@ -21,16 +21,17 @@ TIMEOUT = 3000
 pytestmark = [pytest.mark.integration, pytest.mark.slow, pytest.mark.xdist_group("features")]
 
 
-def python(*arguments):
-    command = [*warm_python(), *map(str, arguments)]
+def run_python(python, *arguments):
+    command = [*python, *map(str, arguments)]
     done = subprocess.run(command, capture_output=True, text=True, timeout=TIMEOUT)
     assert done.returncode == 0, done.stdout + done.stderr[-3000:]
     return done.stdout
 
 
 def check_demo(torchbft, peft, out, model, text, *options):
-    printed = python(
-        "-m", "torchbft.cli.main", "demo", "--data", "lora", "--peers", 4, "--byzantine", 1,
+    python = warm_python(WITH_FRAMEWORKS) if Path(model).is_dir() else warm_python()
+    printed = run_python(
+        python, "-m", "torchbft.cli.main", "demo", "--data", "lora", "--peers", 4, "--byzantine", 1,
         "--json", "--out", out, *options,
     )  # fmt: skip
     result = json.loads(printed)
@@ -61,7 +62,8 @@ def test_the_demo_fine_tunes_a_local_model_despite_an_attacker(torchbft, peft, t
 def test_the_demo_fine_tunes_distilgpt2_despite_an_attacker(torchbft, peft, tmp_path):
     text = tmp_path / "text.txt"
     text.write_text(DEFAULT_TEXT.read_text()[:13_000])  # 6 windows to evaluate instead of 24
-    options = ("--rounds", 2, "--inner-steps", 2, "--text", text, "--no-references")
+    options = ("--rounds", 2, "--inner-steps", 2, "--batch-size", 2, "--text", text)
+    options += ("--no-references",)
     options += ("--no-screening",)  # judging would take minutes; the local model's test has it
     check_demo(torchbft, peft, tmp_path / "run", DEFAULT_LANGUAGE_MODEL, text, *options)
 
