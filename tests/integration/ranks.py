@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import atexit
+import gc
 import json
 import os
 import runpy
@@ -99,6 +101,7 @@ def _wait_for_all(processes: list[int]) -> list[int]:
 
 def main() -> None:
     preload(MODULES)
+    atexit.register(gc.unfreeze)  # or libraries warn about objects that were never collected
     import torch
 
     torch.set_num_threads(1)
