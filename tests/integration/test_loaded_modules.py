@@ -71,7 +71,7 @@ class RecordedCli:
 
     @property
     def modules(self) -> set[str]:
-        """What the commands imported, and the server that they were forked from."""
+        """The modules that the commands or their fork server imported."""
         logs = (folder / "imports.log" for folder in (self.directory, self.site))
         return {name for log in logs if log.exists() for name in log.read_text().split()}
 

@@ -56,7 +56,7 @@ def test_an_interrupt_reaches_the_process():
     assert process.returncode == 7
 
 
-@pytest.mark.skipif(bool(support_error(nat=False)), reason="needs network namespaces")
+@pytest.mark.skipif(bool(support_error(nat=False)), reason=support_error(nat=False))
 def test_the_process_is_in_the_clients_network_namespace():
     code = "import os; print(os.readlink('/proc/self/ns/net'))"
     own = os.readlink("/proc/self/ns/net")

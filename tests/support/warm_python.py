@@ -7,7 +7,8 @@ the forked process does. If the client dies, that process is killed. The nodes a
 forked process starts are forked too.
 
 Variables that Python or a library reads at start-up keep the server's values. Use
-``sys.executable`` in a test of other signals, process trees or interpreter shutdown.
+``sys.executable`` in a test of what an import loads, other signals, process trees or interpreter
+shutdown.
 """
 
 import atexit
@@ -49,8 +50,12 @@ WITH_TORCHBFT = (
     "torchbft.verify.run",
 )
 WITH_FRAMEWORKS = (*WITH_TORCHBFT, "transformers.trainer", "peft.tuners.lora.bnb", "lightning")
-"""These cannot download, or have a GPU: their import initializes it, which forbids forking."""
-CHILD = [sys.executable, "-P", "-m"]
+"""Not for a test that downloads a model or has a GPU.
+
+Hugging Face's libraries are imported in offline mode. Their import also initializes CUDA, which a
+forked process then cannot use.
+"""
+MODULE_COMMAND = [sys.executable, "-P", "-m"]
 """How torchbft starts one of its modules."""
 FORWARDED_SIGNALS = (signal.SIGTERM, signal.SIGINT)
 NAMESPACE = "/proc/thread-self/ns/net"
@@ -92,7 +97,7 @@ def forking_popen(python):
 
     class Popen(subprocess.Popen):
         def __init__(self, args, *positional, **options):
-            if isinstance(args, list) and args[: len(CHILD)] == CHILD:
+            if isinstance(args, list) and args[: len(MODULE_COMMAND)] == MODULE_COMMAND:
                 args = [*python, *args[1:]]
             super().__init__(args, *positional, **options)
 
@@ -108,6 +113,7 @@ def _start_server(number, modules, variables):
     """Start a server that lives as long as this process, and return its address."""
     directory = tempfile.TemporaryDirectory(prefix="warm-")
     address = os.path.join(directory.name, str(number))
+    # Offline, because a test's network namespace cannot reach the hub.
     environment = _ENVIRONMENT | {"HF_HUB_OFFLINE": "1"} | dict(variables)
     with socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET) as listener:
         listener.bind(address)
@@ -223,7 +229,8 @@ def _monitor(client):
 def _enter_namespace(namespace):
     """Move to the client's network namespace, if it has another. Only root may."""
     if not os.path.samestat(os.fstat(namespace), os.stat(NAMESPACE)):
-        assert ctypes.CDLL(None).setns(namespace, CLONE_NEWNET) == 0, "setns failed"
+        status = ctypes.CDLL(None).setns(namespace, CLONE_NEWNET)
+        assert status == 0, "cannot enter the client's network namespace"
     os.close(namespace)
 
 

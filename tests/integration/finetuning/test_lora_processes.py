@@ -29,7 +29,8 @@ def run_python(python, *arguments):
 
 
 def check_demo(torchbft, peft, out, model, text, *options):
-    python = warm_python(WITH_FRAMEWORKS) if Path(model).is_dir() else warm_python()
+    needs_download = not Path(model).is_dir()
+    python = warm_python() if needs_download else warm_python(WITH_FRAMEWORKS)
     printed = run_python(
         python, "-m", "torchbft.cli.main", "demo", "--data", "lora", "--peers", 4, "--byzantine", 1,
         "--json", "--out", out, *options,
@@ -63,8 +64,8 @@ def test_the_demo_fine_tunes_distilgpt2_despite_an_attacker(torchbft, peft, tmp_
     text = tmp_path / "text.txt"
     text.write_text(DEFAULT_TEXT.read_text()[:13_000])  # 6 windows to evaluate instead of 24
     options = ("--rounds", 2, "--inner-steps", 2, "--batch-size", 2, "--text", text)
-    options += ("--no-references",)
-    options += ("--no-screening",)  # judging would take minutes; the local model's test has it
+    # Judging would take minutes. The local model's test has it.
+    options += ("--no-references", "--no-screening")
     check_demo(torchbft, peft, tmp_path / "run", DEFAULT_LANGUAGE_MODEL, text, *options)
 
 
