@@ -236,6 +236,19 @@ def test_only_the_client_asks_what_a_link_offers():
     assert files_matching(probe, only=("pytorch/", "integrations/")) == expected
 
 
+def test_one_module_hooks_the_scripts_optimizers():
+    hooking = r"register_step_(pre|post)_hook|\._optimizer_step_(pre|post)_hooks"
+    only = ("pytorch/", "integrations/")
+    assert files_matching(hooking, only) == ["pytorch/round/step_hooks.py"]
+    global_hook = r"register_optimizer_step_(pre|post)_hook"
+    assert files_matching(global_hook) == ["pytorch/features/scoring/loss_call.py"]
+
+
+def test_nothing_scans_the_heap():
+    """A reference to a tuple that another thread is still building makes that thread raise."""
+    assert files_matching(r"gc\.get_(objects|referrers)") == []
+
+
 def test_the_fault_bound_is_computed_in_one_place():
     third = r"//\s*3\b|\b2\s*\*\s*\w+\s*//\s*3|\*\s*2\s*/\s*3"
     assert files_matching(third) == ["primitives/faults.py"]

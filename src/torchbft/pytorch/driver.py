@@ -49,6 +49,7 @@ from torchbft.pytorch.round.script.kept import Stateful
 from torchbft.pytorch.round.script.privacy import without_privacy_wrapper
 from torchbft.pytorch.round.script.state import ScriptState
 from torchbft.pytorch.round.script.visible import script_objects
+from torchbft.pytorch.round.step_hooks import StepHooks
 from torchbft.pytorch.sharding.job_checks import unwrap
 from torchbft.pytorch.sharding.ranks import Ranks
 from torchbft.runfile.weaknesses import known_weaknesses
@@ -77,6 +78,8 @@ class LoopDriver:
     was_interrupted = False
     _loop_style: Literal["batches", "step"] | None = None
     _has_looped = False
+    _is_guarded = False
+    """The guard of a loop over ``batches`` may still have to reject an optimizer step."""
     _sampler: RoundBatchSampler | None = None
 
     def __init__(
@@ -125,14 +128,15 @@ class LoopDriver:
             check_run(run, share, private=private, is_task=replayable)
             self.extensions = _load_extensions(run, extensions, peer, folder, is_task=replayable)
             warn = self._notices.once
-            initial = offer_model(model, optimizers, schedulers, run, ranks, folder, warn)
+            hooks = self._step_hooks = StepHooks()
+            on_failure.callback(hooks.close)
+            initial = offer_model(model, optimizers, schedulers, run, ranks, folder, warn, hooks)
             with ranks.together():
                 script = ScriptState(
-                    run, self.model, optimizers, schedulers, keep or {}, ranks, warn
+                    run, self.model, optimizers, schedulers, keep or {}, ranks, warn, hooks
                 )
             on_failure.callback(script.close)
 
-            # Before LocalRound: the round must open before its optimizer hooks read gradients.
             self._opener = RoundOpener(self._open, self.model, warn)
             self._hooks = ActivityHooks(model, optimizers, self._opener)
             on_failure.callback(self._hooks.remove)
@@ -152,6 +156,7 @@ class LoopDriver:
                 residual_folder=self.folder,
                 **({"ranks": ranks} if ranks.size > 1 else {}),
             )
+            on_failure.callback(self.work.hooks.close)
             intercept_updates(self.work, hook, run)
 
             with ranks.together():
@@ -343,7 +348,9 @@ class LoopDriver:
             return
         atexit.unregister(self.leave)
         self.extensions.close()
-        if self._has_looped:  # its guard may have to reject a later optimizer step
+        self._step_hooks.close()
+        self.work.hooks.close()
+        if self._is_guarded:
             self._hooks.remove_from_model()
         else:
             self._hooks.remove()
@@ -409,6 +416,7 @@ class LoopDriver:
         self._check_only_loop()
         cycle = self.cycle
         hooks = self._hooks
+        self._is_guarded = True
         # At exit, ``leave`` has run, and module globals may be gone before the loop is closed.
         is_exiting = sys.is_finalizing
         try:
@@ -442,8 +450,7 @@ class LoopDriver:
         finally:
             if not is_exiting():
                 hooks.observer = guard
-                if not guard.close():
-                    hooks.remove()
+                self._is_guarded = guard.close()
                 self.leave()
 
     def _count_batch(self, guard: PrefetchGuard) -> None:

@@ -21,6 +21,7 @@ from torchbft.pytorch.data import own_positions, part_of
 from torchbft.pytorch.joining.start_state import initial_state
 from torchbft.pytorch.loading.partition import dirichlet_shards
 from torchbft.pytorch.round.optimizers.inner_optimizer import InnerState
+from torchbft.pytorch.round.step_hooks import StepHooks
 from torchbft.pytorch.solo import LocalSwarm, Slices, local_run
 
 QUICK = settings(max_examples=40, deadline=None)
@@ -90,7 +91,7 @@ def test_catching_up_in_any_jumps_is_stepping_one_by_one(jumps: list[int], gamma
     model = nn.Linear(1, 1)
     state = initial_state(model, local_run(1))
     jumping, single = fresh(), fresh()
-    inner = InnerState([jumping.optimizer], [jumping], steps=3, reset=True)
+    inner = InnerState([jumping.optimizer], [jumping], StepHooks(), steps=3, reset=True)
     for jump in jumps:
         state = replace(state, inner_step=state.inner_step + 3 * jump)
         inner.begin(state)

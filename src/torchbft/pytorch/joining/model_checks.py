@@ -25,6 +25,7 @@ from torchbft.pytorch.round.optimizers.weight_copies import (
     has_modes,
     is_in_train_mode,
 )
+from torchbft.pytorch.round.step_hooks import Stage, StepHooks
 from torchbft.tensors.dtensors import local_values
 from torchbft.tensors.layout import FLOAT_DTYPES, INT_DTYPES
 from torchbft.tensors.quantized import is_packed, keep_layout_, plain_parts
@@ -45,6 +46,7 @@ def check_model(
     *,
     is_followed: bool = False,
     has_values: bool = True,
+    hooks: StepHooks | None = None,
 ) -> None:
     """Check the state of a model, its optimizers and its schedulers, without copying the model.
 
@@ -57,6 +59,7 @@ def check_model(
         schedulers: Their learning-rate schedulers.
         is_followed: The optimizers' copies of the weights will follow the agreed model.
         has_values: The model's own weights matter.
+        hooks: Takes that hook. Without it, training is not watched.
 
     Raises:
         MisuseError: A tensor is lazy, on the meta device, or of an unsupported type or dtype.
@@ -82,10 +85,12 @@ def check_model(
     of_optimizers = _optimizer_warnings(optimizers, schedulers, is_followed=is_followed)
     for warning in (*_model_warnings(inventory), *of_optimizers):
         _log.warning("%s", warning)
+    if hooks is None:
+        return
     watch = _TrainingWatch(inventory, optimizers, mirrors)
     for optimizer in optimizers:
         if (target := hookable(optimizer)) is not None:
-            target.register_step_post_hook(watch.after_step)
+            hooks.after_step(Stage.MODEL_CHECKS, target, watch.after_step)
 
 
 def _plain_tensors(inventory: ModelInventory) -> Iterator[tuple[str, Tensor]]:

@@ -17,6 +17,7 @@ from torchbft.pytorch.joining.inventory import ModelInventory
 from torchbft.pytorch.joining.model_checks import check_model
 from torchbft.pytorch.joining.start_state import materialize_, offered_state
 from torchbft.pytorch.round.optimizers.kept_state import follows_optimizers
+from torchbft.pytorch.round.step_hooks import StepHooks
 from torchbft.pytorch.sharding.job_checks import check_job, unwrap
 from torchbft.pytorch.sharding.ranks import Ranks
 from torchbft.pytorch.sharding.state_shard import StateShard
@@ -53,6 +54,7 @@ def offer_model(
     ranks: Ranks,
     folder: Path | None,
     warn: Callable[[str], None],
+    hooks: StepHooks,
 ) -> AgreedState:
     """Check a model, which may have a DDP wrapper, and return the state it starts from. Collective.
 
@@ -75,6 +77,7 @@ def offer_model(
             schedulers,
             is_followed=follows_optimizers(run),
             has_values=has_own_weights and not is_pinned,
+            hooks=hooks,
         )
 
     (lacks_weights,) = ranks.any([not has_own_weights])

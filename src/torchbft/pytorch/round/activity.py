@@ -13,6 +13,7 @@ from torch.optim import Optimizer
 from torch.utils.hooks import RemovableHandle
 
 from torchbft.pytorch.round.optimizers.optimizer_state import has_closure, hookable
+from torchbft.pytorch.round.step_hooks import Stage, StepHooks
 
 
 class TrainingObserver:
@@ -69,11 +70,10 @@ class ActivityHooks:
             for parameter in model.parameters()
             if parameter.requires_grad
         ]
-        self._on_optimizers = [
-            inner.register_step_pre_hook(_Hook(self._step))
-            for inner in map(hookable, optimizers)
-            if inner is not None
-        ]
+        self._on_optimizers = StepHooks()
+        for target in map(hookable, optimizers):
+            if target is not None:
+                self._on_optimizers.before_step(Stage.ACTIVITY, target, _Hook(self._step))
 
     def reduce(self) -> None:
         """Remove the hooks that slow training down.
@@ -94,7 +94,7 @@ class ActivityHooks:
     def remove(self) -> None:
         """Remove every hook."""
         self.remove_from_model()
-        _remove(self._on_optimizers)
+        self._on_optimizers.close()
 
     def _register_on(self, module: nn.Module) -> list[RemovableHandle]:
         return [

@@ -12,6 +12,7 @@ from torch.optim import Optimizer
 from torchbft.primitives.errors import ConfigError
 from torchbft.pytorch.round.model_sync import Changes, ModelSync
 from torchbft.pytorch.round.optimizers.optimizer_state import has_closure, hookables
+from torchbft.pytorch.round.step_hooks import Stage, StepHooks
 from torchbft.pytorch.sharding.ranks import Ranks
 from torchbft.tensors.dtensors import is_dtensor, local_values
 from torchbft.tensors.exact import all_finite
@@ -26,6 +27,7 @@ class GradientWatch:
 
     Args:
         optimizers: The inner optimizers.
+        hooks: The round's step hooks.
         layout: The model's layout.
         sync: Has the model.
         beta: The decay of the member's own average, or None to contribute plain gradients.
@@ -40,6 +42,7 @@ class GradientWatch:
     def __init__(
         self,
         optimizers: Sequence[Optimizer],
+        hooks: StepHooks,
         layout: StateLayout,
         sync: ModelSync,
         beta: float | None = None,
@@ -60,8 +63,8 @@ class GradientWatch:
                     code="optimizer-without-hooks",
                 )
             for target in targets:
-                target.register_step_pre_hook(self._before_step)
-                target.register_step_post_hook(self._after_step)
+                hooks.before_step(Stage.GRADIENTS, target, self._before_step)
+                hooks.after_step(Stage.GRADIENTS, target, self._after_step)
 
     def trainable(self) -> set[str]:
         """Return the names of the parameters that an optimizer steps."""

@@ -45,6 +45,7 @@ from torchbft.pytorch.round.optimizers.cooldown import Cooldown
 from torchbft.pytorch.round.optimizers.inner_optimizer import InnerState
 from torchbft.pytorch.round.optimizers.kept_state import KeptState
 from torchbft.pytorch.round.parameter_use import ParameterUse
+from torchbft.pytorch.round.step_hooks import StepHooks
 from torchbft.pytorch.round.weights import ModelWeights, WeightState
 from torchbft.pytorch.sharding.ranks import Ranks
 from torchbft.tensors.compression.lowbit import LowBitCodec
@@ -99,6 +100,7 @@ class LocalRound:
 
     Attributes:
         batches: The batches since the round began.
+        hooks: What it runs in the optimizers' steps. Close them after the last round.
         splits: How each tensor is split among the ranks.
         kept: The optimizers' state between rounds, and their copies of the weights.
         local: The tensors that the members do not share.
@@ -138,28 +140,30 @@ class LocalRound:
         self._check_settings(layout)
         save_every, by_time = ranks.broadcast_result(lambda: _saving(run))
 
-        # These register optimizer hooks, which run in this order.
+        hooks = self.hooks = StepHooks()
+        # First, since it may raise.
+        beta = training.momentum if training.contribution == "momentum" else None
+        self._gradients: GradientWatch | None = None
+        if training.contribution != "pseudo_gradient":
+            self._gradients = GradientWatch(optimizers, hooks, layout, self._sync, beta)
         self._inner = InnerState(
             optimizers,
             schedulers,
+            hooks,
             steps=training.inner_steps,
             reset=training.inner_state == "reset",
             cadence_path=cadence_path,
             ranks=ranks,
         )
         self.kept = KeptState(
-            model, optimizers, run, residual_folder, ranks, save_every, by_time=by_time
+            model, optimizers, hooks, run, residual_folder, ranks, save_every, by_time=by_time
         )
-        self.cooldown = Cooldown(model, optimizers, training)
+        self.cooldown = Cooldown(model, optimizers, hooks, training)
         self.local = LocalTensors(model, run, residual_folder, ranks)
         self._use: ParameterUse | None = None
         if run.format.has_marks and not run.is_gossip:
             mirrors = self.kept.copies.mirrors
-            self._use = ParameterUse(optimizers, mirrors, reads_gradients=not run.audit)
-        beta = training.momentum if training.contribution == "momentum" else None
-        self._gradients: GradientWatch | None = None
-        if training.contribution != "pseudo_gradient":
-            self._gradients = GradientWatch(optimizers, layout, self._sync, beta)
+            self._use = ParameterUse(optimizers, hooks, mirrors, reads_gradients=not run.audit)
 
         live = self._sync.live(layout)
         splits = ranks.splits([live[name] for name in layout.specs])

@@ -24,6 +24,7 @@ from torch.optim import Optimizer
 
 from torchbft.pytorch.round.model_sync import Origin
 from torchbft.pytorch.round.optimizers.optimizer_state import has_closure, hookables, param_groups
+from torchbft.pytorch.round.step_hooks import Stage, StepHooks
 from torchbft.pytorch.sharding.box import Box, block_values
 from torchbft.pytorch.sharding.ranks import Ranks
 from torchbft.tensors.dtensors import local_values
@@ -44,6 +45,7 @@ class ParameterUse:
 
     Args:
         optimizers: The inner optimizers.
+        hooks: The round's step hooks.
         mirrors: The model's parameter for each copy that an optimizer steps instead.
         reads_gradients: False makes the marks depend only on the round's start and end, as the
             replay of a single step needs. A scheduler's base rate then counts, because a member's
@@ -53,6 +55,7 @@ class ParameterUse:
     def __init__(
         self,
         optimizers: Sequence[Optimizer],
+        hooks: StepHooks,
         mirrors: Mapping[Tensor, Tensor],
         *,
         reads_gradients: bool,
@@ -68,8 +71,8 @@ class ParameterUse:
         if reads_gradients:
             for optimizer in optimizers:
                 for target in hookables(optimizer):
-                    target.register_step_pre_hook(self._before_step)
-                    target.register_step_post_hook(self._after_step)
+                    hooks.before_step(Stage.PARAMETER_USE, target, self._before_step)
+                    hooks.after_step(Stage.PARAMETER_USE, target, self._after_step)
 
     def begin(self, layout: StateLayout, live: Mapping[str, Tensor]) -> None:
         """Forget the gradients of earlier rounds."""

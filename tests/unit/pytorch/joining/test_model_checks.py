@@ -18,6 +18,7 @@ from checks import raises
 from torchbft.primitives.errors import ConfigError, MisuseError, TorchbftError
 from torchbft.pytorch.joining.inventory import ModelInventory
 from torchbft.pytorch.joining.model_checks import check_model
+from torchbft.pytorch.round.step_hooks import StepHooks
 from torchbft.pytorch.solo import LocalSwarm, local_run
 
 
@@ -118,7 +119,7 @@ def test_state_that_stays_local_is_reported_by_name(
     named: str, caplog: pytest.LogCaptureFixture
 ) -> None:
     model = nn.Sequential(REPORTED[named]())
-    check_model(ModelInventory.of(model), [sgd(model)], [])
+    check_model(ModelInventory.of(model), [sgd(model)], [], hooks=StepHooks())
     (warning,) = caplog.messages
     assert named in warning
 
@@ -128,7 +129,7 @@ def test_a_non_persistent_buffer_that_training_changes_is_reported_once(
 ) -> None:
     model = with_buffer(torch.zeros(3), "average", persistent=False)
     optimizer = sgd(model)
-    check_model(ModelInventory.of(model), [optimizer], [])
+    check_model(ModelInventory.of(model), [optimizer], [], hooks=StepHooks())
     for _ in range(2):
         model.average = model.average + 1
         optimizer.step()
@@ -140,7 +141,7 @@ def test_a_later_param_group_is_reported_only_if_it_is_outside_the_model(
     model: nn.Module, caplog: pytest.LogCaptureFixture
 ) -> None:
     optimizer = sgd(model[0])
-    check_model(ModelInventory.of(model), [optimizer], [])
+    check_model(ModelInventory.of(model), [optimizer], [], hooks=StepHooks())
     optimizer.add_param_group({"params": model[2].parameters()})
     optimizer.step()
     assert not caplog.records
@@ -156,7 +157,7 @@ def test_a_scheduler_that_was_not_passed_is_reported(
 ) -> None:
     optimizer = sgd(model)
     torch.optim.lr_scheduler.StepLR(optimizer, 1)
-    check_model(ModelInventory.of(model), [optimizer], [])
+    check_model(ModelInventory.of(model), [optimizer], [], hooks=StepHooks())
     assert "scheduler=" in caplog.text
 
 
@@ -167,7 +168,7 @@ def test_an_optimizer_with_an_eval_mode_is_reported(
         def train(self) -> None: ...
         def eval(self) -> None: ...
 
-    check_model(ModelInventory.of(model), [ScheduleFree(model.parameters())], [])
+    check_model(ModelInventory.of(model), [ScheduleFree(model.parameters())], [], hooks=StepHooks())
     assert "ScheduleFree" in caplog.text
 
 

@@ -18,6 +18,7 @@ from torchbft.pytorch.joining.start_state import initial_state
 from torchbft.pytorch.links.base import RoundOutcome
 from torchbft.pytorch.round.gradients import GradientWatch
 from torchbft.pytorch.round.model_sync import ModelSync
+from torchbft.pytorch.round.step_hooks import StepHooks
 from torchbft.pytorch.session import Swarm
 from torchbft.pytorch.sharding.ranks import Ranks
 from torchbft.pytorch.solo import SoloNode, local_run
@@ -299,7 +300,9 @@ def taken(watch: GradientWatch, model: nn.Module) -> torch.Tensor:
 
 def watched(model: nn.Module) -> tuple[GradientWatch, torch.optim.Optimizer]:
     optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
-    return GradientWatch([optimizer], StateLayout.from_module(model), ModelSync(model)), optimizer
+    return GradientWatch(
+        [optimizer], StepHooks(), StateLayout.from_module(model), ModelSync(model)
+    ), optimizer
 
 
 def test_gradients_computed_by_a_closure_are_captured(
@@ -339,7 +342,9 @@ def test_each_optimizer_counts_for_its_own_parameters(
 ) -> None:
     first = torch.optim.SGD(model[0].parameters(), lr=0.1)  # type: ignore[index,operator]
     second = torch.optim.SGD(model[2].parameters(), lr=0.1)  # type: ignore[index,operator]
-    watch = GradientWatch([first, second], StateLayout.from_module(model), ModelSync(model))
+    watch = GradientWatch(
+        [first, second], StepHooks(), StateLayout.from_module(model), ModelSync(model)
+    )
     x, y = points.tensors
     functional.cross_entropy(model(x), y).backward()
     expected = StateLayout.from_module(model).gradients(model)
@@ -357,7 +362,9 @@ def test_scaled_gradients_are_unscaled_and_skipped_steps_leave_zeros(
     functional.cross_entropy(model(x), y).backward()
     expected = StateLayout.from_module(model).gradients(model)
     optimizer = torch.optim.SGD(model.parameters(), lr=0.0, fused=fused)
-    watch = GradientWatch([optimizer], StateLayout.from_module(model), ModelSync(model))
+    watch = GradientWatch(
+        [optimizer], StepHooks(), StateLayout.from_module(model), ModelSync(model)
+    )
     scaler = torch.amp.GradScaler("cpu", init_scale=1024.0)
     for factor in (1.0, float("inf")):
         optimizer.zero_grad()

@@ -32,6 +32,7 @@ from torchbft.pytorch.round.gradients import GradientWatch
 from torchbft.pytorch.round.local_round import LocalRound
 from torchbft.pytorch.round.model_sync import ModelSync
 from torchbft.pytorch.round.optimizers.optimizer_state import optimizer_chain
+from torchbft.pytorch.round.step_hooks import StepHooks
 from torchbft.pytorch.session import Swarm
 from torchbft.pytorch.sharding.ranks import Ranks
 from torchbft.pytorch.solo import SoloNode, local_run
@@ -434,7 +435,9 @@ def test_optimizers_are_found_wherever_a_wrapper_holds_them():
 def test_gradients_are_read_from_every_wrapped_optimizer(points):
     model = build()
     optimizer = two_optimizers(model.parameters())
-    watch = GradientWatch([optimizer], initial_state(model, run_of()).layout, ModelSync(model))
+    watch = GradientWatch(
+        [optimizer], StepHooks(), initial_state(model, run_of()).layout, ModelSync(model)
+    )
     step(model, optimizer, *batch(points, 0))
     layout = initial_state(model, run_of()).layout
     taken = watch.take(layout, Ranks())

@@ -14,6 +14,7 @@ from torch import nn
 from torchbft.pytorch.joining.start_state import initial_state
 from torchbft.pytorch.round.optimizers.inner_optimizer import InnerState
 from torchbft.pytorch.round.optimizers.optimizer_state import OptimizerState
+from torchbft.pytorch.round.step_hooks import StepHooks
 from torchbft.pytorch.solo import local_run
 
 
@@ -82,7 +83,7 @@ def weights_after_two_steps(model: nn.Module, optimizer: torch.optim.Optimizer) 
 @pytest.mark.parametrize("kind", OPTIMIZERS)
 def test_a_reset_optimizer_steps_like_a_new_one(kind: str, model: nn.Module) -> None:
     optimizer = OPTIMIZERS[kind](model.parameters())
-    state = OptimizerState(optimizer)
+    state = OptimizerState(optimizer, StepHooks())
     first = weights_after_two_steps(model, optimizer)
     assert not torch.equal(weights_after_two_steps(model, optimizer), first)
     for _ in range(2):
@@ -94,7 +95,7 @@ def test_state_in_param_groups_is_reported_and_options_that_the_user_sets_are_ke
     model: nn.Module, caplog: pytest.LogCaptureFixture
 ) -> None:
     optimizer = CountsInGroups(model.parameters())
-    state, group = OptimizerState(optimizer), optimizer.param_groups[0]
+    state, group = OptimizerState(optimizer, StepHooks()), optimizer.param_groups[0]
     weights_after_two_steps(model, optimizer)
     group["momentum"] = 0.5
     optimizer.step(lambda: group.update(weight_decay=0.1))
@@ -110,13 +111,13 @@ def test_resetting_adagrad_allocates_nothing_per_parameter() -> None:
     model = nn.Sequential(nn.Linear(64, 64).requires_grad_(False), nn.Linear(64, 64))
     optimizer = torch.optim.Adagrad(model.parameters())
     with torch.profiler.profile(profile_memory=True) as profile:
-        OptimizerState(optimizer).reset()
+        OptimizerState(optimizer, StepHooks()).reset()
     assert sum(max(event.self_cpu_memory_usage, 0) for event in profile.events()) < 64 * 64
 
 
 def begin_after_restart(model: nn.Module, optimizer: torch.optim.Optimizer, *, reset: bool) -> None:
     state = dataclasses.replace(initial_state(model, local_run(1)), round=2, inner_step=8)
-    inner = InnerState([optimizer], [], steps=4, reset=reset)
+    inner = InnerState([optimizer], [], StepHooks(), steps=4, reset=reset)
     inner.resume(state)
     inner.begin(state)
     inner.begin(state)
@@ -141,7 +142,7 @@ def test_kept_state_with_a_nan_does_not_poison_later_rounds(
     model: nn.Module, caplog: pytest.LogCaptureFixture
 ) -> None:
     optimizer = torch.optim.Adam(model.parameters())
-    inner = InnerState([optimizer], [], steps=4, reset=False)
+    inner = InnerState([optimizer], [], StepHooks(), steps=4, reset=False)
     first = weights_after_two_steps(model, optimizer)
     optimizer.state[model[0].bias]["exp_avg"][0] = torch.nan
     inner.begin(initial_state(model, local_run(1)))

@@ -14,6 +14,7 @@ from torch.optim.lr_scheduler import ExponentialLR, ReduceLROnPlateau
 
 from torchbft.pytorch.joining.start_state import initial_state
 from torchbft.pytorch.round.optimizers.inner_optimizer import InnerState
+from torchbft.pytorch.round.step_hooks import StepHooks
 from torchbft.pytorch.solo import local_run
 
 STEPS = 2
@@ -46,7 +47,9 @@ def rates(
     optimizer = torch.optim.SGD(model.parameters(), lr=lr)
     schedulers = build(optimizer)
     cadence_path = directory / "schedulers.json"
-    inner = InnerState([optimizer], schedulers, steps=STEPS, reset=True, cadence_path=cadence_path)
+    inner = InnerState(
+        [optimizer], schedulers, StepHooks(), steps=STEPS, reset=True, cadence_path=cadence_path
+    )
     first, seen = initial_state(model, local_run(1)), []
     inner.resume(dataclasses.replace(first, inner_step=rounds[0] * STEPS))
     for round in rounds:

@@ -43,6 +43,7 @@ from torchbft.pytorch.round.local_round import Contribution, LocalRound
 from torchbft.pytorch.round.optimizers.optimizer_state import around_gradients, hookable, max_abs
 from torchbft.pytorch.round.optimizers.weight_copies import StateKey
 from torchbft.pytorch.round.state_files import TensorForm
+from torchbft.pytorch.round.step_hooks import Stage
 from torchbft.pytorch.task import derive_seed
 from torchbft.tensors.defaults import standard_tensor_defaults
 from torchbft.tensors.dtensors import is_dtensor, local_values, with_local_values
@@ -93,6 +94,7 @@ class AuditedRound(LocalRound):
         **options: Any,
     ) -> None:
         self.optimizers = tuple(optimizers)
+        targets = []
         for optimizer in optimizers:
             target = hookable(optimizer)
             if target is None:
@@ -102,10 +104,13 @@ class AuditedRound(LocalRound):
                     hint="use a torch.optim.Optimizer",
                     code="not-replayable",
                 )
-            # First, so that other hooks see a substitute.
-            target.register_step_pre_hook(around_gradients(self._on_gradients))
+            targets.append(target)
         super().__init__(model, optimizers, schedulers, run, **options | {"residual_folder": None})
+        for target in targets:
+            hook = around_gradients(self._on_gradients)
+            self.hooks.before_step(Stage.AUDITED_GRADIENT, target, hook)
         if self.kept.copies.mirrors:
+            self.hooks.close()
             raise ConfigError(
                 f"{type(optimizers[0]).__name__} keeps weights outside optimizer.state",
                 where="[audit]",

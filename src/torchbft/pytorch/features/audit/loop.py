@@ -172,7 +172,9 @@ class LoopAudits(TrainerExtension):
         # The member checks itself with a second replica, since that may happen during a job.
         self._checker = create_replica()
         self._replica = create_replica()
-        self._watch = LoopWatch(work.optimizers, self._flags, self._schedule, step.function)
+        self._watch = LoopWatch(
+            work.optimizers, work.hooks, self._flags, self._schedule, step.function
+        )
         self._check = SelfCheck(work, self._checker, step)
         share_state = self._node.share_state if self._node.ranks.size > 1 else None
         self._duties = AuditDuties(self._replica, self._run, self._folder, None, share_state)
@@ -237,9 +239,11 @@ class LoopAudits(TrainerExtension):
             self._watch.expect(None, lambda: self._on_step_function(index + 1))
 
     def close(self) -> None:
-        """Stop watching the loop."""
+        """Stop watching the loop, and remove the replicas' hooks."""
         if self._replica is not None:
             self._watch.disarm()
+            self._replica.work.hooks.close()
+            self._checker.work.hooks.close()
 
     def _is_between_steps(self) -> bool:
         return self._work.batches % self._run.training.accumulate == 0

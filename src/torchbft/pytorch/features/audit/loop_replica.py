@@ -15,7 +15,6 @@ from torchbft.pytorch.data import Batch, Feed, part_of
 from torchbft.pytorch.features.audit.audited_round import AuditedRound
 from torchbft.pytorch.features.audit.opening import Subject
 from torchbft.pytorch.features.audit.own_rounds import MemberRound
-from torchbft.pytorch.features.audit.replay_hooks import ReplayHooks
 from torchbft.pytorch.features.audit.replica import BaseReplica, Steps
 from torchbft.pytorch.features.audit.schedule import Options, Schedule
 from torchbft.pytorch.features.loop_step import LoopStep, ReplayPosition
@@ -25,6 +24,7 @@ from torchbft.pytorch.links.jobs import isolated
 from torchbft.pytorch.loading.prefetch import tensors_in
 from torchbft.pytorch.randomness import seed_all
 from torchbft.pytorch.round.optimizers.optimizer_state import hookables, optimizer_chain
+from torchbft.pytorch.round.step_hooks import Stage
 from torchbft.pytorch.task import derive_seed
 from torchbft.tensors.dtensors import reshard
 from torchbft.tensors.state import AgreedState
@@ -95,17 +95,17 @@ class LoopReplica(BaseReplica):
         self._share_index, self._share_count = share
         batch_size = self._run.training.batch_size // self._share_count
         self._feed = Feed(step.dataset, batch_size, step.collate)
-        self._hooks = ReplayHooks(member.optimizers)
-        with self._hooks.collecting():
-            self.work = AuditedRound(
-                member.model,
-                member.optimizers,
-                self._run,
-                is_task=False,
-                start=member.state,
-                ranks=member.collectives.ranks,
-            )
-            hookables(member.optimizers[0])[0].register_step_pre_hook(self._note_options)
+        self.work = AuditedRound(
+            member.model,
+            member.optimizers,
+            self._run,
+            is_task=False,
+            start=member.state,
+            ranks=member.collectives.ranks,
+        )
+        first = hookables(member.optimizers[0])[0]
+        self.work.hooks.before_step(Stage.REPLAY_OPTIONS, first, self._note_options)
+        self.work.hooks.is_paused = True
         self.options: Options = []
         self.position: ReplayPosition | None = None
         self._paused: TrainingState | None = None
@@ -122,7 +122,7 @@ class LoopReplica(BaseReplica):
         """Set the member's training aside, and continue the replay in progress, if any."""
         with ExitStack() as stack:
             stack.callback(self._capture().restore)
-            stack.enter_context(self._hooks.installed())
+            stack.enter_context(self.work.hooks.replacing_others())
             stack.enter_context(self._step.quiet())
             stack.callback(setattr, self, "position", None)
             for optimizer in self._member.optimizers:

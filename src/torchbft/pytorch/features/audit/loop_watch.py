@@ -22,6 +22,7 @@ from torchbft.pytorch.features.audit.schedule import Options, Schedule
 from torchbft.pytorch.loading.prefetch import tensors_in
 from torchbft.pytorch.round.model_sync import checksum
 from torchbft.pytorch.round.optimizers.optimizer_state import around_gradients, hookables
+from torchbft.pytorch.round.step_hooks import Stage, StepHooks
 
 
 class FunctionCall(NamedTuple):
@@ -75,6 +76,7 @@ class LoopWatch:
 
     Args:
         optimizers: The member's optimizers.
+        hooks: Its round's step hooks.
         flags: The model's flags, whose train modes are noted again in the first step.
         schedule: Reads the optimizers' options.
         function: The step function, if the script calls it.
@@ -83,6 +85,7 @@ class LoopWatch:
     def __init__(
         self,
         optimizers: Sequence[Optimizer],
+        hooks: StepHooks,
         flags: ModelFlags,
         schedule: Schedule,
         function: Callable[..., Any] | None,
@@ -97,8 +100,8 @@ class LoopWatch:
         self.begin([], is_last=False)
         for optimizer in optimizers:
             for target in hookables(optimizer):
-                target.register_step_pre_hook(around_gradients(self._before_step))
-                target.register_step_post_hook(self._after_step)
+                hooks.before_step(Stage.LOOP_WATCH, target, around_gradients(self._before_step))
+                hooks.after_step(Stage.LOOP_WATCH, target, self._after_step)
 
     def begin(self, options: Options, *, is_last: bool) -> None:
         """Begin a step that should have these options."""

@@ -14,6 +14,7 @@ from torch.optim import Optimizer
 
 from torchbft.primitives.runspec import Training
 from torchbft.pytorch.round.optimizers.optimizer_state import hookables, param_groups
+from torchbft.pytorch.round.step_hooks import Stage, StepHooks
 from torchbft.tensors.state import AgreedState
 
 
@@ -21,13 +22,17 @@ class Cooldown:
     """Applies ``training.cooldown`` only within each step, so schedulers keep their own rates."""
 
     def __init__(
-        self, model: nn.Module, optimizers: Sequence[Optimizer], training: Training
+        self,
+        model: nn.Module,
+        optimizers: Sequence[Optimizer],
+        hooks: StepHooks,
+        training: Training,
     ) -> None:
         self._model = model
         self._optimizers = optimizers
         self._training = training
         self._layers: list[nn.Module] = []
-        self._hooks: list[Any] = []
+        self._hooks = hooks
         self._own_rates: list[tuple[dict[str, Any], Any]] = []
 
     def begin(self, state: AgreedState, rounds_ahead: int = 0) -> None:
@@ -45,17 +50,13 @@ class Cooldown:
         ]
         for optimizer in self._optimizers:
             for target in hookables(optimizer):
-                self._hooks.append(target.register_step_pre_hook(self._lower))
-                self._hooks.append(target.register_step_post_hook(self._restore))
-                # First, because another hook may step a scheduler.
-                ordered: Any = target._optimizer_step_post_hooks
-                ordered.move_to_end(self._hooks[-1].id, last=False)
+                self._hooks.before_step(Stage.COOLDOWN, target, self._lower)
+                self._hooks.after_step(Stage.COOLDOWN, target, self._restore)
 
     def end(self) -> None:
         """Leave the optimizers alone from now on."""
         self._restore()
-        while self._hooks:
-            self._hooks.pop().remove()
+        self._hooks.remove(Stage.COOLDOWN)
 
     def _lower(self, optimizer: Optimizer, *_: object) -> None:
         self._restore()  # the last step may have raised

@@ -36,6 +36,7 @@ from torchbft.pytorch.round.optimizers.optimizer_state import (
     OptimizerState,
     hookable,
 )
+from torchbft.pytorch.round.step_hooks import Stage, StepHooks
 from torchbft.pytorch.sharding.ranks import Ranks
 from torchbft.tensors.state import AgreedState
 
@@ -62,6 +63,7 @@ class InnerState:
     Args:
         optimizers: The inner optimizers.
         schedulers: Their learning-rate schedulers.
+        hooks: The round's step hooks.
         steps: Inner steps per round, which is the assumed cadence until a round has been observed.
         reset: Reset the optimizers at the start of each round.
         cadence_path: Rank 0's file of the observed cadences and positions. Without it, a scheduler
@@ -77,6 +79,7 @@ class InnerState:
         self,
         optimizers: Sequence[Optimizer],
         schedulers: Sequence[LRScheduler],
+        hooks: StepHooks,
         *,
         steps: int,
         reset: bool,
@@ -90,7 +93,7 @@ class InnerState:
         self._reset = reset
         self._cadence_path = cadence_path
         self._states = [
-            OptimizerState(optimizer, is_kept=not reset) for optimizer in self.optimizers
+            OptimizerState(optimizer, hooks, is_kept=not reset) for optimizer in self.optimizers
         ]
         self._plateaus = [
             scheduler for scheduler in self.schedulers if plateau.needs_metric(scheduler)
@@ -111,7 +114,7 @@ class InnerState:
         for scheduler in self.schedulers:
             target = hookable(scheduler.optimizer)
             if target is not None:
-                target.register_step_pre_hook(self._before_step)
+                hooks.before_step(Stage.SCHEDULERS, target, self._before_step)
         self._agreed_step = 0
         self._start: list[SchedulerSnapshot] = []
         """The schedulers when the latest round began. Empty if it cannot show their cadences."""

@@ -22,6 +22,7 @@ from torchbft.primitives.runspec import RunSpec
 from torchbft.pytorch.round.optimizers.optimizer_image import OptimizerImage, OptimizerImages
 from torchbft.pytorch.round.optimizers.weight_copies import WeightCopies
 from torchbft.pytorch.round.round_files import RoundFiles, SavedRound
+from torchbft.pytorch.round.step_hooks import StepHooks
 from torchbft.pytorch.sharding.ranks import Ranks
 from torchbft.storage import save_pace
 
@@ -42,6 +43,7 @@ class KeptState:
     Args:
         model: The model that is trained.
         optimizers: Its inner optimizers.
+        hooks: The round's step hooks.
         run: The run's settings.
         folder: The member's directory. Without one, a void round can restore only empty state.
         ranks: The member's processes. ``begin`` and ``finish`` are collective.
@@ -57,6 +59,7 @@ class KeptState:
         self,
         model: nn.Module,
         optimizers: Sequence[Optimizer],
+        hooks: StepHooks,
         run: RunSpec,
         folder: Path | None,
         ranks: Ranks,
@@ -65,7 +68,7 @@ class KeptState:
         by_time: bool = False,
     ) -> None:
         followed = [*optimizers] if follows_optimizers(run) else []
-        self.copies = WeightCopies(model, followed)
+        self.copies = WeightCopies(model, followed, hooks)
         self.files = RoundFiles(folder, "optimizer", run.run_id, ranks, by_rank=True)
         self._ranks = ranks
         self._images = OptimizerImages(model, followed, self.copies)

@@ -16,6 +16,7 @@ from torch import Tensor, nn
 from torch.optim import SGD, Adagrad, Optimizer
 
 from torchbft.pytorch.round.optimizers.cleared_state import clear_state
+from torchbft.pytorch.round.step_hooks import Stage, StepHooks
 from torchbft.tensors.dtensors import local_values
 
 OPTIONS = frozenset({"lr", "initial_lr", "momentum", "betas", "weight_decay", "eps"})
@@ -151,10 +152,11 @@ class OptimizerState:
 
     Args:
         optimizer: The outermost optimizer.
+        hooks: The round's step hooks.
         is_kept: The run keeps the state, so a reset is an exception and needs no advice.
     """
 
-    def __init__(self, optimizer: Optimizer, *, is_kept: bool = False) -> None:
+    def __init__(self, optimizer: Optimizer, hooks: StepHooks, *, is_kept: bool = False) -> None:
         self._chain = optimizer_chain(optimizer)
         self.name = type(self._chain[-1]).__name__
         # A wrapper that forwards ``state`` is represented by the optimizer that owns it.
@@ -165,8 +167,8 @@ class OptimizerState:
         """Initial values of the entries that ``step()`` changes, by group index and key."""
         self._warned = is_kept
         for target in hookables(optimizer):
-            target.register_step_pre_hook(self._on_step)
-            target.register_step_post_hook(self._compare_groups)
+            hooks.before_step(Stage.OPTIMIZER_STATE, target, self._on_step)
+            hooks.after_step(Stage.OPTIMIZER_STATE, target, self._compare_groups)
 
     def reset(self) -> None:
         """Put the optimizer into the state that it had before its first step."""

@@ -25,6 +25,7 @@ from torchbft.pytorch.round.optimizers.optimizer_state import (
     optimizer_chain,
     param_groups,
 )
+from torchbft.pytorch.round.step_hooks import Stage, StepHooks
 from torchbft.tensors.dtensors import local_values
 
 MAX_DISTANCE = 0.5
@@ -105,7 +106,7 @@ class WeightCopies:
         modal: The optimizers that have a train mode.
     """
 
-    def __init__(self, model: nn.Module, optimizers: Sequence[Optimizer]) -> None:
+    def __init__(self, model: nn.Module, optimizers: Sequence[Optimizer], hooks: StepHooks) -> None:
         chain = {id(wrapped): wrapped for outer in optimizers for wrapped in optimizer_chain(outer)}
         # A wrapper that forwards ``state`` is represented by the optimizer that owns it.
         owners = {id(wrapped.state): wrapped for wrapped in chain.values()}
@@ -127,7 +128,7 @@ class WeightCopies:
             if not targets:
                 self._sees_steps = False
             for target in targets:
-                target.register_step_pre_hook(self.forget)
+                hooks.before_step(Stage.WEIGHT_COPIES, target, self.forget)
 
     @torch.no_grad()
     def hold(self) -> None:

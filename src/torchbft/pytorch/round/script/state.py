@@ -19,6 +19,7 @@ from torchbft.pytorch.round.script.kept import KeptObjects, Stateful, check_keep
 from torchbft.pytorch.round.script.schedulers import KeptScheduler
 from torchbft.pytorch.round.script.secret_generators import SecretGenerators, check_generators
 from torchbft.pytorch.round.script.watches import LostStateWatch, StepWatch, Warn, WeightWatch
+from torchbft.pytorch.round.step_hooks import StepHooks
 from torchbft.pytorch.sharding.ranks import Ranks
 
 
@@ -36,6 +37,7 @@ class ScriptState:
         keep: As for ``torchbft.join``.
         ranks: The member's processes.
         warn: Logs a message once.
+        hooks: The session's step hooks.
 
     Attributes:
         is_private: The member trains with differential privacy.
@@ -60,6 +62,7 @@ class ScriptState:
         keep: Mapping[str, Any],
         ranks: Ranks,
         warn: Warn,
+        hooks: StepHooks,
     ) -> None:
         self._run = run
         self._model = model
@@ -77,7 +80,7 @@ class ScriptState:
             privacy.check_private(run, optimizers)
             check_generators(optimizers)
         self._accountants = privacy.find_accountants(optimizers, keep.values())
-        self.steps = StepWatch(optimizers, warn)
+        self.steps = StepWatch(optimizers, warn, hooks)
         self.weights = WeightWatch(model, warn)
         self._buffers = privacy.BufferGuard(model)
         self._has_begun = False
@@ -223,8 +226,7 @@ class ScriptState:
         self.weights.check("in on_round")
 
     def close(self) -> None:
-        """Remove all hooks. Not collective."""
-        self.steps.close()
+        """Give the schedulers their own classes back. Not collective."""
         for adapter in self._adapters:
             adapter.close()
 

@@ -12,6 +12,7 @@ from torchbft.primitives.errors import INPUT_ERRORS
 from torchbft.pytorch.round.model_sync import checksum
 from torchbft.pytorch.round.optimizers.optimizer_state import hookable
 from torchbft.pytorch.round.script.packing import pack
+from torchbft.pytorch.round.step_hooks import Stage, StepHooks
 from torchbft.tensors.dtensors import reshard
 
 Warn = Callable[[str], None]
@@ -58,10 +59,11 @@ class StepWatch:
         has_stepped: One has since the last ``end_batch``.
     """
 
-    def __init__(self, optimizers: Sequence[Optimizer], warn: Warn) -> None:
+    def __init__(self, optimizers: Sequence[Optimizer], warn: Warn, hooks: StepHooks) -> None:
         self._warn = warn
-        targets = [optimizer for optimizer in map(hookable, optimizers) if optimizer is not None]
-        self._handles = [target.register_step_post_hook(self._after_step) for target in targets]
+        for target in map(hookable, optimizers):
+            if target is not None:
+                hooks.after_step(Stage.STEP_COUNT, target, self._after_step)
         self.has_stepped = False
         self._batches = 0
         self._gaps: list[int] = []
@@ -94,11 +96,6 @@ class StepWatch:
                 f" torchbft init --accumulate {max(round(batches / steps), 1)}"
             )
         self._has_differed = differs
-
-    def close(self) -> None:
-        """Remove the hooks."""
-        for handle in self._handles:
-            handle.remove()
 
 
 class LostStateWatch:
