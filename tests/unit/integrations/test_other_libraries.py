@@ -157,6 +157,21 @@ def test_no_noise_and_no_batch_repeats_with_the_same_script_and_keys(
     assert (len({x.numpy().tobytes() for x in drawn}) == len(drawn)) == is_secret
 
 
+@pytest.mark.parametrize("is_visible", [True, False])
+def test_a_step_loops_sampler_is_found_or_the_script_is_warned(is_visible, caplog):
+    def parts():
+        _, model, optimizer, loader = made_private(torch.Generator())
+        return model, optimizer, {"train": loader} if is_visible else {}, lambda: loader
+
+    model, optimizer, loaders, hidden = parts()
+    with torchbft.join(RUN, model, optimizer, link=SoloNode(RUN), private=True) as swarm:
+        for batch in loaders.get("train") or hidden():
+            step(model, optimizer, batch)
+            swarm.step()
+    is_public = type(hidden().batch_sampler.generator) is torch.Generator
+    assert is_public == ("Poisson" in caplog.text) == (not is_visible)
+
+
 def test_a_generator_that_cannot_be_seeded_is_rejected():
     _, model, optimizer, _ = made_private(noise_generator=object())
     with raises(ConfigError, "generator-not-secret"):

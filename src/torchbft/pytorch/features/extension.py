@@ -15,6 +15,7 @@ from torchbft.primitives.runspec import RunSpec
 from torchbft.pytorch.data import Batch, MapStyle
 from torchbft.pytorch.features.loop_step import LoopStep, ReplayPosition
 from torchbft.pytorch.features.observed_loop import ObservedLoop
+from torchbft.pytorch.features.user_code import claim_package
 from torchbft.pytorch.links.base import RunOver, TrainerHook
 from torchbft.pytorch.links.client import NodeClient
 from torchbft.pytorch.loading.member_data import MemberData
@@ -110,6 +111,7 @@ class LossMeasure:
 
 def task_loss(task: Task) -> LossFunction:
     """Return a task's loss as a function that draws from torch's global generator."""
+    claim_package(task)
     return lambda model, batch: task.loss(model, batch, torch.default_generator)
 
 

@@ -13,14 +13,12 @@ import io
 import queue
 import random
 import socket
-import sys
 import threading
 from argparse import Namespace
 from collections import deque
 from collections.abc import Iterable, Iterator
 from contextlib import suppress
-from functools import cache, partial
-from pathlib import PurePath
+from functools import partial
 from types import (
     BuiltinMethodType,
     CodeType,
@@ -38,6 +36,7 @@ from torch.optim import Optimizer
 from torch.optim.lr_scheduler import LRScheduler
 from torch.utils.data import DataLoader, Dataset
 
+from torchbft.pytorch.features.user_code import is_script
 from torchbft.pytorch.links.jobs import JobRunner
 from torchbft.pytorch.randomness import OwnGenerator
 from torchbft.pytorch.round.script.kept import is_stateful
@@ -256,14 +255,3 @@ def _names(code: CodeType) -> Iterator[str]:
 def _own_methods(value: object) -> list[object]:
     classes = (base for base in type(value).__mro__ if is_script(base.__module__))
     return [method for base in classes for method in vars(base).values()]
-
-
-@cache
-def is_script(module: str | None) -> bool:
-    """Return whether a module is the user's, and not an installed library's."""
-    package = str(module).partition(".")[0]
-    if package == "torchbft" or package in sys.stdlib_module_names:
-        return False
-    file = getattr(sys.modules.get(package), "__file__", None) or ""
-    file = getattr(sys.modules.get(str(module)), "__file__", None) or file
-    return {"site-packages", "dist-packages"}.isdisjoint(PurePath(file).parts)

@@ -2,6 +2,7 @@
 
 import argparse
 import copy
+import importlib
 import random
 import signal
 import threading
@@ -29,6 +30,7 @@ from torchbft.pytorch.features import training_state
 from torchbft.pytorch.features.checked_indices import checking_indices
 from torchbft.pytorch.features.screening.extension import ScreeningExtension
 from torchbft.pytorch.features.screening.trial import Gain, TrialResult
+from torchbft.pytorch.features.user_code import claim_package, is_script
 from torchbft.pytorch.links.jobs import JobRunner
 from torchbft.pytorch.loading import recent_batches
 from torchbft.pytorch.solo import SoloNode, local_run
@@ -180,6 +182,31 @@ def test_state_is_put_back_in_any_kind_of_object_that_a_hook_uses(kind, zero):
     node, _ = train(model=model)
     assert node.accuses_the_reversed_update()
     assert np.all(state.count == 12)
+
+
+COUNTING_LOSS = """
+class CountingLoss:
+    calls = 0
+
+    def __call__(self, model, batch):
+        self.calls += 1
+        return (model(batch[0]) - batch[1]).square().mean()
+"""
+
+
+@pytest.mark.parametrize("directory", ["project", "site-packages"])
+def test_a_project_trains_alike_once_it_is_installed(directory, tmp_path, monkeypatch):
+    name = f"loss_in_{directory[:4]}"
+    (tmp_path / directory).mkdir()
+    (tmp_path / directory / f"{name}.py").write_text(COUNTING_LOSS)
+    monkeypatch.syspath_prepend(tmp_path / directory)
+    node, _ = train(loss := importlib.import_module(name).CountingLoss())
+    assert (loss.calls, node.accuses_the_reversed_update()) == (12, True)
+
+
+def test_a_frameworks_loss_does_not_make_its_package_the_scripts_own():
+    claim_package(nn.functional.mse_loss)
+    assert not is_script("torch.nn")
 
 
 @pytest.mark.filterwarnings("ignore:.*torch.jit.script")

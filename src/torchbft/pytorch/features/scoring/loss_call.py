@@ -25,10 +25,10 @@ from torchbft.pytorch.devices import raise_device_errors
 from torchbft.pytorch.features.attribution import blaming_sender
 from torchbft.pytorch.features.checked_indices import checking_indices
 from torchbft.pytorch.features.extension import LossFunction
-from torchbft.pytorch.features.object_graph import is_script
 from torchbft.pytorch.features.observed_loop import ObservedLoop
 from torchbft.pytorch.features.scoring.batches import DrawnBatch
 from torchbft.pytorch.features.training_state import SavedValues, TrainingState, WatchedValues
+from torchbft.pytorch.features.user_code import claim_package, is_script
 from torchbft.pytorch.judging import judging
 from torchbft.pytorch.loading.recent_batches import copy_batch
 from torchbft.pytorch.randomness import seeding
@@ -79,6 +79,9 @@ class LossCall:
     fault: str = ""
     _saved: TrainingState | None = field(default=None, init=False)
     _watched_values: WatchedValues | None = field(default=None, init=False)
+
+    def __post_init__(self) -> None:
+        claim_package(self.function)
 
     def losses(self, batches: Sequence[DrawnBatch]) -> list[float]:
         """Return each batch's loss, which is infinite if it is NaN or cannot be computed.

@@ -33,7 +33,8 @@ _DAMAGED_HINT = "restore it from a backup; without it, epsilon would leave out t
 ACCOUNTANT_FILE = "privacy.state"
 NOT_POISSON = (
     "the accountant assumes secret Poisson sampling, so epsilon is too low for this data; train on"
-    " the loader that make_private returns, in a run with private data"
+    " the loader that make_private returns, in a run with private data. Pass that loader to"
+    " swarm.batches, or keep it in a variable of the function that calls join"
 )
 
 

@@ -6,7 +6,6 @@ better: a round that is repeated after a restart would add the same noise to oth
 
 from __future__ import annotations
 
-import gc
 import os
 import random
 from collections.abc import Iterator, Sequence
@@ -15,7 +14,7 @@ from typing import Any
 import numpy as np
 import torch
 from torch.optim import Optimizer
-from torch.utils.data import DataLoader, Sampler
+from torch.utils.data import DataLoader
 
 from torchbft.primitives.digests import sha256
 from torchbft.primitives.errors import ConfigError
@@ -25,12 +24,13 @@ from torchbft.pytorch.round.optimizers.optimizer_state import (
     optimizer_chain,
     param_groups,
 )
+from torchbft.pytorch.round.script.samplers import visible_samplers
 from torchbft.pytorch.sharding.ranks import Ranks
 
 
 def check_generators(optimizers: Sequence[Optimizer]) -> None:
     """Raise ConfigError if noise or sampling comes from a generator that cannot be seeded."""
-    for owner in (*_noisy(optimizers), *_poisson_samplers()):
+    for owner in (*_noisy(optimizers), *visible_samplers()):
         generator = attributes(owner).get("generator")
         if not isinstance(generator, OwnGenerator | None):
             raise ConfigError(
@@ -61,7 +61,7 @@ class SecretGenerators:
         self._optimizers = optimizers
         self._ranks = ranks
         self._shown: list[Any] = []
-        self._frozen = _frozen_samplers()
+        self._found: dict[int, Any] = {}
         self._index = 0
         self.key = ranks.broadcast(os.urandom(32))
 
@@ -71,8 +71,9 @@ class SecretGenerators:
         self.renew(self._index)
 
     def samplers(self) -> list[Any]:
-        """Return the Poisson samplers."""
-        return [*self._frozen, *_poisson_samplers(), *self._shown]
+        """Return the Poisson samplers that the script has shown, or has had in its variables."""
+        self._found |= {id(sampler): sampler for sampler in visible_samplers()}
+        return [*self._found.values(), *self._shown]
 
     def sampling_error(self, samplers: Sequence[object]) -> str:
         """Return why the batches since ``renew`` were no secret, if so. Collective."""
@@ -100,26 +101,6 @@ class SecretGenerators:
 def _noisy(optimizers: Sequence[Optimizer]) -> Iterator[Optimizer]:
     chain = (wrapped for optimizer in optimizers for wrapped in optimizer_chain(optimizer))
     return (wrapped for wrapped in chain if "noise_multiplier" in attributes(wrapped))
-
-
-def _poisson_samplers() -> list[Any]:
-    """Return all in this process, since a loop that calls ``step`` never shows its loader."""
-    kinds: list[type] = [Sampler]
-    for kind in kinds:
-        kinds += kind.__subclasses__()
-    wanted = {*map(id, kinds)}
-    samplers = (candidate for candidate in gc.get_objects() if id(type(candidate)) in wanted)
-    return [sampler for sampler in samplers if "sample_rate" in attributes(sampler)]
-
-
-def _frozen_samplers() -> list[Any]:
-    """Return those that ``gc.freeze`` hides. This also freezes all newer objects."""
-    if not gc.get_freeze_count():
-        return []
-    gc.unfreeze()
-    found = _poisson_samplers()
-    gc.freeze()
-    return found
 
 
 def _replacement(old: OwnGenerator | None, owner: Any, key: bytes) -> OwnGenerator | None:

@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import inspect
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
+from types import FrameType
 from typing import Any, Self
 
 from torch import Tensor, nn
@@ -12,14 +13,29 @@ from torch.optim import Optimizer
 from torchbft.pytorch.round.script.kept import is_stateful
 
 
+def script_variables() -> list[object]:
+    """Return the values of all calling functions' local and global variables, nearest first."""
+    values: list[object] = []
+    for frame in _script_frames():
+        values += frame.f_locals.values()
+        values += frame.f_globals.values()
+    return values
+
+
+def _script_frames() -> Iterator[FrameType]:
+    frame = inspect.currentframe()
+    while frame is not None:
+        if not frame.f_globals.get("__name__", "").startswith("torchbft."):
+            yield frame
+        frame = frame.f_back
+
+
 def script_objects() -> dict[str, Any]:
     """Return what has a ``state_dict`` in the nearest calling function outside torchbft.
 
     That covers its local and global variables, and the attributes of its ``self``.
     """
-    frame = inspect.currentframe()
-    while frame is not None and frame.f_globals.get("__name__", "").startswith("torchbft."):
-        frame = frame.f_back
+    frame = next(_script_frames(), None)
     if frame is None:
         return {}
     variables = {**frame.f_globals, **frame.f_locals}
