@@ -143,7 +143,7 @@ class BaseSwarmCallback:
     def score_with(
         self,
         loss_fn: LossFunction,
-        dataset: MapStyle | None = None,
+        dataset: MapStyle | Callable[[], Any] | None = None,
         *,
         collate_fn: Callable[[list[Any]], Any] | None = None,
         batch_size: int | None = None,
@@ -155,7 +155,7 @@ class BaseSwarmCallback:
 
         Args:
             loss_fn: As for ``Swarm.score_with``.
-            dataset: A map-style dataset. By default, the framework's training data.
+            dataset: As for ``Swarm.score_with``. By default, the framework's training data.
             collate_fn: As for a DataLoader. By default, the framework's.
             batch_size: As for ``Swarm.score_with``.
             public: As for ``Swarm.score_with``.

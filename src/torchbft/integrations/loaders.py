@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Generator, Iterable, Iterator
+from functools import partial
 from itertools import chain, islice
 from typing import Any
 
@@ -47,6 +48,7 @@ def repeat_loader(swarm: Swarm, loader: Iterable[Any]) -> Generator[Any, None, N
     sampler = getattr(batch_sampler_of(loader), "sampler", None)
     passes = Passes(loader, swarm.round, (loader, sampler))
     swarm.observed.note_loader(loader)
+    swarm.observed.preview = partial(passes.preview, lambda: passes)
     swarm.keep_position(passes, loader)
     return fail_when_exhausted(passes)
 

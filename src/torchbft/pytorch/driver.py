@@ -188,7 +188,7 @@ class LoopDriver:
             self._opener.cycle = self.cycle
             on_failure.pop_all()
 
-        self.observed = ObservedLoop(run, model, share[1], keep or {})
+        self.observed = ObservedLoop(run, model, share[1], keep or {}, self._batches_left)
         self._attach_extensions(member_data, share)
         atexit.register(self.leave)
 
@@ -237,6 +237,9 @@ class LoopDriver:
         replayed = self.extensions.position
         return self.work.batches if replayed is None else replayed.batch_index
 
+    def _batches_left(self) -> int:
+        return self.cycle.round_batches - self.work.batches
+
     @property
     def can_loop_no_more(self) -> bool:
         """Whether the run goes on, but a loop over ``batches`` would be rejected."""
@@ -252,6 +255,7 @@ class LoopDriver:
             train_set = own_data(train_set)
             read = self.data.reader(train_set, batch_size, options)
             self.observed.note_source(train_set, options)
+            self.observed.preview = self.data.preview
         guard = PrefetchGuard(self.run.training.accumulate, self._thread, self._notices.once)
         rounds = self._rounds(read, guard, LoopSource(train_set, options.collate))
         return GuardedBatches(rounds, guard, self.cycle.suspend)
@@ -303,6 +307,7 @@ class LoopDriver:
             )
         if loss is not None:
             self.record(loss)
+        self.observed.end_batch()
         if self.cycle.script.end_batch():
             return True
         with self.leaving_on_error():
@@ -459,6 +464,7 @@ class LoopDriver:
         self._hooks.observer = TrainingObserver()
         if self.cycle.phase.has_left:  # the body called leave()
             return
+        self.observed.end_batch()
         if self.cycle.script.end_batch():
             return
         script = self.cycle.script

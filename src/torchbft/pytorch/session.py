@@ -413,7 +413,7 @@ class Swarm:
     def score_with(
         self,
         loss_fn: LossFunction,
-        dataset: MapStyle | None = None,
+        dataset: MapStyle | Callable[[], Batch] | None = None,
         *,
         collate_fn: Callable[[list[Any]], Batch] | None = None,
         batch_size: int | None = None,
@@ -427,16 +427,17 @@ class Swarm:
 
         Args:
             loss_fn: Takes the model and a batch, and returns the mean loss.
-            dataset: A map-style dataset, such as data that this member holds out. By default, what
-                ``batches`` or ``batch_sampler`` gets.
+            dataset: A map-style dataset, such as data that this member holds out, or a function
+                without arguments that returns a random batch. By default, what ``batches``,
+                ``epoch`` or ``batch_sampler`` gets.
             collate_fn: As for a DataLoader. By default, that of ``batches``.
             batch_size: The samples in each of this process's batches. By default, training's.
             public: ``dataset`` needs no protection. Scores have no noise, so a member that trains
                 with differential privacy judges only if this is set.
 
         Raises:
-            MisuseError: ``loss_fn`` is not callable, the dataset is not map-style, ``batch_size``
-                is invalid, or ``public`` comes without a dataset.
+            MisuseError: ``loss_fn`` is not callable, ``dataset`` is neither of those,
+                ``batch_size`` is invalid, or ``public`` comes without a dataset.
             ConfigError: The dataset is empty.
         """
         self._rejoin_if(self._driver.cycle.phase.has_left and self.over is None)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import inspect
 from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
@@ -12,7 +13,7 @@ from torch import Tensor, nn
 
 from torchbft.primitives.errors import MisuseError
 from torchbft.primitives.runspec import RunSpec
-from torchbft.pytorch.data import Batch, MapStyle
+from torchbft.pytorch.data import Batch, MapStyle, is_map_style
 from torchbft.pytorch.features.loop_step import LoopStep, ReplayPosition
 from torchbft.pytorch.features.observed_loop import ObservedLoop
 from torchbft.pytorch.features.user_code import claim_package
@@ -86,9 +87,14 @@ class LossMeasure:
     """How to measure a model on this member's data. See ``Swarm.score_with``."""
 
     loss: LossFunction
-    dataset: MapStyle | None = None
+    dataset: Any = None
     collate: Callable[[list[Any]], Batch] | None = None
     batch_size: int | None = None
+
+    @property
+    def has_batch_function(self) -> bool:
+        """Whether ``dataset`` is a function that returns a batch."""
+        return callable(self.dataset) and not is_map_style(self.dataset)
 
     def __post_init__(self) -> None:
         if not callable(self.loss) or isinstance(self.loss, nn.Module):
@@ -99,6 +105,8 @@ class LossMeasure:
                 hint="pass, for example, lambda model, batch: criterion(model(batch[0]), batch[1])",
                 code="bad-loss-function",
             )
+        if self.has_batch_function:
+            _check_batch_function(self.dataset)
         size = self.batch_size
         if size is not None and not (isinstance(size, int) and size >= 1):
             raise MisuseError(
@@ -107,6 +115,20 @@ class LossMeasure:
                 hint="omit it to judge in batches of training's size",
                 code="bad-judging-batch-size",
             )
+
+
+def _check_batch_function(function: Callable[..., Batch]) -> None:
+    try:
+        inspect.signature(function).bind()
+    except ValueError:  # a builtin may have no signature
+        return
+    except TypeError as error:
+        raise MisuseError(
+            f"the function that returns a batch must take no arguments: {error}",
+            where="swarm.score_with",
+            hint='pass, for example, lambda: get_batch("train")',
+            code="bad-batch-function",
+        ) from None
 
 
 def task_loss(task: Task) -> LossFunction:

@@ -70,7 +70,8 @@ class ObjectGraph:
         slots: Each such object with each of its ``__slots__``.
         registries: Each module's hooks, children and parameters.
         containers: The lists, dicts, sets and deques of all these objects.
-        tensors: Their tensors and arrays, parameters included.
+        variables: The short lists, dicts and deques that were only searched, such as global ones.
+        tensors: The state's tensors and arrays, parameters included.
         listed: The tensors of each of their long containers.
         generators: All random generators that were found.
     """
@@ -80,6 +81,7 @@ class ObjectGraph:
         self.slots: list[tuple[object, MemberDescriptorType]] = []
         self.registries: list[dict[Any, Any]] = []
         self.containers: list[Any] = []
+        self.variables: list[Any] = []
         self.tensors: list[Any] = []
         self.listed: list[list[Tensor]] = []
         self.generators: list[OwnGenerator] = []
@@ -118,6 +120,9 @@ class ObjectGraph:
         is_shared = id(value) in self._shared
         if issubclass(kind, _CONTAINERS):
             self._add_container(value, depth, is_state=is_state and not is_shared)
+            is_variable = issubclass(kind, (list, dict, deque)) and not (is_state or is_shared)
+            if is_variable and len(value) <= MAX_FOLLOWED_ITEMS:
+                self.variables.append(value)
         if issubclass(kind, OwnGenerator):
             if value not in self.generators:
                 self.generators.append(value)
@@ -165,6 +170,11 @@ class ObjectGraph:
             self.namespaces.append(module._buffers)
             self.registries += (*hooks, module._modules, module._parameters)
         self.tensors += (*module._parameters.values(), *module._buffers.values())
+        for parameter in module._parameters.values():
+            if type(parameter) is nn.Parameter and parameter.requires_grad:
+                # A fused backward pass may add to an attribute, such as ``main_grad``.
+                self.namespaces.append(vars(parameter))
+                self._follow(vars(parameter).values(), depth, is_state=True)
         for hook in filter(None, hooks):
             self._follow(hook.values(), depth, is_state=False)
         for child in module.children():

@@ -9,9 +9,9 @@ import torch
 from torch import nn
 
 from torchbft.primitives.runspec import RunSpec
-from torchbft.pytorch.data import Batch, Feed, MapStyle, is_map_style
+from torchbft.pytorch.data import Batch, Feed, is_map_style
 from torchbft.pytorch.devices import compute_devices
-from torchbft.pytorch.judging import is_judging
+from torchbft.pytorch.judging import judging
 from torchbft.pytorch.loading.loader_parts import (
     dataset_and_collate,
     loader_batch_size,
@@ -26,12 +26,33 @@ from torchbft.pytorch.round.script.kept import is_data_source
 Collate = Callable[[list[Any]], Batch] | None
 
 
-class DataChoice(NamedTuple):
-    """A dataset and how it is batched. None stands for what training has."""
+PREVIEWED_BATCHES = 16
+"""A judge that has no batch of training yet, as after a restart, reads so many itself."""
 
-    dataset: MapStyle | None = None
+
+class BatchFunction(NamedTuple):
+    """A script's function that returns a batch, and about how many samples that has."""
+
+    function: Callable[[], Batch]
+    batch_size: int
+
+
+JudgedData = Feed | RecentBatches | BatchFunction
+
+
+class DataChoice(NamedTuple):
+    """A dataset or a function, and how it is batched. None stands for what training has."""
+
+    dataset: Any = None
     collate: Collate = None
     batch_size: int | None = None
+
+
+def current_autocast(model: nn.Module) -> dict[str, torch.dtype]:
+    """Return the dtype of autocast for each type of the model's devices that has it enabled."""
+    kinds = {device.type for device in compute_devices(model)}
+    enabled = filter(torch.is_autocast_enabled, filter(torch.amp.is_autocast_available, kinds))
+    return {kind: torch.get_autocast_dtype(kind) for kind in enabled}
 
 
 class ObservedLoop(TrainingObserver):
@@ -42,18 +63,28 @@ class ObservedLoop(TrainingObserver):
         model: The model as the loop calls it.
         ranks: How many of the member's processes train on different samples.
         keep: As for ``join``.
+        batches_left: Returns the batches that the open round still has.
 
     Attributes:
         objects: What the loss may change besides the model. An integration adds its own.
         why_no_loss: An integration's reason for not supplying its framework's loss.
-        first_module: The outermost module of the first forward pass, unless that was compiled.
+        preview: Returns some batches of training's loader, whose position stays as it is.
+        has_trained: A batch has ended.
+        first_module: The outermost module of the first forward pass that had a backward pass,
+            unless that was compiled.
         autocast: The dtype of autocast in that pass, by device type.
         modes: Whether each module was in training mode then.
     """
 
     def __init__(
-        self, run: RunSpec, model: nn.Module, ranks: int, keep: Mapping[str, object]
+        self,
+        run: RunSpec,
+        model: nn.Module,
+        ranks: int,
+        keep: Mapping[str, object],
+        batches_left: Callable[[], int] = int,
     ) -> None:
+        self._batches_left = batches_left
         self._run = run
         self._model = model
         self._ranks = ranks
@@ -63,6 +94,10 @@ class ObservedLoop(TrainingObserver):
         self._wanted: DataChoice | None = None
         self.objects = [kept for kept in keep.values() if not is_data_source(kept)]
         self.why_no_loss = ""
+        self.preview: Callable[[int], list[Batch]] | None = None
+        self.has_trained = False
+        self._is_known = False
+        self._has_backward = False
         self.first_module: nn.Module | None = None
         self.autocast: dict[str, torch.dtype] = {}
         self.modes: list[tuple[nn.Module, bool]] = []
@@ -70,27 +105,35 @@ class ObservedLoop(TrainingObserver):
     # --- The model --------------------------------------------------------------------------------
 
     def watch(self) -> None:
-        """Observe the next forward pass. Further calls do nothing."""
-        self._hooks = self._hooks or ActivityHooks(self._model, (), self)
+        """Observe the next training batch. Further calls do nothing."""
+        self._hooks = self._hooks or ActivityHooks(self._model, (), self, self._on_trace)
 
     def before_forward(self, inputs: object) -> None:
-        """Record its precision and its modes."""
-        if is_judging():
-            return
-        kinds = {device.type for device in compute_devices(self._model)}
-        enabled = filter(torch.is_autocast_enabled, filter(torch.amp.is_autocast_available, kinds))
-        self.autocast = {kind: torch.get_autocast_dtype(kind) for kind in enabled}
-        self.modes = [(module, module.training) for module in self._model.modules()]
+        """Record its precision and its modes. An earlier pass may have been a check of shapes."""
+        if not self._is_known:
+            self.autocast = current_autocast(self._model)
+            self.modes = [(module, module.training) for module in self._model.modules()]
 
     def after_forward(self) -> None:
-        """Stop observing."""
-        if self._hooks is not None and self.modes:
+        """Record its module."""
+        if self._hooks is not None and not self._is_known:
             self.first_module = self._hooks.latest_module
-            self._hooks.remove()
+
+    def _on_trace(self) -> None:
+        """The first module that is traced is the outermost."""
+        self.before_forward(())
+        self._is_known = True
 
     def on_backward(self) -> None:
-        """Give up, because the forward pass was compiled."""
-        if self._hooks is not None:
+        """Keep what the latest forward pass has shown."""
+        self._has_backward = True
+        self._is_known = bool(self.modes)
+
+    def end_batch(self) -> None:
+        """Stop observing, unless the batch was skipped."""
+        self.has_trained = True
+        if self._hooks is not None and (self.modes or self._has_backward):
+            self._is_known = bool(self.modes)
             self._hooks.reduce()
 
     def close(self) -> None:
@@ -123,14 +166,26 @@ class ObservedLoop(TrainingObserver):
 
     def note_batch(self, batch: Batch, round: int) -> None:
         """Take note of a batch that training is about to get."""
-        if self._recent is not None and self._wanted and self._is_trainings(self._wanted):
-            self._recent.offer(batch, round)
+        if (recent := self._wanted_batches) is not None:
+            recent.offer(batch, round, self._batches_left())
+
+    def read_if_needed(self, round: int) -> None:
+        """Read some batches if the judge needs training's, and there are none. Collective."""
+        recent = self._wanted_batches
+        if recent is not None and not len(recent) and self.preview is not None:
+            with judging():
+                for batch in self.preview(PREVIEWED_BATCHES):
+                    recent.offer(batch, round)
+
+    @property
+    def _wanted_batches(self) -> RecentBatches | None:
+        return self._recent if self._wanted and self._is_trainings(self._wanted) else None
 
     def choose(self, wanted: DataChoice) -> None:
         """Set the data to judge on."""
         self._wanted = wanted
 
-    def feeds(self) -> list[Feed | RecentBatches]:
+    def feeds(self) -> list[JudgedData]:
         """Return the ways to read that data, best first.
 
         A loss that comes with a dataset may have been written for default collation.
@@ -138,9 +193,11 @@ class ObservedLoop(TrainingObserver):
         wanted = self._wanted or DataChoice()
         training = self._training
         size = wanted.batch_size or self._batch_size
+        if wanted.dataset is not None and not is_map_style(wanted.dataset):
+            return [BatchFunction(wanted.dataset, size)]
         if self._is_trainings(wanted) and self._recent is not None:
             return [self._recent]  # the dataset may have samples that training never gets
-        feeds: list[Feed | RecentBatches] = []
+        feeds: list[JudgedData] = []
         if self._is_trainings(wanted) and training.dataset is not None:
             feeds.append(Feed(training.dataset, size, wanted.collate or training.collate))
         if wanted.dataset is not None and (not feeds or wanted.collate is not training.collate):

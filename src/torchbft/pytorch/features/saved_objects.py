@@ -7,11 +7,17 @@ from collections.abc import Iterable
 from operator import is_
 from typing import Any
 
+from torch import Tensor
+
 from torchbft.pytorch.features.object_graph import ObjectGraph
 
 
 class SavedObjects:
-    """The attributes and items of a graph's objects, and of some more containers."""
+    """The attributes and items of a graph's objects, and of some more containers.
+
+    One of the graph's ``variables`` is put back only if it has gained a floating-point tensor. That
+    may be an auxiliary loss, which the next training step would add to its own.
+    """
 
     def __init__(self, graph: ObjectGraph, containers: Iterable[Any]) -> None:
         self._namespaces = [(namespace, dict(namespace)) for namespace in graph.namespaces]
@@ -20,6 +26,7 @@ class SavedObjects:
         self._containers = [
             (container, _contents(container)) for container in (*graph.containers, *containers)
         ]
+        self._variables = [(variable, _contents(variable)) for variable in graph.variables]
 
     def restore(self) -> None:
         """Put them back. An unchanged container is not touched, which keeps its iterators valid."""
@@ -31,12 +38,21 @@ class SavedObjects:
             now = _contents(container)
             if len(now) != len(contents) or not all(map(is_, now, contents)):
                 _refill(container, contents)
+        for variable, contents in self._variables:
+            known = {*map(id, contents)}
+            if any(_holds_floats(item) for item in _contents(variable) if id(item) not in known):
+                _refill(variable, contents)
 
     def remove_additions(self) -> None:
         """Remove new attributes, buffers, hooks and submodules."""
         for table, keys in (*self._namespaces, *self._registries):
             for key in table.keys() - keys if table else ():
                 del table[key]
+
+
+def _holds_floats(item: Any) -> bool:
+    parts = item if type(item) in (tuple, list) else [item]
+    return any(issubclass(type(part), Tensor) and part.is_floating_point() for part in parts)
 
 
 def _base_class(container: Any) -> Any:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import itertools
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import replace
+from functools import partial
 from typing import Any, cast
 
 from torch.utils.data import DataLoader, IterableDataset
@@ -52,10 +53,12 @@ class MemberData:
     Attributes:
         read_seed: If set, it returns the seed with which each batch of the open round is read.
         ranks: The member's processes.
+        preview: If the train set is a stream, returns its first batches without using them up.
     """
 
     read_seed: Callable[[int], int] | None = None
     ranks = Ranks()
+    preview: Callable[[int], list[Batch]] | None = None
 
     def __init__(
         self,
@@ -188,9 +191,11 @@ class MemberData:
             )
         passes = Passes.of(source, self._cycle.round)
         self.keep_position(passes, source, is_visible=not options.workers)
+        read = partial(self._collated, passes, source, options)
         if is_batched:
-            return fail_when_exhausted(self._own_batches(passes, options))
-        return fail_when_exhausted(self._collated(passes, source, options))
+            read = partial(self._own_batches, passes, options)
+        self.preview = partial(passes.preview, read)
+        return fail_when_exhausted(read())
 
     def _own_batches(self, passes: Passes, options: ReadOptions) -> Iterator[Batch]:
         batches = iter(passes)

@@ -16,8 +16,8 @@ from torchbft.pytorch.loading.prefetch import tensors_in
 
 MIN_BATCHES, MAX_BATCHES = 8, 64
 MAX_BYTES = 1 << 30
-RENEWAL = 4
-"""A full store takes so many of each round's batches, in place of its oldest."""
+ROUND_BATCHES = MAX_BATCHES // 2
+"""Only a round's last batches are copied, which leaves room for those of the round before."""
 
 
 def copy_batch(batch: Batch, device: torch.device | None = None) -> Batch:
@@ -46,7 +46,7 @@ class _KeptBatch(NamedTuple):
 
 
 class RecentBatches:
-    """Copies of batches, on the host.
+    """Copies of the latest batches, on the host.
 
     Attributes:
         batch_size: The samples in a batch, as far as that is known.
@@ -59,16 +59,23 @@ class RecentBatches:
     def __len__(self) -> int:
         return len(self._kept)
 
-    def offer(self, batch: Batch, round: int) -> None:
-        """Keep a batch if there is room, or if it is among its round's first."""
+    def offer(self, batch: Batch, round: int, batches_left: int = 0) -> None:
+        """Keep a batch in place of the oldest, if its round has few left or there are few yet."""
         kept = self._kept
+        if len(kept) >= MIN_BATCHES and batches_left > ROUND_BATCHES:
+            return
         is_large = len(kept) >= MIN_BATCHES and sum(sample.size for sample in kept) >= MAX_BYTES
         if is_large or len(kept) >= MAX_BATCHES:
-            if kept[-RENEWAL].round == round:
-                return
             del kept[0]
         size = sum(tensor.numel() * tensor.element_size() for tensor in tensors_in(batch))
         kept.append(_KeptBatch(copy_batch(batch, torch.device("cpu")), round, size))
+
+    def forget_earlier(self) -> bool:
+        """Keep only the latest round's batches. Return whether there were others."""
+        latest = [each for each in self._kept if each.round == self._kept[-1].round]
+        had_others = len(latest) < len(self._kept)
+        self._kept = latest
+        return had_others
 
     def draw(self, count: int, seed: bytes) -> list[Batch]:
         """Return random batches. The latest round's come last, as they favour its own update."""

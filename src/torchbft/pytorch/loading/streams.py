@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Generator, Iterable, Iterator
+from collections.abc import Callable, Generator, Iterable, Iterator
+from itertools import islice
 from typing import Any
 
 from torch.utils.data import DataLoader, IterableDataset, get_worker_info
@@ -57,6 +58,17 @@ class Passes:
                 return
             may_be_at_end = False
             self._epoch = self._current_epoch() + 1
+
+    def preview(self, read: Callable[[], Iterable[Batch]], count: int) -> list[Batch]:
+        """Return the first batches that a function makes of these passes, which have not begun."""
+        epoch = self._epoch
+        state = self.state_dict() if self.has_position else None
+        try:
+            return [*islice(read(), count)]
+        finally:
+            self._epoch = epoch
+            if state is not None:
+                self.load_state_dict(state)
 
     def _announce_epoch(self) -> None:
         for part in self._parts if self._epoch is not None else ():

@@ -12,6 +12,7 @@ from torch.nn.parallel import DistributedDataParallel
 from torch.optim import Optimizer
 from torch.utils.hooks import RemovableHandle
 
+from torchbft.pytorch.judging import is_judging
 from torchbft.pytorch.round.optimizers.optimizer_state import has_closure, hookable
 from torchbft.pytorch.round.step_hooks import Stage, StepHooks
 
@@ -33,13 +34,21 @@ class TrainingObserver:
 
 
 class _Hook:
-    """A module hook that is inert in copies of the model and invisible to ``torch.compile``."""
+    """A hook that is inert in copies of the model and for a judge, and in no compiled graph."""
 
-    def __init__(self, function: Callable[..., None] | None = None) -> None:
+    def __init__(
+        self,
+        function: Callable[..., None] | None = None,
+        on_trace: Callable[[], bool] | None = None,
+    ) -> None:
         self._function = function
+        self._on_trace = on_trace
 
     def __call__(self, *arguments: Any) -> None:
-        if not torch.compiler.is_compiling() and self._function is not None:
+        if torch.compiler.is_compiling():
+            if self._on_trace is not None:
+                self._on_trace()
+        elif self._function is not None and not is_judging():
             self._function(*arguments)
 
     def __reduce__(self) -> tuple[type[_Hook], tuple[()]]:
@@ -47,12 +56,20 @@ class _Hook:
 
 
 class ActivityHooks:
-    """Forwards events to ``observer``, which may be replaced, until the hooks are removed."""
+    """Forwards events to ``observer``, which may be replaced, until the hooks are removed.
+
+    ``on_trace`` is called whenever ``torch.compile`` traces a module with gradients enabled.
+    """
 
     def __init__(
-        self, model: nn.Module, optimizers: Sequence[Optimizer], observer: TrainingObserver
+        self,
+        model: nn.Module,
+        optimizers: Sequence[Optimizer],
+        observer: TrainingObserver,
+        on_trace: Callable[[], None] | None = None,
     ) -> None:
         self.observer = observer
+        self._on_trace = on_trace and _called_while_tracing(on_trace)
         self.latest_module: nn.Module | None = None
         """The outermost module of the latest forward pass."""
         self._outermost: nn.Module | None = None
@@ -97,9 +114,10 @@ class ActivityHooks:
         self._on_optimizers.close()
 
     def _register_on(self, module: nn.Module) -> list[RemovableHandle]:
+        enter = _Hook(self._enter, self._on_trace)
         return [
             # A round must open before FSDP2's own hook gathers the weights.
-            module.register_forward_pre_hook(_Hook(self._enter), prepend=True, with_kwargs=True),
+            module.register_forward_pre_hook(enter, prepend=True, with_kwargs=True),
             module.register_forward_hook(_Hook(self._exit), always_call=True),
         ]
 
@@ -125,6 +143,18 @@ class ActivityHooks:
 
     def _step(self, optimizer: Optimizer, args: Any, kwargs: Any) -> None:
         self.observer.before_step(has_closure(args, kwargs))
+
+
+def _called_while_tracing(function: Callable[[], None]) -> Callable[[], bool]:
+    """The compiler runs a function with a constant result once, and leaves it out of the graph."""
+
+    def call() -> bool:
+        if torch.is_grad_enabled() and not is_judging():
+            function()
+        return True
+
+    marked: Callable[[], bool] = torch.compiler.assume_constant_result(call)
+    return marked
 
 
 def _remove(handles: list[RemovableHandle]) -> None:

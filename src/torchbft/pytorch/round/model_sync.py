@@ -164,6 +164,7 @@ class ModelSync:
         unshifted = layout.slices.keys() - origin.shifts
         self._uploaded = {name: checksum(live[name]) for name in unshifted if not live[name].is_cpu}
         self._loaded_state = state
+        torch.clear_autocast_cache()  # a loop may exchange inside its autocast
         self._verified = {
             name: self._verified[name] if name in intact else _mark(state, name, live[name])
             for name in (spec.name for spec in layout.frozen)

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from typing import NamedTuple
 
@@ -11,8 +11,10 @@ import numpy as np
 from torchbft.protocols.round.ledger.assignment import Slice, sample_indices
 from torchbft.pytorch.data import Batch, Feed
 from torchbft.pytorch.features.object_graph import ObjectGraph
+from torchbft.pytorch.features.observed_loop import BatchFunction, JudgedData
+from torchbft.pytorch.features.saved_objects import SavedObjects
 from torchbft.pytorch.judging import judging
-from torchbft.pytorch.loading.recent_batches import RecentBatches
+from torchbft.pytorch.loading.recent_batches import RecentBatches, copy_batch
 from torchbft.pytorch.randomness import seeding
 from torchbft.pytorch.sharding.ranks import Ranks
 
@@ -59,7 +61,7 @@ class BatchSource:
         needs_equal_batches: Leave out a small dataset's last, incomplete batch.
     """
 
-    feed: Feed | RecentBatches
+    feed: JudgedData
     ranks: Ranks
     share: tuple[int, int]
     needs_equal_batches: bool
@@ -69,11 +71,31 @@ class BatchSource:
         if isinstance(self.feed, RecentBatches):
             kept = self.feed.draw(min(batches, *self.ranks.gather(len(self.feed))), seed)
             parts = [(samples, 1 / self.ranks.size) for samples in kept]
+        elif isinstance(self.feed, BatchFunction):
+            parts = self._call(self.feed.function, batches, seed)
         else:
             parts = self._read(self.feed, batches, seed, trained)
         index, count = self.share
         first = seed_number(seed) + index
         return [DrawnBatch(*part, first + at * count) for at, part in enumerate(parts, 1)]
+
+    def forget_earlier(self) -> bool:
+        """Draw no batch of an earlier round again. Return whether there was any. Collective."""
+        feed = self.feed
+        return isinstance(feed, RecentBatches) and self.ranks.any([feed.forget_earlier()])[0]
+
+    def _call(
+        self, function: Callable[[], Batch], batches: int, seed: bytes
+    ) -> list[tuple[Batch, float]]:
+        """The function may keep a position in an object, and may reuse its tensors."""
+        graph = ObjectGraph((), [function])
+        saved = SavedObjects(graph, ())
+        number = seed_number(seed) + self.share[0]
+        with self.ranks.together(), judging(), seeding(number, graph.generators):
+            try:
+                return [(copy_batch(function()), 1 / self.ranks.size) for _ in range(batches)]
+            finally:
+                saved.restore()
 
     def _read(
         self, feed: Feed, batches: int, seed: bytes, trained: Sequence[Slice]

@@ -16,11 +16,11 @@ from torchbft.protocols.abstentions import AbstentionCause
 from torchbft.pytorch.data import check_indexable
 from torchbft.pytorch.features.extension import (
     JoinedMember,
-    LoopSource,
     LossMeasure,
     TrainerExtension,
 )
 from torchbft.pytorch.features.observed_loop import DataChoice
+from torchbft.pytorch.features.scoring.backoff import Backoff
 from torchbft.pytorch.features.scoring.probe import LossProbe
 from torchbft.pytorch.features.scoring.scorer import UpdateScorer
 from torchbft.pytorch.features.scoring.self_test import Inability
@@ -52,8 +52,8 @@ class MeasuringExtension(TrainerExtension):
     """It has passed the self-test."""
     _is_alone = False
     """Only rank 0 has a loss, and measures without the others."""
-    _leaves_traces = False
-    """The loss changes something that cannot be put back, so it is not called again."""
+    _had_trained = False
+    """The probe was tested after a batch of training, whose precision it therefore has."""
     _cause: AbstentionCause | None = None
 
     def on_join(self, member: JoinedMember) -> None:
@@ -61,6 +61,8 @@ class MeasuringExtension(TrainerExtension):
         assert member.loop is not None, "a session observes its loop"
         self._member = member
         self._loop = member.loop
+        self._varying = Backoff(member.current_round)
+        """A loss that varies may change what cannot be put back, so it is seldom called again."""
         if self._expects_jobs():  # by then, training has shown how it calls the model
             member.node.jobs.after_next_batch(self._prepare)
         # With overlap the trainer may never wait, and scores are due within two rounds.
@@ -79,6 +81,8 @@ class MeasuringExtension(TrainerExtension):
     @contextmanager
     def _lending(self) -> Iterator[None]:
         self._prepare()
+        if self._probe is not None:
+            self._probe.before_job()
         with self._probe.lending() if self._probe else nullcontext():
             yield
 
@@ -86,20 +90,16 @@ class MeasuringExtension(TrainerExtension):
         self, model: nn.Module, how: LossMeasure, initial_values: Mapping[str, Tensor]
     ) -> None:
         """Score from now on. Not collective, because a DDP script may call it on rank 0 only."""
-        if how.dataset is not None:
+        if how.dataset is not None and not how.has_batch_function:
             check_indexable(how.dataset, self._member.name)
         self._loop.choose(DataChoice(how.dataset, how.collate, how.batch_size))
         self._is_sharded = is_sharded(model)
         self._probe = None
-        self._leaves_traces = False
+        self._varying.reset()
         self._create = partial(
             self.probe, self._run, model, how.loss, initial_values=initial_values
         )
-
-    def start(self, source: LoopSource | None = None) -> None:
-        """Observe the loop's first forward pass."""
-        if self._create is not None:
-            self._loop.watch()
+        self._loop.watch()
 
     def close(self) -> None:
         """Stop observing."""
@@ -113,19 +113,25 @@ class MeasuringExtension(TrainerExtension):
             if not ranks.is_first:
                 return
             ranks = Ranks()
-        if not all(ranks.gather(self._probe is not None or self._leaves_traces)):
-            self._probe = None
-            self._report(self._self_test(ranks))
-            self._leaves_traces = self._cause == "varies"
+        has_passed = self._probe is not None and self._had_trained == self._loop.has_trained
+        if all(ranks.gather(has_passed or not self._varying.is_due)):
+            return
+        self._probe = None
+        self._had_trained = self._loop.has_trained
+        self._report(self._self_test(ranks))
+        if self._cause == "varies":
+            self._varying.note_failure()
 
     def _self_test(self, ranks: Ranks) -> Inability | None:
         if self._create is None or (self._is_alone and self._is_sharded):
             return self._missing_loss()
+        if not self._is_alone:  # the ranks read a stream together
+            self._loop.read_if_needed(self._member.current_round())
         feeds = self._loop.feeds()
         if len(set(ranks.gather(str([*map(type, feeds)])))) > 1:
             return Inability("no-data", "its ranks read their data in different ways")
         if not feeds:
-            return Inability("no-data", "the loop reads its own DataLoader")
+            return Inability("no-data", "the loop reads its own data")
         share = self._member.share if ranks.size > 1 else (0, 1)
         probe = self._create(feeds[0], ranks=ranks, share=share, member=self._member)
         if probe.faults.must_rest:

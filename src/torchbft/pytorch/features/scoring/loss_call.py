@@ -31,6 +31,7 @@ from torchbft.pytorch.features.training_state import SavedValues, TrainingState,
 from torchbft.pytorch.features.user_code import claim_package, is_script
 from torchbft.pytorch.judging import judging
 from torchbft.pytorch.loading.recent_batches import copy_batch
+from torchbft.pytorch.operator_hooks import EAGERLY
 from torchbft.pytorch.randomness import seeding
 from torchbft.pytorch.sharding.lockstep import aborting_together
 from torchbft.pytorch.sharding.ranks import Ranks
@@ -62,6 +63,10 @@ class LossCall:
         is_alone: The member has other ranks, but they do not call the loss.
         watches_collectives: Keep the ranks in step through the loss's own collectives.
         has_collectives: One of those has been seen.
+        is_eager: Compiled code runs eagerly. A judge's graphs would count towards training's limit
+            of recompilations, and a CUDA graph would overwrite outputs that training still holds.
+        precision: The dtype of autocast with which the self-test saw the model run, by device type.
+        sensitivity: How much the loss changed when the self-test shook the weights.
         fault: Why the latest ``losses`` has failed on some batch, if it has.
     """
 
@@ -76,6 +81,9 @@ class LossCall:
     is_alone: bool = False
     watches_collectives: bool = False
     has_collectives: bool = False
+    is_eager: bool = True
+    precision: dict[str, torch.dtype] | None = None
+    sensitivity: float = 0.0
     fault: str = ""
     _saved: TrainingState | None = field(default=None, init=False)
     _watched_values: WatchedValues | None = field(default=None, init=False)
@@ -92,8 +100,18 @@ class LossCall:
         with self.saving() as saved:
             return [self._measure(saved, batch) for batch in batches]
 
-    def _measure(self, saved: TrainingState, batch: DrawnBatch) -> float:
+    def loss_after(self, change: Callable[[], None], batch: DrawnBatch) -> float:
+        """Return a batch's loss after a change of ``watched`` parameters, which is then undone."""
+        with self.saving() as saved:
+            return self._measure(saved, batch, change)
+
+    def _measure(
+        self, saved: TrainingState, batch: DrawnBatch, change: Callable[[], None] | None = None
+    ) -> float:
         with self.prepared(saved, batch) as loss:
+            if change is not None:
+                with self.ranks.together():
+                    change()
             own = self._weighted(loss, batch.weight)
         shares, faults = zip(*self.ranks.gather(own), strict=True)
         self.fault = next(filter(None, faults), self.fault)
@@ -139,6 +157,11 @@ class LossCall:
             stack.callback(saved.roll_back)
             stack.callback(raise_device_errors)
             stack.enter_context(judging())
+            if self.is_eager:
+                stack.enter_context(EAGERLY)
+            # Inside the loop's own autocast, the casts of earlier weights would outlast a call.
+            torch.clear_autocast_cache()
+            stack.callback(torch.clear_autocast_cache)
             stack.enter_context(seeding(batch.seed, saved.generators))
             before_step = partial(self._before_step, stack, threading.current_thread())
             stack.enter_context(register_optimizer_step_pre_hook(before_step))
@@ -177,7 +200,7 @@ class LossCall:
                 number = float(value.detach() if isinstance(value, Tensor) else value)
                 return weight * number if weight else 0.0, ""
         except DecodeError as error:
-            return math.inf, _describe(error.__context__ or error)
+            return math.inf, describe_error(error.__context__ or error)
         return math.inf, ""  # another rank has failed
 
     def _set_modes(self, stack: ExitStack) -> None:
@@ -210,7 +233,7 @@ class LossCall:
         stack.callback(optimizer.load_state_dict, copy.deepcopy(optimizer.state_dict()))
 
 
-def _describe(error: BaseException) -> str:
+def describe_error(error: BaseException) -> str:
     """Return an error with the last line of the script that it passed through."""
     place = ""
     for frame, line in traceback.walk_tb(error.__traceback__):

@@ -16,19 +16,23 @@ import torch
 from torch import Tensor, nn
 
 from torchbft.primitives.digests import sha256
+from torchbft.primitives.printable import printable
 from torchbft.primitives.runspec import RunSpec
 from torchbft.protocols.round.ledger.assignment import Slice
-from torchbft.pytorch.data import Feed
 from torchbft.pytorch.features.attribution import has_tripped_assertion
 from torchbft.pytorch.features.extension import JoinedMember, LossFunction
-from torchbft.pytorch.features.observed_loop import ObservedLoop
+from torchbft.pytorch.features.observed_loop import JudgedData, ObservedLoop
 from torchbft.pytorch.features.scoring.batches import BatchSource, DrawnBatch
 from torchbft.pytorch.features.scoring.device_faults import DeviceFaults
 from torchbft.pytorch.features.scoring.loss_call import LossCall
-from torchbft.pytorch.features.scoring.self_test import TRIES, Inability, run_self_test
+from torchbft.pytorch.features.scoring.self_test import (
+    TRIES,
+    Inability,
+    precision_warning,
+    run_self_test,
+)
 from torchbft.pytorch.features.training_state import SavedValues
 from torchbft.pytorch.links.jobs import JobSteps
-from torchbft.pytorch.loading.recent_batches import RecentBatches
 from torchbft.pytorch.sharding.ranks import Ranks
 from torchbft.pytorch.sharding.state_shard import encode_header
 from torchbft.tensors.compression import get_codec
@@ -67,7 +71,7 @@ class LossProbe(ABC):
         run: RunSpec,
         model: nn.Module,
         loss: LossFunction,
-        feed: Feed | RecentBatches,
+        feed: JudgedData,
         initial_values: Mapping[str, Tensor],
         ranks: Ranks | None = None,
         share: tuple[int, int] = (0, 1),
@@ -88,7 +92,7 @@ class LossProbe(ABC):
         self._call.is_alone = member is not None and member.node.ranks.size > self._ranks.size
         self.inability: Inability | None = None
 
-    def test(self, feeds: Sequence[Feed | RecentBatches]) -> Inability | None:
+    def test(self, feeds: Sequence[JudgedData]) -> Inability | None:
         """Choose the first feed with which the loss works, or return why there is none."""
         sources = [replace(self._source, feed=feed) for feed in feeds]
         is_private = self._member is not None and self._member.is_private
@@ -96,7 +100,16 @@ class LossProbe(ABC):
         if isinstance(found, Inability):
             return found
         self._source = found
+        if warning := precision_warning(self._call):
+            self._warn(warning)
         return None
+
+    def before_job(self) -> None:  # noqa: B027  (most probes have no further test)
+        """Run the tests that are due, on the trainer's own weights."""
+
+    def _warn(self, text: str) -> None:
+        if self._member is not None:
+            self._member.warn(printable(text))
 
     @abstractmethod
     def run_job(self, data: bytes) -> JobSteps:

@@ -2,54 +2,106 @@
 
 from __future__ import annotations
 
-import logging
+import math
 from collections.abc import Callable, Mapping
-from typing import Any
+from typing import Any, NamedTuple
 
 import torch
 from torch import Tensor, nn
 
-from torchbft.pytorch.features.scoring.loss_call import LossCall
+from torchbft.pytorch.features.scoring.batches import DrawnBatch
+from torchbft.pytorch.features.scoring.loss_call import LossCall, describe_error
+from torchbft.pytorch.round.optimizers.optimizer_state import max_abs
 from torchbft.tensors.dtensors import fsdp_modules, is_dtensor, reshard
 
-_log = logging.getLogger(__name__)
+FLOAT16_SCALES = (2.0**16, 2.0**8, 1.0)
+"""Small gradients underflow in float16, so the loss gets the first of these that does not overflow.
+None is remembered, or one update with a huge gradient could blind the judge."""
 
 
-def loss_and_gradient(
-    call: LossCall, loss: Callable[[], Tensor | float], parameters: Mapping[str, Tensor]
-) -> tuple[float, dict[str, Tensor]] | None:
-    """Return this rank's loss and gradients, or None if some rank gets none. Collective.
+class Gradient(NamedTuple):
+    """A loss over all ranks, and this rank's gradients.
 
-    The parameters must have no gradients yet. Each result is laid out like its parameter.
+    Attributes:
+        tensors: Each is laid out like its parameter.
+        scale: They are so many times too large.
     """
-    model = call.model
-    ranks = call.ranks
+
+    loss: float
+    tensors: dict[str, Tensor]
+    scale: float
+
+
+def take_gradient(
+    call: LossCall, batch: DrawnBatch, parameters: Mapping[str, Tensor], *, uses_backward: bool
+) -> Gradient | str:
+    """Return the gradient of those parameters that need one, or why there is none. Collective.
+
+    ``torch.autograd.grad`` runs none of the hooks with which DDP or an optimizer awaits a gradient,
+    but it cannot enter a reentrant checkpoint. ``uses_backward`` chooses ``backward`` instead.
+    """
     trained = {name: tensor for name, tensor in parameters.items() if tensor.requires_grad}
-    value: Tensor | float = 0.0
+    with call.saving() as saved:
+        for scale in FLOAT16_SCALES if _has_float16(call) else (1.0,):
+            with call.prepared(saved, batch) as loss:
+                found = _differentiate(call, loss, batch.weight, trained, scale, uses_backward)
+            if isinstance(found, str) or scale == 1 or not _has_overflowed(call, found):
+                break
+    return found
+
+
+def _has_float16(call: LossCall) -> bool:
+    dtypes = {*call.loop.autocast.values(), *(each.dtype for each in call.model.parameters())}
+    return call.ranks.any([torch.float16 in dtypes])[0]
+
+
+def _has_overflowed(call: LossCall, gradient: Gradient) -> bool:
+    is_finite = all(math.isfinite(max_abs(tensor)) for tensor in gradient.tensors.values())
+    return call.ranks.any([not is_finite])[0]
+
+
+def _differentiate(
+    call: LossCall,
+    loss: Callable[[], Tensor | float],
+    weight: float,
+    trained: Mapping[str, Tensor],
+    scale: float,
+    uses_backward: bool,
+) -> Gradient | str:
+    ranks = call.ranks
+    value: Any = 0.0
+    failure = ""
     try:
         with torch.enable_grad(), call.in_lockstep():
             value = loss()
-    except Exception:  # noqa: BLE001  (the caller measures again, without gradients)
-        _log.debug("the loss cannot be computed with gradients", exc_info=True)
-    gradients = None
-    is_differentiable = isinstance(value, Tensor) and value.requires_grad and bool(trained)
-    if all(ranks.gather(is_differentiable)):
+    except Exception as error:  # noqa: BLE001  (the caller measures again, without gradients)
+        failure = f"its loss raises {describe_error(error)}"
+    if not (failure or (isinstance(value, Tensor) and value.requires_grad and trained)):
+        failure = "its loss returns no tensor with a gradient"
+    tensors: dict[str, Tensor] = {}
+    if not any(ranks.gather(failure)):
         try:
-            gradients = _backward(model, value, trained)
-        except Exception:  # noqa: BLE001  (reentrant checkpoints, for one, allow no autograd.grad)
-            _log.debug("the loss has no gradient", exc_info=True)
-    reshard(model)
-    if not all(ranks.gather(gradients is not None)) or gradients is None:
-        return None
-    return float(torch.as_tensor(value).detach()), gradients
+            with torch.enable_grad():
+                scaled = value if scale == 1 else value.float() * scale
+            tensors = _backward(call.model, scaled, trained, uses_backward)
+        except Exception as error:  # noqa: BLE001
+            failure = f"its backward pass raises {describe_error(error)}"
+    reshard(call.model)
+    if failure := next(filter(None, ranks.gather(failure)), ""):
+        return failure
+    total = sum(ranks.gather(weight * float(value.detach()) if weight else 0.0))
+    return Gradient(total, tensors, scale)
 
 
-def _backward(model: nn.Module, value: Any, trained: Mapping[str, Tensor]) -> dict[str, Tensor]:
-    if fsdp_modules(model):  # the graph has the whole parameters, and hooks reduce their gradients
+def _backward(
+    model: nn.Module, value: Any, trained: Mapping[str, Tensor], uses_backward: bool
+) -> dict[str, Tensor]:
+    # With FSDP2, the graph has the whole parameters, and hooks reduce their gradients.
+    if uses_backward or fsdp_modules(model):
         value.backward()
         found = [tensor.grad for tensor in trained.values()]
         model.zero_grad()
-    else:  # this runs none of the hooks with which DDP or an optimizer awaits a gradient
+    else:
         found = [*torch.autograd.grad(value, [*trained.values()], allow_unused=True)]
     if all(gradient is None for gradient in found):
         raise RuntimeError("no parameter has a gradient")

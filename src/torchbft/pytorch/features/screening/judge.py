@@ -186,6 +186,9 @@ class UpdateJudge(CandidateMeter):
                 if name not in question.attempt.left_out
             }
             is_alarm, suspicions = self.memory.check(before, after, kept, measured.f)
+            if is_alarm and after > before and self._source.forget_earlier():
+                # Training may have moved on to other data, and its loss on the old data may rise.
+                return (yield from self._check_scores(measured, question))
             scores = int(is_alarm), *(suspicions.get(name, 0) for name in measured.authors)
             if not is_alarm:
                 break

@@ -15,11 +15,15 @@ import numpy as np
 from torch import Tensor
 
 from torchbft.pytorch.features.attribution import has_tripped_assertion
+from torchbft.pytorch.features.scoring.backoff import Backoff
 from torchbft.pytorch.features.scoring.batches import DrawnBatch
+from torchbft.pytorch.features.scoring.loss_call import describe_error
 from torchbft.pytorch.features.scoring.probe import LossProbe
 from torchbft.pytorch.features.screening.approximation import ApproximateModel
-from torchbft.pytorch.features.screening.gradient import loss_and_gradient
+from torchbft.pytorch.features.screening.gradient import take_gradient
+from torchbft.pytorch.features.screening.gradient_check import gradient_error, keeps_graph
 from torchbft.pytorch.features.screening.slopes import UpdateMatrix
+from torchbft.pytorch.features.training_state import changeable_parameters
 from torchbft.pytorch.round.model_sync import Origin, checksum, load_tensor
 from torchbft.pytorch.sharding.box import Box
 from torchbft.pytorch.sharding.whole import WholeTensor, assemble, scatter_, shards_of
@@ -74,7 +78,12 @@ class CandidateMeter(LossProbe):
     _loaded: Model | None = None
     _loaded_checksums: Sequence[int] | None = None
     """None where loading the weights again costs no more than checking them."""
-    _has_gradient = True
+    _is_gradient_checked = False
+    _uses_backward = False
+
+    @cached_property
+    def _failed_gradients(self) -> Backoff:
+        return Backoff(self._member.current_round if self._member else int)
 
     @cached_property
     def _loan(self) -> ExitStack:
@@ -169,45 +178,98 @@ class CandidateMeter(LossProbe):
         self, measured: MeasuredRound, state: AgreedState, batch: DrawnBatch
     ) -> Generator[None, None, tuple[float, list[float]]]:
         """Return a state's loss on one batch, and how it changes with more of each update."""
-        is_tried = self._can_take_gradient()
-        if is_tried and (found := self._slopes_by_gradient(measured, state, batch)):
-            return found
+        failure = ""
+        if self._can_take_gradient():
+            found = self._slopes_by_gradient(measured, state, batch)
+            if not isinstance(found, str):
+                return found
+            failure = found
         (loss,) = self._losses(measured, state, [batch])
         if not math.isfinite(loss):
             return loss, []
-        if is_tried:
-            self._has_gradient = False
+        if failure:
+            self._give_up_gradient(failure)
         moved_losses = yield from self._moved_losses(measured, state, batch)
         return loss, [(moved - loss) * len(moved_losses) for moved in moved_losses]
 
     def _can_take_gradient(self) -> bool:
         """Opacus would record the backward pass, and FSDP2 add it to a half-accumulated one."""
-        if not self._has_gradient or (self._member is not None and self._member.is_private):
+        is_private = self._member is not None and self._member.is_private
+        if is_private or not self._failed_gradients.is_due:
             return False
         may_accumulate = self._run.training.accumulate > 1 and not self._is_idle
         return not (may_accumulate and fsdp_modules(self._model))
 
+    def _give_up_gradient(self, reason: str) -> None:
+        self._is_gradient_checked = False
+        self._failed_gradients.note_failure()
+        self._warn(
+            f"this member judges without a gradient for now, because {reason}. A check then takes"
+            " one more forward pass for each member"
+        )
+
+    def before_job(self) -> None:
+        """Check the gradient, unless that has passed or has failed recently."""
+        if self._is_gradient_checked or not self._can_take_gradient():
+            return
+        try:
+            failure = self._check_gradient()
+        except Exception as error:  # noqa: BLE001  (forward passes may still work)
+            failure = f"testing it raises {describe_error(error)}"
+        if failure:
+            self._give_up_gradient(failure)
+        else:
+            self._is_gradient_checked = True
+
+    def _check_gradient(self) -> str:
+        """Choose a way to take the gradient. If none is right, return what the first got wrong."""
+        call = self._call
+        call.watched = changeable_parameters(self._model)
+        parameters = {str(index): parameter for index, parameter in enumerate(call.watched)}
+        batches, _ = self._draw_usable(1, b"gradient")
+        if not batches:
+            return "it has no finite loss to test one on"
+        (batch,) = batches
+        # With other ranks, ``backward`` would run DDP's hooks, and FSDP2 expects one.
+        is_single = self._ranks.size == 1 and not call.is_alone and not fsdp_modules(self._model)
+        if is_single and keeps_graph(call, batch):
+            return (
+                "its loss leaves a tensor where torchbft cannot remove it, such as in a library's"
+                " list of auxiliary losses. Skip or undo that while torchbft.is_judging()"
+            )
+        failures = []
+        for uses_backward in (False, True) if is_single else (False,):
+            found = take_gradient(call, batch, parameters, uses_backward=uses_backward)
+            failure = (
+                found if isinstance(found, str) else gradient_error(call, batch, parameters, found)
+            )
+            if not failure:
+                self._uses_backward = uses_backward
+                return ""
+            failures.append(failure)
+        return failures[0]
+
     def _slopes_by_gradient(
         self, measured: MeasuredRound, state: AgreedState, batch: DrawnBatch
-    ) -> tuple[float, list[float]] | None:
+    ) -> tuple[float, list[float]] | str:
+        """Return why there is no gradient instead, if so."""
         ranks = self._ranks
         matrix = measured.matrix
         self._load(measured, state)
         tensors = self._tensors(measured)
         names = ranks.broadcast(matrix.parameters if matrix else [])
         parameters = {name: tensors[name] for name in names}
-        with self._call.saving() as saved, self._call.prepared(saved, batch) as loss:
-            found = loss_and_gradient(self._call, loss, parameters)
-        if found is None:
-            return None
-        value, gradients = found
-        total = sum(ranks.gather(batch.weight * value if batch.weight else 0.0))
-        if not math.isfinite(total):
+        found = take_gradient(self._call, batch, parameters, uses_backward=self._uses_backward)
+        if isinstance(found, str):
+            return found
+        self._failed_gradients.reset()
+        if not math.isfinite(found.loss):
             return math.inf, []
-        products_N, squares_N = self._products(measured, gradients)
+        products_N, squares_N = self._products(measured, found.tensors)
+        products_N /= found.scale
         # An update is subtracted from the weights.
         slopes = (-products_N * matrix.factors(np.sqrt(squares_N))).tolist() if matrix else []
-        return total, ranks.broadcast(slopes)
+        return found.loss, ranks.broadcast(slopes)
 
     def _products(self, measured: MeasuredRound, gradients: Mapping[str, Tensor]) -> Array:
         """Add up ``UpdateMatrix.products``, each rank for its own boxes if all have the updates."""
