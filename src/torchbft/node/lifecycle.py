@@ -18,7 +18,7 @@ from torchbft.node.ipc import IpcEndpoint, stopped_while_starting
 from torchbft.node.shutdown import GracefulShutdown
 from torchbft.node.trainer_port import TrainerPort
 from torchbft.primitives import telemetry
-from torchbft.primitives.errors import HaltError, StorageError, as_storage_error
+from torchbft.primitives.errors import ConfigError, HaltError, StorageError, as_storage_error
 from torchbft.protocols.round.ledger.state import RoundPhase
 from torchbft.protocols.round.roles import interface as rounds
 
@@ -100,6 +100,9 @@ class NodeLifecycle:
         self._code = EXIT_HALTED if isinstance(error, HaltError) else EXIT_FAILED
         try:
             self.trainer.reject(error)
+            if self._node.model.is_start_pending and isinstance(error, HaltError):
+                # The script has no agreed model to end with, so it must not exit normally.
+                self.trainer.dismiss(ConfigError(error.what, hint=hint, code=error.code))
             reason = f"{error}; {hint}" if hint else str(error)
             self._end_run("halted", reason, self._code, cause=cause)
             log_error(error)

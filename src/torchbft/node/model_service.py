@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from functools import partial
 
 from torchbft.node.context import NodeContext
@@ -12,7 +12,7 @@ from torchbft.node.payload_service import PayloadService
 from torchbft.node.state_sync.service import StateSyncService
 from torchbft.node.telemetry.events import NodeStarted, StatusChanged
 from torchbft.primitives.errors import ConfigError
-from torchbft.primitives.ids import Round
+from torchbft.primitives.ids import PeerId, Round
 from torchbft.protocols.round.roles import interface as rounds
 from torchbft.protocols.round.roles.aggregates import SERVED_ROUNDS
 from torchbft.protocols.round.roles.state_follower import MAX_BACKLOG
@@ -75,6 +75,26 @@ class ModelService:
         self._on_start = then
         self.publish_state()
 
+    def adopt_start(self, root: bytes, holders: Sequence[str], then: Callable[[], None]) -> None:
+        """Fetch other members' initial model in place of this member's, and then call back."""
+        own = self._model.current().root()
+
+        def adopted() -> None:
+            if (new := self._model.current().root()) != own:
+                self._warn(
+                    f"this member's initial weights differ from those of {', '.join(holders)}, so"
+                    f" it trains from theirs (root {new.hex()[:16]}…). If that is not intended,"
+                    " stop the run, and load the same saved weights at every member"
+                )
+            then()
+
+        self._on_start = adopted
+        self.state_sync.request(rounds.CatchUp(rounds.GENESIS_ROUND, root, self._others()))
+
+    def _others(self) -> tuple[PeerId, ...]:
+        node = self._node
+        return tuple(name for name in node.control.endpoint.roster if name != node.me)
+
     def _on_adopted(self) -> None:
         then = self._on_start or self.publish_state
         self._on_start = None
@@ -90,7 +110,7 @@ class ModelService:
         """
         node = self._node
         if (start_root := self._model.missing_start_root) is not None:
-            others = tuple(name for name in node.control.endpoint.roster if name != node.me)
+            others = self._others()
             if not others:
                 raise ConfigError(
                     "this member does not have the initial model of the run file's start_root, and"

@@ -41,8 +41,9 @@ from torchbft.primitives.runspec import RunSpec
 from torchbft.protocols.round.ledger.state import LedgerSummary
 from torchbft.protocols.round.roles.aggregates import SERVED_ROUNDS
 from torchbft.protocols.round.roles.interface import Advance
+from torchbft.storage.atomic_file import save_value
 from torchbft.storage.checkpoints import CheckpointStore
-from torchbft.storage.fsync import storage_error
+from torchbft.storage.fsync import storage_error, sync_directory
 from torchbft.storage.payloads import PayloadStore, check_file
 from torchbft.storage.retention import Retention
 from torchbft.storage.state_images import StateImage, StateImages
@@ -132,6 +133,9 @@ class ModelStore:
         self.retention = Retention(run, folder)
         self._checkpoints = CheckpointStore(folder / "checkpoints", choose=self.retention.choose)
         self._own_start_path = self.start_path.with_suffix(".own")
+        self._pending_path = self.start_path.with_suffix(".pending")
+        self.is_start_pending = False
+        """The start state is this member's proposal, which a restart forgets."""
         self._log = ReplayLog(folder)
         self._images = StateImages(share.may_hold) if share else None
         self._schedule = CheckpointSchedule(run, share.settings if share else LocalSettings())
@@ -207,6 +211,8 @@ class ModelStore:
         Args:
             on_replay: Called with the number of each round before it is replayed.
         """
+        if self._pending_path.exists():  # the script may have been corrected since
+            return False
         if (start := self._load(self.start_path)) is not None:
             self._start = _stored(start, self.start_path)
         self._restore(math.inf, on_replay)
@@ -263,10 +269,11 @@ class ModelStore:
             aggregate = self._aggregate(updates, inputs)
         self._install(self._step(aggregate, inputs), is_due=False)
 
-    def attach(self, initial: AgreedState) -> bool:
+    def attach(self, initial: AgreedState, *, is_pending: bool = False) -> bool:
         """Start from the trainer's initial state, or check it against the resumed one.
 
-        The run file may name a different start state; see ``missing_start_root``.
+        The run file may name a different start state; see ``missing_start_root``. A start state
+        that ``is_pending`` may be replaced until ``confirm_start``.
 
         Returns:
             Whether ``initial`` became the agreed state.
@@ -275,11 +282,20 @@ class ModelStore:
             ConfigError: The resumed state has a different architecture.
         """
         if self.state is None:
+            if is_pending:
+                self.is_start_pending = True
+                save_value(self._pending_path, b"")
             is_start = self._run.task.start_root in ("", initial.root().hex())  # caches the root
             self._set_start(initial, self.start_path if is_start else self._own_start_path)
             return True
         _check_architecture(self.state.layout, initial.layout)
         return False
+
+    def confirm_start(self) -> None:
+        """Keep the start state from now on, also after a restart."""
+        self._pending_path.unlink(missing_ok=True)
+        sync_directory(self._pending_path.parent)
+        self.is_start_pending = False
 
     def expect(self, layout: StateLayout) -> None:
         """Like ``attach``, for a trainer without weights.
@@ -334,12 +350,13 @@ class ModelStore:
             HaltError: The state belongs to a different model than the local trainer's.
         """
         self._check_same_model(state)
+        is_chosen = self.is_start_pending and not state.round
         for later in self._checkpoints.rounds():
             if later > state.round:
                 self._checkpoints.path(later).unlink(missing_ok=True)
         if self._start is not None and state.root() == self._start.state.root():
             self._set_current(self._start)
-        elif state.root().hex() == self._run.task.start_root:
+        elif is_chosen or state.root().hex() == self._run.task.start_root:
             self._set_start(state, self.start_path)
         else:
             path = self._checkpoints.save(Round(state.round), state.encode_chunks())
@@ -377,15 +394,24 @@ class ModelStore:
             )
         if self.missing_start_root or self._start is None:
             return
+        is_proposal = self.is_start_pending and not state.round
+        if is_proposal and not is_start_state(state, self._pipeline.rule):
+            raise HaltError(
+                "the other members' start state holds more than weights, such as outer momentum",
+                where="initial model",
+                hint="load the same saved weights at every member",
+                code="initial-weights-mismatch",
+            )
         own = self._start.state.layout
         agreed = state.layout
+        stale = "" if is_proposal else f" delete {self.start_path} and the checkpoints,"
         for spec in agreed.frozen:
             if not own.is_initial(spec, agreed.initial_digest[spec.name]):
                 raise HaltError(
                     f"the frozen tensor {spec.name!r} differs from the other members'",
                     where="initial model",
                     hint="frozen tensors are not sent: load the same pretrained weights or use the"
-                    f" same seed, delete {self.start_path} and the checkpoints, and join again",
+                    f" same seed,{stale} and join again",
                     code="frozen-tensor-mismatch",
                 )
 

@@ -13,6 +13,7 @@ from torchbft.node.context import NodeContext
 from torchbft.node.fingerprints import Fingerprints
 from torchbft.node.lifecycle import NodeLifecycle
 from torchbft.node.model_service import ModelService
+from torchbft.node.start_agreement import StartAgreement
 from torchbft.node.telemetry.events import NodeStarted, UpdateStored
 from torchbft.node.trainer_port import TrainingAssignment
 from torchbft.primitives.errors import ConfigError
@@ -32,6 +33,9 @@ class TrainerSession:
     Args:
         lock: The peer directory's lock, which becomes open to takeover when the trainer exits.
         secret: The peer's secret, from which the trainer's seed for each round is derived.
+
+    Attributes:
+        start: Agrees on the trainer's initial model with the other members.
     """
 
     def __init__(
@@ -52,6 +56,7 @@ class TrainerSession:
         self._secret = secret
         self._abstentions = abstentions
         self._port = lifecycle.trainer
+        self.start = StartAgreement(node, model, fingerprints, self._port.dismiss)
 
     def listen(self, on_attached: Callable[[], None]) -> None:
         """Start reading the trainer's messages. ``on_attached`` runs before it gets a round."""
@@ -134,12 +139,10 @@ class TrainerSession:
         def attached(is_first: bool) -> None:
             if is_first:
                 node.emit(NodeStarted(node.model.current().layout.parameter_count))
-                if not node.run.task.start_root:
-                    self._fingerprints.announce("model", node.model.current().root())
             self._on_attached()
             self._port.begin()
             node.jobs.open()
-            self._model.publish_state()
+            self.start.begin()
             self._lifecycle.exit_when_idle()
 
         def expected(_: None) -> None:
@@ -150,7 +153,8 @@ class TrainerSession:
 
         if has_weights:
             decode = partial(AgreedState.decode, encoded, trusted=True)
-            node.effects.in_thread(lambda: node.model.attach(decode()), attached)
+            attach = partial(node.model.attach, is_pending=self.start.is_needed)
+            node.effects.in_thread(lambda: attach(decode()), attached)
         else:
             layout = state_file.decode(encoded).header.layout
             node.effects.in_thread(lambda: node.model.expect(layout), expected)

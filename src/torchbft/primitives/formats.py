@@ -384,6 +384,22 @@ class Format:
         ("A guest fails in a void round", "if it answered in time", "if it delivered no update"),
     )
     keeps_exclusions = Flag(6, ("Screening's exclusions beyond f, when f falls", "end", "run on"))
+    agrees_on_start = Flag(
+        6,
+        (
+            "[Different initial models](docs/protocol/round.md#the-initial-model)",
+            "halt the run after round 0, unless a quorum has the same",
+            "are replaced or rejected before round 0",
+        ),
+    )
+    marks_edits = Flag(
+        6,
+        (
+            "A script's [edit of a trained parameter](docs/protocol/outer-step.md#marks)",
+            "enters the outer momentum",
+            "makes it a follower for that round",
+        ),
+    )
     signs_export_forms = Flag(
         6,
         (

@@ -58,6 +58,8 @@ class StateSyncService:
         source = f"with root {root.hex()[:16]}… from {', '.join(effect.holders) or 'nobody'}"
         if effect.round == GENESIS_ROUND and not self._node.model.ready:
             text = f"waiting for the pinned initial weights {source}; one that has them must join"
+        elif effect.round == GENESIS_ROUND and not self._node.run.task.start_root:
+            text = f"fetching the initial weights {source}"
         elif effect.round == GENESIS_ROUND:
             text = (
                 "the initial weights differ from the run file's, which another CPU type or torch"
