@@ -35,6 +35,7 @@ from torchbft.primitives.runspec import RunSpec
 from torchbft.pytorch.links.base import RoundOutcome, RoundStart, RunOver
 from torchbft.pytorch.reporting.discarded import DiscardWarnings
 from torchbft.pytorch.round.deviation import kept_deviation
+from torchbft.pytorch.round.edits import EditWatch
 from torchbft.pytorch.round.encoding.encoder import UpdateEncoder
 from torchbft.pytorch.round.encoding.error_feedback import ErrorFeedback
 from torchbft.pytorch.round.encoding.writer import PayloadWriter, UpdateDraft
@@ -164,6 +165,11 @@ class LocalRound:
         if run.format.has_marks and not run.is_gossip:
             mirrors = self.kept.copies.mirrors
             self._use = ParameterUse(optimizers, hooks, mirrors, reads_gradients=not run.audit)
+        self._edits: EditWatch | None = None
+        # An audit repeats the marks from one step, and master weights are copied after every step.
+        can_tell_edits = not (run.audit or self.kept.copies.mirrors or self._gradients)
+        if run.format.marks_edits and self._use is not None and can_tell_edits:
+            self._edits = EditWatch(optimizers, hooks, ranks)
 
         live = self._sync.live(layout)
         splits = ranks.splits([live[name] for name in layout.specs])
@@ -242,6 +248,7 @@ class LocalRound:
     def restart(self) -> None:
         """Load the weights that the open round started from, discarding local progress."""
         self.weights.restart()
+        self._watch_edits()
 
     @standard_tensor_defaults()
     def end(self, over: RunOver) -> None:
@@ -307,14 +314,23 @@ class LocalRound:
         is_shifted = self._gradients is None and self.writer.is_residual_progress
         shifts = self.feedback.shifts(start.state.layout) if is_shifted else {}
         self._observe(start.state)
+        is_ahead = self.weights.is_ahead
         with self.weights.training():
             self.weights.load(Origin(start.state, shifts))
             self.cooldown.begin(start.state)
-            if self.weights.is_ahead:
+            if is_ahead:
                 # The round is under way, so its counters, optimizers and local tensors stay.
                 self.weights.merge_head_start()
             else:
                 self._prepare_steps(start.state)
+        if not is_ahead:
+            self._watch_edits()
+        elif self._edits is not None:
+            self._edits.skip()
+
+    def _watch_edits(self) -> None:
+        if self._edits is not None:
+            self._edits.begin(self._sync.live(self._sent))
 
     def _prepare_steps(self, state: AgreedState) -> None:
         self.local.load(state.inner_step)
@@ -344,6 +360,7 @@ class LocalRound:
         self.cooldown.begin(self._state, rounds_ahead=1)
         self._inner.run_ahead()
         self.kept.run_ahead()
+        self._watch_edits()
 
     def keeps_head_start(self, start: RoundStart) -> bool:
         """Return whether the batches since ``run_ahead`` count after a round that was not void."""
@@ -369,9 +386,7 @@ class LocalRound:
     @standard_tensor_defaults()
     def finish(self) -> Contribution:
         """Return the contribution of the batches since ``begin``."""
-        # This also puts optimizers into eval mode, which changes the weights that are read below.
-        self.kept.finish(self._state.inner_step)
-        layout = self._select()
+        layout = self._end_training()
         if reason := self._size_error(layout):
             return Contribution(b"", fault=reason)
 
@@ -404,6 +419,8 @@ class LocalRound:
     @standard_tensor_defaults()
     def settle(self, outcome: RoundOutcome) -> None:
         """Load the state that the round ended with, and update the error-feedback residual."""
+        if self.weights.is_ahead and self._edits is not None:
+            self._edits.look()
         self.weights.hold()
         self.feedback.settle(accepted=outcome.accepted)
         if self.weights.is_ahead:
@@ -420,8 +437,18 @@ class LocalRound:
     @standard_tensor_defaults()
     def update(self) -> Update | bytes:
         """Return the update since ``begin`` without encoding it. Replaces ``finish``."""
+        return self.writer.gather(self._draft(self._end_training()))
+
+    def _end_training(self) -> StateLayout:
+        """Save the optimizers' state, and return the tensors to send."""
+        edited: set[str] = set()
+        if self._edits is not None:
+            steps = self.batches // self._training.accumulate
+            residuals = self.feedback.values if isinstance(self.codec, LowBitCodec) else {}
+            edited = self._edits.finish(self._sent.specs, steps, residuals)
+        # This also puts optimizers into eval mode, which changes the weights that are read below.
         self.kept.finish(self._state.inner_step)
-        return self.writer.gather(self._draft(self._select()))
+        return self._select(edited)
 
     def _draft(self, layout: StateLayout) -> UpdateDraft:
         live = self._sync.live(layout)
@@ -432,14 +459,14 @@ class LocalRound:
         turn = self._state.inner_step // self._training.inner_steps
         return UpdateDraft(self._round, turn, layout, live, changes)
 
-    def _select(self) -> StateLayout:
+    def _select(self, edited: set[str]) -> StateLayout:
         """Choose the tensors to send."""
         layout = self._state.layout
         live = self._sync.live(self._sent)
         if layout.format.has_partial_updates:
             layout = layout.select(self._names_to_send(layout, live))
         if self._use is not None and self._gradients is None:
-            layout = self._use.mark(layout, self.weights.origin, live, self._ranks)
+            layout = self._use.mark(layout, self.weights.origin, live, self._ranks, edited)
         self._sent = layout
         return layout
 

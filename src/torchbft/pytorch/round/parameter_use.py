@@ -3,7 +3,8 @@
 * *Frozen*: unchanged, and no optimizer would step it. It is omitted.
 * *Idle*: an optimizer would step it, but some or all of its rows had no gradient. They may still
   change, by weight decay or momentum.
-* A *follower*: changed without a gradient, as a moving average of the weights does.
+* A *follower*: changed without a gradient, as a moving average of the weights does, or changed
+  mostly by an edit of the script.
 
 Gradients are read in the optimizers' step hooks. Where there are none to read, a row is idle if it
 did not change, and a follower is a parameter that no optimizer steps.
@@ -13,7 +14,7 @@ Shape suffixes: R rows of the model or of one tensor, C values of a row.
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from dataclasses import replace
 from itertools import compress
 from typing import Any, NamedTuple
@@ -81,7 +82,12 @@ class ParameterUse:
         self._reads = 0
 
     def mark(
-        self, layout: StateLayout, origin: Origin, live: Mapping[str, Tensor], ranks: Ranks
+        self,
+        layout: StateLayout,
+        origin: Origin,
+        live: Mapping[str, Tensor],
+        ranks: Ranks,
+        edited: Collection[str] = (),
     ) -> StateLayout:
         """Return an update's layout with its followers and idle rows. Collective.
 
@@ -90,6 +96,7 @@ class ParameterUse:
             origin: What the model held at the start of the round.
             live: The model's tensors.
             ranks: The member's processes.
+            edited: The parameters that the script has edited. See ``edits``.
         """
         names = [spec.name for spec in layout.all_tensors if spec.rows]
         with_gradient = set(compress(names, ranks.any([name in self._seen for name in names])))
@@ -111,6 +118,9 @@ class ParameterUse:
             is_stepped = tensor.requires_grad and tensor in rates
             if name not in layout.slices:  # unchanged, so either idle or frozen
                 idle_R[rows] = is_stepped and bool(rates[tensor] != 0)
+            elif name in edited:
+                idle_R[rows] = False
+                followers.add(name)
             elif name not in with_gradient:
                 # If no gradient was read at all, a change may be the optimizer's own.
                 has_moved_without_gradient = bool(with_gradient) and not idle_R[rows].all()
