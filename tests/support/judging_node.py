@@ -66,9 +66,12 @@ class JudgingNode(SoloNode):
         return start
 
     def outcome(self, round):
+        self.screen(self.swarm.payloads[round, self.peer])
+        return super().outcome(round)
+
+    def screen(self, own):
         run = self.swarm.run
         codec = UpdatePipeline.from_run(run).codec
-        own = self.swarm.payloads[round, self.peer]
         update = codec.read(own, self._base.layout).update()
         other, _ = codec.encode(replace(update, parameters_D=-update.parameters_D))
         payloads = {"a": own, "b": own, "c": other, "d": own}
@@ -78,7 +81,6 @@ class JudgingNode(SoloNode):
             self._screening.step(candidates, judges)
         self.scores.append(rows[0])
         self.dropped.append(self._screening.latest.dropped)
-        return super().outcome(round)
 
     def accuses_the_reversed_update(self):
         """Return whether it did in the first round, in which the model has most to learn."""

@@ -263,6 +263,7 @@ def test_protocol_tests_use_virtual_time():
 
 def test_every_module_that_inspects_frames_is_listed():
     section = (ROOT / "ARCHITECTURE.md").read_text().partition("## Hidden coupling")[2]
+    section = section.partition("process-wide")[0]
     listed = re.findall(r"(?m)^\| `([\w/]+\.py)` \|", section)
     inspecting = files_matching(r"_getframe|currentframe|inspect\.stack|f_locals|f_back")
     assert sorted(inspecting) == sorted(listed)

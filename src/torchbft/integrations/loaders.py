@@ -35,7 +35,7 @@ def check_assignable(loader: object) -> None:
 def assigned_loader(swarm: Swarm, loader: DataLoader[Any], batch_size: int) -> DataLoader[Any]:
     """Return a copy of ``loader`` whose every pass reads the samples assigned for one round."""
     sampler = _Rebatched(swarm.batch_sampler(loader.dataset), batch_size)  # type: ignore[arg-type]
-    swarm.observed.note_dataset(DataChoice(loader.dataset, loader.collate_fn, batch_size))  # type: ignore[arg-type]
+    swarm.observed.note_dataset(DataChoice(loader.dataset, loader.collate_fn, batch_size))
     options = loader_options(loader)
     if swarm.replays.is_audited:
         seeded = _Seeded(sampler, swarm.replays.read_seed)

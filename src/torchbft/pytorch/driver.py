@@ -8,6 +8,7 @@ import sys
 import threading
 from collections.abc import Callable, Generator, Iterable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, closing, contextmanager
+from functools import partial
 from pathlib import Path
 from typing import Any, Literal
 
@@ -37,6 +38,7 @@ from torchbft.pytorch.loading.member_data import MemberData, RoundReader
 from torchbft.pytorch.loading.prefetch import GuardedBatches, PrefetchGuard
 from torchbft.pytorch.loading.rehearsal import Rehearsal, own_data
 from torchbft.pytorch.loading.sampling import RoundBatchSampler
+from torchbft.pytorch.loading.streams import Passes
 from torchbft.pytorch.loading.workers import ReadOptions
 from torchbft.pytorch.reporting.notices import Notices
 from torchbft.pytorch.reporting.progress import Metrics, MetricsSink, ProgressBar
@@ -73,9 +75,11 @@ class LoopDriver:
         extensions: The features' parts.
         data: Reads a round's batches.
         was_interrupted: An exception has made the member leave before the run's end.
+        checks_step_count: ``step`` is not the script's own call, so it warns if no optimizer steps.
     """
 
     was_interrupted = False
+    checks_step_count = False
     _loop_style: Literal["batches", "step"] | None = None
     _has_looped = False
     _is_guarded = False
@@ -237,6 +241,23 @@ class LoopDriver:
         replayed = self.extensions.position
         return self.work.batches if replayed is None else replayed.batch_index
 
+    @property
+    def inner_step(self) -> int:
+        """See ``Swarm.inner_step``."""
+        if (replayed := self.extensions.position) is not None:
+            return replayed.inner_step
+        self.cycle.script.rates.note_read(self._position)
+        return self.cycle.inner_step
+
+    @property
+    def _position(self) -> int:
+        """The run's batches before the one in progress."""
+        return self.cycle.inner_step * self.run.training.accumulate + self.work.batches
+
+    def _advance(self, batches: int) -> None:
+        self.cycle.script.rates.end_batches(self._position, batches)
+        self.cycle.advance(batches)
+
     def _batches_left(self) -> int:
         return self.cycle.round_batches - self.work.batches
 
@@ -310,11 +331,30 @@ class LoopDriver:
         self.observed.end_batch()
         if self.cycle.script.end_batch():
             return True
+        accumulate = self.run.training.accumulate
+        if self.checks_step_count and self._batches_left() <= accumulate:
+            cycle.script.steps.end_round(cycle.round_batches, accumulate)
         with self.leaving_on_error():
             if Rehearsal.active is not None:
                 Rehearsal.active.check_split()
-            cycle.advance(self.run.training.accumulate)
+            self._advance(accumulate)
         return self._open_for_step()
+
+    def use_loader(self, loader: Iterable[Batch]) -> Iterable[Batch]:
+        """Return what a loop over epochs reads, and let the judges and private sampling see it."""
+        with self.leaving_on_error():
+            own: Iterable[Batch] = own_data(loader)
+        if self._sampler is None:
+            passes = Passes.of(own, self.cycle.round)
+            self.data.check_sampling(own)
+            self.observed.note_loader(own)
+            self.observed.preview = partial(passes.preview, lambda: passes)
+        return own
+
+    def hand_out(self, batch: Batch) -> Batch:
+        """Return a batch of the open round as the loop gets it."""
+        self.observed.note_batch(batch, self.cycle.ledger_round)
+        return hooked_batch(batch, self._hook)
 
     def feed(self, sampler: RoundBatchSampler, dataset: MapStyle) -> None:
         """Let a sampler yield this member's indices into a dataset."""
@@ -475,7 +515,7 @@ class LoopDriver:
             script.steps.end_round(self.cycle.round_batches, accumulate)
         if not guard.needs_model_hooks:
             self._hooks.reduce()
-        self.cycle.advance(count)
+        self._advance(count)
 
     def _check_only_loop(self) -> None:
         """Reject a second loop, which would wait forever for the first one's batches."""

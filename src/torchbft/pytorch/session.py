@@ -6,7 +6,8 @@ A loop either takes its batches from the swarm, which exchanges updates inside t
     for x, y in swarm.batches(train_set):
         ...  # the loop's body is unchanged
 
-or keeps its own DataLoader and calls ``swarm.step()`` after each optimizer step.
+or reads its own data, and calls ``swarm.step()`` after each optimizer step. ``swarm.steps()`` and
+``swarm.epoch(loader)`` make that call for a loop over a counter or over epochs.
 
 A round is ``inner_steps`` × ``accumulate`` batches. The exchange never runs in an optimizer hook,
 so mixed precision (a skipped step counts), gradient accumulation, several optimizers and
@@ -29,6 +30,7 @@ from torch.optim.lr_scheduler import LRScheduler
 from torchbft.primitives.errors import MisuseError
 from torchbft.primitives.runspec import RunSpec, load_run
 from torchbft.primitives.site_metrics import RoundMetrics
+from torchbft.pytorch.counted_loops import CountedLoops
 from torchbft.pytorch.data import Batch, MapStyle
 from torchbft.pytorch.data import check_dataset as check_dataset
 from torchbft.pytorch.driver import SCHEDULER_CADENCE_FILE as SCHEDULER_CADENCE_FILE
@@ -68,10 +70,10 @@ from torchbft.tensors.state import AgreedState
 class Swarm:
     """A member's session in a run. Create it with ``torchbft.join``.
 
-    Drive it with either ``batches`` or ``step``. Whenever a loop ends, normally or by an exception,
-    the model holds the latest agreed weights. As a context manager, it leaves the run on exit. A
-    run that halts raises no exception: the loop ends, a warning is logged, and ``over`` has the
-    reason.
+    Drive it with ``batches``, ``steps``, ``epoch`` or ``step``. Whenever the member leaves or the
+    run ends, the model holds the latest agreed weights. As a context manager, it leaves the run on
+    exit. A run that halts raises no exception: the loop ends, a warning is logged, and ``over`` has
+    the reason.
 
     Args:
         run: The run's settings.
@@ -207,7 +209,7 @@ class Swarm:
     @property
     def inner_step(self) -> int:
         """The optimizer steps of the run before the round in progress, counting full rounds."""
-        return (self._driver.extensions.position or self._driver.cycle).inner_step
+        return self._driver.inner_step
 
     @property
     def over(self) -> RunOver | None:
@@ -269,6 +271,50 @@ class Swarm:
         options = ReadOptions(collate_fn, num_workers, worker_init_fn, pin_memory, batched, sharded)
         return self._driver.batches(train_set, batch_size, options)
 
+    def steps(self) -> Iterator[int]:
+        """Yield the number of each remaining optimizer step, in place of ``range(max_steps)``.
+
+        The loop reads its own data, and its body takes one optimizer step. The numbers are the
+        run's, so a learning rate that is computed from them stays right after a restart, a void
+        round or skipped steps. Leaving the loop early leaves the run, as with ``batches``.
+
+        Raises:
+            MisuseError: The session uses ``batches``, or the body calls ``step``.
+
+        Example:
+            >>> import torch, torchbft
+            >>> from torchbft.pytorch.solo import SoloNode, local_run
+            >>> run = local_run(training={"rounds": 2, "inner_steps": 2}, data={"mode": "private"})
+            >>> model = torch.nn.Linear(4, 1)
+            >>> optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
+            >>> swarm = torchbft.join(run, model, optimizer, link=SoloNode(run), private=True)
+            >>> for step in swarm.steps():
+            ...     optimizer.param_groups[0]["lr"] = 0.1 / (step + 1)
+            ...     optimizer.zero_grad()
+            ...     model(torch.randn(8, 4)).square().mean().backward()
+            ...     optimizer.step()
+            >>> step, swarm.over.status
+            (3, 'finished')
+        """
+        self._rejoin_if(self._driver.cycle.phase.has_left and self.over is None)
+        return self._loops.steps()
+
+    def epoch(self, loader: Iterable[Batch]) -> Iterator[Batch]:
+        """Yield one pass over your own DataLoader, inside a loop over epochs.
+
+        It counts the steps and exchanges updates, and the member judges on the loader's data. A
+        round may span two epochs. The pass ends with the run, and later ones are empty, so give the
+        loop enough epochs for the run's steps.
+
+        Args:
+            loader: Any re-iterable of batches. The run should have private data.
+
+        Raises:
+            MisuseError: The session uses ``batches``, or the body calls ``step``.
+        """
+        self._rejoin_if(self._driver.was_interrupted)
+        return self._loops.epoch(loader)
+
     def begin(self) -> bool:
         """Open a round for a ``step`` loop, unless one is open.
 
@@ -316,6 +362,7 @@ class Swarm:
             MisuseError: The session uses ``batches``.
         """
         self._rejoin_if(self._driver.was_interrupted)
+        self._loops.check_not_counting()
         return self._driver.step(loss)
 
     def batch_sampler(self, dataset: MapStyle) -> RoundBatchSampler:
@@ -451,7 +498,7 @@ class Swarm:
                     code="public-without-dataset",
                 )
             if public or not self._driver.cycle.script.is_private:
-                values = self.state.initial_values
+                values = _InitialValues(self)
                 self._register(
                     "loss", lambda driver: driver.extensions.use_loss(driver.model, how, values)
                 )
@@ -529,6 +576,7 @@ class Swarm:
 
     def _adopt(self, driver: LoopDriver) -> None:
         self._driver = driver
+        self._loops = CountedLoops(driver)
         self.run = driver.run
         self.model = driver.model
         self.peer = driver.peer
@@ -555,6 +603,22 @@ class Swarm:
         self._driver.cycle.evaluations.take_callbacks(before)
         for apply in self._registered.values():
             apply(self._driver)
+
+
+class _InitialValues(Mapping[str, Tensor]):
+    """Those of a session's latest state. It may adopt other members' before the first round."""
+
+    def __init__(self, swarm: Swarm) -> None:
+        self._swarm = swarm
+
+    def __getitem__(self, name: str) -> Tensor:
+        return self._swarm.state.initial_values[name]
+
+    def __iter__(self) -> Iterator[str]:
+        return iter(self._swarm.state.initial_values)
+
+    def __len__(self) -> int:
+        return len(self._swarm.state.initial_values)
 
 
 def join(

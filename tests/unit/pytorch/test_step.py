@@ -252,7 +252,8 @@ def test_a_compiled_model_keeps_its_first_step_and_is_compiled_once(points: Tens
 def test_the_loops_of_the_manual_reach_the_same_model(points: TensorDataset) -> None:
     manual = (Path(__file__).parents[3] / "docs" / "guides" / "training-loop.md").read_text()
     roots = []
-    for code in re.findall(r"```python\n(.*?)```", manual, re.DOTALL)[:2]:
+    batches, _, _, step, *_ = re.findall(r"```python\n(.*?)```", manual, re.DOTALL)
+    for code in (batches, step):
         member = Member()
         package = SimpleNamespace(join=lambda *_, swarm=member.swarm: swarm)
         given = {"train_set": points, "loss_fn": functional.cross_entropy, "torchbft": package}

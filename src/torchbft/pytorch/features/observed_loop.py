@@ -104,6 +104,11 @@ class ObservedLoop(TrainingObserver):
 
     # --- The model --------------------------------------------------------------------------------
 
+    @property
+    def progress(self) -> tuple[bool, bool]:
+        """Whether a batch has ended, and whether a forward pass has been seen."""
+        return self.has_trained, bool(self.modes)
+
     def watch(self) -> None:
         """Observe the next training batch. Further calls do nothing."""
         self._hooks = self._hooks or ActivityHooks(self._model, (), self, self._on_trace)

@@ -127,7 +127,7 @@ class MemberData:
     def feed(self, dataset: MapStyle, collate: Callable[[list[Any]], Batch] | None = None) -> Feed:
         """Check a map-style dataset and, where the run file pins no digest, announce its own."""
         feed = Feed(dataset, self._batch_size, collate, peer=self._peer)
-        self._check_sampling(dataset)
+        self.check_sampling(dataset)
         if self._private:
             return feed
         data = self._run.data
@@ -138,7 +138,8 @@ class MemberData:
             node.announce_data(digest)
         return feed
 
-    def _check_sampling(self, source: object) -> None:
+    def check_sampling(self, source: object) -> None:
+        """Make a private member's sampling secret, or warn that it is not."""
         if (secrets := self._cycle.script.secrets) is None:
             return
         if samplers := random_samplers(source):
@@ -163,7 +164,7 @@ class MemberData:
         ``is_visible`` is False if only worker processes know that position.
         """
         script = self._cycle.script
-        self._check_sampling(source)
+        self.check_sampling(source)
         if passes.has_position and is_visible:
             script.keep_data(passes, source)
         elif 0 < self._cycle.round < self._run.training.rounds and not script.is_private:

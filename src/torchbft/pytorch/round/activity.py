@@ -153,7 +153,7 @@ def _called_while_tracing(function: Callable[[], None]) -> Callable[[], bool]:
             function()
         return True
 
-    marked: Callable[[], bool] = torch.compiler.assume_constant_result(call)
+    marked: Callable[[], bool] = torch.compiler.assume_constant_result(call)  # type: ignore[no-untyped-call]
     return marked
 
 

@@ -251,10 +251,10 @@ class RoundCycle:
         if self.phase.is_open:
             self._work.suspend()
 
-    def is_at_last_batch(self) -> bool:
-        """Return whether the batch in progress is the last one of the whole run."""
+    def is_at_last_batch(self, batches: int = 1) -> bool:
+        """Return whether so many batches in progress are the last ones of the whole run."""
         is_last_round = self.phase.is_open and self.round + 1 == self._run.training.rounds
-        return is_last_round and self._work.batches + 1 == self.round_batches
+        return is_last_round and self._work.batches + batches == self.round_batches
 
     # Closing a round
 

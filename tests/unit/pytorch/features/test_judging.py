@@ -3,6 +3,8 @@
 import argparse
 import copy
 import importlib
+import itertools
+import queue
 import random
 import signal
 import threading
@@ -282,10 +284,45 @@ def test_what_a_signal_handler_or_a_thread_changes_meanwhile_stays():
     assert (model.is_preempted, inbox) == (True, [True])
 
 
-def test_a_loss_that_cannot_be_undone_is_called_only_by_the_first_self_test():
+def test_a_loss_that_cannot_be_undone_is_called_only_by_rare_self_tests():
     numbers = iter(range(100))
     node, _ = train(judge=lambda *both: mse(*both) + next(numbers))
-    assert (node.causes, next(numbers)) == (["varies"], 2)
+    assert (node.causes, next(numbers)) == (["varies"], 2 * 3)
+
+
+def test_a_list_of_auxiliary_losses_gets_none_of_the_judges():
+    def run(node):
+        pending = []
+        model = linear()
+        model.register_forward_hook(lambda _, __, output: pending.append(output.square().mean()))
+
+        def loss(model, batch):
+            value = mse(model, batch) + 0.1 * sum(pending) / len(pending)
+            pending.clear()
+            return value
+
+        return train(loss, model=model, judge=mse, node=node)[1]
+
+    assert run(node := JudgingNode(RUN)) == run(SoloNode(RUN))
+    assert node.accuses_the_reversed_update()
+
+
+@pytest.mark.parametrize("is_guarded", [False, True])
+def test_such_a_list_out_of_reach_gets_a_warning_and_breaks_no_step(is_guarded, caplog):
+    pending = queue.SimpleQueue()
+
+    def forward(model, batch):
+        value = mse(model, batch)
+        if not (is_guarded and torchbft.is_judging()):
+            pending.put(value.square())
+        return value
+
+    def loss(model, batch):
+        return forward(model, batch) + 1e-3 * sum(pending.get() for _ in range(pending.qsize()))
+
+    node, _ = train(loss, judge=forward)
+    assert node.accuses_the_reversed_update()
+    assert ("is_judging" in caplog.text) != is_guarded
 
 
 @pytest.mark.parametrize(("has_outcome", "steps"), [(False, 50), (True, 0)])
@@ -349,9 +386,76 @@ def test_a_judge_reads_only_the_loaders_samples_and_in_its_batches(sampler, data
 def test_kept_batches_are_bounded_renewed_and_drawn_from_earlier_rounds():
     recent = recent_batches.RecentBatches(1)
     for number in range(2000):
-        recent.offer(torch.tensor(number // 100), number // 100)
+        recent.offer(torch.tensor(number), number // 100, 100 - number % 100)
     assert len(recent) == recent_batches.MAX_BATCHES
-    assert {*map(int, recent.draw(60, b"seed"))} == {*range(4, 19)}
+    assert {*map(int, recent.draw(32, b"seed"))} == {*range(1868, 1900)}
+    assert (recent.forget_earlier(), recent.forget_earlier()) == (True, False)
+    assert {*map(int, recent.draw(64, b"seed"))} == {*range(1968, 2000)}
+
+
+@pytest.mark.parametrize("forgets", [True, False])
+def test_a_round_on_other_data_is_not_thrown_away(forgets, monkeypatch):
+    if not forgets:
+        monkeypatch.setattr(recent_batches.RecentBatches, "forget_earlier", lambda _: False)
+
+    def stages():
+        for number in itertools.count():
+            x, y, _ = DATA[torch.randint(96, (8,))]
+            yield x, y if number < TRAINING["inner_steps"] else -3 * y
+
+    model = linear()
+    nn.init.constant_(model.weight, 0.6)
+    node, _ = train(source=stages(), model=model, batched=True)
+    assert (node.dropped[1] == ("c",)) == forgets
+
+
+class Positioned:
+    """Yields the batches of ``DATA`` in order, and can save its position."""
+
+    batch_size = 8
+    position = 0
+
+    def next_batch(self):
+        start = self.position % len(DATA)
+        self.position += self.batch_size
+        return DATA[start : start + self.batch_size]
+
+    def __iter__(self):
+        return iter(self.next_batch, None)
+
+    def state_dict(self):
+        return self.position
+
+    def load_state_dict(self, state):
+        self.position = state
+
+
+def test_a_judge_with_a_batch_function_leaves_its_position_alone():
+    loader = Positioned()
+    node, found = train(source=loader, scoring={"dataset": loader.next_batch})
+    assert node.accuses_the_reversed_update()
+    assert found == train(source=Positioned(), node=SoloNode(RUN))[1]
+
+
+class RestartedNode(JudgingNode):
+    """Asks for a verdict on an earlier process's round, before this one has trained."""
+
+    def __init__(self, earlier):
+        super().__init__(RUN)
+        self._payload = earlier.swarm.payloads[0, self.peer]
+
+    def next_round(self):
+        start = super().next_round()
+        if not self.scores:
+            self.screen(self._payload)
+        return start
+
+
+def test_a_restarted_member_judges_before_its_stream_has_given_it_a_batch():
+    earlier, expected = train(source=Positioned())
+    node, found = train(source=Positioned(), node=RestartedNode(earlier))
+    assert (node.causes, node.accuses_the_reversed_update()) == ([], True)
+    assert found == expected
 
 
 @pytest.mark.parametrize("is_in_loop", [True, False])
@@ -420,6 +524,7 @@ UNUSABLE = [
     (also_trains, "raises"),
     (out_of_memory, "out-of-memory"),
     (lambda model, batch: torch.nan, "no-signal"),
+    (lambda model, batch: mse(linear(), batch), "no-signal"),
 ]
 
 
@@ -437,6 +542,60 @@ def test_a_member_that_cannot_judge_is_warned_after_its_first_batch(judge, cause
     assert found == train(node=SoloNode(RUN))[1]
 
 
+def test_noise_near_a_loss_of_zero_is_no_failure():
+    def loss(model, batch):
+        noise = 1e-9 * random.SystemRandom().random()
+        return (model(batch[0]) - teacher(batch[0])).square().mean() + noise
+
+    teacher = linear().requires_grad_(False)
+    node, _ = train(lambda *both: 0 * mse(*both), judge=loss)
+    assert "varies" not in node.causes
+
+
+class Halved(torch.autograd.Function):
+    forward = staticmethod(lambda _, value: value.clone())
+    backward = staticmethod(lambda _, gradient: gradient / 2)
+
+
+def without_weights_gradient(model, batch):
+    return mse(lambda x: nn.functional.linear(x, model.weight.detach(), model.bias), batch)
+
+
+@pytest.mark.parametrize(
+    ("judge", "reason"),
+    [
+        (mse, None),
+        (lambda *both: mse(*both).item(), "no tensor"),
+        (lambda *both: Halved.apply(mse(*both)), "does not predict"),
+        (without_weights_gradient, "get no gradient"),
+    ],
+)
+def test_a_judge_with_a_wrong_gradient_says_so_and_uses_forward_passes(judge, reason, caplog):
+    node, _ = train(judge=judge)
+    assert node.accuses_the_reversed_update()
+    assert [reason in message for message in caplog.messages] == ([True] if reason else [])
+
+
+@pytest.mark.parametrize("failing", range(3))
+def test_a_gradient_is_taken_again_after_one_failure(failing):
+    rounds = []
+
+    def judge(model, batch):
+        if torch.is_grad_enabled():
+            rounds.append(len(node.scores))
+            if len(rounds) == failing + 1:
+                raise torch.OutOfMemoryError("CUDA out of memory.")
+        return mse(model, batch)
+
+    train(judge=judge, node=(node := JudgingNode(RUN)))
+    assert (all(node.scores), rounds[-1]) == (True, 1)
+
+
+def test_another_precision_than_trainings_gets_a_warning(caplog):
+    train(judge=torch.autocast("cpu", torch.bfloat16)(mse))
+    assert "judges with autocast to bfloat16, but trains without" in caplog.text
+
+
 def test_a_smaller_batch_size_is_a_remedy():
     node, _ = train(judge=out_of_memory, scoring={"batch_size": 2})
     assert node.accuses_the_reversed_update()
@@ -450,7 +609,11 @@ def test_a_member_judges_as_soon_as_its_loss_works():
 
 @pytest.mark.parametrize(
     ("scoring", "code"),
-    [({"batch_size": 0}, "bad-judging-batch-size"), ({"public": True}, "public-without-dataset")],
+    [
+        ({"batch_size": 0}, "bad-judging-batch-size"),
+        ({"public": True}, "public-without-dataset"),
+        ({"dataset": lambda split: None}, "bad-batch-function"),
+    ],
 )
 def test_bad_arguments_are_rejected(scoring, code):
     with raises(MisuseError, code):

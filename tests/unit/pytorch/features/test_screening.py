@@ -99,7 +99,7 @@ def test_the_last_weights_that_a_judge_sees_are_bitwise_those_of_the_next_state(
     seen = []
 
     def recording(model, batch):
-        seen.append(model.weight.detach().flatten().clone())
+        seen.append(model.weight.flatten().tolist())
         return loss(model, batch)
 
     weights = {"000": 3, "001": 2, "002": 2, "003": 2}
@@ -107,7 +107,7 @@ def test_the_last_weights_that_a_judge_sees_are_bitwise_those_of_the_next_state(
     ledger = replace(found.candidates.ledger, weights=weights, steps=weights)
     found.candidates = replace(found.candidates, ledger=ledger)
     assert found.dropped() == [2]
-    assert torch.equal(seen[-1], found.signed.parameters_D)
+    assert seen[-1] == found.signed.parameters_D.tolist()
 
 
 def sharp_along_the_push(model, batch):

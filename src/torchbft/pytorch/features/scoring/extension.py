@@ -52,8 +52,8 @@ class MeasuringExtension(TrainerExtension):
     """It has passed the self-test."""
     _is_alone = False
     """Only rank 0 has a loss, and measures without the others."""
-    _had_trained = False
-    """The probe was tested after a batch of training, whose precision it therefore has."""
+    _tested_after = (False, False)
+    """The loop's ``progress`` at that test. Before it has trained, its precision is unknown."""
     _cause: AbstentionCause | None = None
 
     def on_join(self, member: JoinedMember) -> None:
@@ -113,11 +113,11 @@ class MeasuringExtension(TrainerExtension):
             if not ranks.is_first:
                 return
             ranks = Ranks()
-        has_passed = self._probe is not None and self._had_trained == self._loop.has_trained
+        has_passed = self._probe is not None and self._tested_after == self._loop.progress
         if all(ranks.gather(has_passed or not self._varying.is_due)):
             return
         self._probe = None
-        self._had_trained = self._loop.has_trained
+        self._tested_after = self._loop.progress
         self._report(self._self_test(ranks))
         if self._cause == "varies":
             self._varying.note_failure()

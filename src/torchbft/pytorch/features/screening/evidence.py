@@ -128,6 +128,11 @@ class JudgeMemory:
         self._latest = _Check(after - before, spread, evidence, has_risen, has_suspect)
         return has_risen or has_suspect, _ranks(totals, f)
 
+    @property
+    def has_seen_rise(self) -> bool:
+        """Whether the loss rose in the latest check, however little."""
+        return self._latest is not None and self._latest.change > 0
+
     def suspects(self) -> set[str]:
         """Return the members against which the latest check has enough evidence."""
         evidence = self._latest.evidence if self._latest else {}

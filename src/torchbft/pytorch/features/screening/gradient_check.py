@@ -38,7 +38,8 @@ def gradient_error(
 ) -> str:
     """Return how a gradient contradicts the loss, or nothing. ``call`` must watch the weights."""
     unit = max(abs(gradient.loss), call.sensitivity)
-    unused = [parameters[name] for name, each in gradient.tensors.items() if not max_abs(each)]
+    with call.ranks.together():
+        unused = [parameters[name] for name, each in gradient.tensors.items() if not max_abs(each)]
     if call.ranks.any([bool(unused)])[0]:
         first, second = call.losses([batch, batch])
         shaken = call.loss_after(partial(shake_, unused), batch)
@@ -77,7 +78,8 @@ class _GradientLine:
             name: split.boxes.count(split.own)
             for name, split in zip(gradient.tensors, splits, strict=True)
         }
-        own = sum(self._product(name, self._unscaled(name)) for name in gradient.tensors)
+        with call.ranks.together():  # one may run out of memory
+            own = sum(self._product(name, self._unscaled(name)) for name in gradient.tensors)
         self.squared_norm: float = sum(call.ranks.gather(own))
 
     def central_difference(self, step: float) -> tuple[float, float]:

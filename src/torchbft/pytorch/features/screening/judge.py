@@ -186,14 +186,20 @@ class UpdateJudge(CandidateMeter):
                 if name not in question.attempt.left_out
             }
             is_alarm, suspicions = self.memory.check(before, after, kept, measured.f)
-            if is_alarm and after > before and self._source.forget_earlier():
-                # Training may have moved on to other data, and its loss on the old data may rise.
+            if is_alarm and self._turn_to_current_data():
                 return (yield from self._check_scores(measured, question))
             scores = int(is_alarm), *(suspicions.get(name, 0) for name in measured.authors)
             if not is_alarm:
                 break
             yield
         return scores
+
+    def _turn_to_current_data(self) -> bool:
+        """Forget earlier rounds' batches if the loss has risen, and return whether there were any.
+
+        Training may have moved on to other data. So no alarm and no trial rests on such a rise.
+        """
+        return self.memory.has_seen_rise and self._source.forget_earlier()
 
     def _sample(
         self, measured: MeasuredRound, question: ScreeningQuestion, seed: bytes
@@ -256,6 +262,7 @@ class UpdateJudge(CandidateMeter):
         suspects: set[str],
     ) -> Generator[None, None, trial.TrialResult | None]:
         """Each pass has its own batches and random numbers, which are the same for all models."""
+        self._turn_to_current_data()
         draw = cache(partial(self._source.draw, trained=question.trained))
         passes = trial.passes_of(self._scaled(self._settings.batches), is_final=attempt.is_final)
         counts = [each.batches for each in passes]

@@ -18,7 +18,13 @@ from torchbft.pytorch.round.script import privacy
 from torchbft.pytorch.round.script.kept import KeptObjects, Stateful, check_keepable, is_data_source
 from torchbft.pytorch.round.script.schedulers import KeptScheduler
 from torchbft.pytorch.round.script.secret_generators import SecretGenerators, check_generators
-from torchbft.pytorch.round.script.watches import LostStateWatch, StepWatch, Warn, WeightWatch
+from torchbft.pytorch.round.script.watches import (
+    LostStateWatch,
+    RateWatch,
+    StepWatch,
+    Warn,
+    WeightWatch,
+)
 from torchbft.pytorch.round.step_hooks import StepHooks
 from torchbft.pytorch.sharding.ranks import Ranks
 
@@ -43,6 +49,7 @@ class ScriptState:
         is_private: The member trains with differential privacy.
         kept: The objects that are saved with each round.
         secrets: A private member's generators.
+        rates: Watches learning rates that no scheduler sets.
         steps: Counts the optimizers' steps.
         weights: Watches the weights between rounds.
 
@@ -81,6 +88,7 @@ class ScriptState:
             check_generators(optimizers)
         self._accountants = privacy.find_accountants(optimizers, keep.values())
         self.steps = StepWatch(optimizers, warn, hooks)
+        self.rates = RateWatch(() if schedulers else optimizers, warn)
         self.weights = WeightWatch(model, warn)
         self._buffers = privacy.BufferGuard(model)
         self._has_begun = False

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 
-from torch import nn
+from torch import Tensor, nn
 from torch.optim import Optimizer
 
 from torchbft.primitives.errors import INPUT_ERRORS
@@ -96,6 +96,47 @@ class StepWatch:
                 f" torchbft init --accumulate {max(round(batches / steps), 1)}"
             )
         self._has_differed = differs
+
+
+class RateWatch:
+    """Warns of a learning rate that the script sets by hand, if its counter has left the run's.
+
+    A counter starts over after a restart, runs on in a void round, and misses skipped steps. It is
+    taken to be right again whenever the script reads the run's step.
+    """
+
+    def __init__(self, optimizers: Sequence[Optimizer], warn: Warn) -> None:
+        self._optimizers = optimizers
+        self._warn = warn
+        self._rates: list[object] | None = None
+        self._is_set_by_hand = False
+        self._counted = 0
+        """The batches that the script's own counter has seen."""
+
+    def note_read(self, position: int) -> None:
+        """Note that the script has learned the run's position, in batches."""
+        self._counted = position
+
+    def end_batches(self, position: int, count: int) -> None:
+        """Count batches that began at a position of the run."""
+        groups = (group for optimizer in self._optimizers for group in optimizer.param_groups)
+        rates = [_rate_mark(group.get("lr")) for group in groups]
+        if self._rates is not None and len(rates) == len(self._rates) and rates != self._rates:
+            self._is_set_by_hand = True
+        self._rates = rates
+        if self._is_set_by_hand and self._counted != position:
+            self._warn(
+                "the script sets the learning rate by hand, but its own count of steps no longer"
+                " matches the run's, as happens after a restart, a void round or skipped steps."
+                " Loop with `for step in swarm.steps()`, or compute the rate from"
+                " `swarm.inner_step + swarm.batch_index // accumulate`"
+            )
+        self._counted += count
+
+
+def _rate_mark(rate: object) -> object:
+    """Reading a tensor's value would wait for its device."""
+    return (id(rate), rate._version) if isinstance(rate, Tensor) else rate
 
 
 class LostStateWatch:
