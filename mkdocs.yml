@@ -18,6 +18,7 @@ nav:
   - Tutorials:
       - tutorials/first-run.md
       - tutorials/your-own-model.md
+      - tutorials/pretraining.md
       - tutorials/multi-machine.md
   - From start to finish:
       - paths/consortium.md

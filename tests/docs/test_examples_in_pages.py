@@ -16,6 +16,7 @@ from torchbft.pytorch.links import connect
 from torchbft.pytorch.solo import SoloNode, local_run
 from torchbft.pytorch.task import load_task
 from torchbft.pytorch.tasks.digits import Digits
+from torchbft.verify.run import verify
 from warm_python import shell_environment
 
 ROOT = Path(__file__).resolve().parents[2]
@@ -83,6 +84,19 @@ def test_the_tutorial_trains_one_model_with_four_members(tmp_path, shell):
     accuracies = re.findall(rb"accuracy (\d\.\d+)", output)
     assert accuracies == accuracies[:1] * 4
     assert float(accuracies[0]) > 0.9
+
+
+@pytest.mark.slow
+@pytest.mark.integration
+@pytest.mark.xdist_group("swarms")
+def test_the_pretraining_tutorial_is_screened_and_withstands_its_attacker(tmp_path, shell):
+    (tmp_path / "examples").symlink_to(ROOT / "examples")
+    output = run_shell(block("docs/tutorials/pretraining.md", "attack"), tmp_path, shell)
+    assert b"warning" not in output
+    (honest,) = (tmp_path / "runs").iterdir()
+    assert verify(honest).summaries["screening"].screened == 4
+    attacked = verify(honest / "attacked")
+    assert sum(each.weights.get("peer-4", 0) for each in attacked.rounds) < 0.1
 
 
 @pytest.mark.slow
