@@ -347,7 +347,7 @@ class LoopDriver:
         if self._sampler is None:
             passes = Passes.of(own, self.cycle.round)
             self.data.check_sampling(own)
-            self.observed.note_loader(own)
+            self.observed.note_epoch(own)
             self.observed.preview = partial(passes.preview, lambda: passes)
         return own
 

@@ -169,6 +169,12 @@ class ObservedLoop(TrainingObserver):
         if not reads_whole_dataset(loader, self._ranks):
             self._recent = RecentBatches(self._batch_size)
 
+    def note_epoch(self, loader: Any) -> None:
+        """Like ``note_loader``. The next epoch may read another, so its batches are kept."""
+        recent = self._recent
+        self.note_loader(loader)
+        self._recent = RecentBatches(self._batch_size) if recent is None else recent
+
     def note_batch(self, batch: Batch, round: int) -> None:
         """Take note of a batch that training is about to get."""
         if (recent := self._wanted_batches) is not None:

@@ -409,6 +409,21 @@ def test_a_round_on_other_data_is_not_thrown_away(forgets, monkeypatch):
     assert (node.dropped[1] == ("c",)) == forgets
 
 
+def test_a_judge_follows_a_loop_over_epochs_to_its_next_loader():
+    model = linear()
+    optimizer = torch.optim.Adam(model.parameters(), 0.03)
+    nn.init.constant_(model.weight, 0.6)
+    swarm = torchbft.join(RUN, model, optimizer, link=(node := JudgingNode(RUN)), private=True)
+    swarm.score_with(mse)
+    x, y, _ = DATA[:48]
+    for factor in (1, -3):
+        for batch in swarm.epoch(DataLoader(TensorDataset(x, factor * y), 8)):
+            optimizer.zero_grad()
+            mse(model, batch).backward()
+            optimizer.step()
+    assert node.dropped == [("c",), ("c",)]
+
+
 class Positioned:
     """Yields the batches of ``DATA`` in order, and can save its position."""
 
