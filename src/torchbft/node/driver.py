@@ -217,7 +217,7 @@ class PeerHost:
             lock,
             self._secret,
         )
-        stack.callback(self._trainer.start.close)
+        stack.callback(self._trainer.start_agreement.close)
 
     def _new_warnings(self) -> list[str]:
         return [
@@ -273,7 +273,7 @@ class PeerHost:
         self._effects.start(node.machine, node.control, self._handlers(), self._logs)
         self._reload()
         if node.model.ready:
-            self._trainer.start.begin()
+            self._trainer.start_agreement.begin()
         await self._consensus.start(node, stack, self._lifecycle.fail)
 
     def _on_trainer(self) -> None:
@@ -304,7 +304,7 @@ class PeerHost:
         for service in self._features:
             service.on_block(block)
         self._payloads.follow_round(self._model.follow_round())
-        self._trainer.start.decide()
+        self._trainer.start_agreement.decide()
         self._membership.update_roster()
         self._invitations.publish_candidates()
         if is_voted_out(self._node.state, self._member, self._folder):
@@ -321,7 +321,7 @@ class PeerHost:
             return
         elif kind == FINGERPRINT:
             self._fingerprints.on_message(sender, message[1:])
-            self._trainer.start.decide()
+            self._trainer.start_agreement.decide()
             self._abstentions.on_message(sender, message[1:])
             self._configurations.on_message(sender, message[1:])
         elif message == FINISHED:

@@ -350,13 +350,12 @@ class ModelStore:
             HaltError: The state belongs to a different model than the local trainer's.
         """
         self._check_same_model(state)
-        is_chosen = self.is_start_pending and not state.round
         for later in self._checkpoints.rounds():
             if later > state.round:
                 self._checkpoints.path(later).unlink(missing_ok=True)
         if self._start is not None and state.root() == self._start.state.root():
             self._set_current(self._start)
-        elif is_chosen or state.root().hex() == self._run.task.start_root:
+        elif self._is_proposal(state) or state.root().hex() == self._run.task.start_root:
             self._set_start(state, self.start_path)
         else:
             path = self._checkpoints.save(Round(state.round), state.encode_chunks())
@@ -365,6 +364,10 @@ class ModelStore:
         self._previous = self._unsaved = None
         self._saved_round = state.round
         self._log.drop()
+
+    def _is_proposal(self, state: AgreedState) -> bool:
+        """Return whether a fetched state would replace a pending start state."""
+        return self.is_start_pending and not state.round
 
     def _check_same_model(self, state: AgreedState) -> None:
         if self.state is None and self.expected is not None:
@@ -394,7 +397,7 @@ class ModelStore:
             )
         if self.missing_start_root or self._start is None:
             return
-        is_proposal = self.is_start_pending and not state.round
+        is_proposal = self._is_proposal(state)
         if is_proposal and not is_start_state(state, self._pipeline.rule):
             raise HaltError(
                 "the other members' start state holds more than weights, such as outer momentum",

@@ -42,7 +42,7 @@ class StartAgreement:
         self._dismiss = dismiss
         self._is_deciding = False
         self._fetched_root = b""
-        """That of the model which is on its way."""
+        """The root of the model that is being fetched, if any."""
         self._waited_seconds = 0.0
         """The time since n − f contributors had announced a model."""
         self._reported: tuple[str, ...] = ()
@@ -56,7 +56,7 @@ class StartAgreement:
 
     @property
     def _has_begun(self) -> bool:
-        """Each later epoch waits in the same phase as the first."""
+        """Whether round 0 has opened. The phase is also ``READY`` before each later epoch."""
         state = self._node.state
         return state.previous is not None or state.phase != RoundPhase.READY
 

@@ -35,7 +35,7 @@ class TrainerSession:
         secret: The peer's secret, from which the trainer's seed for each round is derived.
 
     Attributes:
-        start: Agrees on the trainer's initial model with the other members.
+        start_agreement: Agrees on the trainer's initial model with the other members.
     """
 
     def __init__(
@@ -56,7 +56,7 @@ class TrainerSession:
         self._secret = secret
         self._abstentions = abstentions
         self._port = lifecycle.trainer
-        self.start = StartAgreement(node, model, fingerprints, self._port.dismiss)
+        self.start_agreement = StartAgreement(node, model, fingerprints, self._port.dismiss)
 
     def listen(self, on_attached: Callable[[], None]) -> None:
         """Start reading the trainer's messages. ``on_attached`` runs before it gets a round."""
@@ -142,7 +142,7 @@ class TrainerSession:
             self._on_attached()
             self._port.begin()
             node.jobs.open()
-            self.start.begin()
+            self.start_agreement.begin()
             self._lifecycle.exit_when_idle()
 
         def expected(_: None) -> None:
@@ -153,7 +153,7 @@ class TrainerSession:
 
         if has_weights:
             decode = partial(AgreedState.decode, encoded, trusted=True)
-            attach = partial(node.model.attach, is_pending=self.start.is_needed)
+            attach = partial(node.model.attach, is_pending=self.start_agreement.is_needed)
             node.effects.in_thread(lambda: attach(decode()), attached)
         else:
             layout = state_file.decode(encoded).header.layout

@@ -8,8 +8,8 @@ With the n and f of the contributors:
 - Upon a quorum of validators with another root, or more than f contributors that have kept one,
   adopt that model.
 - Upon a most common model that more than f contributors have, adopt it. A tie goes to the first
-  holder by name. While the missing announcements could change the choice, wait for them for a
-  while, or two halves would swap their models.
+  holder by name. While the missing announcements could change the choice, wait for them up to a
+  timeout. Otherwise two halves could each adopt the other's model.
 - Upon so many different roots that none can reach f + 1, stop with an error.
 
 Each of those groups has an honest member, so Byzantine ones cannot plant a model of their own.
@@ -31,7 +31,7 @@ class StartVerdict:
     """What a member does with its initial model.
 
     Attributes:
-        root: That of the model to keep or adopt.
+        root: The root of the model to keep or adopt.
         members: Those that have it, or that are awaited, or whose models differ.
     """
 

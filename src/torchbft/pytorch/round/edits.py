@@ -3,9 +3,9 @@
 The outer momentum would repeat such an edit in later rounds, as it does any steady update. So the
 parameter is marked as a follower in that round, which takes no outer step.
 
-An *edit* is a change between the optimizer's steps that is larger than theirs, and that comes with
-at most half of them. That leaves out a constraint that the loop applies at every step. To keep the
-steps fast, only a sample from the middle of each parameter is compared.
+A parameter counts as *edited* if it changed more between the optimizer's steps than in them, and
+did so after at most half of the steps. A constraint that the loop applies at every step is thus no
+edit. To keep the steps fast, only a sample from the middle of each parameter is compared.
 
 Shape suffix: S sampled values of all parameters with one device and dtype.
 """

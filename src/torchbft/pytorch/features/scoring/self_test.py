@@ -171,7 +171,7 @@ def _first_loss(call: LossCall, batch: DrawnBatch) -> float:
 
 
 def _loss_and_precision(call: LossCall, batch: DrawnBatch) -> float:
-    """Measure, and set ``call.precision`` where the module that training calls first begins."""
+    """Measure, and set ``call.precision`` to the autocast on entering training's first module."""
     first = call.loop.first_module
     module = next((module for module in call.model.modules() if module is first), call.model)
     call.precision = None
