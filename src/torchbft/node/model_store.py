@@ -22,13 +22,12 @@ from pathlib import Path
 
 import torch
 
+from torchbft.node import model_checks
 from torchbft.node.checkpoint_schedule import CheckpointSchedule
 from torchbft.node.machine_share import MachineShare
 from torchbft.node.payload_readers import PayloadReaders
 from torchbft.node.replay_log import ReplayLog, RoundInputs
-from torchbft.node.start_rounding import differs_only_by_rounding
 from torchbft.primitives.errors import (
-    ConfigError,
     DecodeError,
     HaltError,
     MisuseError,
@@ -50,9 +49,9 @@ from torchbft.storage.state_images import StateImage, StateImages
 from torchbft.tensors.advance import Advanced, LedgerFields, aggregate_round, step_stream
 from torchbft.tensors.compression.reader import PayloadReader
 from torchbft.tensors.files.state_file import START_FILE
-from torchbft.tensors.layout import StateLayout, first_difference
+from torchbft.tensors.layout import StateLayout
 from torchbft.tensors.pipeline import UpdatePipeline
-from torchbft.tensors.state import AgreedState, is_start_state
+from torchbft.tensors.state import AgreedState
 from torchbft.tensors.step.round_aggregate import RoundAggregate
 
 START = START_FILE
@@ -288,7 +287,7 @@ class ModelStore:
             is_start = self._run.task.start_root in ("", initial.root().hex())  # caches the root
             self._set_start(initial, self.start_path if is_start else self._own_start_path)
             return True
-        _check_architecture(self.state.layout, initial.layout)
+        model_checks.check_architecture(self.state.layout, initial.layout)
         return False
 
     def confirm_start(self) -> None:
@@ -304,7 +303,7 @@ class ModelStore:
         """
         self.expected = layout
         if self.state is not None:
-            _check_architecture(self.state.layout, layout)
+            model_checks.check_architecture(self.state.layout, layout)
 
     @property
     def missing_start_root(self) -> bytes | None:
@@ -349,13 +348,14 @@ class ModelStore:
         Raises:
             HaltError: The state belongs to a different model than the local trainer's.
         """
-        self._check_same_model(state)
+        is_proposal = self.is_start_pending and not state.round
+        self._check_same_model(state, is_proposal=is_proposal)
         for later in self._checkpoints.rounds():
             if later > state.round:
                 self._checkpoints.path(later).unlink(missing_ok=True)
         if self._start is not None and state.root() == self._start.state.root():
             self._set_current(self._start)
-        elif self._is_proposal(state) or state.root().hex() == self._run.task.start_root:
+        elif is_proposal or state.root().hex() == self._run.task.start_root:
             self._set_start(state, self.start_path)
         else:
             path = self._checkpoints.save(Round(state.round), state.encode_chunks())
@@ -365,58 +365,21 @@ class ModelStore:
         self._saved_round = state.round
         self._log.drop()
 
-    def _is_proposal(self, state: AgreedState) -> bool:
-        """Return whether a fetched state would replace a pending start state."""
-        return self.is_start_pending and not state.round
-
-    def _check_same_model(self, state: AgreedState) -> None:
-        if self.state is None and self.expected is not None:
-            _check_architecture(state.layout, self.expected)
-            if not is_start_state(state, self._pipeline.rule):
-                raise HaltError(
-                    "the pinned start state holds more than weights, such as outer momentum",
-                    where="task.start_root",
-                    hint="create the run with torchbft init --weights",
-                    code="initial-weights-mismatch",
-                )
+    def _check_same_model(self, state: AgreedState, *, is_proposal: bool) -> None:
+        """``is_proposal``: the state would replace a pending start state."""
+        rule = self._pipeline.rule
+        if self.state is None:
+            if self.expected is not None:
+                model_checks.check_pinned_start(state, self.expected, rule)
             return
-        if self.state is not None and state.layout.architecture != self.state.layout.architecture:
-            raise HaltError(
-                "the model's architecture differs from the other members'",
-                where="initial model",
-                hint="build it as the other members do, or use the run's task",
-                code="model-mismatch",
-            )
-        if self.missing_start_root and not differs_only_by_rounding(self.current(), state):
-            raise HaltError(
-                f"the initial weights (root {self.current().root().hex()[:16]}…) differ from the"
-                f" run file's (root {state.root().hex()[:16]}…) by more than rounding",
-                where="initial model",
-                hint="use the task and the torch version that the run was created with",
-                code="initial-weights-mismatch",
-            )
-        if self.missing_start_root or self._start is None:
-            return
-        is_proposal = self._is_proposal(state)
-        if is_proposal and not is_start_state(state, self._pipeline.rule):
-            raise HaltError(
-                "the other members' start state holds more than weights, such as outer momentum",
-                where="initial model",
-                hint="load the same saved weights at every member",
-                code="initial-weights-mismatch",
-            )
-        own = self._start.state.layout
-        agreed = state.layout
-        stale = "" if is_proposal else f" delete {self.start_path} and the checkpoints,"
-        for spec in agreed.frozen:
-            if not own.is_initial(spec, agreed.initial_digest[spec.name]):
-                raise HaltError(
-                    f"the frozen tensor {spec.name!r} differs from the other members'",
-                    where="initial model",
-                    hint="frozen tensors are not sent: load the same pretrained weights or use the"
-                    f" same seed,{stale} and join again",
-                    code="frozen-tensor-mismatch",
-                )
+        model_checks.check_fetched_architecture(state.layout, self.state.layout)
+        if self.missing_start_root:
+            model_checks.check_initial_weights(state, self.state)
+        elif self._start is not None:
+            if is_proposal:
+                model_checks.check_proposed_start(state, rule)
+            stored_at = None if is_proposal else self.start_path
+            model_checks.check_frozen_tensors(state.layout, self._start.state.layout, stored_at)
 
     def rollback(self, round_: int) -> bool:
         """Undo a round that was voided after it was decided, and return whether it had been
@@ -642,17 +605,6 @@ def _save_missing(
     number = stored.state.round
     if number not in (0, *checkpoints.rounds()) and only_if(number - 1):
         checkpoints.save(Round(number), stored.state.encode_chunks())
-
-
-def _check_architecture(agreed: StateLayout, own: StateLayout) -> None:
-    if own.architecture == agreed.architecture:
-        return
-    hint = (
-        "a new model needs a new run: change the seed in run.toml, sign it with torchbft admit,"
-        " and start again"
-    )
-    what = f"the model's architecture is not the run's: {first_difference(agreed, own)}"
-    raise ConfigError(what, hint=hint, code="model-mismatch")
 
 
 def _stored(state: AgreedState, path: Path) -> StoredState:

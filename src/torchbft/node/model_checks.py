@@ -1,0 +1,86 @@
+"""Check that a stored or fetched state belongs to the model of this member's trainer."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+from torchbft.node.start_rounding import differs_only_by_rounding
+from torchbft.primitives.errors import ConfigError, HaltError
+from torchbft.tensors.aggregation import Rule
+from torchbft.tensors.layout import StateLayout, first_difference
+from torchbft.tensors.state import AgreedState, is_start_state
+
+
+def check_architecture(agreed: StateLayout, own: StateLayout) -> None:
+    """Raise ConfigError if a trainer's model is not that of the run."""
+    if own.architecture == agreed.architecture:
+        return
+    hint = (
+        "a new model needs a new run: change the seed in run.toml, sign it with torchbft admit,"
+        " and start again"
+    )
+    what = f"the model's architecture is not the run's: {first_difference(agreed, own)}"
+    raise ConfigError(what, hint=hint, code="model-mismatch")
+
+
+def check_fetched_architecture(fetched: StateLayout, own: StateLayout) -> None:
+    """Raise HaltError if the other members' model is not this member's."""
+    if fetched.architecture != own.architecture:
+        raise HaltError(
+            "the model's architecture differs from the other members'",
+            where="initial model",
+            hint="build it as the other members do, or use the run's task",
+            code="model-mismatch",
+        )
+
+
+def check_pinned_start(fetched: AgreedState, expected: StateLayout, rule: Rule) -> None:
+    """Check the start state that a trainer without weights is about to get."""
+    check_architecture(fetched.layout, expected)
+    if not is_start_state(fetched, rule):
+        raise HaltError(
+            "the pinned start state holds more than weights, such as outer momentum",
+            where="task.start_root",
+            hint="create the run with torchbft init --weights",
+            code="initial-weights-mismatch",
+        )
+
+
+def check_proposed_start(fetched: AgreedState, rule: Rule) -> None:
+    """Raise HaltError if the start state that other members propose cannot be one."""
+    if not is_start_state(fetched, rule):
+        raise HaltError(
+            "the other members' start state holds more than weights, such as outer momentum",
+            where="initial model",
+            hint="load the same saved weights at every member",
+            code="initial-weights-mismatch",
+        )
+
+
+def check_initial_weights(fetched: AgreedState, own: AgreedState) -> None:
+    """Raise HaltError if the run file's start state is not this member's, apart from rounding."""
+    if not differs_only_by_rounding(own, fetched):
+        raise HaltError(
+            f"the initial weights (root {own.root().hex()[:16]}…) differ from the"
+            f" run file's (root {fetched.root().hex()[:16]}…) by more than rounding",
+            where="initial model",
+            hint="use the task and the torch version that the run was created with",
+            code="initial-weights-mismatch",
+        )
+
+
+def check_frozen_tensors(fetched: StateLayout, own: StateLayout, stored_at: Path | None) -> None:
+    """Raise HaltError if a tensor that is not sent differs from this member's initial one.
+
+    ``stored_at`` is the file of the start state, if a restart would load that again.
+    """
+    stale = f" delete {stored_at} and the checkpoints," if stored_at else ""
+    for spec in fetched.frozen:
+        if not own.is_initial(spec, fetched.initial_digest[spec.name]):
+            raise HaltError(
+                f"the frozen tensor {spec.name!r} differs from the other members'",
+                where="initial model",
+                hint="frozen tensors are not sent: load the same pretrained weights or use the"
+                f" same seed,{stale} and join again",
+                code="frozen-tensor-mismatch",
+            )
