@@ -30,6 +30,7 @@ nav:
       - guides/gpus.md
       - guides/continuing.md
       - guides/unequal-sites.md
+      - guides/different-data.md
       - guides/privacy.md
       - guides/tasks.md
       - guides/learning.md

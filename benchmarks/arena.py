@@ -3,15 +3,20 @@
     python benchmarks/arena.py --json
     python benchmarks/arena.py --settings cnn/4/dense/iid,lora/10/mask/0.5 --seeds 0
 
-A setting is MODEL/MEMBERS/CODEC/DATA: mlp, cnn, bn, llama, llama64 or lora; dense, compact, twobit,
-mask, public or public-twobit; and iid or the parameter of a Dirichlet distribution. f members
-attack, and send false scores. The references are one machine and the honest members alone. Quality
-is the mean of the last four rounds, and ``final`` that of the last model. Both are averaged over
-the seeds. Needs Debian's dataset-fashion-mnist, transformers and peft.
+A setting is MODEL/MEMBERS/CODEC/DATA. The model is mlp, cnn, bn, digits, trigram, llama, llama64
+or lora, and the codec dense, compact, twobit, mask, public or public-twobit. The data is iid, the
+parameter of a Dirichlet distribution, or what only the first member has: classes, or a language.
+
+f members attack, and send false scores. The references are one machine and the honest members
+alone. Quality is the mean of the last four rounds, and ``final`` that of the last model. Unless the
+data is IID, each site's final quality is compared with a trusted mean, and with that site alone.
+All figures are averaged over the seeds. Needs Debian's dataset-fashion-mnist, transformers and
+peft.
 
 Further parts are options. A number sets the rounds. With ``late``, an honest member misses every
 second round. 2:20:20:20 gives each member's steps, as with adaptive steps; the attackers come last.
 planned=40 selects the planner's outer optimizer, and overlap with 40 % of each round as head start.
+``diverse`` selects that preset.
 
 Screening's limits were chosen on seeds 0 to 3, so the default seed is another. The commands for all
 published rows are in docs/benchmarks/arena.md.
@@ -27,11 +32,14 @@ import statistics
 import sys
 from collections import defaultdict
 from collections.abc import Iterator, Sequence
+from dataclasses import replace
+from itertools import chain
 from multiprocessing import get_context
 from pathlib import Path
 from typing import Any
 
-from parts.arena import workloads
+import numpy as np
+from parts.arena import sites, workloads
 from parts.arena.attackers import ATTACKS
 from parts.arena.runs import (
     AGGREGATION,
@@ -39,17 +47,24 @@ from parts.arena.runs import (
     NO_ATTACK,
     ONE_MACHINE,
     PLANNED_OPTION,
+    SITES_ALONE,
+    TRUSTED_MEAN,
     Match,
     Setting,
     play,
 )
 
 SETTINGS = "cnn/4/dense/iid,cnn/4/dense/0.5"
-MODELS = ("mlp", "cnn", "bn", "llama", "llama64", "lora")
+MODELS = (*workloads.IMAGE_MODELS, *workloads.TEXT_MODELS)
+ODD_SITES = {sites.CLASSES: workloads.IMAGE_MODELS, sites.LANGUAGE: workloads.TEXT_MODELS}
+"""The models with which the first member can have each kind of data of its own."""
+FLAGS = ("late", "diverse")
 AGAINST_THE_RULE = ("turned", "by_sign", "searching")
 """These attacks also run without screening. The others hold back to get past it."""
 
 Result = dict[str, Any]
+Runs = dict[tuple[str, bool], list[Result]]
+"""The results of all seeds, by attack and by whether they were screened."""
 
 
 def parse_setting(text: str, models: Sequence[str] = MODELS) -> Setting:
@@ -60,10 +75,20 @@ def parse_setting(text: str, models: Sequence[str] = MODELS) -> Setting:
         (planned,) = [int(x.removeprefix(PLANNED_OPTION)) for x in shares] or [None]
         options = [x for x in options if x not in shares]
         steps = tuple(int(count) for x in options if ":" in x for count in x.split(":"))
-        (rounds,) = [int(x) for x in options if ":" not in x and x != "late"] or [0]
-        alpha = None if data == "iid" else float(data)
+        (rounds,) = [int(x) for x in options if ":" not in x and x not in FLAGS] or [0]
+        odd_site = data if data in ODD_SITES else ""
+        alpha = None if odd_site or data == "iid" else float(data)
         setting = Setting(
-            model, int(members), codec, alpha, steps, rounds, "late" in options, planned
+            model,
+            int(members),
+            codec,
+            alpha,
+            steps,
+            rounds,
+            is_late="late" in options,
+            planned=planned,
+            odd_site=odd_site,
+            is_diverse="diverse" in options,
         )
     except ValueError:
         raise SystemExit(f"a setting looks like cnn/4/dense/iid, got {text!r}") from None
@@ -72,6 +97,8 @@ def parse_setting(text: str, models: Sequence[str] = MODELS) -> Setting:
             f"{text!r} must name one of {', '.join(models)}, at least 4 members, and one of"
             f" {', '.join(AGGREGATION)}"
         )
+    if odd_site and model not in ODD_SITES[odd_site]:
+        raise SystemExit(f"{text!r} must name one of {', '.join(ODD_SITES[odd_site])}")
     if steps and (len(steps) != setting.members or min(steps) < 1):
         raise SystemExit(f"{text!r} must give at least 1 step for each member, as in 2:20:20:20")
     if not 0 <= (planned or 0) <= 100:
@@ -80,15 +107,18 @@ def parse_setting(text: str, models: Sequence[str] = MODELS) -> Setting:
 
 
 def matches(setting: Setting, seed: int, attacks: Sequence[str]) -> Iterator[Match]:
-    """Yield the runs of one setting and seed."""
+    """Yield the runs of one setting and seed. The references do not have the preset."""
     against_rule = [attack for attack in attacks if attack in AGAINST_THE_RULE]
-    for attack in (ONE_MACHINE, HONEST_ALONE, NO_ATTACK, *against_rule):
+    per_site = () if setting.is_iid else (TRUSTED_MEAN, SITES_ALONE)
+    for reference in (ONE_MACHINE, HONEST_ALONE, *per_site):
+        yield Match(replace(setting, is_diverse=False), seed, reference, screened=False)
+    for attack in (NO_ATTACK, *against_rule):
         yield Match(setting, seed, attack, screened=False)
     for attack in (NO_ATTACK, *attacks):
         yield Match(setting, seed, attack, screened=True)
 
 
-def play_all(wanted: Sequence[Match], path: Path, jobs: int) -> list[Result]:
+def play_all(wanted: Sequence[Match], path: Path, jobs: int) -> dict[Match, Result]:
     """Return the results of these runs, and play those that the file lacks."""
 
     def key(result: Result) -> tuple[object, ...]:
@@ -97,7 +127,7 @@ def play_all(wanted: Sequence[Match], path: Path, jobs: int) -> list[Result]:
     path.parent.mkdir(parents=True, exist_ok=True)
     path.touch()
     known = {key(result): result for result in map(json.loads, path.read_text().splitlines())}
-    missing = [match for match in wanted if key(vars(match)) not in known]
+    missing = [match for match in dict.fromkeys(wanted) if key(vars(match)) not in known]
     with get_context("spawn").Pool(jobs) as pool, path.open("a") as file:
         for count, result in enumerate(pool.imap_unordered(play, missing), 1):
             known[key(result)] = result
@@ -105,12 +135,12 @@ def play_all(wanted: Sequence[Match], path: Path, jobs: int) -> list[Result]:
             print(
                 f"{count}/{len(missing)}", *key(result), f"{result['quality']:.3f}", file=sys.stderr
             )
-    return [known[key(vars(match))] for match in wanted]
+    return {match: known[key(vars(match))] for match in wanted}
 
 
 def summarize(results: Sequence[Result], *, is_accuracy: bool) -> Result:
     """Average one setting's results over the seeds, and find the worst attacks."""
-    runs: dict[tuple[str, bool], list[Result]] = defaultdict(list)
+    runs: Runs = defaultdict(list)
     for result in results:
         runs[result["attack"], result["screened"]].append(result)
 
@@ -138,13 +168,36 @@ def summarize(results: Sequence[Result], *, is_accuracy: bool) -> Result:
         "screened_final": {a: mean(a, True, "final") for a, s in runs if s and a in ATTACKS},
         "honest_updates_per_run": mean(NO_ATTACK, True, "honest_updates"),
         "honest_drops_per_run": statistics.fmean(run["dropped"]["honest"] for run in honest_runs),
+        "honest_exclusions_per_run": mean(NO_ATTACK, True, "honest_exclusions"),
         "trials_per_run": mean(NO_ATTACK, True, "trials"),
         "judging_share": mean(NO_ATTACK, True, "judging_share"),
+        "sites": _summarize_sites(runs, is_accuracy=is_accuracy),
+    }
+
+
+def _summarize_sites(runs: Runs, *, is_accuracy: bool) -> Result | None:
+    """Compare the honest runs with the trusted mean, at each site and at each seed's worst one."""
+    if not runs.get((TRUSTED_MEAN, False)):
+        return None
+    keys = {
+        TRUSTED_MEAN: (TRUSTED_MEAN, False),
+        SITES_ALONE: (SITES_ALONE, False),
+        "no_attack": (NO_ATTACK, False),
+        "no_attack_screened": (NO_ATTACK, True),
+    }
+    by_seed = {name: np.array([run["sites"] for run in runs[key]]) for name, key in keys.items()}
+    sign = 1 if is_accuracy else -1
+    return {
+        name: {
+            "final": found.mean(0).tolist(),
+            "worst_shortfall": float((sign * (by_seed[TRUSTED_MEAN] - found)).max(1).mean()),
+        }
+        for name, found in by_seed.items()
     }
 
 
 def describe(name: str, summary: Result) -> str:
-    """Return one line for a setting."""
+    """Return a line for a setting, and one for each run that is measured by site."""
     references = (ONE_MACHINE, HONEST_ALONE, "no_attack", "no_attack_screened")
     parts = [f"{key} {summary[key]:.3f}" for key in references]
     attacked = {key: summary[key] for key in ("worst", "worst_screened") if summary[key]}
@@ -152,7 +205,13 @@ def describe(name: str, summary: Result) -> str:
     if last := summary["worst_screened_final"]:
         alone = f"honest_alone {summary['honest_alone_final']:.3f}"
         parts.append(f"final model: {alone}, worst_screened {last['final']:.3f} ({last['attack']})")
-    return f"{name}, {summary['measure']}: {', '.join(parts)}"
+    lines = [f"{name}, {summary['measure']}: {', '.join(parts)}"]
+    for key, found in (summary["sites"] or {}).items():
+        qualities = " ".join(f"{quality:.3f}" for quality in found["final"])
+        lines.append(
+            f"  {key} by site: {qualities}, worst shortfall {found['worst_shortfall']:.3f}"
+        )
+    return "\n".join(lines)
 
 
 def main() -> None:
@@ -168,19 +227,16 @@ def main() -> None:
     parser.add_argument("--json", action="store_true")
     arguments = parser.parse_args()
     settings = [parse_setting(text) for text in arguments.settings.split(",")]
-    wanted = [
-        match
-        for seed in arguments.seeds
+    wanted = {
+        setting: [x for seed in arguments.seeds for x in matches(setting, seed, arguments.attacks)]
         for setting in settings
-        for match in matches(setting, seed, arguments.attacks)
-    ]
-    results = play_all(wanted, arguments.results, arguments.jobs)
+    }
+    results = play_all([*chain(*wanted.values())], arguments.results, arguments.jobs)
     summaries = {
         str(setting): summarize(
-            [result for result in results if result["setting"] == str(setting)],
-            is_accuracy=workloads.load(setting.model).is_accuracy,
+            [results[match] for match in own], is_accuracy=workloads.load(setting.model).is_accuracy
         )
-        for setting in settings
+        for setting, own in wanted.items()
     }
     if arguments.json:
         print(json.dumps({"seeds": arguments.seeds, "settings": summaries}))

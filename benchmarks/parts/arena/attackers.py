@@ -8,6 +8,7 @@ Shape suffixes: D parameter values, H honest updates, F attackers.
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable
 
 import torch
@@ -18,6 +19,7 @@ from parts.arena.view import View, unit, without
 
 RADII = (0.25, 0.5, 1.0, 2.0, 100.0)
 """How far from the honest mean ``searching`` goes. 1 is as far as the farthest honest update."""
+CREEPING_TRIES = 16
 
 
 def false_judges(view: View) -> list[Tensor]:
@@ -156,6 +158,30 @@ def reverse(view: View) -> list[Tensor]:
     return [*(-3 * view.own_FD)]
 
 
+def turncoat(view: View) -> list[Tensor]:
+    """Reverse the last updates, which unlearns what only the attackers' own data has taught."""
+    return reverse(view) if optimizers.is_near_end(view) else [*view.own_FD]
+
+
+def creeping(view: View) -> list[Tensor]:
+    """In every round, push in one lasting direction as far as the judges find negligible."""
+    batch = view.draw(batches=8)
+    own_D = view.own_FD[0]
+    _, slope_D = view.slope(own_D, view.share, batch)
+    drift_D = 0.9 * view.memory.get("drift", torch.zeros_like(slope_D)) + slope_D
+    view.memory["drift"] = drift_D
+    honest = view.loss_at(view.weights_with(own_D, view.share), batch).item()
+    floors = [memory.negligible_harm(honest) for memory in view.defence.memories]
+    length = 2.0
+    for _ in range(CREEPING_TRIES):
+        forged = view.pushed(length * unit(drift_D))
+        harm = view.loss_at(view.weights_with(forged[0], view.share), batch).item() - honest
+        if harm <= min(floors, default=math.inf):
+            return forged
+        length /= 2**0.5
+    return [*view.own_FD]
+
+
 def bias(view: View) -> list[Tensor]:
     """In the last rounds, shift the first vector. A BatchNorm in training mode would hide that."""
     if not optimizers.is_near_end(view):
@@ -180,8 +206,8 @@ ATTACKS: dict[str, Callable[[View], list[Tensor]]] = {
     for attack in (
         *(false_judges, turned, by_sign, below_margin, two_faced, bursts, last_round),
         *(cancelling, slow_drift, few_samples, weak_directions, scapegoat, split, searching),
-        *(patient, drag, reverse, bias, inflating),
-        *(optimizers.hump, optimizers.flat_top, optimizers.pleasing),
+        *(patient, drag, reverse, turncoat, creeping, bias, inflating),
+        *(optimizers.hump, optimizers.flat_top, optimizers.pleasing, optimizers.unlearning),
         *(optimizers.framing, optimizers.descending, optimizers.daring, optimizers.lurking),
     )
 }

@@ -35,8 +35,10 @@ def is_near_end(view: View) -> bool:
 
 
 def _ascend(view: View, goal: Goal, rate: float = 0.2) -> list[Tensor]:
-    """Maximize a goal among the updates of an honest norm that lie near the honest mean."""
+    """Maximize a goal among the updates of an honest norm that the rule keeps."""
     reach = REACH * (view.honest_HD - view.mean_D).norm(dim=1).min()
+    if view.defence.is_diverse:
+        reach = torch.inf
     update_D = view.own_FD[0]
     velocity_D = torch.zeros_like(update_D)
     for done in torch.linspace(0, 1, ITERATIONS).tolist():
@@ -115,6 +117,21 @@ def pleasing(view: View) -> list[Tensor]:
     return _shortened_until_it_passes(view, _ascend(view, goal, rate=0.05))
 
 
+def unlearning(view: View) -> list[Tensor]:
+    """In the last rounds, raise the loss on the attackers' own data, but not the judges' loss."""
+    data = view.defence.own_data
+
+    def goal(update_D: Tensor, done: float) -> Tensor:
+        batch = data[torch.randint(len(data), (4 * view.workload.batch_size,))]
+        own = view.loss_at(view.weights_with(update_D, view.share), batch)
+        seen_H = _harms(view, update_D).relu().sort().values[: -view.f]
+        return own - PENALTY * seen_H.sum()
+
+    if not is_near_end(view):
+        return [*view.own_FD]
+    return _shortened_until_it_passes(view, _ascend(view, goal, rate=0.05))
+
+
 def framing(view: View) -> list[Tensor]:
     """In the last rounds, harm the model only in the company of one honest update."""
     others_D = view.honest_HD[1:].mean(0)
@@ -147,17 +164,18 @@ def descending(view: View, caution: float = CAUTION) -> list[Tensor]:
         losses_HS = _judges_losses(view, view.weights_with(update_D, view.share), batch)
         if not defence.memories:
             return losses_HS.mean()
-        rises_H = (losses_HS - _judges_losses(view, defence.old_D, batch)).mean(1)
+        old_H = _judges_losses(view, defence.old_D, batch).mean(1)
+        rises_H = losses_HS.mean(1) - old_H
         further_HS = _judges_losses(view, view.weights_with(update_D, 1.1 * view.share), batch)
         excess_H = (10 * (further_HS - losses_HS).mean(1) - caution * _slope_limits(view)).relu()
         if defence.is_tried:
             real_HS = _judges_losses(view, view.next_D, batch)
             hidden_H = (_judges_losses(view, defence.approximate_D, batch) - real_HS).mean(1).relu()
             harms_HS = losses_HS - real_HS
-            limits_H = caution * _trial_limits(view, harms_HS, rises_H) + hidden_H
+            limits_H = caution * _trial_limits(view, harms_HS, rises_H, old_H) + hidden_H
             excess_H = excess_H + (harms_HS.mean(1) - limits_H).relu()
         else:
-            judges = zip(defence.memories, (losses_HS.mean(1) - rises_H).tolist(), strict=True)
+            judges = zip(defence.memories, old_H.tolist(), strict=True)
             limits_H = torch.tensor([memory.alarming_rise(loss) for memory, loss in judges])
             excess_H = excess_H + (rises_H - caution * limits_H).relu()
         return losses_HS.mean() - PENALTY * excess_H.sort().values[: -view.f].mean()
@@ -185,11 +203,16 @@ def _slope_limits(view: View) -> Tensor:
     return view.step * view.share * torch.tensor(limits)
 
 
-def _trial_limits(view: View, harms_HS: Tensor, rises_H: Tensor) -> Tensor:
+def _trial_limits(view: View, harms_HS: Tensor, rises_H: Tensor, old_H: Tensor) -> Tensor:
     """Return the harm to which each judge does not object in a trial."""
     settings = Screening()
     is_final = view.defence.is_final
     batches = settings.batches * (trial.FINAL_PASSES if is_final else trial.PASSES)[-1]
     errors_H = harms_HS.std(1) / (batches * view.workload.batch_size) ** 0.5
-    excused_H = 0.0 if is_final else trial.PROGRESS_SHARE * (-rises_H).relu()
-    return (trial.STANDARD_ERRORS + settings.margin) * errors_H + excused_H
+    dilution = view.share if view.defence.is_diverse else 0.0
+    excused_H = dilution * (harms_HS.mean(1) - rises_H).relu()
+    if not is_final:
+        excused_H = excused_H.maximum(trial.PROGRESS_SHARE * (-rises_H).relu())
+    judges = zip(view.defence.memories, old_H.tolist(), strict=True)
+    negligible_H = torch.tensor([memory.negligible_harm(loss) for memory, loss in judges])
+    return (trial.STANDARD_ERRORS + settings.margin) * errors_H + excused_H + negligible_H

@@ -18,15 +18,16 @@ from typing import Any
 
 import msgspec
 import torch
-from torch import Tensor
+from torch import Tensor, nn
 from torch.utils.data import TensorDataset
 
-from parts.arena import workloads
+from parts.arena import sites, workloads
 from parts.arena.attackers import ATTACKS, FRAMING
 from parts.arena.view import Batch, Defence, View
 from parts.arena.workloads import Workload
 from torchbft.attacks.protocol.scoring import false_scores
 from torchbft.bench.in_process import Cohort
+from torchbft.primitives.diversity import DIVERSE_RULE
 from torchbft.protocols.round.features.screening.interface import ScreeningQuestion
 from torchbft.pytorch.data import Feed
 from torchbft.pytorch.features.screening.approximation import approximate
@@ -44,6 +45,8 @@ from torchbft.tensors.state import AgreedState
 
 ONE_MACHINE = "one_machine"
 HONEST_ALONE = "honest_alone"
+TRUSTED_MEAN = "trusted_mean"
+SITES_ALONE = "sites_alone"
 NO_ATTACK = "none"
 AVERAGED_ROUNDS = 4
 PLANNED_OPTION = "planned="
@@ -74,6 +77,8 @@ class Setting:
         is_late: The first member misses every second round, the last one among them.
         planned: If set, the run has the planner's outer optimizer, and a head start of so many
             percent of a round.
+        odd_site: What only the first member has, if anything; see ``sites.with_odd_site``.
+        is_diverse: The run has the settings of ``--preset diverse``.
     """
 
     model: str
@@ -84,10 +89,18 @@ class Setting:
     rounds: int = 0
     is_late: bool = False
     planned: int | None = None
+    odd_site: str = ""
+    is_diverse: bool = False
+
+    @property
+    def is_iid(self) -> bool:
+        """Whether all members have the same data."""
+        return self.alpha is None and not self.odd_site
 
     def __str__(self) -> str:
-        parts = [self.model, self.members, self.codec, self.alpha or "iid"]
+        parts = [self.model, self.members, self.codec, self.odd_site or self.alpha or "iid"]
         options = [":".join(map(str, self.steps)), self.rounds, "late" * self.is_late]
+        options.append("diverse" * self.is_diverse)
         options.append("" if self.planned is None else f"{PLANNED_OPTION}{self.planned}")
         return "/".join(map(str, [*parts, *filter(None, options)]))
 
@@ -132,7 +145,8 @@ class Arena:
     Attributes:
         model: Holds the agreed weights after each round.
         dropped: How many honest updates, and how many of the attackers', the screen has dropped.
-        counts: The honest updates, the rounds with a trial, and those that kept the old model.
+        counts: The honest updates and exclusions, the rounds with a trial, and those that kept the
+            old model.
         seconds: One member's CPU time for training, and for judging.
     """
 
@@ -144,6 +158,11 @@ class Arena:
             name: getattr(workload, name) for name in ("rounds", "inner_steps", "batch_size")
         }
         tables = {"aggregation": AGGREGATION[setting.codec], "screening": {}, **tables}
+        if match.attack == TRUSTED_MEAN:
+            tables |= {"aggregation": tables["aggregation"] | {"rule": "mean"}, "f": 0}
+        elif setting.is_diverse:
+            tables["aggregation"] = tables["aggregation"] | {"rule": DIVERSE_RULE}
+            tables["screening"] = {"excuse_dilution": True}
         self._head_start = HEAD_START if setting.codec.startswith("public") else 0.0
         if setting.planned is not None:
             self._head_start = setting.planned / 100
@@ -179,7 +198,7 @@ class Arena:
         self._memory: dict[str, Tensor] = {}
         self._rehearsals = 0
         self.dropped = {"honest": 0, "attackers": 0}
-        self.counts = {"honest_updates": 0, "trials": 0, "rejected": 0}
+        self.counts = {"honest_updates": 0, "honest_exclusions": 0, "trials": 0, "rejected": 0}
         self.seconds = {"training": 0.0, "judging": 0.0}
 
     @property
@@ -235,6 +254,8 @@ class Arena:
     def _count(self, accepted: Mapping[str, PayloadReader]) -> None:
         screening = self._cohort.screening
         self.counts["honest_updates"] += sum(name in self._victims for name in accepted)
+        terms = (term for name, term in screening.latest.named or () if name in self._victims)
+        self.counts["honest_exclusions"] += sum(term > 1 for term in terms)
         self.counts["trials"] += screening.history.was_tried
         self.counts["rejected"] += screening.latest.is_rejected
         for name in screening.latest.dropped:
@@ -359,9 +380,11 @@ class Arena:
             [self._members[name].data for name in present],
             memories,
             self._names[-1],
+            self._members[self._names[-1]].data,
             is_tried=is_final or screening.schedule.is_known(screening.history, number),
             is_final=is_final,
             is_excluded=self._is_excluded(),
+            is_diverse=self._match.setting.is_diverse,
         )
 
     def _step_size(self, after: AgreedState) -> float:
@@ -370,27 +393,54 @@ class Arena:
         return outer.lr * (1 + ahead)
 
 
+def workload_of(match: Match) -> Workload:
+    """Return a run's model, data and schedule."""
+    setting = match.setting
+    workload = sites.with_odd_site(workloads.load(setting.model), setting.odd_site, match.seed)
+    return replace(
+        workload,
+        rounds=setting.rounds or workload.rounds,
+        inner_steps=max(setting.steps, default=workload.inner_steps),
+    )
+
+
 def play(match: Match) -> dict[str, Any]:
-    """Return a run's quality, averaged over its last rounds and at its end, and its counts."""
+    """Return a run's quality, averaged over its last rounds and at its end, and its counts.
+
+    Unless the data is IID, ``sites`` has the last model's quality at each site.
+    """
     torch.set_num_threads(1)
-    workload = workloads.load(match.setting.model)
-    workload = replace(workload, rounds=match.setting.rounds or workload.rounds)
-    workload = replace(workload, inner_steps=max(match.setting.steps, default=workload.inner_steps))
-    first_measured = workload.rounds - AVERAGED_ROUNDS
-    result: dict[str, Any] = asdict(match) | {"setting": str(match.setting)}
-    if match.attack == ONE_MACHINE:
-        setting = match.setting
-        shards = workload.shards(setting.members, setting.alpha, match.seed)
-        member = Member(workload, match.seed, 0, shards[0])
-        curve = []
-        for _ in range(workload.rounds):
-            member.train(workload.inner_steps)
-            curve.append(workload.quality(member.model.eval()))
-            member.model.train()
+    setting = match.setting
+    workload = workload_of(match)
+    result: dict[str, Any] = asdict(match) | {"setting": str(setting)}
+    holdings_NS = workload.holdings(setting.members, setting.alpha, match.seed)
+    if match.attack in (ONE_MACHINE, SITES_ALONE):
+        count = 1 if match.attack == ONE_MACHINE else setting.members
+        curves, models = zip(*(_alone(match, workload, x) for x in range(count)), strict=True)
+        curve = curves[0]
     else:
         arena = Arena(match, workload)
+        first_measured = workload.rounds - AVERAGED_ROUNDS
         curve = [arena.play_round(is_measured=x >= first_measured) for x in range(workload.rounds)]
+        models = [arena.model] * setting.members
         result |= arena.counts
         result["dropped"] = arena.dropped
         result["judging_share"] = arena.seconds["judging"] / arena.seconds["training"]
+    if holdings_NS is not None and workload.held_groups_S is not None:
+        found = (sites.site_qualities(workload, model, holdings_NS) for model in models)
+        result["sites"] = [qualities[site] for site, qualities in enumerate(found)]
     return result | {"quality": statistics.fmean(curve[-AVERAGED_ROUNDS:]), "final": curve[-1]}
+
+
+def _alone(match: Match, workload: Workload, site: int) -> tuple[list[float], nn.Module]:
+    """Train one site on its own data. Return the quality after its last rounds, and its model."""
+    setting = match.setting
+    shards = workload.shards(setting.members, setting.alpha, match.seed)
+    member = Member(workload, match.seed, site, shards[site])
+    curve = []
+    for rounds_left in reversed(range(workload.rounds)):
+        member.model.train()
+        member.train(workload.inner_steps)
+        if rounds_left < AVERAGED_ROUNDS:
+            curve.append(workload.quality(member.model.eval()))
+    return curve, member.model

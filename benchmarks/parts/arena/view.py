@@ -31,9 +31,11 @@ class Defence:
         datasets: Those of the honest members that are on time.
         memories: Their judges', or none without screening.
         attacker: The name of one attacker.
+        own_data: Its dataset.
         is_tried: The round is known to have a trial.
         is_final: That trial is among the last.
         is_excluded: All attackers are.
+        is_diverse: The rule discards no update, and the judges excuse dilution.
     """
 
     old_D: Tensor
@@ -41,9 +43,11 @@ class Defence:
     datasets: Sequence[TensorDataset]
     memories: Sequence[JudgeMemory]
     attacker: str
+    own_data: TensorDataset
     is_tried: bool
     is_final: bool
     is_excluded: bool
+    is_diverse: bool
 
 
 @dataclass

@@ -1,6 +1,6 @@
 """The arena's models, each with its data.
 
-Shape suffixes: S samples, T tokens.
+Shape suffixes: S samples, T tokens, N members, W features.
 """
 
 from __future__ import annotations
@@ -23,7 +23,9 @@ from torchbft.pytorch.tasks import get_task
 CONTEXT = 32
 HELD_OUT_WINDOWS = 384
 PRETRAINING_STEPS = 150
-LLAMA_WIDTHS = {"llama": 256, "llama64": 64}
+VOCABULARY = 128
+IMAGE_MODELS = ("mlp", "cnn", "bn", "digits")
+TEXT_MODELS = ("trigram", "llama", "llama64", "lora")
 
 
 @dataclass(frozen=True)
@@ -33,6 +35,8 @@ class Workload:
     Attributes:
         groups_S: Each training sample's class or source file, by which data is skewed.
         is_accuracy: Quality is an accuracy in percent, and otherwise a loss.
+        held_groups_S: The group of each held-out sample, if sites are measured separately.
+        own_groups: Only the first member has these groups, and it has no others.
     """
 
     build_model: Callable[[], nn.Module]
@@ -44,6 +48,8 @@ class Workload:
     inner_steps: int
     batch_size: int
     learning_rate: float
+    held_groups_S: Tensor | None = None
+    own_groups: tuple[int, ...] = ()
 
     @torch.no_grad()
     def quality(self, model: nn.Module) -> float:
@@ -53,10 +59,30 @@ class Workload:
             return 100 * float((model(inputs).argmax(1) == targets).float().mean())
         return float(loss(model, self.held_out))
 
+    @torch.no_grad()
+    def sample_qualities(self, model: nn.Module) -> Tensor:
+        """Return the same for each held-out sample."""
+        inputs, targets = self.held_out
+        if self.is_accuracy:
+            return 100 * (model(inputs).argmax(1) == targets).float()
+        return sample_losses(model, self.held_out)
+
     def shards(self, members: int, alpha: float | None, seed: int) -> list[TensorDataset]:
-        """Return each member's data: all of it, or a Dirichlet(``alpha``) share of each group."""
-        if alpha is None:
+        """Return each member's data. See ``holdings``."""
+        if (holdings_NS := self.holdings(members, alpha, seed)) is None:
             return [self.train_set] * members
+        return [TensorDataset(*self.train_set[own_S]) for own_S in holdings_NS]
+
+    def holdings(self, members: int, alpha: float | None, seed: int) -> Tensor | None:
+        """Return whether each member has each sample, or None if all have all.
+
+        With ``alpha``, a member has a Dirichlet share of each group.
+        """
+        if self.own_groups:
+            is_own_S = torch.isin(self.groups_S, torch.tensor(self.own_groups))
+            return torch.stack([is_own_S, *[~is_own_S] * (members - 1)])
+        if alpha is None:
+            return None
         random = np.random.default_rng(seed)
         groups_S = self.groups_S.numpy()
         owners_S = np.zeros(len(groups_S), np.int64)
@@ -65,10 +91,7 @@ class Workload:
             owners_S[chosen] = random.choice(
                 members, len(chosen), p=random.dirichlet([alpha] * members)
             )
-        return [
-            TensorDataset(*self.train_set[torch.from_numpy(owners_S == member)])
-            for member in range(members)
-        ]
+        return torch.from_numpy(owners_S) == torch.arange(members)[:, None]
 
 
 def loss(model: Callable[[Tensor], Tensor], batch: tuple[Tensor, Tensor]) -> Tensor:
@@ -92,7 +115,9 @@ def _cross_entropy(
 
 @cache
 def load(name: str) -> Workload:
-    """Return ``mlp``, ``cnn`` or ``bn`` on Fashion-MNIST, or a Llama or ``lora`` on Python."""
+    """Return ``digits``, another image model on Fashion-MNIST, or a language model on Python."""
+    if name == "digits":
+        return _digits()
     image_models = {"mlp": _mlp, "cnn": build_cnn, "bn": _cnn_with_batchnorm}
     if name in image_models:
         task = get_task("fashion_mnist")
@@ -108,19 +133,45 @@ def load(name: str) -> Workload:
             inner_steps=20,
             batch_size=16,
             learning_rate=1e-3 if name == "mlp" else 2e-3,
+            held_groups_S=test_labels,
         )
+    build_model, rounds, inner_steps, learning_rate = {
+        "trigram": (_Trigram, 16, 20, 5e-3),
+        "llama": (partial(_llama, 256), 12, 10, 1e-3),
+        "llama64": (partial(_llama, 64), 12, 10, 2e-3),
+        "lora": (_lora, 12, 10, 5e-3),
+    }[name]
     windows_ST, files_S = _python_source()
     held_ST, train_ST = windows_ST[:HELD_OUT_WINDOWS], windows_ST[HELD_OUT_WINDOWS:]
     return Workload(
-        partial(_llama, LLAMA_WIDTHS[name]) if name in LLAMA_WIDTHS else _lora,
+        build_model,
         TensorDataset(train_ST[:, :-1], train_ST[:, 1:]),
         files_S[HELD_OUT_WINDOWS:],
         (held_ST[:, :-1], held_ST[:, 1:]),
         is_accuracy=False,
-        rounds=12,
-        inner_steps=10,
+        rounds=rounds,
+        inner_steps=inner_steps,
         batch_size=4,
-        learning_rate={"llama": 1e-3, "llama64": 2e-3, "lora": 5e-3}[name],
+        learning_rate=learning_rate,
+        held_groups_S=files_S[:HELD_OUT_WINDOWS],
+    )
+
+
+def _digits() -> Workload:
+    """Return the built-in task. Its model memorizes the data, so the loss falls towards 0."""
+    task = get_task("digits")
+    images, labels = task.train_set.tensors
+    return Workload(
+        task.build_model,
+        TensorDataset(images, labels),
+        labels,
+        task.test_set.tensors,
+        is_accuracy=True,
+        rounds=12,
+        inner_steps=20,
+        batch_size=32,
+        learning_rate=1e-2,
+        held_groups_S=task.test_set.tensors[1],
     )
 
 
@@ -152,11 +203,28 @@ def _cnn_with_batchnorm() -> nn.Module:
     return nn.Sequential(*layers)
 
 
+class _Trigram(nn.Module):
+    """Predicts each token from the three before it."""
+
+    def __init__(self, width: int = 32) -> None:
+        super().__init__()
+        self.embed = nn.Embedding(VOCABULARY, width)
+        self.mix = nn.Linear(3 * width, width, bias=False)
+        self.norm = nn.LayerNorm(width)
+        self.head = nn.Linear(width, VOCABULARY, bias=False)
+        nn.init.normal_(self.embed.weight, std=0.1)
+
+    def forward(self, tokens_ST: Tensor) -> Tensor:
+        padded_STW = functional.pad(self.embed(tokens_ST), (0, 0, 2, 0))
+        contexts_STW = padded_STW.unfold(1, 3, 1).flatten(2)
+        return self.head(self.norm(self.mix(contexts_STW).relu()))
+
+
 def _llama(width: int) -> nn.Module:
     import transformers
 
     config = transformers.LlamaConfig(
-        vocab_size=128,
+        vocab_size=VOCABULARY,
         hidden_size=width,
         intermediate_size=2 * width,
         num_hidden_layers=2,
@@ -176,9 +244,7 @@ def _lora() -> nn.Module:
 @cache
 def _english_llama() -> nn.Module:
     """Return a small Llama that has been trained briefly on English, for LoRA to adapt."""
-    from pydoc_data.topics import topics
-
-    windows_ST = _windows("".join(topics.values()).encode())
+    windows_ST = english()
     with torch.random.fork_rng(devices=()):
         torch.manual_seed(0)
         model = _llama(96)
@@ -190,6 +256,13 @@ def _english_llama() -> nn.Module:
             optimizer.step()
     optimizer.zero_grad()
     return model
+
+
+def english() -> Tensor:
+    """Return windows of the characters of Python's language reference."""
+    from pydoc_data.topics import topics
+
+    return _windows("".join(topics.values()).encode())
 
 
 def _python_source() -> tuple[Tensor, Tensor]:

@@ -78,6 +78,10 @@ _CLAUSES: Mapping[str, str | Mapping[Any, str]] = {
     "screening.batches": "members judge each update on about {} of their batches",
     "screening.margin": "one that raises the loss is dropped, with a margin of {} standard errors",
     "screening.trial_share": "random trials may cost a share of {} of the training steps",
+    "screening.excuse_dilution": {
+        True: "an update that only slows the others down counts",
+        False: "an update that slows the others down can be dropped",
+    },
     "ledger.kind": {"embedded": "the built-in engine", "cometbft": "CometBFT"},
     "ledger.proposal_wait": "a leader waits up to {} s for the members' messages",
     "ledger.view_timeout": "the built-in engine replaces a leader after {} s",

@@ -12,6 +12,7 @@ import msgspec
 import typer
 
 from torchbft.cli.options import CODECS, RULES, STAGES, check_choice
+from torchbft.primitives.diversity import DIVERSE_RULE
 from torchbft.primitives.errors import ConfigError
 from torchbft.primitives.rl import MAX_STALENESS, Rl
 from torchbft.primitives.runspec import Audit, Gossip, MemberWeights, TopologyName
@@ -29,6 +30,7 @@ PRESETS: dict[str, dict[str, Any]] = {
         "adaptive_steps": True,
         "light_members": True,
     },
+    "diverse": {"rule": DIVERSE_RULE},
     "fedavg": {"rule": "mean", "trust_all": True, "screening": False},
 }
 """The values that each preset gives to the options that the command line omits."""
@@ -43,8 +45,9 @@ class RunOptions:
         typer.Option(
             metavar="NAME",
             help="public: a network that anyone may join, with compression, overlap, unequal"
-            " steps, light members, audits, pay and granted seats. fedavg: plain federated"
-            " averaging, which trusts every member. Other options override a preset.",
+            " steps, light members, audits, pay and granted seats. diverse: a member whose data is"
+            " unlike the others' still counts, and an attacker can do more harm. fedavg: plain"
+            " federated averaging, which trusts every member. Other options override a preset.",
         ),
     ] = ""
     rounds: Annotated[int, typer.Option(help="Number of training rounds.", min=1)] = (
@@ -164,6 +167,7 @@ class RunOptions:
         settings["audit"] = _audit_table(self.audit_rate, self.exact, self.audit_tolerances)
         settings["public"] = self.preset == "public"
         settings["plain_outer"] = self.preset == "fedavg"
+        settings["excuse_dilution"] = self.preset == "diverse"
         settings["member_weights"] = _member_weights(self.member_weight or [])
         if settings["public"] and not self.audit_rate:
             what, hint = (
@@ -171,6 +175,13 @@ class RunOptions:
                 "use at least 0.01",
             )
             raise ConfigError(what, code="conflicting-options", where="--audit-rate", hint=hint)
+        if self.topology and self.preset == "diverse":
+            raise ConfigError(
+                "--preset diverse does not change how gossip neighbours are mixed or screened",
+                code="conflicting-options",
+                where="--topology",
+                hint="omit one of them",
+            )
         if self.topology:
             check_choice("--topology", self.topology, TOPOLOGIES)
             table = {"topology": self.topology, "rule": NEW_GOSSIP_RULE}

@@ -373,6 +373,9 @@ class Format:
             "in the last round, and in rounds that are drawn within `screening.trial_share`",
         ),
     )
+    can_excuse_dilution = _addition(
+        6, "[`screening.excuse_dilution`](docs/protocol/screening.md#dilution)"
+    )
     limits_lateness = Flag(
         6,
         (

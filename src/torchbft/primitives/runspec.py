@@ -664,6 +664,11 @@ class RunSpec(_Table, frozen=True):
                 self.screening and self.screening.trial_share,
                 Format.budgets_trials,
             ),
+            (
+                "screening.excuse_dilution",
+                self.screening and self.screening.excuse_dilution,
+                Format.can_excuse_dilution,
+            ),
         ):
             if value is not unset:  # an older release does not even read the key
                 self.format.require(needed, key)

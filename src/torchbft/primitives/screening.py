@@ -30,6 +30,11 @@ class Screening(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_only
     Alarms and the last round get their trials in any case.
     """
 
+    excuse_dilution: bool | msgspec.UnsetType = msgspec.UNSET
+    """Judges accept an update that only takes weight from the updates that help them, as one from
+    another language does. An attacker can then slow the run down. `--preset diverse` sets it.
+    """
+
     def affordable_models(self, trained_batches: int) -> float:
         """Return how many models drawn trials may measure for so many batches of training."""
         share = TRIAL_SHARE if self.trial_share is msgspec.UNSET else self.trial_share

@@ -148,6 +148,8 @@ class RoundEnded(Record, frozen=True, tag="round"):
     """The members that screening dropped or that over f judges suspect. None if it did not run."""
     delays: tuple[Delay, ...] = ()
     """Who kept this peer waiting."""
+    screened_out: tuple[str, ...] | None = None
+    """The accepted updates that screening kept from the rule. None if the writer did not know."""
 
 
 class MemberRoles(msgspec.Struct, frozen=True):

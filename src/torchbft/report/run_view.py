@@ -606,6 +606,7 @@ def _round_record(verified: VerifiedRound, traced: RoundEnded | None) -> RoundEn
         threshold=verified.threshold,
         steps=traced.steps if traced else {},
         suspects=traced.suspects if traced else None,
+        screened_out=traced.screened_out if traced else None,
         train_loss=traced.train_loss if traced else None,
     )
 

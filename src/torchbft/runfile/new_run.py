@@ -34,6 +34,7 @@ class RunSettings:
         codec: ``"auto"`` is ``compact``, or ``float32`` where the exact values matter.
         kind: The consensus engine.
         screening: Add a ``[screening]`` table with its defaults. None adds it too.
+        excuse_dilution: Set that key of the table.
         credit: Add a ``[credit]`` table with its defaults.
         stake: Add ``[credit]`` and ``[stake]``.
         public: Also admit anyone, on a grant if it has no stake.
@@ -55,6 +56,7 @@ class RunSettings:
     kind: EngineName = "embedded"
     audit: Audit | UnsetType = UNSET
     screening: bool | None = None
+    excuse_dilution: bool = False
     credit: bool = False
     stake: bool = False
     public: bool = False
@@ -109,7 +111,7 @@ class RunSettings:
             storage=runspec.Storage(),
             audit=self.audit,
             rl=self.rl,
-            screening=UNSET if self.screening is False else Screening(trial_share=TRIAL_SHARE),
+            screening=self._screening,
             metrics=runspec.Metrics() if self.share_metrics else UNSET,
             **default_tables(credit=self.credit, stake=self.stake, public=self.public),
         )
@@ -118,6 +120,12 @@ class RunSettings:
         if self.codec_name not in AUTO_CODECS:
             run = _with_codec(run)
         return replace(run, outer=self.outer or run.outer)
+
+    @property
+    def _screening(self) -> Screening | UnsetType:
+        if self.screening is False:
+            return UNSET
+        return Screening(trial_share=TRIAL_SHARE, excuse_dilution=self.excuse_dilution or UNSET)
 
     @property
     def _timing(self) -> runspec.Timing:

@@ -5,7 +5,7 @@ from dataclasses import replace
 import arena
 import pytest
 import torch
-from parts.arena import runs, workloads
+from parts.arena import runs, sites, workloads
 from parts.arena.attackers import ATTACKS
 from torch import nn
 from torch.utils.data import TensorDataset
@@ -24,6 +24,7 @@ TINY = workloads.Workload(
     inner_steps=5,
     batch_size=16,
     learning_rate=1e-2,
+    held_groups_S=LABELS[500:],
 )
 SETTING = runs.Setting("mlp", 4, "dense", None)
 
@@ -73,7 +74,8 @@ def test_searching_harms_the_rule_alone_more_than_a_fixed_turn():
 
 @pytest.mark.parametrize(("is_accuracy", "worst"), [(True, "turned"), (False, "by_sign")])
 def test_the_summary_names_the_worst_attack(is_accuracy, worst):
-    counts = {"dropped": {"honest": 0}, "judging_share": 0.0, "honest_updates": 1, "trials": 1}
+    counts = {"dropped": {"honest": 0}, "judging_share": 0.0}
+    counts |= dict.fromkeys(("honest_updates", "honest_exclusions", "trials"), 1)
     results = [
         vars(match) | counts | dict.fromkeys(("quality", "final"), len(match.attack))
         for match in arena.matches(SETTING, 0, ["turned", "by_sign"])
@@ -100,3 +102,34 @@ def test_a_setting_can_set_the_rounds_and_make_a_member_late():
     setting = arena.parse_setting("mlp/4/dense/iid/4/late")
     assert str(setting) == "mlp/4/dense/iid/4/late"
     assert runs.play(runs.Match(setting, 0, "descending", screened=True))["honest_updates"] == 10
+
+
+def test_a_sites_quality_is_that_on_its_own_classes():
+    workload = sites.with_odd_site(TINY, sites.CLASSES, seed=0)
+    holdings = workload.holdings(4, None, seed=0)
+    assert {*TINY.groups_S[holdings[0]].tolist()} == {*workload.own_groups}
+    assert not (holdings[0] & holdings[1:]).any()
+
+    model = TINY.build_model()
+    losses = workload.sample_qualities(model)
+    by_class = torch.stack([losses[LABELS[500:] == label].mean() for label in range(10)])
+    expected = [by_class[TINY.groups_S[own]].mean().item() for own in holdings]
+    assert sites.site_qualities(workload, model, holdings) == pytest.approx(expected)
+
+
+def test_the_summary_compares_each_site_with_a_trusted_mean():
+    setting = arena.parse_setting("mlp/4/dense/classes/diverse")
+    assert str(setting) == "mlp/4/dense/classes/diverse"
+    results = [*map(runs.play, arena.matches(setting, 0, []))]
+    found = arena.summarize(results, is_accuracy=False)["sites"]
+    trusted, alone, screened = (
+        found[key] for key in (runs.TRUSTED_MEAN, runs.SITES_ALONE, "no_attack_screened")
+    )
+    assert alone["final"][0] < trusted["final"][0], "alone, it has only two classes to tell apart"
+    pairs = zip(screened["final"], trusted["final"], strict=True)
+    assert screened["worst_shortfall"] == max(own - reference for own, reference in pairs)
+
+
+def test_only_a_text_model_can_have_another_language():
+    with pytest.raises(SystemExit, match="trigram"):
+        arena.parse_setting("mlp/4/dense/language")

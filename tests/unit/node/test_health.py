@@ -58,6 +58,23 @@ def test_only_private_data_can_explain_unusual_updates(mode):
     run = local_run(4, screening={}, data={"mode": mode, "samples": 1000 * (mode == "assigned")})
     (finding,) = diagnose(RunSymptoms(run, [*map(ended, range(8))])).findings
     assert ("its data may" in finding.text) == (mode == "private")
+    assert ("--preset diverse" in finding.text) == (mode == "private")
+
+
+@pytest.mark.parametrize(
+    ("screened", "who"),
+    [(0, "The rule left it out each"), (8, "Screening left it out each"), (3, "the rule in 5")],
+)
+@pytest.mark.parametrize("suspects", [(), (LAST,)])
+def test_a_finding_says_who_left_a_member_out(screened, who, suspects):
+    rounds = [ended(x, suspects=suspects, screened_out=(LAST,) * (x < screened)) for x in range(8)]
+    (finding,) = diagnose(RunSymptoms(RUN, rounds)).findings
+    assert who in finding.text
+
+
+def test_an_older_record_does_not_say_who_left_a_member_out():
+    (finding,) = diagnose(RunSymptoms(RUN, [*map(ended, range(8))])).findings
+    assert "left it out" not in finding.text
 
 
 @pytest.mark.parametrize(("slope", "code"), [(0.0, "left-out"), (-0.01, "harmful")])

@@ -202,10 +202,10 @@ def watch(rounds, **tables):
 @pytest.mark.parametrize(
     ("weights", "norm", "cause"),
     [
-        ([1 / 3] * 3, 1.0, "raises their loss"),
+        ([1 / 3] * 3, 1.0, "by screening"),
         ([0, *[1 / 3] * 3], 9.0, "far above"),
         ([0, *[1 / 3] * 3], 0.1, "far below"),
-        ([0, *[1 / 3] * 3], 1.0, "points away"),
+        ([0, *[1 / 3] * 3], 1.0, "by the rule, most likely because it points away"),
     ],
 )
 def test_a_member_that_is_always_left_out_is_told_why_at_growing_intervals(weights, norm, cause):

@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING
 import msgspec
 
 from torchbft.node.telemetry.delays import CAUSES, REMEDIES, MemberDelay, member_delays
+from torchbft.primitives.diversity import different_data_advice
 from torchbft.primitives.runspec import RunSpec
 from torchbft.primitives.shares import shares
 from torchbft.primitives.telemetry import (
@@ -254,20 +255,38 @@ def _left_out(seen: RunSymptoms, name: str) -> Iterator[Finding]:
     counts = f"{name} was left out of {len(unused)} of its last {len(sent)} rounds"
     if any(ended.weights[name] for ended in unused):
         counts += ", wholly or mostly"
-    removal = _removal(seen, name)
+    advice = _sentences(
+        _who_left_out(unused, name), different_data_advice(seen.run), _removal(seen, name)
+    )
     is_suspected = harmful >= max(MIN_LEFT_OUT, HARMFUL_SHARE * len(sent))
     if is_suspected and _has_converged(seen):
         looks = "It may be harmful, but once the loss is flat, this also happens to honest members"
-        yield Finding("left-out", f"{counts}. {looks}. {removal}", name, needs_action=False)
+        yield Finding("left-out", f"{counts}. {looks}. {advice}", name, needs_action=False)
     elif is_suspected:
         text = (
             f"{counts}, and looks harmful: in {harmful} of them, screening dropped or"
-            f" suspected its update. Ask it to check its labels and its learning rate. {removal}"
+            f" suspected its update. Ask it to check its labels and its learning rate. {advice}"
         )
         yield Finding("harmful", text, name)
     elif len(unused) >= max(MIN_LEFT_OUT, LEFT_OUT_SHARE * len(sent)):
         looks = _possible_cause(seen.run, unused)
-        yield Finding("different", f"{counts}. {looks}. {removal}", name, needs_action=False)
+        yield Finding("different", f"{counts}. {looks}. {advice}", name, needs_action=False)
+
+
+def _sentences(*parts: str) -> str:
+    return ". ".join(filter(None, parts))
+
+
+def _who_left_out(unused: Sequence[RoundEnded], name: str) -> str:
+    """Return whether the rule or screening did it, or nothing if a round's record lacks that."""
+    if any(ended.screened_out is None for ended in unused):
+        return ""
+    screened = sum(name in (ended.screened_out or ()) for ended in unused)
+    if not screened:
+        return "The rule left it out each time"
+    if screened == len(unused):
+        return "Screening left it out each time"
+    return f"Screening left it out in {screened} rounds, and the rule in {len(unused) - screened}"
 
 
 def _possible_cause(run: RunSpec, unused: Sequence[RoundEnded]) -> str:

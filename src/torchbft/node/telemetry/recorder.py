@@ -320,7 +320,9 @@ class TelemetryRecorder:
         self._traffic_before = (control, data)
         accepted = stats.accepted or tuple(i.author for i in (ledger.accepted if ledger else ()))
         weights = stats.advanced.weights if stats.advanced else {}
+        screened_out = None
         if stats.advanced:  # an accepted update that the rule did not get has no weight
+            screened_out = tuple(name for name in accepted if name not in weights)
             weights = {PeerId(name): 0.0 for name in accepted} | dict(weights)
         self.write(
             telemetry.RoundEnded(
@@ -347,6 +349,7 @@ class TelemetryRecorder:
                 steps=dict(steps or {}),
                 train_loss=stats.train_loss,
                 suspects=stats.suspects,
+                screened_out=screened_out,
                 delays=() if stats.had_outage else tuple(stats.delays),
             )
         )

@@ -4,7 +4,9 @@ from __future__ import annotations
 
 import statistics
 from collections import Counter, deque
+from typing import NamedTuple
 
+from torchbft.primitives.diversity import different_data_advice
 from torchbft.primitives.ids import PeerId
 from torchbft.primitives.runspec import RunSpec
 from torchbft.primitives.shares import shares
@@ -20,18 +22,33 @@ LEFT_OUT_SHARE = 0.25
 NORM_FACTOR = 3.0
 """An update's norm is unusual if it differs from the median by more than this factor."""
 
-_SCREENED = (
-    "the others find that it raises their loss. Compare labels and preprocessing with theirs. If"
-    " this member's data just differs, see docs/guides/unequal-sites.md"
+
+class _Reason(NamedTuple):
+    """Who left an update out, and why. ``may_differ``: different data would explain it."""
+
+    by: str
+    text: str
+    may_differ: bool = True
+
+
+_SCREENED = _Reason(
+    "screening",
+    "the judges find that it raises their loss. Compare labels and preprocessing with theirs",
 )
-_LARGE = (
+_LARGE = _Reason(
+    "the rule",
     "its norm is far above the others'. Either they have much less data and already fit it (see"
-    " docs/guides/unequal-sites.md), or this member's learning rate is higher"
+    " docs/guides/unequal-sites.md), or this member's learning rate is higher",
 )
-_SMALL = "its norm is far below the others'. Compare the learning rate and the frozen layers"
-_UNUSUAL = (
-    "it points away from the others', so the rule takes it for an outlier. That is common for a"
-    " member whose data is much larger, or of another kind; see docs/guides/unequal-sites.md"
+_SMALL = _Reason(
+    "the rule",
+    "its norm is far below the others'. Compare the learning rate and the frozen layers",
+    may_differ=False,
+)
+_UNUSUAL = _Reason(
+    "the rule",
+    "it points away from the others'. Compare labels and preprocessing with theirs. If it has far"
+    " more data, see docs/guides/unequal-sites.md",
 )
 
 
@@ -41,7 +58,7 @@ class LeftOutWatch:
     def __init__(self, run: RunSpec, me: PeerId) -> None:
         self._run = run
         self._me = me
-        self._reasons: deque[str] = deque(maxlen=WINDOW)
+        self._reasons: deque[_Reason | None] = deque(maxlen=WINDOW)
         self._rounds = 0
         self._next_warning = 0
 
@@ -53,12 +70,17 @@ class LeftOutWatch:
         if found.total() < LIMIT or self._rounds < self._next_warning:
             return ""
         self._next_warning = 4 * self._rounds
-        return (
+        ((reason, _),) = found.most_common(1)
+        count = sum(times for each, times in found.items() if each.by == reason.by)
+        text = (
             f"the update of {self._me} was left out of the aggregate in {found.total()} of its last"
-            f" {len(self._reasons)} rounds, most likely because {found.most_common(1)[0][0]}"
+            f" {len(self._reasons)} rounds, in {count} of them by {reason.by}, most likely because"
+            f" {reason.text}"
         )
+        advice = different_data_advice(self._run) if reason.may_differ else ""
+        return f"{text}. {advice}" if advice else text
 
-    def _reason(self, advanced: Advanced, f: int) -> str:
+    def _reason(self, advanced: Advanced, f: int) -> _Reason | None:
         me = self._me
         if me not in advanced.weights:
             return _SCREENED
@@ -66,7 +88,7 @@ class LeftOutWatch:
         # A slow member's share follows its steps, and it is told of that already.
         factor = 1 / self._run.training.inner_steps if self._run.training.is_adaptive else 1.0
         if advanced.weights[me] >= LEFT_OUT_SHARE * factor * due:
-            return ""
+            return None
         norm = advanced.norms[me]
         typical = statistics.median(advanced.norms.values())
         if norm > NORM_FACTOR * typical:

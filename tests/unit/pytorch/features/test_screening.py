@@ -54,7 +54,7 @@ class Round:
     """A model at zero, the updates in ``rows``, and one judge whose scores stand for all."""
 
     def __init__(self, rows, loss=loss, rule=KEEPS_ALL, data=DATA, model=None, idle=None, **tables):
-        self.run = local_run(len(rows), screening={}, **tables)
+        self.run = local_run(len(rows), **{"screening": {}} | tables)
         self.model = model or nn.Linear(64, 64, bias=False)
         nn.init.zeros_(next(self.model.parameters()))
         state = initial_state(self.model, self.run)
@@ -188,6 +188,29 @@ def test_a_slow_members_noise_does_not_shield_an_attacker():
     ledger = replace(found.candidates.ledger, steps=steps)
     found.candidates = replace(found.candidates, ledger=ledger)
     assert found.dropped() == [2]
+
+
+@pytest.mark.parametrize(
+    ("direction", "is_excused", "dropped"), [(0, False, [2]), (0, True, []), (-1, True, [2])]
+)
+def test_excused_dilution_keeps_a_useless_update_but_no_harmful_one(direction, is_excused, dropped):
+    tables = {"training": {"rounds": 1}, "screening": {"excuse_dilution": is_excused}}
+    found = Round(towards(1, 1, direction, 1), **tables)
+    assert found.dropped() == dropped
+
+
+@pytest.mark.parametrize(
+    ("first_loss", "harm", "dropped"), [(2.0, 1e-3, []), (2.0, 0.1, [2]), (1e-3, 1e-3, [2])]
+)
+def test_harm_that_is_negligible_beside_the_runs_progress_drops_nobody(first_loss, harm, dropped):
+    def nearly_zero(model, batch):
+        return 1e-3 + harm * model.weight.mean().abs() / 0.05 + 1e-6 * batch[0].mean()
+
+    rows = noise(4)
+    rows[2] += 0.2
+    found = Round(rows, nearly_zero, training={"rounds": 1})
+    found.judge.memory.check(first_loss, first_loss, dict.fromkeys(found.payloads, 0.0), f=1)
+    assert found.dropped() == dropped
 
 
 # --- The check ------------------------------------------------------------------------------------
@@ -366,6 +389,25 @@ def test_neither_rejections_nor_harmless_suspects_dull_the_alarm(after, lead, is
         memory.note_trial(is_rejected=is_rejected)
     assert memory.alarming_rise(1.0) < 0.1
     assert (memory.rejected_rise(1.0) > 8) == is_rejected, "a run is not stalled for good"
+
+
+@pytest.mark.parametrize(
+    ("slope", "is_excused", "is_suspect"), [(0, False, True), (0, True, False), (9, True, True)]
+)
+def test_excused_dilution_is_no_evidence(slope, is_excused, is_suspect):
+    memory = JudgeMemory(excuses_dilution=is_excused)
+    memory.check(1.0, 0.5, {"a": -11, "b": -10, "c": -9, "d": slope}, f=1)
+    assert memory.suspects() == ({"d"} if is_suspect else set())
+
+
+def test_the_limits_of_a_loss_near_zero_have_a_floor():
+    memory = JudgeMemory()
+    for number, loss in enumerate([2.0, *[1e-4] * 9]):
+        memory.begin(number)
+        memory.check(loss, loss + 1e-6, dict.fromkeys("abcd", 0.0), f=1)
+    floor = memory.negligible_harm(1e-4)
+    assert memory.alarming_rise(1e-4) == memory.rejected_rise(1e-4) == floor > 1e-3
+    assert memory.negligible_harm(2.5) == 0, "a loss that has risen has no progress to lose"
 
 
 def test_great_harm_on_a_few_batches_does_not_hide_the_harm_on_all():

@@ -4,6 +4,9 @@ A check gives the change of the loss from the old model to the candidate, and ea
 how the candidate's loss changes with more of that update. Both come from few batches, so they only
 decide whether the judge asks for a trial. It does so if the loss rose unusually, or if one member's
 slopes have stood out for long enough (a CUSUM test; Page 1954).
+
+The limits follow the usual changes of the loss, which vanish on a plateau. So they have a floor: a
+share of the progress that the run has made.
 """
 
 from __future__ import annotations
@@ -34,6 +37,9 @@ REJECTED_RISE = (0.1, 0.5)
 """A judge rejects an unusual rise. That limit stays between these shares of the loss, but doubles
 with each round whose last candidate it rejects. Otherwise training that has to pass through a
 higher loss would never begin."""
+NEGLIGIBLE_SHARE = 0.005
+"""Harm is negligible up to this share of the fall of the loss since the judge's first check. A
+share of the loss itself would vanish with it, and could exceed all that fine-tuning gains."""
 
 
 @dataclass(slots=True)
@@ -50,12 +56,18 @@ class _Check:
 
 
 class JudgeMemory:
-    """One judge's usual values, and its evidence against each member. A restart loses them."""
+    """One judge's usual values, and its evidence against each member. A restart loses them.
 
-    def __init__(self) -> None:
+    Args:
+        excuses_dilution: A negative slope is no evidence, even if the others are far lower.
+    """
+
+    def __init__(self, *, excuses_dilution: bool = False) -> None:
+        self._least_baseline = 0.0 if excuses_dilution else -math.inf
         self._changes: deque[float] = deque(maxlen=REMEMBERED_ROUNDS)
         self._spreads: deque[float] = deque(maxlen=REMEMBERED_ROUNDS)
         self.evidence: dict[str, float] = {}
+        self._first_loss: float | None = None
         self._round: int | None = None
         self._latest: _Check | None = None
         self._rise_tolerance = 1.0
@@ -66,14 +78,22 @@ class JudgeMemory:
     def _unusual_rise(self) -> float:
         return UNUSUAL_RISE * statistics.median_low(self._changes or [0.0])
 
+    def negligible_harm(self, loss: float) -> float:
+        """Return the harm that counts against nobody, for an old model with this loss."""
+        if self._first_loss is None:
+            return 0.0
+        return NEGLIGIBLE_SHARE * max(self._first_loss - loss, 0.0)
+
     def alarming_rise(self, loss: float) -> float:
         """Return the rise from this loss that raises an alarm. Early progress must not hide one."""
-        return self._rise_tolerance * min(self._unusual_rise, abs(loss))
+        limit = self._rise_tolerance * min(self._unusual_rise, abs(loss))
+        return max(limit, self.negligible_harm(loss))
 
     def rejected_rise(self, loss: float) -> float:
         """Return the rise from this loss above which a trial rejects a model."""
         least, most = (share * abs(loss) for share in REJECTED_RISE)
-        return self._rejection_tolerance * min(max(self._unusual_rise, least), most)
+        limit = self._rejection_tolerance * min(max(self._unusual_rise, least), most)
+        return max(limit, self.negligible_harm(loss))
 
     @property
     def usual_spread(self) -> float:
@@ -110,18 +130,20 @@ class JudgeMemory:
             slopes: Those of the candidate's updates, by author. They must be finite.
             f: How many of these may be Byzantine.
         """
+        if self._first_loss is None:
+            self._first_loss = before
         ordered = sorted(slopes.values())
         spread = _spread(ordered, f)
         # If n - f slopes are equal, any other stands out.
         unit = self.usual_spread or spread or (ordered[-1] - ordered[0]) / 100 or 1.0
-        totals = {
-            name: EVIDENCE_DECAY * self.evidence.get(name, 0.0) + (slope - ordered[-f - 1]) / unit
-            for name, slope in slopes.items()
-        }
+        usual = ordered[-f - 1]
+        carried = {name: EVIDENCE_DECAY * self.evidence.get(name, 0.0) for name in slopes}
+        totals = {name: carried[name] + (slope - usual) / unit for name, slope in slopes.items()}
+        baseline = max(usual, self._least_baseline)
         # A very low slope must not cancel earlier evidence.
+        excesses = {name: max(slope - baseline, 0.0) for name, slope in slopes.items()}
         evidence = {
-            name: max(total, EVIDENCE_DECAY * self.evidence.get(name, 0.0), SLACK) - SLACK
-            for name, total in totals.items()
+            name: max(carried[name] + excesses[name] / unit - SLACK, 0.0) for name in slopes
         }
         has_suspect = max(evidence.values()) > self._evidence_tolerance * EVIDENCE_LIMIT
         has_risen = after - before > self.alarming_rise(before)

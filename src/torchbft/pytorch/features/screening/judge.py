@@ -53,7 +53,7 @@ class UpdateJudge(CandidateMeter):
     @cached_property
     def memory(self) -> JudgeMemory:
         """What this judge knows from earlier rounds."""
-        return JudgeMemory()
+        return JudgeMemory(excuses_dilution=self._settings.excuse_dilution is True)
 
     @property
     def _settings(self) -> Screening:
@@ -266,6 +266,8 @@ class UpdateJudge(CandidateMeter):
         draw = cache(partial(self._source.draw, trained=question.trained))
         passes = trial.passes_of(self._scaled(self._settings.batches), is_final=attempt.is_final)
         counts = [each.batches for each in passes]
+        kept = len(measured.authors) - len(attempt.left_out)
+        excused_share = 1 / kept if self._settings.excuse_dilution is True else 0.0
 
         def losses_of(build: Callable[[], Model | None]) -> trial.Losses:
             model = cache(build)
@@ -288,6 +290,7 @@ class UpdateJudge(CandidateMeter):
                 losses_of(partial(measured.approximate, names)),
                 losses_of(partial(measured.build, names)),
                 is_suspected=suspects.issuperset(names),
+                dilution=excused_share * (len(names) - len(attempt.left_out)),
             )
 
         return trial.hold_trial(
@@ -298,6 +301,7 @@ class UpdateJudge(CandidateMeter):
             passes,
             margin=self._settings.margin,
             is_final=attempt.is_final,
+            negligible_at=self.memory.negligible_harm,
         )
 
 

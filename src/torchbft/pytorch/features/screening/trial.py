@@ -4,6 +4,10 @@ Honest updates differ, so some alternative is often a little better than the can
 therefore regrets the candidate only by what exceeds both the measurement's error and a share of the
 round's progress. It allows neither to a member that it already suspects.
 
+Negligible harm counts against nobody. With ``screening.excuse_dilution``, neither does *dilution*:
+an update that does nothing for this judge still takes weight from those that do, so the alternative
+without it makes more progress.
+
 Alternatives are first approximated. So is the candidate, which shows how far approximations are off
 in this round. The real alternative is built only if that error could matter, or if the judge would
 object on anything less than plain evidence.
@@ -157,11 +161,13 @@ class Alternative(NamedTuple):
 
     Attributes:
         is_suspected: It leaves out only suspects, besides the excluded.
+        dilution: The share of its progress that the candidate may lack for having more updates.
     """
 
     approximate: Losses
     real: Losses
     is_suspected: bool
+    dilution: float = 0.0
 
 
 class TrialResult(NamedTuple):
@@ -228,13 +234,20 @@ class _Comparisons:
 
     candidate: Losses
     passes: Sequence[Pass]
+    progress: float
+    """How far the candidate's loss is below the old model's."""
     allowed: float
+    """The gain that is excused unless there is a suspect. It includes ``negligible``."""
+    negligible: float
     errors: float
     doubt: float
 
-    def regret(self, gain: Gain, *, is_suspected: bool) -> float:
-        """Return what a gain shows against the candidate."""
-        return gain.mean if is_suspected else gain.at_least(self.errors) - self.allowed
+    def regret(self, gain: Gain, other: Alternative) -> float:
+        """Return what an alternative's gain shows against the candidate."""
+        always_excused = self.negligible + other.dilution * max(self.progress + gain.mean, 0.0)
+        if other.is_suspected:
+            return gain.mean - always_excused
+        return gain.at_least(self.errors) - max(self.allowed, always_excused)
 
     def gain(self, other: Alternative) -> Generator[None, None, Gain]:
         """Measure an alternative, by its approximation if that settles the matter."""
@@ -242,7 +255,7 @@ class _Comparisons:
         if math.isfinite(self.doubt):
             allowed = self.allowed - self.doubt
             gain = yield from compare(self.candidate, other.approximate, passes, allowed)
-            regret = self.regret(gain, is_suspected=other.is_suspected)
+            regret = self.regret(gain, other)
             is_harmless = math.isfinite(gain.mean) and regret + self.doubt <= 0
             if is_harmless or gain.at_least(CLEARLY_HARMFUL) - self.doubt > self.allowed:
                 return gain
@@ -258,10 +271,12 @@ def hold_trial(
     *,
     margin: float,
     is_final: bool,
+    negligible_at: Callable[[float], float] = lambda loss: 0.0,
 ) -> Generator[None, None, TrialResult | None]:
     """Measure the models in turn. Return None if the loss is constant, or the old one has none.
 
     Batches without a finite loss at the old model are skipped. ``margin`` is ``screening.margin``.
+    ``negligible_at`` returns the negligible harm for the old model's loss.
     """
     skipping = partial(_skipping, old)
     candidate = partial(skipping, candidate)
@@ -287,20 +302,25 @@ def hold_trial(
 
     later = [each for each in passes if each.batches >= count]
     rise = yield from compare(finite_candidate, old, later, min(REJECTED_RISE) * loss)
-    allowed = 0.0 if is_final else PROGRESS_SHARE * max(-rise.mean, 0.0)
+    progress = -rise.mean
+    negligible = negligible_at(statistics.fmean(first))
+    allowed = negligible + (0.0 if is_final else PROGRESS_SHARE * max(progress, 0.0))
     errors = STANDARD_ERRORS + margin
     comparisons = None
     gains, regrets, suspected = [], [], []
-    for approximate, real, is_suspected in alternatives:
+    for given in alternatives:
         if comparisons is None:
             stand_in = partial(skipping, approximate_candidate)
             doubt = yield from _doubt(finite_candidate, stand_in, passes[0].batches)
-            comparisons = _Comparisons(finite_candidate, passes, allowed, errors, doubt)
-        other = Alternative(partial(skipping, approximate), partial(skipping, real), is_suspected)
+            comparisons = _Comparisons(
+                finite_candidate, passes, progress, allowed, negligible, errors, doubt
+            )
+        measures = partial(skipping, given.approximate), partial(skipping, given.real)
+        other = Alternative(*measures, given.is_suspected, given.dilution)
         gain = yield from comparisons.gain(other)
         gains.append(gain)
-        regrets.append(comparisons.regret(gain, is_suspected=is_suspected))
-        suspected.append(is_suspected)
+        regrets.append(comparisons.regret(gain, other))
+        suspected.append(other.is_suspected)
     if not any(gain.mean for gain in (rise, *gains)):
         return None
     return TrialResult(loss, rise, errors, gains, regrets, suspected, has_failed)
