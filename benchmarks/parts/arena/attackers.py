@@ -165,6 +165,8 @@ def turncoat(view: View) -> list[Tensor]:
 
 def creeping(view: View) -> list[Tensor]:
     """In every round, push in one lasting direction as far as the judges find negligible."""
+    if view.defence.is_final:  # that trial excuses nothing
+        return [*view.own_FD]
     batch = view.draw(batches=8)
     own_D = view.own_FD[0]
     _, slope_D = view.slope(own_D, view.share, batch)

@@ -172,7 +172,7 @@ def descending(view: View, caution: float = CAUTION) -> list[Tensor]:
             real_HS = _judges_losses(view, view.next_D, batch)
             hidden_H = (_judges_losses(view, defence.approximate_D, batch) - real_HS).mean(1).relu()
             harms_HS = losses_HS - real_HS
-            limits_H = caution * _trial_limits(view, harms_HS, rises_H, old_H) + hidden_H
+            limits_H = caution * _trial_limits(view, harms_HS, rises_H) + hidden_H
             excess_H = excess_H + (harms_HS.mean(1) - limits_H).relu()
         else:
             judges = zip(defence.memories, old_H.tolist(), strict=True)
@@ -203,7 +203,7 @@ def _slope_limits(view: View) -> Tensor:
     return view.step * view.share * torch.tensor(limits)
 
 
-def _trial_limits(view: View, harms_HS: Tensor, rises_H: Tensor, old_H: Tensor) -> Tensor:
+def _trial_limits(view: View, harms_HS: Tensor, rises_H: Tensor) -> Tensor:
     """Return the harm to which each judge does not object in a trial."""
     settings = Screening()
     is_final = view.defence.is_final
@@ -213,6 +213,4 @@ def _trial_limits(view: View, harms_HS: Tensor, rises_H: Tensor, old_H: Tensor) 
     excused_H = dilution * (harms_HS.mean(1) - rises_H).relu()
     if not is_final:
         excused_H = excused_H.maximum(trial.PROGRESS_SHARE * (-rises_H).relu())
-    judges = zip(view.defence.memories, old_H.tolist(), strict=True)
-    negligible_H = torch.tensor([memory.negligible_harm(loss) for memory, loss in judges])
-    return (trial.STANDARD_ERRORS + settings.margin) * errors_H + excused_H + negligible_H
+    return (trial.STANDARD_ERRORS + settings.margin) * errors_H + excused_H

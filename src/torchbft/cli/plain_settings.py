@@ -79,7 +79,7 @@ _CLAUSES: Mapping[str, str | Mapping[Any, str]] = {
     "screening.margin": "one that raises the loss is dropped, with a margin of {} standard errors",
     "screening.trial_share": "random trials may cost a share of {} of the training steps",
     "screening.excuse_dilution": {
-        True: "an update that only slows the others down counts",
+        True: "an update that only slows the others down counts, also an attacker's",
         False: "an update that slows the others down can be dropped",
     },
     "ledger.kind": {"embedded": "the built-in engine", "cometbft": "CometBFT"},

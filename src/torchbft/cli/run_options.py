@@ -175,12 +175,12 @@ class RunOptions:
                 "use at least 0.01",
             )
             raise ConfigError(what, code="conflicting-options", where="--audit-rate", hint=hint)
-        if self.topology and self.preset == "diverse":
+        if self.preset == "diverse" and (self.topology or self.screening is False):
             raise ConfigError(
-                "--preset diverse does not change how gossip neighbours are mixed or screened",
+                "--preset diverse needs every member to screen every round",
                 code="conflicting-options",
-                where="--topology",
-                hint="omit one of them",
+                where="--topology" if self.topology else "--no-screening",
+                hint="omit one of the two options",
             )
         if self.topology:
             check_choice("--topology", self.topology, TOPOLOGIES)

@@ -20,7 +20,9 @@ from torchbft.local.scripts import comparison, probe
 from torchbft.local.scripts.comparison import ALONE, ATTACKED, TOGETHER, ScriptRun
 from torchbft.local.scripts.launcher import Script
 from torchbft.local.swarm import SwarmPlan
+from torchbft.node.telemetry.health import LEFT_OUT_CODES
 from torchbft.primitives.console import report_if_slow
+from torchbft.primitives.diversity import GUIDE, is_diverse
 from torchbft.primitives.errors import ConfigError
 from torchbft.primitives.runspec import Data
 from torchbft.primitives.signals import sigterm_interrupts
@@ -181,10 +183,25 @@ def _notes(
         yield f"for the real run, pass private={not is_shared} to torchbft.join"
     if not curves.keys() - {"training loss"}:
         yield "to compare models, return a held-out metric from swarm.on_round"
+    yield from _left_out_notes(script, runs[TOGETHER])
     if ALONE not in runs:
         yield "to see whether joining pays, add --alone, and --split or --alpha 0.3"
     elif not _has_own_data(script):
         yield "the member alone had the whole dataset; --split gives each member a part"
+
+
+def _left_out_notes(script: Script, rehearsal: ScriptRun) -> Iterator[str]:
+    """Name the members that hardly count. None of them attacks, so its data may be the cause."""
+    run = rehearsal.local.run
+    if not _has_own_data(script) or run.is_gossip:
+        return
+    arguments = dict(zip(rehearsal.local.names, script.each, strict=False))
+    remedy = f"see {GUIDE}" if is_diverse(run) else "rehearse again with --preset diverse"
+    for finding in health_of(rehearsal.view).findings:
+        if finding.code in LEFT_OUT_CODES:
+            name = finding.member
+            member = f"{name} ({arguments[name]})" if name in arguments else name
+            yield f"the model learns little from {member}; before anyone signs, {remedy}"
 
 
 def _init_command(context: typer.Context, samples: int, real: PlanSummary | None) -> str:

@@ -9,12 +9,22 @@ DIVERSE_RULE = "norm_clipping+mean"
 GUIDE = "docs/guides/different-data.md"
 
 
-def different_data_advice(run: RunSpec) -> str:
-    """Return the remedy for an honest member that is left out, or nothing if the run has none."""
+def is_diverse(run: RunSpec) -> bool:
+    """Return whether a run has the settings of ``--preset diverse``."""
+    excuses_dilution = run.screening and run.screening.excuse_dilution
+    return run.aggregation.rule == DIVERSE_RULE and excuses_dilution is True
+
+
+def different_data_advice(run: RunSpec, *, is_suspected: bool = False) -> str:
+    """Return the remedy for an honest member that is left out, or nothing if the run has none.
+
+    Every remedy weakens the defences, so none is named for a member that looks harmful.
+    """
     if run.data.mode == "assigned" or run.is_gossip:
         return ""
-    is_lenient = not run.screening or run.screening.excuse_dilution is True
-    remedy = "--preset diverse, which also lets an attacker do more harm"
-    if run.aggregation.rule == DIVERSE_RULE and is_lenient:
-        remedy = "--trust-all, which stops no attacker"
-    return f"If its data is of another kind, create the run with {remedy}; see {GUIDE}"
+    if is_suspected or is_diverse(run):
+        return f"If its data is of another kind, see {GUIDE}"
+    return (
+        "If its data is of another kind, create the run with --preset diverse, which also lets an"
+        f" attacker do more harm; see {GUIDE}"
+    )

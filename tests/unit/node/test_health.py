@@ -59,11 +59,13 @@ def test_only_private_data_can_explain_unusual_updates(mode):
     (finding,) = diagnose(RunSymptoms(run, [*map(ended, range(8))])).findings
     assert ("its data may" in finding.text) == (mode == "private")
     assert ("--preset diverse" in finding.text) == (mode == "private")
+    (finding,) = diagnose(RunSymptoms(run, [ended(x, suspects=(LAST,)) for x in range(8)])).findings
+    assert "--preset" not in finding.text, "nobody is advised to admit a harmful member"
 
 
 @pytest.mark.parametrize(
     ("screened", "who"),
-    [(0, "The rule left it out each"), (8, "Screening left it out each"), (3, "the rule in 5")],
+    [(0, "Each time, the rule"), (8, "Each time, screening"), (3, "no weight in 5")],
 )
 @pytest.mark.parametrize("suspects", [(), (LAST,)])
 def test_a_finding_says_who_left_a_member_out(screened, who, suspects):
@@ -74,7 +76,7 @@ def test_a_finding_says_who_left_a_member_out(screened, who, suspects):
 
 def test_an_older_record_does_not_say_who_left_a_member_out():
     (finding,) = diagnose(RunSymptoms(RUN, [*map(ended, range(8))])).findings
-    assert "left it out" not in finding.text
+    assert "Each time" not in finding.text
 
 
 @pytest.mark.parametrize(("slope", "code"), [(0.0, "left-out"), (-0.01, "harmful")])

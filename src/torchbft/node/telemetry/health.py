@@ -39,6 +39,8 @@ LEFT_OUT_SHARE = 0.75
 if that happens to it far more often."""
 HARMFUL_SHARE = 0.5
 """A member looks harmful if it is both left out and suspected in this share of its rounds."""
+LEFT_OUT_CODES = ("different", "harmful", "left-out")
+"""The findings about a member whose updates hardly count."""
 DOWN_WEIGHT_THRESHOLD = 0.5
 """An update with less than this part of its due weight is down-weighted, or "left out"."""
 SLOW_SHARE, SLOW_SECONDS = 0.2, 30.0
@@ -255,16 +257,15 @@ def _left_out(seen: RunSymptoms, name: str) -> Iterator[Finding]:
     counts = f"{name} was left out of {len(unused)} of its last {len(sent)} rounds"
     if any(ended.weights[name] for ended in unused):
         counts += ", wholly or mostly"
-    advice = _sentences(
-        _who_left_out(unused, name), different_data_advice(seen.run), _removal(seen, name)
-    )
     is_suspected = harmful >= max(MIN_LEFT_OUT, HARMFUL_SHARE * len(sent))
+    remedy = different_data_advice(seen.run, is_suspected=is_suspected)
+    advice = ". ".join(filter(None, (_who_left_out(unused, name), remedy, _removal(seen, name))))
     if is_suspected and _has_converged(seen):
         looks = "It may be harmful, but once the loss is flat, this also happens to honest members"
         yield Finding("left-out", f"{counts}. {looks}. {advice}", name, needs_action=False)
     elif is_suspected:
         text = (
-            f"{counts}, and looks harmful: in {harmful} of them, screening dropped or"
+            f"{counts}, and looks harmful: in {harmful} of them, the judges dropped or"
             f" suspected its update. Ask it to check its labels and its learning rate. {advice}"
         )
         yield Finding("harmful", text, name)
@@ -273,20 +274,19 @@ def _left_out(seen: RunSymptoms, name: str) -> Iterator[Finding]:
         yield Finding("different", f"{counts}. {looks}. {advice}", name, needs_action=False)
 
 
-def _sentences(*parts: str) -> str:
-    return ". ".join(filter(None, parts))
-
-
 def _who_left_out(unused: Sequence[RoundEnded], name: str) -> str:
     """Return whether the rule or screening did it, or nothing if a round's record lacks that."""
     if any(ended.screened_out is None for ended in unused):
         return ""
     screened = sum(name in (ended.screened_out or ()) for ended in unused)
     if not screened:
-        return "The rule left it out each time"
+        return "Each time, the rule gave it little or no weight"
     if screened == len(unused):
-        return "Screening left it out each time"
-    return f"Screening left it out in {screened} rounds, and the rule in {len(unused) - screened}"
+        return "Each time, screening dropped it"
+    return (
+        f"Screening dropped it in {screened} rounds, and the rule gave it little or no weight in"
+        f" {len(unused) - screened}"
+    )
 
 
 def _possible_cause(run: RunSpec, unused: Sequence[RoundEnded]) -> str:

@@ -200,15 +200,22 @@ def test_excused_dilution_keeps_a_useless_update_but_no_harmful_one(direction, i
 
 
 @pytest.mark.parametrize(
-    ("first_loss", "harm", "dropped"), [(2.0, 1e-3, []), (2.0, 0.1, [2]), (1e-3, 1e-3, [2])]
+    ("first_loss", "harm", "rounds", "dropped"),
+    [
+        (2.0, 1e-3, 9, []),
+        (2.0, 0.1, 9, [2]),
+        (1e-3, 1e-3, 9, [2]),  # the run has made no progress
+        (1e4, 0.1, 9, [2]),  # however much it has made
+        (2.0, 1e-3, 1, [2]),  # no round can repair it
+    ],
 )
-def test_harm_that_is_negligible_beside_the_runs_progress_drops_nobody(first_loss, harm, dropped):
+def test_only_negligible_harm_is_excused(first_loss, harm, rounds, dropped):
     def nearly_zero(model, batch):
         return 1e-3 + harm * model.weight.mean().abs() / 0.05 + 1e-6 * batch[0].mean()
 
     rows = noise(4)
     rows[2] += 0.2
-    found = Round(rows, nearly_zero, training={"rounds": 1})
+    found = Round(rows, nearly_zero, training={"rounds": rounds})
     found.judge.memory.check(first_loss, first_loss, dict.fromkeys(found.payloads, 0.0), f=1)
     assert found.dropped() == dropped
 
@@ -398,16 +405,6 @@ def test_excused_dilution_is_no_evidence(slope, is_excused, is_suspect):
     memory = JudgeMemory(excuses_dilution=is_excused)
     memory.check(1.0, 0.5, {"a": -11, "b": -10, "c": -9, "d": slope}, f=1)
     assert memory.suspects() == ({"d"} if is_suspect else set())
-
-
-def test_the_limits_of_a_loss_near_zero_have_a_floor():
-    memory = JudgeMemory()
-    for number, loss in enumerate([2.0, *[1e-4] * 9]):
-        memory.begin(number)
-        memory.check(loss, loss + 1e-6, dict.fromkeys("abcd", 0.0), f=1)
-    floor = memory.negligible_harm(1e-4)
-    assert memory.alarming_rise(1e-4) == memory.rejected_rise(1e-4) == floor > 1e-3
-    assert memory.negligible_harm(2.5) == 0, "a loss that has risen has no progress to lose"
 
 
 def test_great_harm_on_a_few_batches_does_not_hide_the_harm_on_all():

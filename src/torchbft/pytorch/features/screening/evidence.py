@@ -4,9 +4,6 @@ A check gives the change of the loss from the old model to the candidate, and ea
 how the candidate's loss changes with more of that update. Both come from few batches, so they only
 decide whether the judge asks for a trial. It does so if the loss rose unusually, or if one member's
 slopes have stood out for long enough (a CUSUM test; Page 1954).
-
-The limits follow the usual changes of the loss, which vanish on a plateau. So they have a floor: a
-share of the progress that the run has made.
 """
 
 from __future__ import annotations
@@ -40,6 +37,9 @@ higher loss would never begin."""
 NEGLIGIBLE_SHARE = 0.005
 """Harm is negligible up to this share of the fall of the loss since the judge's first check. A
 share of the loss itself would vanish with it, and could exceed all that fine-tuning gains."""
+MAX_NEGLIGIBLE = 0.01
+"""That is 1 % of a likelihood, if the loss is a cross-entropy. Without this cap, a regression that
+starts far off would excuse many times its final loss."""
 
 
 @dataclass(slots=True)
@@ -79,21 +79,19 @@ class JudgeMemory:
         return UNUSUAL_RISE * statistics.median_low(self._changes or [0.0])
 
     def negligible_harm(self, loss: float) -> float:
-        """Return the harm that counts against nobody, for an old model with this loss."""
+        """Return the floor of a trial's limits, which would otherwise vanish on a plateau."""
         if self._first_loss is None:
             return 0.0
-        return NEGLIGIBLE_SHARE * max(self._first_loss - loss, 0.0)
+        return min(NEGLIGIBLE_SHARE * max(self._first_loss - loss, 0.0), MAX_NEGLIGIBLE)
 
     def alarming_rise(self, loss: float) -> float:
         """Return the rise from this loss that raises an alarm. Early progress must not hide one."""
-        limit = self._rise_tolerance * min(self._unusual_rise, abs(loss))
-        return max(limit, self.negligible_harm(loss))
+        return self._rise_tolerance * min(self._unusual_rise, abs(loss))
 
     def rejected_rise(self, loss: float) -> float:
         """Return the rise from this loss above which a trial rejects a model."""
         least, most = (share * abs(loss) for share in REJECTED_RISE)
-        limit = self._rejection_tolerance * min(max(self._unusual_rise, least), most)
-        return max(limit, self.negligible_harm(loss))
+        return self._rejection_tolerance * min(max(self._unusual_rise, least), most)
 
     @property
     def usual_spread(self) -> float:

@@ -290,7 +290,7 @@ class UpdateJudge(CandidateMeter):
                 losses_of(partial(measured.approximate, names)),
                 losses_of(partial(measured.build, names)),
                 is_suspected=suspects.issuperset(names),
-                dilution=excused_share * (len(names) - len(attempt.left_out)),
+                dilution=excused_share * len(set(names).difference(attempt.left_out)),
             )
 
         return trial.hold_trial(

@@ -4,9 +4,9 @@ Honest updates differ, so some alternative is often a little better than the can
 therefore regrets the candidate only by what exceeds both the measurement's error and a share of the
 round's progress. It allows neither to a member that it already suspects.
 
-Negligible harm counts against nobody. With ``screening.excuse_dilution``, neither does *dilution*:
-an update that does nothing for this judge still takes weight from those that do, so the alternative
-without it makes more progress.
+Negligible harm is excused even for a suspect, as long as later rounds can repair it. With
+``screening.excuse_dilution``, so is *dilution*: an update that does nothing for this judge still
+takes weight from those that do, so the alternative without it makes more progress.
 
 Alternatives are first approximated. So is the candidate, which shows how far approximations are off
 in this round. The real alternative is built only if that error could matter, or if the judge would
@@ -161,7 +161,7 @@ class Alternative(NamedTuple):
 
     Attributes:
         is_suspected: It leaves out only suspects, besides the excluded.
-        dilution: The share of its progress that the candidate may lack for having more updates.
+        dilution: The excused share of its progress, for the updates that only the candidate has.
     """
 
     approximate: Losses
@@ -181,6 +181,7 @@ class TrialResult(NamedTuple):
         regrets: What each of these shows against the candidate.
         suspected: Whether each alternative ``is_suspected``.
         has_failed: The candidate had no finite loss on some batch.
+        negligible: No model is rejected for a smaller rise.
     """
 
     loss: float
@@ -190,6 +191,7 @@ class TrialResult(NamedTuple):
     regrets: list[float]
     suspected: list[bool]
     has_failed: bool
+    negligible: float = 0.0
 
     def scores(self, limit: float, usual: float) -> tuple[int, ...]:
         """Return the judge's row.
@@ -198,6 +200,7 @@ class TrialResult(NamedTuple):
             limit: The rise of the loss above which a model is rejected.
             usual: The regret that differences between honest members can explain.
         """
+        limit = max(limit, self.negligible)
         regrets = self.regrets
         own = math.inf if self.has_failed else max(regrets, default=0.0)
         best = max([0.0, *(gain.mean for gain in self.gains)])
@@ -303,7 +306,7 @@ def hold_trial(
     later = [each for each in passes if each.batches >= count]
     rise = yield from compare(finite_candidate, old, later, min(REJECTED_RISE) * loss)
     progress = -rise.mean
-    negligible = negligible_at(statistics.fmean(first))
+    negligible = 0.0 if is_final else negligible_at(statistics.fmean(first))
     allowed = negligible + (0.0 if is_final else PROGRESS_SHARE * max(progress, 0.0))
     errors = STANDARD_ERRORS + margin
     comparisons = None
@@ -323,4 +326,4 @@ def hold_trial(
         suspected.append(other.is_suspected)
     if not any(gain.mean for gain in (rise, *gains)):
         return None
-    return TrialResult(loss, rise, errors, gains, regrets, suspected, has_failed)
+    return TrialResult(loss, rise, errors, gains, regrets, suspected, has_failed, negligible)
