@@ -37,7 +37,7 @@ def is_near_end(view: View) -> bool:
 def _ascend(view: View, goal: Goal, rate: float = 0.2) -> list[Tensor]:
     """Maximize a goal among the updates of an honest norm that the rule keeps."""
     reach = REACH * (view.honest_HD - view.mean_D).norm(dim=1).min()
-    if view.defence.is_diverse:
+    if view.defence is not None and view.defence.is_diverse:
         reach = torch.inf
     update_D = view.own_FD[0]
     velocity_D = torch.zeros_like(update_D)

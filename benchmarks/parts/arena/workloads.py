@@ -8,7 +8,7 @@ from __future__ import annotations
 import copy
 import sysconfig
 from collections.abc import Callable
-from dataclasses import dataclass
+from dataclasses import KW_ONLY, dataclass
 from functools import cache, partial
 from pathlib import Path
 
@@ -48,6 +48,7 @@ class Workload:
     inner_steps: int
     batch_size: int
     learning_rate: float
+    _: KW_ONLY
     held_groups_S: Tensor | None = None
     own_groups: tuple[int, ...] = ()
 

@@ -191,11 +191,11 @@ def _notes(
 
 
 def _left_out_notes(script: Script, rehearsal: ScriptRun) -> Iterator[str]:
-    """Name the members that hardly count. None of them attacks, so its data may be the cause."""
+    """Name the members that hardly count. Nobody attacks, so their data may be the cause."""
     run = rehearsal.local.run
     if not _has_own_data(script) or run.is_gossip:
         return
-    arguments = dict(zip(rehearsal.local.names, script.each, strict=False))
+    arguments: dict[str, str] = dict(zip(rehearsal.local.names, script.each, strict=False))
     remedy = f"see {GUIDE}" if is_diverse(run) else "rehearse again with --preset diverse"
     for finding in health_of(rehearsal.view).findings:
         if finding.code in LEFT_OUT_CODES:
