@@ -366,7 +366,7 @@ class ModelStore:
         self._log.drop()
 
     def _check_same_model(self, state: AgreedState, *, is_proposal: bool) -> None:
-        """``is_proposal``: the state would replace a pending start state."""
+        """Check a fetched state. One that ``is_proposal`` would replace a pending start state."""
         rule = self._pipeline.rule
         if self.state is None:
             if self.expected is not None:

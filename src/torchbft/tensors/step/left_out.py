@@ -24,7 +24,11 @@ NORM_FACTOR = 3.0
 
 
 class _Reason(NamedTuple):
-    """Who left an update out, and why. ``may_differ``: different data would explain it."""
+    """Who left an update out, and why.
+
+    Attributes:
+        may_differ: The cause may be that the member's data is of another kind.
+    """
 
     by: str
     text: str

@@ -38,8 +38,8 @@ NEGLIGIBLE_SHARE = 0.005
 """Harm is negligible up to this share of the fall of the loss since the judge's first check. A
 share of the loss itself would vanish with it, and could exceed all that fine-tuning gains."""
 MAX_NEGLIGIBLE = 0.01
-"""That is 1 % of a likelihood, if the loss is a cross-entropy. Without this cap, a regression that
-starts far off would excuse many times its final loss."""
+"""The most harm that is negligible. For a cross-entropy, it raises the perplexity by 1 %. Without
+this cap, a regression whose first loss is huge would excuse many times its final loss."""
 
 
 @dataclass(slots=True)

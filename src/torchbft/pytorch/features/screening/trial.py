@@ -161,7 +161,7 @@ class Alternative(NamedTuple):
 
     Attributes:
         is_suspected: It leaves out only suspects, besides the excluded.
-        dilution: The excused share of its progress, for the updates that only the candidate has.
+        dilution: The share of this model's progress that the candidate may lack without regret.
     """
 
     approximate: Losses
