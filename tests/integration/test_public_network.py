@@ -82,10 +82,13 @@ def test_a_newcomer_with_the_public_token_is_paid_and_can_vanish_return_and_leav
         start(guest)
         wait_for_status(name, "active")
         assert printed("leave", guest)["gave_up_seat"]
-        wait_for_status(name, "left")
+        leaver = members.pop(guest)  # its script ends with its seat
+        try:
+            wait_for_status(name, "left")
+        finally:
+            leaver.kill()
         traces = [path.read_text() for path in guest.parent.glob("peers/*/trace.jsonl")]
         assert [VOTED_OUT in trace for trace in traces] == [False]
-        members.pop(guest).kill()
         assert printed("invite", "--public", "--revoke", "--run", founder)["done"]
         monkeypatch.setattr(enrolment, "CONTACT_SECONDS", 0.0)
         assert main(["join", token, "--dir", str(tmp_path / "f"), "--yes"]) == 2

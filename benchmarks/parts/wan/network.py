@@ -250,16 +250,17 @@ def _forward(devices: list[int], link: Link, closed: int, unlimited: set[int]) -
             ready = select.select([closed, *devices], [], [], left)[0]
             if closed in ready:
                 os._exit(0)
-            now = time.monotonic()
             for device in ready:
                 with suppress(BlockingIOError):
                     for _ in range(BATCH):
                         packet = os.read(device, link.mtu)
                         to = routes.get(packet[DESTINATION]) if packet[0] >> 4 == 4 else None
-                        sent = transmit(uplinks, device, packet, now)
+                        # A packet may have been sent since the batch began.
+                        sent = transmit(uplinks, device, packet, time.monotonic())
                         if to is not None and sent and chance() >= link.loss:
                             entry = (sent + link.delay, next(order), False, to, packet)
                             heapq.heappush(in_flight, entry)
+            now = time.monotonic()
             while in_flight and in_flight[0][0] <= now:
                 at, _, has_arrived, to, packet = heapq.heappop(in_flight)
                 if has_arrived:
