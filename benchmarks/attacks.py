@@ -2,10 +2,10 @@
 
     python benchmarks/attacks.py [--attacks A,B] [--seeds 0-4] [--json]
 
-By default this runs all attacks that are not adaptive; ``--attacks adaptive`` runs the others. The
-reference models are trained once per seed. The output is one JSON object with each attack's
-accuracy gap to the trusted reference, the peers that were named, and the checks that failed. Exits
-with 1 if any did.
+By default this runs all attacks that are not adaptive; ``--attacks adaptive`` runs the others. Each
+run has its own reference models, which train on its samples. The output is one JSON object with
+each attack's accuracy gap to the trusted reference, the peers that were named, and the checks that
+failed. Exits with 1 if any did.
 """
 
 from __future__ import annotations
@@ -15,18 +15,14 @@ import json
 import platform
 import statistics
 import sys
-from dataclasses import replace
 from typing import Any
 
 import torch
 from support.measuring import scratch_directory
 
 from torchbft import attacks
-from torchbft.bench.baselines import simulate
-from torchbft.local.attackers import choose_attackers, train_undefended
 from torchbft.local.demo import run_demo
-from torchbft.local.outcome import References
-from torchbft.local.swarm import SwarmPlan, create_local_run
+from torchbft.local.swarm import SwarmPlan
 
 MEAN_GAP, MAX_GAP, MIN_REFERENCE, MIN_UNDEFENDED_LOSS = 1.0, 2.0, 97.5, 10.0
 """Bounds for ledger-assigned data, in points of accuracy: the mean and the maximum gap to the
@@ -51,29 +47,11 @@ def select_attacks(text: str) -> list[str]:
     return text.split(",") if text else standard
 
 
-def run_one(
-    attack: str, seed: int, known: References | None, rounds: int
-) -> tuple[dict[str, Any], References]:
-    """Run one demo, reusing the seed's references if known. Return its result and references."""
+def run_one(attack: str, seed: int, rounds: int) -> dict[str, Any]:
+    """Run one demo, and return its result."""
     with scratch_directory() as directory:
         plan = SwarmPlan(out=directory / "run", seed=seed, rounds=rounds)
-        if known is not None:
-            known = with_undefended(known, replace(plan, out=directory / "probe"), attack)
-        result = run_demo(plan, attack, BYZANTINE, known=known, quiet=True)
-    keys = ("reference_accuracy", "honest_only_accuracy", "undefended_accuracy")
-    return result, known or References(*(result[key] for key in keys))
-
-
-def with_undefended(known: References, plan: SwarmPlan, attack: str) -> References:
-    """Return a seed's references, with the undefended accuracy recomputed for this attack."""
-    local = create_local_run(plan)
-    attackers = choose_attackers(local.names, BYZANTINE, plan.seed)
-
-    def percent(**more: Any) -> float:
-        return 100.0 * (simulate(local.task, local.run, evaluate_every=0, **more).accuracy or 0.0)
-
-    undefended = train_undefended(local, attack, attackers, None, percent)
-    return References(known.reference_accuracy, known.honest_only_accuracy, undefended)
+        return run_demo(plan, attack, BYZANTINE, quiet=True)
 
 
 def failed_checks(attack: str, results: list[dict[str, Any]]) -> list[str]:
@@ -138,12 +116,11 @@ def main() -> int:
     args = parser.parse_args()
     torch.set_num_threads(1)
     names = select_attacks(args.attacks)
-    references: dict[int, References] = {}
     summaries = []
     for name in names:
         results = []
         for seed in parse_seeds(args.seeds):
-            result, references[seed] = run_one(name, seed, references.get(seed), args.rounds)
+            result = run_one(name, seed, args.rounds)
             results.append(result)
             verdict = "; ".join(failed_checks(name, [result])) or "all checks passed"
             print(

@@ -5,11 +5,20 @@ from __future__ import annotations
 import json
 import random
 import subprocess
+from contextlib import closing, nullcontext
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
+from unittest.mock import patch
 
 import pytest
 
+from torchbft.bench.baselines import assigned_samples
+from torchbft.local.attackers import install_attack
+from torchbft.local.outcome import final_loss
+from torchbft.local.presets import train_references
+from torchbft.local.swarm import SwarmPlan, create_local_run, run_swarm
+from torchbft.report.run_view import load_run_view
 from torchbft.verify.run import verify
 from warm_python import warm_python
 
@@ -50,6 +59,38 @@ def test_a_minimal_demo_ends_with_one_model_and_a_verified_ledger(tmp_path: Path
     assert result["honest_roots_equal"]
     assert result["ledger_verified"], result["problems"]
     assert result["root"][:16] in Path(result["report"]).read_text()
+
+
+@pytest.mark.parametrize(
+    ("baseline", "changes"),
+    [
+        ("unscreened", {}),
+        pytest.param("unscreened", {"alpha": 0.5}, marks=pytest.mark.slow),
+        pytest.param("undefended", {"rule": "mean", "trust_all": True}, marks=pytest.mark.slow),
+        pytest.param("reference", {"rule": "mean", "trust_all": True}, marks=pytest.mark.slow),
+    ],
+)
+def test_a_baseline_equals_the_real_run_with_that_change(tmp_path, baseline, changes):
+    plan = SwarmPlan(tmp_path / "run", peers=4, rounds=2, inner_steps=4)
+    real = create_local_run(replace(plan, screening=False, **changes))
+    attackers = () if baseline == "reference" else real.names[1:2]
+    with (
+        closing(install_attack(real, "sign_flip", attackers, None)) if attackers else nullcontext()
+    ):
+        run_swarm(real, real.without(attackers), seconds=SECONDS, quiet=True)
+    loss = final_loss(load_run_view(plan.out), real.without(attackers))
+
+    # The demo's own run differs in its settings, and its ledger assigns the samples.
+    defended = create_local_run(replace(plan, out=tmp_path / "defended", alpha=real.plan.alpha))
+    samples = assigned_samples(real.run, plan.out)
+
+    def baseline_loss(assigned):
+        with patch("torchbft.bench.baselines.assigned_samples", return_value=assigned):
+            found = train_references(defended, "sign_flip", attackers, None)
+        return getattr(found, f"{baseline}_loss")
+
+    assert baseline_loss(samples) == loss
+    assert real.shards or baseline_loss(()) != loss
 
 
 @pytest.mark.slow

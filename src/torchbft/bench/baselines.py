@@ -1,25 +1,30 @@
 """Reference accuracies from a cohort of peers that train one after another in one process.
 
 There is no ledger and no network. The result is what a trusted aggregator would reach with the same
-task, data, inner steps and outer steps. With ``checks=False`` it is the undefended baseline: every
-update enters a plain mean, even if it contains NaN.
+task, data, inner steps and outer steps.
 
-Shapes: N updates, D parameters, R rows, B float buffer values, I integer buffer values.
+Given a real run's samples, it is bitwise identical to that run, unless
+the run has overlap, unequal steps, gossip or judges.
+
+Shape suffix: D parameters.
 """
 
 from __future__ import annotations
 
 import dataclasses
+import math
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
+from pathlib import Path
 
-import msgspec
-import numpy as np
+import torch
 from torch import Tensor
 
 from torchbft.bench.in_process import Cohort, train_batches
+from torchbft.primitives.errors import TorchbftError
 from torchbft.primitives.ids import PeerId
-from torchbft.primitives.runspec import NEW_OUTER, Outer, RunSpec
+from torchbft.primitives.runspec import RunSpec
+from torchbft.protocols.round.ledger.assignment import sample_indices
 from torchbft.pytorch.data import Feed, MapStyle, own_positions, private_seed, round_samples
 from torchbft.pytorch.features.extension import task_loss
 from torchbft.pytorch.joining.start_state import initial_state
@@ -28,22 +33,15 @@ from torchbft.pytorch.round.attacker import TrainBatch, intercept_updates, watch
 from torchbft.pytorch.round.local_round import LocalRound
 from torchbft.pytorch.solo import Slices
 from torchbft.pytorch.task import Task, TaskStep, build_model, evaluate
-from torchbft.tensors.advance import integer_median
 from torchbft.tensors.aggregation import get
-from torchbft.tensors.compression import get_codec
-from torchbft.tensors.compression.lowbit import LowBitCodec
-from torchbft.tensors.compression.reader import PayloadReader
-from torchbft.tensors.exact import all_finite
-from torchbft.tensors.matrix.columns import Columns
-from torchbft.tensors.matrix.update_rows import UpdateRows, buffer_rows
-from torchbft.tensors.outer import AdaptiveOuterSGD
 from torchbft.tensors.state import AgreedState
-from torchbft.tensors.step.agreement import agreement
-from torchbft.tensors.step.outer_step import Aggregate, OuterStep
 from torchbft.tensors.update import Update
+from torchbft.verify.signed_ledger import SignedLedger
 
 Publish = Callable[[int, PeerId, Tensor], None]
 """Called with (round, peer, update) for each honest update, before the attackers act."""
+AssignedSamples = Sequence[Mapping[str, Sequence[int]]]
+"""For each round that counted, each member's indices into the shared dataset."""
 
 
 @dataclass(frozen=True)
@@ -91,6 +89,7 @@ def simulate(
     shards: Mapping[str, MapStyle] | None = None,
     evaluate_every: int = 1,
     screened: bool = False,
+    assigned: AssignedSamples = (),
 ) -> CohortResult:
     """Train a cohort and evaluate its model.
 
@@ -103,19 +102,18 @@ def simulate(
         f: The f that the rule is called with.
         attackers: The trainer hook of each Byzantine peer. These peers train after the honest ones.
         publish: Receives each honest update.
-        checks: False skips the codec and its validation, and takes a plain mean. The outer
-            optimizer of ``mask`` or ``sparseloco`` is then replaced by that of a dense run.
+        checks: False lets an invalid update make the model NaN, as in a mean without validation.
         shards: Each peer's private data. By default, peers get slices of the task's training set.
         evaluate_every: Rounds between evaluations. 0 evaluates only at the end.
         screened: The honest peers screen each round, and the others abstain. The run must have
             ``[screening]``.
+        assigned: The samples of a real run, from ``assigned_samples``. Other rounds and members get
+            samples in an order of their own, which can change a short run's result by much.
     """
     names = [PeerId(peer) for peer in peers or [member.name for member in run.contributors]]
     hooks = attackers or {}
     names.sort(key=lambda name: (name in hooks, name))
-    if not checks and isinstance(get_codec(run.aggregation.codec), LowBitCodec):
-        run = msgspec.structs.replace(run, outer=NEW_OUTER if run.outer.adaptive else Outer())
-    cohort = _TaskCohort(task, run, names, rule, f, hooks, shards, publish)
+    cohort = _TaskCohort(task, run, names, rule, f, hooks, shards, publish, assigned)
     if screened:
         cohort.add_honest_judges()
     measured: list[tuple[int, float, float | None]] = []
@@ -126,6 +124,43 @@ def simulate(
             measured.append((round, *cohort.evaluate()))
     numbers, losses, accuracies = zip(*measured, strict=True)
     return CohortResult(numbers, losses, accuracies, cohort.state)
+
+
+def assigned_samples(run: RunSpec, run_dir: Path) -> AssignedSamples:
+    """Return the samples that a run's ledger has assigned, which depend on the members' secrets.
+
+    There are none with private data, in gossip, and before the first signed round.
+    """
+    if run.data.mode != "assigned" or run.is_gossip:
+        return ()
+    try:
+        signed = SignedLedger(run, run_dir).rounds.values()
+    except TorchbftError:
+        return ()
+    return [
+        {
+            name: [index for part in parts for index in sample_indices(part)]
+            for name, parts in each.decided.assignments
+        }
+        for each in signed
+    ]
+
+
+@dataclass(frozen=True)
+class _Witness:
+    """An honest member's hook. As in a real run, it publishes an update before that is encoded."""
+
+    peer: PeerId
+    publish: Publish
+
+    def batch(self, x: Tensor, y: Tensor) -> tuple[Tensor, Tensor]:
+        return x, y
+
+    def update(
+        self, round: int, update: Update, codec: object, layout: object, history: object
+    ) -> Update:
+        self.publish(round, self.peer, update.parameters_D)
+        return update
 
 
 class _TaskCohort(Cohort):
@@ -139,8 +174,11 @@ class _TaskCohort(Cohort):
         hooks: Mapping[str, TrainerHook],
         shards: Mapping[str, MapStyle] | None,
         publish: Publish | None,
+        assigned: AssignedSamples,
     ) -> None:
         self._task = task
+        self._has_diverged = False
+        self._assigned = dict(enumerate(assigned))
         self._run = run
         self._publish = publish
         self._model = build_model(task, run)
@@ -151,7 +189,6 @@ class _TaskCohort(Cohort):
         self._peers = {str(x): self._member(x, hooks.get(x), shards, start) for x in names}
         rounds = {name: member.work for name, member in self._peers.items()}
         super().__init__(run, start, rounds, get(rule), f)
-        self.on_update = self._publish_if_honest
 
     def _member(
         self,
@@ -166,7 +203,8 @@ class _TaskCohort(Cohort):
         honest = TaskStep(self._task, model, optimizer, self._run, peer)
         step = watched_step(honest, hook, model, task_loss(self._task))
         work = LocalRound(model, [optimizer], (), self._run, start=start)
-        intercept_updates(work, hook, self._run)
+        witness = _Witness(peer, self._publish) if self._publish else None
+        intercept_updates(work, hook or witness, self._run)
         feed = Feed(data, self._run.training.batch_size, peer=peer)
         return _CohortMember(peer, work, step, feed, hook)
 
@@ -178,58 +216,30 @@ class _TaskCohort(Cohort):
 
     def play_round(self, *, checks: bool) -> None:
         """Train every member and aggregate their updates."""
-        if checks:
-            self.settle(self.train(self._take_steps))
+        if self._has_diverged:
             return
-        start = RoundStart(self.state.round, None, self.state)
-        updates = {}
-        for name, work in self.members.items():
-            work.begin(start)
-            self._take_steps(name, start)
-            if isinstance(update := work.update(), Update):
-                updates[name] = update
-                self._publish_if_honest(name, update)
-        self.adopt(self._plain_mean([*updates.items()]), updates.keys())
+        updates = self.train(self._take_steps)
+        if checks or len(updates) == len(self.members):
+            self.settle(updates)
+            return
+        self._has_diverged = True
+        trained = {name for name, each in self._model.named_parameters() if each.requires_grad}
+        state = self.state.select(trained)
+        nan_D = torch.full_like(state.parameters_D, math.nan)
+        self.state = dataclasses.replace(state, parameters_D=nan_D)
 
     def _take_steps(self, name: str, start: RoundStart) -> None:
         member = self._peers[name]
-        if self._slices is not None:
+        assigned = self._assigned.get(start.round, {}).get(name, ())
+        if len(assigned) == round_samples(self._run):
+            positions = assigned
+        elif self._slices is not None:
             (positions,) = self._slices.take(1)
         else:
             seed = private_seed(self._run, member.peer)
             count = round_samples(self._run)
             positions = own_positions(member.feed.samples, start.round, count, seed)
         train_batches(member.work, member.step, start, member.feed.batches(positions), member.hook)
-
-    def _publish_if_honest(self, name: str, update: Update | PayloadReader) -> None:
-        if self._publish is not None and self._peers[name].hook is None:
-            dense = update if isinstance(update, Update) else update.update()
-            self._publish(self.state.round, PeerId(name), dense.parameters_D)
-
-    def _plain_mean(self, decoded: Sequence[tuple[str, Update]]) -> AgreedState:
-        layouts = [update.layout or self.state.layout for _, update in decoded]
-        before = self.state.select(
-            {n for candidate in (self.state.layout, *layouts) for n in candidate.slices}
-        )
-        rows = [(update, layout) for (_, update), layout in zip(decoded, layouts, strict=True)]
-        updates_ND = UpdateRows(rows, before.layout)[:, :]
-        mean_D, outer = updates_ND.mean(dim=0), self.pipeline.outer
-        if isinstance(outer, AdaptiveOuterSGD) and all_finite(mean_D):
-            no_rows_R = np.zeros(before.layout.row_count, np.bool_)
-            mean = Aggregate(Columns(before.layout), mean_D, agreement(updates_ND), no_rows_R)
-            stepped = OuterStep(before, mean, outer).vectors()
-        else:
-            stepped = outer.step(before.parameters_D, before.outer_momentum_D, mean_D)
-        parameters_D, momentum_D = stepped
-        return dataclasses.replace(
-            before,
-            parameters_D=parameters_D,
-            outer_momentum_D=momentum_D,
-            float_buffers_B=buffer_rows("float_buffer", rows, before).mean(dim=0),
-            int_buffers_I=integer_median(buffer_rows("int_buffer", rows, before)),
-            round=before.round + 1,
-            inner_step=before.inner_step + self._run.training.inner_steps,
-        )
 
     def evaluate(self) -> tuple[float, float | None]:
         """Return the held-out loss and accuracy of the current state."""

@@ -17,7 +17,7 @@ from torchbft.local.attackers import (
     install_attack,
     suspects,
 )
-from torchbft.local.outcome import PERCENT, References, assess_run, describe_compression
+from torchbft.local.outcome import PERCENT, assess_run, describe_compression
 from torchbft.local.presets import preset_of_result, preset_of_run
 from torchbft.local.swarm import LocalRun, SwarmPlan, create_local_run, run_swarm
 from torchbft.primitives.ids import PeerId
@@ -40,7 +40,6 @@ def run_demo(
     *,
     strength: float | None = None,
     references: bool = True,
-    known: References | None = None,
     quiet: bool = False,
 ) -> dict[str, Any]:
     """Run a local swarm under attack, and write ``demo.json`` and ``report.html``.
@@ -51,7 +50,6 @@ def run_demo(
         byzantine: Number of attacking peers.
         strength: Strength of the attack. None uses its default.
         references: Whether to train the baselines.
-        known: Baselines that were already trained for the same plan.
         quiet: Do not show the live view.
 
     Returns:
@@ -86,8 +84,7 @@ def run_demo(
         raise KeyboardInterrupt  # an interrupted run has no result to compare
     if preset.is_large:
         torch.set_num_threads(threads)  # nothing is forked from here on
-    if references and known is None:
-        known = preset.train_baselines(attack, attackers, strength)
+    known = preset.train_baselines(attack, attackers, strength) if references else None
     verdict = verify(plan.out)
     result = assess_run(local, settings, attackers, status, known, verdict)
     result |= preset.results(known)

@@ -38,7 +38,7 @@ class References:
     Byzantine peers, and ``undefended_*`` includes their attack. The last is None for attacks on the
     protocol. ``alone_*`` is one honest member that takes its steps without the others.
     ``unscreened_*`` is the run's rule under the attack, without screening. It is None unless the
-    run has screening and a gradient attack.
+    run has screening and a gradient attack, and does not gossip.
     """
 
     reference_accuracy: float

@@ -222,13 +222,19 @@ def preset_of_result(result: Mapping[str, Any]) -> type[Preset]:
 def train_references(
     local: LocalRun, attack: str, attackers: Sequence[PeerId], strength: float | None
 ) -> References:
-    """Train the baselines in this process, on the same data as the run."""
+    """Train the baselines in this process, on the run's own samples in the same order."""
     from torchbft.bench.alone import train_alone
-    from torchbft.bench.baselines import simulate
+    from torchbft.bench.baselines import assigned_samples, simulate
+
+    run = local.run
+    assigned = assigned_samples(run, local.plan.out)
+    if run.training.is_overlapped or run.training.is_adaptive:
+        print_status("note: the baselines have no overlap, and all their members take equal steps")
 
     def train(baseline: str, **options: Any) -> tuple[float, float]:
         print_status(f"training baseline: {BASELINES[baseline]}…")
-        result = simulate(local.task, local.run, shards=local.shards, evaluate_every=0, **options)
+        options |= {"shards": local.shards, "assigned": assigned, "evaluate_every": 0}
+        result = simulate(local.task, run, **options)
         return PERCENT * (result.accuracy or 0.0), finite_loss(result.losses[-1])
 
     clean = train("reference")
@@ -236,7 +242,7 @@ def train_references(
     attacked = train_undefended(local, attack, attackers, strength, partial(train, "undefended"))
     accuracy, loss = attacked or (None, None)
     unscreened = None
-    if local.run.screening:
+    if run.screening and not run.is_gossip:  # the baselines do not gossip
         train_rule = partial(train, "unscreened")
         unscreened = train_undefended(
             local, attack, attackers, strength, train_rule, with_rule=True
@@ -245,7 +251,8 @@ def train_references(
     print_status(f"training baseline: {BASELINES['alone']}…")
     peer = (local.without(attackers) or local.names)[0]
     shard = None if local.shards is None else local.shards[peer]
-    alone_loss, alone_accuracy = train_alone(local.task, local.run, peer, shard)
+    own = [index for by_member in assigned for index in by_member.get(peer, ())]
+    alone_loss, alone_accuracy = train_alone(local.task, run, peer, shard, own)
     return References(
         reference_accuracy=clean[0],
         honest_only_accuracy=honest[0],

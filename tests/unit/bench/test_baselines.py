@@ -127,10 +127,9 @@ def test_nan_poisons_the_undefended_mean_and_is_rejected_with_checks() -> None:
 def test_an_undecodable_payload_is_ignored() -> None:
     run, task = small_run(), Points()
     hooks = {"peer-03": Hook(b"nothing")}
-    for checks in (True, False):
-        result = simulate(task, run, attackers=hooks, checks=checks, rounds=2)
-        assert result.state.round == 2
-        assert result.state.parameters_D.isfinite().all()
+    result = simulate(task, run, attackers=hooks, rounds=2)
+    assert result.state.round == 2
+    assert result.state.parameters_D.isfinite().all()
 
 
 def test_honest_updates_are_published_before_attackers_act() -> None:

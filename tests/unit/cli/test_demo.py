@@ -659,10 +659,11 @@ def staged(swarm: LocalRun, monkeypatch: pytest.MonkeyPatch) -> list[Any]:
 
 
 def test_demo_json_has_the_settings_during_the_run_and_the_result_after(
-    swarm: LocalRun, staged: list[Any]
+    swarm: LocalRun, staged: list[Any], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     known = References(1.0, 2.0, None)
-    result = run_demo(swarm.plan, "label-flip", 2, known=known, quiet=True)
+    monkeypatch.setattr("torchbft.local.presets.train_references", lambda *_: known)
+    result = run_demo(swarm.plan, "label-flip", 2, quiet=True)
     attackers = choose_attackers(NAMES, 2, swarm.plan.seed)
     created, (_, excluded, before), proven, judged, page = staged
     assert (created, proven) == ("create", "verify"), "the run is verified only once"

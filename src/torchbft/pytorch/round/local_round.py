@@ -54,7 +54,6 @@ from torchbft.tensors.defaults import standard_tensor_defaults
 from torchbft.tensors.layout import StateLayout
 from torchbft.tensors.pipeline import UpdatePipeline
 from torchbft.tensors.state import AgreedState
-from torchbft.tensors.update import Update
 
 NO_TRACE = bytes(32)
 """The trace root of a round without a transcript."""
@@ -435,10 +434,6 @@ class LocalRound:
         self.weights.defer(Origin(outcome.state))
 
     @standard_tensor_defaults()
-    def update(self) -> Update | bytes:
-        """Return the update since ``begin`` without encoding it. Replaces ``finish``."""
-        return self.writer.gather(self._draft(self._end_training()))
-
     def _end_training(self) -> StateLayout:
         """Save the optimizers' state, and return the tensors to send."""
         edited: set[str] = set()
