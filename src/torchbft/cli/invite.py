@@ -38,10 +38,11 @@ from torchbft.cli.options import (
     run_file_in,
 )
 from torchbft.cli.output import print_result
-from torchbft.cli.plain_settings import format_rows, plain_settings
+from torchbft.cli.plain_settings import format_rows
 from torchbft.cli.quantities import parse_seconds
 from torchbft.cli.run_options import given_options
 from torchbft.cli.run_summary import last_signed, record_signed
+from torchbft.cli.signing_summary import signing_summary
 from torchbft.net.ports import is_loopback
 from torchbft.node.invitations.records import Invitation, InvitationStore, format_time
 from torchbft.primitives.console import print_status
@@ -392,7 +393,7 @@ def _found(
                 where=str(path),
                 hint="run torchbft invite again, so that they sign the new settings",
             )
-        print_status(f"run {run.run_id.hex()}\n{format_rows(plain_settings(run))}")
+        print_status(f"run {run.run_id.hex()}\n{format_rows(signing_summary(run))}")
         write_atomic(path, edited_text(text, run, str(path)))
         record_signed(inviter.directory, run)
 

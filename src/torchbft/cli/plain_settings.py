@@ -10,6 +10,7 @@ import textwrap
 from collections import defaultdict
 from collections.abc import Iterator, Mapping
 from contextlib import suppress
+from decimal import Decimal
 from typing import Any
 
 from torchbft.cli.run_summary import signed_settings
@@ -21,7 +22,7 @@ from torchbft.runfile.new_run import serving_run
 
 WIDTH, LABEL_WIDTH = 100, 13
 
-_LABELS = {"": "run", "outer": "outer step", "ledger": "consensus", "timing": "timeouts"}
+_LABELS = {"outer": "outer step", "ledger": "consensus", "timing": "timeouts"}
 """The label of each table that is not labelled with its name."""
 
 _CLAUSES: Mapping[str, str | Mapping[Any, str]] = {
@@ -64,13 +65,13 @@ _CLAUSES: Mapping[str, str | Mapping[Any, str]] = {
     "outer.adaptive": {True: "less momentum while the members agree"},
     "outer.orthogonalize": {True: "matrices are orthogonalized"},
     "aggregation.rule": "updates are combined by the rule {}",
-    "aggregation.codec": "they travel as {}",
+    "aggregation.codec": "updates travel as {}",
     "aggregation.m_min": {
-        0: "a round needs one from every member, minus the number that may fail",
-        ...: "a round needs {} of them",
+        0: "a round needs an update from every member, minus the number that may fail",
+        ...: "a round needs {} updates",
     },
     "aggregation.aggregate_bits": "members without a vote get only the result, at {} bits",
-    "aggregation.member_weights": "they are weighted: {}",
+    "aggregation.member_weights": "updates are weighted: {}",
     "metrics.shared": {True: "all members see your metrics", False: "your metrics stay with you"},
     "parent.run_id": "it continues run {}",
     "parent.round": "from the model after round {}",
@@ -92,10 +93,10 @@ _CLAUSES: Mapping[str, str | Mapping[Any, str]] = {
     "timing.attest_floor": "{} s to receive the updates",
     "timing.root_floor": "{} s to sign the model",
     "transport.encrypt_payloads": {True: "updates are encrypted", False: "updates are PLAINTEXT"},
-    "transport.max_payload_bytes": "one may have {} bytes",
+    "transport.max_payload_bytes": "an update may have {} bytes",
     "transport.relays": "members also connect through the relays {}",
     "storage.archive": {True: "you keep every update", False: "you delete old updates"},
-    "storage.payload_budget_bytes": "the disk budget for them is {} bytes",
+    "storage.payload_budget_bytes": "the disk budget for old updates is {} bytes",
     "audit.rate": "members replay each other's training, {} times per update",
     "audit.exact": {True: "a failed audit convicts", False: "a failed audit suspends"},
     "audit.probation": "a member's first {} updates are all audited",
@@ -152,6 +153,12 @@ _CLAUSES: Mapping[str, str | Mapping[Any, str]] = {
     "member.ledger_id": {"": "no CometBFT id", ...: "CometBFT id {}"},
     "member.ledger_port": {0: "", ...: "second port {}"},
 }
+_UNIT = re.compile(r"\{\} (s|bytes|wei)\b")
+_UNITS = {
+    "s": ((86_400, "days"), (3600, "hours"), (60, "minutes")),
+    "bytes": ((2**40, "TiB"), (2**30, "GiB"), (2**20, "MiB"), (2**10, "KiB")),
+}
+WEI_PER_COIN = 10**18
 _ORDER = {key: place for place, key in enumerate(_CLAUSES)}
 
 
@@ -176,13 +183,11 @@ def plain_settings(run: RunSpec) -> dict[str, str]:
         tables["transport"]["relays"] = ", ".join(run.relays)
     rows: defaultdict[str, list[str]] = defaultdict(list)
     for key, table in {"": settings, **tables}.items():
-        rows[_LABELS.get(key, key)] += _clauses(key, table) if table else ["enabled"]
+        rows[label_of(key) or "run"] += clauses(key, table) if table else ["enabled"]
     for name, member in members.items():
-        host, port = member.pop("host"), member.pop("port")
-        unlisted = "through the relays" if run.relays else "behind NAT"
-        place = f"at {format_address(host, port)}" if host or port else unlisted
-        rows[f"member {name}"] += [place, *_clauses("member", member)]
-    rows["tolerates"] += _tolerance(run)
+        place = place_of(run, member.pop("host"), member.pop("port"))
+        rows[f"member {name}"] += [place, *clauses("member", member)]
+    rows["tolerates"] += tolerance(run)
     return {label: "; ".join(filter(None, clauses)) for label, clauses in rows.items()}
 
 
@@ -194,7 +199,35 @@ def format_rows(rows: Mapping[str, str]) -> str:
     return "\n".join(textwrap.fill(line, WIDTH, **options) for line in lines)
 
 
-def _clauses(table: str, values: Mapping[str, Any]) -> Iterator[str]:
+def label_of(table: str) -> str:
+    """Return the word for a table of the run file."""
+    return _LABELS.get(table, table)
+
+
+def place_of(run: RunSpec, host: str, port: int) -> str:
+    """Return where the others reach a member."""
+    if host or port:
+        return f"at {format_address(host, port)}"
+    return "through the relays" if run.relays else "behind NAT"
+
+
+def with_unit(value: float, unit: str) -> str:
+    """Format seconds, bytes or wei exactly, in the largest unit that fits.
+
+    Example:
+        >>> with_unit(7200.0, "s"), with_unit(2**31, "bytes"), with_unit(10**16, "wei")
+        ('2 hours', '2 GiB', '0.01 coins')
+    """
+    if unit == "wei":
+        return f"{(Decimal(int(value)) / WEI_PER_COIN).normalize():f} coins"
+    for size, larger in _UNITS[unit]:
+        if value >= 2 * size and not value % size:
+            return f"{int(value // size):,} {larger}"
+    return f"{value:,} {unit}".replace(".0 ", " ")
+
+
+def clauses(table: str, values: Mapping[str, Any]) -> Iterator[str]:
+    """Yield the words for some of a table's values."""
     keys = {f"{table}.{name}".lstrip("."): name for name in values}
     for key in sorted(keys, key=lambda key: _ORDER.get(key, len(_ORDER))):
         value, template = values[keys[key]], _CLAUSES.get(key)
@@ -202,7 +235,10 @@ def _clauses(table: str, values: Mapping[str, Any]) -> Iterator[str]:
             template = template.get(value, template.get(...))
         if template is None:
             template = f"{keys[key].replace('_', ' ')} is {{}}"
-        yield template.format(value if key == "member.identity" else _plain(value))
+        if (unit := _UNIT.search(template)) and isinstance(value, int | float):
+            yield template.replace(unit[0], with_unit(value, unit[1]))
+        else:
+            yield template.format(value if key == "member.identity" else _plain(value))
 
 
 def _plain(value: Any) -> str:
@@ -218,7 +254,7 @@ def _plain(value: Any) -> str:
     return f"{value:,}" if isinstance(value, int) and value >= 100_000 else repr(value)
 
 
-def _tolerance(run: RunSpec) -> Iterator[str]:
+def tolerance(run: RunSpec) -> Iterator[str]:
     """Yield what follows from the members and the settings."""
     if run.is_serving:
         yield f"{FaultModel(len(run.members)).f} of {len(run.members)} operators that cheat"

@@ -124,7 +124,7 @@ def test_a_guest_sees_the_run_and_signs_only_after_confirming(
     with founder.serving() as handler:
         answer(monkeypatch, "")
         founder.join(token, "b").assert_error("confirmation-required", "--yes")
-        answer(monkeypatch, "n\n")
+        answer(monkeypatch, "?\nn\n")
         declined = founder.join(token, "b")
         assert declined.code == 1
         for shown in (
@@ -134,7 +134,7 @@ def test_a_guest_sees_the_run_and_signs_only_after_confirming(
         ):
             assert shown in declined.err
         assert "b (declined)" in handler.waiting_for()
-        assert re.search(r"(?s)member a +at 127.0.0.1:.* you +b at 127.0.0.1:\d+\n", declined.err)
+        assert re.search(r"(?s)members +a at 127.0.0.1:.* you +b at 127.0.0.1:\d+\n", declined.err)
         assert "b has joined" in founder.torchbft("status", founder.file).out
         assert not (founder.root / "b" / "run.toml").exists()
         answer(monkeypatch, "y\n")

@@ -42,7 +42,7 @@ class Signer:
             print_status("this member has already started that run")
             return False
         print_status(describe(proposal.run, self.ledger))
-        return self.yes or is_confirmed("Sign this run?")
+        return self.yes or is_confirmed("Sign this run?", proposal.run)
 
     def await_proposal(self, exchange: ProposalExchange, proposer: str) -> Proposal:
         """Return the first proposal, of ``proposer`` if given, that is valid and is accepted."""

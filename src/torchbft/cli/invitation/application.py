@@ -76,7 +76,7 @@ def apply_with_token(
     check(run, member)
     enrolment.show_run(run, member, directory)
     print_status(describe_terms(run))
-    if not (options.yes or enrolment.is_confirmed("Apply for a seat in this run?")):
+    if not (options.yes or enrolment.is_confirmed("Apply for a seat in this run?", run)):
         print_status("declined; to reconsider, run the same command again")
         raise typer.Exit(ExitCode.CHECK_FAILED)
     check_agreed(run)

@@ -35,6 +35,7 @@ from torchbft.cli.run_summary import (
     last_signed,
     record_signed,
 )
+from torchbft.cli.signing_summary import signing_summary
 from torchbft.net.guests import MAX_REPLY_BYTES, GuestClient, GuestRejectedError
 from torchbft.net.ports import format_address, free_ports, is_loopback
 from torchbft.net.proxy import hop_hint
@@ -441,7 +442,7 @@ class _Enrolment:
             f"the run id is {run.run_id.hex()}\ncompare it with the other members directly: only"
             " that shows that these keys are theirs"
         )
-        if self.yes or is_confirmed(question):
+        if self.yes or is_confirmed(question, run):
             self.check_agreed(run)
             return install_missing_engine(run, self.member)
         self.inviter.query = replace(self.inviter.query, signature=None, declined=True)
@@ -452,7 +453,7 @@ class _Enrolment:
 
 def show_run(run: RunSpec, member: Member, directory: Path) -> None:
     """Print the run that a guest is about to agree to."""
-    rows = plain_settings(run)
+    rows = signing_summary(run)
     place = f"at {format_address(member.host, member.port)}" if member.host else "behind NAT"
     if run.relays and not member.host:
         place = "through the relays, with no open port"
@@ -472,9 +473,9 @@ def show_run(run: RunSpec, member: Member, directory: Path) -> None:
         print_status(f"warning: votes are weighted: {', '.join(heavy)}")
 
 
-def is_confirmed(question: str) -> bool:
-    """Ask a question in the terminal. Raises ConfigError if there is no input."""
-    sys.stderr.write(f"{question} [y/N] ")
+def is_confirmed(question: str, run: RunSpec | None = None) -> bool:
+    """Ask a question, and offer a run's settings in full. Raises ConfigError without input."""
+    sys.stderr.write(f"{question} [y/N{', or ? for every setting' if run else ''}] ")
     sys.stderr.flush()
     answer = sys.stdin.readline(100) if sys.stdin is not None else ""
     if not (answer and sys.stdin.isatty()):
@@ -482,4 +483,7 @@ def is_confirmed(question: str) -> bool:
     if not answer:
         what, hint = "there is no input to confirm with", "run it in a terminal, or pass --yes"
         raise ConfigError(what, code="confirmation-required", hint=hint)
+    if run and answer.strip() == "?":
+        print_status(format_rows(plain_settings(run)))
+        return is_confirmed(question)
     return answer.strip().lower() in ("y", "yes")
