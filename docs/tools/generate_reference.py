@@ -100,7 +100,7 @@ GUIDES = {
     "members": "guides/membership.md",
     "status": "guides/monitoring.md",
     "dashboard": "guides/monitoring.md#the-dashboard",
-    "report": "guides/monitoring.md#the-three-questions-in-a-report",
+    "report": "guides/monitoring.md#the-report",
     "keep": "guides/continuing.md#keep-and-export-a-round",
     "stop": "guides/continuing.md#stop-early",
     "continue": "guides/continuing.md#continue-in-a-new-run",

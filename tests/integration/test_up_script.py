@@ -81,14 +81,30 @@ def up(tmp_path, monkeypatch, capfd):
 @pytest.mark.slow
 @pytest.mark.usefixtures("warm_children")
 def test_a_script_is_compared_together_attacked_and_alone(up):
-    code, result, err = up(LOOP, "--rounds 12 --alpha 0.3 --attack sign_flip --alone -- 99")
+    save = "for path in sys.argv[2:]: open(path, 'w').write(swarm.state.root().hex())\n"
+    options = "--rounds 10 --alpha 0.3 --attack sign_flip --alone --link 1000"
+    code, result, err = up(LOOP + save, f"{options} -- 99 model.pt {{name}}.pt {{out}}/model.pt")
     assert code == 0, err
     final = {label: points[-1][1] for label, points in result["metrics"]["error"].items()}
-    assert max(final["together"], final["attacked"]) < final["alone"]
+    assert max(final["together"], final["attacked"], final["pooled"]) < final["alone"]
+    assert result["verdict"]["answer"] == "join"
+    seconds = {label: run["seconds"] for label, run in result["times"].items()}
+    assert seconds["alone_same_time"] == seconds["pooled"]
+    assert seconds["pooled"] == pytest.approx(seconds["together"], rel=0.05)
+
+    kept = ("model.pt", "peer-1.pt", "run/outputs/peer-1/model.pt")
+    assert {Path(path).read_text() for path in kept} == {result["root"]}
+    assert Path("run/attacked/outputs/peer-1/model.pt").read_text() != result["root"]
     attacked = load_run_view(Path("run/attacked")).rounds()
     assert sum(ended.weights.get("peer-4", 0) for ended in attacked) < 0.2 * len(attacked)
     assert result["health"]["attacked"]["protected"]["state"] == "yes"
-    assert "[peer-2] peer-2 contributed to" in err
+    assert result["health"]["together"]["learning"]["state"] == "yes"
+    assert "[peer-1] peer-1 " in err
+    assert "[peer-2]" not in err
+    assert "peer-2 " in Path("run/peers/peer-2/trainer.log").read_text()
+    view = load_run_view(Path("run"))
+    assert all(ended.judged_loss for ended in view.peers["peer-1"].rounds.values())
+    assert all(cost.judging for cost in view.measured_costs())
     assert any("manual_seed" in note for note in result["notes"])
     assert result["init_command"] in Path(result["report"]).read_text()
     assert main(shlex.split(result["init_command"].replace("NAME", "a"))[1:]) == 0
@@ -129,6 +145,25 @@ def test_a_crash_is_shown_once_and_stops_everything(up):
     code, _, err = up(LOOP, "--peers 2 -- 1")
     assert (code, err.count("Traceback"), err.count("AssertionError")) == (2, 1, 1), err
     assert "runpy" not in err
+
+
+@pytest.mark.slow
+@pytest.mark.usefixtures("warm_children")
+def test_alpha_without_labels_gives_only_the_hint(up):
+    code, _, err = up(LOOP.replace("y[:1000])", "x[:1000])"), "--peers 1 --alpha 0.3 -- 99")
+    assert (code, "Traceback" in err, "no-class-labels" in err) == (2, False, True), err
+
+
+@pytest.mark.slow
+@pytest.mark.usefixtures("warm_children")
+def test_a_script_that_resumes_or_has_a_fixed_length_gets_no_answer(up):
+    resume = (
+        "import os\nif os.path.exists('saved'): model.weight.data.mul_(2)\nopen('saved', 'w')\n"
+    )
+    script = LOOP.replace("swarm = ", f"{resume}swarm = ") + "    assert swarm.batch_index < 20\n"
+    code, result, err = up(script, "--peers 1 --rounds 2 --alone -- 99")
+    assert (code, result and result["verdict"]["answer"]) == (0, "cannot tell"), err
+    assert [any(x in note for note in result["notes"]) for x in ("{out}", "fixed")] == [True] * 2
 
 
 @pytest.mark.slow

@@ -17,6 +17,7 @@ from torchbft.cli.invitation.application import apply_with_token
 from torchbft.cli.invitation.enrolment import GuestOptions, enrol
 from torchbft.cli.leave import interruptible_start
 from torchbft.cli.member_files import find_member
+from torchbft.cli.membership_view import has_given_up_seat
 from torchbft.cli.options import (
     DEFAULT_RUN_FILE,
     Json,
@@ -324,16 +325,23 @@ def _train(run_file: Path, name: str, options: TrainingOptions, *, as_json: bool
             print_status("waiting for the node, which serves the final model to slower members")
             while is_in_use(directory):
                 time.sleep(0.5)
-    if over.reason == SEAT_ENDED and run.stake and run.stake.grants:
-        print_status(f"see {log} for why the seat ended; to apply again: torchbft join TOKEN")
-    elif over.status == "stopped" and over.reason not in (SEAT_ENDED, VOTED_OUT):
-        print_status(f"see {log} for details; run torchbft join again to resume")
-        if run.stake and run.stake.grants:
-            print_status("if you gave up a guest's seat, run torchbft join TOKEN instead")
+    if over.status == "stopped" and (advice := _how_to_return(run, directory, over.reason)):
+        print_status(f"see {log} for details; {advice}")
     if over.reason == NODE_ENDED:
         raise typer.Exit(ExitCode.CHECK_FAILED)
     if over.status == "halted":
         raise typer.Exit(ExitCode.STORAGE if over.code == StorageError.code else ExitCode.HALTED)
+
+
+def _how_to_return(run: RunSpec, directory: Path, reason: str) -> str:
+    """Return what a stopped member has to run, or nothing if it needs the others' votes."""
+    if reason == VOTED_OUT:
+        return ""
+    if reason != SEAT_ENDED and not has_given_up_seat(run, directory):
+        return "run torchbft join again to resume"
+    if run.stake and run.stake.grants:
+        return "the seat has ended, so to apply again, run torchbft join TOKEN"
+    return ""
 
 
 def _check_node_can_start(

@@ -48,6 +48,12 @@ def load_membership(run: RunSpec, directory: Path) -> MembershipView:
     return MembershipView(members, frozenset(validators), threshold, is_finished, guests, quorum)
 
 
+def has_given_up_seat(run: RunSpec, directory: Path) -> bool:
+    """Return whether a member's node has last seen it leaving the run, or gone from it."""
+    standing = _own_status(run, directory).standings.get(directory.name)
+    return standing is not None and standing.status in ("leaving", "left")
+
+
 def current_entries(run: RunSpec, directory: Path) -> list[Member]:
     """Return the members with their present addresses and identity keys, but no voting keys."""
     contacts = _own_status(run, directory).contacts

@@ -22,7 +22,7 @@ from torchbft.cli.options import (
 from torchbft.cli.output import outcome_exit_code, print_result, print_status
 from torchbft.cli.planning import JobOptions, Link, Parameters, Steps, StepTime, Trainable
 from torchbft.cli.run_options import RunOptions, given_options, with_run_options
-from torchbft.cli.up_script import SCRIPT_OPTIONS, up_script
+from torchbft.cli.up_script import SCRIPT_OPTIONS, ScriptOptions, up_script
 from torchbft.local.outcome import assess_run, describe_compression
 from torchbft.local.swarm import SwarmPlan, create_local_run, new_run_directory, run_swarm
 from torchbft.primitives.errors import ConfigError
@@ -45,8 +45,8 @@ def up(
         list[str] | None,
         typer.Argument(
             metavar="[-- ARGUMENT...]",
-            help="Its arguments. {name}, {index}, {run} and {each} become the member's name, its"
-            " number from 0, the run file, and its value of --each.",
+            help="Its arguments. {name}, {index}, {run}, {each} and {out} become the member's name,"
+            " its number from 0, the run file, its value of --each, and a directory of its own.",
         ),
     ] = None,
     task: Annotated[str, typer.Option(help=f"Task to train: {TASK_CHOICES}.")] = "digits",
@@ -74,10 +74,10 @@ def up(
         typer.Option(help="Split it by class, with this Dirichlet skew; 0.3 is strong.", min=0),
     ] = 0.0,
     attack: Annotated[
-        str, typer.Option(help="Run the script again while one member attacks, as with sign_flip.")
+        str, typer.Option(help="Also run the script while one member attacks, as with sign_flip.")
     ] = "",
     alone: Annotated[
-        bool, typer.Option("--alone", help="Run the script again as the first member alone.")
+        bool, typer.Option("--alone", help="Compare with one machine in the same time.")
     ] = False,
     link: Link = TYPICAL_LINK,
     samples: Annotated[
@@ -95,7 +95,8 @@ def up(
 
     A script needs torchbft.join or a SwarmCallback, and no run file or keys. Its members share the
     cores and GPUs. If one fails, all are stopped. The result compares the script's own metrics,
-    forecasts a round on a real link, and ends with the command that creates the real run.
+    forecasts the time on a real link, and gives the command that creates the real run. With
+    --alone, it ends with an answer: join, join with other settings, or do not join.
 
     With --steps, it first times a few of the script's steps alone, and plans the real run. The
     members then rehearse that plan, or only the first steps of a long one.
@@ -123,7 +124,20 @@ def up(
     )
     job = JobOptions.of(context)
     if script is not None:
-        raise typer.Exit(up_script(context, plan, job))
+        given = ScriptOptions(
+            script,
+            arguments or (),
+            each or (),
+            split=split,
+            alpha=alpha,
+            attack=attack,
+            alone=alone,
+            link=link,
+            samples=samples,
+            private=private,
+            as_json=as_json,
+        )
+        raise typer.Exit(up_script(context, given, plan, job))
     if unused := given_options(context, SCRIPT_OPTIONS if job else (*SCRIPT_OPTIONS, "link")):
         hint = "name a script, or compare a task with torchbft demo --task"
         raise ConfigError(f"only a script can have {unused}", code="conflicting-options", hint=hint)

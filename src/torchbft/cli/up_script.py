@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import math
 import shlex
-from collections.abc import Iterator
-from dataclasses import fields, replace
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass, fields, replace
 from pathlib import Path
 from typing import Any
 
@@ -16,18 +16,28 @@ from torchbft.cli.output import ExitCode, outcome_exit_code, print_result
 from torchbft.cli.planning import JobOptions
 from torchbft.cli.run_options import RunOptions, given_options
 from torchbft.local.outcome import assess_run
-from torchbft.local.scripts import comparison, probe
-from torchbft.local.scripts.comparison import ALONE, ATTACKED, TOGETHER, ScriptRun
+from torchbft.local.scripts import probe
+from torchbft.local.scripts.comparison import Comparison, ScriptRun, check_attack
 from torchbft.local.scripts.launcher import Script
-from torchbft.local.swarm import SwarmPlan
+from torchbft.local.scripts.timing import forecast_round
+from torchbft.local.scripts.verdict import UNKNOWN, join_verdict
+from torchbft.local.swarm import SwarmPlan, create_script_run
 from torchbft.node.telemetry.health import LEFT_OUT_CODES
-from torchbft.primitives.console import report_if_slow
+from torchbft.primitives.console import print_status, report_if_slow
 from torchbft.primitives.diversity import GUIDE, is_diverse
 from torchbft.primitives.errors import ConfigError
 from torchbft.primitives.runspec import Data
 from torchbft.primitives.signals import sigterm_interrupts
 from torchbft.report.health import health_of
-from torchbft.report.rehearsal import SUMMARY_FILE, Curves, RehearsalSummary
+from torchbft.report.rehearsal import (
+    ALONE,
+    ATTACKED,
+    SUMMARY_FILE,
+    TOGETHER,
+    Curves,
+    JoinVerdict,
+    RehearsalSummary,
+)
 from torchbft.runfile.planner.summary import PlanSummary
 
 SCRIPT_OPTIONS = ("each", "split", "alpha", "attack", "alone", "samples", "private")
@@ -36,42 +46,52 @@ MAX_WHOLE_STEPS = 800
 SHORT_ROUNDS, SHORT_INNER_STEPS = 10, 20
 
 
+@dataclass(frozen=True)
+class ScriptOptions:
+    """The arguments of ``up`` that concern a script."""
+
+    path: Path
+    arguments: Sequence[str]
+    each: Sequence[str]
+    split: bool
+    alpha: float
+    attack: str
+    alone: bool
+    link: float
+    samples: int
+    private: bool
+    as_json: bool
+
+    @property
+    def is_split(self) -> bool:
+        """Whether each member gets a part of the script's dataset."""
+        return self.split or bool(self.alpha)
+
+
 @sigterm_interrupts()
-def up_script(context: typer.Context, plan: SwarmPlan, job: JobOptions | None) -> int:
-    """Rehearse the script that the command line names, report on it, and return the exit code."""
-    given = context.params
-    _check_options(context)
-    peers = len(given["each"] or ()) or plan.peers
+def up_script(
+    context: typer.Context, options: ScriptOptions, plan: SwarmPlan, job: JobOptions | None
+) -> int:
+    """Rehearse a script, report on it, and return the exit code."""
+    _check_options(context, options, plan)
+    peers = len(options.each) or plan.peers
     # The script may change its working directory.
-    plan = replace(plan, out=plan.out.absolute(), task="script", peers=peers, alpha=given["alpha"])
-    script = Script(
-        Path(given["script"]),
-        given["arguments"] or (),
-        given["each"] or (),
-        parts=peers if given["split"] or given["alpha"] else 0,
-        uses_stdout=not given["as_json"],
-    )
+    plan = replace(plan, out=plan.out.absolute(), task="script", peers=peers, alpha=options.alpha)
+    parts = peers if options.is_split else 0
+    script = Script(options.path, options.arguments, options.each, parts, not options.as_json)
     with report_if_slow("loading PyTorch"):
         from torchbft.report.html import render
         from torchbft.verify.run import verify
-    if given["attack"]:
-        comparison.check_attack(plan, given["attack"])
-    data = Data(samples=given["samples"]) if given["samples"] else Data(mode="private")
+    if options.attack:
+        check_attack(plan, options.attack)
+    data = Data(samples=options.samples) if options.samples else Data(mode="private")
     real = None
     if job is not None:
         plan, real = _planned(job, plan, script, data)
-    runs = comparison.rehearse(plan, script, data, given["attack"], alone=given["alone"])
+    comparison = _compare(Comparison(create_script_run(plan, data), script), options, real)
 
-    main = runs[TOGETHER]
-    curves = comparison.metric_curves(runs)
-    samples = 0 if given["private"] else given["samples"] or _shared_samples(script, main)
-    summary = RehearsalSummary(
-        curves,
-        comparison.forecast_round(main.view, given["link"]),
-        notes=[*_notes(script, runs, curves, is_shared=bool(samples)), *_length_notes(plan, real)],
-        init_command=_init_command(context, samples, real),
-        plan=real,
-    )
+    main = comparison.runs[TOGETHER]
+    summary = _summarize(context, options, comparison, real)
     (plan.out / SUMMARY_FILE).write_bytes(msgspec.json.encode(summary))
     with report_if_slow("verifying the run"):
         verdict = verify(plan.out)
@@ -79,9 +99,55 @@ def up_script(context: typer.Context, plan: SwarmPlan, job: JobOptions | None) -
     settings = {"peers": peers, "folder": str(plan.out), "rounds": plan.rounds, "seed": plan.seed}
     result = assess_run(main.local, settings, (), main.status, None, verdict)
     result |= msgspec.structs.asdict(summary)
-    result["health"] = {label: health_of(run.view) for label, run in runs.items()}
-    print_result(result, as_json=given["as_json"], text="\n".join(_lines(result, summary)))
+    result["health"] = {label: health_of(run.view) for label, run in comparison.runs.items()}
+    print_result(result, as_json=options.as_json, text="\n".join(_lines(result, summary)))
     return ExitCode.CHECK_FAILED if main.status == "stopped" else outcome_exit_code(result)
+
+
+def _compare(
+    comparison: Comparison, options: ScriptOptions, real: PlanSummary | None
+) -> Comparison:
+    try:
+        if options.alone:
+            comparison.run_alone(options.link, real)
+        if options.attack:
+            comparison.run_attacked(options.attack)
+        comparison.run_together()
+    finally:
+        if comparison.runs and not _has_finished(comparison.runs.get(TOGETHER)):
+            print_status(
+                "warning: the members' honest run did not finish, so any model that the script"
+                " has saved outside {out} may be from a comparison"
+            )
+    return comparison
+
+
+def _has_finished(run: ScriptRun | None) -> bool:
+    return run is not None and run.status != "halted"
+
+
+def _summarize(
+    context: typer.Context, options: ScriptOptions, comparison: Comparison, real: PlanSummary | None
+) -> RehearsalSummary:
+    main = comparison.runs[TOGETHER]
+    plan = main.local.plan
+    curves = comparison.curves()
+    times = comparison.times()
+    samples = 0 if options.private else options.samples or _shared_samples(comparison.script, main)
+    verdict = None
+    if options.alone and not comparison.has_equal_starts:
+        verdict = JoinVerdict(UNKNOWN, "the runs began with different weights")
+    elif options.alone:
+        verdict = join_verdict(curves, times, comparison.timing, main.view.rounds_used())
+    return RehearsalSummary(
+        curves,
+        forecast_round(main.view, options.link),
+        notes=[*_notes(comparison, curves, is_shared=bool(samples)), *_length_notes(plan, real)],
+        init_command=_init_command(context, samples, real),
+        plan=real,
+        times=times,
+        verdict=verdict,
+    )
 
 
 def _planned(
@@ -90,10 +156,9 @@ def _planned(
     """Measure what the job lacks, and plan it. Return the rehearsal's settings, and the plan."""
     job.plan(plan, plan.peers)  # rejects conflicting options before the script runs
     if not job.is_known and job.steps >= probe.ROUNDS:
-        parameters, seconds = probe.measure_script(plan, script, data, job.steps)
-        job = replace(
-            job, parameters=job.parameters or parameters, step_seconds=job.step_seconds or seconds
-        )
+        step = probe.measure_script(plan, script, data, job.steps)
+        parameters = job.parameters or step.parameters
+        job = replace(job, parameters=parameters, step_seconds=job.step_seconds or step.seconds)
     planned, summary = job.plan(plan, plan.peers)
     plan = replace(plan, **planned)
     if job.steps > MAX_WHOLE_STEPS:
@@ -111,17 +176,16 @@ def _length_notes(rehearsal: SwarmPlan, real: PlanSummary | None) -> Iterator[st
         yield f"the members rehearsed only the first {steps} steps, in {rehearsal.rounds} rounds"
 
 
-def _check_options(context: typer.Context) -> None:
-    given = context.params
-    path = Path(given["script"])
+def _check_options(context: typer.Context, options: ScriptOptions, plan: SwarmPlan) -> None:
+    path = options.path
     if not path.is_file() or path.suffix in (".ipynb", ".toml", ".sh"):
         hint = "run torchbft up train.py -- ARGUMENTS, or torchbft up --task file.py:Class"
         what = "is not a Python script" if path.exists() else "no such file"
         raise ConfigError(what, code="bad-path", where=str(path), hint=hint)
-    each = given["each"] or ()
-    uses_each = any("{each}" in word for word in given["arguments"] or ())
-    is_other_count = each and given_options(context, ["peers"]) and len(each) != given["peers"]
-    is_private = given["private"] or given["split"] or given["alpha"]
+    each = options.each
+    uses_each = any("{each}" in word for word in options.arguments)
+    is_other_count = each and given_options(context, ["peers"]) and len(each) != plan.peers
+    is_private = options.private or options.is_split
     for is_wrong, what, hint in (
         (
             given_options(context, ["task", "workers"]),
@@ -133,19 +197,19 @@ def _check_options(context: typer.Context) -> None:
             "--each and {each} need each other",
             "for example: --each a --each b -- --data {each}",
         ),
-        (is_other_count, f"--each names {len(each)} members, not {given['peers']}", "omit --peers"),
+        (is_other_count, f"--each names {len(each)} members, not {plan.peers}", "omit --peers"),
         (
-            given["samples"] and is_private,
+            options.samples and is_private,
             "--samples is for data that all members share",
             "omit it, or --private, --split and --alpha",
         ),
         (
-            given["audit_rate"] and not given["samples"],
+            plan.audit and not options.samples,
             "audits need shared data",
             "add --samples with the size of the dataset",
         ),
         (
-            not math.isfinite(given["alpha"]),
+            not math.isfinite(options.alpha),
             "--alpha must be finite",
             "for example: --alpha 0.3",
         ),
@@ -167,13 +231,23 @@ def _shared_samples(script: Script, run: ScriptRun) -> int:
     return 0 if first.is_private or _has_own_data(script) else first.samples
 
 
-def _notes(
-    script: Script, runs: dict[str, ScriptRun], curves: Curves, *, is_shared: bool
-) -> Iterator[str]:
+def _notes(comparison: Comparison, curves: Curves, *, is_shared: bool) -> Iterator[str]:
+    script = comparison.script
+    runs = comparison.runs
     first = runs[TOGETHER].results[0]
     for label, run in runs.items():
         if run.status != "finished":
             yield f"the run {label!r} {run.status} early; see torchbft status {run.view.run_dir}"
+    if comparison.failed:
+        yield (
+            "the script failed when it was given more steps. If its schedule has a fixed length,"
+            " take that from the rounds and inner_steps of swarm.run.training"
+        )
+    if not comparison.has_equal_starts:
+        yield (
+            "the runs began with different weights. If the script resumes from a file that it"
+            " saves, put {out} into that path; otherwise seed its initialization"
+        )
     if not first.is_seeded:
         yield (
             "the script sets no seed, so it was given one. In a real run, every member needs the"
@@ -188,6 +262,8 @@ def _notes(
         yield "to see whether joining pays, add --alone, and --split or --alpha 0.3"
     elif not _has_own_data(script):
         yield "the member alone had the whole dataset; --split gives each member a part"
+    if comparison.timing and comparison.together.run.is_gossip:
+        yield "the members' time is forecast for rounds on the ledger, and gossip needs less"
 
 
 def _left_out_notes(script: Script, rehearsal: ScriptRun) -> Iterator[str]:
@@ -231,11 +307,9 @@ def _lines(result: dict[str, Any], summary: RehearsalSummary) -> Iterator[str]:
     yield from result["health"][TOGETHER].lines()
     if ATTACKED in result["health"]:
         yield from (f"under attack: {x.text}" for x in result["health"][ATTACKED].findings)
-    yield from summary.final_values()
-    if summary.plan is not None:
-        yield from summary.plan.lines()
-    elif summary.forecast is not None:
-        yield f"forecast: {summary.forecast.describe()}"
-    yield from (f"note: {note}" for note in summary.notes)
+    yield from summary.lines()
     yield f"report: {result['report']}"
     yield f"to create the real run: {summary.init_command}"
+    if (verdict := summary.verdict) is not None:
+        yield f"\nanswer: {verdict.heading}"
+        yield f"why: {verdict.reason}"

@@ -120,6 +120,13 @@ class Evaluation(wire.Wire, frozen=True, tag="evaluation"):
     seconds: float
 
 
+class JudgedLoss(wire.Wire, frozen=True, tag="judged"):
+    """Trainer to node: the loss of one batch at the model from which a round started."""
+
+    round: wire.Count
+    loss: float
+
+
 class NamedMetrics(wire.Wire, frozen=True, tag="metrics"):
     """Trainer to node: metrics of the agreed model. Only public ones may be shared."""
 
@@ -185,6 +192,7 @@ class CloseRound(wire.Wire, frozen=True, tag="close"):
     void: bool
     reason: Text
     members: tuple[wire.Name, ...] = ()
+    dropped: tuple[wire.Name, ...] = ()
 
 
 class EndRun(wire.Wire, frozen=True, tag="over"):
@@ -225,6 +233,7 @@ IpcMessage = (
     | TrainerSetup
     | JudgeStatus
     | Evaluation
+    | JudgedLoss
     | NamedMetrics
     | Leave
     | BeginRun

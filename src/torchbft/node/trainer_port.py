@@ -163,9 +163,10 @@ class TrainerPort:
             result = self._result_of(self._training)
             reason = result.reason[: ipc.MAX_TEXT_CHARS]
             self._send_warnings()
-            self._send(
-                ipc.CloseRound(round_, result.accepted, result.void, reason, result.members), state
+            closed = ipc.CloseRound(
+                round_, result.accepted, result.void, reason, result.members, result.dropped
             )
+            self._send(closed, state)
             self._training = None
             self._submitted = False
             state = UNCHANGED

@@ -87,6 +87,16 @@ class TrainerSession:
         positions = [index for part in assignment for index in sample_indices(part)]
         return TrainingAssignment(number, positions, seed, steps)
 
+    def _on_metrics(self, message: ipc.NamedMetrics) -> None:
+        node = self._node
+        node.emit(message)
+        if message.is_public and node.run.shares_metrics:
+            node.effects.feed(
+                rounds.MetricsReported(message.round, message.values, message.samples)
+            )
+        else:
+            append_record(node.folder, message.as_report(node.me))
+
     def _on_delivery(self, delivery: ipc.IpcDelivery | None) -> None:
         node = self._node
         lifecycle = self._lifecycle
@@ -120,14 +130,10 @@ class TrainerSession:
                 self._fingerprints.announce_setup(message.prints)
             case ipc.JudgeStatus():
                 self._abstentions.announce(message)
-            case ipc.Evaluation():
+            case ipc.Evaluation() | ipc.JudgedLoss():
                 node.emit(message)
-            case ipc.NamedMetrics() if message.is_public and node.run.shares_metrics:
-                node.effects.feed(
-                    rounds.MetricsReported(message.round, message.values, message.samples)
-                )
             case ipc.NamedMetrics():
-                append_record(node.folder, message.as_report(node.me))
+                self._on_metrics(message)
             case ipc.JobDone():
                 node.jobs.on_done(message, delivery.take())
             case ipc.Leave() if not lifecycle.is_over:

@@ -27,6 +27,7 @@ MetricValues = Annotated[
 ]
 
 _KINDS = {"loss": "loss", "accuracy": "acc|accuracy"}
+_MAXIMIZED = "acc|accuracy|f1|auc|auroc|precision|recall|m?iou|dice|bleu|rouge.*|r2|reward"
 _VALIDATION = "e?val|valid|validation|dev"
 _MINIMIZED = "loss|err|error|nll|ppl|perplexity|r?mse|mae|wer|cer"
 
@@ -167,3 +168,27 @@ def find_metric(names: Iterable[str], wanted: str) -> str | None:
 def is_minimized(name: str, mode: str) -> bool:
     """Return whether lower values are better, by the name if the mode is ``auto``."""
     return _has_word(name, _MINIMIZED) if mode == "auto" else mode == "min"
+
+
+def quality_metric(names: Iterable[str]) -> str | None:
+    """Return the metric that best shows a model's quality, if a name gives its direction.
+
+    Example:
+        >>> quality_metric(["epoch", "train_loss", "macro_f1"])
+        'macro_f1'
+    """
+    names = [name for name in names if not _has_word(name, "train|training")]
+    usual = (find_metric(names, kind) for kind in _KINDS)
+    others = (name for name in names if _has_word(name, f"{_MINIMIZED}|{_MAXIMIZED}"))
+    return next(filter(None, (*usual, *others)), None)
+
+
+def as_costs(name: str, values: Sequence[float]) -> list[float]:
+    """Convert a metric's values so that lower is better. An accuracy becomes an error rate."""
+    costs = [*values]
+    if not is_minimized(name, "auto"):
+        costs = [-value for value in values]
+        if _has_word(name, _KINDS["accuracy"]):
+            best = 1 if max(values) <= 1 else 100
+            costs = [1 - value / best for value in values]
+    return [cost if math.isfinite(cost) else math.inf for cost in costs]

@@ -71,7 +71,7 @@ class Certified(Record, frozen=True, tag="certificate"):
 class PhaseTimed(Record, frozen=True, tag="phase"):
     """The duration of one phase of a round.
 
-    ``name`` is train, wait, encode, commit, reveal, decide, fetch, aggregate or root.
+    ``name`` is train, wait, encode, commit, reveal, decide, fetch, aggregate, judge or root.
     """
 
     round: int
@@ -150,6 +150,8 @@ class RoundEnded(Record, frozen=True, tag="round"):
     """Who kept this peer waiting."""
     screened_out: tuple[str, ...] | None = None
     """The accepted updates that screening kept from the rule. None if the writer did not know."""
+    judged_loss: float | None = None
+    """The loss of one batch at the model from which the round started, if this peer judged."""
 
 
 class MemberRoles(msgspec.Struct, frozen=True):
@@ -289,6 +291,11 @@ class MemberStanding(msgspec.Struct, frozen=True):
     reasons: tuple[str, ...] = ()
     is_guest: bool = False
 
+    @property
+    def has_left(self) -> bool:
+        """Whether it is no longer a member. It keeps what it has earned."""
+        return self.status == "left"
+
 
 class MemberAudited(msgspec.Struct, frozen=True):
     """One member's audit record."""
@@ -332,7 +339,11 @@ class AuditSummary(msgspec.Struct, frozen=True):
         """Return the number, the cost and the consequences of the audits as one line."""
         if not self.audits:
             return "none has been drawn"
-        parts = [f"{self.audits} at a cost of {100 * self.overhead:.1f} % more steps"]
+        still_open = sum(member.open for member in self.members)
+        count = f"{self.audits - still_open}"
+        if still_open:
+            count += f" ended and {still_open} open,"
+        parts = [f"{count} at a cost of {100 * self.overhead:.1f} % more steps"]
         active = ("ok", "probation", "silent")
         names = {
             "convicted": self.with_status("convicted"),

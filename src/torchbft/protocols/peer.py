@@ -8,6 +8,7 @@ the ordering of blocks is the same code. See ``docs/protocol/round.md``, "Consen
 
 from __future__ import annotations
 
+import dataclasses
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any
@@ -31,7 +32,7 @@ from torchbft.protocols.round.ledger.application import (
     is_proposal_sufficient,
 )
 from torchbft.protocols.round.ledger.membership.keys import spent_keys
-from torchbft.protocols.round.ledger.rules import EvidenceChecks
+from torchbft.protocols.round.ledger.rules import EvidenceChecks, dropped_updates
 from torchbft.protocols.round.ledger.state import GenesisConfig, LedgerState
 from torchbft.protocols.round.ledger.validation import ROUND_CHECKS
 from torchbft.protocols.round.roles import interface as rounds
@@ -199,7 +200,8 @@ class BasePeer(Multiplexer):
 
     def round_result(self, number: int) -> RoundResult:
         """Return how a round that has ended turned out for this peer."""
-        return self._round.results.get(number)
+        dropped = dropped_updates(self.application.state, number)
+        return dataclasses.replace(self._round.results.get(number), dropped=dropped)
 
     def _restore(self, run: RunSpec, records: Logs) -> None:
         """Bring the application to the state at which the engine's logs end."""

@@ -705,7 +705,7 @@ def join(
             code="not-a-module",
         )
     if (rehearsal := Rehearsal.active) is not None:
-        rehearsal.on_join(private=private)
+        rehearsal.on_join(model, private=private)
         run = rehearsal.run_file
         name = rehearsal.name
         private = load_run(run).data.mode == "private"

@@ -377,6 +377,7 @@ class LocalSwarm:
         if not void:
             self._state = self._aggregate(before, decoded)
             self._last_accepted |= dict.fromkeys(decoded, number)
+        dropped = () if void or self.screening is None else self.screening.latest.dropped
         self._outcomes[number] = {
             peer: RoundOutcome(
                 number,
@@ -385,6 +386,7 @@ class LocalSwarm:
                 "void" if void else reasons[peer] if peer not in decoded else "",
                 self._agreed(),
                 () if void else tuple(sorted(decoded)),
+                tuple(map(PeerId, dropped)),
             )
             for peer in self.peers
         }

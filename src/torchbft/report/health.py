@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+import statistics
+from collections import defaultdict
+from collections.abc import Collection, Iterable, Iterator, Sequence
 
 from msgspec.structs import replace
 
@@ -14,6 +16,7 @@ from torchbft.node.telemetry.health import (
     RunSymptoms,
     diagnose,
 )
+from torchbft.primitives.telemetry import RoundEnded
 from torchbft.report.run_view import RunView, median
 from torchbft.report.screening import screening_view
 from torchbft.report.standings import standings_view
@@ -25,13 +28,17 @@ def health_of(view: RunView) -> Health:
     if view.spec is None:
         unknown = HealthAnswer("unknown", "the run file cannot be read")
         return Health(unknown, unknown)
-    rounds = view.rounds()[-WINDOW:]
+    counted = view.rounds()
+    rounds = [_with_median_judged_loss(view, ended) for ended in counted[-WINDOW:]]
+    first = next((ended for ended in counted if not ended.void), None)
     peers = view.peers.values()
     losses = {}
-    for number in (ended.round for ended in rounds):
+    for number in _first_and_latest(rounds, (peer.evaluations for peer in peers)):
         loss = median(peer.evaluations[number].loss for peer in peers if number in peer.evaluations)
         if loss is not None:
             losses[number] = loss
+    numbers = _first_and_latest(rounds, (peer.metrics for peer in peers))
+    metrics = {number: found for number in numbers if (found := _own_metrics(view, number))}
     outages = {
         peer.name: peer.status.relay_outage
         for peer in peers
@@ -45,9 +52,34 @@ def health_of(view: RunView) -> Health:
         standings_view(view),
         view.end,
         outages,
+        metrics,
+        first and _with_median_judged_loss(view, first),
     )
     health = diagnose(symptoms)
     return replace(health, findings=(*_not_running(view), *health.findings))
+
+
+def _first_and_latest(
+    latest: Sequence[RoundEnded], measured: Iterable[Collection[int]]
+) -> list[int]:
+    """Return the first round that some peer has measured, and the latest rounds."""
+    first = min((min(numbers) for numbers in measured if numbers), default=0)
+    return [first, *(ended.round for ended in latest)]
+
+
+def _with_median_judged_loss(view: RunView, ended: RoundEnded) -> RoundEnded:
+    records = view.round_records(ended.round)
+    return replace(ended, judged_loss=median(record.judged_loss for record in records))
+
+
+def _own_metrics(view: RunView, number: int) -> dict[str, float]:
+    """Return the median of each metric that the local members have measured after a round."""
+    found = defaultdict(list)
+    for peer in view.peers.values():
+        own = peer.metrics[number].sites.get(peer.name, {}) if number in peer.metrics else {}
+        for name, value in own.items():
+            found[name].append(value)
+    return {name: statistics.median(values) for name, values in found.items()}
 
 
 def _not_running(view: RunView) -> Iterator[Finding]:

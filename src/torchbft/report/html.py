@@ -17,7 +17,7 @@ from markupsafe import Markup
 
 from torchbft._version import __version__
 from torchbft.primitives.faults import FaultModel
-from torchbft.report import accounts, formatting, summary
+from torchbft.report import accounts, answers, formatting, summary
 from torchbft.report.accusations import ledger_accusations, unverified_reports
 from torchbft.report.audits import audit_view
 from torchbft.report.chart import Series, line_chart, stacked_bars
@@ -35,6 +35,7 @@ from torchbft.verify.findings import Verdict
 
 MAX_MATRIX_ROUNDS = 400
 """Columns of the matrix. The report of a longer run shows only the last rounds."""
+HEADLINE_CHARTS = 2
 MIB = 1024.0 * 1024.0
 
 
@@ -60,13 +61,25 @@ def render(
     latest = [peer.last_evaluation for peer in view.peers.values() if peer.last_evaluation]
     rule = view.spec.aggregation.rule if view.spec else view.started.rule if view.started else ""
     gossip = gossip_view(view, summary.demo_attackers(view))
+    rehearsal = load_rehearsal(view.run_dir)
+    left_out = answers.left_out(view, matrix)
+    training_charts = _training_charts(view)
+    by_site = metric_charts(view)
+    rollouts = rollout_charts(view, verdict)
+    headline = (rehearsal.charts() if rehearsal else []) or training_charts or by_site
     page = _environment().get_template(template)
     return page.render(
         extra,
         view=view,
         verdict=verdict,
         health=health_of(view),
-        rehearsal=load_rehearsal(view.run_dir),
+        rehearsal=rehearsal,
+        payoff=answers.payoff(view, rehearsal),
+        left_out=left_out,
+        who_was_left_out=answers.who_was_left_out(view, left_out),
+        rejected_rounds=answers.rejected_rounds(view),
+        time_shares=answers.time_shares(view),
+        headline_charts=(rollouts or headline)[:HEADLINE_CHARTS],
         matrix=matrix,
         matrix_rounds=view.rounds()[-MAX_MATRIX_ROUNDS:],
         legend=formatting.legend(matrix),
@@ -88,15 +101,15 @@ def render(
         audits=audit_view(view, verdict),
         screening=screening_view(view, verdict),
         metrics=metrics_table(view),
-        metric_charts=metric_charts(view),
-        rollout_charts=rollout_charts(view, verdict),
+        metric_charts=by_site,
+        rollout_charts=rollouts,
         accounts=accounts.accounts_view(view, verdict),
         standings={x: one for x, one in standings_view(view, verdict).items() if one.reasons},
         exclusions=summary.exclusions(matrix, verdict),
         weights=summary.weight_stats(matrix),
         rule=rule,
         rule_stages=summary.rule_stages(rule),
-        training_charts=_training_charts(view),
+        training_charts=training_charts,
         cost_charts=_cost_charts(costs) if costs else {},
         gossip=gossip,
         gossip_charts=_gossip_charts(gossip) if gossip else {},
@@ -136,11 +149,14 @@ def _environment() -> Environment:
 
 
 def _training_charts(view: RunView) -> list[Markup]:
-    charts = [line_chart(_curves(view, "loss", 1.0), title="Loss per round", y_label="loss")]
-    if not view.has_rewards and (losses := _curves(view, "train_loss", 1.0)):
-        charts.append(line_chart(losses, title="Training loss per round", y_label="loss"))
+    charts = []
+    if losses := _curves(view, "loss", 1.0):
+        charts.append(line_chart(losses, title="Loss per round", y_label="loss"))
     if accuracies := _curves(view, "accuracy", 100.0):
         charts.append(line_chart(accuracies, title="Accuracy per round", y_label="accuracy (%)"))
+    for metric, name in (("train_loss", "Training loss"), ("judged_loss", "Judges' loss")):
+        if not view.has_rewards and (losses := _curves(view, metric, 1.0)):
+            charts.append(line_chart(losses, title=f"{name} per round", y_label=name.lower()))
     return [Markup(chart) for chart in charts]
 
 
@@ -148,7 +164,9 @@ def _curves(view: RunView, metric: str, scale: float) -> list[Series]:
     """Return one series per distinct curve. Peers with equal values share a line and a label."""
     groups: dict[tuple[tuple[float, float], ...], list[str]] = {}
     for name, peer in sorted(view.peers.items()):
-        records: Mapping[int, object] = peer.rounds if metric == "train_loss" else peer.evaluations
+        records: Mapping[int, object] = (
+            peer.rounds if metric.endswith("_loss") else peer.evaluations
+        )
         points = tuple(
             (float(number), scale * value)
             for number, record in sorted(records.items())
@@ -190,12 +208,13 @@ def _cost_charts(costs: list[RoundCost]) -> dict[str, Markup]:
 
     consensus = layer("consensus", lambda c: c.consensus, 1e3)
     training = layer("training", lambda c: c.train, 1e3)
+    judging = [layer("judging", lambda c: c.judging, 1e3)] * any(cost.judging for cost in costs)
     waiting = layer("waiting for the slowest member", lambda c: c.wait, 1e3)
     phases = [phase(name) for name in OVERHEAD_PHASES if name in costs[-1].phases]
     updates = layer("updates", lambda c: c.sent_payload, 1 / MIB)
     control = layer("control messages", lambda c: c.sent_control, 1 / MIB)
     charts = {
-        "Time per round": ([training, waiting, consensus], "ms"),
+        "Time per round": ([training, waiting, *judging, consensus], "ms"),
         "Consensus time by phase": (phases or [consensus], "ms"),
         "Bytes sent per peer": ([updates, control], "MiB"),
         "Blocks per round": ([layer("blocks", lambda c: c.blocks, 1.0)], "blocks"),

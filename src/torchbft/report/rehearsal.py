@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterator
 from contextlib import suppress
 from pathlib import Path
 
@@ -14,6 +15,11 @@ from torchbft.report.formatting import format_bytes, format_seconds
 from torchbft.runfile.planner.summary import PlanSummary
 
 SUMMARY_FILE = "rehearsal.json"
+
+TOGETHER, ATTACKED, ALONE = "together", "attacked", "alone"
+SAME_TIME, POOLED = "alone_same_time", "pooled"
+"""The labels of the runs. The last two take the members' time, and the others a member's steps."""
+_WORDS = {SAME_TIME: "alone in the same time", POOLED: "with all the data in the same time"}
 
 Curves = dict[str, dict[str, list[tuple[int, float]]]]
 """The (round, value) points of each metric, by the way in which the script was run."""
@@ -39,6 +45,26 @@ class LinkForecast(msgspec.Struct, frozen=True):
         )
 
 
+class TimedRun(msgspec.Struct, frozen=True):
+    """The steps of one machine in a run, and the run's forecast time on real machines."""
+
+    steps: int
+    seconds: float
+
+
+class JoinVerdict(msgspec.Struct, frozen=True):
+    """Whether to join, why, and any options of ``up`` and ``init`` that it depends on."""
+
+    answer: str
+    reason: str
+    settings: str = ""
+
+    @property
+    def heading(self) -> str:
+        """The answer with its settings."""
+        return f"{self.answer}: {self.settings}" if self.settings else self.answer
+
+
 class RehearsalSummary(msgspec.Struct, frozen=True):
     """The content of ``SUMMARY_FILE``. ``init_command`` creates the real run."""
 
@@ -47,21 +73,42 @@ class RehearsalSummary(msgspec.Struct, frozen=True):
     notes: list[str]
     init_command: str
     plan: PlanSummary | None = None
+    times: dict[str, TimedRun] = {}
+    verdict: JoinVerdict | None = None
 
-    def final_values(self) -> list[str]:
-        """Return a line for each metric, with its last value in each run."""
-        lines = []
+    def lines(self) -> Iterator[str]:
+        """Yield each metric's last value in each run, the times, and the notes."""
         for name, curves in self.metrics.items():
-            values = (f"{points[-1][1]:.4g} {label}" for label, points in curves.items() if points)
-            lines.append(f"{name}: {', '.join(values)}")
-        return lines
+            values = (f"{x[-1][1]:.4g} {_words(label)}" for label, x in curves.items() if x)
+            yield f"{name}: {', '.join(values)}"
+        if self.times:
+            yield f"time: {self._describe_times()}"
+        if self.plan is not None:
+            yield from self.plan.lines()
+        elif self.forecast is not None and not self.times:
+            yield f"forecast: {self.forecast.describe()}"
+        yield from (f"note: {note}" for note in self.notes)
+
+    def _describe_times(self) -> str:
+        together, alone = (self.times.get(label, TimedRun(0, 0.0)) for label in (TOGETHER, ALONE))
+        text = f"on real machines, {together.steps:,} steps take about"
+        text += f" {format_seconds(together.seconds)} together"
+        text += f" and {format_seconds(alone.seconds)} alone"
+        if longer := self.times.get(SAME_TIME):
+            text += f"; in {format_seconds(longer.seconds)}, one machine takes {longer.steps:,}"
+        return text
 
     def charts(self) -> list[Markup]:
-        """Return a chart for each metric."""
-        return [
-            Markup(line_chart([Series(*x) for x in curves.items()], title=name, y_label=name))
-            for name, curves in self.metrics.items()
-        ]
+        """Return a chart for each metric. Runs that take the same time have the same rounds."""
+        charts = []
+        for name, curves in self.metrics.items():
+            series = [Series(_words(label), points) for label, points in curves.items()]
+            charts.append(Markup(line_chart(series, title=name, y_label=name)))
+        return charts
+
+
+def _words(label: str) -> str:
+    return _WORDS.get(label, label)
 
 
 def load_rehearsal(run_dir: Path) -> RehearsalSummary | None:

@@ -27,3 +27,16 @@
     next.focus();
   });
 })();
+// Unfold the section that a link points to, and all of them for printing.
+(function () {
+  function unfold() {
+    const section = document.getElementById(location.hash.slice(1));
+    const details = section && section.querySelector("details");
+    if (details) details.open = true;
+  }
+  addEventListener("hashchange", unfold);
+  addEventListener("beforeprint", () => {
+    for (const details of document.querySelectorAll(".folded > details")) details.open = true;
+  });
+  unfold();
+})();

@@ -55,10 +55,10 @@ from torchbft.storage.metrics_file import MetricsReader
 from torchbft.verify.findings import Verdict, VerifiedRound
 from torchbft.verify.run_directory import check_files, check_holds_run, run_folder, unstarted_error
 
-PHASES = ("train", "wait", "encode", "commit", "reveal", "decide", "fetch", "aggregate", "root")
-"""The phases of a round, in order. ``wait`` is the time until the slowest member has trained."""
-OVERHEAD_PHASES = PHASES[2:]
-"""The phases that count as consensus overhead."""
+OVERHEAD_PHASES = ("encode", "commit", "reveal", "decide", "fetch", "aggregate", "root")
+"""The phases that count as consensus overhead, in order."""
+PHASES = ("train", "wait", "judge", *OVERHEAD_PHASES)
+"""``wait`` is the time until the slowest member has trained."""
 LEDGER, UNSIGNED = "ledger", "unsigned"
 """Where a statement comes from: the verified ledger, or files that their holder can forge."""
 VOID = "void"
@@ -194,6 +194,13 @@ class PeerView:
         losses = (self.rounds[number].train_loss for number in sorted(self.rounds, reverse=True))
         return next((loss for loss in losses if loss is not None), None)
 
+    def consensus_seconds(self, number: int) -> float | None:
+        """Return a round's overhead without judging, or None if it was not measured."""
+        ended = self.rounds.get(number)
+        if ended is None or ended.consensus_seconds is None:
+            return None
+        return max(ended.consensus_seconds - self.phases.get(number, {}).get("judge", 0.0), 0.0)
+
     def add(self, record: TraceRecord) -> None:
         """Add a record, replacing any earlier one on the same subject. Ignore an impossible one."""
         if not _is_possible(record):
@@ -247,7 +254,7 @@ class RoundCost:
     Attributes:
         train: Training time, or None if no peer trained.
         wait: Time spent waiting for the slowest member to finish training.
-        consensus: Consensus overhead, or None if no peer was up for the whole round.
+        consensus: The overhead besides ``judging``, or None if no peer was up for the whole round.
         steps: Inner steps per round.
         payload: Size of one update.
         phases: Time per phase.
@@ -266,9 +273,14 @@ class RoundCost:
     phases: dict[str, float]
 
     @property
+    def judging(self) -> float:
+        """The time from the first candidate to screening's decision."""
+        return self.phases.get("judge", 0.0)
+
+    @property
     def share(self) -> float:
         """Consensus overhead as a fraction of the round's time."""
-        total = (self.train or 0.0) + self.wait + (self.consensus or 0.0)
+        total = (self.train or 0.0) + self.wait + self.judging + (self.consensus or 0.0)
         return (self.consensus or 0.0) / total if total else 0.0
 
     @property
@@ -514,8 +526,11 @@ class RunView:
 
     @property
     def overhead_label(self) -> str:
-        """What ``RoundCost.consensus`` measures in this run."""
-        return "screening and consensus" if self.spec and self.spec.screening else "consensus"
+        """What ``RoundCost.consensus`` measures in this run. Older traces do not time judging."""
+        timed = (seconds for peer in self.peers.values() for seconds in peer.phases.values())
+        has_judges = self.spec and self.spec.screening and self.spec.contributor_faults.f
+        is_mixed = has_judges and not any("judge" in seconds for seconds in timed)
+        return "screening and consensus" if is_mixed else "consensus"
 
     def costs(self) -> list[RoundCost]:
         """Return the time and traffic of every round."""
@@ -541,7 +556,7 @@ class RunView:
             void=ended.void,
             train=median(r.train_seconds for r in records),
             wait=phases.get("wait", 0.0),
-            consensus=median(r.consensus_seconds for r in records),
+            consensus=median(peer.consensus_seconds(number) for peer in self.peers.values()),
             steps=max(1, settings.inner_steps) if settings else 1,
             blocks=median(r.blocks for r in records) or 0.0,
             sent_control=median(r.sent_control for r in records) or 0.0,
@@ -608,6 +623,7 @@ def _round_record(verified: VerifiedRound, traced: RoundEnded | None) -> RoundEn
         suspects=traced.suspects if traced else None,
         screened_out=traced.screened_out if traced else None,
         train_loss=traced.train_loss if traced else None,
+        judged_loss=traced.judged_loss if traced else None,
     )
 
 

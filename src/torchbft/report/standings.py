@@ -29,6 +29,8 @@ def describe_standings(standings: Mapping[str, MemberStanding]) -> list[str]:
             "a judge": one.may_judge,
         }
         lacks = ", ".join(f"not {right}" for right, has in rights.items() if not has)
+        if one.has_left:
+            lacks = ""
         if one.reasons:
             lines.append(
                 f"{name}: {one.status}{f' ({lacks})' * bool(lacks)}: {'; '.join(one.reasons)}"

@@ -89,6 +89,7 @@ _METRICS: tuple[tuple[str, Callable[[RoundCost], float], Callable[[float], str]]
     ("consensus time per round", lambda c: c.consensus or 0.0, format_seconds),
     ("training time per round", lambda c: c.train or 0.0, format_seconds),
     ("waiting for the slowest member", lambda c: c.wait, format_seconds),
+    ("judging time per round", lambda c: c.judging, format_seconds),
     ("consensus share of round time", lambda c: c.share, format_percent),
     ("control bytes sent per inner step", lambda c: c.sent_control / c.steps, format_bytes),
     ("update bytes sent per inner step", lambda c: c.sent_payload / c.steps, format_bytes),

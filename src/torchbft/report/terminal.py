@@ -231,12 +231,16 @@ def _quorum_line(view: RunView, now: float) -> Text:
         margin = len(ended.accepted) - faults.quorum
         line.append("   last round: ")
         accepted = f"{len(ended.accepted)} accepted, margin {margin:+d} over the quorum"
+        if dropped := len(ended.screened_out or ()):
+            accepted += f"; screening dropped {dropped if dropped < len(ended.accepted) else 'all'}"
         line.append("void" if ended.void else accepted, "bold red" if margin < 0 else "")
     members = view.members_of(ended)
     if now and not view.end and view.peers and view.peers.keys() >= {*members}:  # all are local
         line.append(f"   active {view.active_peers(now)}/{len(members)}")
     if (cost := view.cost(view.last_round)) and not cost.void and cost.consensus is not None:
         label = view.overhead_label
+        if cost.judging:
+            line.append(f"   judging {format_seconds(cost.judging)}")
         line.append(f"   {label} {format_seconds(cost.consensus)} ({format_percent(cost.share)})")
     return line
 
@@ -469,13 +473,18 @@ def round_line(view: RunView, ended: RoundEnded, total: int) -> str:
     number, faults = ended.round, view.faults_of(ended)
     n = faults.n if faults else len(view.members)
     parts = [f"round {number} ({view.rounds_used(number)}/{total or '?'})"]
-    parts.append(f"void: {ended.reason}" if ended.void else f"accepted {len(ended.accepted)}/{n}")
+    dropped = ended.screened_out or ()
+    counted = len(ended.accepted) - len(dropped)
+    parts.append(f"void: {ended.reason}" if ended.void else f"accepted {counted}/{n}")
+    if dropped:
+        parts.append(f"dropped {', '.join(dropped)}" if counted else "model unchanged")
     evaluations = [p.evaluations[number] for p in view.peers.values() if number in p.evaluations]
     if (loss := median(evaluation.loss for evaluation in evaluations)) is not None:
         parts.append(f"reward {0 - loss:.4f}" if view.has_rewards else f"loss {loss:.4f}")
     if (accuracy := median(evaluation.accuracy for evaluation in evaluations)) is not None:
         parts.append(f"accuracy {format_percent(accuracy)}")
     if (cost := view.cost(number)) and cost.consensus is not None:
+        parts += [f"judging {format_seconds(cost.judging)}"] if cost.judging else []
         parts.append(f"{view.overhead_label} {format_seconds(cost.consensus)}")
     without_update = (ContributionOutcome.ABSENT, ContributionOutcome.ABSTAINED)
     rejected = [f"{r.peer} {r.outcome}" for r in ended.refusals if r.outcome not in without_update]

@@ -85,10 +85,11 @@ def test_forged_traces_change_nothing_that_the_report_takes_from_the_ledger(
     assert page.section("rejections").startswith(honest_page.section("rejections"))
     added = page.rows("rejections")[len(honest_page.rows("rejections")) + 1 :]
     assert [row[:2] for row in added] == [[INNOCENT, "unverified"]] * 2
-    overview = page.section("")
+    overview = page.section("overview")
+    assert INNOCENT not in page.section("answers")
     assert not any(text in overview for text in (INNOCENT, "ffff", "forged", "halted"))
     assert "100.0 % held-out data (unsigned)" in overview
-    assert all("unsigned" in page.section(id_) for id_ in ("training", "costs", "overhead"))
+    assert all("unsigned" in page.section(id_) for id_ in ("health", "training", "costs"))
 
 
 def test_without_verification_the_report_accuses_nobody(torchbft: Torchbft, run_dir: Path) -> None:
@@ -97,7 +98,7 @@ def test_without_verification_the_report_accuses_nobody(torchbft: Torchbft, run_
     assert (data["accusations"], data["ordering"]["evidence"]) == ([], 0)
     assert data["sources"]["matrix"] == data["matrix"][INNOCENT]["0"]["source"] == "unsigned"
     page = Page((run_dir / "report.html").read_text())
-    assert "not checked" in page.section("")
+    assert "not checked" in page.section("overview")
     assert all("unsigned" in page.section(id_) for id_ in ("matrix", "rejections", "tolerance"))
 
 

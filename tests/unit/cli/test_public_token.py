@@ -9,6 +9,7 @@ import pytest
 from msgspec.structs import replace
 
 from torchbft.cli.invitation import application, enrolment
+from torchbft.cli.join import _how_to_return
 from torchbft.cli.stake import own_claim
 from torchbft.net import admission
 from torchbft.net.endpoint import Contact, Endpoint
@@ -23,12 +24,14 @@ from torchbft.primitives import wire
 from torchbft.primitives.errors import ConfigError
 from torchbft.primitives.incentives import PUBLIC_STAKE
 from torchbft.primitives.runspec import Audit, Data, dump_run, load_run, new_member
+from torchbft.primitives.telemetry import MemberStanding
 from torchbft.protocols.round.features.credit import grants, staking
 from torchbft.protocols.round.features.credit.claims import Seat, sign_claim
 from torchbft.protocols.round.features.credit.statements import PublishToken, SeatRequest
 from torchbft.protocols.round.ledger.changes import Remove
 from torchbft.protocols.round.ledger.membership.succession import next_members, pending_changes
 from torchbft.protocols.round.ledger.state import GenesisConfig, genesis_state
+from torchbft.report.run_view import PeerStatus
 from torchbft.runfile.new_run import RunSettings
 from torchbft.sim.round.features.credit import application_of
 from torchbft.sim.round.harness import identity_of
@@ -281,3 +284,13 @@ def test_applications_are_checked_queued_and_rate_limited(network, monkeypatch):
 def test_a_run_without_grants_has_no_public_token(torchbft, tmp_path):
     assert torchbft("init", tmp_path / "run.toml", "--name", "a", "--samples", 64).code == 0
     torchbft("invite", "--public", "--run", tmp_path / "run.toml").assert_error("no-grants")
+
+
+@pytest.mark.parametrize(("status", "needs_token"), [("active", False), ("leaving", True)])
+def test_only_a_member_without_a_seat_is_advised_to_apply_again(
+    network, monkeypatch, status, needs_token
+):
+    own = PeerStatus(standings={"a": MemberStanding(status, *[True] * 4)})
+    monkeypatch.setattr("torchbft.cli.membership_view._own_status", lambda *_: own)
+    advice = _how_to_return(network.run, network.root / "a", "stopped by a signal")
+    assert ("TOKEN" in advice, "resume" in advice) == (needs_token, not needs_token)

@@ -2,6 +2,7 @@
 
 import random
 
+import msgspec
 import pytest
 from prometheus_client.exposition import generate_latest
 from rich.console import Console
@@ -10,7 +11,13 @@ from torchbft.net.metering import Meter
 from torchbft.node.telemetry.health import RunSymptoms, diagnose
 from torchbft.node.telemetry.recorder import TelemetryRecorder
 from torchbft.primitives.runspec import dump_run
-from torchbft.primitives.telemetry import NOT_JOINED, Exclusion, MemberStanding, RoundEnded
+from torchbft.primitives.telemetry import (
+    NOT_JOINED,
+    Exclusion,
+    MemberStanding,
+    RoundEnded,
+    RunEnded,
+)
 from torchbft.protocols.round.features.screening.counts import ScreeningSummary
 from torchbft.pytorch.reporting.contribution import describe_contribution
 from torchbft.pytorch.solo import local_run
@@ -100,11 +107,52 @@ def test_a_member_is_missing_after_three_rounds_unless_it_is_new():
         ([1] * 6, "no", False),
         ([1, 1, 1, 2, 3, 4], "no", True),
         ([1, float("nan")], "no", True),
+        ([1.409, 1.501, 1.599, 1.532, 1.452, 1.450], "no", False),
     ],
 )
 def test_learning(losses, state, needs_action):
     health = diagnose(RunSymptoms(RUN, [*map(ended, range(6))], dict(enumerate(losses))))
     assert (health.learning.state, health.needs_action) == (state, needs_action)
+
+
+def learning(values, *, name="", field="", window=20, end=None):
+    """Return the answer for a named metric, or for a field of the rounds."""
+    rounds = [
+        msgspec.structs.replace(ended(number), **({field: value} if field else {}))
+        for number, value in enumerate(values)
+    ]
+    metrics = {number: {name: value} for number, value in enumerate(values) if name}
+    seen = RunSymptoms(RUN, rounds[-window:], metrics=metrics, first_round=rounds[0], end=end)
+    return diagnose(seen).learning.state
+
+
+@pytest.mark.parametrize(
+    ("name", "values", "state"),
+    [
+        ("accuracy", [0.96, 0.965, 0.968], "yes"),
+        ("eval_accuracy", [96, 96.5, 96.8], "yes"),
+        ("accuracy", [0.9, 0.8, 0.7], "no"),
+        ("val_perplexity", [30, 20, 10], "yes"),
+        ("macro_f1", [0.5, 0.6, 0.7], "yes"),
+        ("epoch", [1, 2, 3], "unknown"),
+    ],
+)
+def test_learning_follows_a_metric_whose_direction_is_known(name, values, state):
+    assert learning(values, name=name) == state
+
+
+def test_the_judges_loss_counts_only_beyond_its_noise():
+    noise = [0.1, -0.1] * 4
+    assert learning([2.3, *(1 + x for x in noise)], field="judged_loss") == "yes"
+    assert learning([1.2, *(1 + x for x in noise)], field="judged_loss") == "unknown"
+    assert learning([0.3, *(1 + x for x in noise)], field="judged_loss") == "no"
+
+
+def test_the_start_of_a_run_counts_after_it_has_left_the_window():
+    finished = RunEnded(at=0.0, status="finished", reason="", rounds=9)
+    assert learning([1, 5, 4, 3, 2], field="train_loss", window=3) == "no"
+    assert learning([9, *[1] * 8], field="train_loss", window=6) == "no"
+    assert learning([9, *[1] * 8], field="train_loss", window=6, end=finished) == "yes"
 
 
 def test_a_run_that_nobody_judges_is_not_protected():

@@ -75,16 +75,16 @@ def test_text_from_peers_is_escaped(make_run: Make) -> None:
 
 def test_an_empty_run_still_has_a_report(tmp_path: Path) -> None:
     (tmp_path / "peers" / "peer-a").mkdir(parents=True)
-    assert "No round has finished" in page_of(tmp_path).text
+    assert "no round has finished" in page_of(tmp_path).text
 
 
 def test_verdict_is_shown(make_run: Make) -> None:
     run_dir = make_run(2)
     good = page_of(run_dir, Verdict({"blocks": 6, "certificates": 42}))
-    assert "ledgerverified" in good.section("")
+    assert "ledgerverified" in good.section("overview")
     assert "quorum of the votes at its height (6 blocks, 42 certificates)" in good.text
     bad = page_of(run_dir, Verdict({"blocks": 6}, (Problem("blocks.log", "byte 7 is damaged"),)))
-    assert "NOT verified" in bad.section("")
+    assert "NOT verified" in bad.section("overview")
     assert "byte 7 is damaged" in bad.text
     assert "at least 5 of 7 votes (" not in bad.text
 
@@ -104,14 +104,14 @@ def test_demo_json_labels_attackers_but_changes_no_finding(make_run: Make) -> No
     assert label not in before
     assert f"peer-a{label}" in page.section("rejections")
     assert page.section("rejections").replace(label, "") == before
-    assert "98.1 %" in page.section("")
+    assert "98.1 %" in page.section("overview")
 
 
 def test_the_overview_compares_a_demo_with_one_member_alone(make_run: Make) -> None:
     run_dir = make_run(4)
-    assert "alone" not in page_of(run_dir).section("")
+    assert "alone" not in page_of(run_dir).section("overview")
     (run_dir / "demo.json").write_text('{"alone_loss": 1.2345, "alone_accuracy": 71.5}')
-    overview = page_of(run_dir).section("")
+    overview = page_of(run_dir).section("overview")
     assert "(unsigned); 1.2345 for one member alone" in overview
     assert "(unsigned); 71.5 % for one member alone" in overview
 
@@ -156,7 +156,7 @@ def test_a_long_run_shows_only_the_last_rounds(
 
 
 def test_void_rounds_are_excluded_from_the_overhead(make_run: Make) -> None:
-    assert "Nothing was measured" in page_of(make_run(3, void=frozenset({0, 1, 2}))).text
+    assert "Consensus adds" not in page_of(make_run(3, void=frozenset({0, 1, 2}))).text
     assert "Consensus adds" in page_of(make_run(3)).text
 
 

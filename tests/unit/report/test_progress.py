@@ -71,6 +71,6 @@ def test_an_abstention_is_shown_with_its_reason_and_is_not_a_rejection(tmp_path:
     line, page = round_line(view, view.rounds()[1], 3), render(view)
     assert line.endswith("abstained d")
     assert "rejected" not in line
-    assert "No update was rejected" in page
+    assert "Every update that was sent arrived in time" in page
     assert "&lt;NaN&gt; in fc.weight" in page
     assert "<NaN>" not in page

@@ -12,7 +12,7 @@ from report_page import Page, page_of
 from torchbft.primitives.telemetry import Exclusion, RoundEnded
 from torchbft.report.formatting import format_percent
 from torchbft.report.html import render
-from torchbft.report.run_view import PHASES, RoundCost, load_run_view
+from torchbft.report.run_view import OVERHEAD_PHASES, PHASES, RoundCost, load_run_view
 from torchbft.report.summary import demo_attackers, rule_stages
 from torchbft.tensors.aggregation import describe
 from torchbft.verify.findings import LedgerFault, Verdict
@@ -143,7 +143,7 @@ def test_every_overhead_phase_is_described(make_run: Make) -> None:
     for peer in view.peers.values():
         peer.phases[0] = dict.fromkeys(PHASES, 0.01)
     rows = Page(render(view)).table("overhead")
-    assert [name for name in PHASES if name in rows and rows[name][0]] == list(PHASES[2:])
+    assert [name for name in PHASES if name in rows and rows[name][0]] == list(OVERHEAD_PHASES)
 
 
 def test_a_clean_run_shows_no_rejections_or_accusations(make_run: Make) -> None:
@@ -153,14 +153,14 @@ def test_a_clean_run_shows_no_rejections_or_accusations(make_run: Make) -> None:
         kept = [line for line in path.read_bytes().splitlines() if b'"accused"' not in line]
         path.write_bytes(b"\n".join(kept) + b"\n")
     text = page_of(run_dir).section("rejections")
-    assert "No update was rejected." in text
+    assert "Every update that was sent arrived in time" in text
     assert "No peer was accused" in text
     assert "Down-weighted peers" not in text, "no weights were recorded"
 
 
 def test_a_void_round_rejects_only_faulty_updates(make_run: Make) -> None:
     text = page_of(make_run(2, void=frozenset({0, 1}))).section("rejections")
-    assert "Rejected updates: 2." in text
+    assert "Updates that were not accepted: 2." in text
     assert "peer-a" not in text.partition("Unverified reports")[0]
 
 

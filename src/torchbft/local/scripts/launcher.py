@@ -1,4 +1,4 @@
-"""Start a script once for each member, label its output, and stop all of them if one fails."""
+"""Start a script once for each member, log its output, and stop all of them if one fails."""
 
 from __future__ import annotations
 
@@ -9,6 +9,7 @@ import subprocess
 import sys
 import threading
 import time
+from collections import deque
 from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import dataclass
@@ -16,13 +17,14 @@ from pathlib import Path
 
 import msgspec
 
-from torchbft.local.scripts.member import RESULT_FILE, ScriptOrder, ScriptResult
+from torchbft.local.scripts.member import RESULT_FILE, ScriptOrder, ScriptResult, output_directory
 from torchbft.local.swarm import POLL_SECONDS, LocalRun, read_peer_phase, recipe_of
 from torchbft.primitives.console import print_status
 from torchbft.primitives.errors import ConfigError
 from torchbft.primitives.ids import PeerId
 from torchbft.primitives.machine import usable_cores
 from torchbft.primitives.nesting import decode_json
+from torchbft.report.run_view import read_status
 from torchbft.storage.lock import LOCK_NAME, MARKER_NAME, stop_lock_holder, visible_holder
 
 STOP_SECONDS = 10.0
@@ -30,6 +32,9 @@ STOP_SECONDS = 10.0
 DESERTED_SECONDS = 60.0
 """Time that the other scripts get once too many have left an unfinished run."""
 MAX_LINE_BYTES = 64 * 1024
+TAIL_LINES = 10
+"""Of a hidden member that exits without a traceback, so many lines are printed."""
+PROGRESS_SECONDS = 15.0
 
 
 @dataclass(frozen=True)
@@ -37,10 +42,11 @@ class Script:
     """The user's command.
 
     Attributes:
-        arguments: They may contain ``{name}``, ``{index}``, ``{run}`` and ``{each}``.
+        arguments: They may contain ``{name}``, ``{index}``, ``{run}``, ``{out}`` and ``{each}``.
         each: The value of ``{each}`` for every member.
         parts: Into how many parts the dataset is split, or 0.
         uses_stdout: Whether the members' output may go to stdout. Otherwise it goes to stderr.
+        is_shown: Whether the first member's output is printed. Otherwise only its progress is.
     """
 
     path: Path
@@ -48,10 +54,12 @@ class Script:
     each: Sequence[str] = ()
     parts: int = 0
     uses_stdout: bool = True
+    is_shown: bool = True
 
     def arguments_of(self, index: int, name: str, run_file: Path) -> list[str]:
         """Return one member's arguments. Other braces, as in JSON, stay as they are."""
         values = {"{name}": name, "{index}": str(index), "{run}": str(run_file)}
+        values["{out}"] = str(output_directory(run_file, name))
         if self.each:
             values["{each}"] = self.each[index]
         pattern = "|".join(map(re.escape, values))
@@ -77,11 +85,16 @@ class _RunningScript:
         index = local.names.index(name)
         self.name = name
         self.folder = local.peer_directory(name)
-        self.is_muted = False
+        self.is_shown = script.is_shown and not index
+        self._is_muted = not self.is_shown
+        self.last_lines: deque[str] = deque(maxlen=TAIL_LINES)
         self._output = sys.stdout if script.uses_stdout else sys.stderr
         order = ScriptOrder(recipe_of(local), name, (index, script.parts) if script.parts else None)
         python = [sys.executable, "-P", "-m", "torchbft.local.scripts.member"]
-        arguments = script.arguments_of(index, name, local.plan.out / "run.toml")
+        run_file = local.plan.out / "run.toml"
+        arguments = script.arguments_of(index, name, run_file)
+        if any("{out}" in word for word in script.arguments):
+            output_directory(run_file, name).mkdir(parents=True, exist_ok=True)
         self.process = subprocess.Popen(
             [*python, msgspec.json.encode(order), script.path.absolute(), *arguments],
             env=member_environment(index, len(local.names), gpus),
@@ -102,7 +115,9 @@ class _RunningScript:
                     # A progress bar redraws its line, of which only the last state is shown.
                     text = line.decode(errors="replace").rstrip().rpartition("\r")[2]
                     text = text.replace("\x1b[A", "")
-                    if text and not self.is_muted:
+                    if text:
+                        self.last_lines.append(text)
+                    if text and not self._is_muted:
                         self._output.write(f"[{self.name}] {text}\n")
                         self._output.flush()
 
@@ -113,7 +128,7 @@ class _RunningScript:
 
     def interrupt(self) -> None:
         if self.process.poll() is None:
-            self.is_muted = True
+            self._is_muted = True
             self.process.send_signal(signal.SIGINT)
 
     def close(self, deadline: float) -> None:
@@ -157,7 +172,11 @@ def run_script(local: LocalRun, script: Script) -> list[ScriptResult]:
 def _wait(local: LocalRun, members: Sequence[_RunningScript]) -> _RunningScript | None:
     """Return the first member that fails, or None once the scripts are done."""
     deadline = float("inf")
+    reported_at = time.monotonic()
     while time.monotonic() < deadline:
+        if not members[0].is_shown and time.monotonic() > reported_at + PROGRESS_SECONDS:
+            reported_at = time.monotonic()
+            print_status(_progress(local))
         ended = [member for member in members if member.process.poll() is not None]
         for member in ended:
             if member.process.returncode or member.result().is_private is None:
@@ -171,14 +190,24 @@ def _wait(local: LocalRun, members: Sequence[_RunningScript]) -> _RunningScript 
     return None
 
 
+def _progress(local: LocalRun) -> str:
+    directory = local.peer_directory(local.names[0])
+    if (status := read_status(directory / "status.json")) is None:
+        return f"waiting for the script to join; its output is in {directory / 'trainer.log'}"
+    return f"{min(status.round, local.plan.rounds)} of {local.plan.rounds} rounds"
+
+
 def _failure(member: _RunningScript, script: Script) -> ConfigError:
+    result = member.result()
+    if (error := result.option_error) is not None:
+        return ConfigError(error.what, code=error.code, where=error.where, hint=error.hint)
     code = member.process.returncode
     where = str(script.path)
     if not code:
         hint = "see docs/tutorials/your-own-model.md for the lines to add"
         what = "it ended without torchbft.join or a SwarmCallback"
         return ConfigError(what, code="script-failed", where=where, hint=hint)
-    for line in member.result().crash.splitlines():
+    for line in result.crash.splitlines() or (() if member.is_shown else member.last_lines):
         print_status(f"[{member.name}] {line}")
     how = f"exited with code {code}" if code > 0 else f"died of signal {-code}"
     hint = f"its earlier output is in {member.folder / 'trainer.log'}"

@@ -16,6 +16,7 @@ import msgspec
 
 from torchbft.local.peer_process import reopen_run
 from torchbft.local.swarm import Recipe
+from torchbft.primitives.errors import ConfigError
 from torchbft.primitives.ids import PeerId
 from torchbft.primitives.nesting import decode_json
 
@@ -32,13 +33,29 @@ class ScriptOrder(msgspec.Struct, frozen=True):
     part: tuple[int, int] | None
 
 
+class OptionError(msgspec.Struct, frozen=True):
+    """A ``ConfigError`` about an option of ``up``, which is no fault of the script."""
+
+    what: str
+    code: str
+    where: str
+    hint: str
+
+
 class ScriptResult(msgspec.Struct, frozen=True):
-    """What the script has revealed. ``is_private`` is None if it never joined."""
+    """What the script has revealed, as in ``Rehearsal``, and how it failed."""
 
     is_private: bool | None = None
     samples: int = 0
     is_seeded: bool = True
     crash: str = ""
+    option_error: OptionError | None = None
+    weight_sum: float = 0.0
+
+
+def output_directory(run_file: Path, name: str) -> Path:
+    """Return a directory for one member's files in one run."""
+    return run_file.parent / "outputs" / name
 
 
 def main(encoded_order: str, script: str, *arguments: str) -> int:
@@ -48,7 +65,7 @@ def main(encoded_order: str, script: str, *arguments: str) -> int:
     import numpy as np
     import torch
 
-    from torchbft.pytorch.loading.rehearsal import Rehearsal
+    from torchbft.pytorch.loading.rehearsal import SPLIT_ERRORS, Rehearsal
 
     order = decode_json(encoded_order, ScriptOrder)
     threads = torch.get_num_threads()
@@ -56,7 +73,9 @@ def main(encoded_order: str, script: str, *arguments: str) -> int:
     torch.set_num_threads(threads)
     plan = local.plan
     hook = local.hooks.get(order.name)
-    own = Rehearsal(plan.out / "run.toml", order.name, order.part, plan.alpha, plan.seed, hook)
+    run_file = plan.out / "run.toml"
+    outputs = output_directory(run_file, order.name)
+    own = Rehearsal(run_file, order.name, order.part, plan.alpha, plan.seed, hook, outputs)
     Rehearsal.active = own
     seed = (plan.seed + _SEED_OFFSET) % 2**32
     for set_seed in (random.seed, np.random.seed, torch.manual_seed):
@@ -64,12 +83,18 @@ def main(encoded_order: str, script: str, *arguments: str) -> int:
     sys.argv = [script, *arguments]
     sys.path.insert(0, str(Path(script).resolve().parent))
     crash = ""
+    option_error = None
     try:
         runpy.run_path(script, run_name="__main__")
     except Exception as error:  # noqa: BLE001  (the launcher prints it, once for all members)
         crash = _own_traceback(error, script)
+        if isinstance(error, ConfigError) and error.code in SPLIT_ERRORS:
+            option_error = OptionError(error.what, error.code, error.where, error.hint)
     finally:
-        result = ScriptResult(own.is_private, own.samples, own.torch_seed != seed, crash)
+        is_seeded = own.torch_seed != seed
+        result = ScriptResult(
+            own.is_private, own.samples, is_seeded, crash, option_error, own.weight_sum
+        )
         (local.peer_directory(order.name) / RESULT_FILE).write_bytes(msgspec.json.encode(result))
     return 1 if crash else 0
 

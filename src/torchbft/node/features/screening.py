@@ -12,7 +12,7 @@ from torchbft.node.context import NodeContext
 from torchbft.node.feature_service import FeatureService
 from torchbft.node.features.job_files import payload_files
 from torchbft.node.model_store import StoredState, round_inputs
-from torchbft.node.telemetry.events import UpdatesJudged
+from torchbft.node.telemetry.events import PhaseEnded, UpdatesJudged
 from torchbft.protocols.peer import BlockCommitted
 from torchbft.protocols.round.features.credit.scores import decode_scores
 from torchbft.protocols.round.features.screening.interface import (
@@ -73,6 +73,7 @@ class ScreeningService(FeatureService):
     def _screen(self, effect: ScreenUpdates) -> None:
         node = self._node
         model = node.model
+        node.emit(PhaseEnded(effect.question.round, "fetch"))
         base = model.by_root(effect.candidate.from_root) or model.current()
         inputs = round_inputs(node.run, base, effect.candidate)
         judge = partial(self._judge, effect, inputs.ledger)
@@ -89,6 +90,7 @@ class ScreeningService(FeatureService):
         job = question.round, question.attempt.number
         if job != open_place(node.state):
             return
+        node.emit(PhaseEnded(question.round, "aggregate"))
 
         def done(result: bytes | None) -> None:
             if not node.effects.stopped:
@@ -112,6 +114,8 @@ class ScreeningService(FeatureService):
         """Drop a job whose attempt has ended without it, and report what the judges found."""
         for event in block.events:
             if isinstance(event, RoundScreened):
+                if self._job is not None and self._job[0] == event.round:
+                    self._node.emit(PhaseEnded(event.round, "judge"))
                 self._node.emit(UpdatesJudged(event.round, suspects(self._node.state, event)))
         reviews = (event for event in block.events if isinstance(event, ModelReviewed))
         self._warnings += filter(None, map(notice, reviews))

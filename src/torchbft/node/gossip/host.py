@@ -375,11 +375,12 @@ class GossipHost:
             self._release_closing_node()
         elif isinstance(delivery.message, ipc.NamedMetrics):
             append_record(self._folder, delivery.message.as_report(self._me))
+            self._trace.recorder.health.add_metrics(delivery.message.round, delivery.message.values)
         elif isinstance(delivery.message, ipc.JobDone):
             self._jobs.on_done(delivery.message, delivery.take())
         elif not self._outcome.done():
             self._on_trainer_message(delivery)
-        elif isinstance(delivery.message, ipc.Evaluation | ipc.Leave):
+        elif isinstance(delivery.message, ipc.Evaluation | ipc.JudgedLoss | ipc.Leave):
             self._forward(delivery.message)
 
     def _on_trainer_message(self, delivery: ipc.IpcDelivery) -> None:
@@ -460,7 +461,9 @@ class GossipHost:
             reason = STOPPED_EARLY if over.early else ""
             self._stored = await asyncio.to_thread(self._save, result.state)
             closed = result.closed or ipc.CloseRound(0, False, False, "late-commitment")
-            self._result = RoundResult(closed.accepted, False, closed.reason, closed.members)
+            self._result = RoundResult(
+                closed.accepted, False, closed.reason, closed.members, closed.dropped
+            )
             self._port.submitted()  # a trainer that is still in a round is interrupted
         self._port.finish(
             status if status in ("finished", "stopped") else "halted", reason, end.code

@@ -35,6 +35,13 @@ class StatusChanged(NamedTuple):
     urgent: bool = False
 
 
+class PhaseEnded(NamedTuple):
+    """A phase of a round has ended. ``mark`` is one of the recorder's ``MARKS``."""
+
+    round: int
+    mark: str
+
+
 class UpdatesJudged(NamedTuple):
     """A round was screened. See ``RoundEnded.suspects``."""
 

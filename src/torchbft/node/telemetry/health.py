@@ -6,15 +6,15 @@ compute it again from the node's files. It is advice, and proves nothing.
 
 from __future__ import annotations
 
-import math
-import statistics
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
+from functools import cached_property
 from typing import TYPE_CHECKING
 
 import msgspec
 
 from torchbft.node.telemetry.delays import CAUSES, REMEDIES, MemberDelay, member_delays
+from torchbft.node.telemetry.learning import FLAT_CHANGE, LearningCurve, learning_curve
 from torchbft.primitives.diversity import different_data_advice
 from torchbft.primitives.runspec import RunSpec
 from torchbft.primitives.shares import shares
@@ -46,9 +46,8 @@ DOWN_WEIGHT_THRESHOLD = 0.5
 SLOW_SHARE, SLOW_SECONDS = 0.2, 30.0
 """A member gets a warning if it has cost this share of the recent time, and so many seconds."""
 NAMED_DELAYS = 3
-FLAT_CHANGE = 0.01
-RISE = (0.5, 0.1)
-"""A loss has risen if it has grown by this share and by this amount. Near 0, it is mostly noise."""
+REHEARSAL_NAME = "local-script"
+"""The name of a run of ``torchbft up SCRIPT``."""
 
 
 class Finding(msgspec.Struct, frozen=True):
@@ -108,9 +107,11 @@ class RunSymptoms:
 
     Attributes:
         rounds: The latest ``WINDOW`` rounds, oldest first.
-        losses: The agreed model's loss after some rounds. Without any, training losses are used.
+        losses: The agreed model's loss after some rounds, including the first that has one.
         end: How the run has ended, if it has.
         outages: By running member, the relays that it cannot use.
+        metrics: Like ``losses``, for its named metrics.
+        first_round: The earliest round that is known.
     """
 
     run: RunSpec
@@ -120,6 +121,19 @@ class RunSymptoms:
     standings: Mapping[str, MemberStanding] = field(default_factory=dict)
     end: RunEnded | None = None
     outages: Mapping[str, RelayOutage] = field(default_factory=dict)
+    metrics: Mapping[int, Mapping[str, float]] = field(default_factory=dict)
+    first_round: RoundEnded | None = None
+
+    @cached_property
+    def curve(self) -> LearningCurve | None:
+        """What shows best whether the model improves."""
+        measured = self.rounds, self.first_round, self.losses, self.metrics
+        return learning_curve(*measured, is_reward=bool(self.run.rl))
+
+    @property
+    def is_rehearsal(self) -> bool:
+        """Whether the members share a machine and an owner, so delays and votes mean nothing."""
+        return self.run.name == REHEARSAL_NAME
 
     @property
     def is_finished(self) -> bool:
@@ -145,7 +159,7 @@ def diagnose(seen: RunSymptoms) -> Health:
     for name in _current_members(seen):
         findings += _left_out(seen, name)
         findings += _missing(seen, name)
-    delays = member_delays(seen.rounds)
+    delays = () if seen.is_rehearsal else member_delays(seen.rounds)
     findings += (finding for delay in delays for finding in _slow(seen, delay))
     return Health(learning, protected, tuple(findings), delays)
 
@@ -162,11 +176,14 @@ def _learning(seen: RunSymptoms) -> tuple[HealthAnswer, str]:
     if sum(ended.round in rejected for ended in latest) == STREAK:
         answer = HealthAnswer("no", f"screening has rejected the last {STREAK} models")
         return answer, "Lower the learning rate"
-    losses = _losses(seen)
-    if len(losses) < 2:
-        is_early = losses or len(seen.rounds) < 2
-        return HealthAnswer("unknown", "too few rounds" if is_early else "no loss is reported"), ""
-    return _trend(losses, is_reward=bool(seen.run.rl))
+    if (curve := seen.curve) is None:
+        reason = "too few rounds"
+        if len(seen.rounds) > STREAK and not seen.losses:
+            reason = "nothing is measured; return a loss or an accuracy from swarm.on_round"
+        return HealthAnswer("unknown", reason), ""
+    trend = curve.trend(is_finished=seen.is_finished)
+    remedy = "Lower the learning rate, and go on with torchbft continue --best"
+    return HealthAnswer(trend.state, trend.reason), remedy if trend.has_worsened else ""
 
 
 def _void_remedy(rounds: Sequence[RoundEnded]) -> str:
@@ -177,36 +194,14 @@ def _void_remedy(rounds: Sequence[RoundEnded]) -> str:
     return f"They waited for {worst.member} ({CAUSES[worst.cause]}). {REMEDIES[worst.cause]}"
 
 
-def _losses(seen: RunSymptoms) -> list[float]:
-    losses = [seen.losses[ended.round] for ended in seen.rounds if ended.round in seen.losses]
-    return losses or [ended.train_loss for ended in seen.rounds if ended.train_loss is not None]
-
-
 def _has_converged(seen: RunSymptoms) -> bool:
     """Return whether the loss of a run past its first window only fluctuates."""
-    losses = _losses(seen)
+    losses = seen.curve.recent_costs if seen.curve and not seen.curve.is_sampled else ()
     count = 2 * STREAK
     if len(losses) < 2 * count or not seen.rounds[0].round:
         return False
     lowest = min(losses[:count])
     return max(losses[-count:]) >= lowest - FLAT_CHANGE * abs(lowest)
-
-
-def _trend(losses: Sequence[float], *, is_reward: bool) -> tuple[HealthAnswer, str]:
-    losses = [loss if math.isfinite(loss) else math.inf for loss in losses]
-    count = STREAK if len(losses) >= 2 * STREAK else 1
-    before = statistics.median_low(losses[:count])
-    after = statistics.median_low(losses[-count:])
-    reason = f"the loss went from {before:.3g} to {after:.3g} in recent rounds"
-    if is_reward:
-        reason = f"the reward went from {0 - before:.3g} to {0 - after:.3g} in recent rounds"
-    has_risen = count == STREAK and after - before > max(RISE[0] * abs(before), RISE[1])
-    if has_risen or after == math.inf:
-        remedy = "Lower the learning rate, and go on with torchbft continue --best"
-        return HealthAnswer("no", reason), remedy
-    if after < before - FLAT_CHANGE * abs(before):
-        return HealthAnswer("yes", reason), ""
-    return HealthAnswer("no", f"it has levelled off: {reason}"), ""
 
 
 def _protection(seen: RunSymptoms) -> tuple[HealthAnswer, str]:
@@ -328,6 +323,8 @@ def _slow(seen: RunSymptoms, delay: MemberDelay) -> Iterator[Finding]:
 
 
 def _removal(seen: RunSymptoms, name: str) -> str:
+    if seen.is_rehearsal:
+        return ""
     if seen.run.is_gossip:
         return "A gossip run cannot remove a member, so leave it out of the next run"
     when = " from a continued run" if seen.is_finished else ""

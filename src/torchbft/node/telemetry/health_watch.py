@@ -11,6 +11,11 @@ from torchbft.primitives import telemetry
 from torchbft.primitives.runspec import RunSpec
 
 
+def _keep_first_and_latest(by_round: dict[int, Any]) -> None:
+    for number in sorted(by_round)[1 : -2 * WINDOW]:
+        del by_round[number]
+
+
 class HealthWatch:
     """Follows one node's trace, and the fields of its ``status`` file.
 
@@ -23,7 +28,9 @@ class HealthWatch:
         self._status = status
         self._peer = ""
         self._rounds: deque[telemetry.RoundEnded] = deque(maxlen=WINDOW)
-        self._evaluations: deque[telemetry.Evaluated] = deque(maxlen=2 * WINDOW)
+        self._first_round: telemetry.RoundEnded | None = None
+        self._losses: dict[int, float] = {}
+        self._metrics: dict[int, Mapping[str, float]] = {}
         self._ended: telemetry.RunEnded | None = None
         self._seen_in: dict[tuple[str, str], int] = {}
 
@@ -32,13 +39,21 @@ class HealthWatch:
         match record:
             case telemetry.RoundEnded():
                 self._rounds.append(record)
+                if self._first_round is None and not record.void:
+                    self._first_round = record
             case telemetry.Evaluated():
-                self._evaluations.append(record)
+                self._losses[record.round] = record.loss
+                _keep_first_and_latest(self._losses)
             case telemetry.RunStarted():
                 self._peer = record.peer
                 self._ended = None
             case telemetry.RunEnded():
                 self._ended = record
+
+    def add_metrics(self, round_: int, values: Mapping[str, float]) -> None:
+        """Take note of this member's named metrics."""
+        self._metrics[round_] = {**self._metrics.get(round_, {}), **values}
+        _keep_first_and_latest(self._metrics)
 
     def health(self) -> Health | None:
         """Return the diagnosis, or None before the run has started."""
@@ -48,11 +63,13 @@ class HealthWatch:
         symptoms = RunSymptoms(
             self.run,
             list(self._rounds),
-            {record.round: record.loss for record in self._evaluations},
+            self._losses,
             self._status.get("screening"),
             self._status.get("standings", {}),
             self._ended,
             {self._peer: outage} if outage else {},
+            self._metrics,
+            self._first_round,
         )
         return diagnose(symptoms)
 

@@ -19,7 +19,7 @@ from pathlib import Path
 import msgspec
 
 from torchbft.net.metering import Meter, Plane, Traffic
-from torchbft.node.ipc import Evaluation
+from torchbft.node.ipc import Evaluation, JudgedLoss
 from torchbft.node.telemetry.health_watch import HealthWatch
 from torchbft.node.telemetry.prometheus import NodeCollector
 from torchbft.primitives import telemetry
@@ -32,6 +32,7 @@ from torchbft.protocols.round.ledger import events
 from torchbft.protocols.round.ledger.messages import ABSTAIN_SLOT, Abstention
 from torchbft.protocols.round.ledger.state import RoundState
 from torchbft.protocols.round.roles.interface import Delayed
+from torchbft.storage.metrics_file import MetricsReader
 from torchbft.tensors.advance import Advanced
 
 STATUS_SECONDS = 0.25
@@ -42,14 +43,25 @@ MAX_ACCUSATIONS = 4096
 """Accusations remembered for deduplication: 64 members with 8 faults in 8 rounds."""
 LEAST_DELAY = 0.01
 
-MARKS = ("start", "trained", "heard", "commit", "reveal", "decide", "fetch", "aggregate", "root")
+MARKS = (
+    "start",
+    "trained",
+    "heard",
+    "commit",
+    "reveal",
+    "decide",
+    "fetch",
+    "aggregate",
+    "judge",
+    "root",
+)
 """The timestamps of a round, in order. Each ends the phase of the same name, with two exceptions.
 
 ``trained`` ends ``train`` (the inner steps, as timed by the trainer) and ``encode`` (the remainder:
 handing over the state, encoding and storing the payload). ``heard``, the arrival of the last
-counted commitment, ends ``wait``.
+counted commitment, ends ``wait``. With screening, ``aggregate`` ends with the first candidate.
 """
-CONSENSUS_PHASES = ("encode", "commit", "reveal", "decide", "fetch", "aggregate", "root")
+CONSENSUS_PHASES = ("encode", "commit", "reveal", "decide", "fetch", "aggregate", "judge", "root")
 """The overhead of the protocol. It excludes ``wait``: all synchronous training has stragglers."""
 
 _log = logging.getLogger(__name__)
@@ -63,6 +75,7 @@ class _RoundStats:
     evaluation_seconds: float = 0.0
     train_seconds: float = 0.0
     train_loss: float | None = None
+    judged_loss: float | None = None
     blocks: int = 0
     payload_bytes: int = 0
     accepted: tuple[str, ...] = ()
@@ -118,6 +131,8 @@ class TelemetryRecorder:
             self.health.add(record)
             if isinstance(record, telemetry.RoundEnded):
                 self._ended_rounds.add(record.round)
+        for number, metrics in MetricsReader().refresh(folder).items():
+            self.health.add_metrics(number, metrics.sites.get(peer, {}))
         self._writer = telemetry.TraceWriter(folder / "trace.jsonl")
         self.metrics = NodeCollector(meter, self.health.health)
         self._status_path = folder / "status.json"
@@ -207,6 +222,12 @@ class TelemetryRecorder:
     def judged(self, round_: int, suspects: tuple[str, ...] | None) -> None:
         """Record whom a round's screening speaks against."""
         self._stats(round_).suspects = suspects
+
+    def judged_loss(self, measured: JudgedLoss) -> None:
+        """Record the first loss that this member has measured as a round's judge."""
+        stats = self._stats(measured.round)
+        if stats.judged_loss is None:
+            stats.judged_loss = measured.loss
 
     def delayed(self, event: Delayed) -> None:
         """Record a member's delay, unless it is too short to matter."""
@@ -350,6 +371,7 @@ class TelemetryRecorder:
                 train_loss=stats.train_loss,
                 suspects=stats.suspects,
                 screened_out=screened_out,
+                judged_loss=stats.judged_loss,
                 delays=() if stats.had_outage else tuple(stats.delays),
             )
         )

@@ -10,11 +10,12 @@ from functools import partial
 
 from torchbft.net.control import ControlChannel
 from torchbft.node.context import HostedPeer
-from torchbft.node.ipc import Evaluation
+from torchbft.node.ipc import Evaluation, JudgedLoss, NamedMetrics
 from torchbft.node.model_store import AppliedRound
 from torchbft.node.telemetry.events import (
     NodeNotice,
     NodeStarted,
+    PhaseEnded,
     StatusChanged,
     UpdatesJudged,
     UpdateStored,
@@ -94,6 +95,12 @@ class TelemetrySubscriber:
                 recorder.trained(*event, now)
             case UpdatesJudged():
                 recorder.judged(*event)
+            case PhaseEnded():
+                recorder.mark(*event, now)
+            case JudgedLoss():
+                recorder.judged_loss(event)
+            case NamedMetrics():
+                recorder.health.add_metrics(event.round, event.values)
             case Evaluation():
                 recorder.evaluated(event)
             case BlockCommitted():

@@ -26,7 +26,7 @@ _LOST_PARTS = {
     "encoding and saving": ("encode",),
     "waiting for slower members": ("wait",),
     "transfers and votes": ("commit", "reveal", "decide", "root"),
-    "aggregating and judging": ("fetch", "aggregate"),
+    "aggregating and judging": ("fetch", "aggregate", "judge"),
 }
 
 
@@ -109,7 +109,7 @@ def time_use(
         training=trained / timed + waited,
         block=block,
         transfer=mean("reveal", "decide") - 2 * block,
-        work=mean("encode", "fetch", "aggregate", "root") - block * bool(run.screening),
+        work=mean("encode", "fetch", "aggregate", "judge", "root") - block * bool(run.screening),
     )
     plan = better_plan(run, measured_job(run, parameters, left * training.inner_steps, measured))
     settings = changed_keys(run, plan) if plan else {}

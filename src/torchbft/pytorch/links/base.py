@@ -71,11 +71,12 @@ class RoundOutcome:
 
     Attributes:
         round: The round's number on the ledger.
-        accepted: Whether this member's update was aggregated.
+        accepted: Whether the ledger has accepted this member's update.
         void: Whether the round left the model unchanged.
         reason: Why the round was void, or why the update was not accepted.
         state: The agreed state after the round.
         members: The members whose updates were accepted.
+        dropped: Those of them whose updates screening then dropped.
     """
 
     round: int
@@ -84,6 +85,12 @@ class RoundOutcome:
     reason: str
     state: AgreedState
     members: tuple[PeerId, ...] = ()
+    dropped: tuple[PeerId, ...] = ()
+
+    @property
+    def is_rejected(self) -> bool:
+        """Whether screening dropped every update, and so kept the old model."""
+        return bool(self.dropped) and len(self.dropped) >= len(self.members)
 
 
 @dataclass(frozen=True, eq=False)

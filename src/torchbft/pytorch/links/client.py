@@ -56,6 +56,7 @@ class NodeClient:
         self._control = link if isinstance(link, ControlLink) else None
         self._paced = link if isinstance(link, PacedLink) else None
         self._report_training = getattr(link, "report_training", None)
+        self._report_judged_loss = getattr(link, "report_judged_loss", None)
         self._report_metrics = getattr(link, "report_metrics", None)
         self._known_metrics = getattr(link, "known_metrics", None)
         self._announce_setup = getattr(link, "announce_setup", None)
@@ -134,6 +135,11 @@ class NodeClient:
         """Report the mean training loss of a round, before ``submit``."""
         if self._report_training is not None:
             self._report_training(round, loss)
+
+    def report_judged_loss(self, round: int, loss: float) -> None:
+        """See ``ProcessLink.report_judged_loss``."""
+        if self._report_judged_loss is not None:
+            self._report_judged_loss(round, loss)
 
     def report_metrics(
         self, round: int, values: dict[str, float], samples: int, *, is_public: bool

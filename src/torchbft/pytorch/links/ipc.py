@@ -108,8 +108,15 @@ class ProcessLink:
         if not isinstance(closed, ipc.CloseRound) or closed.round != round:
             raise _unexpected(delivery)
         self._state = _read_state(delivery, self._last_state())
-        peers = tuple(map(PeerId, closed.members))
-        return RoundOutcome(round, closed.accepted, closed.void, closed.reason, self._state, peers)
+        return RoundOutcome(
+            round,
+            closed.accepted,
+            closed.void,
+            closed.reason,
+            self._state,
+            members=tuple(map(PeerId, closed.members)),
+            dropped=tuple(map(PeerId, closed.dropped)),
+        )
 
     def report(
         self,
@@ -125,6 +132,10 @@ class ProcessLink:
     def report_training(self, round: int, loss: float) -> None:
         """Report the mean training loss of a round, before ``submit``."""
         self._send(ipc.Evaluation(round, None, None, loss, 0.0))
+
+    def report_judged_loss(self, round: int, loss: float) -> None:
+        """Report the loss of one batch at the model from which a round started."""
+        self._send(ipc.JudgedLoss(round, loss))
 
     def report_metrics(
         self, round: int, values: dict[str, float], samples: int, *, is_public: bool

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Mapping
 from contextlib import suppress
 from dataclasses import dataclass
@@ -9,6 +10,7 @@ from pathlib import Path
 from typing import Any, ClassVar
 
 import torch
+from torch import nn
 from torch.utils.data import DataLoader, Subset
 
 from torchbft.primitives.errors import INPUT_ERRORS, ConfigError
@@ -17,6 +19,8 @@ from torchbft.pytorch.links.base import TrainerHook
 from torchbft.pytorch.loading.loader_parts import indexing_error, loader_batch_size, loader_options
 from torchbft.pytorch.loading.partition import dirichlet_shards, similarity_shards
 
+SPLIT_ERRORS = ("cannot-split", "no-class-labels")
+"""The codes of errors in splitting a dataset."""
 _OWN_DATA = (
     "give each member its own data instead, with {index} or --each in the script's arguments"
 )
@@ -34,8 +38,10 @@ class Rehearsal:
         part: (index, count) of the member's part of the data, or None if it is not split.
         alpha: The Dirichlet concentration of the split, or 0 for a uniform one.
         hook: Makes the member attack.
+        output_directory: For a framework's checkpoints, which members must not write to one place.
         is_private: What the script has passed to ``join``. None until then.
         samples: The size of the script's dataset, or 0 if a run could not assign its samples.
+        weight_sum: The L1 norm of the trained weights with which it has joined.
     """
 
     active: ClassVar[Rehearsal | None] = None
@@ -46,20 +52,21 @@ class Rehearsal:
     alpha: float
     seed: int
     hook: TrainerHook | None
+    output_directory: Path = Path()
     is_private: bool | None = None
     torch_seed: int = 0
     samples: int = 0
     has_split: bool = False
+    weight_sum: float = 0.0
 
-    @property
-    def output_directory(self) -> Path:
-        """For a framework's checkpoints, which the members must not write to one place."""
-        return self.run_file.parent / "outputs" / self.name
-
-    def on_join(self, *, private: bool) -> None:
+    def on_join(self, model: nn.Module, *, private: bool) -> None:
         """Note how the script joins."""
         self.is_private = private
         self.torch_seed = torch.initial_seed()
+        with suppress(*INPUT_ERRORS):  # join itself reports a model that has no values
+            trained = (each.detach() for each in model.parameters() if each.requires_grad)
+            total = sum(float(each.abs().sum(dtype=torch.float32)) for each in trained)
+            self.weight_sum = total if math.isfinite(total) else 0.0
 
     def own_data(self, source: Any) -> Any:
         """Return the member's part of a dataset or a DataLoader. Raises ConfigError."""

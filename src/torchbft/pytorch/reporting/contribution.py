@@ -40,8 +40,11 @@ def _contributed(name: str, rounds: list[RoundEnded]) -> str:
     own = [ended for ended in rounds if name in ended.accepted]
     if not own:
         return f"{name} contributed to none of the rounds"
+    weights = [ended.weights[name] for ended in own if name in ended.weights]
+    if weights and not any(weights):
+        return f"{name} sent updates in {len(own)} of {len(rounds)} rounds, but none got any weight"
     text = f"{name} contributed to {len(own)} of {len(rounds)} rounds"
-    if weights := [ended.weights[name] for ended in own if name in ended.weights]:
+    if weights:
         text += f", with {100 * statistics.fmean(weights):.0f} % of the weight on average"
     if unused := weights.count(0.0):
         text += f" (and no weight in {unused} of them)"

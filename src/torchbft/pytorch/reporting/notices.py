@@ -153,7 +153,7 @@ class Notices:
             )
 
     def settled(self, round: int, outcome: RoundOutcome, *, abstained: bool) -> None:
-        """Explain a void round, or an update that did not count."""
+        """Explain a round that left the model unchanged, or an update that did not count."""
         if outcome.void:
             why = f" ({outcome.reason})" if outcome.reason not in ("", "void") else ""
             then = "are repeated" if self._run.format.repeats_void_rounds else "are lost"
@@ -163,10 +163,28 @@ class Notices:
                 " A round needs valid updates from a quorum of the contributors in time;"
                 " torchbft status shows who is missing",
             )
+        elif outcome.is_rejected:
+            self._repeated(
+                "rejected",
+                f"screening rejected round {round}, because every choice of its updates raised the"
+                " judges' loss: the model is unchanged and the round's steps are lost. If that"
+                " recurs, check the data and lower the learning rate",
+            )
+        elif self.is_dropped(outcome):
+            self._repeated(
+                "dropped",
+                f"the update of {self._peer} did not count in round {round}: screening dropped it."
+                " That is no evidence of a fault; if it recurs, check this member's data and"
+                " learning rate, and see torchbft status",
+            )
         elif not outcome.accepted and not abstained:
             other = f"it was rejected ({outcome.reason}). See torchbft status and node.log"
             why = _REASONS.get(outcome.reason.partition(":")[0], other)
             self._repeated(why, f"the update of {self._peer} did not count in round {round}: {why}")
+
+    def is_dropped(self, outcome: RoundOutcome) -> bool:
+        """Return whether screening dropped this member's update."""
+        return self._peer in outcome.dropped
 
     def ended(self, over: RunOver, done: int) -> None:
         """Warn of a run that ended before its last round."""

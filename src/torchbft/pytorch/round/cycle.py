@@ -339,9 +339,10 @@ class RoundCycle:
         if outcome.void:
             self.script.after_void()
             return
-        metrics = {"accepted": float(outcome.accepted), "train_seconds": submitted.seconds}
+        has_counted = outcome.accepted and not self._notices.is_dropped(outcome)
+        metrics = {"accepted": float(has_counted), "train_seconds": submitted.seconds}
         if outcome.members:
-            metrics["accepted_members"] = len(outcome.members)
+            metrics["accepted_members"] = len(outcome.members) - len(outcome.dropped)
         if self._run.training.is_adaptive:
             metrics["inner_steps"] = submitted.start.steps or self._run.training.inner_steps
         self._report_round(metrics)
@@ -506,8 +507,10 @@ class RoundCycle:
         metrics |= {name: value for name, value in measured.items() if name not in metrics}
         if train_loss is not None:
             metrics["train_loss"] = train_loss
-        count = metrics.get("accepted_members")
-        accepted = f"{count}/{max(count, len(self._run.contributors))}" if count else ""
+        accepted = ""
+        if (count := metrics.get("accepted_members")) is not None:
+            accepted = f"{count}/{max(count, len(self._run.contributors))}"
+            accepted += "" if count else ", model unchanged"
         shown_loss = metrics.get("train_loss", metrics.get("loss"))
         self._reporters.bar.finish_round(round, shown_loss, accepted)
         self._reporters.metrics.write(metrics)

@@ -29,7 +29,7 @@ from torchbft.report.run_view import (
 )
 
 EVALUATIONS = ("loss", "accuracy", "train_loss")
-COSTS = ("train", "wait", "consensus", "sent_payload", "sent_control")
+COSTS = ("train", "wait", "judging", "consensus", "sent_payload", "sent_control")
 """The series: fields of ``Evaluated`` and of ``RoundCost``."""
 MAX_NAMES, MAX_KINDS, MAX_TEXT = 2048, 4096, 200
 """Limits on what forged traces can add: members, distinct reasons, and the length of either."""

@@ -68,7 +68,7 @@ def member_table(
     table = {}
     for name in sorted({*roles, *standings, *view.members_of(last)})[:MAX_NAMES]:
         role, standing = roles.get(name), standings.get(name)
-        has_left = standing is not None and standing.status == "left"
+        has_left = standing is not None and standing.has_left
         row = table[name] = {
             "role": Entry(_ROLES.get((role.contributor, role.validator), "–") if role else "–"),
             "standing": _LEFT_OUT.get(found.get(name, ""))
@@ -168,6 +168,6 @@ def _pay(accounts: AccountsSummary, name: str, standing: MemberStanding | None) 
     if (account := accounts.accounts.get(name)) is None:
         return Entry()
     notes = [f"{account.slashed:,} slashed"] if account.slashed else []
-    notes += ["not paid now"] if standing and not standing.paid else []
+    notes += ["not paid now"] if standing and not (standing.paid or standing.has_left) else []
     text = f"{account.earned:,} units" if accounts.has_stake else f"{account.credit:,.2f} credit"
     return Entry(text, "; ".join(notes))

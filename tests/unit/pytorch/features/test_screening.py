@@ -462,7 +462,7 @@ def test_a_job_pauses_with_the_model_restored_and_ends_with_its_round(tmp_path):
     assert replies[1:] == [("screen", b"", "")]
 
 
-def train_in_threads(harmful="", judging=True, **tables):
+def train_in_threads(harmful="", judging=True, rows=None, **tables):
     """Train four members, and return their ``LocalSwarm`` and the final weights."""
     training = {"rounds": 3, "inner_steps": 4, "batch_size": 16}
     run = local_run(
@@ -473,8 +473,10 @@ def train_in_threads(harmful="", judging=True, **tables):
     def member(name):
         model = nn.Linear(64, 64, bias=False)
         nn.init.zeros_(model.weight)
-        optimizer = torch.optim.SGD(model.parameters(), 1.0, maximize=name == harmful)
-        swarm = torchbft.join(run, model, optimizer, name=name, link=nodes.link(name))
+        optimizer = torch.optim.SGD(model.parameters(), 1.0, maximize=name in harmful)
+        metrics = None if rows is None else rows.setdefault(name, []).append
+        link = nodes.link(name)
+        swarm = torchbft.join(run, model, optimizer, name=name, link=link, metrics=metrics)
         if judging:
             swarm.score_with(loss, DATA)
         for batch in swarm.batches(DATA):
@@ -485,6 +487,22 @@ def train_in_threads(harmful="", judging=True, **tables):
 
     with ThreadPoolExecutor(4) as pool:
         return nodes, [*pool.map(member, nodes.peers)][-1]
+
+
+@pytest.mark.parametrize(
+    ("harmful", "accepted", "warning"),
+    [
+        ("peer-01", [1, 0, 1, 1], "the update of peer-01 did not count in round 0"),
+        ("peer-00 peer-01 peer-02 peer-03", [0] * 4, "screening rejected round 0"),
+    ],
+)
+def test_the_script_learns_what_screening_has_dropped(harmful, accepted, warning, caplog):
+    rows = {}
+    train_in_threads(harmful, rows=rows, screening={})
+    first = [rows[name][0] for name in sorted(rows)]
+    assert [row["accepted"] for row in first] == accepted
+    assert {row["accepted_members"] for row in first} == {sum(accepted)}
+    assert warning in caplog.text
 
 
 @pytest.mark.slow

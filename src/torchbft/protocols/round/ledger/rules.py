@@ -255,9 +255,13 @@ def aggregated_updates(state: LedgerState, decided: RoundState) -> tuple[Payload
     awaited = awaited_statements(state)
     if awaited is not None and awaited.round == decided.number:
         return None
-    enabled = enabled_rules(state)
-    dropped = {name for rules in enabled for name in rules.dropped(state, decided.number)}
+    dropped = dropped_updates(state, decided.number)
     return tuple(item for item in decided.accepted if item.author not in dropped)
+
+
+def dropped_updates(state: LedgerState, number: int) -> tuple[str, ...]:
+    """Return the authors of the accepted updates that a recent round has kept from its rule."""
+    return tuple(name for rules in enabled_rules(state) for name in rules.dropped(state, number))
 
 
 def step_inputs(

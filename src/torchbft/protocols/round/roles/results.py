@@ -22,16 +22,18 @@ class RoundResult:
     """How a round ended for one peer.
 
     Attributes:
-        accepted: Whether the peer's update is part of the model.
+        accepted: Whether the ledger has accepted the peer's update.
         void: Whether the round was void.
         reason: Why the round was void, or else the reason code of the peer's outcome.
         members: The authors of the accepted updates. Empty unless the round counted.
+        dropped: Those of them that screening kept from the rule: all, if the model is unchanged.
     """
 
     accepted: bool
     void: bool
     reason: str
     members: tuple[str, ...] = ()
+    dropped: tuple[str, ...] = ()
 
 
 class RoundResults:

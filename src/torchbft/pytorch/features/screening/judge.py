@@ -178,6 +178,8 @@ class UpdateJudge(CandidateMeter):
             seed = sha256("screen/check", question.seed, bytes([number]))
             if (sample := (yield from self._sample(measured, question, seed))) is None:
                 break
+            if not samples and self._member is not None:
+                self._member.node.report_judged_loss(question.round, sample[0])
             samples.append(sample)
             before, after, *slopes = map(statistics.fmean, zip(*samples, strict=True))
             kept = {

@@ -21,7 +21,7 @@ function bytes(value) {
 // Per chart: its format, and each series' key in the server's reply, label and colour.
 const CHARTS = {
   loss: [short, [["loss", "eval loss", "c0"], ["train_loss", "train loss", "c5"], ["accuracy", "accuracy", "c2"]]],
-  latency: [seconds, [["train", "train", "c0"], ["wait", "wait", "c4"], ["consensus", "consensus", "c1"]]],
+  latency: [seconds, [["train", "train", "c0"], ["wait", "wait", "c4"], ["judging", "judging", "c2"], ["consensus", "consensus", "c1"]]],
   traffic: [bytes, [["sent_payload", "updates sent", "c0"], ["sent_control", "control", "c1"]]],
 };
 // In reinforcement learning, the reward takes the place of the losses.

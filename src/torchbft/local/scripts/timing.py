@@ -1,0 +1,86 @@
+"""Forecast the members' time on their own machines, and what one machine can do in that time."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, replace
+
+from torchbft.primitives.runspec import RunSpec
+from torchbft.report.rehearsal import LinkForecast
+from torchbft.report.run_view import RunView, median
+from torchbft.runfile.planner.codecs import planned_codecs
+from torchbft.runfile.planner.plan import Choices, Plan, best_plan, job_of, plan_of
+from torchbft.runfile.planner.summary import PlanSummary
+from torchbft.runfile.planner.timing import BLOCK_SECONDS, transfer_seconds
+
+MAX_ALONE_SECONDS, MAX_ALONE_FACTOR = 120.0, 8
+"""A lone member trains for at most so long, or so many times a member's steps if that is more."""
+
+
+@dataclass(frozen=True)
+class StepCost:
+    """The trained parameters of a script, and the seconds of a step with the machine to itself."""
+
+    parameters: int
+    seconds: float
+
+
+@dataclass(frozen=True)
+class RehearsalTiming:
+    """The planner's forecast for the real run, applied to the steps that are rehearsed.
+
+    Attributes:
+        plan: The real run. Its step time may be that of another device.
+        steps: Each member's steps in the rehearsal.
+        measured: A step on this machine.
+    """
+
+    plan: Plan
+    steps: int
+    measured: StepCost
+
+    @staticmethod
+    def of(run: RunSpec, step: StepCost, link: float, real: PlanSummary | None) -> RehearsalTiming:
+        """Forecast a rehearsal's run, or the ``real`` one of which it is the beginning."""
+        plan = plan_of(run, job_of(run, step.parameters, step.seconds, link))
+        steps = plan.schedule.steps
+        if real is not None:
+            job = replace(plan.job, steps=real.steps, parameters=real.parameters)
+            schedule = replace(plan.schedule, rounds=real.rounds, inner_steps=real.inner_steps)
+            plan = Plan(replace(job, step_seconds=real.step_seconds), schedule)
+        return RehearsalTiming(plan, steps, step)
+
+    @property
+    def seconds(self) -> float:
+        """The members' time for the rehearsed steps."""
+        return self.seconds_alone(self.steps) / self.plan.training_share
+
+    def seconds_alone(self, steps: int) -> float:
+        """Return one machine's time for so many steps."""
+        return steps * self.plan.job.step_seconds
+
+    @property
+    def affordable_steps(self) -> int:
+        """One machine's steps in the members' time, unless they would take too long here."""
+        limit = max(MAX_ALONE_SECONDS / self.measured.seconds, MAX_ALONE_FACTOR * self.steps)
+        return round(min(self.steps / self.plan.training_share, limit))
+
+    def planned(self) -> Plan:
+        """Return what ``--steps`` would choose for the same job."""
+        codecs = planned_codecs(is_audited=bool(self.plan.job.audit_rate))
+        return best_plan(self.plan.job, Choices(codecs=codecs))
+
+
+def forecast_round(view: RunView, megabits: float) -> LinkForecast | None:
+    """Add the time on a real link to the median round of this machine, if one was measured."""
+    costs = view.measured_costs()
+    if not costs:
+        return None
+    sent = median(cost.sent_control + cost.sent_payload for cost in costs) or 0.0
+    blocks = median(cost.blocks for cost in costs) or 0.0
+    return LinkForecast(
+        megabits,
+        sent,
+        training=median(cost.train for cost in costs) or 0.0,
+        checking=median(cost.judging + (cost.consensus or 0.0) for cost in costs) or 0.0,
+        network=transfer_seconds(sent, megabits) + blocks * BLOCK_SECONDS,
+    )

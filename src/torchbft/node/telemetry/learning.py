@@ -1,0 +1,120 @@
+"""Decide whether a model improves, from the best thing that the run measures.
+
+In order, that is the agreed model's loss, another metric of it whose direction is known, the
+training loss, and the loss that this member has measured as a judge.
+"""
+
+from __future__ import annotations
+
+import math
+import statistics
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
+from itertools import pairwise
+from typing import NamedTuple
+
+from torchbft.primitives.site_metrics import as_costs, quality_metric
+from torchbft.primitives.telemetry import RoundEnded
+
+SMOOTHED = 3
+"""Each end of a curve is the median of so many values, once it has twice as many."""
+FLAT_CHANGE = 0.01
+RISE = (0.5, 0.1)
+"""A loss has risen if it has grown by this share and by this amount. Near 0, it is mostly noise."""
+NOISE_FACTOR = 2.5
+"""In median changes from round to round, about two standard errors of a difference of the ends."""
+
+
+class Trend(NamedTuple):
+    """``yes``, ``no`` or ``unknown``, why, and whether the model has become much worse."""
+
+    state: str
+    reason: str
+    has_worsened: bool = False
+
+
+@dataclass(frozen=True)
+class LearningCurve:
+    """One quantity over the rounds.
+
+    Attributes:
+        values: Its first known value, and then those of the latest rounds, which may repeat it.
+        costs: The same values, converted so that lower is better.
+        is_sampled: Each value is from a single batch.
+    """
+
+    name: str
+    values: Sequence[float]
+    costs: Sequence[float]
+    is_sampled: bool = False
+
+    @property
+    def recent_costs(self) -> Sequence[float]:
+        """The costs of the latest rounds."""
+        return self.costs[1:]
+
+    def trend(self, *, is_finished: bool) -> Trend:
+        """Compare the end with the start. A run that goes on must also have improved recently."""
+        costs = self.costs
+        recent = range(1, len(costs))
+        count = SMOOTHED if len(recent) >= 2 * SMOOTHED else 1
+        early = sorted(recent[:count], key=costs.__getitem__)[count // 2]
+        late = sorted(recent[-count:], key=costs.__getitem__)[count // 2]
+        overall = self._change(0, late)
+        lately = f"{self._change(early, late)} in recent rounds"
+        noise = self._noise()
+
+        limit = max(RISE[0] * abs(costs[early]), RISE[1], noise)
+        if costs[late] == math.inf or (count > 1 and costs[late] - costs[early] > limit):
+            return Trend("no", lately, has_worsened=True)
+        if abs(costs[late] - costs[0]) < noise:
+            return Trend("unknown", f"{overall}, which is within its noise")
+        if not _is_lower(costs[late], costs[0]):
+            return Trend("no", f"it is no better than at first: {overall}")
+        if self.is_sampled or _is_lower(costs[late], costs[early]):
+            return Trend("yes", overall)
+        if is_finished:
+            return Trend("yes", f"{overall}, and has levelled off")
+        return Trend("no", f"it has levelled off: {lately}")
+
+    def _change(self, before: int, after: int) -> str:
+        return f"the {self.name} went from {self.values[before]:.3g} to {self.values[after]:.3g}"
+
+    def _noise(self) -> float:
+        finite = [cost for cost in self.recent_costs if cost < math.inf]
+        if not self.is_sampled or len(finite) < 2:
+            return 0.0
+        changes = [abs(after - before) for before, after in pairwise(finite)]
+        return NOISE_FACTOR * statistics.median_low(changes)
+
+
+def _is_lower(cost: float, reference: float) -> bool:
+    return cost < reference and not math.isclose(cost, reference, rel_tol=FLAT_CHANGE)
+
+
+def learning_curve(
+    rounds: Sequence[RoundEnded],
+    first_round: RoundEnded | None,
+    losses: Mapping[int, float],
+    metrics: Mapping[int, Mapping[str, float]],
+    *,
+    is_reward: bool,
+) -> LearningCurve | None:
+    """Return the best curve that has two values in ``rounds``. See ``RunSymptoms``."""
+    metric = quality_metric(metrics[max(metrics)] if metrics else ()) or ""
+    named = {number: found[metric] for number, found in metrics.items() if metric in found}
+    known = [first_round, *rounds] if first_round else rounds
+    trained = {x.round: x.train_loss for x in known if x.train_loss is not None}
+    judged = {x.round: x.judged_loss for x in known if x.judged_loss is not None}
+    sources = [("loss", losses), (metric, named), ("training loss", trained)]
+    sources.append(("judge's loss", judged))
+    for name, by_round in sources:
+        recent = [by_round[ended.round] for ended in rounds if ended.round in by_round]
+        if len(recent) < 2:
+            continue
+        values = [by_round[min(by_round)], *recent]
+        costs = as_costs(name, values)
+        if is_reward and by_round is not named:  # it is recorded as a negated loss
+            return LearningCurve("reward", [0 - value for value in values], costs)
+        return LearningCurve(name, values, costs, is_sampled=by_round is judged)
+    return None
