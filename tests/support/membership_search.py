@@ -1,4 +1,4 @@
-"""Search all memberships breadth-first, and check the invariants of ``succession.next_members``.
+"""Search all memberships breadth-first, and check the invariants of ``together.next_members``.
 
 A membership is a sorted string with one letter for each member's kind. An edge is a round with one
 or two actions, in either order. The run has a committee, stake on a chain, and the rule Krum, which

@@ -94,6 +94,10 @@ class Format:
             raise ConfigError(what, where="run file", hint=hint, code="needs-version-5")
         raise ConfigError(what, where="run file", hint=hint, code="needs-version-6")
 
+    def rounds_used(self, ended: int, counted: int) -> int:
+        """Return how much of ``training.rounds`` is used up. Of the ended rounds, some counted."""
+        return counted if self.repeats_void_rounds else ended
+
     # Version 2: tensors and storage
 
     has_partial_updates = Flag(

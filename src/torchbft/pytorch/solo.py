@@ -315,11 +315,7 @@ class LocalSwarm:
         state, training = self._agreed(), self.run.training
         if peer not in self.active:
             return RunOver("stopped", "this peer left", state)
-        used = (
-            self._round
-            if not self.run.format.repeats_void_rounds
-            else state.inner_step // training.inner_steps
-        )
+        used = self.run.format.rounds_used(self._round, state.inner_step // training.inner_steps)
         if used >= training.rounds or self._is_stopped():
             return self._finished()
         if self.run.format.repeats_void_rounds and self._void_streak >= MAX_VOID_STREAK:

@@ -168,9 +168,7 @@ class RoundCycle:
         self._enter(TrainerEvent.OPEN, start)
         self.state = start.state
         self.ledger_round = start.round
-        self.round = (
-            self._completed_rounds() if self._run.format.repeats_void_rounds else start.round
-        )
+        self.round = self._run.format.rounds_used(start.round, self._completed_rounds())
         self._notices.opened(start.round)
         self.script.begin(start.state.inner_step)
         self._work.begin(start)
@@ -493,11 +491,7 @@ class RoundCycle:
 
     def _report_round(self, own: dict[str, float]) -> None:
         """Run the callbacks on a new agreed model, then update the metrics and the bar."""
-        round = (
-            self._completed_rounds() - 1
-            if self._run.format.repeats_void_rounds
-            else self.ledger_round
-        )
+        round = self._run.format.rounds_used(self.ledger_round, self._completed_rounds() - 1)
         agreed = AgreedRound(round, self.ledger_round, self.state.inner_step)
         train_loss = self._mean_loss()
         is_watched = self._seeded and self.evaluations.on_round  # a task only evaluates
@@ -520,6 +514,5 @@ class RoundCycle:
 
     def _completed_rounds(self) -> int:
         """Return the number of rounds that have changed the agreed model."""
-        if not self._run.format.repeats_void_rounds:
-            return self.state.round
-        return self.state.inner_step // self._run.training.inner_steps
+        counted = self.state.inner_step // self._run.training.inner_steps
+        return self._run.format.rounds_used(self.state.round, counted)

@@ -205,8 +205,9 @@ class RunMonitor:
         self._shown = shown
         phase, waiting_for, deadline = without_ended_peers(view).current_phase()
         last = history.numbers[-1] if history.numbers else -1
-        counts_void = view.spec is None or not view.spec.format.repeats_void_rounds
-        used = last + 1 - (0 if counts_void else history.void_rounds)
+        used = last + 1
+        if view.spec is not None:
+            used = view.spec.format.rounds_used(used, used - history.void_rounds)
         used = min(used, view.total_rounds or used)
         total = sum(follower.sizes.values()) or 1
         panels = render(

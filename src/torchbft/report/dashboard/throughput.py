@@ -41,8 +41,7 @@ def measure_throughput(view: RunView, rounds_used: int) -> Throughput | None:
         return None
     seconds = sum(seconds for _, seconds in timed)
     samples = sum(accepted_samples(view.spec, ended) for ended, _ in timed)
-    counts_void = not view.spec.format.repeats_void_rounds
-    counted = sum(counts_void or not ended.void for ended, _ in timed)
+    counted = view.spec.format.rounds_used(len(timed), sum(not ended.void for ended, _ in timed))
     left = (view.total_rounds - rounds_used) * seconds / counted if counted else None
     return Throughput(len(timed), samples / seconds, left)
 

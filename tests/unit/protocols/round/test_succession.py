@@ -6,7 +6,7 @@ import pytest
 
 from membership_search import ledger_with, play_round, violations
 from torchbft.protocols.round.features.credit import deposits, staking
-from torchbft.protocols.round.ledger.membership import guests, roster, succession
+from torchbft.protocols.round.ledger.membership import guests, roster, together
 from torchbft.protocols.round.ledger.state import next_round_members
 from torchbft.runfile import continuation
 
@@ -26,9 +26,9 @@ def test_changes_that_work_only_together_are_made():
         assert play_round("bbh", ledger_with("bbh"), [alone]) == ("bbh", [])
 
 
-def frozen_while_short(state, before, after, check=succession._roster_error):
+def frozen_while_short(state, before, after, check=together._roster_error):
     count = sum(member.contributor for member in guests.permanent_members(after))
-    return succession.bounds(state.genesis, count).error or check(state, before, after)
+    return together.bounds(state.genesis, count).error or check(state, before, after)
 
 
 FAULTS = {
@@ -36,8 +36,8 @@ FAULTS = {
         "short",
         (guests, "permanent_members", lambda found: next_round_members(found.members)),
     ),
-    "votes break the committee": ("short", (succession, "committee_error", lambda *_: None)),
-    "a short run rejects its repair": ("stuck", (succession, "_roster_error", frozen_while_short)),
+    "votes break the committee": ("short", (together, "committee_error", lambda *_: None)),
+    "a short run rejects its repair": ("stuck", (together, "_roster_error", frozen_while_short)),
     "a removal is lost": ("accounted", (roster.Succession, "rejecting", lambda same, *_: same)),
     "a slash is only a removal": (
         "slashed",

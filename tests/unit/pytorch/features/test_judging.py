@@ -656,5 +656,5 @@ def test_harm_is_clear_only_if_it_points_to_one_member(second, is_clear):
     gains = [Gain(mean, 0.0) for mean in (0.3, second, -0.1, -0.1)]
     regrets = [gain.mean for gain in gains]
     result = TrialResult(2.0, Gain(0.0, 0.0), 0.0, gains, regrets, [False] * 4, has_failed=False)
-    _, clear, regret, *_ = result.scores(limit=1.0, usual=0.1)
+    _, clear, regret, *_ = result.scores(limit=1.0, usual=0.1).to_row()
     assert (clear, regret > 0) == (is_clear, True)

@@ -21,7 +21,7 @@ from torchbft.protocols.round.features.screening.interface import ScreeningQuest
 from torchbft.protocols.round.features.screening.records import ModelReviewed, RoundScreened
 from torchbft.protocols.round.features.screening.rules import settings_of
 from torchbft.protocols.round.features.screening.schedule import Draws, budget_of, schedule_of
-from torchbft.protocols.round.features.screening.single_tally import harmful_updates
+from torchbft.pytorch.features.screening import version_4
 from torchbft.pytorch.links.jobs import JobRunner
 from torchbft.tensors.advance import Advanced
 from torchbft.tensors.candidates import RoundCandidates
@@ -92,7 +92,11 @@ class InProcessScreening:
         elif self._run.format.checks_candidates:
             self.latest = self._check(number, screened, ask)
         else:
-            self.latest = self._tally_once(number, screened, ask)
+            rows = ask(attempts.Attempt())
+            why, is_news = self._shortage(screened, rows)
+            margin = settings_of(self._run).margin
+            dropped = () if why else version_4.dropped_authors(screened, rows, margin)
+            self.latest = RoundScreened(number, dropped, why, is_news)
         return candidates.step(self.latest.dropped)
 
     def review(self, candidates: RoundCandidates, judges: Mapping[str, Judge]) -> str:
@@ -146,15 +150,6 @@ class InProcessScreening:
         dropped = tuple(name for name in screened.authors if is_rejected or name in last.left_out)
         named = self.history.named(number, first, last)
         return RoundScreened(number, dropped, *self._shortage(screened, rows), named, is_rejected)
-
-    def _tally_once(
-        self, number: int, screened: attempts.ScreenedRound, ask: _Ask
-    ) -> RoundScreened:
-        rows = ask(attempts.Attempt())
-        why, is_news = self._shortage(screened, rows)
-        margin = settings_of(self._run).margin
-        found = [] if why else harmful_updates([*rows.values()], screened.f, screened.limit, margin)
-        return RoundScreened(number, tuple(screened.authors[row] for row in found), why, is_news)
 
     def _shortage(self, screened: attempts.ScreenedRound, rows: attempts.Rows) -> tuple[str, bool]:
         why = ledger.TOO_FEW_JUDGES if len(rows) <= 2 * screened.f else ""

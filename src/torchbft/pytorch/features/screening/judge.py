@@ -16,11 +16,12 @@ from torchbft.node.features.screening import ScreenRequest
 from torchbft.primitives.digests import sha256
 from torchbft.primitives.errors import StorageError
 from torchbft.primitives.screening import Screening
-from torchbft.protocols.round.features.credit.scores import MAX_SCORE, UNIT, encode_scores
-from torchbft.protocols.round.features.screening.attempts import Attempt, alternatives
+from torchbft.protocols.round.features.credit.scores import MAX_SCORE, encode_scores
+from torchbft.protocols.round.features.screening.attempts import Attempt
 from torchbft.protocols.round.features.screening.interface import ScreeningQuestion
+from torchbft.protocols.round.features.screening.rows import CheckScores
 from torchbft.pytorch.features.scoring.self_test import Inability
-from torchbft.pytorch.features.screening import trial
+from torchbft.pytorch.features.screening import trial, version_4
 from torchbft.pytorch.features.screening.approximation import approximate
 from torchbft.pytorch.features.screening.evidence import ALARM_BATCHES, JudgeMemory
 from torchbft.pytorch.features.screening.meter import (
@@ -190,7 +191,8 @@ class UpdateJudge(CandidateMeter):
             is_alarm, suspicions = self.memory.check(before, after, kept, measured.f)
             if is_alarm and self._turn_to_current_data():
                 return (yield from self._check_scores(measured, question))
-            scores = int(is_alarm), *(suspicions.get(name, 0) for name in measured.authors)
+            ranks = [suspicions.get(name, 0) for name in measured.authors]
+            scores = CheckScores(is_alarm, ranks).to_row()
             if not is_alarm:
                 break
             yield
@@ -232,29 +234,16 @@ class UpdateJudge(CandidateMeter):
         weight = self._run.outer.learning_rate / len(measured.authors)
         usual = trial.CLEAR_HARM * weight * (memory.usual_spread or math.inf)
         scores = result.scores(limit, usual)
-        memory.note_trial(is_rejected=bool(scores[0]))
-        return scores
+        memory.note_trial(is_rejected=scores.is_rejected)
+        return scores.to_row()
 
     def _harm_scores(self, measured: MeasuredRound, question: ScreeningQuestion) -> _Scores:
-        """Score for the tally of version 4, which asks only once and remembers nothing.
-
-        So every round needs a trial. The updates that its best model lacks score that model's gain.
-        """
         check = yield from self._check_scores(measured, question)
         if check is None:
             return None
-        suspicions = dict(zip(measured.authors, check[1:], strict=True))
-        attempt = Attempt(alternatives=alternatives(suspicions, (), question.limit))
+        attempt = version_4.trial_after(check, measured.authors, question.limit)
         result = yield from self._hold_trial(measured, question, attempt, {*measured.authors})
-        if result is None:
-            return None
-        gain, names = max(zip(result.gains, attempt.alternatives, strict=True))
-        score = 0
-        if gain.mean > 0:
-            score = (
-                round(min(UNIT * gain.mean / gain.error, MAX_SCORE)) if gain.error else MAX_SCORE
-            )
-        return tuple(score if name in names else 0 for name in measured.authors)
+        return None if result is None else version_4.harm_scores(result, attempt, measured.authors)
 
     def _hold_trial(
         self,

@@ -25,6 +25,7 @@ from typing import NamedTuple
 
 from torchbft.protocols.round.features.credit.scores import MAX_SCORE
 from torchbft.protocols.round.features.screening.attempts import DOUBLED_REGRET
+from torchbft.protocols.round.features.screening.rows import TrialScores
 from torchbft.pytorch.features.screening.evidence import REJECTED_RISE
 
 Losses = Callable[[int], Generator[None, None, list[float]]]
@@ -193,8 +194,8 @@ class TrialResult(NamedTuple):
     has_failed: bool
     negligible: float = 0.0
 
-    def scores(self, limit: float, usual: float) -> tuple[int, ...]:
-        """Return the judge's row.
+    def scores(self, limit: float, usual: float) -> TrialScores:
+        """Return the judge's scores.
 
         Args:
             limit: The rise of the loss above which a model is rejected.
@@ -205,14 +206,14 @@ class TrialResult(NamedTuple):
         own = math.inf if self.has_failed else max(regrets, default=0.0)
         best = max([0.0, *(gain.mean for gain in self.gains)])
         is_rejected = self.has_failed or self.rise.at_least(self.errors) > limit
-        others = (regret_score(best - gain.mean, self.loss) for gain in self.gains)
-        rejections = (int(self.rise.mean - gain.mean > limit) for gain in self.gains)
+        others = [regret_score(best - gain.mean, self.loss) for gain in self.gains]
+        rejections = [self.rise.mean - gain.mean > limit for gain in self.gains]
         # A gain that half of the alternatives have is no evidence against any one member.
         means = [gain.mean for gain in self.gains]
         common = max(statistics.median_high(means), 0.0) if len(means) >= MIN_COMPARED else 0.0
         by_suspects = max(compress(regrets, self.suspected), default=0.0)
         is_clear = own - common > usual or by_suspects > common
-        return int(is_rejected), int(is_clear), regret_score(own, self.loss), *others, *rejections
+        return TrialScores(is_rejected, is_clear, regret_score(own, self.loss), others, rejections)
 
 
 def _skipping(old: Losses, model: Losses, count: int) -> Generator[None, None, list[float]]:

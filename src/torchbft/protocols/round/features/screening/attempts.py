@@ -10,27 +10,22 @@ of which is a check or a trial of one candidate:
 - Upon any other trial, keep the old model if all but f judges reject the candidate. Otherwise
   accept. The last of ``MAX_TRIALS`` has no alternatives.
 
-Every score is an integer, and a flag is set if it is positive:
-
-    check    the flag *alarm*, then the suspicion of each accepted update
-    trial    the flags *rejected* and *clear*, the candidate's regret, each alternative's regret,
-             then the flag *rejected* for each alternative
-
-A judge's *regret* of a model is that model's loss above the best one in the trial, on a logarithmic
-scale. It needs no unit from earlier rounds, which an attacker could inflate. Harm is *clear*
-if it also exceeds the usual differences between members. Only clear harm starts an exclusion at
-once.
+``rows`` has the scores. A judge's *regret* of a model is that model's loss above the best one in
+the trial, on a logarithmic scale. It needs no unit from earlier rounds, which an attacker could
+inflate. Harm is *clear* if it also exceeds the usual differences between members. Only clear harm
+starts an exclusion at once.
 """
 
 from __future__ import annotations
 
 import statistics
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 
 from msgspec.structs import replace
 
 from torchbft.primitives.wire import Count, Name, Wire
+from torchbft.protocols.round.features.screening.rows import CheckScores, TrialScores
 
 Names = tuple[str, ...]
 Rows = Mapping[str, Sequence[int]]
@@ -43,8 +38,6 @@ DOUBLED_REGRET = 100
 """The difference between the scores of a regret and of twice that regret."""
 SUFFICIENT = 3 * DOUBLED_REGRET
 """An alternative with an eighth of the candidate's regret is as good as one with none."""
-
-_REJECTED, _CLEAR, _REGRET, _ALTERNATIVES = range(4)
 
 
 class Attempt(Wire, frozen=True):
@@ -73,11 +66,16 @@ class Attempt(Wire, frozen=True):
 
     def row_length(self, updates: int) -> int:
         """Return the number of scores that a judge gives in a round of so many updates."""
-        return _ALTERNATIVES + 2 * len(self.alternatives) if self.is_trial else 1 + updates
+        if self.is_trial:
+            return TrialScores.row_length(len(self.alternatives))
+        return CheckScores.row_length(updates)
 
     def is_objection(self, row: Sequence[int]) -> bool:
         """Return whether a row speaks against the candidate. Up to f such rows have no effect."""
-        return row[0] > 0 or (self.is_trial and row[_REGRET] > 0)
+        if self.is_trial:
+            scores = TrialScores.from_row(row)
+            return scores.is_rejected or scores.regret > 0
+        return CheckScores.from_row(row).has_alarm
 
 
 @dataclass(frozen=True, slots=True)
@@ -112,8 +110,10 @@ def next_attempt(screened: ScreenedRound, attempt: Attempt, rows: Rows) -> Attem
 
 def is_rejected(screened: ScreenedRound, attempt: Attempt, rows: Rows) -> bool:
     """Return whether the run keeps its old model, if this was the round's last attempt."""
-    votes = sum(row[_REJECTED] > 0 for row in rows.values())
-    return attempt.is_trial and votes > screened.f >= len(rows) - votes
+    if not attempt.is_trial:
+        return False
+    votes = sum(TrialScores.from_row(row).is_rejected for row in rows.values())
+    return votes > screened.f >= len(rows) - votes
 
 
 def review_result(screened: ScreenedRound, trial: Attempt, rows: Rows) -> tuple[Attempt, bool]:
@@ -144,9 +144,10 @@ def _after_check(screened: ScreenedRound, check: Attempt, rows: Rows) -> Attempt
     trial = replace(check, number=check.number + 1, is_final=screened.is_final)
     if trial.number + 1 == 2 * MAX_TRIALS:
         return trial
+    scores = [*map(CheckScores.from_row, rows.values())]
     suspicions = {
-        name: statistics.median_low(row[column] for row in rows.values())
-        for column, name in enumerate(screened.authors, 1)
+        name: statistics.median_low(each.suspicions[index] for each in scores)
+        for index, name in enumerate(screened.authors)
         if name not in check.left_out
     }
     # With every place taken, the trials offer each place in turn to another member, and then all.
@@ -176,40 +177,57 @@ def alternatives(suspicions: Mapping[str, int], staying: Names, limit: int) -> t
     return tuple(dict.fromkeys((*staying, *group) for group in groups))
 
 
+@dataclass(frozen=True, slots=True)
+class _BestAlternative:
+    """The authors that it lacks, its tallied regret, and whether at most f judges reject it."""
+
+    left_out: Names
+    regret: int
+    is_acceptable: bool
+
+
+def _best_alternative(trial: Attempt, scores: Collection[TrialScores], f: int) -> _BestAlternative:
+    found = [
+        _BestAlternative(
+            names,
+            _alternative_tally([each.regrets[index] for each in scores], f),
+            not _alternative_tally([each.rejections[index] for each in scores], f),
+        )
+        for index, names in enumerate(trial.alternatives)
+    ]
+    sufficient = _highest((each.regret for each in scores), f) - SUFFICIENT
+
+    def cost(alternative: _BestAlternative) -> tuple[int, int, int]:
+        """A group may include honest members, so the smallest that suffices wins."""
+        size = len(_newly_left_out(trial, alternative.left_out))
+        return max(alternative.regret, sufficient), size, alternative.regret
+
+    # An attacker can make one honest judge regret its absence, but not reject the model without it.
+    acceptable = [alternative for alternative in found if alternative.is_acceptable]
+    return min(acceptable or found, key=cost)
+
+
+def _newly_left_out(trial: Attempt, names: Names) -> Names:
+    return tuple(name for name in names if name not in trial.left_out)
+
+
 def _after_trial(screened: ScreenedRound, trial: Attempt, rows: Rows) -> Attempt | None:
     if not trial.alternatives:
         return None
-    f = screened.f
-    regrets = {
-        names: _alternative_tally([row[column] for row in rows.values()], f)
-        for column, names in enumerate(trial.alternatives, _ALTERNATIVES)
-    }
+    scores = {judge: TrialScores.from_row(row) for judge, row in rows.items()}
+    alternative = _best_alternative(trial, scores.values(), screened.f)
+    best = alternative.left_out
+    named = _newly_left_out(trial, best)
 
-    sufficient = _highest((row[_REGRET] for row in rows.values()), f) - SUFFICIENT
-
-    def newly_left_out(names: Names) -> Names:
-        return tuple(name for name in names if name not in trial.left_out)
-
-    def cost(names: Names) -> tuple[int, int, int]:
-        """A group may include honest members, so the smallest that suffices wins."""
-        return max(regrets[names], sufficient), len(newly_left_out(names)), regrets[names]
-
-    # An attacker can make one honest judge regret its absence, but not reject the model without it.
-    acceptable = [
-        names
-        for column, names in enumerate(regrets, _ALTERNATIVES + len(regrets))
-        if _alternative_tally([row[column] for row in rows.values()], f) <= 0
-    ]
-    best = min(acceptable or regrets, key=cost)
-    named = newly_left_out(best)
-
-    def tally(column: int) -> int:
+    def tally(score: Callable[[TrialScores], int]) -> int:
         """A member that regrets the candidate does not ask for one without its own update."""
-        return _highest((0 if judge in named else row[column] for judge, row in rows.items()), f)
+        counted = (0 if judge in named else score(each) for judge, each in scores.items())
+        return _highest(counted, screened.f)
 
-    lead = tally(_REGRET) - regrets[best]
-    has_won = lead > DOUBLED_REGRET or (best in acceptable and tally(_REJECTED) > 0)
-    if has_won and tally(_CLEAR) > 0:
+    lead = tally(lambda each: each.regret) - alternative.regret
+    avoids_rejection = alternative.is_acceptable and tally(lambda each: each.is_rejected)
+    has_won = lead > DOUBLED_REGRET or avoids_rejection
+    if has_won and tally(lambda each: each.is_clear):
         return Attempt(trial.number + 1, best, clear=trial.clear + named)
     # Lesser harm brings no excluded member back, which could otherwise frame its way in.
     is_narrow_win = has_won and set(trial.left_out) <= set(best)

@@ -108,7 +108,7 @@ class ScreenTimeout(Statement, frozen=True, tag=TIMEOUT_SLOT):
 
 
 class AttemptScores(ScreenScores, frozen=True, tag="attempt"):
-    """A judge answers one attempt, with the row that ``attempts`` specifies."""
+    """A judge answers one attempt, with a row that ``rows`` specifies."""
 
     attempt: Count
 

@@ -17,6 +17,7 @@ from torchbft.protocols.round.features.screening.records import (
     attempt_slot,
 )
 from torchbft.protocols.round.features.screening.review import is_unconfirmed
+from torchbft.protocols.round.features.screening.rows import CheckScores
 from torchbft.protocols.round.ledger.progress import rounds_used
 from torchbft.protocols.round.ledger.state import LedgerState, extension
 
@@ -34,7 +35,8 @@ def suspects(state: LedgerState, event: RoundScreened) -> tuple[str, ...] | None
     votes = Counter[str]()
     for slot in decided.of_kind(attempt_slot(SCORES_SLOT, 0)):
         if isinstance(statement := slot.statement, ScreenScores):
-            scores = zip(authors, decode_scores(statement.scores)[1:], strict=False)
+            row = decode_scores(statement.scores) or (0,)  # an abstention has no suspicions
+            scores = zip(authors, CheckScores.from_row(row).suspicions, strict=False)
             votes.update(name for name, score in scores if score > 0)
     return tuple(name for name in authors if name in event.dropped or votes[name] > decided.f)
 

@@ -40,12 +40,20 @@ def next_members(state: LedgerState) -> Succession:
     return found
 
 
-def change_error(state: LedgerState, change: Change) -> str | None:
-    """Return why a vote for a change is invalid now, or None."""
+def automatic_changes(state: LedgerState) -> list[Change]:
+    """Return none, since features queue theirs with ``pass_without_vote``."""
+    return []
+
+
+def change_error(state: LedgerState, change: Change, others: Sequence[Change] = ()) -> str | None:
+    """Return why a change is invalid now, or None. It cannot rely on ``others``."""
     if change in state.passed:
         return "the change has already passed"
     new = _try_change(next_members(state).roster, change, state)
     return new if isinstance(new, str) else None
+
+
+vote_error = automatic_error = change_error
 
 
 def pass_without_vote(state: LedgerState, change: Change) -> LedgerState:
