@@ -3,9 +3,11 @@
 import gc
 import os
 import signal
+import socket
 import subprocess
 import sys
 from collections.abc import Iterator
+from contextlib import suppress
 from importlib.util import find_spec
 from types import SimpleNamespace
 
@@ -13,6 +15,8 @@ import pytest
 from hypothesis import HealthCheck, settings
 
 from warm_python import forking_popen, warm_python
+
+SIGNED_PORTS = range(24100, 24440)
 
 # No test fails because a machine is busy.
 settings.register_profile("torchbft", deadline=None, suppress_health_check=[HealthCheck.too_slow])
@@ -24,7 +28,21 @@ if "--accelerator" not in sys.argv:  # many tests fork, which a process that has
 signal.signal(signal.SIGINT, signal.default_int_handler)
 
 
+def _reserve_signed_ports(config: pytest.Config) -> None:
+    """Keep ``free_ports`` from handing out the blocks in which stored runs listen."""
+    from torchbft.net.ports import FIRST_FREE_PORT, PORTS_PER_PROCESS
+
+    for first in {port - (port - FIRST_FREE_PORT) % PORTS_PER_PROCESS for port in SIGNED_PORTS}:
+        held = socket.socket()
+        config.add_cleanup(held.close)
+        held.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)  # a node may still listen on it
+        with suppress(OSError):
+            held.bind(("127.0.0.1", first))
+
+
 def pytest_configure(config: pytest.Config) -> None:
+    if find_spec("torchbft"):
+        _reserve_signed_ports(config)
     if path := os.environ.get("TEST_CPU_TIMES"):
         from cpu_times import CpuTimes
 

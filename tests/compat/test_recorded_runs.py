@@ -50,6 +50,18 @@ def test_a_private_member_resumes_with_its_accountant(stored_run, version):
     assert result["accounted_steps"] >= 3 * 4, "every round that was sent"
 
 
+@starts_nodes
+def test_a_public_run_resumes_with_its_guest(stored_run):
+    join = "-m torchbft.cli.main join run.toml --task member.py:DropoutPoints --json --name"
+    resume(stored_run("v5-public"), *join.split(), rounds=48, names=[*MEMBERS, "guest"])
+
+
+@starts_nodes
+def test_a_loop_resumes_with_its_optimizer(stored_run):
+    results = resume(stored_run("v5-loop"), "member.py", "loop", rounds=12)
+    assert all(result["adam_steps"] > 0 for result in results)
+
+
 @pytest.mark.parametrize("name", ["public", "sites", "serving"])
 def test_status_reads_a_run(stored_run, version, capsys, name):
     assert main(["status", str(stored_run(f"v{version}-{name}")), "--json"]) == 0

@@ -8,13 +8,13 @@ import os
 import shutil
 import signal
 import subprocess
-import time
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
 import pytest
 
+from checks import wait_until
 from torchbft.cli.main import main
 from torchbft.net.ports import free_ports
 from torchbft.primitives import telemetry
@@ -25,19 +25,11 @@ from warm_python import warm_python
 
 SECONDS = 180.0
 """Time limit of any wait. On an idle machine, none takes more than ten seconds."""
-PAUSE = 0.1
 NAMES = ("bank-a", "bank-b", "clinic-c", "clinic-d")
 ROUNDS = 14
 PROGRAM = "import sys; from torchbft.cli.main import main; sys.exit(main())"
 
 pytestmark = [pytest.mark.slow, pytest.mark.integration, pytest.mark.xdist_group("swarms")]
-
-
-def wait_until(condition: Callable[[], bool], what: str) -> None:
-    end = time.monotonic() + SECONDS
-    while not condition():
-        assert time.monotonic() < end, what
-        time.sleep(PAUSE)
 
 
 def torchbft(*arguments: object) -> int:

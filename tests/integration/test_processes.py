@@ -7,19 +7,17 @@ import os
 import signal
 import subprocess
 import sys
-import time
-from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
 import pytest
 
+from checks import wait_until
 from warm_python import warm_python
 
 ROOT = Path(__file__).resolve().parents[2]
 SECONDS = 300.0
 """Time limit of one scenario. It is about twenty times what an idle machine needs."""
-PAUSE = 0.1
 
 pytestmark = [pytest.mark.slow, pytest.mark.integration, pytest.mark.xdist_group("swarms")]
 
@@ -36,13 +34,6 @@ def is_consistent(result: dict[str, Any]) -> bool:
     assert result["problems"] == []
     assert result["convicted"] == []
     return result["status"] == "finished" and len(result["roots"]) == 1 and result["verified"]
-
-
-def wait_until(condition: Callable[[], bool], what: str) -> None:
-    end = time.monotonic() + SECONDS
-    while not condition():
-        assert time.monotonic() < end, what
-        time.sleep(PAUSE)
 
 
 def test_rounds_continue_while_a_node_is_frozen_and_it_catches_up(

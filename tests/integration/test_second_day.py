@@ -2,13 +2,13 @@
 
 import json
 import subprocess
-import time
 from contextlib import contextmanager, suppress
 from pathlib import Path
 
 import pytest
 from msgspec.structs import replace
 
+from checks import wait_until
 from dashboard_page import dashboard_page, needs_chromium
 from torchbft.cli.main import main
 from torchbft.local.swarm import SwarmPlan, create_local_run
@@ -114,13 +114,6 @@ def test_the_members_continue_from_the_best_round_with_their_local_tensors(first
     verdict = verify(run_file.parent)
     assert (verdict.ok, verdict.checked["links to a parent run"]) == (True, 1), verdict.problems
     assert verify(Path(agreed[0]["parent_directory"])).ok
-
-
-def wait_until(condition):
-    end = time.monotonic() + SECONDS
-    while not condition():
-        assert time.monotonic() < end
-        time.sleep(0.2)
 
 
 def test_an_audited_task_is_stopped_and_continued_with_a_rotated_key(tmp_path):

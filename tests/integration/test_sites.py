@@ -6,11 +6,11 @@ import signal
 import socket
 import subprocess
 import sys
-import time
 from contextlib import suppress
 
 import pytest
 
+from checks import wait_until
 from torchbft.cli.main import main
 from torchbft.net.ports import free_ports
 from torchbft.storage.lock import is_in_use, lock_holder
@@ -59,13 +59,6 @@ def init(name="a", *options):
     assert main(["init", "--name", name, "--port", str(free_ports(1)[0]), *options]) == 0
 
 
-def until(holds):
-    end = time.monotonic() + 120
-    while not holds():
-        assert time.monotonic() < end
-        time.sleep(0.1)
-
-
 def test_sigterm_ends_a_wait_although_the_handler_only_sets_a_flag(folder, monkeypatch):
     init("a", "--private")
     init("b")
@@ -94,7 +87,7 @@ def test_a_job_is_killed_requeued_left_and_stopped_from_another_host(folder, mon
     assert main(["status", "--alive"]) == 0
     os.kill(lock_holder(folder), signal.SIGKILL)
     job.communicate(timeout=60)
-    until(lambda: not is_in_use(folder, "starting"))
+    wait_until(lambda: not is_in_use(folder, "starting"))
     assert main(["status", "--alive"]) == 1
     capsys.readouterr()
     main(["status", "--json"])

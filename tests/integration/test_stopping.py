@@ -5,12 +5,11 @@ from __future__ import annotations
 import os
 import subprocess
 import sys
-import time
-from collections.abc import Callable
 from pathlib import Path
 
 import pytest
 
+from checks import wait_until
 from torchbft.cli.main import main
 from torchbft.cli.output import ExitCode
 from torchbft.net.ports import free_ports
@@ -52,13 +51,6 @@ def folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     options = ["--task", "task.py:Tiny", "--rounds", "100000", "--port", str(free_ports(1)[0])]
     assert main(["init", "--name", "a", "--inner-steps", "1", *options]) == 0
     return tmp_path / "peers" / "a"
-
-
-def wait_until(condition: Callable[[], object]) -> None:
-    end = time.monotonic() + SECONDS
-    while not condition():
-        assert time.monotonic() < end
-        time.sleep(0.02)
 
 
 def test_leave_stops_a_join_that_is_loading_its_task(folder: Path) -> None:

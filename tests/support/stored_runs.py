@@ -1,7 +1,11 @@
 """Read or resume a run that a released version stored."""
 
+import fcntl
 import json
 import subprocess
+import tempfile
+from contextlib import contextmanager
+from pathlib import Path
 
 import pytest
 
@@ -44,6 +48,15 @@ def replay_ledger(run, blocks):
     return seen
 
 
+@contextmanager
+def _signed_ports():
+    """Wait until no other checkout on this machine resumes a run, whose ports are signed."""
+    with open(Path(tempfile.gettempdir(), "torchbft-stored-runs.lock"), "a") as lock:
+        fcntl.flock(lock, fcntl.LOCK_EX)
+        yield
+
+
+@_signed_ports()
 def resume(directory, *arguments, rounds=8, names=MEMBERS):
     """Run ``python ARGUMENTS NAME`` for each member, check the run, and return their JSON."""
     members = [
