@@ -156,14 +156,19 @@ def test_alpha_without_labels_gives_only_the_hint(up):
 
 @pytest.mark.slow
 @pytest.mark.usefixtures("warm_children")
-def test_a_script_that_resumes_or_has_a_fixed_length_gets_no_answer(up):
-    resume = (
-        "import os\nif os.path.exists('saved'): model.weight.data.mul_(2)\nopen('saved', 'w')\n"
-    )
-    script = LOOP.replace("swarm = ", f"{resume}swarm = ") + "    assert swarm.batch_index < 20\n"
+@pytest.mark.parametrize(
+    ("before", "in_loop", "remedy"),
+    [
+        ("if os.path.exists('saved'): model.weight.data.mul_(2)\nopen('saved', 'w')", "", "{out}"),
+        ("", "optimizer.param_groups[0]['lr'] *= 0.9", "swarm.run.training"),
+    ],
+    ids=["resumes", "fixed schedule"],
+)
+def test_an_unfair_comparison_gets_no_answer(up, before, in_loop, remedy):
+    script = LOOP.replace("swarm = ", f"import os\n{before}\nswarm = ") + f"    {in_loop}\n"
     code, result, err = up(script, "--peers 1 --rounds 2 --alone -- 99")
     assert (code, result and result["verdict"]["answer"]) == (0, "cannot tell"), err
-    assert [any(x in note for note in result["notes"]) for x in ("{out}", "fixed")] == [True] * 2
+    assert remedy in result["verdict"]["reason"]
 
 
 @pytest.mark.slow

@@ -184,6 +184,8 @@ def plain_settings(run: RunSpec) -> dict[str, str]:
     rows: defaultdict[str, list[str]] = defaultdict(list)
     for key, table in {"": settings, **tables}.items():
         rows[label_of(key) or "run"] += clauses(key, table) if table else ["enabled"]
+    if not (run.screening or run.is_serving):
+        rows["screening"] = ["OFF"]
     for name, member in members.items():
         place = place_of(run, member.pop("host"), member.pop("port"))
         rows[f"member {name}"] += [place, *clauses("member", member)]

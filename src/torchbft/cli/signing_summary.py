@@ -51,6 +51,8 @@ def _risks(run: RunSpec) -> Iterator[str]:
         return
     if not run.threshold.f:
         yield "any one member can ruin the model"
+    elif not run.screening:
+        yield "nobody tests the new models for poisoned updates"
     readers = "the other members" if run.transport.encrypt_payloads else "ANYONE on the network"
     reveals = ", which can reveal some of your data" if run.data.mode == "private" else ""
     yield f"{readers} can read your updates{reveals}"

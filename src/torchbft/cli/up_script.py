@@ -20,7 +20,7 @@ from torchbft.local.scripts import probe
 from torchbft.local.scripts.comparison import Comparison, ScriptRun, check_attack
 from torchbft.local.scripts.launcher import Script
 from torchbft.local.scripts.timing import forecast_round
-from torchbft.local.scripts.verdict import UNKNOWN, join_verdict
+from torchbft.local.scripts.verdict import STAY, UNKNOWN, join_verdict
 from torchbft.local.swarm import SwarmPlan, create_script_run
 from torchbft.node.telemetry.health import LEFT_OUT_CODES
 from torchbft.primitives.console import print_status, report_if_slow
@@ -28,6 +28,7 @@ from torchbft.primitives.diversity import GUIDE, is_diverse
 from torchbft.primitives.errors import ConfigError
 from torchbft.primitives.runspec import Data
 from torchbft.primitives.signals import sigterm_interrupts
+from torchbft.report.answers import NOBODY, left_out, who_was_left_out
 from torchbft.report.health import health_of
 from torchbft.report.rehearsal import (
     ALONE,
@@ -44,6 +45,14 @@ SCRIPT_OPTIONS = ("each", "split", "alpha", "attack", "alone", "samples", "priva
 MAX_WHOLE_STEPS = 800
 """A planned job of at most so many steps is rehearsed in full. That is a run's default length."""
 SHORT_ROUNDS, SHORT_INNER_STEPS = 10, 20
+_UNEQUAL_STARTS = (
+    "the runs began with different weights. If the script resumes from a file that it saves, put"
+    " {out} into that path; otherwise seed its initialization"
+)
+_FIXED_SCHEDULE = (
+    "the lone member could not use its extra steps, probably because the learning rate schedule has"
+    " a fixed length. Take that length from the rounds and inner_steps of swarm.run.training"
+)
 
 
 @dataclass(frozen=True)
@@ -100,7 +109,9 @@ def up_script(
     result = assess_run(main.local, settings, (), main.status, None, verdict)
     result |= msgspec.structs.asdict(summary)
     result["health"] = {label: health_of(run.view) for label, run in comparison.runs.items()}
-    print_result(result, as_json=options.as_json, text="\n".join(_lines(result, summary)))
+    print_result(
+        result, as_json=options.as_json, text="\n".join(_lines(result, summary, comparison.runs))
+    )
     return ExitCode.CHECK_FAILED if main.status == "stopped" else outcome_exit_code(result)
 
 
@@ -132,22 +143,26 @@ def _summarize(
     main = comparison.runs[TOGETHER]
     plan = main.local.plan
     curves = comparison.curves()
-    times = comparison.times()
     samples = 0 if options.private else options.samples or _shared_samples(comparison.script, main)
-    verdict = None
-    if options.alone and not comparison.has_equal_starts:
-        verdict = JoinVerdict(UNKNOWN, "the runs began with different weights")
-    elif options.alone:
-        verdict = join_verdict(curves, times, comparison.timing, main.view.rounds_used())
     return RehearsalSummary(
         curves,
         forecast_round(main.view, options.link),
         notes=[*_notes(comparison, curves, is_shared=bool(samples)), *_length_notes(plan, real)],
         init_command=_init_command(context, samples, real),
         plan=real,
-        times=times,
-        verdict=verdict,
+        times=comparison.times(),
+        verdict=_verdict(comparison, curves) if options.alone else None,
     )
+
+
+def _verdict(comparison: Comparison, curves: Curves) -> JoinVerdict:
+    if not comparison.has_equal_starts:
+        return JoinVerdict(UNKNOWN, _UNEQUAL_STARTS)
+    rounds = comparison.runs[TOGETHER].view.rounds_used()
+    verdict = join_verdict(curves, comparison.times(), comparison.timing, rounds)
+    if comparison.has_fixed_schedule and verdict.answer != STAY:  # it is unfair to the lone member
+        return JoinVerdict(UNKNOWN, _FIXED_SCHEDULE)
+    return verdict
 
 
 def _planned(
@@ -238,16 +253,10 @@ def _notes(comparison: Comparison, curves: Curves, *, is_shared: bool) -> Iterat
     for label, run in runs.items():
         if run.status != "finished":
             yield f"the run {label!r} {run.status} early; see torchbft status {run.view.run_dir}"
-    if comparison.failed:
-        yield (
-            "the script failed when it was given more steps. If its schedule has a fixed length,"
-            " take that from the rounds and inner_steps of swarm.run.training"
-        )
-    if not comparison.has_equal_starts:
-        yield (
-            "the runs began with different weights. If the script resumes from a file that it"
-            " saves, put {out} into that path; otherwise seed its initialization"
-        )
+    if ALONE not in runs and not comparison.has_equal_starts:
+        yield _UNEQUAL_STARTS
+    if ATTACKED in runs:
+        yield "the rule keeps other updates under attack, so that run can end better by chance"
     if not first.is_seeded:
         yield (
             "the script sets no seed, so it was given one. In a real run, every member needs the"
@@ -300,12 +309,22 @@ def _init_command(context: typer.Context, samples: int, real: PlanSummary | None
     return shlex.join(words)
 
 
-def _lines(result: dict[str, Any], summary: RehearsalSummary) -> Iterator[str]:
+def _left_out_line(run: ScriptRun) -> str:
+    answer = who_was_left_out(run.view, left_out(run.view, run.view.matrix()))
+    return answer.reason if answer.state != NOBODY else str(answer)
+
+
+def _lines(
+    result: dict[str, Any], summary: RehearsalSummary, runs: dict[str, ScriptRun]
+) -> Iterator[str]:
     same = "yes" if result["honest_roots_equal"] else "NO"
     rounds = result["rounds_counted"]
     yield f"\n{result['status']}: {rounds} rounds, same model on all members: {same}"
     yield from result["health"][TOGETHER].lines()
-    if ATTACKED in result["health"]:
+    yield f"left out: {_left_out_line(runs[TOGETHER])}"
+    if ATTACKED in runs:
+        attacker = runs[ATTACKED].local.names[-1]
+        yield f"left out while {attacker} attacks: {_left_out_line(runs[ATTACKED])}"
         yield from (f"under attack: {x.text}" for x in result["health"][ATTACKED].findings)
     yield from summary.lines()
     yield f"report: {result['report']}"

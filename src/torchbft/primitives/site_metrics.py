@@ -27,7 +27,7 @@ MetricValues = Annotated[
 ]
 
 _KINDS = {"loss": "loss", "accuracy": "acc|accuracy"}
-_MAXIMIZED = "acc|accuracy|f1|auc|auroc|precision|recall|m?iou|dice|bleu|rouge.*|r2|reward"
+_MAXIMIZED = "acc|accuracy|f1|auc|auroc|precision|recall|m?iou|map|dice|bleu|rouge.*|r2|reward"
 _VALIDATION = "e?val|valid|validation|dev"
 _MINIMIZED = "loss|err|error|nll|ppl|perplexity|r?mse|mae|wer|cer"
 

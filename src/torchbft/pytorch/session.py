@@ -759,6 +759,8 @@ def join(
             keep=keep,
         )
         on_failure.pop_all()
+    if rehearsal is not None and len(spec.members) == 1:
+        swarm.on_round(partial(rehearsal.note_rate, _as_tuple(optimizer)))
     if directory is not None:
         update_model_config(swarm.model, directory, spec)
     if directory is not None and process_group is None:

@@ -10,6 +10,7 @@ from torchbft.primitives.telemetry import NOT_JOINED
 from torchbft.report.rehearsal import RehearsalSummary
 from torchbft.report.run_view import VOID, Matrix, RunView
 
+NOBODY = "nobody"
 NAMED_MEMBERS = 6
 NOTABLE_SHARE = 0.5
 """The default rule leaves out f honest updates in every round, so fewer rounds are only noise."""
@@ -105,7 +106,7 @@ def who_was_left_out(view: RunView, members: list[LeftOut]) -> HealthAnswer:
         reasons.append("no round has finished yet")
     if not reasons:
         reasons.append("every member's update counted in at least half of the rounds")
-    return HealthAnswer(", ".join(member.name for member in named) or "nobody", "; ".join(reasons))
+    return HealthAnswer(", ".join(member.name for member in named) or NOBODY, "; ".join(reasons))
 
 
 def time_shares(view: RunView) -> dict[str, float]:

@@ -80,7 +80,7 @@ class RehearsalSummary(msgspec.Struct, frozen=True):
         """Yield each metric's last value in each run, the times, and the notes."""
         for name, curves in self.metrics.items():
             values = (f"{x[-1][1]:.4g} {_words(label)}" for label, x in curves.items() if x)
-            yield f"{name}: {', '.join(values)}"
+            yield f"final {name}: {', '.join(values)}"
         if self.times:
             yield f"time: {self._describe_times()}"
         if self.plan is not None:
@@ -95,7 +95,9 @@ class RehearsalSummary(msgspec.Struct, frozen=True):
         text += f" {format_seconds(together.seconds)} together"
         text += f" and {format_seconds(alone.seconds)} alone"
         if longer := self.times.get(SAME_TIME):
-            text += f"; in {format_seconds(longer.seconds)}, one machine takes {longer.steps:,}"
+            text += (
+                f"; in {format_seconds(longer.seconds)}, one machine takes {longer.steps:,} steps"
+            )
         return text
 
     def charts(self) -> list[Markup]:

@@ -65,13 +65,23 @@ def test_pooling_is_advised_only_if_it_is_as_good():
 
 def test_weak_evidence_gives_no_answer():
     ends = {"together": 1.0, "alone": 3.0, "alone_same_time": 2.0}
-    long_job = PlanSummary.of(best_plan(Job(steps=20_000)))
     noisy = [(n, 1.0 + 2 * (n % 2)) for n in range(10)]
     assert answer(timing_of(3), **ends).answer == verdict.TOO_SHORT
-    assert answer(timing_of(real=long_job), **ends).answer == verdict.TOO_SHORT
     assert answer(timing_of(), **ends | {"together": noisy}).answer == verdict.TOO_SHORT
     assert answer(timing_of(), time_share=0.5, **ends).answer == verdict.UNKNOWN
     assert answer(timing_of(), metric="training loss", **ends).answer == verdict.UNKNOWN
+
+
+@pytest.mark.parametrize(
+    ("link", "same_time", "expected"),
+    [(1000, 2.0, verdict.JOIN), (1000, 0.5, verdict.TOO_SHORT), (0.01, 0.5, verdict.STAY)],
+)
+def test_the_beginning_of_a_long_job_rules_out_joining_only_with_the_planner(
+    link, same_time, expected
+):
+    job = PlanSummary.of(best_plan(Job(steps=20_000, link=link)))
+    timing = timing_of(link=link, real=job)
+    assert answer(timing, together=1.0, alone=3.0, alone_same_time=same_time).answer == expected
 
 
 def test_a_slower_link_gives_one_machine_more_steps_up_to_a_limit():

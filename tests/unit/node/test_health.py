@@ -108,6 +108,7 @@ def test_a_member_is_missing_after_three_rounds_unless_it_is_new():
         ([1, 1, 1, 2, 3, 4], "no", True),
         ([1, float("nan")], "no", True),
         ([1.409, 1.501, 1.599, 1.532, 1.452, 1.450], "no", False),
+        ([0.25, 0.7, 0.7, 0.7, 0.7, 0.7], "no", True),
     ],
 )
 def test_learning(losses, state, needs_action):
@@ -146,6 +147,14 @@ def test_the_judges_loss_counts_only_beyond_its_noise():
     assert learning([2.3, *(1 + x for x in noise)], field="judged_loss") == "yes"
     assert learning([1.2, *(1 + x for x in noise)], field="judged_loss") == "unknown"
     assert learning([0.3, *(1 + x for x in noise)], field="judged_loss") == "no"
+
+
+@pytest.mark.parametrize(("initial", "state"), [(0.2, "partly"), (2.0, "yes")])
+def test_a_first_round_that_harmed_the_model_shows_in_the_judges_loss(initial, state):
+    losses = [0.77, 0.7, 0.65, 0.6, 0.57, 0.55, 0.53]
+    judged = enumerate([initial, *losses[:-1]])
+    rounds = [msgspec.structs.replace(ended(n), judged_loss=loss) for n, loss in judged]
+    assert diagnose(RunSymptoms(RUN, rounds, dict(enumerate(losses)))).learning.state == state
 
 
 def test_the_start_of_a_run_counts_after_it_has_left_the_window():

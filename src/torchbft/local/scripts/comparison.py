@@ -33,6 +33,8 @@ from torchbft.report.run_view import RunView, load_run_view
 from torchbft.runfile.planner.summary import PlanSummary
 from torchbft.storage.checkpoints import checkpoint_name, stored_rounds
 
+LOWER_RATE = 0.5
+"""A schedule that follows the run's length gives both lone runs the same rate in each round."""
 _LONGER_RUNS = {
     SAME_TIME: "as the first member alone",
     POOLED: "as one machine with all the data",
@@ -101,14 +103,14 @@ class Comparison:
         together: The members' honest run, which has not started.
         runs: Those that have ended, by label.
         timing: Known once the script has run alone.
-        failed: The labels of longer runs in which the script has failed.
+        has_failed_longer: The script has failed in a longer run.
     """
 
     together: LocalRun
     script: Script
     runs: dict[str, ScriptRun] = field(default_factory=dict)
     timing: RehearsalTiming | None = None
-    failed: list[str] = field(default_factory=list)
+    has_failed_longer: bool = False
 
     def run_alone(self, link: float, real: PlanSummary | None) -> None:
         """Run one machine for a member's steps, and then for the members' time on that link."""
@@ -125,9 +127,10 @@ class Comparison:
             how = f"{_LONGER_RUNS[label]}, for {plan.rounds * inner_steps:,} steps"
             try:
                 self._run_aside(label, replace(plan, inner_steps=inner_steps), script, how)
-            except ConfigError as error:  # as when its schedule has a fixed length
-                print_status(f"warning: {error}")
-                self.failed.append(label)
+            except ConfigError:  # as when its schedule has a fixed length
+                print_status("warning: the script fails with more steps; going on without them")
+                self.has_failed_longer = True
+                return
 
     def run_attacked(self, attack: str) -> None:
         """Run the members while the last of them attacks."""
@@ -151,6 +154,15 @@ class Comparison:
         """Whether the first member began every run with the same weights."""
         first, *others = (run.results[0].weight_sum for run in self.runs.values())
         return all(math.isclose(first, other, rel_tol=1e-4) for other in others)
+
+    @property
+    def has_fixed_schedule(self) -> bool:
+        """Whether the longer run failed, or had a far lower learning rate halfway through."""
+        if self.has_failed_longer or SAME_TIME not in self.runs:
+            return self.has_failed_longer
+        short, long = (self.runs[label].results[0].rates for label in (ALONE, SAME_TIME))
+        rates = [*zip(short, long, strict=False)][: len(short) // 2 + 1]
+        return any(longer < LOWER_RATE * usual for usual, longer in rates)
 
     def times(self) -> dict[str, TimedRun]:
         """Return the steps of each run without an attacker, and their time on real machines."""

@@ -194,7 +194,7 @@ def _progress(local: LocalRun) -> str:
     directory = local.peer_directory(local.names[0])
     if (status := read_status(directory / "status.json")) is None:
         return f"waiting for the script to join; its output is in {directory / 'trainer.log'}"
-    return f"{min(status.round, local.plan.rounds)} of {local.plan.rounds} rounds"
+    return f"still running: {min(status.round, local.plan.rounds)} of {local.plan.rounds} rounds"
 
 
 def _failure(member: _RunningScript, script: Script) -> ConfigError:

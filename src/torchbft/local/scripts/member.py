@@ -51,6 +51,7 @@ class ScriptResult(msgspec.Struct, frozen=True):
     crash: str = ""
     option_error: OptionError | None = None
     weight_sum: float = 0.0
+    rates: list[float] = []
 
 
 def output_directory(run_file: Path, name: str) -> Path:
@@ -93,7 +94,7 @@ def main(encoded_order: str, script: str, *arguments: str) -> int:
     finally:
         is_seeded = own.torch_seed != seed
         result = ScriptResult(
-            own.is_private, own.samples, is_seeded, crash, option_error, own.weight_sum
+            own.is_private, own.samples, is_seeded, crash, option_error, own.weight_sum, own.rates
         )
         (local.peer_directory(order.name) / RESULT_FILE).write_bytes(msgspec.json.encode(result))
     return 1 if crash else 0

@@ -24,7 +24,7 @@ from torchbft.report.rehearsal import (
     TimedRun,
 )
 from torchbft.runfile.planner.plan import MIN_ROUNDS
-from torchbft.runfile.planner.summary import PlanSummary
+from torchbft.runfile.planner.summary import PlanSummary, SpeedForecast
 
 JOIN, JOIN_WITH, STAY = "join", "join with these settings", "do not join"
 TOO_SHORT, UNKNOWN = "too short to tell", "cannot tell"
@@ -56,21 +56,23 @@ def join_verdict(
     """
     compared = [name for name, runs in curves.items() if {TOGETHER, ALONE} <= runs.keys()]
     if (metric := quality_metric(compared)) is None:
-        return JoinVerdict(UNKNOWN, "return a held-out loss or accuracy from swarm.on_round")
+        return JoinVerdict(UNKNOWN, 'let swarm.on_round return a held-out "loss" or "accuracy"')
     if timing is None:
         return JoinVerdict(TOO_SHORT, "the script ended before a round could be timed")
     race = _Race(metric, curves[metric], times, timing)
     answer, reason, settings = race.decide()
-    facts = f"{race.facts()}{reason}"
-
-    total = timing.plan.schedule.steps
-    if timing.steps < total:
-        advice = f"These were the first {timing.steps:,} of {total:,} steps"
-        return JoinVerdict(TOO_SHORT, f"{race.facts()}. {advice}; see the forecast of the speed")
     if rounds < MIN_ROUNDS:
-        advice = f"Rehearse at least {MIN_ROUNDS} rounds, or state the real job's --steps"
-        return JoinVerdict(TOO_SHORT, f"{race.facts()}. {advice}")
-    return JoinVerdict(answer, facts, settings)
+        return JoinVerdict(TOO_SHORT, f"{race.facts()}. Rehearse at least {MIN_ROUNDS} rounds")
+    total = timing.plan.schedule.steps
+    if timing.steps >= total:
+        return JoinVerdict(answer, f"{race.facts()}{reason}", settings)
+
+    # Members gain more later in a job, so an early loss decides only if the planner agrees.
+    is_decided = answer == JOIN or (answer == STAY and timing.plan.speedup_range[1] <= 1)
+    part = f"These were the first {timing.steps:,} of {total:,} steps"
+    forecast = SpeedForecast.of(timing.plan).describe()
+    reason = f"{race.facts()}. {part}. For all of them and similar data, {forecast}"
+    return JoinVerdict(answer if is_decided else TOO_SHORT, reason)
 
 
 class _Race:
@@ -156,8 +158,8 @@ class _Race:
             return ". The other members' updates did not help this one, even at equal steps"
         return (
             f". The members learn more per step, but train for only"
-            f" {self._timing.plan.training_share:.1%} of the time. A longer job or a slower step"
-            " may pay, so state the real job's --steps"
+            f" {100 * self._timing.plan.training_share:.2g} % of the time. With a longer job or a"
+            " slower step, joining may pay"
         )
 
     def _about_pooling(self) -> str:

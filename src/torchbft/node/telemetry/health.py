@@ -14,7 +14,12 @@ from typing import TYPE_CHECKING
 import msgspec
 
 from torchbft.node.telemetry.delays import CAUSES, REMEDIES, MemberDelay, member_delays
-from torchbft.node.telemetry.learning import FLAT_CHANGE, LearningCurve, learning_curve
+from torchbft.node.telemetry.learning import (
+    FLAT_CHANGE,
+    LearningCurve,
+    learning_curves,
+    overall_trend,
+)
 from torchbft.primitives.diversity import different_data_advice
 from torchbft.primitives.runspec import RunSpec
 from torchbft.primitives.shares import shares
@@ -125,10 +130,10 @@ class RunSymptoms:
     first_round: RoundEnded | None = None
 
     @cached_property
-    def curve(self) -> LearningCurve | None:
-        """What shows best whether the model improves."""
+    def curves(self) -> list[LearningCurve]:
+        """What shows whether the model improves, best first."""
         measured = self.rounds, self.first_round, self.losses, self.metrics
-        return learning_curve(*measured, is_reward=bool(self.run.rl))
+        return [*learning_curves(*measured, is_reward=bool(self.run.rl))]
 
     @property
     def is_rehearsal(self) -> bool:
@@ -176,12 +181,12 @@ def _learning(seen: RunSymptoms) -> tuple[HealthAnswer, str]:
     if sum(ended.round in rejected for ended in latest) == STREAK:
         answer = HealthAnswer("no", f"screening has rejected the last {STREAK} models")
         return answer, "Lower the learning rate"
-    if (curve := seen.curve) is None:
+    if not seen.curves:
         reason = "too few rounds"
         if len(seen.rounds) > STREAK and not seen.losses:
             reason = "nothing is measured; return a loss or an accuracy from swarm.on_round"
         return HealthAnswer("unknown", reason), ""
-    trend = curve.trend(is_finished=seen.is_finished)
+    trend = overall_trend(seen.curves, is_finished=seen.is_finished)
     remedy = "Lower the learning rate, and go on with torchbft continue --best"
     return HealthAnswer(trend.state, trend.reason), remedy if trend.has_worsened else ""
 
@@ -196,7 +201,7 @@ def _void_remedy(rounds: Sequence[RoundEnded]) -> str:
 
 def _has_converged(seen: RunSymptoms) -> bool:
     """Return whether the loss of a run past its first window only fluctuates."""
-    losses = seen.curve.recent_costs if seen.curve and not seen.curve.is_sampled else ()
+    losses = next((curve.recent_costs for curve in seen.curves if not curve.is_sampled), ())
     count = 2 * STREAK
     if len(losses) < 2 * count or not seen.rounds[0].round:
         return False

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import math
 import statistics
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from itertools import pairwise
 from typing import NamedTuple
@@ -26,7 +26,7 @@ NOISE_FACTOR = 2.5
 
 
 class Trend(NamedTuple):
-    """``yes``, ``no`` or ``unknown``, why, and whether the model has become much worse."""
+    """A ``HealthAnswer``'s fields, and whether the model has become much worse."""
 
     state: str
     reason: str
@@ -64,9 +64,10 @@ class LearningCurve:
         lately = f"{self._change(early, late)} in recent rounds"
         noise = self._noise()
 
-        limit = max(RISE[0] * abs(costs[early]), RISE[1], noise)
-        if costs[late] == math.inf or (count > 1 and costs[late] - costs[early] > limit):
-            return Trend("no", lately, has_worsened=True)
+        for before, reason in ((costs[0], overall), (costs[early], lately)):
+            limit = max(RISE[0] * abs(before), RISE[1], noise)
+            if costs[late] == math.inf or (count > 1 and costs[late] - before > limit):
+                return Trend("no", reason, has_worsened=True)
         if abs(costs[late] - costs[0]) < noise:
             return Trend("unknown", f"{overall}, which is within its noise")
         if not _is_lower(costs[late], costs[0]):
@@ -78,7 +79,9 @@ class LearningCurve:
         return Trend("no", f"it has levelled off: {lately}")
 
     def _change(self, before: int, after: int) -> str:
-        return f"the {self.name} went from {self.values[before]:.3g} to {self.values[after]:.3g}"
+        about = "" if self.values[after] == self.values[-1] else "about "
+        old, new = self.values[before], self.values[after]
+        return f"the {self.name} went from {old:.3g} to {about}{new:.3g}"
 
     def _noise(self) -> float:
         finite = [cost for cost in self.recent_costs if cost < math.inf]
@@ -92,15 +95,24 @@ def _is_lower(cost: float, reference: float) -> bool:
     return cost < reference and not math.isclose(cost, reference, rel_tol=FLAT_CHANGE)
 
 
-def learning_curve(
+def overall_trend(curves: Sequence[LearningCurve], *, is_finished: bool) -> Trend:
+    """Return the best curve's trend. Only the judge has seen the initial model, so it has a say."""
+    trend = curves[0].trend(is_finished=is_finished)
+    judged = curves[-1].trend(is_finished=is_finished)
+    if trend.state == "yes" and curves[-1].is_sampled and judged.state == "no":
+        return Trend("partly", f"after the first round, {trend.reason}; but {judged.reason}")
+    return trend
+
+
+def learning_curves(
     rounds: Sequence[RoundEnded],
     first_round: RoundEnded | None,
     losses: Mapping[int, float],
     metrics: Mapping[int, Mapping[str, float]],
     *,
     is_reward: bool,
-) -> LearningCurve | None:
-    """Return the best curve that has two values in ``rounds``. See ``RunSymptoms``."""
+) -> Iterator[LearningCurve]:
+    """Yield the curves that have two values in ``rounds``, best first. See ``RunSymptoms``."""
     metric = quality_metric(metrics[max(metrics)] if metrics else ()) or ""
     named = {number: found[metric] for number, found in metrics.items() if metric in found}
     known = [first_round, *rounds] if first_round else rounds
@@ -114,7 +126,9 @@ def learning_curve(
             continue
         values = [by_round[min(by_round)], *recent]
         costs = as_costs(name, values)
-        if is_reward and by_round is not named:  # it is recorded as a negated loss
-            return LearningCurve("reward", [0 - value for value in values], costs)
-        return LearningCurve(name, values, costs, is_sampled=by_round is judged)
-    return None
+        if is_reward and (
+            by_round is losses or by_round is trained
+        ):  # it is recorded as a negated loss
+            yield LearningCurve("reward", [0 - value for value in values], costs)
+        else:
+            yield LearningCurve(name, values, costs, is_sampled=by_round is judged)

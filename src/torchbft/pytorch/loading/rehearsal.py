@@ -3,14 +3,15 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, ClassVar
 
 import torch
 from torch import nn
+from torch.optim import Optimizer
 from torch.utils.data import DataLoader, Subset
 
 from torchbft.primitives.errors import INPUT_ERRORS, ConfigError
@@ -42,6 +43,7 @@ class Rehearsal:
         is_private: What the script has passed to ``join``. None until then.
         samples: The size of the script's dataset, or 0 if a run could not assign its samples.
         weight_sum: The L1 norm of the trained weights with which it has joined.
+        rates: The highest learning rate after each round, if the member is alone.
     """
 
     active: ClassVar[Rehearsal | None] = None
@@ -58,6 +60,7 @@ class Rehearsal:
     samples: int = 0
     has_split: bool = False
     weight_sum: float = 0.0
+    rates: list[float] = field(default_factory=list)
 
     def on_join(self, model: nn.Module, *, private: bool) -> None:
         """Note how the script joins."""
@@ -67,6 +70,11 @@ class Rehearsal:
             trained = (each.detach() for each in model.parameters() if each.requires_grad)
             total = sum(float(each.abs().sum(dtype=torch.float32)) for each in trained)
             self.weight_sum = total if math.isfinite(total) else 0.0
+
+    def note_rate(self, optimizers: Sequence[Optimizer], _round: int) -> None:
+        """Record the learning rate. It is a callback of ``on_round``."""
+        groups = (group for each in optimizers for group in each.param_groups)
+        self.rates.append(max(float(group.get("lr") or 0.0) for group in groups))
 
     def own_data(self, source: Any) -> Any:
         """Return the member's part of a dataset or a DataLoader. Raises ConfigError."""
