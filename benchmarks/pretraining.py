@@ -22,8 +22,8 @@ rate. DiLoCo gets tuned rounds and outer settings. These three learn without pad
 DiLoCo's exchange are timed on the links (part ``trusted``).
 
 Needs Linux, root, iproute2 and Debian's bible-kjv. ``make torchft`` installs DiLoCo's library.
-Finished runs are kept in ``--out``, so an interrupted benchmark resumes. After changing code, pass
-``--retrain``. ``--short`` plans and trains a tenth of the steps on both links, and nothing else.
+``--out`` gets a plot and the finished runs, so an interrupted benchmark resumes. After changing
+code, pass ``--retrain``. ``--short`` trains a tenth of the steps on both links, and nothing else.
 """
 
 from __future__ import annotations
@@ -169,6 +169,8 @@ def main() -> None:
     sys.path.append(str(TORCHFT))
     host = Host()
     found = run(options) | {"host": host.report()}
+    if found["rows"]:
+        report.plot(found, options.out / "pretraining.svg")
     print(json.dumps(found, indent=2) if options.json else report.describe(found))
 
 

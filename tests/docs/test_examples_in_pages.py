@@ -81,8 +81,9 @@ def test_the_tutorial_trains_one_model_with_four_members(tmp_path, shell):
     output = run_shell(block(page, "train"), tmp_path, shell)
     assert output.splitlines()[-1].endswith(b"--samples 2000 --rounds 5")
     assert b"warning" not in output
-    accuracies = re.findall(rb"accuracy (\d\.\d+)", output)
-    assert accuracies == accuracies[:1] * 4
+    logs = b"".join(path.read_bytes() for path in tmp_path.glob("runs/*/peers/*/trainer.log"))
+    accuracies = re.findall(rb"accuracy (\d\.\d+)", logs)
+    assert accuracies == re.findall(rb"accuracy (\d\.\d+)", output) * 4
     assert float(accuracies[0]) > 0.9
 
 

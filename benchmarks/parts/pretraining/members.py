@@ -6,7 +6,7 @@ import json
 import socket
 import sys
 import time
-from collections.abc import Mapping
+from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass
 from functools import partial
 from typing import Any
@@ -33,6 +33,7 @@ from torchbft.pytorch.links.ipc import ProcessLink
 from torchbft.pytorch.round.attacker import watched_step
 from torchbft.pytorch.session import Swarm
 from torchbft.runfile.planner.timing import FORWARD_PASS
+from torchbft.tensors.state import AgreedState
 from torchbft.verify.run import verify
 
 ATTACKS = {"attacker": "turned", "staller": "staller"}
@@ -43,6 +44,7 @@ ABSENCE = 0.1
 PATIENCE = 5
 """A run that takes so many times its training time, and a minute, has stalled."""
 REPORT_SECONDS = 60.0
+CURVE_POINTS = 25
 
 
 @dataclass(frozen=True)
@@ -116,15 +118,45 @@ def _trainer(local: LocalRun, scenario: Scenario, name: PeerId, sock: socket.soc
     ) as swarm:
         swarm.score_with(_padded_loss, data)
         began = None
+        history = _History(learner.model)
         for batch in swarm.batches(data):
             began = began or time.time()
+            history.note(swarm.state)
             learner.steps = swarm.inner_step + swarm.batch_index
             step(batch, round=swarm.round, index=swarm.batch_index, base=swarm.inner_step)
         ended = time.time()
     result = {"began": began, "ended": ended, "status": swarm.over.status}
     result |= {"root": swarm.state.root().hex(), "loss": workload.validation_loss(learner.model)}
+    if name == local.names[0]:
+        curve = [*history.losses(workload.validation_loss), (ended, result["loss"])]
+        result["curve"] = [(at - began, loss) for at, loss in curve]
     (folder / "result.json").write_text(json.dumps(result))
     return 0
+
+
+class _History:
+    """The agreed weights and when they arrived. They are evaluated after the timed run."""
+
+    def __init__(self, model: nn.Module) -> None:
+        self._model = model
+        self._names = [name for name, _ in model.named_parameters() if name != "ballast"]
+        self._step = 0
+        self._weights: list[tuple[float, dict[str, Tensor]]] = []
+
+    def note(self, state: AgreedState) -> None:
+        """Copy a state's weights, unless it is the last one again."""
+        if state.inner_step > self._step:
+            self._step = state.inner_step
+            weights = {name: state.value(name).clone() for name in self._names}
+            self._weights.append((time.time(), weights))
+
+    def losses(self, evaluate: Callable[[nn.Module], float]) -> Iterator[tuple[float, float]]:
+        """Yield some of the times, each with its loss. This overwrites the model."""
+        for at, weights in self._weights[:: max(len(self._weights) // CURVE_POINTS, 1)]:
+            for name, values in weights.items():
+                parameter = self._model.get_parameter(name)
+                parameter.data.copy_(values.view_as(parameter))
+            yield at, evaluate(self._model)
 
 
 def _padded_loss(model: nn.Module, batch: tuple[Tensor]) -> Tensor:
@@ -182,6 +214,7 @@ def _result(local: LocalRun, scenario: Scenario) -> dict[str, Any]:
     began = min(each["began"] for each in results if each["began"])
     return {
         "loss": results[0]["loss"],
+        "curve": results[0]["curve"],
         "seconds": max(each["ended"] for each in results) - began,
         "void_rounds": sum(each.void for each in rounds),
         "screening": msgspec.to_builtins(verdict.summaries["screening"]),
