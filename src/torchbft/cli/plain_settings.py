@@ -262,10 +262,13 @@ def tolerance(run: RunSpec) -> Iterator[str]:
         yield f"{FaultModel(len(run.members)).f} of {len(run.members)} operators that cheat"
         return
     bounds = run.threshold
-    yield (
-        f"{bounds.f} Byzantine: {bounds.contributor_f} of {bounds.contributors} contributors, and"
-        f" {bounds.validator_f} of {bounds.validators} validators"
-    )
+    if (bounds.contributors, bounds.contributor_f) == (bounds.validators, bounds.validator_f):
+        yield f"{bounds.f} of {bounds.contributors} members that cheat or crash"
+    else:
+        yield (
+            f"{bounds.f} Byzantine: {bounds.contributor_f} of {bounds.contributors} members that"
+            f" train, and {bounds.validator_f} of {bounds.validators} validators"
+        )
     yield f"a round needs {run.m_min} updates"
     if run.is_gossip:
         from torchbft.protocols.gossip.topology import describe_mixing

@@ -263,7 +263,7 @@ def _notes(comparison: Comparison, curves: Curves, *, is_shared: bool) -> Iterat
             " same initial weights: call torch.manual_seed first, or load them from one file"
         )
     if first.is_private == is_shared:
-        yield f"for the real run, pass private={not is_shared} to torchbft.join"
+        yield f"for the real run, remove private={is_shared} from torchbft.join"
     if not curves.keys() - {"training loss"}:
         yield "to compare models, return a held-out metric from swarm.on_round"
     yield from _left_out_notes(script, runs[TOGETHER])

@@ -383,7 +383,7 @@ class Format:
     limits_lateness = Flag(
         6,
         (
-            "A late member [is awaited](docs/protocol/waits.md#older-runs)",
+            "A late member [is awaited](docs/protocol/waits.md)",
             "also for `timing.factor` times a phase's usual time, and a second per megabyte",
             "only within its share and its savings",
         ),

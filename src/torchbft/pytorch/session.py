@@ -627,7 +627,7 @@ def join(
     optimizer: Optimizer | Sequence[Optimizer],
     scheduler: LRScheduler | Sequence[LRScheduler] | None = None,
     *,
-    private: bool = False,
+    private: bool | None = None,
     process_group: torch.distributed.ProcessGroup | None = None,
     link: NodeLink | None = None,
     folder: str | Path | None = None,
@@ -652,7 +652,8 @@ def join(
             pins its initial weights, it may be on the meta device.
         optimizer: The inner optimizer, or several.
         scheduler: A learning-rate scheduler, or several. They are advanced to the agreed step.
-        private: Train on this member's own data. Must match the run file's data mode.
+        private: Train on this member's own data. By default, the run file's data mode decides.
+            If it is given, it must match that.
         process_group: Makes a DDP or sharded job one member. Every rank calls ``join``, and only
             rank 0 needs the member's directory.
         link: A node to use instead of starting one, such as a ``SoloNode``.
@@ -708,8 +709,7 @@ def join(
         rehearsal.on_join(model, private=private)
         run = rehearsal.run_file
         name = rehearsal.name
-        private = load_run(run).data.mode == "private"
-        link = folder = None
+        link = folder = private = None
     if process_group is None:
         model = with_loss_parameters(model, _as_tuple(optimizer), script_objects())
     ranks = Ranks(process_group)
@@ -748,7 +748,7 @@ def join(
             model,
             _as_tuple(optimizer),
             _as_tuple(scheduler),
-            private=private,
+            private=spec.data.mode == "private" if private is None else private,
             peer=ranks.broadcast(directory.name if directory is not None else name or ""),
             share=data_parallel or data_share(model, ranks),
             folder=directory,

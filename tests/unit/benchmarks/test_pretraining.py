@@ -105,6 +105,9 @@ def test_real_members_pretrain_to_one_verified_model(tmp_path):
     (found,) = Results(tmp_path, 1).map(members.train, [(scenario,)])
     assert found["screening"]["screened"] == found["last_member_accepted"] == plan.schedule.rounds
     assert found["loss"] < 3.5, "the untrained model has over 4"
+    seconds, losses = zip(*found["curve"], strict=True)
+    assert [*seconds] == sorted(seconds)
+    assert losses[0] > losses[-1] == found["loss"]
 
 
 def test_the_fit_recovers_the_law_that_made_its_data(monkeypatch):

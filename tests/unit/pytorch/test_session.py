@@ -396,8 +396,10 @@ def test_private_must_match_the_data_mode(model: nn.Module) -> None:
     assert "'assigned'" in str(caught.value)
     run = local_run(1, data={"mode": "private"})
     with raises(ConfigError, "data-mode-mismatch") as caught:
-        joined(SoloNode(run), model, sgd(model))
+        joined(SoloNode(run), model, sgd(model), private=False)
     assert "'private'" in str(caught.value)
+    with torchbft.join(run, model, sgd(model), link=SoloNode(run)) as swarm:
+        assert swarm.private
 
 
 def test_a_private_shard_is_used_up_before_it_starts_again(model: nn.Module) -> None:

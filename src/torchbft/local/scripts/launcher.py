@@ -179,7 +179,7 @@ def _wait(local: LocalRun, members: Sequence[_RunningScript]) -> _RunningScript 
             print_status(_progress(local))
         ended = [member for member in members if member.process.poll() is not None]
         for member in ended:
-            if member.process.returncode or member.result().is_private is None:
+            if member.process.returncode or not member.result().has_joined:
                 return member
         if len(ended) == len(members):
             break

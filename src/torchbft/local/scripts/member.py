@@ -45,6 +45,7 @@ class OptionError(msgspec.Struct, frozen=True):
 class ScriptResult(msgspec.Struct, frozen=True):
     """What the script has revealed, as in ``Rehearsal``, and how it failed."""
 
+    has_joined: bool = False
     is_private: bool | None = None
     samples: int = 0
     is_seeded: bool = True
@@ -92,9 +93,15 @@ def main(encoded_order: str, script: str, *arguments: str) -> int:
         if isinstance(error, ConfigError) and error.code in SPLIT_ERRORS:
             option_error = OptionError(error.what, error.code, error.where, error.hint)
     finally:
-        is_seeded = own.torch_seed != seed
         result = ScriptResult(
-            own.is_private, own.samples, is_seeded, crash, option_error, own.weight_sum, own.rates
+            has_joined=own.has_joined,
+            is_private=own.is_private,
+            samples=own.samples,
+            is_seeded=own.torch_seed != seed,
+            crash=crash,
+            option_error=option_error,
+            weight_sum=own.weight_sum,
+            rates=own.rates,
         )
         (local.peer_directory(order.name) / RESULT_FILE).write_bytes(msgspec.json.encode(result))
     return 1 if crash else 0

@@ -40,7 +40,8 @@ class Rehearsal:
         alpha: The Dirichlet concentration of the split, or 0 for a uniform one.
         hook: Makes the member attack.
         output_directory: For a framework's checkpoints, which members must not write to one place.
-        is_private: What the script has passed to ``join``. None until then.
+        has_joined: Whether the script has called ``join``.
+        is_private: What it has passed for that argument.
         samples: The size of the script's dataset, or 0 if a run could not assign its samples.
         weight_sum: The L1 norm of the trained weights with which it has joined.
         rates: The highest learning rate after each round, if the member is alone.
@@ -55,6 +56,7 @@ class Rehearsal:
     seed: int
     hook: TrainerHook | None
     output_directory: Path = Path()
+    has_joined: bool = False
     is_private: bool | None = None
     torch_seed: int = 0
     samples: int = 0
@@ -62,8 +64,9 @@ class Rehearsal:
     weight_sum: float = 0.0
     rates: list[float] = field(default_factory=list)
 
-    def on_join(self, model: nn.Module, *, private: bool) -> None:
+    def on_join(self, model: nn.Module, *, private: bool | None) -> None:
         """Note how the script joins."""
+        self.has_joined = True
         self.is_private = private
         self.torch_seed = torch.initial_seed()
         with suppress(*INPUT_ERRORS):  # join itself reports a model that has no values

@@ -160,7 +160,7 @@ class Notices:
             self._repeated(
                 "void",
                 f"round {round} was void{why}: the model is unchanged and its steps {then}."
-                " A round needs valid updates from a quorum of the contributors in time;"
+                " A round needs valid updates from a quorum of the members in time;"
                 " torchbft status shows who is missing",
             )
         elif outcome.is_rejected:
