@@ -6,11 +6,14 @@ from functools import partial
 import pytest
 import torch
 from msgspec.structs import replace
+from torch.nn.functional import cross_entropy
+from torch.utils.data import TensorDataset
 
 import node_swarm
 import torchbft
 from judging_node import KEEPS_ALL, JudgingNode, exactly
 from loop_styles import BATCH, DTYPES, Script, Style, pairwise_styles
+from torchbft import exact
 from torchbft.node import shutdown
 from torchbft.primitives.runspec import dump_run
 from torchbft.pytorch.features.scoring import loss_call
@@ -82,6 +85,27 @@ def test_with_cached_casts_the_judge_notices_that_its_loss_ignores_the_weights(t
     monkeypatch.setattr(loss_call.torch, "clear_autocast_cache", lambda: None)
     _, node = train(Style("step_in_autocast", "bfloat16"), JudgingNode)
     assert node.causes == ["no-signal"]
+
+
+def test_a_judge_takes_the_gradient_of_a_model_in_exact_arithmetic(monkeypatch, caplog):
+    monkeypatch.setattr(ScreeningExtension, "_expects_jobs", lambda self: True)
+    torch.manual_seed(0)
+    model = torch.nn.Linear(8, 2)
+    optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
+    exact.convert(model, optimizer)
+    inputs = torch.randn(256, 8)
+    data = TensorDataset(inputs, (inputs[:, 0] > 0).long())
+    run = run_of(Style(), screening={})
+    node = JudgingNode(run)
+    swarm = torchbft.join(run, model, optimizer, link=node)
+    swarm.score_with(lambda model, batch: cross_entropy(model(batch[0]), batch[1]))
+    for x, y in swarm.batches(data):
+        with exact.arithmetic():
+            optimizer.zero_grad()
+            cross_entropy(model(x), y).backward()
+            optimizer.step()
+    assert NO_GRADIENT not in caplog.text
+    assert node.accuses_the_reversed_update()
 
 
 SAMPLE = [

@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Mapping
+import sys
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import contextmanager, nullcontext
 from typing import Any, NamedTuple
 
 import torch
@@ -50,6 +52,15 @@ def take_gradient(
     return found
 
 
+@contextmanager
+def recording_graph(model: nn.Module) -> Iterator[None]:
+    """Enable gradients. A model that is converted to exact arithmetic has them only inside that."""
+    exact = sys.modules.get("torchbft.exact")  # other runs do not load it
+    arithmetic = exact.arithmetic() if exact and exact.is_converted(model) else nullcontext()
+    with torch.enable_grad(), arithmetic:
+        yield
+
+
 def _has_float16(call: LossCall) -> bool:
     dtypes = {*call.loop.autocast.values(), *(each.dtype for each in call.model.parameters())}
     return call.ranks.any([torch.float16 in dtypes])[0]
@@ -72,7 +83,7 @@ def _differentiate(
     value: Any = 0.0
     failure = ""
     try:
-        with torch.enable_grad(), call.in_lockstep():
+        with recording_graph(call.model), call.in_lockstep():
             value = loss()
     except Exception as error:  # noqa: BLE001  (the caller measures again, without gradients)
         failure = f"its loss raises {describe_error(error)}"
@@ -81,9 +92,9 @@ def _differentiate(
     tensors: dict[str, Tensor] = {}
     if not any(ranks.gather(failure)):
         try:
-            with torch.enable_grad():
+            with recording_graph(call.model):
                 scaled = value if scale == 1 else value.float() * scale
-            tensors = _backward(call.model, scaled, trained, uses_backward)
+                tensors = _backward(call.model, scaled, trained, uses_backward)
         except Exception as error:  # noqa: BLE001
             failure = f"its backward pass raises {describe_error(error)}"
     reshard(call.model)

@@ -20,7 +20,7 @@ from torch import Tensor
 from torchbft.pytorch.features.scoring.batches import DrawnBatch
 from torchbft.pytorch.features.scoring.loss_call import LossCall
 from torchbft.pytorch.features.scoring.self_test import CPU_TOLERANCE, shake_
-from torchbft.pytorch.features.screening.gradient import Gradient
+from torchbft.pytorch.features.screening.gradient import Gradient, recording_graph
 from torchbft.pytorch.round.optimizers.optimizer_state import max_abs
 from torchbft.tensors.dtensors import local_values
 
@@ -131,7 +131,7 @@ def keeps_graph(call: LossCall, batch: DrawnBatch) -> bool:
         call.saving() as saved,
         call.prepared(saved, batch) as loss,
         suppress(Exception),  # taking the gradient reports it
-        torch.enable_grad(),
+        recording_graph(call.model),
         hooks,
     ):
         loss()
