@@ -5,16 +5,20 @@ from itertools import product
 
 import pytest
 
-from stored_runs import MEMBERS, resume, starts_nodes, summarize
+from stored_runs import MEMBERS, replay_ledger, resume, starts_nodes, summarize
 from torchbft.cli.main import main
+from torchbft.primitives import formats
 from torchbft.primitives.runspec import dump_run, load_run, parse_run
+from torchbft.protocols.round.ledger.kinds import all_kinds
+from torchbft.storage.wal import read_log
 from torchbft.verify.run import verify
 
-VERSIONS = (4, 5)
+VERSIONS = (4, 5, 6)
 RUNS = (
     *("public", "chain", "loop", "sites", "sharded", "private"),
     *("rollouts", "trainer", "lightning", "gossip"),
 )
+LATER_RUNS = ((5, "relayed"), (6, "relayed"), (6, "planned"))
 
 
 @pytest.fixture(params=VERSIONS)
@@ -22,7 +26,7 @@ def version(request):
     return request.param
 
 
-@pytest.mark.parametrize(("version", "name"), [*product(VERSIONS, RUNS), (5, "relayed")])
+@pytest.mark.parametrize(("version", "name"), [*product(VERSIONS, RUNS), *LATER_RUNS])
 def test_a_run_keeps_its_id_and_replays_to_the_same_roots(stored_run, version, name):
     directory = stored_run(f"v{version}-{name}")
     expected = json.loads((directory / "expected.json").read_text())
@@ -62,6 +66,12 @@ def test_a_loop_resumes_with_its_optimizer(stored_run):
     assert all(result["adam_steps"] > 0 for result in results)
 
 
+@starts_nodes
+def test_a_planned_run_resumes_at_its_step(stored_run):
+    results = resume(stored_run("v6-planned"), "member.py", "pretrainer", rounds=12)
+    assert all(result["first_step"] >= 5 * 4 for result in results)
+
+
 @pytest.mark.parametrize("name", ["public", "sites", "serving"])
 def test_status_reads_a_run(stored_run, version, capsys, name):
     assert main(["status", str(stored_run(f"v{version}-{name}")), "--json"]) == 0
@@ -72,3 +82,31 @@ def test_a_continued_run_has_its_parent_and_its_signed_metrics(stored_run, versi
     checked = verify(stored_run(f"v{version}-sites")).checked
     assert checked["links to a parent run"] == 1
     assert checked["signed metrics"] > 0
+
+
+@pytest.mark.parametrize("version", VERSIONS[1:])
+def test_the_ledgers_replay_and_hold_every_kind_of_statement(stored_run, version):
+    simulated = stored_run(f"v{version}-ledgers").glob("*.toml")
+    logs = {path: path.with_suffix(".log") for path in simulated}
+    for name in ("public", "chain", "sites", "relayed", "trainer"):
+        directory = stored_run(f"v{version}-{name}")
+        logs[directory / "run.toml"] = directory / "peers/m0/blocks.log"
+    seen = set()
+    for run, log in logs.items():
+        seen |= replay_ledger(load_run(run), read_log(log, strict=False))
+    accepted = (x for x, kind in all_kinds().items() if formats.of(version).has(kind.needs))
+    tags = {x.__struct_config__.tag for x in accepted}
+    # Root votes reach the ledger only as a certificate. The other two are signed in version 4.
+    assert tags - seen == {"root", "screen", "screen-timeout"}
+
+
+@pytest.mark.parametrize("version", VERSIONS[1:])
+@pytest.mark.parametrize("name", ["chat", "stream", "completion", "embedding"])
+def test_a_receipt_verifies_for_its_own_request_only(stored_run, version, name):
+    path = stored_run(f"v{version}-receipts") / f"{name}.json"
+    command = ["verify-receipt", str(path), "--run", str(path.with_suffix(".toml"))]
+    assert main(command) == 0
+    answer = json.loads(path.read_text())
+    answer["request"]["extra_body"]["nonce"] = "another"
+    path.write_text(json.dumps(answer))
+    assert main(command) == 1

@@ -18,6 +18,7 @@ from torchbft.pytorch.tasks.rl import Characters
 
 TOKENS = torch.randint(16, (256, 8), generator=torch.Generator().manual_seed(0))
 LABELS = (TOKENS[:, 0] > TOKENS[:, 1]).long()
+EDITED_STEP = 6
 
 
 def pause(*_):
@@ -126,6 +127,32 @@ def site(name):
     return swarm, restored
 
 
+def pretrainer(name):
+    """Loop over steps with a batch function. m3 has other initial weights, and all edit a bias."""
+    model = Points().build_model()
+    if name == "m3":
+        nn.init.zeros_(model[0].weight)
+    optimizer = torch.optim.AdamW(model.parameters(), lr=0.01)
+    swarm = torchbft.join("run.toml", model, optimizer, name=name)
+    x, y = Points.train_set.tensors
+
+    def get_batch():
+        rows = torch.randint(len(y), (8,))
+        return x[rows], y[rows]
+
+    swarm.score_with(lambda model, batch: cross_entropy(model(batch[0]), batch[1]), get_batch)
+    first = {}
+    for step in swarm.steps():
+        first = first or {"first_step": step}
+        if step == EDITED_STEP:
+            with torch.no_grad():
+                model[2].bias.add_(1.0)
+        optimizer.zero_grad()
+        Points().loss(model, get_batch(), None).backward()
+        optimizer.step()
+    return swarm, first
+
+
 def sharded(name):
     """Train as an FSDP2 job under torchrun, and otherwise as one process."""
     model, group = Points().build_model(), None
@@ -230,6 +257,7 @@ def lightning(name):
 
 if __name__ == "__main__":
     torch.manual_seed(0)
-    scripts = {each.__name__: each for each in (loop, site, sharded, private, trainer, lightning)}
+    functions = (loop, site, pretrainer, sharded, private, trainer, lightning)
+    scripts = {each.__name__: each for each in functions}
     swarm, extra = scripts[sys.argv[1]](sys.argv[2])
     print(json.dumps({"status": swarm.over.status, "root": swarm.state.root().hex(), **extra}))

@@ -32,6 +32,7 @@ from torchbft.cli.main import main
 from torchbft.primitives.runspec import LATEST_VERSION, dump_run, load_run
 from torchbft.primitives.screening import Screening
 from torchbft.report.run_view import load_run_view
+from torchbft.runfile.planner.codecs import TWO_BITS
 from torchbft.sim.round.feature_fuzz import FeatureFuzzer, fuzzable
 from torchbft.sim.round.features.screening import SimulatedJudges
 from torchbft.sim.round.harness import RoundHarness, simulated_run
@@ -206,6 +207,15 @@ def relayed():
         wait_until(has_ended(6), honest)
 
 
+def planned():
+    """The planner's codec and overlap, for diverse data and with many drawn trials."""
+    job = "--steps 48 --parameters 124M --step-time 0.3 --link 1000"
+    found(24422, f"--private --preset diverse {job} --codec {TWO_BITS.name} --overlap", rounds=12)
+    amend(screening={"trial_share": 1.0})
+    with running("member.py pretrainer") as processes:
+        wait_until(has_ended(6), processes)
+
+
 def sharded():
     """Two ranks, each with files of its own."""
     found(24400, "--samples 256 --codec mask", MEMBERS[:1])
@@ -332,6 +342,6 @@ def record(make):
 
 if __name__ == "__main__":
     runs = (public, chain, loop, sites, sharded, private, rollouts, gossip, trainer, lightning)
-    for make in (*runs, relayed, serving, receipts, ledgers):
+    for make in (*runs, relayed, planned, serving, receipts, ledgers):
         if make.__name__ in (sys.argv[1:] or [make.__name__]):
             record(make)
