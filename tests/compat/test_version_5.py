@@ -3,8 +3,6 @@
 ``recording/record.py`` made the archives, and shows the settings of each.
 """
 
-
-
 from torchbft.cli.main import main
 from torchbft.primitives.runspec import load_run
 from torchbft.verify.run import verify

@@ -55,7 +55,7 @@ def test_no_other_schedule_is_forecast_to_be_much_faster(link):
 
 
 def test_a_slower_link_gets_fewer_bits_and_a_smaller_speedup():
-    plans = [best_plan(replace(JOB, link=link)) for link in (10_000, 50, 0.5)]
+    plans = [best_plan(replace(JOB, step_seconds=1, link=link)) for link in (10_000, 10, 0.5)]
     assert [plan.schedule.codec for plan in plans] == [COMPACT, TWO_BITS, MASK]
     assert plans[0].speedup > plans[1].speedup > plans[2].speedup
 

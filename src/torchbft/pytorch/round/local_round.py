@@ -186,6 +186,7 @@ class LocalRound:
             # assigned samples are reassigned, and a momentum already includes earlier gradients.
             keeps_rejected=run.data.mode != "assigned" and beta is None,
             saves=save_every == 1,
+            is_audited=bool(run.audit),
             drops_unsent=self.codec.lossless or not run.has_error_feedback,
         )
         self.writer = PayloadWriter(self.codec, encoder, self.feedback, is_first=ranks.is_first)

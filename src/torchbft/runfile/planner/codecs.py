@@ -57,7 +57,7 @@ COMPACT = CodecProfile(
 TWO_BITS = CodecProfile(
     "mask:parts=1,bits=2,keep=0.0,decay=0.0,dense=256",
     bits=2.06,
-    encode_ns=20.0,
+    encode_ns=8.0,
     receive_ns=0.9,
     aggregate_ns=2.7,
     judge_ns=0.8,

@@ -16,6 +16,7 @@ from torchbft.pytorch.round import state_files
 from torchbft.pytorch.round.encoding.residual_store import SETTLED_FILE, SUBMITTED_FILE
 from torchbft.pytorch.round.local_round import LocalRound
 from torchbft.pytorch.solo import local_run
+from torchbft.runfile.planner.codecs import TWO_BITS
 from torchbft.tensors.advance import LedgerFields, advance
 from torchbft.tensors.pipeline import UpdatePipeline
 
@@ -131,6 +132,31 @@ def test_a_round_that_is_begun_twice_can_still_be_settled_after_a_crash(points, 
     steady.work.settle(outcome)
     member.restart()
     assert member.train(2) == steady.train(2)
+
+
+@pytest.mark.parametrize("mode", ["assigned", "private"])
+def test_a_codec_without_memory_writes_nothing_and_sends_the_same_bytes(mode, points, tmp_path):
+    run = run_of(TWO_BITS.name, mode)
+    saving = Member(run, points, None)
+    saving.work.feedback._may_dispose = False
+    expected = contributions(saving)
+    for crash in ("", "before the commitment", "before the outcome", "between rounds"):
+        member = Member(run, points, tmp_path)
+        assert contributions(member, crash) == expected, crash
+        member.train(ROUNDS)
+        assert not [*tmp_path.iterdir()]
+
+
+def test_a_codec_without_memory_still_saves_the_residual_of_a_follower(points, tmp_path):
+    class WithAverage(Member):
+        def begin(self, number):
+            super().begin(number)
+            self.model[0].bias.data += torch.linspace(0, 1, 8) ** (number + 1)
+
+    run = run_of("mask:parts=1,bits=2,keep=0.0,decay=0.0,dense=0")
+    expected = contributions(WithAverage(run, points, None))
+    assert contributions(WithAverage(run, points, None), "between rounds") != expected
+    assert contributions(WithAverage(run, points, tmp_path), "between rounds") == expected
 
 
 def test_the_lossless_codec_writes_nothing(points, tmp_path):

@@ -7,6 +7,9 @@ residual stays in memory until the round is settled.
 A member that saves its state only every few rounds does not save its residual, since a restart
 would nearly always find it outdated. It keeps the previous one in host memory.
 
+A codec with no ``decay`` and no ``keep`` reads the residual again only for followers. Without
+those, it is *disposable*: neither saved nor backed up, and overwritten in place.
+
 Shape suffixes: D parameter values, B values of one block.
 """
 
@@ -63,6 +66,7 @@ class _Submitted:
 
     Attributes:
         before: The previous residual, or None if it is only in the settled file.
+        is_disposable: See the module docstring.
         is_saved: The submitted file holds this round.
         is_loaded: The residual in memory includes this round. False after a restart.
         update: The update that a rejection adds to the residual.
@@ -72,6 +76,7 @@ class _Submitted:
     round: int
     layout: StateLayout
     before: _ResidualBackup | None
+    is_disposable: bool = False
     is_saved: bool = False
     is_loaded: bool = True
     update: _Boxes | None = None
@@ -92,6 +97,7 @@ class ErrorFeedback:
         keeps_rejected: Add a rejected update to the residual.
         drops_unsent: An accepted update leaves no residual.
         saves: The member saves its state in every round.
+        is_audited: An audit may ask for the residual, so it is never disposable.
 
     Attributes:
         values: The flat float32 residual of this rank's box of each parameter; zero if missing.
@@ -112,6 +118,7 @@ class ErrorFeedback:
         keeps_rejected: bool,
         drops_unsent: bool,
         saves: bool = True,
+        is_audited: bool = False,
     ) -> None:
         self._codec = codec
         self.drops_unsent = drops_unsent
@@ -120,6 +127,8 @@ class ErrorFeedback:
         self._splits = splits
         self.store = ResidualStore(folder, run_id, ranks)
         self._keeps_rejected = keeps_rejected
+        is_memoryless = isinstance(codec, LowBitCodec) and not (codec.decay or codec.keep)
+        self._may_dispose = is_memoryless and not (is_audited or drops_unsent)
         self._saves = saves and self.store.is_enabled
         self._copies_to_host = self.store.is_enabled and not (saves or self.drops_unsent)
         self._host_copies: dict[tuple[str, str], Tensor] = {}
@@ -171,23 +180,15 @@ class ErrorFeedback:
         update, and nothing of them will be kept. ``encode_`` may take a tensor over
         that is not sharded.
         """
-        if not self._saves:
-            self.store.clear()  # an earlier process's residual is about to be outdated
+        is_disposable = self._may_dispose and not (layout.followers or self.layout.followers)
+        if is_disposable or not self._saves:
+            self.store.clear()  # the saved residual is about to be outdated
             self._is_saved = False
-        submitted = _Submitted(round, layout, self._backup())
+        submitted = _Submitted(round, layout, self._backup(), is_disposable)
         self._submitted = submitted
         if self.drops_unsent and not self.values:
             return None
-        if self._keeps_rejected:
-            submitted.update = self._set_update_aside(round, layout, changes)
-            submitted.before = self._backup()  # a failed write has deleted the settled file
-        # The residual is overwritten only if ``undo`` can find it elsewhere.
-        reused = self.values if submitted.before is None else {}
-        if self._copies_to_host:
-            reused = self.values
-            copies = {k: self._on_host(RESIDUAL, k, x.__getitem__) for k, x in reused.items()}
-            submitted.before = _ResidualBackup(copies, self.layout, is_copy=True)
-        totals = self._zeros(layout, reused)
+        totals = self._zeros(layout, self._prepare_undo(submitted, changes))
         for name, total in totals.items():
             old = self.values.get(name)
             decay = self._decay(name, layout)
@@ -202,6 +203,20 @@ class ErrorFeedback:
         self.layout = layout
         return totals
 
+    def _prepare_undo(self, submitted: _Submitted, changes: Changes) -> Mapping[str, Tensor]:
+        """Keep what a rejection needs, and return the tensors that may then be overwritten."""
+        if submitted.is_disposable:
+            submitted.before = _ResidualBackup({}, self.layout)
+            return self.values
+        if self._keeps_rejected:
+            submitted.update = self._set_update_aside(submitted.round, submitted.layout, changes)
+            submitted.before = self._backup()  # a failed write has deleted the settled file
+        if self._copies_to_host:
+            copies = {k: self._on_host(RESIDUAL, k, x.__getitem__) for k, x in self.values.items()}
+            submitted.before = _ResidualBackup(copies, self.layout, is_copy=True)
+            return self.values
+        return self.values if submitted.before is None else {}
+
     def submit(self, sent: Callable[[], Tensor | None]) -> None:
         """Save the round durably, before its update leaves this process.
 
@@ -213,7 +228,7 @@ class ErrorFeedback:
         if self.drops_unsent and not self.values:
             if self._keeps_rejected:
                 submitted.sent = sent
-        elif self._saves:
+        elif self._saves and not submitted.is_disposable:
             values = {} if self.drops_unsent else self.values
             submitted.is_saved = self._save(SUBMITTED_FILE, submitted.round, values)
 
