@@ -54,11 +54,9 @@ def node(tmp_path, monkeypatch):
 
 
 def test_the_loop_in_the_readme_trains(node):
-    model = torch.nn.Linear(64, 10)
-    optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
     names = {
-        "model": model,
-        "optimizer": optimizer,
+        "torch": torch,
+        "build_model": lambda: torch.nn.Linear(64, 10),
         "train_set": Digits().train_set,
         "cross_entropy": torch.nn.functional.cross_entropy,
     }
