@@ -24,7 +24,7 @@ def payoff(view: RunView, rehearsal: RehearsalSummary | None) -> HealthAnswer:
         together, alone = view.demo.get(metric), view.demo.get(f"alone_{metric}")
         if isinstance(together, int | float) and isinstance(alone, int | float):
             state = "yes, per step" if sign * together > sign * alone else "no"
-            unit = " %" * (metric == "accuracy")
+            unit = " %" if metric == "accuracy" else ""
             values = f"{together:.4g}{unit} together and {alone:.4g}{unit} alone"
             return HealthAnswer(state, f"{metric} {values}, after as many steps per member")
     return HealthAnswer("not compared", "torchbft up SCRIPT --alone compares it with one machine")

@@ -34,7 +34,8 @@ from torchbft.runfile.planner.summary import PlanSummary
 from torchbft.storage.checkpoints import checkpoint_name, stored_rounds
 
 LOWER_RATE = 0.5
-"""A schedule that follows the run's length gives both lone runs the same rate in each round."""
+"""A longer run whose learning rate falls below this share of the short run's has a fixed schedule.
+One that follows the run's length gives both the same rate in each round."""
 _LONGER_RUNS = {
     SAME_TIME: "as the first member alone",
     POOLED: "as one machine with all the data",
@@ -103,7 +104,7 @@ class Comparison:
         together: The members' honest run, which has not started.
         runs: Those that have ended, by label.
         timing: Known once the script has run alone.
-        has_failed_longer: The script has failed in a longer run.
+        has_failed_longer: The script has failed when it ran alone with more steps.
     """
 
     together: LocalRun
@@ -158,8 +159,10 @@ class Comparison:
     @property
     def has_fixed_schedule(self) -> bool:
         """Whether the longer run failed, or had a far lower learning rate halfway through."""
-        if self.has_failed_longer or SAME_TIME not in self.runs:
-            return self.has_failed_longer
+        if self.has_failed_longer:
+            return True
+        if SAME_TIME not in self.runs:
+            return False
         short, long = (self.runs[label].results[0].rates for label in (ALONE, SAME_TIME))
         rates = [*zip(short, long, strict=False)][: len(short) // 2 + 1]
         return any(longer < LOWER_RATE * usual for usual, longer in rates)

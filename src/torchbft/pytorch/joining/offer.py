@@ -31,7 +31,7 @@ def check_run(run: RunSpec, share: tuple[int, int], *, private: bool, is_task: b
         raise ConfigError(
             f"the run's data mode is {run.data.mode!r}, but private={private}",
             where="join",
-            hint="pass private=True only in runs where each member trains on its own data",
+            hint="omit private=, so that join takes the data mode from the run file",
             code="data-mode-mismatch",
         )
     if not is_task:

@@ -7,8 +7,9 @@ residual stays in memory until the round is settled.
 A member that saves its state only every few rounds does not save its residual, since a restart
 would nearly always find it outdated. It keeps the previous one in host memory.
 
-A codec with no ``decay`` and no ``keep`` reads the residual again only for followers. Without
-those, it is *disposable*: neither saved nor backed up, and overwritten in place.
+If a codec's ``decay`` and ``keep`` are 0, only the residual of followers (see ``parameter_use``)
+enters a later update. In a round without followers, the residual is then *disposable*: it is
+neither saved nor backed up, and is overwritten in place.
 
 Shape suffixes: D parameter values, B values of one block.
 """

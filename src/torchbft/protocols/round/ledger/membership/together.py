@@ -18,10 +18,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from torchbft.protocols.round.ledger.changes import (
-    Change,
-    Replace,
-)
+from torchbft.protocols.round.ledger.changes import Change, Replace
 from torchbft.protocols.round.ledger.membership import guests
 from torchbft.protocols.round.ledger.membership.bounds import bounds
 from torchbft.protocols.round.ledger.membership.committee import committee_error
@@ -33,9 +30,7 @@ from torchbft.protocols.round.ledger.membership.roster import (
     size_error,
 )
 from torchbft.protocols.round.ledger.rules import enabled_rules
-from torchbft.protocols.round.ledger.state import (
-    LedgerState,
-)
+from torchbft.protocols.round.ledger.state import LedgerState
 
 
 def next_members(state: LedgerState) -> Succession:
