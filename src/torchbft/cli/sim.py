@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import math
 import time
+import traceback
 from collections import Counter
 from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import ProcessPoolExecutor
@@ -23,7 +24,7 @@ from torchbft.primitives.machine import usable_cores
 from torchbft.primitives.runspec import LATEST_VERSION
 
 if TYPE_CHECKING:
-    from torchbft.sim.round.fuzz import RoundSimResult
+    from torchbft.sim.round.fuzz import RoundFuzzer, RoundSimResult
     from torchbft.sim.round.slowdown import Slowdown
 
 _Result = TypeVar("_Result", "RoundSimResult", "Slowdown")
@@ -64,7 +65,7 @@ def sim(
     Each seed determines a network, a fault schedule and the attackers. Safety is checked
     throughout. Then the network heals, and the honest members must complete further rounds
     (liveness). The same seed always gives the same trace hash. With a single seed, its scenario is
-    printed. Exits with 1 if any seed violates safety or liveness.
+    printed. Exits with 1 if any seed violates safety or liveness, or raises an exception.
 
     With --features, members also come and go, side jobs fail or are slow, and attackers mix their
     tricks and mutate their statements. The features' guarantees are checked, and the run must end.
@@ -84,18 +85,24 @@ def sim(
     if slowdown:
         _check_slowdown(parse_seeds(seeds), peers, byzantine, jobs, as_json=as_json)
         return
-    play: Callable[[int], RoundSimResult] = partial(fuzz.run, peers=peers, byzantine=byzantine)
+    build: Callable[[int], RoundFuzzer] = partial(
+        fuzz.RoundFuzzer, peers=peers, byzantine=byzantine
+    )
     options = f"--peers {peers} --byzantine {byzantine}"
     allowed = () if features is None else feature_fuzz.parse_features(features)
     if allowed:
-        play = partial(
-            feature_fuzz.run, peers=peers, byzantine=byzantine, allowed=allowed, version=run_version
+        build = partial(
+            feature_fuzz.FeatureFuzzer,
+            peers=peers,
+            byzantine=byzantine,
+            allowed=allowed,
+            version=run_version,
         )
         options += f" --features {','.join(allowed)} --run-version {run_version}"
     elif not formats.of(run_version).is_latest:
         what, hint = "needs --features", "without it, each seed draws its version"
         raise ConfigError(what, where="--run-version", hint=hint, code="conflicting-options")
-    results = run_seeds(parse_seeds(seeds), play, jobs or usable_cores())
+    results = run_seeds(parse_seeds(seeds), partial(_play, build), jobs or usable_cores())
     data = summarize(results, peers, byzantine)
     drawn = Counter(name for result in results for name in result.parameters.features)
     data["features"] = dict.fromkeys(allowed, 0) | drawn
@@ -117,6 +124,15 @@ def sim(
     print_result(data, as_json=as_json, text=text)
     if data["failures"]:
         raise typer.Exit(ExitCode.CHECK_FAILED)
+
+
+def _play(build: Callable[[int], RoundFuzzer], seed: int) -> RoundSimResult:
+    """Simulate one seed. An exception fails only that seed, so that the sweep goes on."""
+    fuzzer = build(seed)
+    try:
+        return fuzzer.play()
+    except Exception:
+        return fuzzer.result([traceback.format_exc()])
 
 
 def _check_slowdown(seeds: range, peers: int, byzantine: int, jobs: int, *, as_json: bool) -> None:

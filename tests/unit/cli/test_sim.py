@@ -11,7 +11,7 @@ from checks import raises
 from torchbft.cli import sim as command
 from torchbft.cli.main import main
 from torchbft.primitives.errors import ConfigError
-from torchbft.sim.round.fuzz import RoundScenario, RoundSimResult
+from torchbft.sim.round.fuzz import RoundFuzzer, RoundScenario, RoundSimResult
 
 
 def result(
@@ -64,6 +64,22 @@ def test_a_failed_seed_is_printed_and_exits_with_1(
     assert lines[0] == "seed 1: a fork"
     assert lines[1] == f"scenario: {failed.parameters.describe()}"
     assert lines[2] == "reproduce: torchbft sim --seeds 1-1 --peers 7 --byzantine 2"
+
+
+def test_an_exception_fails_its_seed_and_the_sweep_goes_on(monkeypatch, capsys):
+    liveness_phase = RoundFuzzer.liveness_phase
+
+    def broken(fuzzer):
+        if fuzzer.seed == 2:
+            raise KeyError("planted")
+        return liveness_phase(fuzzer)
+
+    monkeypatch.setattr(RoundFuzzer, "liveness_phase", broken)
+    assert main(["sim", "--seeds=2-3", "--peers=1", "--byzantine=0", "--jobs=1", "--json"]) == 1
+    data = json.loads(capsys.readouterr().out)
+    (failure,) = data["failures"]
+    assert (data["seeds"], failure["seed"]) == (2, 2)
+    assert "KeyError: 'planted'" in failure["what"][0]
 
 
 def test_a_single_seed_prints_its_scenario(

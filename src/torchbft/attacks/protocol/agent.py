@@ -48,7 +48,7 @@ class Intercepted:
 class Agent(Attack):
     """An honest state machine under an attacker's control. The base class changes nothing.
 
-    Subclasses override ``on_input``, ``on_effect`` and ``should_submit``.
+    Subclasses override ``on_input``, ``release_inputs``, ``on_effect`` and ``should_submit``.
 
     Args:
         machine: The honest machine.
@@ -98,9 +98,8 @@ class Agent(Attack):
 
     def handle(self, event: Any, now: float) -> list[Effect]:
         """Pass a filtered input to the machine; return its filtered effects and any now due."""
-        effects = [
-            e for passed in self.on_input(event, now) for e in self.machine.handle(passed, now)
-        ]
+        inputs = [*self.on_input(event, now), *self.release_inputs(now)]
+        effects = [effect for passed in inputs for effect in self.machine.handle(passed, now)]
         return [*self._filter(effects, now), *self._due(now)]
 
     def deadline(self) -> float | None:
@@ -116,6 +115,10 @@ class Agent(Attack):
     def on_input(self, event: Any, now: float) -> list[Any]:
         """Return the inputs that the machine receives instead of ``event``."""
         return [event]
+
+    def release_inputs(self, now: float) -> list[Any]:
+        """Return the inputs that ``on_input`` has held back, and that are now due."""
+        return []
 
     def on_effect(self, effect: Effect, now: float) -> list[Effect]:
         """Return the effects that the host receives instead of ``effect``."""

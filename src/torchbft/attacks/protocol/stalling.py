@@ -25,13 +25,17 @@ class Staller(Agent):
         self._held: list[Trained | Screened] = []
 
     def on_input(self, event: Any, now: float) -> list[Any]:
-        """Hold an answer of the trainer, and release those that are due."""
-        is_answer = isinstance(event, Trained | Screened)
-        if is_answer:
-            self._held.append(event)
+        """Hold an answer of the trainer."""
+        if not isinstance(event, Trained | Screened):
+            return [event]
+        self._held.append(event)
+        return [Tick()]
+
+    def release_inputs(self, now: float) -> list[Any]:
+        """Release the answers that are due."""
         due = [answer for answer in self._held if self._due_at(answer) <= now]
         self._held = [answer for answer in self._held if answer not in due]
-        return [Tick() if is_answer else event, *due]
+        return due
 
     def on_effect(self, effect: Effect, now: float) -> list[Effect]:
         """Never give up a round."""

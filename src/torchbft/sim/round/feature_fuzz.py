@@ -281,7 +281,13 @@ class FeatureFuzzer(RoundFuzzer):
         for part in self.harness.parts:
             self.cluster.clock.after(self._job_faults_last, part.heal)
         failures = super().liveness_phase()
-        return super().liveness_phase() if failures and self.harness.halted else failures
+        return super().liveness_phase() if failures and self.has_halted() else failures
+
+    def has_halted(self) -> bool:
+        """A Byzantine majority can halt alone, since a restart resets a peer's void streak."""
+        if self._is_outnumbered and self.harness.halted_attackers:
+            return True
+        return super().has_halted()
 
     def restart_all(self, core: Sequence[PeerId]) -> None:
         """Also restart a Byzantine majority, which halted too. No round counts without it."""

@@ -368,15 +368,19 @@ class RoundFuzzer:
         last = 1 + max((*sets.decided, *sets.void), default=-1)
 
         def is_decided() -> bool:
-            has_ended = bool(harness.halted or harness.finished)
+            has_ended = self.has_halted() or bool(harness.finished)
             running = {*core} - harness.switched_off
             return has_ended or all(harness.round_of(name) > last for name in running)
 
         if self.parameters.abstention_rate:
             self.cluster.run(LIVENESS_SECONDS, is_decided)
-        if harness.halted:
+        if self.has_halted():
             self.was_halted = True
             self.restart_all(core)
+
+    def has_halted(self) -> bool:
+        """Return whether a peer that the run needs has halted."""
+        return bool(self.harness.halted)
 
     def restart_all(self, core: Sequence[PeerId]) -> None:
         """Stop the honest peers, and start those of the core again."""
@@ -406,7 +410,10 @@ class RoundFuzzer:
     def play(self) -> RoundSimResult:
         """Run both phases."""
         self.safety_phase()
-        failures = self.liveness_phase()
+        return self.result(self.liveness_phase())
+
+    def result(self, failures: list[str]) -> RoundSimResult:
+        """Return the result so far, with these liveness failures."""
         harness = self.harness
         return RoundSimResult(
             self.seed,

@@ -297,6 +297,8 @@ class RoundHarness(ClusterObserver):
         self.lost_in: dict[str, int] = {}
         """The round in which a member lost its keys and data, or vanished."""
         self.halted: dict[PeerId, str] = {}
+        self.halted_attackers: set[PeerId] = set()
+        """The Byzantine peers whose round protocol has halted since they were last started."""
         self.switched_off: set[PeerId] = set()
         """The peers that nobody starts."""
         self.proposals: tuple[Proposal, ...] = ()
@@ -394,6 +396,7 @@ class RoundHarness(ClusterObserver):
     def _build(self, name: PeerId, records: Records) -> SimulatedMachine:
         secret = self._secrets[name]
         if name in self.byzantine:
+            self.halted_attackers.discard(name)
             return self.byzantine[name](self.run, name, key_of(name), secret, records)
         for checker in self.checkers:
             checker.on_start(name)
@@ -522,6 +525,8 @@ class RoundHarness(ClusterObserver):
     ) -> Iterable[tuple[float, object]]:
         if peer not in self.byzantine:
             self._observe(peer, effect)
+        elif isinstance(effect, rounds.Halt):
+            self.halted_attackers.add(peer)
         if any(part.on_effect(peer, effect) for part in self.parts):
             return ()
         match effect:

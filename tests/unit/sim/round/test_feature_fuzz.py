@@ -224,3 +224,10 @@ def test_a_member_is_not_replaced_while_it_handles_a_block():
 @pytest.mark.parametrize(("seed", "peers", "f"), [(31163, 7, 2), (32203, 4, 1)])
 def test_a_guest_that_vanishes_with_its_batch_may_be_suspended(seed, peers, f):
     assert run(seed, peers, f, ALL, version=5).safety_violations == []
+
+
+@pytest.mark.slow
+def test_a_staller_releases_its_answers_after_its_rounds_have_ended():
+    result = run(930055, 7, 2, ALL, version=6)
+    assert "staller in rounds 0 to 0" in result.parameters.describe()
+    assert result.violations == []

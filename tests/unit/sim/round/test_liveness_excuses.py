@@ -47,6 +47,21 @@ def test_a_halt_that_recurs_after_the_restart_is_a_failure(seed):
     assert fuzzer.was_halted
 
 
+@pytest.mark.slow
+def test_a_light_majority_that_halts_alone_is_restarted():
+    fuzzer = FeatureFuzzer(feature_fuzz.OUTNUMBERED_PHASE, 4, 1, ["light_members"], 5)
+    harness = fuzzer.harness
+    harness.abstention_rate = 1.0
+    harness.start()
+    assert fuzzer.cluster.run(600.0, lambda: len(harness.sets.void) == 3)
+    fuzzer.outage()  # the honest peers forget those void rounds
+    harness.start()
+    assert fuzzer.cluster.run(600.0, lambda: harness.halted_attackers == {*harness.byzantine})
+    assert not harness.halted
+    assert fuzzer.liveness_phase() == []
+    assert fuzzer.was_halted
+
+
 def test_guests_that_are_switched_off_do_not_excuse_the_others(monkeypatch):
     monkeypatch.setitem(transition._PHASE_RULES, RoundPhase.READY, lambda _: None)
     fuzzer = FeatureFuzzer(feature_fuzz.CHURN_PHASE, 1, 0, ["stake"], 5)
