@@ -187,6 +187,7 @@ class RoundCycle:
         training = self._run.training
         self.round_batches = (start.steps or training.inner_steps) * training.accumulate
         self.losses.clear()
+        self.script.steps.begin_round()
         if self.script.secrets is not None:
             self.script.secrets.renew(self._rank)
         self.seed("train")

@@ -148,6 +148,11 @@ def test_a_void_round_discards_the_steps_that_built_on_it(
     assert torch.equal(torch.cat(loop.inputs[6:]), points.tensors[0][16:64])
 
 
+def test_discarded_steps_are_not_mistaken_for_a_wrong_step_count(model, points, caplog):
+    Loop(make_run(overlap=True), model, delay=2, void={0, 1}).batches(points)
+    assert "--accumulate" not in caplog.text
+
+
 def test_buffers_are_trained_even_if_every_outcome_comes_last(points: TensorDataset) -> None:
     model = nn.Sequential(nn.BatchNorm1d(6), nn.Linear(6, 3))
     Loop(make_run(overlap=True), model, delay=99).batches(points)

@@ -73,6 +73,10 @@ class StepWatch:
     def _after_step(self, *_: object) -> None:
         self.has_stepped = True
 
+    def begin_round(self) -> None:
+        """Forget the steps of a round that was given up, or of a discarded head start."""
+        self._gaps = []
+
     def end_batch(self) -> None:
         """Count the batch's step, if it had one."""
         self._batches += 1
@@ -83,11 +87,9 @@ class StepWatch:
 
     def end_round(self, batches: int, accumulate: int) -> None:
         """Warn if two rounds in a row had other steps. A loop or a GradScaler may skip a few."""
-        gaps = self._gaps
-        self._gaps = []
-        steps = len(gaps)
+        steps = len(self._gaps)
         expected = batches // accumulate
-        is_regular = len(set(gaps)) == 1
+        is_regular = len(set(self._gaps)) == 1
         differs = steps not in (0, expected) and (is_regular or 3 * steps < expected)
         if differs and self._has_differed:
             self._warn(
