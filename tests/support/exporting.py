@@ -21,6 +21,7 @@ def pretend_signed(monkeypatch, checkpoint):
 
     So no config is signed, and it gets the checks of a run of version 5.
     """
-    ledger = SimpleNamespace(state=SimpleNamespace(genesis=SimpleNamespace(format=formats.of(5))))
+    state = SimpleNamespace(genesis=SimpleNamespace(format=formats.of(5)))
+    ledger = SimpleNamespace(state=state, model_warnings=lambda number: [])
     monkeypatch.setattr(signed, "read_ledger", lambda *_: ledger)
     monkeypatch.setattr(signed, "checkpoint_of", lambda *_: checkpoint)

@@ -29,6 +29,10 @@ class FeatureLog:
         """Return the faults that it has found."""
         return []
 
+    def model_warnings(self, number: int, state: LedgerState) -> list[str]:
+        """Return what anyone who uses the signed model after a round should know about it."""
+        return []
+
     def summaries(self, state: LedgerState) -> Mapping[str, object]:
         """Return its entries of ``Verdict.summaries``. One with ``describe()`` gets a line."""
         return {}

@@ -12,6 +12,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from torchbft.primitives.errors import ConfigError, StorageError, TorchbftError
+from torchbft.primitives.features import parts
 from torchbft.primitives.filemap import map_file
 from torchbft.primitives.ids import Height, Round
 from torchbft.primitives.printable import shell_path
@@ -26,6 +27,7 @@ from torchbft.tensors.advance import step_stream
 from torchbft.tensors.files.state_file import START_FILE
 from torchbft.tensors.pipeline import UpdatePipeline
 from torchbft.tensors.state import AgreedState
+from torchbft.verify.feature_log import FeatureLog
 from torchbft.verify.findings import Findings
 from torchbft.verify.replay import ModelReplay, fields_after, load_chain
 from torchbft.verify.run_directory import (
@@ -81,6 +83,7 @@ class SignedLedger:
             )
         self.rounds: dict[int, SignedRound] = {}
         self.skipped: list[str] = []
+        self._logs: list[FeatureLog] = [create(Findings()) for create in parts("verifier", run)]
         is_intact, height = self._read()
         if self.rounds:
             return
@@ -102,6 +105,10 @@ class SignedLedger:
             code="no-signed-round",
         )
 
+    def model_warnings(self, number: int) -> list[str]:
+        """Return the features' warnings about the model after a round."""
+        return [text for log in self._logs for text in log.model_warnings(number, self.state)]
+
     def _read(self) -> tuple[bool, int]:
         """Apply the blocks. Return whether all were valid, and the first height not applied."""
         findings = Findings()
@@ -116,6 +123,8 @@ class SignedLedger:
             application.commit()
             chain.on_applied(height, result)
             for event in result.events:
+                for log in self._logs:
+                    log.on_event(event, application.state, f"block {height}")
                 if isinstance(event, RoundDecided):
                     unsigned[event.round] = application.state.round_of(event.round)
                 elif isinstance(event, RootSigned) and (decided := unsigned.pop(event.round, None)):

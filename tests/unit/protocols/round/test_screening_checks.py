@@ -27,6 +27,8 @@ from torchbft.protocols.round.ledger.validation import tx_error
 from torchbft.protocols.round.roles.interface import Waiting
 from torchbft.sim.round.features.screening import SimulatedJudges
 from torchbft.sim.round.harness import RoundHarness, SimulatedTrainer, key_of, simulated_run
+from torchbft.verify.features.screening import ScreeningLog
+from torchbft.verify.findings import Findings
 
 FOUR = ScreenedRound(tuple("abcd"), f=1, limit=1)
 TRIAL = Attempt(1, (), tuple((name,) for name in "abcd"))
@@ -164,6 +166,7 @@ def test_a_stopped_runs_model_is_tried_and_repaired_unless_more_than_f_insist(
     assert finish(harness, judges)[4:] == more
     assert extension(harness.state, Checks).attempt.is_final
     assert summarize(harness.state).lacks_final_trial != is_confirmed
+    assert rounds_with_warnings(harness) == ([] if is_confirmed else [3])
     assert harness.violations() == []
 
 
@@ -179,6 +182,21 @@ def test_stop_votes_end_a_run_in_which_nobody_trains_or_judges(behaviour, versio
         harness.request_stop(name)
     assert len(finish(harness, judges)) == 4
     assert summarize(harness.state).lacks_final_trial
+
+
+def rounds_with_warnings(harness):
+    log = ScreeningLog(Findings())
+    for event in harness.events:
+        log.on_event(event, harness.state, "")
+    return [number for number in harness.roots.roots if log.model_warnings(number, harness.state)]
+
+
+def test_only_a_model_that_too_few_members_judged_has_a_warning():
+    harness, judges = screened(rounds=3)
+    play(harness, judges, 2)
+    judges.mute.update("abcd")
+    finish(harness, judges)
+    assert rounds_with_warnings(harness) == [2]
 
 
 def test_the_simulator_notices_a_tally_that_attackers_control(monkeypatch):
