@@ -92,13 +92,15 @@ last_text = read_tokens(args.anneal) if args.anneal else main_text
 step = 0
 
 
-def get_batch(*, is_validation: bool = False) -> torch.Tensor:
+def get_batch(
+    *, is_validation: bool = False, generator: torch.Generator | None = None
+) -> torch.Tensor:
     """Return random windows of the text that the latest step reads."""
     is_annealing = step >= (1 - ANNEAL_SHARE) * args.steps
     training, validation = last_text if is_annealing else main_text
     tokens = validation if is_validation else training
-    starts = torch.randint(len(tokens) - args.length, (args.batch_size,)).tolist()
-    windows = np.stack([tokens[start : start + args.length + 1] for start in starts])
+    starts = torch.randint(len(tokens) - args.length, (args.batch_size,), generator=generator)
+    windows = np.stack([tokens[start : start + args.length + 1] for start in starts.tolist()])
     return torch.from_numpy(windows).long().to(device)
 
 
@@ -117,8 +119,10 @@ def loss_fn(model: nn.Module, windows: torch.Tensor) -> torch.Tensor:
 
 @torch.no_grad()
 def validation_loss() -> float:
-    """Return the mean loss of a few held-out batches."""
-    return sum(loss_fn(model, get_batch(is_validation=True)).item() for _ in range(4)) / 4
+    """Return the mean loss of a few held-out batches, which are the same in every call."""
+    generator = torch.Generator().manual_seed(0)
+    batches = [get_batch(is_validation=True, generator=generator) for _ in range(4)]
+    return sum(loss_fn(model, batch).item() for batch in batches) / len(batches)
 
 
 torch.manual_seed(0)
@@ -126,7 +130,7 @@ model = GPT(args.width, args.layers, args.length).to(device)
 optimizer = torch.optim.AdamW(model.parameters(), args.lr, betas=(0.9, 0.95))
 compiled = torch.compile(model) if args.compile else model
 
-swarm = torchbft.join("run.toml", model, optimizer, private=True)  # torchbft
+swarm = torchbft.join("run.toml", model, optimizer)  # torchbft
 args.steps = swarm.run.training.rounds * swarm.run.training.inner_steps  # torchbft
 step = swarm.inner_step  # torchbft
 swarm.score_with(loss_fn, get_batch)  # torchbft

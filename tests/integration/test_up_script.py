@@ -12,6 +12,7 @@ from torch.utils.data import DataLoader, TensorDataset
 from checks import raises
 from torchbft.cli.main import main
 from torchbft.local.scripts.launcher import Script, member_environment
+from torchbft.local.scripts.verdict import NO_METRIC
 from torchbft.primitives.errors import ConfigError
 from torchbft.primitives.runspec import load_run
 from torchbft.pytorch.loading.rehearsal import Rehearsal
@@ -169,6 +170,16 @@ def test_an_unfair_comparison_gets_no_answer(up, before, in_loop, remedy):
     code, result, err = up(script, "--peers 1 --rounds 2 --alone -- 99")
     assert (code, result and result["verdict"]["answer"]) == (0, "cannot tell"), err
     assert remedy in result["verdict"]["reason"]
+    assert NO_METRIC not in err
+
+
+@pytest.mark.slow
+@pytest.mark.usefixtures("warm_children")
+def test_a_missing_metric_is_reported_before_the_second_run(up):
+    script = LOOP.replace("swarm.on_round", "")
+    code, _, err = up(script, "--peers 1 --rounds 1 --alone -- 99")
+    assert code == 0, err
+    assert err[: err.index(NO_METRIC)].count("starting train.py") == 1
 
 
 @pytest.mark.slow

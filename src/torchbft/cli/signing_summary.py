@@ -65,6 +65,8 @@ def _risks(run: RunSpec) -> Iterator[str]:
         elif stake.on_chain:
             worth = "which are deposits on a chain"
         yield f"a proven fault costs your held pay and a stake of {stake.minimum:,} units, {worth}"
+        if stake.grants:
+            yield "a seat with a grant risks no stake of your own"
     if run.storage and not run.storage.archive:
         budget = with_unit(run.storage.payload_budget_bytes, "bytes")
         yield f"old updates take up to {budget} of disk"

@@ -268,7 +268,10 @@ def _notes(comparison: Comparison, curves: Curves, *, is_shared: bool) -> Iterat
         yield "to compare models, return a held-out metric from swarm.on_round"
     yield from _left_out_notes(script, runs[TOGETHER])
     if ALONE not in runs:
-        yield "to see whether joining pays, add --alone, and --split or --alpha 0.3"
+        yield (
+            "to see whether joining pays, add --alone, and give each member its own data: a part of"
+            " a dataset with --split or --alpha 0.3, or a file with --each"
+        )
     elif not _has_own_data(script):
         yield "the member alone had the whole dataset; --split gives each member a part"
     if comparison.timing and comparison.together.run.is_gossip:
@@ -324,6 +327,7 @@ def _lines(
     yield f"left out: {_left_out_line(runs[TOGETHER])}"
     if ATTACKED in runs:
         attacker = runs[ATTACKED].local.names[-1]
+        yield f"protected while {attacker} attacks: {result['health'][ATTACKED].protected}"
         yield f"left out while {attacker} attacks: {_left_out_line(runs[ATTACKED])}"
         yield from (f"under attack: {x.text}" for x in result["health"][ATTACKED].findings)
     yield from summary.lines()

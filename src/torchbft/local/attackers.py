@@ -144,10 +144,10 @@ def _install(
     if oracle is not None:
         local.hooks.update({name: HonestWitness(name, oracle) for name in local.without(attackers)})
         print_status(
-            f"note: {attack} is given its neighbours' updates, which a peer can wait for"
+            f"note: {attack} is given its neighbours' updates, which a member can wait for"
             if local.run.is_gossip
             else f"note: {attack} is given all honest updates outside the protocol; in a real run,"
-            " a peer must commit to its update before it sees any other"
+            " a member must commit to its update before it sees any other"
         )
     return oracle
 

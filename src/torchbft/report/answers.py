@@ -63,7 +63,7 @@ class LeftOut:
             "given little or no weight by the rule": self.down_weighted,
         }
         counts = ", ".join(f"{cause} in {count}" for cause, count in causes.items() if count)
-        return f"{self.name}, of {self.rounds} rounds: {counts}"
+        return f"{self.name} was {counts} of {self.rounds} rounds"
 
 
 def left_out(view: RunView, matrix: Matrix) -> list[LeftOut]:

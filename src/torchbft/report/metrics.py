@@ -88,7 +88,7 @@ def metrics_table(view: RunView) -> MetricsTable | None:
     notes = [*_notes(latest, has_summary=bool(summary))]
     if len(names) > len(shown):
         notes.append(f"torchbft status --json has {len(names) - len(shown)} more metrics")
-    return MetricsTable(latest.round, ["site", "samples", *shown], rows, "; ".join(notes))
+    return MetricsTable(latest.round, ["member", "samples", *shown], rows, "; ".join(notes))
 
 
 def _notes(latest: RoundMetrics, *, has_summary: bool) -> Iterator[str]:

@@ -255,7 +255,7 @@ def _ledger_lines(view: RunView) -> Iterator[Text]:
         if stats.seconds_per_block:
             line += f", {format_seconds(stats.seconds_per_block)} each"
         if stats.proposer_failures:
-            line += f"   proposer failures: {stats.proposer_failures}"
+            line += f"   failed block proposals: {stats.proposer_failures}"
         yield Text(printable(line))
 
 
@@ -286,7 +286,7 @@ def _matrix_table(view: RunView, matrix: Matrix, width: int, ascii_only: bool) -
     losses = {name: _loss_columns(view, name, ascii_only) for name in names}
     shown = [index for index in range(3) if any(row[index] for row in losses.values())]
     metric = "reward" if view.has_rewards else "loss"
-    for title in ("peer", *((metric, "acc.", "trend")[index] for index in shown), _ruler(rounds)):
+    for title in ("member", *((metric, "acc.", "trend")[index] for index in shown), _ruler(rounds)):
         is_number = title in (metric, "acc.")
         table.add_column(title, justify="right" if is_number else "left", no_wrap=True)
     for name in names:

@@ -61,9 +61,9 @@ def test_failed_leaders_are_counted_from_blocks_and_certificates(
     stats = consensus_stats(load_run_view(run_dir))
     assert stats.proposer_failures == 3
     assert stats.blocks == 8, "empty blocks are not counted"
-    assert "proposer failures: 3" in status_text(run_dir)
+    assert "failed block proposals: 3" in status_text(run_dir)
     page = render(load_run_view(run_dir))
-    assert '<th scope="row">proposer failures</th><td>3</td>' in page
+    assert '<th scope="row">failed block proposals</th><td>3</td>' in page
     assert '<th scope="row">consensus engine</th><td>embedded</td>' in page
 
 

@@ -128,7 +128,7 @@ def describe(run: RunSpec, ledger: SignedLedger) -> str:
         f" (signed root {link.root[:16]}…)"
     )
     if later:
-        start += f", discarding {later} later rounds"
+        start += f", discarding {later} later round{'s' * (later > 1)}"
     lines = [f"run {run.run_id.hex()}", start]
     lines += ["changed settings:", *shown] if shown else ["no setting changes"]
     if altered:

@@ -15,10 +15,12 @@ from torchbft.local.attackers import check_topology, install_attack
 from torchbft.local.scripts.launcher import Script, run_script
 from torchbft.local.scripts.member import ScriptResult
 from torchbft.local.scripts.timing import RehearsalTiming, StepCost
+from torchbft.local.scripts.verdict import NO_METRIC
 from torchbft.local.swarm import LocalRun, SwarmPlan, create_script_run, read_peer_phase
 from torchbft.primitives.console import print_status
 from torchbft.primitives.errors import ConfigError
 from torchbft.primitives.runspec import Data
+from torchbft.primitives.site_metrics import quality_metric
 from torchbft.primitives.spelling import choices_hint
 from torchbft.report.rehearsal import (
     ALONE,
@@ -117,6 +119,8 @@ class Comparison:
         """Run one machine for a member's steps, and then for the members' time on that link."""
         plan = plain_training(self.together.plan)
         self._run_aside(ALONE, plan, self.script, "as the first member alone")
+        if quality_metric([*self.curves()]) is None:
+            print_status(f"warning: --alone will give no answer, because {NO_METRIC}")
         if (step := self.runs[ALONE].step_cost()) is None:
             return
         self.timing = RehearsalTiming.of(self.together.run, step, link, real)

@@ -28,6 +28,10 @@ from torchbft.runfile.planner.summary import PlanSummary, SpeedForecast
 
 JOIN, JOIN_WITH, STAY = "join", "join with these settings", "do not join"
 TOO_SHORT, UNKNOWN = "too short to tell", "cannot tell"
+NO_METRIC = (
+    'the script reports nothing to compare. Let swarm.on_round return a held-out "loss" or'
+    ' "accuracy"'
+)
 NEGLIGIBLE = 0.01
 """A difference of this share of a loss or an error rate is none."""
 NOISE_ROUNDS = 3
@@ -56,7 +60,7 @@ def join_verdict(
     """
     compared = [name for name, runs in curves.items() if {TOGETHER, ALONE} <= runs.keys()]
     if (metric := quality_metric(compared)) is None:
-        return JoinVerdict(UNKNOWN, 'let swarm.on_round return a held-out "loss" or "accuracy"')
+        return JoinVerdict(UNKNOWN, NO_METRIC)
     if timing is None:
         return JoinVerdict(TOO_SHORT, "the script ended before a round could be timed")
     race = _Race(metric, curves[metric], times, timing)

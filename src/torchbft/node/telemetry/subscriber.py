@@ -214,7 +214,7 @@ class TelemetrySubscriber:
         whom = ", ".join(event.for_whom) or "the ledger"
         away = sorted({*event.for_whom} - connected - {self._control.endpoint.me})
         if event.are_needed:
-            whom += " (connected, and no round can count without it, so there is no timeout)"
+            whom += " (connected; there is no timeout until the round has enough updates)"
         elif event.phase == "rollouts":  # no quorum applies to workers
             whom = f"any of {whom}" + (f" (not connected: {', '.join(away)})" if away else "")
         elif event.phase == "payloads":
