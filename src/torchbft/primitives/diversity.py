@@ -25,6 +25,6 @@ def different_data_advice(run: RunSpec, *, is_suspected: bool = False) -> str:
     if is_suspected or is_diverse(run):
         return f"If its data is of another kind, see {GUIDE}"
     return (
-        "If its data is of another kind, create the run with --preset diverse, which also lets an"
-        f" attacker do more harm; see {GUIDE}"
+        "If you know that it is honest and has another kind of data, create the run with --preset"
+        f" diverse, which also lets an attacker do more harm; see {GUIDE}"
     )

@@ -10,6 +10,7 @@ from rich.console import Console
 from torchbft.net.metering import Meter
 from torchbft.node.telemetry.health import RunSymptoms, diagnose
 from torchbft.node.telemetry.recorder import TelemetryRecorder
+from torchbft.primitives.diversity import GUIDE
 from torchbft.primitives.runspec import dump_run
 from torchbft.primitives.telemetry import (
     NOT_JOINED,
@@ -64,6 +65,7 @@ def test_a_member_that_is_always_left_out_is_harmful_only_if_the_judges_say_so()
 def test_only_private_data_can_explain_unusual_updates(mode):
     run = local_run(4, screening={}, data={"mode": mode, "samples": 1000 * (mode == "assigned")})
     (finding,) = diagnose(RunSymptoms(run, [*map(ended, range(8))])).findings
+    assert "attack" in finding.text.split(". ")[1], "silent judges clear nobody"
     assert ("its data may" in finding.text) == (mode == "private")
     assert ("--preset diverse" in finding.text) == (mode == "private")
     (finding,) = diagnose(RunSymptoms(run, [ended(x, suspects=(LAST,)) for x in range(8)])).findings
@@ -114,6 +116,15 @@ def test_a_member_is_missing_after_three_rounds_unless_it_is_new():
 def test_learning(losses, state, needs_action):
     health = diagnose(RunSymptoms(RUN, [*map(ended, range(6))], dict(enumerate(losses))))
     assert (health.learning.state, health.needs_action) == (state, needs_action)
+
+
+@pytest.mark.parametrize("mode", ["private", "assigned"])
+def test_only_with_private_data_can_the_loss_rise_at_one_member_alone(mode):
+    run = local_run(4, data={"mode": mode, "samples": 1000 * (mode == "assigned")})
+    rounds = [ended(number, NAMES[number % 4], train_loss=1.0 + number) for number in range(6)]
+    (finding,) = diagnose(RunSymptoms(run, rounds)).findings
+    assert finding.code == "not-learning"
+    assert (GUIDE in finding.text) == (mode == "private")
 
 
 def learning(values, *, name="", field="", window=20, end=None):

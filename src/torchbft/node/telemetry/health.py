@@ -20,7 +20,7 @@ from torchbft.node.telemetry.learning import (
     learning_curves,
     overall_trend,
 )
-from torchbft.primitives.diversity import different_data_advice
+from torchbft.primitives.diversity import GUIDE, different_data_advice
 from torchbft.primitives.runspec import RunSpec
 from torchbft.primitives.shares import shares
 from torchbft.primitives.telemetry import (
@@ -188,6 +188,8 @@ def _learning(seen: RunSymptoms) -> tuple[HealthAnswer, str]:
         return HealthAnswer("unknown", reason), ""
     trend = overall_trend(seen.curves, is_finished=seen.is_finished)
     remedy = "Lower the learning rate, and go on with torchbft continue --best"
+    if seen.run.data.mode == "private":
+        remedy += f". If the model is worse only on this member's data, see {GUIDE} instead"
     return HealthAnswer(trend.state, trend.reason), remedy if trend.has_worsened else ""
 
 
@@ -284,7 +286,7 @@ def _who_left_out(unused: Sequence[RoundEnded], name: str) -> str:
     if screened == len(unused):
         return "Each time, screening dropped it"
     return (
-        f"Screening dropped it in {screened} rounds, and the rule gave it little or no weight in"
+        f"Screening dropped it in {screened} of them, and the rule gave it little or no weight in"
         f" {len(unused) - screened}"
     )
 
@@ -295,7 +297,8 @@ def _possible_cause(run: RunSpec, unused: Sequence[RoundEnded]) -> str:
         return "All members have the same data, so it probably trains differently or attacks"
     if all(ended.suspects is None for ended in unused):
         return "Without the judges' scores, nothing shows whether it is harmful or only different"
-    return "There is no clear sign of harm, so its data may only be different"
+    # Judges measure an update's effect on the model, so one with little weight looks harmless.
+    return "It may attack, or its data may only be different; the judges cannot tell which"
 
 
 def _missing(seen: RunSymptoms, name: str) -> Iterator[Finding]:
