@@ -88,7 +88,7 @@ def export(
 
         ledger = read_ledger(run_dir, name)
     checkpoint = choice.checkpoint(ledger)
-    for reason in checkpoint.skipped:
+    for reason in (*checkpoint.skipped, *ledger.model_warnings(checkpoint.state.round - 1)):
         print_status(f"warning: {reason}")
     folders = [checkpoint.folder] if name else member_directories(run_dir, checkpoint.run.run_id)
     layout = checkpoint.state.layout

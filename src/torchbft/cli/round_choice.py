@@ -66,14 +66,7 @@ class RoundChoice:
         return self != RoundChoice()
 
     def checkpoint(self, ledger: SignedLedger) -> SignedCheckpoint:
-        """Return the chosen model, and warn if it has missed one of the run's checks."""
-        checkpoint = self._find(ledger)
-        for warning in ledger.model_warnings(checkpoint.state.round - 1):
-            print_status(f"warning: {warning}")
-        return checkpoint
-
-    def _find(self, ledger: SignedLedger) -> SignedCheckpoint:
-        """If the best model is gone, warn and take the best that is kept."""
+        """Return the chosen model. If the best is gone, warn and take the best that is kept."""
         from torchbft.verify.signed_checkpoint import checkpoint_of
 
         if not (self.best or self.metric):
@@ -86,7 +79,7 @@ class RoundChoice:
         best = next(iter(ranking.values))
         print_status(f"round {best} is the best: {ranking.describe(best)}")
         try:
-            return RoundChoice(best)._find(ledger)
+            return RoundChoice(best).checkpoint(ledger)
         except StorageError:
             stored = set(ledger.stored_rounds()) - {best}
             if (kept := next((x for x in ranking.values if x in stored), None)) is None:

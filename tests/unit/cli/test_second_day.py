@@ -216,6 +216,18 @@ def test_a_proposal_that_undoes_a_move_shows_it(place):
     assert 'members.peer-b.host: "new.example.org" ->' in describe(undone, ledger)
 
 
+@pytest.mark.parametrize("number", [1, 2])
+def test_signers_and_exporters_are_warned_only_of_the_chosen_model(
+    place, number, monkeypatch, capsys
+):
+    monkeypatch.setattr(SignedLedger, "model_warnings", lambda _, x: ["unchecked"] * (x == 2))
+    ledger = read_ledger(place)
+    run = propose(ledger, place, RoundChoice(number), [], "").run
+    assert ("warning: unchecked" in describe(run, ledger)) == (number == 2)
+    main(["export", str(place), "--round", str(number), "--out", str(place / "model")])
+    assert capsys.readouterr().err.count("warning: unchecked") == (number == 2)
+
+
 def test_a_move_to_another_members_address_does_not_block_a_continuation(place):
     victim = load_run(place / "run.toml").member("peer-a")
     ledger = after_move(place, "peer-d", port=victim.port)

@@ -142,5 +142,6 @@ def describe(run: RunSpec, ledger: SignedLedger) -> str:
         lines.append("guests do not carry over, and can apply to the new run")
     fresh = "optimizers, schedulers and the outer momentum start anew"
     lines.append(f"{fresh}, and so do credit, stakes and pay" if run.scoring else fresh)
-    lines += [f"warning: {warning}" for warning in run_warnings(run)]
+    warnings = (*ledger.model_warnings(link.round), *run_warnings(run))
+    lines += [f"warning: {warning}" for warning in warnings]
     return "\n".join(lines)
