@@ -16,7 +16,7 @@ from dataclasses import dataclass
 
 LOW, HIGH = 0.6, 1.3
 """The range of the gain over one machine, as multiples of the forecast gain. It holds the models
-that were checked, unless the members' data was skewed."""
+that were checked, unless the members' data was skewed or they trained with Muon."""
 
 
 @dataclass(frozen=True)
