@@ -286,8 +286,8 @@ def _who_left_out(unused: Sequence[RoundEnded], name: str) -> str:
     if screened == len(unused):
         return "Each time, screening dropped it"
     return (
-        f"Screening dropped it in {screened} of them, and the rule gave it little or no weight in"
-        f" {len(unused) - screened}"
+        f"Screening dropped it in {screened} of those rounds, and the rule gave it little or no"
+        f" weight in {len(unused) - screened}"
     )
 
 
