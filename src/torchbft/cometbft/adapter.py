@@ -50,11 +50,11 @@ RETRY_SECONDS = 0.25
 FOLLOW_DELAY_SECONDS = 1.0
 """Delay before new blocks are copied to the chain log, so that copying never slows a round's burst
 of blocks. There is no delay if a member is waiting for the next block, or if a block decided a
-round, because the log should prove the state that is saved then. Blocks not yet copied when a node
-stops may be missing from its log until the next start."""
+round or ended its screening, because the log should prove the state that is saved then. Blocks not
+yet copied when a node stops may be missing from its log until the next start."""
 
 FINAL_SYNC_SECONDS = 5.0
-"""Time allowed for fetching the last commit before CometBFT is stopped."""
+"""Time allowed for fetching the last commit when the run ends or CometBFT is stopped."""
 
 
 class TxSubmitter(Protocol):
@@ -146,6 +146,13 @@ class CometBftAdapter:
             await self._relay.close()
         await self._server.close()
         self._engine.remove_sockets()
+
+    async def flush_log(self) -> None:
+        """Copy the committed blocks to the chain log now, unless the engine cannot supply them."""
+        if self._follower is not None:
+            with suppress(TorchbftError, TimeoutError):  # _follow_chain reports errors
+                async with asyncio.timeout(FINAL_SYNC_SECONDS):
+                    await self._follower.catch_up()
 
     def on_message(self, sender: PeerId, message: bytes) -> None:
         """Handle a relay message from another member."""

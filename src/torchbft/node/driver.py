@@ -24,6 +24,7 @@ import logging
 import signal
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import AsyncExitStack
+from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -282,7 +283,9 @@ class PeerHost:
             service.on_trainer(self._lifecycle.trainer.dismiss)
 
     def _finish(self, effect: rounds.Finished) -> None:
-        self._model.save_final(then=lambda: self._lifecycle.finish(effect))
+        """Tell the trainer last, because its user may verify or export as soon as it exits."""
+        finish = partial(self._lifecycle.finish, effect)
+        self._model.save_final(then=lambda: self._consensus.flush_log(finish))
 
     def _start_training(self, effect: rounds.StartTraining) -> None:
         for service in self._features:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import os
 import signal
 from collections.abc import Awaitable, Callable
@@ -12,11 +13,14 @@ import pytest
 from comet_swarm import needs_cometbft
 
 from node_swarm import LocalSwarm, run_swarm
+from torchbft.cometbft.adapter import CometBftAdapter
 from torchbft.cometbft.engine import CometBftEngine
 from torchbft.node import shutdown
 from torchbft.primitives import telemetry
 from torchbft.primitives.ids import PeerId
 from torchbft.primitives.runspec import Ledger
+from torchbft.verify.findings import Findings
+from torchbft.verify.replay import load_chain
 
 pytestmark = [
     pytest.mark.integration,
@@ -66,6 +70,20 @@ def test_each_round_takes_three_blocks(tmp_path: Path) -> None:
     full = [block for block in swarm.records(A, telemetry.BlockFinalized) if block.txs]
     assert len(full) <= 1 + 4 * 3 + 1, "ready, three per round, the last certificate"
     assert not any(swarm.records(name, telemetry.Accused) for name in swarm.names)
+
+
+def test_a_trainer_learns_of_the_end_after_the_blocks_are_logged(tmp_path, monkeypatch):
+    """The background copy is switched off, as if it were late."""
+    monkeypatch.setattr(CometBftAdapter, "_follow_chain", lambda _: asyncio.sleep(0))
+
+    async def scenario(swarm):
+        await swarm.until(lambda: swarm.trainees[A].over is not None)
+        logged = load_chain(swarm.run, [tmp_path / A], Findings()).places
+        needed = {x.height for x in swarm.records(A, telemetry.BlockFinalized) if x.txs}
+        assert needed
+        assert needed <= logged.keys()
+
+    run_with_cometbft(tmp_path, scenario, 1, PATIENT)
 
 
 def test_killed_engines_only_cost_time(tmp_path: Path) -> None:

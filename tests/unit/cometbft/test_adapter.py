@@ -7,6 +7,7 @@ from collections.abc import Awaitable, Callable
 from pathlib import Path
 
 import pytest
+from msgspec.structs import replace
 
 from fake_engine import PAUSE, Connection, EngineDied, genesis_call, turns, until
 from round_world import World
@@ -17,8 +18,12 @@ from torchbft.cometbft.proto import abci_pb2 as pb
 from torchbft.cometbft.rpc.client import RpcError, SubmitResult
 from torchbft.primitives.errors import ConfigError, DecodeError, TorchbftError
 from torchbft.primitives.ids import Height
+from torchbft.primitives.screening import Screening
+from torchbft.protocols.pbft.messages import decode_finalized
 from torchbft.protocols.peer import CommitBlock, EngineStarted
 from torchbft.protocols.round.ledger.application import RoundApplication
+from torchbft.protocols.round.ledger.rules import awaited_statements
+from torchbft.sim.round.harness import RoundHarness, simulated_run
 
 
 class StubEngine:
@@ -79,15 +84,16 @@ class StubFollower:
 class Harness:
     """An adapter over stubs, with the statements of four members."""
 
-    def __init__(self, directory: Path) -> None:
+    def __init__(self, directory: Path, genesis=None) -> None:
         self.world = World(4)
-        self.application = RoundApplication(self.world.genesis)
+        genesis = genesis or self.world.genesis
+        self.application = RoundApplication(genesis)
         self.engine, self.follower = StubEngine(directory), StubFollower()
         self.fed: list[object] = []
         self.notices: list[str] = []
         self.handlers = AbciHandlers(
             self.application,
-            genesis_call(self.world.genesis),
+            genesis_call(genesis),
             frozenset,
             proposal_wait=0.0,
             feed=self._feed,
@@ -247,6 +253,36 @@ def test_the_chain_log_is_extended_immediately_when_a_round_is_decided(
         assert harness.follower.calls == []
         await harness.block(*(harness.world.attest(name, 0) for name in names))
         await until(lambda: harness.follower.calls == ["catch_up"])
+
+    run_adapter(scenario)
+
+
+@pytest.mark.parametrize("version", [4, 5, 6])
+def test_the_block_that_ends_screening_is_logged_without_delay(tmp_path, version):
+    run = replace(simulated_run("abcd", rounds=1, version=version), screening=Screening())
+    simulation = RoundHarness(run)
+    simulation.start(*"abcd")
+    assert simulation.cluster.run(5000.0, lambda: "a" in simulation.finished)
+
+    async def scenario():
+        harness = Harness(tmp_path, simulation.state.genesis)
+        is_urgent = []
+        for record in simulation.cluster.nodes["a"].disk.read()["blocks"]:
+            was_screening = awaited_statements(harness.application.state)
+            harness.handlers.round_decided.clear()
+            await harness.block(*decode_finalized(record).block.txs)
+            if was_screening and not awaited_statements(harness.application.state):
+                is_urgent.append(harness.handlers.round_decided.is_set())
+        assert is_urgent == [True]
+
+    asyncio.run(scenario())
+
+
+def test_flushing_the_log_tolerates_an_engine_that_is_down(run_adapter):
+    async def scenario(harness):
+        harness.follower.error = RpcError("no response", where="status")
+        await harness.adapter.flush_log()
+        assert harness.follower.calls == ["catch_up"]
 
     run_adapter(scenario)
 

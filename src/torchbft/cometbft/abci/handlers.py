@@ -28,6 +28,7 @@ from torchbft.primitives.nesting import decode_json
 from torchbft.protocols.cometbft.messages import address_of
 from torchbft.protocols.peer import CommitBlock, SnapshotRestored
 from torchbft.protocols.round.ledger.application import RoundApplication, is_proposal_complete
+from torchbft.protocols.round.ledger.rules import aggregated_updates
 
 CODE_REJECTED = 1
 """Response code for a non-member's connection or an unknown query."""
@@ -108,7 +109,7 @@ class AbciHandlers:
     Attributes:
         connected: Set when an engine performs its handshake.
         committed: Set by each block.
-        round_decided: Set by a block that decided or voided a round.
+        round_decided: Set by a block that decided or voided a round, or ended its screening.
         mempool_changed: Set when ``txs_to_submit`` may have become non-empty.
         stopping: The owner sets it once it no longer needs the engine.
         in_mempool: Transactions that the engine has checked or been given since the last block.
@@ -252,11 +253,18 @@ class AbciHandlers:
         if block is None:
             raise MisuseError("no block was finalized", where="commit", code="commit-without-block")
         before = self._application.info()
+        could_aggregate = self._can_aggregate()
         self._feed(block)
         after = self._application.info()
-        if after.last_app_hash != before.last_app_hash:
+        ends_screening = self._can_aggregate() and not could_aggregate
+        if ends_screening or after.last_app_hash != before.last_app_hash:
             self.round_decided.set()
         return after.last_height == before.last_height + 1
+
+    def _can_aggregate(self) -> bool:
+        state = self._application.state
+        decided = state.unsigned_round
+        return decided is not None and aggregated_updates(state, decided) is not None
 
     def _reset_mempool(self) -> None:
         self.in_mempool.clear()

@@ -80,6 +80,9 @@ class LightClient:
         await self._relay.close()
         self.failed.cancel()
 
+    async def flush_log(self) -> None:
+        """Do nothing: this member logs a block before it applies it."""
+
     def on_message(self, sender: PeerId, message: bytes) -> None:
         """Handle a relay message from another member."""
         self._relay.on_message(sender, message)

@@ -16,6 +16,7 @@ from torchbft.cometbft.adapter import (
 )
 from torchbft.cometbft.binary import find_binary
 from torchbft.cometbft.forwarding import LedgerForwarder
+from torchbft.net.tasks import TaskSet
 from torchbft.node.consensus.service import ConsensusService, ConsensusSetup
 from torchbft.node.context import NodeContext
 from torchbft.primitives import telemetry
@@ -37,6 +38,7 @@ class CometBftConsensus(ConsensusService):
         super().__init__(setup)
         self._application_path = setup.folder / APPLICATION_FILE
         self._adapter: ConsensusAdapter | None = None
+        self._tasks = TaskSet()
 
     @staticmethod
     def check_installed(run: RunSpec, me: PeerId) -> None:
@@ -64,12 +66,9 @@ class CometBftConsensus(ConsensusService):
         def certified(height: int, view: int) -> None:
             node.emit(telemetry.Certified(at=time.time(), height=height, view=view))
 
-        def failed(failure: asyncio.Future[None]) -> None:
-            if not failure.cancelled() and (error := failure.exception()) is not None:
-                fail(error)
-
         setup = self._setup
-        self._control = node.control
+        self._node = node
+        self._fail = fail
         forwarder = LedgerForwarder(node.control.endpoint, setup.ledger_listen)
         stack.push_async_callback(forwarder.close)
         self._adapter = create_adapter(
@@ -90,9 +89,23 @@ class CometBftConsensus(ConsensusService):
             forwarder=forwarder,
         )
         stack.push_async_callback(self._adapter.stop)
+        stack.push_async_callback(self._tasks.cancel)
         stack.callback(node.effects.stop)  # the machine stops before CometBFT does
         await self._adapter.start()
-        self._adapter.failed.add_done_callback(failed)
+        self._adapter.failed.add_done_callback(self._report_failure)
+
+    def flush_log(self, then: Callable[[], None]) -> None:
+        """Copy the newest blocks from CometBFT, and then call back unless the node has stopped."""
+
+        async def flush(adapter: ConsensusAdapter) -> None:
+            await adapter.flush_log()
+            if not self._node.effects.stopped:
+                then()
+
+        if self._adapter is None:  # the node was restarted after the end of its run
+            then()
+        else:
+            self._tasks.spawn(flush(self._adapter)).add_done_callback(self._report_failure)
 
     def on_message(self, sender: PeerId, message: bytes) -> bool:
         """Take a message of the RPC relay, and charge its CPU time to the sender."""
@@ -100,8 +113,12 @@ class CometBftConsensus(ConsensusService):
             return False
         began = time.thread_time()
         self._adapter.on_message(sender, message[1:])
-        self._control.charge(sender, time.thread_time() - began)
+        self._node.control.charge(sender, time.thread_time() - began)
         return True
+
+    def _report_failure(self, ended: asyncio.Future[None]) -> None:
+        if not ended.cancelled() and (error := ended.exception()) is not None:
+            self._fail(error)
 
     def _submit(self, effect: SubmitToEngine) -> None:
         if self._adapter is not None:

@@ -74,6 +74,10 @@ class ConsensusService(ABC):
             fail: Called with the error if the engine fails permanently.
         """
 
+    def flush_log(self, then: Callable[[], None]) -> None:
+        """Call back once the committed blocks are in the log that ``verify`` reads."""
+        then()
+
     @abstractmethod
     def on_message(self, sender: PeerId, message: bytes) -> bool:
         """Take a control message if its first byte is the service's, and return whether it was."""
