@@ -312,6 +312,7 @@ def preload(local: LocalRun) -> None:
     """
     import torch
 
+    import torchbft.node.driver
     import torchbft.node.launch
     import torchbft.pytorch.links.ipc
     import torchbft.pytorch.train
