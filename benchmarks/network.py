@@ -5,7 +5,8 @@
 
 Four founders train a small GPT on loopback. Newcomers apply with ``torchbft join TOKEN``, so none
 of them has an open port. Some are slow, and three cheat from their first round on. Honest members
-are killed with SIGKILL, one at a time, and restarted. Exits with 1 unless all checks hold:
+that have passed their probation are killed with SIGKILL, one at a time, and restarted. Exits with 1
+unless all checks hold:
 
 - ``one_root``: every honest member finished with the last signed model.
 - ``log_verified``: ``torchbft verify`` accepts all members' directories, up to the end of the run.

@@ -33,6 +33,7 @@ from torchbft.node.ipc import IpcEndpoint
 from torchbft.node.launch import run_node
 from torchbft.primitives.ids import PeerId
 from torchbft.protocols.round.ledger.liveness import MAX_RECOVERY_ROUNDS
+from torchbft.protocols.round.ledger.standing import ACTIVE
 from torchbft.pytorch.links.base import TrainerHook
 from torchbft.pytorch.links.ipc import ProcessLink
 from torchbft.pytorch.train import train_with
@@ -164,7 +165,7 @@ class Network:
             if status.round and status.round not in self.usage:
                 advanced = now
                 self._measure(status)
-                self._kill(status.round)
+                self._kill(status)
             self._admit(status.round)
             if now >= shown + PROGRESS_SECONDS:
                 shown = now
@@ -197,8 +198,12 @@ class Network:
             node = psutil.Process(status.pid)
             self.usage[status.round] = Usage(node.memory_info().rss, sum(node.cpu_times()[:2]))
 
-    def _kill(self, number: int) -> None:
-        working = [n for n in self._honest() if n != self._first and self._keeps_up(n, number)]
+    def _kill(self, status: PeerStatus) -> None:
+        """Spare members on probation: a restart can outlast the eight rounds that they may miss."""
+        number = status.round
+        active = {name for name, each in status.standings.items() if each.status == ACTIVE}
+        eligible = [name for name in self._honest() if name in active - {self._first}]
+        working = [name for name in eligible if self._keeps_up(name, number)]
         if kill := self._killer.draw(number, working):
             for role in ("node", "trainer"):
                 self._supervisors[kill.member].kill(kill.member, role)
