@@ -148,11 +148,19 @@ class CometBftAdapter:
         self._engine.remove_sockets()
 
     async def flush_log(self) -> None:
-        """Copy the committed blocks to the chain log now, unless the engine cannot supply them."""
-        if self._follower is not None:
-            with suppress(TorchbftError, TimeoutError):  # _follow_chain reports errors
-                async with asyncio.timeout(FINAL_SYNC_SECONDS):
-                    await self._follower.catch_up()
+        """Copy the committed blocks to the chain log now, or report that this failed."""
+        if self._follower is None:
+            return
+        try:
+            async with asyncio.timeout(FINAL_SYNC_SECONDS):
+                await self._engine.ready()
+                await self._follower.catch_up()
+        except (TorchbftError, TimeoutError) as error:
+            why = str(error) or "CometBFT did not answer in time"
+            self._notice(
+                f"the chain log may lack the last blocks: {why}; if verify rejects the newest"
+                " checkpoint, run it again after this node has exited"
+            )
 
     def on_message(self, sender: PeerId, message: bytes) -> None:
         """Handle a relay message from another member."""

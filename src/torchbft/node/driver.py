@@ -283,7 +283,7 @@ class PeerHost:
             service.on_trainer(self._lifecycle.trainer.dismiss)
 
     def _finish(self, effect: rounds.Finished) -> None:
-        """Tell the trainer last, because its user may verify or export as soon as it exits."""
+        """Notify the trainer last, because its user may verify or export as soon as it exits."""
         finish = partial(self._lifecycle.finish, effect)
         self._model.save_final(then=lambda: self._consensus.flush_log(finish))
 

@@ -72,12 +72,20 @@ def test_each_round_takes_three_blocks(tmp_path: Path) -> None:
     assert not any(swarm.records(name, telemetry.Accused) for name in swarm.names)
 
 
-def test_a_trainer_learns_of_the_end_after_the_blocks_are_logged(tmp_path, monkeypatch):
+@pytest.mark.parametrize("restarts", [False, True])
+def test_a_trainer_learns_of_the_end_after_the_blocks_are_logged(tmp_path, monkeypatch, restarts):
     """The background copy is switched off, as if it were late."""
     monkeypatch.setattr(CometBftAdapter, "_follow_chain", lambda _: asyncio.sleep(0))
+    monkeypatch.setattr("torchbft.cometbft.adapter.FINAL_SYNC_SECONDS", SECONDS)
 
     async def scenario(swarm):
         await swarm.until(lambda: swarm.trainees[A].over is not None)
+        if restarts:
+            await swarm.finished()
+            await swarm.down(A)
+            (tmp_path / A / "chain.log").unlink()
+            swarm.up(A)
+            await swarm.until(lambda: swarm.trainees[A].over is not None)
         logged = load_chain(swarm.run, [tmp_path / A], Findings()).places
         needed = {x.height for x in swarm.records(A, telemetry.BlockFinalized) if x.txs}
         assert needed

@@ -278,11 +278,11 @@ def test_the_block_that_ends_screening_is_logged_without_delay(tmp_path, version
     asyncio.run(scenario())
 
 
-def test_flushing_the_log_tolerates_an_engine_that_is_down(run_adapter):
+def test_flushing_the_log_reports_an_engine_that_is_down(run_adapter):
     async def scenario(harness):
         harness.follower.error = RpcError("no response", where="status")
         await harness.adapter.flush_log()
-        assert harness.follower.calls == ["catch_up"]
+        assert "may lack the last blocks" in harness.notices[0]
 
     run_adapter(scenario)
 

@@ -97,15 +97,14 @@ class CometBftConsensus(ConsensusService):
     def flush_log(self, then: Callable[[], None]) -> None:
         """Copy the newest blocks from CometBFT, and then call back unless the node has stopped."""
 
-        async def flush(adapter: ConsensusAdapter) -> None:
-            await adapter.flush_log()
+        async def flush() -> None:
+            if self._adapter is not None:
+                await self._adapter.flush_log()
             if not self._node.effects.stopped:
                 then()
 
-        if self._adapter is None:  # the node was restarted after the end of its run
-            then()
-        else:
-            self._tasks.spawn(flush(self._adapter)).add_done_callback(self._report_failure)
+        # After a restart, the machine may finish just before ``start``. The task runs later.
+        self._tasks.spawn(flush()).add_done_callback(self._report_failure)
 
     def on_message(self, sender: PeerId, message: bytes) -> bool:
         """Take a message of the RPC relay, and charge its CPU time to the sender."""
