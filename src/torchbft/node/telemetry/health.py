@@ -298,7 +298,7 @@ def _possible_cause(run: RunSpec, unused: Sequence[RoundEnded]) -> str:
     if all(ended.suspects is None for ended in unused):
         return "Without the judges' scores, nothing shows whether it is harmful or only different"
     # Judges measure an update's effect on the model, so one with little weight looks harmless.
-    return "It may attack, or its data may only be different; the judges cannot tell which"
+    return "It may be an attacker, or its data may only be different; the judges cannot tell which"
 
 
 def _missing(seen: RunSymptoms, name: str) -> Iterator[Finding]:

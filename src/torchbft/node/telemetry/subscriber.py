@@ -221,7 +221,7 @@ class TelemetrySubscriber:
             whom = f"the updates of {whom}, for as long as they keep arriving"
             whom += f" (not connected: {', '.join(away)})" if away else ""
         elif event.phase == "screen":  # every judge is waited for
-            whom += " to judge the last round's updates"
+            whom += " to judge the newest updates"
             whom += f" (not connected: {', '.join(away)})" if away else ""
         elif away:
             quorum = current.voting.quorum

@@ -23,6 +23,7 @@ from typing import NamedTuple, Protocol, TypeVar, runtime_checkable
 import numpy as np
 import torch
 
+from torchbft.primitives.console import print_status
 from torchbft.primitives.errors import TorchbftError
 from torchbft.pytorch.randomness import forked_generators
 from torchbft.pytorch.sharding.ranks import Ranks
@@ -45,6 +46,9 @@ TRAINING_SHARE = 0.4
 """Seconds of overdue jobs per second of training. A member that takes less than 1.5 times as long
 as the others never misses a commit window."""
 
+PROGRESS_SECONDS = 60.0
+"""A job reports its progress each time its own steps have taken this much longer."""
+
 _log = logging.getLogger(__name__)
 _T = TypeVar("_T")
 
@@ -64,6 +68,9 @@ class _RunningJob:
     steps: JobSteps
     around: JobContext | None
     age: int
+    steps_done: int = 0
+    seconds: float = 0.0
+    reported_seconds: float = 0.0
 
 
 class JobRunner:
@@ -205,6 +212,7 @@ class JobRunner:
 
     def _step(self) -> None:
         job, result, is_done, failure = self._jobs.popleft(), b"", False, ""
+        began = time.monotonic()
         try:
             next(job.steps)
         except StopIteration as finished:
@@ -219,6 +227,15 @@ class JobRunner:
             self.reply(job.kind, result, "")
         else:
             self._jobs.append(job)
+            self._count_step(job, time.monotonic() - began)
+
+    def _count_step(self, job: _RunningJob, seconds: float) -> None:
+        job.steps_done += 1
+        job.seconds += seconds
+        if job.seconds >= job.reported_seconds + PROGRESS_SECONDS and self._ranks.is_first:
+            job.reported_seconds = job.seconds
+            progress = f"step {job.steps_done:,} after {job.seconds:.0f} s"
+            print_status(f"this member is still working on its {job.kind} job: {progress}")
 
     def _fail(self, job: _RunningJob, failure: str) -> None:
         with suppress(Exception):  # the first failure is the one to report

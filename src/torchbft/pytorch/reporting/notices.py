@@ -244,7 +244,7 @@ class Notices:
             )  # fmt: skip
         elif status.phase == "screen":
             _log.warning(
-                "%s is waiting for the last round's updates to be screened by %s",
+                "%s is waiting for the newest updates to be screened by %s",
                 self._peer, ", ".join(status.waiting_for),
             )  # fmt: skip
         elif self._has_trained or self._peer in {member.name for member in self._run.members}:

@@ -22,6 +22,24 @@ def shout(request):
     return request.upper()
 
 
+def test_a_long_job_shows_its_progress_once_a_minute(monkeypatch, capsys):
+    clock = [0.0]
+
+    def work(request):
+        for _ in range(5):
+            clock[0] += 30
+            yield
+        return request
+
+    monkeypatch.setattr(jobs.time, "monotonic", lambda: clock[0])
+    runner = JobRunner(lambda *_: None)
+    runner.register("screen", work)
+    runner.add("screen", b"", 0)
+    runner.run_until(lambda: False)
+    shown = [line.partition("screen job: ")[2] for line in capsys.readouterr().err.splitlines()]
+    assert shown == ["step 2 after 60 s", "step 4 after 120 s"]
+
+
 def test_jobs_run_by_priority_and_failures_are_reported():
     node, trainer = ipc.endpoint_pair()
     link, queue, results = ProcessLink(trainer), JobQueue(node, lambda: 0), []
