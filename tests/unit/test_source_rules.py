@@ -3,6 +3,8 @@
 import ast
 import graphlib
 import re
+import sys
+from functools import cache
 from pathlib import Path
 
 import grimp
@@ -39,12 +41,17 @@ OTHER_VERSION = re.compile(
 """The versions of the wire encoding, of CometBFT, of a policy and of a tensor's values."""
 
 
+@cache
+def nodes_of(tree):
+    return list(ast.walk(tree))
+
+
 def is_docstring(node):
     return isinstance(node, ast.Expr) and isinstance(getattr(node.value, "value", None), str)
 
 
 def long_functions(tree):
-    for node in ast.walk(tree):
+    for node in nodes_of(tree):
         if isinstance(node, FUNCTIONS):
             body = [statement for statement in node.body if not is_docstring(statement)]
             if body and node.end_lineno - body[0].lineno >= MAX_FUNCTION_LINES:
@@ -52,13 +59,13 @@ def long_functions(tree):
 
 
 def long_file(tree):
-    docstrings = sum(n.end_lineno - n.lineno + 1 for n in ast.walk(tree) if is_docstring(n))
+    docstrings = sum(n.end_lineno - n.lineno + 1 for n in nodes_of(tree) if is_docstring(n))
     if (lines := tree.body[-1].end_lineno - docstrings) > MAX_FILE_LINES:
         yield lines
 
 
 def large_classes(tree):
-    for node in ast.walk(tree):
+    for node in nodes_of(tree):
         if isinstance(node, ast.ClassDef):
             methods = {member.name for member in node.body if isinstance(member, FUNCTIONS)}
             if len(methods) > MAX_METHODS:
@@ -76,7 +83,7 @@ def missing_docstrings(scope):
 
 
 def io_imports(tree):
-    for node in ast.walk(tree):
+    for node in nodes_of(tree):
         if isinstance(node, ast.Import | ast.ImportFrom):
             names = (
                 [node.module] if isinstance(node, ast.ImportFrom) else [a.name for a in node.names]
@@ -87,7 +94,7 @@ def io_imports(tree):
 
 def unpickling(tree):
     banned = re.compile(r"(pickle|marshal)\.loads?|(torch|joblib)\.load|eval|exec")
-    for node in ast.walk(tree):
+    for node in nodes_of(tree):
         if isinstance(node, ast.Call) and banned.fullmatch(name := ast.unparse(node.func)):
             yield name
 
@@ -101,7 +108,7 @@ def is_number(node):
 
 
 def bare_version_comparisons(tree):
-    for node in ast.walk(tree):
+    for node in nodes_of(tree):
         if isinstance(node, ast.Compare):
             operands = [node.left, *node.comparators]
         elif isinstance(node, ast.Match):
@@ -267,3 +274,32 @@ def test_every_module_that_inspects_frames_is_listed():
     listed = re.findall(r"(?m)^\| `([\w/]+\.py)` \|", section)
     inspecting = files_matching(r"_getframe|currentframe|inspect\.stack|f_locals|f_back")
     assert sorted(inspecting) == sorted(listed)
+
+
+STANDARD_MODULES = sys.stdlib_module_names | {"annotationlib", "compression", "profiling"}
+"""With the names that Python 3.14 and 3.15 add."""
+
+
+def hidden_standard_modules(directory):
+    modules = {path.stem for path in directory.glob("*.py")}
+    packages = {path.parent.name for path in directory.glob("*/__init__.py")}
+    return (modules | packages) & STANDARD_MODULES
+
+
+def test_no_directory_on_the_import_path_hides_a_standard_module():
+    """A script's directory comes first on the path, as do those that the tests add."""
+    files = [
+        path
+        for name in ("benchmarks", "docs", "examples", "tests")
+        for path in (ROOT / name).rglob("*.py")
+    ]
+    directories = {path.parent for path in files if not path.with_name("__init__.py").exists()}
+    assert ROOT / "benchmarks" in directories
+    assert {path: found for path in directories if (found := hidden_standard_modules(path))} == {}
+
+
+@pytest.mark.parametrize("file", ["compression.py", "compression/__init__.py"])
+def test_a_hidden_standard_module_is_detected(file, tmp_path):
+    (tmp_path / file).parent.mkdir(exist_ok=True)
+    (tmp_path / file).touch()
+    assert hidden_standard_modules(tmp_path) == {"compression"}

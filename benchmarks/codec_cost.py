@@ -2,7 +2,7 @@
 
 It needs Debian's bible-kjv. ``learning.py`` measures what the codecs cost in validation loss.
 
-    python benchmarks/compression.py --json
+    python benchmarks/codec_cost.py --json
 """
 
 from __future__ import annotations
