@@ -64,6 +64,7 @@ def check_votes(
 ) -> list[TimeoutCertificate]:
     """Check a validator's vote log, and return the timeout certificates in it."""
     timeouts: list[TimeoutCertificate] = []
+    run_id = run.run_id  # each access hashes the run file
     for record in log_records(path, findings):
         try:
             entry = decode_vote_record(record.data)
@@ -71,15 +72,15 @@ def check_votes(
             findings.problem(record.place, f"not a vote record: {error.what}")
             continue
         if isinstance(entry, SignerRecord):
-            reason = None if entry.run_id == run.run_id else "the log belongs to another run"
+            reason = None if entry.run_id == run_id else "the log belongs to another run"
         elif isinstance(entry, PreparedRecord):
             validators = sets.at(entry.certificate.height)
-            reason = certificate_error(entry.certificate, VoteKind.PREPARE, validators, run.run_id)
+            reason = certificate_error(entry.certificate, VoteKind.PREPARE, validators, run_id)
         elif isinstance(entry, TimeoutCertificate):
             timeouts.append(entry)
-            reason = timeout_certificate_error(entry, sets.at(entry.height), run.run_id)
+            reason = timeout_certificate_error(entry, sets.at(entry.height), run_id)
         else:
-            reason = _vote_error(entry, sets, run.run_id, timeouts)
+            reason = _vote_error(entry, sets, run_id, timeouts)
         if reason:
             findings.problem(record.place, reason)
         else:
