@@ -9,14 +9,18 @@ import sys
 from collections.abc import Iterator
 from contextlib import suppress
 from importlib.util import find_spec
+from pathlib import Path
 from types import SimpleNamespace
 
 import pytest
 from hypothesis import HealthCheck, settings
 
+import thinning
 from warm_python import forking_popen, warm_python
 
 SIGNED_PORTS = range(24100, 24440)
+DEFAULT_RUN = {*map(Path, Path(__file__).with_name("default-run.txt").read_text().split())}
+"""The paths that ``make test`` selects."""
 
 # No test fails because a machine is busy.
 settings.register_profile("torchbft", deadline=None, suppress_health_check=[HealthCheck.too_slow])
@@ -26,6 +30,8 @@ if "--accelerator" not in sys.argv:  # many tests fork, which a process that has
     os.environ.setdefault("CUDA_VISIBLE_DEVICES", "")
 # A background job ignores SIGINT, and the processes that tests interrupt would inherit that.
 signal.signal(signal.SIGINT, signal.default_int_handler)
+# Simulations allocate millions of short-lived objects, and hardly any cycles.
+gc.set_threshold(20_000)
 
 
 def _reserve_signed_ports(config: pytest.Config) -> None:
@@ -41,12 +47,27 @@ def _reserve_signed_ports(config: pytest.Config) -> None:
 
 
 def pytest_configure(config: pytest.Config) -> None:
+    config.pluginmanager.register(thinning)
     if find_spec("torchbft"):
         _reserve_signed_ports(config)
     if path := os.environ.get("TEST_CPU_TIMES"):
         from cpu_times import CpuTimes
 
         config.pluginmanager.register(CpuTimes(path))
+
+
+@pytest.hookimpl(optionalhook=True)
+def pytest_xdist_make_scheduler(config: pytest.Config, log: object) -> object:
+    from file_scheduling import FileScheduling
+
+    return FileScheduling(config, log) if config.getvalue("dist") == "loadgroup" else None
+
+
+def pytest_itemcollected(item: pytest.Item) -> None:
+    """Mark the tests of ``make test``, so that CI does not run them a second time."""
+    path = Path(item.nodeid.partition("::")[0])
+    if not DEFAULT_RUN.isdisjoint((path, *path.parents)):
+        item.add_marker("default_run")
 
 
 @pytest.hookimpl(wrapper=True)

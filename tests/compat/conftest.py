@@ -1,6 +1,7 @@
 """Runs stored by released versions of torchbft."""
 
 import tarfile
+from functools import cache, partial
 from pathlib import Path
 
 import pytest
@@ -8,13 +9,22 @@ import pytest
 DATA = Path(__file__).parent / "data"
 
 
+def unpack(parent, name, only=()):
+    """Unpack ``data/NAME.tar.xz``, or ``only`` some of its files, and return the run directory."""
+    with tarfile.open(DATA / f"{name}.tar.xz") as archive:
+        members = [archive.getmember(f"{name}/{path}") for path in only] or None
+        # These archives are our own, and the modes of their key files must survive.
+        archive.extractall(parent, members, filter="fully_trusted")
+    return parent / name
+
+
 @pytest.fixture
 def stored_run(tmp_path):
-    """Unpack ``data/NAME.tar.xz`` and return the run directory."""
+    """Unpacks a run for this test alone."""
+    return partial(unpack, tmp_path)
 
-    def unpack(name):
-        with tarfile.open(DATA / f"{name}.tar.xz") as archive:
-            archive.extractall(tmp_path, filter="tar")  # keeps the modes of key files
-        return tmp_path / name
 
-    return unpack
+@pytest.fixture(scope="module")
+def shared_run(tmp_path_factory):
+    """Unpacks each run once for all tests of a module, which must only read it."""
+    return cache(partial(unpack, tmp_path_factory.mktemp("shared")))

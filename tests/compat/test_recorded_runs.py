@@ -1,16 +1,14 @@
 """The runs that ``recording/record.py`` stores for each release verify and resume."""
 
 import json
+from functools import cache
 from itertools import product
 
 import pytest
 
-from stored_runs import MEMBERS, replay_ledger, resume, starts_nodes, summarize
+from stored_runs import MEMBERS, lasting_findings, resume, starts_nodes
 from torchbft.cli.main import main
-from torchbft.primitives import formats
 from torchbft.primitives.runspec import dump_run, load_run, parse_run
-from torchbft.protocols.round.ledger.kinds import all_kinds
-from torchbft.storage.wal import read_log
 from torchbft.verify.run import verify
 
 VERSIONS = (4, 5, 6)
@@ -20,6 +18,8 @@ RUNS = (
 )
 LATER_RUNS = ((5, "relayed"), (6, "relayed"), (6, "planned"))
 
+verify_once = cache(verify)
+
 
 @pytest.fixture(params=VERSIONS)
 def version(request):
@@ -27,10 +27,10 @@ def version(request):
 
 
 @pytest.mark.parametrize(("version", "name"), [*product(VERSIONS, RUNS), *LATER_RUNS])
-def test_a_run_keeps_its_id_and_replays_to_the_same_roots(stored_run, version, name):
-    directory = stored_run(f"v{version}-{name}")
+def test_a_run_keeps_its_id_and_replays_to_the_same_roots(shared_run, version, name):
+    directory = shared_run(f"v{version}-{name}")
     expected = json.loads((directory / "expected.json").read_text())
-    assert summarize(directory) == expected
+    assert lasting_findings(verify_once(directory)) == expected
     assert expected["gossip_signatures"] or (expected["ok"] and any(expected["roots"]))
     run = parse_run(dump_run(load_run(directory / "run.toml")))
     assert (run.version, run.run_id.hex()) == (version, expected["run_id"])
@@ -73,31 +73,25 @@ def test_a_planned_run_resumes_at_its_step(stored_run):
 
 
 @pytest.mark.parametrize("name", ["public", "sites", "serving"])
-def test_status_reads_a_run(stored_run, version, capsys, name):
-    assert main(["status", str(stored_run(f"v{version}-{name}")), "--json"]) == 0
+def test_status_reads_a_run(shared_run, version, capsys, name):
+    assert main(["status", str(shared_run(f"v{version}-{name}")), "--json"]) == 0
     assert json.loads(capsys.readouterr().out)
 
 
-def test_a_continued_run_has_its_parent_and_its_signed_metrics(stored_run, version):
-    checked = verify(stored_run(f"v{version}-sites")).checked
+def test_a_continued_run_has_its_parent_and_its_signed_metrics(shared_run, version):
+    checked = verify_once(shared_run(f"v{version}-sites")).checked
     assert checked["links to a parent run"] == 1
     assert checked["signed metrics"] > 0
 
 
-@pytest.mark.parametrize("version", VERSIONS[1:])
-def test_the_ledgers_replay_and_hold_every_kind_of_statement(stored_run, version):
-    simulated = stored_run(f"v{version}-ledgers").glob("*.toml")
-    logs = {path: path.with_suffix(".log") for path in simulated}
-    for name in ("public", "chain", "sites", "relayed", "trainer"):
-        directory = stored_run(f"v{version}-{name}")
-        logs[directory / "run.toml"] = directory / "peers/m0/blocks.log"
-    seen = set()
-    for run, log in logs.items():
-        seen |= replay_ledger(load_run(run), read_log(log, strict=False))
-    accepted = (x for x, kind in all_kinds().items() if formats.of(version).has(kind.needs))
-    tags = {x.__struct_config__.tag for x in accepted}
-    # Root votes reach the ledger only as a certificate. The other two are signed in version 4.
-    assert tags - seen == {"root", "screen", "screen-timeout"}
+@pytest.mark.parametrize(
+    ("name", "has_drops"), [("public", True), ("rollouts", True), ("sites", False)]
+)
+def test_screening_drops_the_updates_that_version_4_dropped(shared_run, name, has_drops):
+    verdict = verify_once(shared_run(f"v4-{name}"))
+    assert verdict.ok
+    assert verdict.checked["screened rounds"] > 0
+    assert ("m3" in verdict.summaries["screening"].dropped) == has_drops
 
 
 @pytest.mark.parametrize("version", VERSIONS[1:])

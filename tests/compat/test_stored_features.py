@@ -66,6 +66,7 @@ def test_run_replays_to_its_last_signed_root(stored_run, name):
     assert [each.root for each in verdict.rounds if each.root][-1] == LAST_SIGNED_ROOTS[name]
 
 
+@pytest.mark.covering
 @pytest.mark.parametrize("name", LAST_SIGNED_ROOTS)
 @pytest.mark.parametrize("command", ["verify", "status", "report"])
 def test_commands_read_a_stored_run(stored_run, capsys, name, command):

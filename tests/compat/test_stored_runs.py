@@ -68,6 +68,7 @@ def test_verification_fails_when_a_stored_payload_is_altered(stored_run):
     assert not verify(directory).ok
 
 
+@pytest.mark.covering
 @pytest.mark.parametrize("name", RUN_IDS)
 @pytest.mark.parametrize("command", ["verify", "status", "report"])
 def test_commands_read_a_stored_run(stored_run, capsys, name, command):

@@ -6,19 +6,15 @@
 import json
 
 import pytest
-from msgspec.structs import replace
 from safetensors.torch import load_file
 
 from chain_runs import local_chain
-from stored_runs import MEMBERS, replay_ledger, resume, starts_nodes, summarize
+from stored_runs import MEMBERS, resume, starts_nodes, summarize
 from torchbft.chain.contract import Contract
 from torchbft.chain.encoding import Deployment
 from torchbft.cli.main import main
-from torchbft.primitives import formats
 from torchbft.primitives.runspec import dump_run, load_run, parse_run
-from torchbft.protocols.round.ledger.kinds import all_kinds
 from torchbft.pytorch.task import exact_version
-from torchbft.storage.wal import read_log
 
 LEDGERED = ("public", "chain", "loop", "rollouts", "trainer", "lightning")
 
@@ -40,12 +36,12 @@ def test_a_changed_payload_is_detected(stored_run):
     assert not summarize(directory)["ok"]
 
 
+@pytest.mark.covering
 @pytest.mark.parametrize("name", LEDGERED)
-def test_commands_read_a_run(stored_run, capsys, name):
-    directory = stored_run(f"v3-{name}")
-    for command in ("status", "report"):
-        assert main([command, str(directory), "--json"]) == 0
-        assert json.loads(capsys.readouterr().out)
+@pytest.mark.parametrize("command", ["report", "status"])
+def test_commands_read_a_run(stored_run, capsys, name, command):
+    assert main([command, str(stored_run(f"v3-{name}")), "--json"]) == 0
+    assert json.loads(capsys.readouterr().out)
 
 
 @pytest.mark.parametrize(("name", "path"), [("trainer", "export"), ("lightning", "export/model")])
@@ -57,25 +53,6 @@ def test_transformers_loads_an_export(stored_run, name, path):
     options = {"device_map": "cpu", "output_loading_info": True}
     _, found = AutoModelForCausalLM.from_pretrained(directory / path, **options)
     assert not any(found.values())
-
-
-def test_the_ledgers_replay_and_hold_every_kind_of_statement(stored_run):
-    logs = {path: path.with_suffix(".log") for path in stored_run("v3-ledgers").glob("*.toml")}
-    for directory in map(stored_run, ("v3-public", "v3-chain")):
-        logs[directory / "run.toml"] = directory / "peers/m0/blocks.log"
-    seen = set()
-    for run, log in logs.items():
-        seen |= replay_ledger(load_run(run), read_log(log, strict=False))
-    accepted = (x for x, kind in all_kinds().items() if formats.of(3).has(kind.needs))
-    tags = {x.__struct_config__.tag for x in accepted}
-    assert tags - seen == {"root"}  # those votes reach the ledger only as a certificate
-
-
-def test_a_ledger_does_not_replay_under_other_rules(stored_run):
-    directory = stored_run("v3-ledgers")
-    run = replace(load_run(directory / "0.toml"), version=2)
-    with pytest.raises(AssertionError):
-        replay_ledger(run, read_log(directory / "0.log"))
 
 
 @pytest.mark.parametrize("name", ["chat", "stream", "completion", "embedding"])

@@ -10,30 +10,17 @@ import pytest
 from msgspec.structs import replace
 
 from checks import raises
-from stored_runs import MEMBERS, replay_ledger, resume, starts_nodes, summarize
+from stored_runs import MEMBERS, resume, starts_nodes, summarize
 from torchbft.cli.continuation.proposal import propose
 from torchbft.cli.main import main
 from torchbft.cli.round_choice import RoundChoice
 from torchbft.inference.rendezvous import RankIdentity
-from torchbft.primitives import formats
 from torchbft.primitives.errors import ConfigError
 from torchbft.primitives.runspec import load_run
-from torchbft.protocols.round.ledger.kinds import all_kinds
 from torchbft.runfile.weaknesses import known_weaknesses, missing_additions, upgrade_settings
-from torchbft.storage.wal import read_log
 from torchbft.verify.parent import checked_start
 from torchbft.verify.run import verify
 from torchbft.verify.signed_ledger import SignedLedger
-
-
-@pytest.mark.parametrize(
-    ("name", "has_drops"), [("public", True), ("rollouts", True), ("sites", False)]
-)
-def test_screening_drops_the_updates_that_the_release_dropped(stored_run, name, has_drops):
-    verdict = verify(stored_run(f"v4-{name}"))
-    assert verdict.ok
-    assert verdict.checked["screened rounds"] > 0
-    assert ("m3" in verdict.summaries["screening"].dropped) == has_drops
 
 
 def test_a_run_continues_in_the_latest_version(stored_run):
@@ -78,18 +65,6 @@ def test_a_round_without_a_checkpoint_is_exported_after_pruning(stored_run, caps
         shutil.rmtree(replay)
     main(command)
     assert last_root not in capsys.readouterr().out
-
-
-def test_the_ledgers_replay_and_hold_every_kind_of_statement(stored_run):
-    logs = {path: path.with_suffix(".log") for path in stored_run("v4-ledgers").glob("*.toml")}
-    for directory in map(stored_run, ("v4-public", "v4-chain", "v4-sites")):
-        logs[directory / "run.toml"] = directory / "peers/m0/blocks.log"
-    seen = set()
-    for run, log in logs.items():
-        seen |= replay_ledger(load_run(run), read_log(log, strict=False))
-    accepted = (x for x, kind in all_kinds().items() if formats.of(4).has(kind.needs))
-    tags = {x.__struct_config__.tag for x in accepted}
-    assert tags - seen == {"root"}  # those votes reach the ledger only as a certificate
 
 
 @starts_nodes

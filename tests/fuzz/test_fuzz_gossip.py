@@ -10,6 +10,7 @@ from hypothesis import strategies as st
 from torch import nn
 
 from gossip_faults import closers, counting_world
+from thinning import examples
 from torchbft.primitives.digests import payload_root
 from torchbft.primitives.effects import Received
 from torchbft.primitives.errors import DecodeError
@@ -60,7 +61,7 @@ def messages(world, sender):
     return (signed | beats | st.builds(m.TwoModels, signed, signed)).map(m.encode_message)
 
 
-@settings(seeded, max_examples=40)
+@examples(15, 40)
 @given(data=st.data(), is_neighbour=st.booleans(), staleness=st.sampled_from([0, 2]))
 def test_no_message_makes_a_member_raise_or_stall(data, is_neighbour, staleness):
     gossip = Gossip(topology="torus", byzantine=1, staleness=staleness)

@@ -5,11 +5,12 @@ from dataclasses import replace
 import numpy as np
 import pytest
 import torch
-from hypothesis import given, settings
+from hypothesis import given
 from hypothesis import strategies as st
 from torch import nn
 
 from checks import raises
+from thinning import examples
 from torchbft.primitives.errors import DecodeError
 from torchbft.pytorch.joining.start_state import initial_state
 from torchbft.pytorch.solo import local_run
@@ -28,8 +29,6 @@ MODEL = nn.Sequential(
 )
 MODEL.empty, MODEL.scalar = nn.Parameter(torch.zeros(0, 2)), nn.Parameter(torch.ones(()))
 STATE = initial_state(MODEL, RUNS["float32"])
-
-seeded = settings(max_examples=60, deadline=None, derandomize=True, database=None)
 
 
 def marked_update(seed):
@@ -59,7 +58,7 @@ def aggregate(pipeline, readers):
 
 
 @pytest.mark.parametrize("name", CODECS)
-@seeded
+@examples(20, 60)
 @given(seed=st.integers(0, 2**32), at=st.integers(0, 60), flips=st.integers(1, 255))
 def test_altered_marks_are_rejected_or_canonical_and_can_be_aggregated(name, seed, at, flips):
     pipeline = UpdatePipeline.from_run(RUNS[name])

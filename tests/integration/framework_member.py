@@ -25,9 +25,9 @@ def as_ddp_job(framework: str, mode: str) -> dict[str, object]:
     rank, ranks = int(os.environ["RANK"]), int(os.environ["WORLD_SIZE"])
     os.environ |= {"TORCHELASTIC_RUN_ID": "test", "LOCAL_WORLD_SIZE": str(ranks)}  # as torchrun
     run = members.make_run(private=mode == "private")
-    reference = members.plain(members.Member(run, members.tiny_gpt2(dropout=0)))
+    reference = members.plain(members.FrameworkMember(run, members.tiny_gpt2(dropout=0)))
     options = {"link": SoloNode(run) if rank == 0 else None}
-    member = members.Member(
+    member = members.FrameworkMember(
         run, members.tiny_gpt2(dropout=0), batch_size=members.BATCH // ranks, options=options
     )
     if framework == "with_trainer":
@@ -47,7 +47,9 @@ def as_ddp_job(framework: str, mode: str) -> dict[str, object]:
 
 
 def with_node(framework: str, run_file: str, name: str) -> dict[str, object]:
-    member = members.Member(load_run(Path(run_file)), run_file=run_file, options={"name": name})
+    member = members.FrameworkMember(
+        load_run(Path(run_file)), run_file=run_file, options={"name": name}
+    )
     print("ready", flush=True)
     sys.stdin.read()  # all members start together, however long their imports took
     getattr(members, framework)(member)

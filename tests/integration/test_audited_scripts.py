@@ -81,7 +81,9 @@ def test_of_four_trainer_scripts_the_one_with_other_data_is_suspended():
         if name == "d":  # a cheater removes the check that would stop it
             data, ProcessLink.announce_setup = data[::-1], lambda *_: None
         run = load_run(Path("run.toml"))
-        member = members.Member(run, data=data, run_file="run.toml", options={"name": name})
+        member = members.FrameworkMember(
+            run, data=data, run_file="run.toml", options={"name": name}
+        )
         members.hf_trainer(member, max_grad_norm=1.0).train()
         assert member.callback.swarm.over.status == "finished"
 

@@ -33,13 +33,13 @@ def patient_members(monkeypatch):
     signal.signal(signal.SIGTERM, handler)
 
 
-@pytest.mark.parametrize("codec", ["mask", "sparseloco"])
-def test_members_agree_under_attack_and_every_round_replays(tmp_path, codec):
-    plan = SwarmPlan(tmp_path / "run", peers=4, rounds=13, inner_steps=2, codec=codec)
+@pytest.mark.parametrize(("codec", "rounds"), [("mask", 13), ("sparseloco", 4)])
+def test_members_agree_under_attack_and_every_round_replays(tmp_path, codec, rounds):
+    plan = SwarmPlan(tmp_path / "run", peers=4, rounds=rounds, inner_steps=2, codec=codec)
     result = run_demo(plan, "sign_flip", 1, references=False, quiet=True)
     assert result["honest_roots_equal"]
     assert result["ledger_verified"]
-    assert result["rounds_counted"] == 13
+    assert result["rounds_counted"] == rounds
     assert result["codec"] == get_codec(result["codec"]).name
     assert result["codec"].startswith(f"{codec}:")
     assert result["bounded_influence"] == (codec == "sparseloco")

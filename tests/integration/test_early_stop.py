@@ -28,7 +28,7 @@ PATIENT = Timing(commit_floor=60.0, open_floor=60.0, attest_floor=60.0)
 pytestmark = [pytest.mark.integration, pytest.mark.slow, pytest.mark.xdist_group("features")]
 
 
-def train(out: Path, engine: str) -> list[dict]:
+def run_four_scripts(out: Path, engine: str) -> list[dict]:
     """Run the script at four members, and return each one's result."""
     local = create_local_run(SwarmPlan(out=out, peers=4, rounds=400, inner_steps=2, kind=engine))
     run = replace(local.run, timing=PATIENT, task=Task(), signatures=())
@@ -53,7 +53,7 @@ def train(out: Path, engine: str) -> list[dict]:
 @pytest.mark.parametrize("engine", ["embedded", pytest.param("cometbft", marks=needs_cometbft)])
 def test_members_abstain_and_then_stop_the_run_by_vote(tmp_path: Path, engine: str) -> None:
     out = tmp_path / "run"
-    results = train(out, engine)
+    results = run_four_scripts(out, engine)
     result_root = results[1]["roots"]["3"]
     assert [r["end"] for r in results] == [["finished", "stopped early by vote", result_root]] * 4
     view, verdict = load_run_view(out), verify(out)

@@ -10,6 +10,7 @@ from hypothesis import strategies as st
 from msgspec.structs import replace
 
 from credit_runs import NAMES, accounts_of, credit_harness, events_of, staked_run
+from thinning import further
 from torchbft.attacks.protocol.agent import Agent
 from torchbft.attacks.protocol.byzantine_peer import peer_builder
 from torchbft.primitives.effects import Broadcast
@@ -129,7 +130,7 @@ class Saboteur(Agent):
 
 
 @pytest.mark.parametrize(
-    "seed", [0, *(pytest.param(s, marks=pytest.mark.slow) for s in range(1, 8))]
+    "seed", [0, pytest.param(1, marks=pytest.mark.slow), *map(further, range(2, 8))]
 )
 def test_no_action_of_f_members_costs_an_honest_member_its_stake(seed: int) -> None:
     balances = {identity_of(name).public.hex(): 20_000 for name in NAMES}

@@ -8,6 +8,7 @@ import networkx as nx
 import pytest
 
 from gossip_faults import closers, counting_world, heartbeat, repeat, vote
+from thinning import seeds
 from torchbft.primitives.runspec import Gossip, Timing
 from torchbft.protocols.gossip import messages as m
 from torchbft.protocols.gossip.machine import GossipMachine
@@ -72,7 +73,7 @@ def check(seed):
     assert world.run(2, honest), "the rest follow before the closing round can time out"
 
 
-@pytest.mark.parametrize("seed", range(20))
+@pytest.mark.parametrize("seed", seeds(6, 20))
 def test_all_honest_members_reach_the_closing_round_together(seed):
     check(seed)
 

@@ -49,7 +49,7 @@ def make_run(*, private: bool = False, accumulate: int = 1, rounds: int = ROUNDS
 
 
 @dataclass
-class Member:
+class FrameworkMember:
     """The settings of one member's script, and what was observed while it ran."""
 
     run: Any = field(default_factory=make_run)
@@ -61,7 +61,7 @@ class Member:
     options: dict[str, Any] = field(default_factory=dict)
     """Keyword arguments of ``join``; by default a ``SoloNode`` is the link."""
     run_file: str = ""
-    after_step: Callable[[Member], object] = lambda member: None
+    after_step: Callable[[FrameworkMember], object] = lambda member: None
     swarm: Any = None
     callback: Any = None
     rates: list[float] = field(default_factory=list)
@@ -106,7 +106,7 @@ def linear_decay(optimizer: torch.optim.Optimizer, steps: int) -> Any:
     return transformers.get_linear_schedule_with_warmup(optimizer, 0, steps)
 
 
-def plain(member: Member) -> Member:
+def plain(member: FrameworkMember) -> FrameworkMember:
     """The reference: ``swarm.batches`` for assigned data, its own loader for private data."""
     model, optimizer, training = member.model, member.optimizer(), member.run.training
     scheduler = linear_decay(optimizer, training.rounds * STEPS)
@@ -137,7 +137,9 @@ def plain(member: Member) -> Member:
     return member
 
 
-def hf_trainer(member: Member, *, others: Any = (), **settings: Any) -> transformers.Trainer:
+def hf_trainer(
+    member: FrameworkMember, *, others: Any = (), **settings: Any
+) -> transformers.Trainer:
     member.callback = huggingface.SwarmCallback(member.source, **member.options)
     member.callback.on_round(member.on_round)
     defaults = {
@@ -161,13 +163,13 @@ def hf_trainer(member: Member, *, others: Any = (), **settings: Any) -> transfor
     )
 
 
-def with_trainer(member: Member) -> Member:
+def with_trainer(member: FrameworkMember) -> FrameworkMember:
     hf_trainer(member).train()
     return member
 
 
 class Module(lightning.LightningModule):
-    def __init__(self, member: Member) -> None:
+    def __init__(self, member: FrameworkMember) -> None:
         super().__init__()
         self.member = member
         # Without a prefix in its tensor names, it can share a run with the other scripts.
@@ -189,7 +191,9 @@ class Module(lightning.LightningModule):
         return [optimizer], [{"scheduler": scheduler, "interval": "step"}]
 
 
-def lightning_trainer(member: Member, *, others: Any = (), **settings: Any) -> lightning.Trainer:
+def lightning_trainer(
+    member: FrameworkMember, *, others: Any = (), **settings: Any
+) -> lightning.Trainer:
     member.callback = lightning_integration.SwarmCallback(member.source, **member.options)
     member.callback.on_round(member.on_round)
     off = ("logger", "enable_checkpointing", "enable_progress_bar", "enable_model_summary")
@@ -201,12 +205,12 @@ def lightning_trainer(member: Member, *, others: Any = (), **settings: Any) -> l
     )
 
 
-def with_lightning(member: Member) -> Member:
+def with_lightning(member: FrameworkMember) -> FrameworkMember:
     lightning_trainer(member).fit(Module(member))
     return member
 
 
-def with_accelerate(member: Member) -> Member:
+def with_accelerate(member: FrameworkMember) -> FrameworkMember:
     """Everything is prepared, so ``join`` gets Accelerate's optimizer and scheduler wrappers."""
     from accelerate.utils import GradientAccumulationPlugin
 

@@ -8,7 +8,7 @@ import socket
 import threading
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
-from functools import cache
+from functools import cache, lru_cache
 from pathlib import Path
 from typing import Any
 
@@ -117,6 +117,12 @@ class Trainee:
             self.closed.append(message)
         elif isinstance(message, EndRun):
             self.over = message
+
+
+@lru_cache(maxsize=16)
+def _parse_trace(path: Path, content: bytes) -> list[Any]:
+    """Parse a trace again only if its content has changed, since ``until`` polls it."""
+    return list(telemetry.read_trace(path))
 
 
 class LocalSwarm:
@@ -251,7 +257,8 @@ class LocalSwarm:
         return str(self.status(name).get("root", ""))
 
     def records(self, name: PeerId, kind: type[Any]) -> list[Any]:
-        found = telemetry.read_trace(self.folder / name / "trace.jsonl")
+        path = self.folder / name / "trace.jsonl"
+        found = _parse_trace(path, path.read_bytes() if path.exists() else b"")
         return [record for record in found if isinstance(record, kind)]
 
     def rounds(self, name: PeerId) -> dict[int, telemetry.RoundEnded]:

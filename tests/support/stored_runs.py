@@ -24,8 +24,11 @@ def starts_nodes(test):
 
 
 def summarize(directory):
+    return lasting_findings(verify(directory))
+
+
+def lasting_findings(verdict):
     """Return the findings of ``verify`` that no later release may change."""
-    verdict = verify(directory)
     return {
         "ok": verdict.ok,
         "run_id": verdict.run_id,

@@ -57,7 +57,7 @@ class RunWorld(World):
         return (version, self.genesis.run_id, *rest)
 
 
-class Member:
+class EngineHost:
     """One member's application and CometBFT, wired as its node would wire them."""
 
     def __init__(self, cluster: CometBftCluster, name: str) -> None:
@@ -133,7 +133,7 @@ class CometBftCluster:
             training=Training(rounds=ROUNDS),
             ledger=Ledger(kind="cometbft"),
         )
-        self.members = {name: Member(self, name) for name in names}
+        self.members = {name: EngineHost(self, name) for name in names}
 
     def world(self) -> RunWorld:
         return RunWorld(self.run, self.voting)
@@ -155,7 +155,7 @@ class CometBftCluster:
             await self.members[step.stays_down].up()
             await self._reached([self.members[step.stays_down]], full)
 
-    async def _reached(self, members: list[Member], full: int) -> None:
+    async def _reached(self, members: list[EngineHost], full: int) -> None:
         try:
             await asyncio.wait_for(until(lambda: all(m.full >= full for m in members)), SECONDS)
         except TimeoutError:

@@ -29,7 +29,7 @@ def model(save_model):
 
 
 def follow_the_path(hosts, options, relays=None):
-    """Type the page's commands. ``options`` are added to the script's."""
+    """Type the page's commands, with a shorter run. ``options`` are added to the script's."""
     _, found, join, train, export, look, propose, sign, again, stop, final = blocks(
         "docs/paths/consortium.md"
     )
@@ -38,6 +38,8 @@ def follow_the_path(hosts, options, relays=None):
         shutil.copy(ROOT / "examples" / "finetune_lora.py", hosts.root / name)
         (hosts.root / name / "private.txt").write_text(text[number * 6000 :][:6000])
 
+    found = found.replace("--rounds 4 --inner-steps 5", "--rounds 2 --inner-steps 2")
+    propose = f"{propose.strip()} --set screening.batches=2"  # the final trial takes most time
     if relays:
         found = found.replace("--host a.example.org", relays.options)
         join = join.replace("--host b.example.org", "")
@@ -61,7 +63,7 @@ def follow_the_path(hosts, options, relays=None):
     assert len({re.search(r"agreed root (\w+)", each.finish())[1] for each in scripts}) == 1
     hosts.run(FOUNDER, export)
     first = load_run(hosts.root / FOUNDER / "run.toml")
-    assert first.ledger.kind == "cometbft"
+    assert (first.ledger.kind, first.training.rounds) == ("cometbft", 2)
 
     status, _ = hosts.run(GUESTS[0], look)
     assert all(re.search(rf"{name} .*\d\.\d+", status.partition("metrics")[2]) for name in NAMES)

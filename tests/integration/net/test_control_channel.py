@@ -54,7 +54,7 @@ def _no_head_start(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(control, "SECOND_DIALER_DELAY", 0.05)
 
 
-class Member:
+class ControlPeer:
     """One peer's endpoint and channel, with queues of what they report."""
 
     def __init__(self, name: str, roster: dict[PeerId, Contact], run_id: bytes = RUN) -> None:
@@ -76,10 +76,10 @@ class Member:
         await self.endpoint.close()
 
 
-async def swarm(*names: str, host: str = "127.0.0.1") -> dict[str, Member]:
+async def swarm(*names: str, host: str = "127.0.0.1") -> dict[str, ControlPeer]:
     """Return listening members that know each other but are not yet connected."""
     blank = {PeerId(name): Contact(host, 0, key_of(name).public) for name in names}
-    members = {name: Member(name, blank) for name in names}
+    members = {name: ControlPeer(name, blank) for name in names}
     ports = {name: await members[name].endpoint.listen(host, free_ports(1)[0]) for name in names}
     roster = {PeerId(n): Contact(host, ports[n], key_of(n).public) for n in names}
     for member in members.values():
@@ -87,7 +87,7 @@ async def swarm(*names: str, host: str = "127.0.0.1") -> dict[str, Member]:
     return members
 
 
-async def close_all(members: dict[str, Member]) -> None:
+async def close_all(members: dict[str, ControlPeer]) -> None:
     await asyncio.gather(*(member.close() for member in members.values()))
 
 
@@ -214,7 +214,7 @@ def test_a_restarted_member_replaces_its_stale_connection() -> None:
         assert await a.peers.get() == ("b", True)
         stale = b.channel._live[PeerId("a")]
         stale.transport.pause_reading()  # it neither responds nor closes
-        again = Member("b", b.endpoint.roster)
+        again = ControlPeer("b", b.endpoint.roster)
         port = a.endpoint.roster[PeerId("b")].port
         await b.endpoint.close()
         await again.endpoint.listen("127.0.0.1", port)
@@ -294,7 +294,9 @@ def replayed_preamble(dialer: str, listener: str) -> bytes:
     return encode_preamble(key_of(dialer), key_of(listener).public, 1)
 
 
-async def raw_tls(member: Member, context: ssl.SSLContext, hello: bytes) -> asyncio.StreamReader:
+async def raw_tls(
+    member: ControlPeer, context: ssl.SSLContext, hello: bytes
+) -> asyncio.StreamReader:
     """Connect to a member with a custom preamble and TLS context."""
     port = member.endpoint._sockets[0].getsockname()[1]
     sock = socket.create_connection(("127.0.0.1", port))
@@ -466,7 +468,7 @@ def test_silent_connections_do_not_lock_members_out(monkeypatch: pytest.MonkeyPa
 # Protocol violations
 
 
-async def send_raw(members: dict[str, Member], data: bytes, name: str = "b") -> None:
+async def send_raw(members: dict[str, ControlPeer], data: bytes, name: str = "b") -> None:
     """Open a control connection from a real member to a, and send raw bytes."""
 
     class Sender(asyncio.Protocol):
@@ -523,7 +525,7 @@ def test_both_sides_report_a_run_file_mismatch() -> None:
     async def scenario() -> None:
         members = await swarm("a", "b")
         await members["b"].close()
-        other = Member("b", members["a"].endpoint.roster, run_id=b"\7" * 32)
+        other = ControlPeer("b", members["a"].endpoint.roster, run_id=b"\7" * 32)
         other.channel.connect_all()
         await other.faults.get()
         assert "different run file" in other.channel.status()[PeerId("a")]
@@ -649,7 +651,7 @@ def test_roster_changes_keep_the_other_connections() -> None:
         await a.peers.get()
         kept = a.channel._live[PeerId("b")]
         roster = {**a.endpoint.roster, PeerId("c"): Contact("", 0, key_of("c").public)}
-        c = members["c"] = Member("c", roster)
+        c = members["c"] = ControlPeer("c", roster)
         for member in (a, b):
             member.endpoint.update_roster(roster)
             member.channel.connect_all()
@@ -720,13 +722,13 @@ def test_an_ipv6_link_local_address_with_a_scope_works() -> None:
 def test_a_wildcard_address_accepts_ipv4_and_ipv6_on_one_port(listen: str) -> None:
     async def scenario() -> None:
         roster = {PeerId(n): Contact("", 0, key_of(n).public) for n in "abc"}
-        a = Member("a", roster)
+        a = ControlPeer("a", roster)
         port = await a.endpoint.listen(listen, 0)
         a.endpoint.update_roster(roster | {a.name: Contact("::1", port, key_of("a").public)})
         members = {"a": a}
         for name, host in (("b", "127.0.0.1"), ("c", "::1")):
             theirs = {**roster, PeerId("a"): Contact(host, port, key_of("a").public)}
-            members[name] = Member(name, theirs)
+            members[name] = ControlPeer(name, theirs)
             members[name].channel.connect_all()
         arrived = {await a.peers.get() for _ in "bc"}
         assert arrived == {("b", True), ("c", True)}
@@ -795,7 +797,7 @@ def test_a_dialer_that_is_not_in_the_roster_learns_why() -> None:
         members = await swarm("a", "b")
         roster = dict(members["a"].endpoint.roster)
         roster[PeerId("m")] = Contact("", 0, key_of("m").public)
-        outsider = Member("m", roster)
+        outsider = ControlPeer("m", roster)
         outsider.channel.connect_all()
         while "is our key in its roster" not in outsider.channel.status()[PeerId("a")]:
             await asyncio.sleep(0)
@@ -839,7 +841,7 @@ def test_congestion_control_is_set_on_each_socket() -> None:
             )
             if name == "reno":
                 port = await endpoint.listen("127.0.0.1", 0)
-                b = Member(
+                b = ControlPeer(
                     "b", {**roster, PeerId("a"): Contact("127.0.0.1", port, key_of("a").public)}
                 )
                 a = ControlChannel(endpoint, lambda peer, message: None)

@@ -82,7 +82,7 @@ def payload(size: int, seed: int = 0) -> bytes:
     return random.Random(seed).randbytes(size)
 
 
-class Member:
+class PayloadPeer:
     """One peer's endpoint, store and data plane, with queues of what they report."""
 
     def __init__(
@@ -117,9 +117,9 @@ class Member:
 @asynccontextmanager
 async def swarm(
     directory: Path, *names: PeerId, encrypt: bool = False
-) -> AsyncIterator[list[Member]]:
+) -> AsyncIterator[list[PayloadPeer]]:
     roster = {name: Contact("127.0.0.1", 0, key_of(name).public) for name in names}
-    members = [Member(name, roster, directory, encrypt) for name in names]
+    members = [PayloadPeer(name, roster, directory, encrypt) for name in names]
     for member in members:
         await member.endpoint.listen("127.0.0.1", free_ports(1)[0])
     for member in members:
@@ -445,7 +445,7 @@ def test_a_push_reaches_a_receiver_that_starts_late(tmp_path: Path) -> None:
 # Byzantine peers
 
 
-def corrupt(member: Member, root: bytes, at: int) -> None:
+def corrupt(member: PayloadPeer, root: bytes, at: int) -> None:
     """Flip a bit in a stored payload, leaving its cached digests correct."""
     member.store.chunks(root)
     path = member.store.path(root)
@@ -507,7 +507,7 @@ def test_an_oversized_payload_is_declined_and_reported_once(tmp_path: Path) -> N
     run(scenario)
 
 
-async def offer_replies(pusher: Member, to: Member, labels: list[int]) -> list[str]:
+async def offer_replies(pusher: PayloadPeer, to: PayloadPeer, labels: list[int]) -> list[str]:
     """Offer a different payload for each round. Return the replies, where "" means stored."""
     replies = []
     for number, round in enumerate(labels):
@@ -1098,7 +1098,7 @@ def test_plaintext_mode_rejects_non_members_and_impostors(
             a.plane.push(root, [B], (Round(1), A))
             assert await b.stored.get() == (A, root)
 
-    async def outsider(b: Member, name: PeerId, key: SigningKey, directory: Path) -> None:
+    async def outsider(b: PayloadPeer, name: PeerId, key: SigningKey, directory: Path) -> None:
         loop = asyncio.get_running_loop()
         reader, writer = await asyncio.open_connection("127.0.0.1", b.port)
         sock = writer.transport.get_extra_info("socket").dup()
@@ -1138,7 +1138,7 @@ def test_plaintext_and_encrypted_peers_do_not_connect(
         async with swarm(tmp_path, A, encrypt=True) as (a,):
             roster = {**a.endpoint.roster, B: Contact("", 0, key_of("b").public)}
             a.endpoint.update_roster(roster)
-            b = Member(B, roster, tmp_path, encrypt=False)
+            b = PayloadPeer(B, roster, tmp_path, encrypt=False)
             with pytest.raises(UnreachableError):
                 await b.endpoint.dial(A, PAYLOADS_CLEAR, lambda peer: RawLink())
             assert "not served here" in caplog.text

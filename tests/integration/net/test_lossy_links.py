@@ -29,7 +29,7 @@ KEYS = {name: SigningKey.derive(bytes(32), name) for name in (A, B)}
 SIZE = SEGMENT_BYTES + 12_345
 
 
-class Member:
+class DistantPeer:
     def __init__(self, name: PeerId, directory: Path, encrypt: bool) -> None:
         roster = {other: Contact("127.0.0.1", 0, key.public) for other, key in KEYS.items()}
         self.endpoint = Endpoint(name, KEYS[name], roster, run_id=bytes(32), meter=Meter())
@@ -40,7 +40,7 @@ class Member:
             on_stored=lambda peer, root: self.stored.put_nowait(root),
         )  # fmt: skip
 
-    async def send(self, to: Member, number: int) -> None:
+    async def send(self, to: DistantPeer, number: int) -> None:
         data = random.Random(number).randbytes(SIZE)
         root = self.store.put(data, Round(number))
         self.plane.push(root, [to.endpoint.me], (Round(number), self.endpoint.me))
@@ -49,8 +49,8 @@ class Member:
 
 
 @asynccontextmanager
-async def pair(directory: Path, encrypt: bool = True) -> AsyncIterator[list[Member]]:
-    members = [Member(name, directory, encrypt) for name in KEYS]
+async def pair(directory: Path, encrypt: bool = True) -> AsyncIterator[list[DistantPeer]]:
+    members = [DistantPeer(name, directory, encrypt) for name in KEYS]
     ports = {m.endpoint.me: await m.endpoint.listen("127.0.0.1") for m in members}
     for member in members:
         member.endpoint.update_roster(

@@ -7,6 +7,7 @@ from contextlib import AsyncExitStack
 import pytest
 from msgspec.structs import replace
 
+from small_runs import run_among
 from torchbft.net import sockets
 from torchbft.net.control import ControlChannel
 from torchbft.net.endpoint import Contact, Endpoint
@@ -22,7 +23,7 @@ from torchbft.net.routes import DIRECT
 from torchbft.net.tasks import TaskSet
 from torchbft.primitives import wire
 from torchbft.primitives.keys import SigningKey
-from torchbft.primitives.runspec import MAX_ROSTER, RunSpec, new_member
+from torchbft.primitives.runspec import MAX_ROSTER
 from torchbft.storage.payloads import PayloadStore
 
 DATA = bytes(range(256)) * 10_000
@@ -32,12 +33,12 @@ def key(name):
     return SigningKey.derive(bytes(32), name)
 
 
-def run_of(*names):
-    members = tuple(new_member(name, key(name), key(f"{name} votes")) for name in names)
-    return RunSpec(name="run", seed="00" * 32, members=members).signed(names[0], key(names[0]))
+def signed_run(*names):
+    run = run_among(names, identity=key, voting=lambda name: key(f"{name} votes"))
+    return run.signed(names[0], key(names[0]))
 
 
-RUN = run_of("a", "b", "c")
+RUN = signed_run("a", "b", "c")
 
 
 async def until(holds):
@@ -221,8 +222,8 @@ def test_a_tunnel_that_falls_behind_is_closed_although_reports_keep_coming(impat
 def test_only_members_and_those_they_vouch_for_may_listen(impatient):
     async def scenario(world):
         relay = await world.relay()
-        forged = replace(run_of("a", "x"), signatures=RUN.signatures)
-        for run in (RUN, run_of("x"), forged):
+        forged = replace(signed_run("a", "x"), signatures=RUN.signatures)
+        for run in (RUN, signed_run("x"), forged):
             assert await result_of(world.client("x").test(run)) == RelayResult.NOT_SERVED
         await world.listener("b", knows="abx")
         await until(lambda: relay._listeners[key("b").public].vouched)
@@ -280,7 +281,7 @@ def test_invented_runs_crowd_nobody_out_and_fill_no_table(monkeypatch):
         await world.listener("c")
         near = await world.dial("c", "b")
         for name in (f"x{number}" for number in range(30)):
-            request = client._listen_request(run_of("a", "b", name))
+            request = client._listen_request(signed_run("a", "b", name))
             async with world.client(name)._request(request) as connection:
                 world.callback(connection.transport.abort)
         assert await carries(near, await accepted.get())
@@ -303,9 +304,11 @@ def test_a_member_that_does_not_listen_pays_for_its_own_tunnels():
 def test_members_go_on_to_a_run_that_the_founder_has_not_signed():
     async def scenario(world):
         await world.relay()
-        assert await result_of(world.client("c").test(run_of("b", "c"))) == RelayResult.NOT_SERVED
+        assert (
+            await result_of(world.client("c").test(signed_run("b", "c"))) == RelayResult.NOT_SERVED
+        )
         await world.listener("b")
-        assert await result_of(world.client("c").test(run_of("b", "c"))) == RelayResult.OK
+        assert await result_of(world.client("c").test(signed_run("b", "c"))) == RelayResult.OK
 
     play(scenario)
 
@@ -395,6 +398,6 @@ def test_a_malformed_redirect_is_an_ordinary_failure(monkeypatch):
 
 
 def test_the_largest_run_fits_in_a_request():
-    run = run_of(*(f"{number:032}" for number in range(MAX_ROSTER)))
+    run = signed_run(*(f"{number:032}" for number in range(MAX_ROSTER)))
     request = messages.Listen(run.hashed_bytes, ((bytes(32), bytes(64)),) * MAX_ROSTER)
     assert len(wire.encode(request)) < messages.MAX_MESSAGE_BYTES

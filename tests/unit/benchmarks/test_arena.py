@@ -1,6 +1,7 @@
 """The arena's attacks run, hurt the rule alone, and are summarized by the worst."""
 
 from dataclasses import replace
+from functools import cache
 
 import arena
 import pytest
@@ -34,11 +35,14 @@ def _tiny_workload(monkeypatch):
     monkeypatch.setattr(workloads, "load", lambda name: TINY)
 
 
+@cache
+def final_under(attack):
+    return runs.play(runs.Match(SETTING, 0, attack, screened=False))["final"]
+
+
 @pytest.mark.parametrize("attack", ATTACKS)
 def test_every_attack_changes_the_run_or_its_judges(attack):
-    honest = runs.play(runs.Match(SETTING, 0, runs.NO_ATTACK, screened=False))
-    attacked = runs.play(runs.Match(SETTING, 0, attack, screened=False))
-    assert (attacked["final"] == honest["final"]) == (attack == "false_judges")
+    assert (final_under(attack) == final_under(runs.NO_ATTACK)) == (attack == "false_judges")
 
 
 @pytest.mark.parametrize("codec", ["dense", "compact", "twobit", "mask", "public-twobit"])

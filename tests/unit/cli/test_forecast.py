@@ -10,14 +10,14 @@ import msgspec
 import pytest
 from torch import nn
 
+from small_runs import run_among
 from torchbft.cli import forecast as forecasts
 from torchbft.cli.forecast import ModelSize, forecast
 from torchbft.cli.quantities import parse_bytes
 from torchbft.cli.round_forecast import RoundForecast, forecast_round
 from torchbft.net.ports import free_ports
-from torchbft.primitives.keys import SigningKey
 from torchbft.primitives.machine import LocalSettings
-from torchbft.primitives.runspec import Aggregation, RunSpec, Storage, Training, new_member
+from torchbft.primitives.runspec import Aggregation, RunSpec, Storage, Training
 from torchbft.pytorch.solo import local_run
 from torchbft.pytorch.tasks import get_task
 from torchbft.report.formatting import format_bytes
@@ -28,11 +28,9 @@ MILLION = ModelSize(10**6, 4 * 10**8, "a test")
 T = 4 * 10**6
 
 
-def run_of(members: int = 4, **fields: Any) -> RunSpec:
-    keys = SigningKey.generate(), SigningKey.generate()
-    roster = tuple(new_member(f"m{index}", *keys) for index in range(members))
-    run = RunSpec(name="t", seed="00" * 32, members=roster, version=2, training=Training(rounds=50))
-    return msgspec.structs.replace(run, **fields)
+def long_run(members: int = 4, version: int = 2, **fields: Any) -> RunSpec:
+    names = [f"m{index}" for index in range(members)]
+    return run_among(names, version=version, training=Training(rounds=50), **fields)
 
 
 @pytest.fixture
@@ -49,7 +47,7 @@ def states(ran: Any) -> dict[str, str]:
 
 
 def test_traffic_and_disk_grow_with_the_members_and_memory_does_not() -> None:
-    four, eight = (forecast(run_of(n), MILLION) for n in (4, 8))
+    four, eight = (forecast(long_run(n), MILLION) for n in (4, 8))
     assert four.payload_bytes == pytest.approx(T, rel=0.001)
     for n, found in ((4, four), (8, eight)):
         assert found.traffic_bytes_per_round == (n - 1) * found.payload_bytes
@@ -61,7 +59,7 @@ def test_traffic_and_disk_grow_with_the_members_and_memory_does_not() -> None:
 
 def test_a_light_members_traffic_and_disk_do_not_grow_with_the_members() -> None:
     def light(members: int, votes: bool = False) -> Any:
-        run = run_of(members, version=3, aggregation=Aggregation(aggregate_bits=8))
+        run = long_run(members, version=3, aggregation=Aggregation(aggregate_bits=8))
         roster = (msgspec.structs.replace(x, validator=x.name == "m0") for x in run.members)
         return forecast(msgspec.structs.replace(run, members=tuple(roster)), MILLION, votes=votes)
 
@@ -71,32 +69,33 @@ def test_a_light_members_traffic_and_disk_do_not_grow_with_the_members() -> None
 
 def test_a_mask_needs_memory_for_one_part_at_the_node() -> None:
     halves, eighths = (
-        forecast(run_of(aggregation=Aggregation(codec=f"mask:parts={n}")), MILLION) for n in (2, 8)
+        forecast(long_run(aggregation=Aggregation(codec=f"mask:parts={n}")), MILLION)
+        for n in (2, 8)
     )
     assert eighths.node_memory_bytes < T / 2 < halves.node_memory_bytes < T
 
 
 def test_a_lossy_codec_trades_traffic_for_trainer_memory() -> None:
-    plain = forecast(run_of(), MILLION)
-    small = forecast(run_of(aggregation=Aggregation(codec="int8")), MILLION)
+    plain = forecast(long_run(), MILLION)
+    small = forecast(long_run(aggregation=Aggregation(codec="int8")), MILLION)
     assert small.payload_bytes == pytest.approx(T / 4, rel=0.05)
     assert small.trainer_memory_bytes > plain.trainer_memory_bytes
 
 
 def test_the_budget_caps_the_disk_but_two_rounds_always_stay() -> None:
-    archive = forecast(run_of(storage=Storage(archive=True)), MILLION)
+    archive = forecast(long_run(storage=Storage(archive=True)), MILLION)
     per_round = archive.disk_bytes_per_round
     assert archive.rounds_kept == 50
     assert archive.disk_bytes - 50 * per_round > MILLION.model_bytes
     for budget, kept in ((10 * per_round, 10), (1, 2), (99 * per_round, 50)):
-        found = forecast(run_of(storage=Storage(payload_budget_bytes=budget)), MILLION)
+        found = forecast(long_run(storage=Storage(payload_budget_bytes=budget)), MILLION)
         assert found.rounds_kept == kept
         best_checkpoint = 2 * found.trainable_bytes * (budget == 1)  # no longer fits
         assert archive.disk_bytes - found.disk_bytes == (50 - kept) * per_round + best_checkpoint
 
 
 def test_a_version_1_run_pays_for_frozen_parameters() -> None:
-    assert forecast(run_of(version=1), MILLION).trainable_bytes == MILLION.model_bytes
+    assert forecast(long_run(version=1), MILLION).trainable_bytes == MILLION.model_bytes
 
 
 @pytest.mark.parametrize(
@@ -196,7 +195,7 @@ def test_a_container_limit_counts_as_the_machines_memory(
 
 
 def test_a_validators_traffic_includes_the_aggregates_that_it_serves() -> None:
-    run = run_of(24, version=3, aggregation=Aggregation(codec="mask", aggregate_bits=4))
+    run = long_run(24, version=3, aggregation=Aggregation(codec="mask", aggregate_bits=4))
     roster = (msgspec.structs.replace(x, validator=x.name == "m0") for x in run.members)
     run = msgspec.structs.replace(run, members=tuple(roster))
     light = forecast(run, MILLION, votes=False).traffic_bytes_per_round

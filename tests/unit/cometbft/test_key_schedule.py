@@ -27,7 +27,7 @@ BLOCK = 7
 CHANGE = (ValidatorUpdate(FIRST.public, 0), ValidatorUpdate(SECOND.public, 1))
 
 
-class Member:
+class KeyHolder:
     """A member's key schedule, and the height that its application has committed."""
 
     def __init__(self, directory: Path) -> None:
@@ -65,8 +65,8 @@ class Member:
 
 
 @pytest.fixture
-def member(tmp_path: Path) -> Iterator[Member]:
-    made = Member(tmp_path)
+def member(tmp_path: Path) -> Iterator[KeyHolder]:
+    made = KeyHolder(tmp_path)
     yield made
     made.schedule.close()
 
@@ -77,7 +77,7 @@ def cast_by(key: SigningKey, request: pb.Message) -> pb.Message:
     return request
 
 
-def test_a_rotated_key_signs_from_the_height_at_which_it_takes_effect(member: Member) -> None:
+def test_a_rotated_key_signs_from_the_height_at_which_it_takes_effect(member: KeyHolder) -> None:
     assert member.public_key() == FIRST.public
     assert member.signer(cast_by(FIRST, vote(PREVOTE, BLOCK))) == FIRST.public
     member.schedule.on_validator_updates(BLOCK, CHANGE)
@@ -94,7 +94,7 @@ def test_a_rotated_key_signs_from_the_height_at_which_it_takes_effect(member: Me
     assert not member.schedule.pending_keys()
 
 
-def test_no_height_is_signed_by_two_keys(member: Member) -> None:
+def test_no_height_is_signed_by_two_keys(member: KeyHolder) -> None:
     """That holds even for an engine that has not asked for the new key yet."""
     member.schedule.on_validator_updates(BLOCK, CHANGE)
     assert member.schedule.signer_at(BLOCK + 2).state.last.slot == (BLOCK + 1, 0, 3)
@@ -103,7 +103,7 @@ def test_no_height_is_signed_by_two_keys(member: Member) -> None:
         assert member.schedule.signer_at(height).state.last.sequence == 0, "the slot is not used up"
 
 
-def test_replayed_blocks_change_nothing(member: Member) -> None:
+def test_replayed_blocks_change_nothing(member: KeyHolder) -> None:
     member.schedule.on_validator_updates(BLOCK, CHANGE)
     terms, height = member.schedule.terms, BLOCK + 5
     assert member.signer(vote(PREVOTE, height)) == SECOND.public
@@ -113,7 +113,7 @@ def test_replayed_blocks_change_nothing(member: Member) -> None:
         assert "precedes" in str(member.signer(vote(PREVOTE, height - 1)))
 
 
-def test_foreign_and_missing_keys_start_no_term(member: Member) -> None:
+def test_foreign_and_missing_keys_start_no_term(member: KeyHolder) -> None:
     member.keys = []
     member.schedule.on_validator_updates(BLOCK, (*CHANGE, ValidatorUpdate(FOREIGN.public, 1)))
     assert [term.public for term in member.schedule.terms] == [FIRST.public]
@@ -125,7 +125,7 @@ def test_foreign_and_missing_keys_start_no_term(member: Member) -> None:
     assert member.schedule.signer_at(BLOCK + 11).state.last.public == SECOND.public
 
 
-def test_several_rotations_are_scheduled_in_order(member: Member) -> None:
+def test_several_rotations_are_scheduled_in_order(member: KeyHolder) -> None:
     member.keys = [SECOND, THIRD]
     member.schedule.on_validator_updates(BLOCK, CHANGE)
     member.schedule.on_validator_updates(BLOCK + 4, [ValidatorUpdate(THIRD.public, 1)])
@@ -170,7 +170,7 @@ def test_one_key_signs_each_height_after_a_crash_at_any_point(
         step, died = step + 1, False
         directory = tmp_path / str(step)
         directory.mkdir()
-        member = Member(directory)
+        member = KeyHolder(directory)
         with monkeypatch.context() as patched:
             dying_at(step, patched)
             try:
@@ -190,7 +190,7 @@ def test_one_key_signs_each_height_after_a_crash_at_any_point(
 
 
 def test_the_term_is_durable_before_the_block_is_committed(
-    member: Member, monkeypatch: pytest.MonkeyPatch
+    member: KeyHolder, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     steps: list[str] = []
     sync = durable.sync_directory
@@ -201,7 +201,7 @@ def test_the_term_is_durable_before_the_block_is_committed(
     assert steps == ["sync", "sync"]
 
 
-def test_a_used_key_is_not_reinitialized_after_the_home_is_lost(member: Member) -> None:
+def test_a_used_key_is_not_reinitialized_after_the_home_is_lost(member: KeyHolder) -> None:
     """CometBFT replays the rotation, but the record of what the key signed since is gone."""
     member.schedule.on_validator_updates(BLOCK, CHANGE)
     for path in member.directory.iterdir():
@@ -213,7 +213,7 @@ def test_a_used_key_is_not_reinitialized_after_the_home_is_lost(member: Member) 
         assert "missing" in str(member.signer(vote(PREVOTE, height)))
 
 
-def test_a_fresh_key_signs_nothing_below_a_snapshot(member: Member) -> None:
+def test_a_fresh_key_signs_nothing_below_a_snapshot(member: KeyHolder) -> None:
     member.keys = [SECOND, THIRD]
     member.schedule.raise_floor(BLOCK + 90)
     member.schedule.on_validator_updates(BLOCK, CHANGE)
@@ -228,7 +228,7 @@ def test_a_fresh_key_signs_nothing_below_a_snapshot(member: Member) -> None:
     )
 
 
-def test_a_missing_sign_state_or_key_signs_nothing(member: Member) -> None:
+def test_a_missing_sign_state_or_key_signs_nothing(member: KeyHolder) -> None:
     member.schedule.on_validator_updates(BLOCK, CHANGE)
     state_path(member.directory, SECOND.public).unlink()
     member.restarted()
@@ -240,19 +240,19 @@ def test_a_missing_sign_state_or_key_signs_nothing(member: Member) -> None:
 
 
 @pytest.mark.parametrize("content", [b"", b"x" * 80])
-def test_a_damaged_schedule_file_is_reported(member: Member, content: bytes) -> None:
+def test_a_damaged_schedule_file_is_reported(member: KeyHolder, content: bytes) -> None:
     (member.directory.parent / SCHEDULE_FILE).write_bytes(content)
     with pytest.raises(StorageError, match=SCHEDULE_FILE):
         member.restarted()
 
 
-def test_a_schedule_file_of_another_run_is_rejected(member: Member) -> None:
+def test_a_schedule_file_of_another_run_is_rejected(member: KeyHolder) -> None:
     member.schedule.on_validator_updates(BLOCK, CHANGE)
     with raises(StorageError, "wrong-run"):
         KeySchedule(member.directory, "0" * 40, FIRST)
 
 
-def test_other_requests_work_without_a_sign_state(member: Member) -> None:
+def test_other_requests_work_without_a_sign_state(member: KeyHolder) -> None:
     state_path(member.directory, FIRST.public).unlink()
     ping = member.schedule.answer(pb.Message(ping_request=pb.Ping()))
     assert ping.WhichOneof("sum") == "ping_response"

@@ -12,6 +12,7 @@ import pytest
 
 from fake_engine import AppServer, Chain, Node
 from round_world import World
+from thinning import seeds
 from torchbft.cometbft.abci.handlers import AbciHandlers
 from torchbft.cometbft.proto import abci_pb2 as pb
 from torchbft.protocols.round.ledger.state import LedgerState, RoundPhase
@@ -93,7 +94,7 @@ def compare(directory: Path, seed: int) -> Embedded:
     return embedded
 
 
-@pytest.mark.parametrize("seed", range(5))
+@pytest.mark.parametrize("seed", seeds(2, 5))
 def test_both_engines_reach_the_same_states(tmp_path: Path, seed: int) -> None:
     played = compare(tmp_path, seed)
     assert len(played.blocks) > ROUNDS

@@ -57,6 +57,7 @@ def answer(tiny_server):
     return tiny_server.client.chat.completions.create(**ASK, **CHAT).model_dump()
 
 
+@pytest.mark.covering
 @pytest.mark.parametrize("redundancy", [None, 3])
 @pytest.mark.parametrize("stream", [False, True])
 def test_the_clients_objects_verify(tiny_server, stream, redundancy):
@@ -270,6 +271,7 @@ def test_f_honest_ranks_complete_a_collection_and_fewer_do_not(seed):
     assert found.is_complete == (len(honest) > 1) != found.has_failed(20)
 
 
+@pytest.mark.covering
 @pytest.mark.parametrize("temperature", [0, 1e-320, 0.3, 1.5])
 @pytest.mark.parametrize("top_p", [0, 0.6, 1])
 def test_candidates_cover_every_error_within_the_tolerance(temperature, top_p):

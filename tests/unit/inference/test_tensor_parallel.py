@@ -51,6 +51,7 @@ def test_honest_peers_compute_what_one_process_does(model: GPT, text: Tensor, pe
     assert parallel.excluded == {}
 
 
+@pytest.mark.covering(pairs=True)
 @pytest.mark.parametrize("exact", [False, True])
 @pytest.mark.parametrize("what", ["partial", "tape"])
 @pytest.mark.parametrize("name", PARTS)

@@ -34,7 +34,7 @@ class Logging(members.Module):
 
 def script(framework, run, found=None, **settings):
     def train(link):
-        member = members.Member(run, accumulate=2, options={"link": link}, **settings)
+        member = members.FrameworkMember(run, accumulate=2, options={"link": link}, **settings)
         if framework == "trainer":
             trainer = members.hf_trainer(member, max_grad_norm=0.5, logging_steps=1)
             trainer.train()
@@ -49,6 +49,7 @@ def script(framework, run, found=None, **settings):
     return train
 
 
+@pytest.mark.covering
 @pytest.mark.parametrize("framework", ["trainer", "lightning"])
 @pytest.mark.parametrize("overlap", [False, True])
 def test_an_honest_script_passes_and_its_replays_leave_no_trace(framework, overlap, tmp_path):
@@ -75,6 +76,6 @@ def test_a_callback_that_changes_the_gradients_is_rejected(tmp_path):
             torch._foreach_mul_([each.grad for each in model.parameters()], 0.5)
 
     run = audited_run(accumulate=1)
-    member = members.Member(run, options={"link": AuditedNode(run, tmp_path)})
+    member = members.FrameworkMember(run, options={"link": AuditedNode(run, tmp_path)})
     with raises(ConfigError, "loop-not-replayable"):
         members.hf_trainer(member, others=[Scaling()]).train()

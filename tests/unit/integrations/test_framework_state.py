@@ -14,7 +14,7 @@ from msgspec.structs import replace
 from torch.utils.data import DataLoader
 
 import framework_members as members
-from framework_members import BATCH, SAMPLES, STEPS, Member
+from framework_members import BATCH, SAMPLES, STEPS, FrameworkMember
 from paced_link import ScriptedNode
 from torchbft.integrations.state_file import FrameworkStateFile, decode_state, is_storable
 from torchbft.primitives.runspec import Audit, Outer
@@ -59,7 +59,7 @@ def member_of(node, crash=0):
 
     data = SAMPLES[:1] * (len(SAMPLES) if node else BATCH * STEPS)
     node, model = node or node_of(), members.tiny_gpt2(dropout=0.0)
-    return Member(node.swarm.run, model, data, options={"link": node}, after_step=step)
+    return FrameworkMember(node.swarm.run, model, data, options={"link": node}, after_step=step)
 
 
 @pytest.fixture

@@ -23,7 +23,7 @@ from framework_members import (
     ROUNDS,
     SAMPLES,
     STEPS,
-    Member,
+    FrameworkMember,
     Module,
     Stream,
     hf_trainer,
@@ -42,18 +42,19 @@ from torchbft.pytorch import session
 from torchbft.pytorch.solo import SoloNode
 from torchbft.tensors.compression.presets import with_codec_preset
 
-Train = Callable[[Member], Member]
+Train = Callable[[FrameworkMember], FrameworkMember]
 callbacks = pytest.mark.parametrize("train", [with_trainer, with_lightning])
 frameworks = pytest.mark.parametrize("train", [with_trainer, with_lightning, with_accelerate])
 
 
-def assert_same_training(member: Member, reference: Member) -> None:
+def assert_same_training(member: FrameworkMember, reference: FrameworkMember) -> None:
     assert member.exchanges == reference.exchanges
     assert member.rates == pytest.approx(reference.rates)
     assert member.holds_agreed_model()
     torch.testing.assert_close(member.weights(), reference.weights())
 
 
+@pytest.mark.covering
 @frameworks
 @pytest.mark.parametrize("private", [False, True], ids=["assigned", "private"])
 @pytest.mark.parametrize(
@@ -68,9 +69,9 @@ def test_a_framework_reaches_the_plain_loops_model(
     run = make_run(private=private, accumulate=accumulate)
     metrics: list[list[dict[str, float]]] = [[], []]
     options = [{"link": SoloNode(run), "metrics": each.append} for each in metrics]
-    reference = plain(Member(run, tiny_gpt2(dropout), options=options[0]))
+    reference = plain(FrameworkMember(run, tiny_gpt2(dropout), options=options[0]))
     settings = {"accumulate": accumulate, "workers": workers, "options": options[1]}
-    member = train(Member(run, tiny_gpt2(dropout), **settings))
+    member = train(FrameworkMember(run, tiny_gpt2(dropout), **settings))
     assert member.exchanges == [2, 4, 6]
     assert_same_training(member, reference)
     expected, losses = ([row["train_loss"] for row in each] for each in metrics)
@@ -82,7 +83,7 @@ def test_a_framework_reaches_the_plain_loops_model(
 @pytest.mark.parametrize("framework", ["trainer", "lightning"])
 def test_with_a_mask_an_epoch_ends_with_the_agreed_model(framework: str) -> None:
     run = with_codec_preset(replace(make_run(), aggregation=Aggregation(codec="mask")))
-    member, ends = Member(run), []
+    member, ends = FrameworkMember(run), []
 
     def record(*_: Any, **__: Any) -> None:
         ends.append(member.holds_agreed_model())
@@ -95,26 +96,30 @@ def test_with_a_mask_an_epoch_ends_with_the_agreed_model(framework: str) -> None
         lightning_trainer(member, others=[watch()]).fit(Module(member))
     assert ends == [True] * ROUNDS
     # A framework rounds differently, which can flip the sign that is sent for a value near zero.
-    is_same = member.weights().isclose(plain(Member(run)).weights(), atol=1e-5)
+    is_same = member.weights().isclose(plain(FrameworkMember(run)).weights(), atol=1e-5)
     assert is_same.float().mean() > 0.99
 
 
 def test_the_comparison_notices_other_samples() -> None:
     with pytest.raises(AssertionError, match="not close"):
-        assert_same_training(plain(Member(make_run(private=True))), plain(Member()))
+        assert_same_training(
+            plain(FrameworkMember(make_run(private=True))), plain(FrameworkMember())
+        )
 
 
 @pytest.mark.slow
 @callbacks
 def test_a_stream_is_repeated_with_private_data(train: Train) -> None:
     run = make_run(private=True)
-    assert_same_training(train(Member(run, data=Stream())), plain(Member(run, data=Stream())))
+    assert_same_training(
+        train(FrameworkMember(run, data=Stream())), plain(FrameworkMember(run, data=Stream()))
+    )
 
 
 @callbacks
 def test_a_stream_is_rejected_with_assigned_data(train: Train) -> None:
     with raises(ConfigError, "loader-not-assignable") as caught:
-        train(Member(data=Stream()))
+        train(FrameworkMember(data=Stream()))
     assert "--private" in caught.value.hint
 
 
@@ -128,27 +133,31 @@ def test_data_that_can_be_read_only_once_is_an_error() -> None:
             return self.samples
 
     with raises(ConfigError, "empty-dataset"):
-        with_lightning(Member(make_run(private=True), data=Once()))
+        with_lightning(FrameworkMember(make_run(private=True), data=Once()))
 
 
+@pytest.mark.covering
 @pytest.mark.slow
 @frameworks
 @pytest.mark.parametrize("void", [0, ROUNDS - 1])
 def test_training_lasts_longer_by_a_void_round(train: Train, void: int) -> None:
     run = make_run()
-    member, reference = (Member(run, options={"link": SoloNode(run, void={void})}) for _ in "ab")
+    member, reference = (
+        FrameworkMember(run, options={"link": SoloNode(run, void={void})}) for _ in "ab"
+    )
     assert_same_training(train(member), plain(reference))
     assert len(member.rates) == (ROUNDS + 1) * STEPS
 
 
+@pytest.mark.covering
 @pytest.mark.slow
 @frameworks
 @pytest.mark.parametrize("done", [1, ROUNDS])
 def test_a_restart_trains_the_remaining_rounds(train: Train, done: int) -> None:
-    first = train(Member())
+    first = train(FrameworkMember())
     state = (first.swarm or first.callback.swarm).state
     state = dataclasses.replace(state, round=done, inner_step=done * STEPS)
-    member = train(Member(first.run, options={"link": SoloNode(first.run, resume=state)}))
+    member = train(FrameworkMember(first.run, options={"link": SoloNode(first.run, resume=state)}))
     total = ROUNDS * STEPS
     assert member.rates == pytest.approx(
         [RATE * (1 - n / total) for n in range(done * STEPS, total)]
@@ -159,11 +168,11 @@ def test_a_restart_trains_the_remaining_rounds(train: Train, done: int) -> None:
 @pytest.mark.slow
 @frameworks
 def test_an_exception_leaves_the_run_with_the_agreed_model(train: Train) -> None:
-    def fail(member: Member) -> None:
+    def fail(member: FrameworkMember) -> None:
         if len(member.rates) == STEPS + 1:
             raise ZeroDivisionError
 
-    member = Member(after_step=fail)
+    member = FrameworkMember(after_step=fail)
     with pytest.raises(ZeroDivisionError):
         train(member)
     assert not member.options["link"].swarm.active
@@ -174,11 +183,11 @@ def test_an_exception_leaves_the_run_with_the_agreed_model(train: Train) -> None
 @pytest.mark.slow
 @callbacks
 def test_a_vote_to_stop_ends_training_inside_a_round(train: Train) -> None:
-    def vote(member: Member) -> None:
+    def vote(member: FrameworkMember) -> None:
         if len(member.rates) == STEPS + 1:
             member.callback.stop()
 
-    member = train(Member(after_step=vote))
+    member = train(FrameworkMember(after_step=vote))
     assert len(member.rates) == STEPS + 1
     assert member.callback.swarm.over.status == "finished"
     assert member.holds_agreed_model()
@@ -190,17 +199,17 @@ def test_another_batch_size_is_replaced_by_the_runs(
     train: Train, caplog: pytest.LogCaptureFixture
 ) -> None:
     run = make_run(accumulate=2)
-    assert_same_training(train(Member(run, batch_size=3)), plain(Member(run)))
+    assert_same_training(train(FrameworkMember(run, batch_size=3)), plain(FrameworkMember(run)))
     assert "Using the run's settings" in caplog.text
 
 
 @pytest.mark.slow
 @callbacks
 def test_smaller_batches_with_more_accumulation_are_kept(train: Train) -> None:
-    member = Member(model=tiny_gpt2(dropout=0.0), batch_size=BATCH // 2, accumulate=2)
+    member = FrameworkMember(model=tiny_gpt2(dropout=0.0), batch_size=BATCH // 2, accumulate=2)
     sizes: list[int] = []
     member.model.lm_head.register_forward_hook(lambda _, __, out: sizes.append(len(out)))
-    assert_same_training(train(member), plain(Member(model=tiny_gpt2(dropout=0.0))))
+    assert_same_training(train(member), plain(FrameworkMember(model=tiny_gpt2(dropout=0.0))))
     assert sizes == [BATCH // 2] * 2 * STEPS * ROUNDS
 
 
@@ -210,7 +219,9 @@ def test_private_data_keeps_its_own_batch_size(
     train: Train, caplog: pytest.LogCaptureFixture
 ) -> None:
     run = make_run(private=True)
-    assert_same_training(train(Member(run, batch_size=3)), plain(Member(run, batch_size=3)))
+    assert_same_training(
+        train(FrameworkMember(run, batch_size=3)), plain(FrameworkMember(run, batch_size=3))
+    )
     assert "keeps its own settings" in caplog.text
 
 
@@ -237,7 +248,7 @@ def test_a_missing_framework_names_the_extra_to_install(
 
 def test_a_callback_passes_its_loss_function_to_the_session_once_training_starts() -> None:
     run = make_run()
-    trainer = hf_trainer(Member(run, tiny_gpt2(), options={"link": SoloNode(run)}))
+    trainer = hf_trainer(FrameworkMember(run, tiny_gpt2(), options={"link": SoloNode(run)}))
     (callback,) = (x for x in trainer.callback_handler.callbacks if isinstance(x, SwarmCallback))
     callback.score_with(torch.nn.MSELoss(), [])
     with raises(MisuseError, "bad-loss-function"):
@@ -252,22 +263,22 @@ def test_kept_optimizer_state_survives_a_restart(
         def leave(self) -> None:
             pass
 
-    def crash(member: Member) -> None:
+    def crash(member: FrameworkMember) -> None:
         if len(member.rates) == STEPS + 1:
             raise InterruptedError
 
     def restarted(folder: object) -> torch.Tensor:
         monkeypatch.setattr(session, "Swarm", functools.partial(swarm, residual_folder=folder))
         options = {"link": Lasting(run)}
-        crashing = Member(run, options=options, after_step=crash)
+        crashing = FrameworkMember(run, options=options, after_step=crash)
         with pytest.raises(InterruptedError):
             train(crashing)
         (crashing.swarm or crashing.callback.swarm).leave()
-        return train(Member(run, options=options)).weights()
+        return train(FrameworkMember(run, options=options)).weights()
 
     run, swarm = make_run(), session.Swarm
     run = replace(run, training=replace(run.training, inner_state="keep"))
-    expected = plain(Member(run)).weights()
+    expected = plain(FrameworkMember(run)).weights()
     torch.testing.assert_close(restarted(tmp_path_factory.mktemp("member")), expected)
     assert not torch.allclose(restarted(None), expected)
 
@@ -290,7 +301,7 @@ class Validated(Module):
 )
 def test_every_evaluation_is_shared_before_the_link_closes(train, names):
     run = structs.replace(make_run(), metrics=Metrics())
-    member = Member(run)
+    member = FrameworkMember(run)
     link, calls = member.options["link"], []
     report, leave = link.report_metrics, link.leave
     link.report_metrics = lambda *args, **how: (calls.append(args[0]), report(*args, **how))

@@ -18,7 +18,7 @@ from framework_members import (
     SAMPLES,
     STEPS,
     TOKENS,
-    Member,
+    FrameworkMember,
     hf_trainer,
     make_run,
     plain,
@@ -39,7 +39,10 @@ def lora() -> torch.nn.Module:
 
 
 def test_lora_reaches_the_plain_loops_adapter_and_leaves_the_base_model() -> None:
-    member, reference = with_trainer(Member(model=lora())), plain(Member(model=lora()))
+    member, reference = (
+        with_trainer(FrameworkMember(model=lora())),
+        plain(FrameworkMember(model=lora())),
+    )
     torch.testing.assert_close(member.weights(), reference.weights())
     start = dict(lora().named_parameters())
     for name, parameter in member.model.named_parameters():
@@ -52,8 +55,8 @@ def test_a_datasets_table_with_unused_columns_trains(streaming: bool) -> None:
     table = datasets.Dataset.from_dict(columns)
     run = make_run(private=streaming)
     data = table.to_iterable_dataset() if streaming else table
-    member = with_trainer(Member(run, model=tiny_gpt2(dropout=0.0), data=data))
-    reference = plain(Member(run, model=tiny_gpt2(dropout=0.0)))
+    member = with_trainer(FrameworkMember(run, model=tiny_gpt2(dropout=0.0), data=data))
+    reference = plain(FrameworkMember(run, model=tiny_gpt2(dropout=0.0)))
     torch.testing.assert_close(member.weights(), reference.weights())
 
 
@@ -71,7 +74,7 @@ def test_default_arguments_need_only_the_callback() -> None:
 
 
 def test_evaluation_by_epoch_sees_each_agreed_model() -> None:
-    member, losses = Member(), []
+    member, losses = FrameworkMember(), []
     trainer = hf_trainer(member, eval_strategy="epoch")
 
     @member.callback.on_round
@@ -85,10 +88,10 @@ def test_evaluation_by_epoch_sees_each_agreed_model() -> None:
 
 
 def test_logs_continue_from_the_agreed_step_after_a_restart() -> None:
-    first, rounds = with_trainer(Member()), []
+    first, rounds = with_trainer(FrameworkMember()), []
     state = dataclasses.replace(first.callback.swarm.state, round=2, inner_step=2 * STEPS)
     options = {"link": SoloNode(first.run, resume=state), "metrics": rounds.append}
-    trainer = hf_trainer(Member(first.run, options=options), logging_steps=STEPS)
+    trainer = hf_trainer(FrameworkMember(first.run, options=options), logging_steps=STEPS)
     result = trainer.train()
     logged = trainer.state.log_history[0]
     assert logged["step"] == ROUNDS * STEPS
@@ -99,14 +102,14 @@ def test_logs_continue_from_the_agreed_step_after_a_restart() -> None:
 def test_the_run_sets_the_length_of_training(
     setting: dict[str, Any], caplog: pytest.LogCaptureFixture
 ) -> None:
-    member = Member()
+    member = FrameworkMember()
     hf_trainer(member, **setting).train()
     assert member.exchanges == [2, 4, 6]
     assert f"{next(iter(setting))}=" in caplog.text
 
 
 def test_checkpoints_inside_a_round_are_reported(caplog: pytest.LogCaptureFixture) -> None:
-    hf_trainer(Member(), save_strategy="steps", save_steps=STEPS + 1).train()
+    hf_trainer(FrameworkMember(), save_strategy="steps", save_steps=STEPS + 1).train()
     assert "save_steps=3" in caplog.text
 
 
@@ -119,7 +122,7 @@ def test_checkpoints_inside_a_round_are_reported(caplog: pytest.LogCaptureFixtur
     ],
 )
 def test_a_conflicting_setting_is_rejected_before_joining(name: str, value: object) -> None:
-    member = Member()
+    member = FrameworkMember()
     trainer = hf_trainer(member)
     setattr(trainer.args, name, value)
     code = "loader-not-assignable" if name == "train_sampling_strategy" else "conflicting-setting"
@@ -130,14 +133,14 @@ def test_a_conflicting_setting_is_rejected_before_joining(name: str, value: obje
 
 
 def test_resuming_from_another_runs_checkpoint_is_rejected() -> None:
-    hf_trainer(Member(), save_strategy="epoch").train(resume_from_checkpoint=True)
+    hf_trainer(FrameworkMember(), save_strategy="epoch").train(resume_from_checkpoint=True)
     for checkpoint in (True, f"out/checkpoint-{STEPS}", "missing"):
         with raises(ConfigError, "conflicting-setting"):
-            hf_trainer(Member()).train(checkpoint)
+            hf_trainer(FrameworkMember()).train(checkpoint)
 
 
 def test_a_callback_added_later_must_be_attached() -> None:
-    member = Member()
+    member = FrameworkMember()
     trainer = hf_trainer(member)
     trainer.remove_callback(member.callback)
     late = SwarmCallback(member.run, **member.options)
@@ -151,7 +154,7 @@ def test_a_callback_added_later_must_be_attached() -> None:
 
 
 def test_early_stopping_votes_to_end_the_run() -> None:
-    member = Member(make_run(rounds=9))
+    member = FrameworkMember(make_run(rounds=9))
     stopper = transformers.EarlyStoppingCallback(early_stopping_threshold=100.0)
     settings = {"eval_strategy": "epoch", "metric_for_best_model": "loss"}
     hf_trainer(member, others=[stopper], **settings).train()
@@ -169,7 +172,7 @@ class Interrupt(transformers.TrainerCallback):
 
 
 def test_any_other_stop_leaves_without_a_vote() -> None:
-    member = Member()
+    member = FrameworkMember()
     hf_trainer(member, others=[Interrupt("should_training_stop")]).train()
     node = member.options["link"].swarm
     assert (node.active, node.stop_votes) == (set(), set())
@@ -178,4 +181,4 @@ def test_any_other_stop_leaves_without_a_vote() -> None:
 
 def test_an_epoch_that_is_cut_short_is_an_error() -> None:
     with raises(MisuseError, "epoch-cut-short"):
-        hf_trainer(Member(), others=[Interrupt("should_epoch_stop")]).train()
+        hf_trainer(FrameworkMember(), others=[Interrupt("should_epoch_stop")]).train()

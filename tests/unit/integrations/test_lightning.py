@@ -18,7 +18,7 @@ from framework_members import (
     ROUNDS,
     SAMPLES,
     STEPS,
-    Member,
+    FrameworkMember,
     Module,
     lightning_trainer,
     make_run,
@@ -50,14 +50,14 @@ class Data(LightningDataModule):
 
 @pytest.mark.parametrize("source", ["loader", "data module"])
 def test_data_that_is_passed_to_fit_is_assigned_too(source: str) -> None:
-    member = Member()
+    member = FrameworkMember()
     data = Data() if source == "data module" else DataLoader(SAMPLES, BATCH, shuffle=True)
     lightning_trainer(member).fit(Validating(member), data)
-    assert torch.equal(member.weights(), plain(Member()).weights())
+    assert torch.equal(member.weights(), plain(FrameworkMember()).weights())
 
 
 def test_the_checkpoint_of_each_epoch_holds_the_agreed_model() -> None:
-    member, agreed = Member(), []
+    member, agreed = FrameworkMember(), []
     saver = callbacks.ModelCheckpoint("saved", "{epoch}", save_top_k=-1)
     trainer = lightning_trainer(member, others=[saver], enable_checkpointing=True)
     member.callback.on_round(lambda _: agreed.append(member.model.lm_head.weight.clone()))
@@ -67,7 +67,7 @@ def test_the_checkpoint_of_each_epoch_holds_the_agreed_model() -> None:
         trainer.validate(module, ckpt_path=f"saved/epoch={epoch}.ckpt", verbose=False)
         assert torch.equal(member.model.lm_head.weight, agreed[epoch])
     with raises(ConfigError, "conflicting-setting") as caught:
-        lightning_trainer(Member()).fit(module, ckpt_path="saved/epoch=0.ckpt")
+        lightning_trainer(FrameworkMember()).fit(module, ckpt_path="saved/epoch=0.ckpt")
     assert "ckpt_path" in str(caught.value)
 
 
@@ -78,14 +78,14 @@ def test_a_scheduler_with_interval_epoch_steps_once_a_round() -> None:
             return [optimizer], [torch.optim.lr_scheduler.ExponentialLR(optimizer, 0.5)]
 
     run = make_run()
-    member = Member(run, options={"link": SoloNode(run, void={1})})
+    member = FrameworkMember(run, options={"link": SoloNode(run, void={1})})
     lightning_trainer(member).fit(ByEpoch(member))
     assert member.rates[::STEPS] == [RATE, RATE / 2, RATE / 2, RATE / 4]
 
 
 def test_manual_optimization_accumulates_as_the_run_file_says() -> None:
     class Manual(Module):
-        def __init__(self, member: Member) -> None:
+        def __init__(self, member: FrameworkMember) -> None:
             super().__init__(member)
             self.automatic_optimization = False
 
@@ -101,9 +101,9 @@ def test_manual_optimization_accumulates_as_the_run_file_says() -> None:
             decay = torch.optim.lr_scheduler.LambdaLR(optimizer, lambda n: 1 - n / ROUNDS / STEPS)
             return [optimizer], [decay]
 
-    member = Member(make_run(accumulate=2))
+    member = FrameworkMember(make_run(accumulate=2))
     lightning_trainer(member).fit(Manual(member))
-    torch.testing.assert_close(member.weights(), plain(Member(member.run)).weights())
+    torch.testing.assert_close(member.weights(), plain(FrameworkMember(member.run)).weights())
 
 
 def test_several_private_loaders_are_combined_as_usual() -> None:
@@ -114,15 +114,17 @@ def test_several_private_loaders_are_combined_as_usual() -> None:
         def training_step(self, batch: Any) -> torch.Tensor:
             return super().training_step(batch["text"])
 
-    member, reference = (Member(make_run(private=True), tiny_gpt2(dropout=0.0)) for _ in "ab")
+    member, reference = (
+        FrameworkMember(make_run(private=True), tiny_gpt2(dropout=0.0)) for _ in "ab"
+    )
     lightning_trainer(member).fit(Paired(member))
     assert torch.equal(member.weights(), plain(reference).weights())
 
 
 def test_counters_continue_from_the_agreed_step_after_a_restart() -> None:
-    first, seen = with_lightning(Member()), []
+    first, seen = with_lightning(FrameworkMember()), []
     state = dataclasses.replace(first.callback.swarm.state, round=1, inner_step=STEPS)
-    member = Member(first.run, options={"link": SoloNode(first.run, resume=state)})
+    member = FrameworkMember(first.run, options={"link": SoloNode(first.run, resume=state)})
     trainer = lightning_trainer(member)
     member.callback.on_round(lambda n: seen.append((n, trainer.current_epoch, trainer.global_step)))
     trainer.fit(Module(member))
@@ -135,7 +137,7 @@ def test_counters_continue_from_the_agreed_step_after_a_restart() -> None:
 def test_the_run_sets_the_length_of_training(
     setting: dict[str, int], caplog: pytest.LogCaptureFixture
 ) -> None:
-    member = Member()
+    member = FrameworkMember()
     lightning_trainer(member, **setting).fit(Module(member))
     assert (member.exchanges, len(member.rates)) == ([2, 4, 6], 6)
     assert "is ignored" in caplog.text
@@ -154,7 +156,7 @@ def test_the_run_sets_the_length_of_training(
     ],
 )
 def test_a_conflicting_setting_is_rejected_before_joining(setting: dict[str, Any]) -> None:
-    member = Member()
+    member = FrameworkMember()
     with raises(ConfigError, "conflicting-setting") as caught:
         lightning_trainer(member, **setting).fit(Module(member))
     assert caught.value.hint
@@ -162,7 +164,7 @@ def test_a_conflicting_setting_is_rejected_before_joining(setting: dict[str, Any
 
 
 def test_fsdp1_is_rejected_with_a_hint_at_fsdp2() -> None:
-    member = Member()
+    member = FrameworkMember()
     trainer = lightning_trainer(member)
     trainer._accelerator_connector.strategy = FSDPStrategy()  # Lightning accepts it only on a GPU
     with raises(ConfigError, "conflicting-setting") as caught:
@@ -171,7 +173,7 @@ def test_fsdp1_is_rejected_with_a_hint_at_fsdp2() -> None:
 
 
 def test_a_sampler_that_selects_samples_is_not_silently_replaced() -> None:
-    member = Member()
+    member = FrameworkMember()
     loader = DataLoader(SAMPLES, BATCH, sampler=SubsetRandomSampler(range(8)))
     with raises(ConfigError, "loader-not-assignable") as caught:
         lightning_trainer(member).fit(Module(member), loader)
@@ -179,7 +181,7 @@ def test_a_sampler_that_selects_samples_is_not_silently_replaced() -> None:
 
 
 def test_early_stopping_votes_to_end_the_run() -> None:
-    member = Member(make_run(rounds=9))
+    member = FrameworkMember(make_run(rounds=9))
     stopper = callbacks.EarlyStopping("val_loss", min_delta=100.0, patience=1)
     lightning_trainer(member, others=[stopper]).fit(Validating(member))
     assert member.exchanges == [2, 4]

@@ -9,6 +9,8 @@ from torch.utils.data import DataLoader, TensorDataset
 import torchbft
 from checks import raises
 from judging_node import JudgingNode
+from plain_member import classification_loss as loss
+from plain_member import take_step
 from torchbft.primitives.errors import ConfigError, MisuseError, StorageError
 from torchbft.primitives.screening import Screening
 from torchbft.pytorch.round.script import privacy, secret_generators
@@ -39,16 +41,6 @@ class Classifier(nn.Module):
         return self.layers(tokens)
 
 
-def loss(model, batch):
-    return nn.functional.cross_entropy(model(batch[0]), batch[1])
-
-
-def step(model, optimizer, batch):
-    optimizer.zero_grad()
-    loss(model, batch).backward()
-    optimizer.step()
-
-
 def made_private(sampling=None, **options):
     from opacus import PrivacyEngine
 
@@ -75,7 +67,7 @@ def train_privately(folder, node, crash=None, run=RUN, prepare=lambda swarm: Non
     for batch in swarm.batches(loader):
         if swarm.ledger_round == crash:
             break
-        step(model, optimizer, batch)
+        take_step(model, optimizer, batch)
     return swarm.state, counted(engine)
 
 
@@ -166,7 +158,7 @@ def test_a_step_loops_sampler_is_found_or_the_script_is_warned(is_visible, caplo
     model, optimizer, loaders, hidden = parts()
     with torchbft.join(RUN, model, optimizer, link=SoloNode(RUN), private=True) as swarm:
         for batch in loaders.get("train") or hidden():
-            step(model, optimizer, batch)
+            take_step(model, optimizer, batch)
             swarm.step()
     is_public = type(hidden().batch_sampler.generator) is torch.Generator
     assert is_public == ("Poisson" in caplog.text) == (not is_visible)
@@ -212,10 +204,10 @@ def test_a_step_that_is_split_to_save_memory_counts_once(loop):
     small = wrap_data_loader(data_loader=loader, max_batch_size=4, optimizer=optimizer)
     swarm = torchbft.join(RUN, model, optimizer, link=SoloNode(RUN), private=True)
     for batch in swarm.batches(small) if loop == "batches" else ():
-        step(model, optimizer, batch)
+        take_step(model, optimizer, batch)
     while loop == "step" and swarm.begin():
         for batch in small:
-            step(model, optimizer, batch)
+            take_step(model, optimizer, batch)
             if not swarm.step():
                 break
     assert counted(engine) == ROUNDS * STEPS
@@ -227,7 +219,7 @@ def test_joining_before_the_optimizer_is_private_sends_nothing():
     swarm = torchbft.join(RUN, model, optimizer.original_optimizer, link=node, private=True)
     with raises(MisuseError, "optimizer-not-private"):
         for batch in swarm.batches(loader):
-            step(model, optimizer, batch)
+            take_step(model, optimizer, batch)
     assert node.swarm.payloads == {}
 
 
@@ -240,7 +232,7 @@ def test_an_older_checkpoint_a_lost_file_and_other_sampling_do_not_pass_silently
     assert "Poisson" not in caplog.text
     for batch in swarm.batches(DataLoader(DATA, BATCH)):
         assert swarm.model.total == 0
-        step(model, optimizer, batch)
+        take_step(model, optimizer, batch)
     assert counted(engine) == ROUNDS * STEPS
     assert "Poisson" in caplog.text
 
@@ -276,7 +268,7 @@ def test_timms_scheduler_and_a_stateful_loader_continue_after_a_restart(workers,
         for updates, batch in enumerate(swarm.batches(loader), 1):
             if swarm.round == crash:
                 break
-            step(model, optimizer, batch)
+            take_step(model, optimizer, batch)
             scheduler.step_update(updates)
         return swarm.state
 
@@ -308,7 +300,7 @@ def test_batches_of_a_scripts_own_sampler_are_secret_or_not_sent(is_replaced):
             if swarm.ledger_round:
                 break
             seen.add(str(batch))
-            step(model, optimizer, batch)
+            take_step(model, optimizer, batch)
     # On an accelerator, that seed is all of the secret.
     assert optimizer.generator.initial_seed() != torch.Generator().initial_seed()
     assert (len(seen), len(node.swarm.payloads)) == ((1, 0) if is_replaced else (STEPS, 1))

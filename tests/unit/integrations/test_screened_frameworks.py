@@ -32,9 +32,9 @@ def screened_run(**options):
     return replace(members.make_run(**options), screening=Screening())
 
 
-def train(framework, run, link, prepare=lambda callback: None, **settings):
+def fit(framework, run, link, prepare=lambda callback: None, **settings):
     """Return the final root and all that the framework has recorded."""
-    member = members.Member(run, options={"link": link}, **settings)
+    member = members.FrameworkMember(run, options={"link": link}, **settings)
     if framework == "trainer":
         trainer = members.hf_trainer(member, logging_steps=1)
         prepare(member.callback)
@@ -49,23 +49,25 @@ def train(framework, run, link, prepare=lambda callback: None, **settings):
     return member.callback.swarm.state.root(), logs
 
 
+@pytest.mark.covering
 @pytest.mark.parametrize("framework", FRAMEWORKS)
 @pytest.mark.parametrize("private", [False, True])
 def test_a_callback_finds_a_harmful_update_and_leaves_no_trace(framework, private, tmp_path):
     run = screened_run(private=private)
-    found = train(framework, run, node := JudgingNode(run))
+    found = fit(framework, run, node := JudgingNode(run))
     assert node.accuses_the_reversed_update()
-    assert found == train(framework, run, SoloNode(run))
+    assert found == fit(framework, run, SoloNode(run))
 
 
 @pytest.mark.parametrize("framework", FRAMEWORKS)
 def test_a_member_that_trains_from_a_stream_judges_on_its_batches(framework, tmp_path):
     run = screened_run(private=True)
-    found = train(framework, run, node := JudgingNode(run), data=members.Stream())
+    found = fit(framework, run, node := JudgingNode(run), data=members.Stream())
     assert node.accuses_the_reversed_update()
-    assert found == train(framework, run, SoloNode(run), data=members.Stream())
+    assert found == fit(framework, run, SoloNode(run), data=members.Stream())
 
 
+@pytest.mark.covering
 @pytest.mark.slow
 @pytest.mark.parametrize("framework", FRAMEWORKS)
 @pytest.mark.parametrize("private", [False, True])
@@ -74,7 +76,7 @@ def test_a_judges_batches_are_no_larger_than_the_frameworks(framework, private, 
     model = members.tiny_gpt2()
     model.lm_head.register_forward_pre_hook(lambda _, inputs: sizes.add(len(inputs[0])))
     run = screened_run(private=private)
-    train(framework, run, node := JudgingNode(run), model=model, batch_size=2, accumulate=2)
+    fit(framework, run, node := JudgingNode(run), model=model, batch_size=2, accumulate=2)
     assert all(node.scores)
     assert sizes == {2}
 
@@ -160,5 +162,5 @@ def test_the_users_own_loss_replaces_the_training_loss(framework, tmp_path):
         callback.score_with(lambda model, batch: torch.ones(()), members.SAMPLES)
 
     run = screened_run()
-    train(framework, run, node := JudgingNode(run), use_constant_loss)
+    fit(framework, run, node := JudgingNode(run), use_constant_loss)
     assert node.scores == [()] * members.ROUNDS

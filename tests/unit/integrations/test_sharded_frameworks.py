@@ -9,6 +9,7 @@ import os
 import re
 import runpy
 import sys
+from functools import partial
 from pathlib import Path
 from types import SimpleNamespace
 
@@ -33,6 +34,7 @@ from torch.distributed.tensor.parallel import ColwiseParallel, RowwiseParallel, 
 from torch.utils.data import DataLoader
 from transformers.distributed import DistributedConfig
 
+import small_runs
 import torchbft
 from checks import raises
 from framework_members import BATCH, SAMPLES, STEPS, TOKENS
@@ -63,13 +65,10 @@ def lora():
     return peft.get_peft_model(llama(), config)
 
 
-def run_of(codec="float32", *, private=False):
-    training = {"rounds": ROUNDS, "inner_steps": STEPS, "batch_size": BATCH}
-    return local_run(
-        training={**training, "accumulate": ACCUMULATE},
-        data={"mode": "private"} if private else {"samples": len(SAMPLES)},
-        aggregation={"codec": codec},
-    )
+run_of = partial(
+    small_runs.run_of, samples=len(SAMPLES), rounds=ROUNDS, inner_steps=STEPS, batch_size=BATCH,
+    accumulate=ACCUMULATE,
+)  # fmt: skip
 
 
 def is_first():
@@ -199,7 +198,7 @@ def test_the_trainer_trains_evaluates_and_saves_with_fsdp2():
     adam = {"optim": "adamw_torch", "learning_rate": 0.01}
     saving = {"save_strategy": "epoch"}
     cases = {
-        "mask": (run_of("mask"), llama, saving, {"cpu_ram_efficient_loading": True}),
+        "mask": (run_of(codec="mask"), llama, saving, {"cpu_ram_efficient_loading": True}),
         "private": (run_of(private=True), llama, adam, {}),
         "lora": (run_of(), lora, adam | saving, {"activation_checkpointing": True}),
     }
@@ -330,7 +329,7 @@ def with_lightning(run, shares=1, alike=1, out="out", resume=None):
 
 
 def test_lightning_trains_validates_and_saves_with_fsdp2_or_tensor_parallelism():
-    runs = {"mask": run_of("mask"), "private": run_of(private=True)}
+    runs = {"mask": run_of(codec="mask"), "private": run_of(private=True)}
     cases = [("mask", 2, 1), ("private", 2, 1), ("private", 1, 2)]
     alone = {name: with_lightning(run, out=name) for name, run in runs.items()}
 
@@ -383,7 +382,7 @@ def assert_epochs_end_agreed(record, folder):
 
 
 def test_with_fsdp2_and_tensor_parallelism_only_the_data_parallel_ranks_divide_a_batch():
-    run = run_of("mask")
+    run = run_of(codec="mask")
     llama().save_pretrained("base")
 
     def job():

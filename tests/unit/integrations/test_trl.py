@@ -10,8 +10,9 @@ import trl
 
 import tiny_models
 from judging_node import JudgingNode
+from small_runs import run_of
 from torchbft.integrations.huggingface import SwarmCallback
-from torchbft.pytorch.solo import SoloNode, local_run
+from torchbft.pytorch.solo import SoloNode
 
 pytestmark = pytest.mark.slow
 
@@ -21,14 +22,14 @@ ROWS = {
 }
 
 
-def run_of(outer_rate=1.0, **tables):
+def full_batch_run(outer_rate=1.0, **tables):
     """Each step takes all rows, so their order does not matter."""
     training = {"rounds": 2, "inner_steps": 2, "batch_size": 2, "accumulate": 2}
     outer = {"learning_rate": outer_rate, "momentum": 0.0}
-    return local_run(training=training, data={"samples": 4}, outer=outer, **tables)
+    return run_of(samples=4, outer=outer, **training, **tables)
 
 
-def train(kind, link=None, *, lora=True):
+def train_with_trl(kind, link=None, *, lora=True):
     settings = {"per_device_train_batch_size": 2, "gradient_accumulation_steps": 2, "max_steps": 4}
     settings |= {"optim": "sgd", "learning_rate": 0.1, "logging_steps": 1, "eval_strategy": "steps"}
     settings |= {"eval_steps": 2, "save_strategy": "no", "use_cpu": True, "bf16": False}
@@ -48,7 +49,7 @@ def train(kind, link=None, *, lora=True):
     return logs, dict(trainer.model.state_dict())
 
 
-plain = functools.cache(train)
+plain = functools.cache(train_with_trl)
 
 
 def assert_same(found, expected):
@@ -57,8 +58,10 @@ def assert_same(found, expected):
 
 @pytest.mark.parametrize(("kind", "lora"), [("SFT", False), ("DPO", True)])
 def test_a_member_trains_as_the_plain_trainer_does(kind, lora, caplog):
-    run = run_of(audit={"rate": 1.0}) if lora else run_of()  # the member replays its own steps
-    found = train(kind, node := SoloNode(run), lora=lora)
+    run = (
+        full_batch_run(audit={"rate": 1.0}) if lora else full_batch_run()
+    )  # the member replays its own steps
+    found = train_with_trl(kind, node := SoloNode(run), lora=lora)
     assert_same(found, plain(kind, lora=lora))
     assert [report[2] for report in node.swarm.reports] == found[0]["eval_loss"]
     assert not [record for record in caplog.records if record.name.startswith("torchbft")]
@@ -66,11 +69,14 @@ def test_a_member_trains_as_the_plain_trainer_does(kind, lora, caplog):
 
 @pytest.mark.parametrize(("kind", "lora"), [("SFT", False), ("DPO", True)])
 def test_a_member_judges_with_its_trainers_loss_and_logs_as_before(kind, lora, tmp_path):
-    found = train(kind, node := JudgingNode(run_of(screening={})), lora=lora)
+    found = train_with_trl(kind, node := JudgingNode(full_batch_run(screening={})), lora=lora)
     assert node.accuses_the_reversed_update()
     assert_same(found, plain(kind, lora=lora))
 
 
 def test_the_comparison_notices_another_outer_step():
     with pytest.raises(AssertionError, match="not close"):
-        assert_same(train("SFT", SoloNode(run_of(0.5)), lora=False), plain("SFT", lora=False))
+        assert_same(
+            train_with_trl("SFT", SoloNode(full_batch_run(0.5)), lora=False),
+            plain("SFT", lora=False),
+        )

@@ -11,10 +11,10 @@ import pytest
 import torch
 from torch import nn
 
+from small_runs import run_among
 from torchbft.node.model_store import ModelStore
 from torchbft.primitives.ids import PeerId, Round
-from torchbft.primitives.keys import SigningKey
-from torchbft.primitives.runspec import RunSpec, Task, Training, new_member
+from torchbft.primitives.runspec import RunSpec, Task, Training
 from torchbft.storage.checkpoints import CheckpointStore
 from torchbft.storage.payloads import PayloadStore
 from torchbft.tensors.advance import LedgerFields
@@ -30,19 +30,8 @@ def model() -> nn.Module:
     return nn.Linear(3, 2)
 
 
-def run_of(names: tuple[PeerId, ...] = NAMES, *, start_root: str = "") -> RunSpec:
-    """Return an unsigned run of these members."""
-    members = tuple(
-        new_member(n, SigningKey.derive(bytes(32), n), SigningKey.derive(bytes(32), n + "/voting"))
-        for n in names
-    )
-    return RunSpec(
-        name="small",
-        seed="22" * 32,
-        members=members,
-        training=Training(rounds=5, inner_steps=2),
-        task=Task(start_root=start_root),
-    )
+def small_run() -> RunSpec:
+    return run_among(NAMES, training=Training(rounds=5, inner_steps=2))
 
 
 @dataclass
@@ -98,13 +87,13 @@ def open_peer(run: RunSpec, folder: Path, initial: AgreedState) -> StoredPeer:
 
 @pytest.fixture
 def initial() -> AgreedState:
-    return AgreedState.initial(model(), rule=UpdatePipeline.from_run(run_of()).rule)
+    return AgreedState.initial(model(), rule=UpdatePipeline.from_run(small_run()).rule)
 
 
 @pytest.fixture
 def peer(tmp_path: Path, initial: AgreedState) -> Callable[[str], StoredPeer]:
     """Return a factory for fresh peers, in a run whose file names the start root."""
-    run = msgspec.structs.replace(run_of(), task=Task(start_root=initial.root().hex()))
+    run = msgspec.structs.replace(small_run(), task=Task(start_root=initial.root().hex()))
     return lambda name: open_peer(run, tmp_path / name, initial)
 
 

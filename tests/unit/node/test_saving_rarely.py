@@ -11,6 +11,7 @@ import torch
 from msgspec.structs import replace
 from torch import nn
 
+from thinning import seeds
 from torchbft.node.machine_share import MachineShare
 from torchbft.node.model_store import ModelStore
 from torchbft.primitives.filemap import map_file
@@ -100,6 +101,7 @@ def test_a_kill_after_any_round_loses_neither_its_state_nor_the_one_before(node,
     assert [path.name for path in (rare.folder / "replay").iterdir()] == ["9"]
 
 
+@pytest.mark.covering
 @pytest.mark.parametrize("restarts", [False, True])
 @pytest.mark.parametrize("voided", [0, 2, 3, 4])
 def test_a_round_is_rolled_back_wherever_the_checkpoints_are(node, voided, restarts):
@@ -214,7 +216,7 @@ def test_a_forked_worker_does_not_hold_an_image(node):
     assert rare.model.saved().file.name == first
 
 
-@pytest.mark.parametrize("seed", range(6))
+@pytest.mark.parametrize("seed", seeds(2, 6))
 def test_any_mix_of_kills_settings_voids_and_lagging_readers_gives_the_same_roots(node, seed):
     draw, run = random.Random(seed), (RUN, LIGHT)[seed % 2]
     rare, plain, held = node(run=run), node("plain", run=run, every=1, in_memory=False), []

@@ -8,6 +8,7 @@ from typing import Any, TypeVar
 import pytest
 
 from checks import raises
+from small_runs import run_among, voting_key
 from torchbft import attacks
 from torchbft.attacks.protocol.byzantine_peer import (
     ByzantineCometBftPeer,
@@ -18,8 +19,7 @@ from torchbft.primitives.digests import sha256
 from torchbft.primitives.effects import Broadcast, Effect, Persist, Received, Tick
 from torchbft.primitives.errors import MisuseError, StorageError
 from torchbft.primitives.ids import Height, PeerId, Round
-from torchbft.primitives.keys import SigningKey
-from torchbft.primitives.runspec import Data, Ledger, RunSpec, Training, new_member
+from torchbft.primitives.runspec import Data, Ledger, RunSpec, Training
 from torchbft.protocols.peer import (
     LEDGER,
     ROUND,
@@ -42,29 +42,16 @@ A, B, C, D = NAMES = tuple(PeerId(f"peer-{i}") for i in range(4))
 _T = TypeVar("_T")
 
 
-def key_of(name: str) -> SigningKey:
-    return SigningKey.derive(bytes(32), name)
+def engine_run(kind: Any = "cometbft", seed: str = "07") -> RunSpec:
+    tables = {"data": Data(samples=1000), "training": Training(rounds=2)}
+    return run_among(NAMES, seed=seed * 32, ledger=Ledger(kind=kind), **tables)
 
 
-def run_of(kind: Any = "cometbft", seed: str = "07") -> RunSpec:
-    identity = b"\1" * 32
-    return RunSpec(
-        name="test",
-        seed=seed * 32,
-        members=tuple(
-            new_member(name, SigningKey.derive(identity, name), key_of(name)) for name in NAMES
-        ),
-        data=Data(samples=1000),
-        training=Training(rounds=2),
-        ledger=Ledger(kind=kind),
-    )
-
-
-RUN = run_of()
+RUN = engine_run()
 
 
 def peer(name: PeerId = A, records: dict[str, list[bytes]] | None = None) -> CometBftPeer:
-    made = create_peer(RUN, name, key_of(name), sha256("secret", name.encode()), records or {})
+    made = create_peer(RUN, name, voting_key(name), sha256("secret", name.encode()), records or {})
     assert isinstance(made, CometBftPeer)
     return made
 
@@ -108,7 +95,7 @@ def finalized(machine: CometBftPeer, txs: list[bytes]) -> CommitBlock:
 
 
 def test_the_run_file_selects_the_engine() -> None:
-    made = create_peer(run_of("embedded"), A, key_of(A), bytes(32), {})
+    made = create_peer(engine_run("embedded"), A, voting_key(A), bytes(32), {})
     assert isinstance(made, PbftPeer)
     assert not isinstance(peer(), PbftPeer)
 
@@ -203,7 +190,7 @@ def test_without_a_saved_state_a_peer_replays_from_genesis() -> None:
 
 
 def test_a_saved_state_of_another_run_is_rejected_with_a_hint() -> None:
-    other = create_peer(run_of(seed="08"), A, key_of(A), bytes(32), {})
+    other = create_peer(engine_run(seed="08"), A, voting_key(A), bytes(32), {})
     with raises(StorageError, "bad-saved-application") as caught:
         peer(records={"application": [other.application.saved()]})
     assert caught.value.hint
@@ -237,15 +224,15 @@ def test_statements_are_resubmitted_until_they_are_final() -> None:
 
 def test_a_byzantine_peer_does_not_halt_and_screens_its_own_transactions() -> None:
     build = peer_builder(attacks.get("forger"), seed=b"s", attackers=[A])
-    attacker = build(RUN, A, key_of(A), sha256("secret", A.encode()), {})
+    attacker = build(RUN, A, voting_key(A), sha256("secret", A.encode()), {})
     assert isinstance(attacker.machine, ByzantineCometBftPeer)
-    embedded = build(run_of("embedded"), A, key_of(A), bytes(32), {})
+    embedded = build(engine_run("embedded"), A, voting_key(A), bytes(32), {})
     assert isinstance(embedded.machine, ByzantinePbftPeer)
     for machine in (peer(), attacker):
         block = finalized(machine, READY)  # Holds a statement that is not in its log.
         halts = of_type(machine.handle(block, 1.0), rounds.Halt)
         assert bool(halts) == (machine is not attacker)
-    attacker = build(RUN, A, key_of(A), sha256("secret", A.encode()), {})
+    attacker = build(RUN, A, voting_key(A), sha256("secret", A.encode()), {})
     attacker.machine.screen = lambda tx: False
     attacker.start(0.0)
     effects = attacker.handle(rounds.StateAdvanced(rounds.GENESIS_ROUND, START_ROOT), 0.0)

@@ -14,12 +14,13 @@ from typing import Any, TypeVar
 import msgspec
 import pytest
 
+from small_runs import run_among, voting_key
 from torchbft.primitives.digests import sha256
 from torchbft.primitives.effects import Broadcast, Effect, Persist, Received, Send, Tick
 from torchbft.primitives.evidence import Evidence, Fault
 from torchbft.primitives.ids import Height, PeerId, Round, View
 from torchbft.primitives.keys import SigningKey
-from torchbft.primitives.runspec import Data, RunSpec, Training, new_member
+from torchbft.primitives.runspec import Data, RunSpec, Training
 from torchbft.primitives.wire import encode
 from torchbft.protocols.pbft.messages import (
     Proposal,
@@ -55,33 +56,19 @@ A, B, C, D = (PeerId(f"peer-{i}") for i in range(4))
 _T = TypeVar("_T")
 
 
-def key_of(name: str) -> SigningKey:
-    return SigningKey.derive(bytes(32), name)
-
-
-def run_of(n: int = 4, number_of_rounds: int = 2) -> RunSpec:
-    identity = b"\1" * 32
-    run = RunSpec(
-        name="test",
-        seed="07" * 32,
-        members=tuple(
-            new_member(name, SigningKey.derive(identity, name), key_of(name))
-            for name in (A, B, C, D)[:n]
-        ),
-        data=Data(samples=1000),
-        training=Training(rounds=number_of_rounds),
-    )
+def two_round_run(n: int = 4) -> RunSpec:
+    run = run_among((A, B, C, D)[:n], data=Data(samples=1000), training=Training(rounds=2))
     run.check()
     return run
 
 
-RUN = run_of()
+RUN = two_round_run()
 
 
 def machine(
     name: PeerId = A, run: RunSpec = RUN, records: dict[str, list[bytes]] | None = None
 ) -> PbftPeer:
-    return PbftPeer(run, name, key_of(name), sha256("secret", name.encode()), records or {})
+    return PbftPeer(run, name, voting_key(name), sha256("secret", name.encode()), records or {})
 
 
 def of_type(effects: Iterable[Effect], kind: type[_T]) -> list[_T]:
@@ -365,7 +352,7 @@ def test_a_peer_proposes_its_own_submission_when_it_leads() -> None:
 
 
 def test_a_single_peer_orders_its_own_transactions() -> None:
-    hosts = Hosts(run_of(1))
+    hosts = Hosts(two_round_run(1))
     hosts.start()
     hosts.until(lambda: hosts.all_at(1))
     (block,) = hosts.of(A, BlockCommitted)
@@ -465,7 +452,7 @@ def vote(
     run_id: bytes = RUN.run_id,
     key: SigningKey | None = None,
 ) -> Vote:
-    key = key or key_of(author)
+    key = key or voting_key(author)
     return sign_vote(key, run_id, author, kind, Height(1), View(view), digest)
 
 
@@ -492,7 +479,7 @@ def test_a_double_vote_reaches_the_ledger_as_evidence_and_convicts() -> None:
         hosts.carry_out(A, hosts.machines[A].handle(Received(D, LEDGER + encode(each)), hosts.now))
     (evidence,) = evidence_in(hosts.emitted[A])
     assert (evidence.fault, evidence.accused, evidence.round) == (Fault.DOUBLE_VOTE, D, 1)
-    assert evidence_checks(RUN)[Fault.DOUBLE_VOTE](evidence, key_of(D).public)
+    assert evidence_checks(RUN)[Fault.DOUBLE_VOTE](evidence, voting_key(D).public)
     persisted = [m.parse(record).statement for record in hosts.records[A]["statements"]]
     assert any(isinstance(statement, m.EvidenceTx) for statement in persisted)
 
@@ -530,7 +517,7 @@ def test_evidence_is_submitted_once_however_often_the_votes_arrive() -> None:
         (vote(), vote(digest=OTHER, kind=VoteKind.FINALIZE)),
         (vote(author=C), vote(digest=OTHER)),
         (vote(), vote(digest=OTHER, run_id=sha256("another run"))),
-        (vote(), vote(digest=OTHER, key=key_of(C))),
+        (vote(), vote(digest=OTHER, key=voting_key(C))),
     ],
     ids=["the same", "two views", "two kinds", "two authors", "another run", "forged"],
 )
@@ -549,9 +536,9 @@ def test_evidence_is_valid_only_in_its_own_run() -> None:
         return Evidence(Fault.DOUBLE_VOTE, D, 1, signed)
 
     check = evidence_checks(RUN)[Fault.DOUBLE_VOTE]
-    assert check(proof(RUN.run_id), key_of(D).public)
-    assert not check(proof(sha256("another run")), key_of(D).public)
-    assert not check(proof(RUN.run_id), key_of(C).public)
+    assert check(proof(RUN.run_id), voting_key(D).public)
+    assert not check(proof(sha256("another run")), voting_key(D).public)
+    assert not check(proof(RUN.run_id), voting_key(C).public)
 
 
 # --- Genesis --------------------------------------------------------------------------------------

@@ -1,34 +1,30 @@
 """Loops over a counter or over epochs keep their shape, and a rate by hand stays right."""
 
+from functools import partial
+
 import pytest
 import torch
 from torch.nn.functional import cross_entropy
 from torch.utils.data import DataLoader
 
+import small_runs
 import torchbft
 from checks import raises
 from paced_link import ScriptedNode
+from plain_member import take_step
 from torchbft.primitives.errors import MisuseError
-from torchbft.pytorch.solo import SoloNode, local_run
+from torchbft.pytorch.solo import SoloNode
 
 BY_HAND = "sets the learning rate by hand"
 
 
-def run_of(**training):
-    training = {"rounds": 3, "inner_steps": 4, "batch_size": 16} | training
-    return local_run(training=training, data={"mode": "private"})
+run_of = partial(small_runs.run_of, private=True, rounds=3, inner_steps=4, batch_size=16)
 
 
 def join(model, run=None, node=None):
     run = run or run_of()
     optimizer = torch.optim.SGD(model.parameters(), 0.1)
     return torchbft.join(run, model, optimizer, link=node or SoloNode(run), private=True), optimizer
-
-
-def train(model, optimizer, batch):
-    optimizer.zero_grad()
-    cross_entropy(model(batch[0]), batch[1]).backward()
-    optimizer.step()
 
 
 def state_after_one_round(model):
@@ -63,7 +59,7 @@ def test_steps_are_numbered_as_in_the_run(event, model, points, caplog):
     for step in swarm.steps():
         seen.append(step)
         optimizer.param_groups[0]["lr"] = 0.1 / (step + 1)
-        train(model, optimizer, points[:16])
+        take_step(model, optimizer, points[:16])
     assert (seen, swarm.over.status) == (expected, "finished")
     assert BY_HAND not in caplog.text
 
@@ -76,7 +72,7 @@ def test_a_rate_from_a_counter_that_went_wrong_gets_a_warning(
     swarm, optimizer = join(model, *node_with(event, model)[:2])
     for count, batch in enumerate(swarm.batches(points), 1):
         optimizer.param_groups[0]["lr"] = 0.1 if is_constant else 0.1 / count
-        train(model, optimizer, batch)
+        take_step(model, optimizer, batch)
     assert caplog.text.count(BY_HAND) == (event != "nothing" and not is_constant)
 
 
@@ -84,7 +80,7 @@ def test_a_rate_from_a_counter_that_went_wrong_gets_a_warning(
 def test_a_break_leaves_the_run_but_sends_its_last_step(last, status, model, points):
     swarm, optimizer = join(model)
     for step in swarm.steps():
-        train(model, optimizer, points[:16])
+        take_step(model, optimizer, points[:16])
         if step == last:
             break
     assert (swarm.over and swarm.over.status) == status
@@ -116,7 +112,7 @@ def test_a_loop_over_epochs_trains_as_one_over_all_batches(accumulate, model, po
 def test_a_break_from_an_epoch_after_the_last_step_still_sends_it(model, points):
     swarm, optimizer = join(model)
     for count, batch in enumerate(swarm.epoch(DataLoader(points, 4)), 1):
-        train(model, optimizer, batch)
+        take_step(model, optimizer, batch)
         if count == 12:
             break
     assert swarm.over.status == "finished"
@@ -129,7 +125,7 @@ def test_an_epoch_counts_real_steps_or_warns(accumulate, steps, model, points, c
     for _ in range(20):
         for count, batch in enumerate(swarm.epoch(DataLoader(points, 20)), 1):  # five batches
             if count % 2 == 0:
-                train(model, optimizer, batch)
+                take_step(model, optimizer, batch)
                 taken += 1
     assert (taken, "--accumulate" in caplog.text) == (steps, accumulate == 1)
 
@@ -139,7 +135,7 @@ def test_an_epoch_that_ends_with_a_break_loses_no_step(model, points):
     steps = 0
     for _ in range(20):
         for batch in swarm.epoch(DataLoader(points, 16)):
-            train(model, optimizer, batch)
+            take_step(model, optimizer, batch)
             steps += 1
             break
     assert (steps, swarm.over.status) == (12, "finished")

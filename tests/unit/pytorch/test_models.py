@@ -12,11 +12,11 @@ from torch.nn import functional
 from torch.utils.data import TensorDataset
 
 import torchbft
+from plain_member import train
 from torchbft.pytorch.session import Swarm
 from torchbft.pytorch.solo import LocalSwarm, SoloNode, local_run
 from torchbft.tensors.layout import StateLayout
 
-Loop = Callable[..., int]
 TRAINING = {"rounds": 3, "inner_steps": 4, "batch_size": 8}
 
 
@@ -27,7 +27,7 @@ def solo_session(model: nn.Module, **options: object) -> tuple[Swarm, torch.opti
 
 
 def together(
-    models: list[nn.Module], train: Callable[[int, Swarm, nn.Module], None], **run_fields: object
+    models: list[nn.Module], script: Callable[[int, Swarm, nn.Module], None], **run_fields: object
 ) -> LocalSwarm:
     """Run one session per model in threads until the run is over."""
     fields: dict[str, object] = {"training": TRAINING, "data": {"samples": 96}, **run_fields}
@@ -42,7 +42,7 @@ def together(
             private = run.data.mode == "private"
             session = torchbft.join(run, model, optimizer, private=private, link=link)
             session.optimizer = optimizer  # type: ignore[attr-defined]
-            train(index, session, model)
+            script(index, session, model)
         except BaseException as error:
             failed.append(error)
             raise
@@ -57,14 +57,14 @@ def together(
 
 
 def plain(points: TensorDataset) -> Callable[[int, Swarm, nn.Module], None]:
-    def train(index: int, session: Swarm, model: nn.Module) -> None:
+    def script(index: int, session: Swarm, model: nn.Module) -> None:
         optimizer = session.optimizer  # type: ignore[attr-defined]
         for x, y in session.batches(points):
             optimizer.zero_grad()
             functional.cross_entropy(model(x.to(next(model.parameters()).dtype)), y).backward()
             optimizer.step()
 
-    return train
+    return script
 
 
 def seeded(build: Callable[[], nn.Module], seed: int = 0) -> nn.Module:
@@ -125,12 +125,12 @@ def test_running_means_of_different_data_are_averaged() -> None:
     shards = [TensorDataset(torch.randn(96, 6) + mean, labels) for mean in (0.0, 10.0)]
     models = [seeded(lambda: nn.Sequential(nn.BatchNorm1d(6), nn.Linear(6, 3))) for _ in range(2)]
 
-    def train(index: int, session: Swarm, model: nn.Module) -> None:
+    def script(index: int, session: Swarm, model: nn.Module) -> None:
         plain(shards[index])(index, session, model)
 
     together(
         models,
-        train,
+        script,
         data={"mode": "private"},
         training={"rounds": 6, "inner_steps": 16, "batch_size": 8},
     )
@@ -145,11 +145,11 @@ def test_bfloat16_members_share_float32_master_weights(points: TensorDataset) ->
     models = [seeded(mlp, seed).to(torch.bfloat16) for seed in range(2)]
     states: dict[int, Tensor] = {}
 
-    def train(index: int, session: Swarm, model: nn.Module) -> None:
+    def script(index: int, session: Swarm, model: nn.Module) -> None:
         plain(points)(index, session, model)
         states[index] = session.state.parameters_D
 
-    together(models, train)
+    together(models, script)
     assert same(models)
     assert next(models[0].parameters()).dtype == torch.bfloat16
     master = states[0]
@@ -202,7 +202,7 @@ def test_frozen_parameters_stay_and_may_be_unfrozen_later(
 
 
 def test_parameters_that_join_the_optimizer_later_are_reset_too(
-    points: TensorDataset, model: nn.Module, loop: Loop
+    points: TensorDataset, model: nn.Module
 ) -> None:
     run = local_run(1, training=TRAINING, data={"samples": 96})
     optimizer = torch.optim.SGD(model[2].parameters(), lr=0.1, momentum=0.9)  # type: ignore[index,operator]
@@ -212,23 +212,23 @@ def test_parameters_that_join_the_optimizer_later_are_reset_too(
         if count == 1:
             optimizer.add_param_group({"params": list(model[0].parameters())})  # type: ignore[index,operator]
 
-    loop(swarm, model, optimizer, points, each=unfreeze)
+    train(swarm, model, optimizer, points, each=unfreeze)
     assert swarm.state.round == TRAINING["rounds"]
 
 
-def test_a_compiled_module_has_the_same_names_and_runs(points: TensorDataset, loop: Loop) -> None:
+def test_a_compiled_module_has_the_same_names_and_runs(points: TensorDataset) -> None:
     bare = seeded(mlp)
     compiled = torch.compile(bare, backend="eager")
     run = local_run(1, training=TRAINING, data={"samples": 96})
     optimizer = torch.optim.SGD(compiled.parameters(), lr=0.1)
     swarm = torchbft.join(run, compiled, optimizer, link=SoloNode(run))
     assert swarm.state.layout == StateLayout.from_module(bare)
-    loop(swarm, compiled, optimizer, points)
+    train(swarm, compiled, optimizer, points)
     assert torch.equal(values(bare)[0], swarm.state.parameters_D)
 
     other = seeded(mlp)
     plain_swarm, plain_optimizer = solo_session(other)
-    loop(plain_swarm, other, plain_optimizer, points)
+    train(plain_swarm, other, plain_optimizer, points)
     torch.testing.assert_close(values(other)[0], values(bare)[0])
 
 

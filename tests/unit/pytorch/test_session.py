@@ -5,7 +5,7 @@ from __future__ import annotations
 import copy
 import dataclasses
 import threading
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
@@ -18,6 +18,7 @@ from torch.utils.data import IterableDataset, TensorDataset
 
 import torchbft
 from checks import raises
+from plain_member import train
 from torchbft.primitives.errors import ConfigError, MisuseError
 from torchbft.pytorch.joining.start_state import initial_state
 from torchbft.pytorch.links.base import RoundStart, RunOver
@@ -27,7 +28,6 @@ from torchbft.tensors.defaults import standard_tensor_defaults
 from torchbft.tensors.layout import StateLayout
 from torchbft.tensors.state import AgreedState
 
-Loop = Callable[..., int]
 ROUNDS, STEPS, BATCH = 3, 4, 8
 
 
@@ -49,11 +49,11 @@ def flat(model: nn.Module) -> torch.Tensor:
 
 
 def test_a_loop_runs_all_rounds_and_ends_with_the_agreed_model(
-    points: TensorDataset, model: nn.Module, loop: Loop
+    points: TensorDataset, model: nn.Module
 ) -> None:
     node, optimizer = solo(), sgd(model)
     swarm = joined(node, model, optimizer)
-    assert loop(swarm, model, optimizer, points) == ROUNDS * STEPS
+    assert train(swarm, model, optimizer, points) == ROUNDS * STEPS
     assert isinstance(swarm.over, RunOver)
     assert swarm.over.status == "finished"
     assert swarm.state.round == ROUNDS
@@ -74,7 +74,7 @@ class Halting(SoloNode):
 
 @pytest.mark.parametrize("member", [True, False])
 def test_a_long_wait_and_a_halted_run_are_logged(
-    points: TensorDataset, model: nn.Module, loop: Loop, tmp_path: Path, member: bool,
+    points: TensorDataset, model: nn.Module, tmp_path: Path, member: bool,
     monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture,
 ) -> None:  # fmt: skip
     monkeypatch.setattr("torchbft.pytorch.driver.WAIT_SECONDS", 0.0)
@@ -84,30 +84,28 @@ def test_a_long_wait_and_a_halted_run_are_logged(
     name = node.swarm.run.members[0].name if member else "outsider"
     folder = tmp_path / "peers" / name
     swarm = Swarm(node.swarm.run, node, model, [optimizer], peer=name, folder=folder)
-    assert loop(swarm, model, optimizer, points) == 0
+    assert train(swarm, model, optimizer, points) == 0
     first, *_, last = caplog.messages
     expected = f"torchbft status {tmp_path}" if member else "its name or request file"
     assert first.endswith(expected)
     assert all(part in last for part in ("halted", "no quorum", "0 of 3"))
 
 
-def test_training_makes_the_agreed_model_better(
-    points: TensorDataset, model: nn.Module, loop: Loop
-) -> None:
+def test_training_makes_the_agreed_model_better(points: TensorDataset, model: nn.Module) -> None:
     x, y = points.tensors
     before = functional.cross_entropy(model(x), y).item()
     node, optimizer = solo(rounds=10), sgd(model)
-    loop(joined(node, model, optimizer), model, optimizer, points)
+    train(joined(node, model, optimizer), model, optimizer, points)
     assert functional.cross_entropy(model(x), y).item() < before / 2
 
 
 def test_updates_are_exchanged_only_inside_the_iterator(
-    points: TensorDataset, model: nn.Module, loop: Loop
+    points: TensorDataset, model: nn.Module
 ) -> None:
     node, optimizer = solo(), sgd(model)
     submitted: list[int] = []
     swarm = joined(node, model, optimizer)
-    loop(
+    train(
         swarm,
         model,
         optimizer,
@@ -176,7 +174,7 @@ def test_several_optimizers_step_in_one_loop(points: TensorDataset, model: nn.Mo
 
 @pytest.mark.parametrize("inner_state", ["reset", "keep"])
 def test_inner_state_is_reset_or_kept_between_rounds(
-    points: TensorDataset, model: nn.Module, loop: Loop, inner_state: str
+    points: TensorDataset, model: nn.Module, inner_state: str
 ) -> None:
     optimizer = torch.optim.AdamW(model.parameters(), lr=0.01)
     steps: list[int] = []
@@ -185,23 +183,23 @@ def test_inner_state_is_reset_or_kept_between_rounds(
         steps.append(int(optimizer.state[model[0].weight]["step"]))
 
     node = solo(inner_state=inner_state)
-    loop(joined(node, model, optimizer), model, optimizer, points, each=note)
+    train(joined(node, model, optimizer), model, optimizer, points, each=note)
     once = list(range(1, STEPS + 1))
     assert steps == (once * ROUNDS if inner_state == "reset" else [*range(1, ROUNDS * STEPS + 1)])
 
 
 def test_an_optimizer_with_initial_state_survives_a_reset(
-    points: TensorDataset, model: nn.Module, loop: Loop
+    points: TensorDataset, model: nn.Module
 ) -> None:
     optimizer = torch.optim.Adagrad(model.parameters(), lr=0.1)
     node = solo(inner_state="reset")
-    loop(joined(node, model, optimizer), model, optimizer, points)
+    train(joined(node, model, optimizer), model, optimizer, points)
     assert int(optimizer.state[model[0].weight]["step"]) == STEPS
 
 
 @pytest.mark.parametrize("kind", [torch.optim.SGD, torch.optim.AdamW, torch.optim.Adagrad])
 def test_optimizer_state_from_before_the_run_is_discarded(
-    points: TensorDataset, model: nn.Module, loop: Loop, kind: Any
+    points: TensorDataset, model: nn.Module, kind: Any
 ) -> None:
     """Otherwise every round would start with the momentum of a loaded checkpoint."""
     options = {"lr": 0.1, **({"momentum": 0.9} if kind is torch.optim.SGD else {})}
@@ -212,13 +210,13 @@ def test_optimizer_state_from_before_the_run_is_discarded(
     ends = []
     for optimizer in (fresh, used):
         model.load_state_dict(start)
-        loop(joined(solo(inner_state="reset"), model, optimizer), model, optimizer, points)
+        train(joined(solo(inner_state="reset"), model, optimizer), model, optimizer, points)
         ends.append(flat(model))
     assert torch.equal(*ends)
 
 
 def test_evaluation_and_saving_see_the_agreed_model(
-    points: TensorDataset, model: nn.Module, loop: Loop, tmp_path: Path
+    points: TensorDataset, model: nn.Module, tmp_path: Path
 ) -> None:
     node, optimizer = solo(), sgd(model)
     swarm = joined(node, model, optimizer)
@@ -234,7 +232,7 @@ def test_evaluation_and_saving_see_the_agreed_model(
     def training(count: int) -> None:
         assert model.training
 
-    loop(swarm, model, optimizer, points, each=training)
+    train(swarm, model, optimizer, points, each=training)
     assert seen == [(round, True) for round in range(ROUNDS)]
     assert node.swarm.reports[-1] == (ROUNDS - 1, "peer-00", 0.5, 0.25, None)
     last = AgreedState.load(tmp_path / f"{ROUNDS - 1}.safetensors")
@@ -242,12 +240,12 @@ def test_evaluation_and_saving_see_the_agreed_model(
 
 
 def test_a_measured_loss_alone_is_reported_with_the_mean_training_loss(
-    points: TensorDataset, model: nn.Module, loop: Loop
+    points: TensorDataset, model: nn.Module
 ) -> None:
     node, optimizer = solo(), sgd(model)
     swarm = joined(node, model, optimizer)
     swarm.on_round(lambda round: 1.5)
-    loop(swarm, model, optimizer, points, each=lambda count: swarm.record(float(count)))
+    train(swarm, model, optimizer, points, each=lambda count: swarm.record(float(count)))
     first = node.swarm.reports[0]
     assert first[2:] == (1.5, None, sum(range(1, STEPS + 1)) / STEPS)
 
@@ -262,7 +260,7 @@ def test_break_leaves_the_run(points: TensorDataset, model: nn.Module) -> None:
 
 
 def test_a_second_loop_is_rejected_or_warned_about(
-    points: TensorDataset, model: nn.Module, loop: Loop, caplog: pytest.LogCaptureFixture
+    points: TensorDataset, model: nn.Module, caplog: pytest.LogCaptureFixture
 ) -> None:
     """As in a notebook: the second loop would wait for batches that the first still holds."""
     node = solo()
@@ -274,9 +272,9 @@ def test_a_second_loop_is_rejected_or_warned_about(
     assert not node.swarm.active
     optimizer = sgd(model)
     swarm = joined(solo(), model, optimizer)
-    assert loop(swarm, model, optimizer, points) == ROUNDS * STEPS
+    assert train(swarm, model, optimizer, points) == ROUNDS * STEPS
     assert not caplog.messages
-    assert loop(swarm, model, optimizer, points) == 0
+    assert train(swarm, model, optimizer, points) == 0
     assert "one loop over batches() runs through all rounds" in caplog.text
 
 
@@ -308,7 +306,7 @@ def test_an_interrupt_in_the_loop_body_leaves_the_run_at_the_end_of_with(
 
 
 def test_an_interrupt_while_waiting_for_the_others_leaves_the_run(
-    points: TensorDataset, model: nn.Module, loop: Loop, monkeypatch: pytest.MonkeyPatch
+    points: TensorDataset, model: nn.Module, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     node, optimizer = solo(), sgd(model)
 
@@ -317,12 +315,12 @@ def test_an_interrupt_while_waiting_for_the_others_leaves_the_run(
 
     monkeypatch.setattr(node, "outcome", interrupted)
     with pytest.raises(KeyboardInterrupt):
-        loop(joined(node, model, optimizer), model, optimizer, points)
+        train(joined(node, model, optimizer), model, optimizer, points)
     assert not node.swarm.active
 
 
 def test_a_void_round_changes_nothing_and_its_samples_are_trained_once_more(
-    points: TensorDataset, model: nn.Module, loop: Loop
+    points: TensorDataset, model: nn.Module
 ) -> None:
     run = local_run(
         1,
@@ -339,7 +337,7 @@ def test_a_void_round_changes_nothing_and_its_samples_are_trained_once_more(
         if count == STEPS:
             at_start.append(swarm.state.parameters_D)
 
-    loop(swarm, model, optimizer, points, each=note)
+    train(swarm, model, optimizer, points, each=note)
     assert torch.equal(at_start[0], start)
     assert rounds == [0, 1]
     assert swarm.state.inner_step == 2 * STEPS
@@ -350,12 +348,12 @@ def test_a_void_round_changes_nothing_and_its_samples_are_trained_once_more(
 
 @pytest.mark.parametrize("measured", [3, np.float64(3), torch.tensor(3.0), (3, np.float32(1))])
 def test_callback_results_are_reported_as_floats(
-    points: TensorDataset, model: nn.Module, loop: Loop, measured: Any
+    points: TensorDataset, model: nn.Module, measured: Any
 ) -> None:
     node, optimizer = solo(), sgd(model)
     swarm = joined(node, model, optimizer)
     swarm.on_round(lambda round: measured)
-    loop(swarm, model, optimizer, points)
+    train(swarm, model, optimizer, points)
     assert node.swarm.reports
     for _, _, loss, accuracy, _ in node.swarm.reports:
         assert (type(loss), loss) == (float, 3.0)
@@ -464,10 +462,11 @@ def other_defaults() -> Iterator[None]:
     torch.set_default_device(None)
 
 
+@pytest.mark.covering
 @pytest.mark.parametrize("codec", ["float32", "bfloat16", "int8", "compact", "topk:64:8"])
 @pytest.mark.parametrize("contribution", ["pseudo_gradient", "momentum"])
 def test_default_dtype_and_device_do_not_change_the_result(
-    points: TensorDataset, model: nn.Module, loop: Loop, codec: str, contribution: str,
+    points: TensorDataset, model: nn.Module, codec: str, contribution: str,
     request: pytest.FixtureRequest,
 ) -> None:  # fmt: skip
     steps = 1 if contribution == "momentum" else STEPS
@@ -479,7 +478,7 @@ def test_default_dtype_and_device_do_not_change_the_result(
         mine = copy.deepcopy(model)
         optimizer = sgd(mine)
         swarm = joined(WithStandardDefaults(run), mine, optimizer)
-        loop(swarm, mine, optimizer, points)
+        train(swarm, mine, optimizer, points)
         return swarm.state.root()
 
     expected = trained()
@@ -488,7 +487,7 @@ def test_default_dtype_and_device_do_not_change_the_result(
 
 
 def test_a_long_round_trains_under_another_default_device(
-    points: TensorDataset, loop: Loop, request: pytest.FixtureRequest
+    points: TensorDataset, request: pytest.FixtureRequest
 ) -> None:
     """The model has no buffers, and the empty buffer tensors must still be on the CPU."""
     training = {"rounds": 1, "inner_steps": 16, "batch_size": BATCH}
@@ -496,7 +495,7 @@ def test_a_long_round_trains_under_another_default_device(
     optimizer = sgd(mine)
     request.getfixturevalue("other_defaults")
     swarm = joined(WithStandardDefaults(run), mine, optimizer)
-    assert loop(swarm, mine, optimizer, points) == 16
+    assert train(swarm, mine, optimizer, points) == 16
 
 
 def test_join_rejects_a_model_that_members_cannot_agree_on(model: nn.Module) -> None:

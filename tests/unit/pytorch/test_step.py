@@ -6,72 +6,35 @@ import copy
 import dataclasses
 import pickle
 import re
-from collections.abc import Iterable
+from functools import partial
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
 
 import pytest
 import torch
-from torch import Tensor, nn
+from torch import nn
 from torch.nn import functional
 from torch.utils.data import DataLoader, TensorDataset
 
-import torchbft
 from checks import raises
+from plain_member import Member
+from small_runs import run_of
 from torchbft.primitives.errors import MisuseError
 from torchbft.pytorch.links.base import RoundStart, RunOver
-from torchbft.pytorch.session import Swarm
-from torchbft.pytorch.solo import SoloNode, local_run
+from torchbft.pytorch.solo import SoloNode
 
 ROUNDS, STEPS, BATCH = 3, 4, 8
 
 
-class Member:
-    """A model with dropout, buffers, momentum and a scheduler, joined to a run of one."""
-
-    def __init__(self, *, private: bool = False, node: Any = SoloNode, **training: Any) -> None:
-        fields = {"rounds": ROUNDS, "inner_steps": STEPS, "batch_size": BATCH, **training}
-        data = {"mode": "private"} if private else {"samples": 96}
-        run = local_run(1, training=fields, data=data)
-        torch.manual_seed(0)
-        layers = (nn.Linear(6, 8), nn.BatchNorm1d(8), nn.Dropout(0.3), nn.Linear(8, 3))
-        self.model, self.node = nn.Sequential(*layers), node(run)
-        self.optimizer = torch.optim.SGD(self.model.parameters(), lr=0.1, momentum=0.9)
-        self.scheduler = torch.optim.lr_scheduler.ExponentialLR(self.optimizer, 0.9)
-        self.swarm: Swarm = torchbft.join(
-            run, self.model, self.optimizer, self.scheduler, link=self.node, private=private
-        )
-        self.seen = 0
-
-    def train(self, x: Tensor, y: Tensor) -> bool:
-        """Train on one batch; returns whether the optimizer stepped."""
-        functional.cross_entropy(self.model(x), y).backward()
-        self.seen += 1
-        if self.seen % self.swarm.run.training.accumulate:
-            return False
-        self.optimizer.step()
-        self.scheduler.step()
-        self.optimizer.zero_grad()
-        return True
-
-    def run_steps(self, loader: Iterable[Any]) -> bytes:
-        while not self.swarm.over:
-            for x, y in loader:
-                if self.train(x, y) and not self.swarm.step():
-                    break
-        return self.swarm.state.root()
-
-    def run_batches(self, data: Any) -> bytes:
-        for x, y in self.swarm.batches(data):
-            self.train(x, y)
-        return self.swarm.state.root()
-
-    def holds_agreed_model(self) -> bool:
-        agreed = copy.deepcopy(self.model)
-        self.swarm.state.load_into(agreed)
-        pairs = zip(agreed.state_dict().values(), self.model.state_dict().values(), strict=True)
-        return all(torch.equal(*pair) for pair in pairs)
+def join(*, node: Any = SoloNode, private: bool = False, **training: Any) -> Member:
+    """Return the only member of a run. It has dropout, buffers, momentum and a scheduler."""
+    sizes = {"rounds": ROUNDS, "inner_steps": STEPS, "batch_size": BATCH}
+    run = run_of(private=private, **sizes | training)
+    torch.manual_seed(0)
+    model = nn.Sequential(nn.Linear(6, 8), nn.BatchNorm1d(8), nn.Dropout(0.3), nn.Linear(8, 3))
+    schedule = partial(torch.optim.lr_scheduler.ExponentialLR, gamma=0.9)
+    return Member(run, model, node(run), momentum=0.9, schedule=schedule, private=private)
 
 
 def fixed_batches(points: TensorDataset) -> list[Any]:
@@ -91,8 +54,8 @@ def fixed_batches(points: TensorDataset) -> list[Any]:
 def test_step_with_the_sampler_reaches_the_model_of_batches(
     points: TensorDataset, workers: int, options: dict[str, Any], caplog: pytest.LogCaptureFixture
 ) -> None:
-    expected = Member(**options).run_batches(points)
-    member = Member(**options)
+    expected = join(**options).run_batches(points)
+    member = join(**options)
     sampler = member.swarm.batch_sampler(points)
     loader = DataLoader(points, batch_sampler=sampler, num_workers=workers)
     assert member.run_steps(loader) == expected
@@ -120,16 +83,16 @@ class Ahead(SoloNode):
 def test_the_first_step_counts_without_begin(
     points: TensorDataset, options: dict[str, Any]
 ) -> None:
-    batches, explicit = fixed_batches(points), Member(private=True, **options)
+    batches, explicit = fixed_batches(points), join(private=True, **options)
     assert explicit.swarm.begin()
     expected = explicit.run_steps(batches)
-    implicit = Member(private=True, **options)
+    implicit = join(private=True, **options)
     assert implicit.run_steps(batches) == expected
     assert implicit.seen == explicit.seen
 
 
 def test_a_first_step_that_calls_no_module_counts() -> None:
-    member = Member(private=True)
+    member = join(private=True)
     weight = member.model[0].weight
     before = weight.detach().clone()
     weight.sum().backward()
@@ -139,21 +102,21 @@ def test_a_first_step_that_calls_no_module_counts() -> None:
 
 
 def test_a_warm_up_step_before_batches_changes_nothing(points: TensorDataset) -> None:
-    expected = Member().run_batches(points)
-    member = Member()
+    expected = join().run_batches(points)
+    member = join()
     member.train(*points[:BATCH])
     assert member.run_batches(points) == expected
 
 
 def test_a_copy_of_the_model_does_not_open_a_round(points: TensorDataset) -> None:
-    member = Member()
+    member = join()
     for clone in (copy.deepcopy(member.model), pickle.loads(pickle.dumps(member.model))):
         clone(points.tensors[0])
     assert not member.node.swarm._starts
 
 
 def test_step_exchanges_once_per_round_and_returns_false_at_the_end(points: TensorDataset) -> None:
-    member, exchanged, results = Member(private=True), [], []
+    member, exchanged, results = join(private=True), [], []
     member.swarm.on_round(lambda round: exchanged.append((round, member.seen)))
     for x, y in fixed_batches(points):
         member.train(x, y)
@@ -165,7 +128,7 @@ def test_step_exchanges_once_per_round_and_returns_false_at_the_end(points: Tens
 def test_steps_after_the_end_are_undone_with_one_warning(
     points: TensorDataset, caplog: pytest.LogCaptureFixture
 ) -> None:
-    member = Member(private=True)
+    member = join(private=True)
     member.run_steps(fixed_batches(points))
     for _ in range(2):
         member.train(*points[:BATCH])
@@ -176,7 +139,7 @@ def test_steps_after_the_end_are_undone_with_one_warning(
 
 
 def test_leaving_mid_round_restores_the_agreed_model(points: TensorDataset) -> None:
-    member = Member(private=True)
+    member = join(private=True)
     with member.swarm:
         for x, y in fixed_batches(points)[: STEPS + 1]:
             member.train(x, y)
@@ -189,25 +152,25 @@ def test_leaving_mid_round_restores_the_agreed_model(points: TensorDataset) -> N
 def test_ignoring_assigned_samples_warns_once(
     points: TensorDataset, caplog: pytest.LogCaptureFixture
 ) -> None:
-    Member().run_steps(fixed_batches(points))
+    join().run_steps(fixed_batches(points))
     assert ["batch_sampler" in message for message in caplog.messages] == [True]
 
 
 def test_step_and_batches_cannot_be_mixed(points: TensorDataset) -> None:
-    swarm = Member().swarm
+    swarm = join().swarm
     batches = swarm.batches(points)
     next(batches)
     with raises(MisuseError, "mixed-loop-styles") as caught:
         swarm.step()
     assert caught.value.hint
-    swarm = Member().swarm
+    swarm = join().swarm
     swarm.begin()
     with raises(MisuseError, "mixed-loop-styles"):
         swarm.batches(points)
 
 
 def test_a_batch_skipped_without_step_still_ends_its_round(points: TensorDataset) -> None:
-    member = Member()
+    member = join()
     loader = DataLoader(points, batch_sampler=member.swarm.batch_sampler(points))
     while not member.swarm.over:
         for index, (x, y) in enumerate(loader):
@@ -219,13 +182,13 @@ def test_a_batch_skipped_without_step_still_ends_its_round(points: TensorDataset
 
 
 def test_a_loop_that_never_steps_is_an_error(points: TensorDataset) -> None:
-    sampler = Member().swarm.batch_sampler(points)
+    sampler = join().swarm.batch_sampler(points)
     with raises(MisuseError, "missing-step"):
         [list(sampler) for _ in range(10)]
 
 
 def test_a_step_per_accumulated_batch_is_an_error(points: TensorDataset) -> None:
-    member = Member(accumulate=2)
+    member = join(accumulate=2)
     loader = DataLoader(points, batch_sampler=member.swarm.batch_sampler(points))
     with raises(MisuseError, "too-many-steps"):
         [(member.train(x, y), member.swarm.step()) for x, y in loader]
@@ -239,7 +202,7 @@ def test_a_compiled_model_keeps_its_first_step_and_is_compiled_once(points: Tens
         return graph
 
     torch.compiler.reset()
-    member = Member(private=True)
+    member = join(private=True)
     before = member.model[0].weight.detach().clone()
     member.model = torch.compile(member.model, backend=backend, fullgraph=True)  # type: ignore[assignment]
     for x, y in fixed_batches(points)[:2]:
@@ -254,7 +217,7 @@ def test_the_loops_of_the_manual_reach_the_same_model(points: TensorDataset) -> 
     roots = []
     batches, _, _, step, *_ = re.findall(r"```python\n(.*?)```", manual, re.DOTALL)
     for code in (batches, step):
-        member = Member()
+        member = join()
         package = SimpleNamespace(join=lambda *_, swarm=member.swarm: swarm)
         given = {"train_set": points, "loss_fn": functional.cross_entropy, "torchbft": package}
         exec(code, {**vars(member), **given, "DataLoader": DataLoader})

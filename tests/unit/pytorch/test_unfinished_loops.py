@@ -7,23 +7,15 @@ import pytest
 import torch
 from torch.nn import functional
 
-import torchbft
 from checks import raises
+from plain_member import Member
+from small_runs import run_of
 from torchbft.primitives.errors import MisuseError
-from torchbft.pytorch.solo import SoloNode, local_run
 
 
 def session(model):
-    run = local_run(1, training={"rounds": 3, "inner_steps": 4}, data={"samples": 96})
-    optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
-    swarm = torchbft.join(run, model, optimizer, link=SoloNode(run))
-
-    def step(x, y):
-        optimizer.zero_grad()
-        functional.cross_entropy(model(x), y).backward()
-        optimizer.step()
-
-    return swarm, step
+    member = Member(run_of(rounds=3, inner_steps=4), model)
+    return member.swarm, member.train
 
 
 def is_agreed(swarm):

@@ -25,7 +25,7 @@ def own(number):
     return [SiteReport(number, "a", {"eval_loss": LOSSES[number], "dice": LOSSES[number]})]
 
 
-def train(folder, records=own):
+def retained_rounds(folder, records=own):
     """Return the rounds that are kept besides the last three, and the warning."""
     warning = ""
     for number in range(len(LOSSES)):
@@ -53,12 +53,12 @@ def train(folder, records=own):
 )
 def test_the_policy_decides_which_rounds_stay(folder, policy, kept):
     update_policy(folder, RUN, **policy)
-    assert train(folder) == (kept, "")
+    assert retained_rounds(folder) == (kept, "")
 
 
 def test_the_budget_goes_to_the_best_and_then_the_named_rounds(folder):
     update_policy(folder, RUN, rounds=[0], every=1, budget_bytes=3 * SIZE + 1)
-    kept, warning = train(folder)
+    kept, warning = retained_rounds(folder)
     assert kept == [0, 2, 6]
     assert "--budget" in warning
 
@@ -69,7 +69,7 @@ def test_a_byzantine_site_cannot_choose_the_best_round(folder):
         reports = [SiteReport(number, site, {"loss": x}) for site, x in losses.items()]
         return [CountedSites(number, tuple("abcd"), 1), *reports]
 
-    assert train(folder, shared) == ([2], "")
+    assert retained_rounds(folder, shared) == ([2], "")
 
 
 def test_a_byzantine_site_cannot_choose_the_best_round_by_withholding_summaries(folder):
@@ -78,7 +78,7 @@ def test_a_byzantine_site_cannot_choose_the_best_round_by_withholding_summaries(
         reports = [SiteReport(number, site, {"loss": LOSSES[number]}) for site in sites]
         return [CountedSites(number, tuple("abcd"), 1), *reports]
 
-    assert train(folder, shared) == ([2], "")
+    assert retained_rounds(folder, shared) == ([2], "")
 
 
 def test_a_round_without_a_summary_does_not_win_because_this_site_is_easier(folder):
@@ -87,17 +87,17 @@ def test_a_round_without_a_summary_does_not_win_because_this_site_is_easier(fold
         reports = [SiteReport(number, site, {"loss": x}) for site, x in losses.items()]
         return [CountedSites(number, tuple("abcd"), 1), *reports]
 
-    assert train(folder, shared) == ([2], "")
+    assert retained_rounds(folder, shared) == ([2], "")
 
 
 def test_a_metric_that_nobody_reports_gives_a_warning(folder):
     update_policy(folder, RUN, best="dize")
-    assert "'dize'" in train(folder)[1]
+    assert "'dize'" in retained_rounds(folder)[1]
 
 
 def test_a_damaged_policy_deletes_nothing_that_was_kept(folder):
     update_policy(folder, RUN, every=2)
-    train(folder)
+    retained_rounds(folder)
     (folder / POLICY_FILE).write_text("every = [")
     store = CheckpointStore(folder / "checkpoints", choose=Retention(RUN, folder).choose)
     store.save(11, bytes(SIZE))

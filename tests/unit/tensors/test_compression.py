@@ -153,6 +153,7 @@ def test_topk_sends_no_zeros() -> None:
     assert payload[HEADER.size :] == struct.pack("<HHBBHb", 0, 1, 0, 120, 6, 64)
 
 
+@pytest.mark.covering(pairs=True)
 @pytest.mark.parametrize("name", NAMES)
 @pytest.mark.parametrize("bad", [torch.nan, -torch.nan, torch.inf, -torch.inf])
 @pytest.mark.parametrize("place", [0, 100, 257])

@@ -14,6 +14,7 @@ def random_logits(seed, shape, spread, dtype=torch.float32):
     return logits.to(dtype)
 
 
+@pytest.mark.covering(pairs=True)
 @pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16, torch.float64])
 @pytest.mark.parametrize("temperature", [1e-300, 0.01, 1.0, 50.0])
 @pytest.mark.parametrize("spread", [0.0, 3.0, 1e6])

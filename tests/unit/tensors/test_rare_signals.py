@@ -128,6 +128,7 @@ def test_a_version_2_run_still_erases_a_rare_row():
     assert not step(start("median", version=2), rows, 1, "median")[1][RARE].any()
 
 
+@pytest.mark.covering(pairs=True)
 @pytest.mark.parametrize(
     "codec", ["float32", "int8", "compact", "mask:parts=2", "sparseloco:chunk=64,k=8"]
 )

@@ -1,5 +1,6 @@
 """The kernels of a round give the reference's bytes, at every SIMD level and thread count."""
 
+import json
 import os
 import subprocess
 import sys
@@ -15,6 +16,7 @@ import round_cases
 from kernel_builds import COMPILER, built, built_level
 from kernel_selection import use_kernels
 from round_cases import CASES, OUTER, mask_updates, model_of
+from thinning import further
 from torchbft import robust
 from torchbft.tensors import kernels, threads
 from torchbft.tensors.advance import LedgerFields, advance, aggregate_round
@@ -30,6 +32,17 @@ pytestmark = [
     pytest.mark.skipif(not kernels.built(), reason="the extension was not built"),
 ]
 SEEDS = [(name, seed) for name, (_, count) in CASES.items() for seed in range(count)]
+COVERING_SEEDS = {
+    "outer_step": (0, 1, 2, 3, 4, 5, 6),
+    "aggregation": (1, 2, 3, 4, 5, 6, 8),
+    "training": (0, 2, 4, 6, 8, 10, 12),
+}
+"""Seeds that together make nearly all of a case's choices, such as its rule, parts and bits."""
+COVERING = [(name, seed) for name, seed in SEEDS if seed in COVERING_SEEDS[name]]
+OTHERS = [case for case in SEEDS if case not in COVERING]
+each_set_of_seeds = pytest.mark.parametrize(
+    "seeds", [COVERING, further(OTHERS)], ids=["covering", "others"]
+)
 LEDGER = LedgerFields(1, 1, 0, 0, bytes(32), bytes(32))
 
 
@@ -50,7 +63,7 @@ def small_jobs(monkeypatch):
     monkeypatch.setattr(blocks, "COMPILED_COLUMNS", 1 << 13)
 
 
-@pytest.mark.parametrize(("name", "seed"), SEEDS)
+@pytest.mark.parametrize(("name", "seed"), [*COVERING, *(further(*case) for case in OTHERS)])
 def test_the_kernels_match_the_reference_on_any_threads(name, seed, request):
     expected = reference(name, seed)
     with threads.using_threads(lambda: 1):
@@ -60,10 +73,11 @@ def test_the_kernels_match_the_reference_on_any_threads(name, seed, request):
         assert digest(name, seed) == expected
 
 
+@each_set_of_seeds
 @pytest.mark.slow
 @pytest.mark.parametrize("level", range(len(kernels.LEVELS)), ids=kernels.LEVELS)
-def test_every_simd_level_matches_the_reference(level):
-    expected = {case: reference(*case) for case in SEEDS[level::2]}
+def test_every_simd_level_matches_the_reference(level, seeds):
+    expected = {case: reference(*case) for case in seeds[level::2]}
     with use_kernels(built_level(level)):
         assert {case: digest(*case) for case in expected} == expected
 
@@ -124,7 +138,7 @@ def test_a_huge_value_and_threads_leave_the_root_of_any_codec(codec):
 
 
 SANITIZED = """
-import ctypes, sys
+import ctypes, json, sys
 from pathlib import Path
 import numpy as np
 from round_cases import CASES
@@ -134,20 +148,20 @@ from torchbft.tensors.kernels import round
 # Exact allocations, since a reused buffer would hide an overflow.
 kernels.scratch = round.scratch = ctypes.create_string_buffer
 levels = kernels.load(Path(sys.argv[1]))
-for function, count in CASES.values():
-    for seed in range(count):
-        kernels.built = lambda: levels[: 1 + seed % len(levels)]
-        kernels.active.cache_clear()
-        function(seed)
+for name, seed in json.loads(sys.argv[2]):
+    kernels.built = lambda: levels[: 1 + seed % len(levels)]
+    kernels.active.cache_clear()
+    CASES[name][0](seed)
 print("clean", flush=True)
 edges, short, counts = np.array([0, 256]), np.zeros(1500, np.uint8), np.zeros(1, np.int64)
 levels[0].round._count(0, short.ctypes.data + 1490, edges.ctypes.data, 1, counts.ctypes.data)
 """
 
 
+@each_set_of_seeds
 @pytest.mark.slow
 @pytest.mark.skipif(sys.platform != "linux", reason="preloads GCC's libasan")
-def test_the_sanitizers_find_nothing_but_a_deliberate_overflow():
+def test_the_sanitizers_find_nothing_but_a_deliberate_overflow(seeds):
     library = built("-O0", "-fsanitize=address,undefined", "-fno-sanitize-recover=all")
     preloaded = [
         subprocess.check_output([COMPILER, f"-print-file-name={name}"], text=True).strip()
@@ -159,7 +173,7 @@ def test_the_sanitizers_find_nothing_but_a_deliberate_overflow():
         "PYTHONMALLOC": "malloc",
         "PYTHONPATH": os.pathsep.join([str(Path(round_cases.__file__).parent), *sys.path]),
     }
-    command = [sys.executable, "-c", SANITIZED, library]
+    command = [sys.executable, "-c", SANITIZED, library, json.dumps(seeds)]
     ran = subprocess.run(command, env=environment, capture_output=True, text=True, check=False)
     assert ran.stdout == "clean\n", ran.stderr[-4000:]
     assert "heap-buffer-overflow" in ran.stderr

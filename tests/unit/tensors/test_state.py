@@ -252,7 +252,7 @@ def bf16_model() -> nn.Module:
     return nn.Sequential(nn.Linear(6, 5), nn.Linear(5, 2)).to(torch.bfloat16)
 
 
-def train(model: nn.Module, seed: int) -> None:
+def move_weights(model: nn.Module, seed: int) -> None:
     generator = torch.Generator().manual_seed(seed)
     for _ in range(3):
         x = torch.randn(8, 6, generator=generator).to(torch.bfloat16)
@@ -268,7 +268,7 @@ def test_bf16_models_agree_on_a_float32_master() -> None:
         for peer, state in enumerate(states):
             model = bf16_model()
             state.load_into(model)
-            train(model, 10 * number + peer)
+            move_weights(model, 10 * number + peer)
             updates.append((PeerId(f"p{peer}"), difference(state, model)))
         ledger = LedgerFields(number + 1, 3, 0, 0, DIGEST, DIGEST)
         arrivals = [updates, updates[::-1], updates[1:] + updates[:1]]

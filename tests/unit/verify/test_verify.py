@@ -107,6 +107,7 @@ def test_one_peer_directory_is_enough(copied: Path) -> None:
     assert verify(copied).ok
 
 
+@pytest.mark.covering
 @pytest.mark.parametrize("log", LOGS)
 @pytest.mark.parametrize("seed", range(5))
 def test_any_flipped_byte_of_a_log_is_located(copied: Path, log: str, seed: int) -> None:
@@ -118,6 +119,7 @@ def test_any_flipped_byte_of_a_log_is_located(copied: Path, log: str, seed: int)
     assert any(str(path) in p.where and "byte" in p.what for p in verdict.problems)
 
 
+@pytest.mark.covering
 @pytest.mark.parametrize("log", LOGS)
 @pytest.mark.parametrize("at", [0, 15, 16, 19, 20, 23, -1, -32, -33])
 def test_flipped_bytes_at_the_edges_of_a_log(copied: Path, log: str, at: int) -> None:

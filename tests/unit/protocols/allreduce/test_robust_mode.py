@@ -58,6 +58,7 @@ def banned(group: CollectiveCluster) -> dict[PeerId, str]:
     return found[0]
 
 
+@pytest.mark.covering(pairs=True)
 @pytest.mark.parametrize("mode", ["robust", "strict"])
 @pytest.mark.parametrize("rule", [BY_COORDINATE, BY_DISTANCE, "krum(variant=allouah)"])
 @pytest.mark.parametrize("members", slow_except([1, 2, 3, 4, 7], 1, 2, 4))

@@ -8,6 +8,7 @@ import torch
 from simulations.gossip_world import GossipWorld
 
 from checks import raises
+from thinning import further
 from torchbft.attacks.dissensus import Dissensus
 from torchbft.primitives.effects import Received
 from torchbft.primitives.errors import HaltError
@@ -102,7 +103,7 @@ def test_nobody_starts_before_a_quorum_is_ready_and_the_wait_is_reported():
     assert last_mixed(world, a) == {b}
 
 
-@pytest.mark.parametrize("effects", [0, 8, 15])
+@pytest.mark.parametrize("effects", [further(0), 8, further(15)])
 def test_a_crashed_member_catches_up_and_never_signs_twice(effects):
     world = world_of(4, descend, rounds=30, codec="int8", byzantine=1, seed=effects)
     victim, other = world.names[:2]

@@ -39,7 +39,7 @@ HARMFUL = (0.5, 0.0)
 COMPLETE = Gossip(topology="complete", byzantine=1, rule="nearest")
 
 
-class Member:
+class ScreeningPeer:
     """Starts each step at the origin. Only its first parameter affects the loss."""
 
     def __init__(self, byzantine=1, rule="nearest", batches=4, loss=abs):
@@ -83,13 +83,13 @@ def _no_random_trials(monkeypatch):
 @pytest.mark.parametrize("batches", [4, 0], ids=["screened", "control"])
 @pytest.mark.parametrize("distances", [(0.5, 0.5, 0.5), (1.5, 1.5, 1.5), (0.5, 1.5, 1.6)])
 def test_colluders_are_left_out_although_each_hides_the_others(rule, batches, distances):
-    member = Member(3, rule, batches, loss=math.sqrt)
+    member = ScreeningPeer(3, rule, batches, loss=math.sqrt)
     member.mix(**{name: (far, 0.0) for name, far in zip("xyz", distances, strict=True)})
     assert (member.harm == 0) == bool(batches)
 
 
 def test_a_quiet_step_takes_two_forward_passes_and_a_rise_starts_a_trial(monkeypatch):
-    member = Member()
+    member = ScreeningPeer()
     steps = [member.mix() for _ in range(10)]
     assert [number for number, mixed in enumerate(steps) if mixed.had_trial] == [0, 1, 2, 4, 8]
     assert (member.passes, any(mixed.excluded for mixed in steps)) == (2, False)
@@ -100,7 +100,7 @@ def test_a_quiet_step_takes_two_forward_passes_and_a_rise_starts_a_trial(monkeyp
 
 
 def test_exclusions_end_and_grow():
-    member = Member()
+    member = ScreeningPeer()
     for term in (3, 12, 48):
         steps = [member.mix(x=HARMFUL), *(member.mix(x=(0.0, 0.5)) for _ in range(term))]
         assert [mixed.excluded for mixed in steps] == [("x",)] * term + [()]
@@ -108,7 +108,7 @@ def test_exclusions_end_and_grow():
 
 
 def test_an_earlier_exclusion_makes_room():
-    member = Member()
+    member = ScreeningPeer()
     assert member.mix(a=HARMFUL).excluded == ("a",)
     assert member.mix(b=HARMFUL).excluded == ("b",)
 
@@ -116,7 +116,7 @@ def test_an_earlier_exclusion_makes_room():
 @pytest.mark.parametrize(("harm", "excluded"), [(0.2, ()), (0.9, ("a",))])
 def test_a_neighbour_stays_unless_it_causes_most_of_the_rise(harm, excluded):
     others = dict.fromkeys("bcd", (0.1, 1.0))
-    assert Member().mix(a=(harm, 0.0), **others).excluded == excluded
+    assert ScreeningPeer().mix(a=(harm, 0.0), **others).excluded == excluded
 
 
 @pytest.mark.parametrize("rule", ["clip", "nearest"])
@@ -129,17 +129,17 @@ def test_excluding_an_honest_neighbour_does_not_lengthen_an_attackers_pull(rule)
 def test_no_losses_exclude_more_than_the_bound(seed):
     random = Random(seed)
     values = (-1.0, 0.0, 1.0, 3e38, math.inf, math.nan)
-    member = Member(2, ("clip", "nearest")[seed % 2], loss=lambda _: random.choice(values))
+    member = ScreeningPeer(2, ("clip", "nearest")[seed % 2], loss=lambda _: random.choice(values))
     assert max(len(member.mix(x=HARMFUL).excluded) for _ in range(20)) == 2
 
 
 def test_nan_is_harm_unless_every_model_has_it():
-    assert Member(loss=lambda x: math.nan if x else 0.0).mix(x=HARMFUL).excluded == ("x",)
-    assert Member(loss=lambda _: math.nan).mix(x=HARMFUL).unchecked
+    assert ScreeningPeer(loss=lambda x: math.nan if x else 0.0).mix(x=HARMFUL).excluded == ("x",)
+    assert ScreeningPeer(loss=lambda _: math.nan).mix(x=HARMFUL).unchecked
 
 
 def test_an_unchecked_step_has_its_reason_and_keeps_the_exclusions():
-    member = Member()
+    member = ScreeningPeer()
     assert not member.mix(x=HARMFUL).unchecked
     member.measure = lambda _: "no trainer"
     mixed = member.mix(x=HARMFUL)
@@ -243,7 +243,7 @@ def test_each_measurement_is_answered_once_if_the_trainer_fails_hangs_or_decline
 
 @pytest.mark.parametrize("rule", ["clip", "nearest"])
 def test_two_neighbours_that_each_break_the_loss_never_reach_the_model(rule):
-    member = Member(byzantine=2, rule=rule, loss=lambda harm: math.nan if harm else 1.0)
+    member = ScreeningPeer(byzantine=2, rule=rule, loss=lambda harm: math.nan if harm else 1.0)
     for _ in range(4):
         assert not member.mix(x=HARMFUL, y=HARMFUL).unchecked
         assert member.harm == 0

@@ -204,6 +204,7 @@ def test_a_member_that_abstained_does_not_train_that_round_again_after_a_restart
 # --- early stop -----------------------------------------------------------------------------------
 
 
+@pytest.mark.covering
 @pytest.mark.parametrize("seed", range(4))
 @pytest.mark.parametrize("last", [STOPS, HONEST], ids=["all-vote", "three-vote"])
 def test_votes_after_a_round_end_the_run_with_that_rounds_model(last: Script, seed: int) -> None:

@@ -76,6 +76,7 @@ def test_a_newcomers_fault_does_not_lower_the_rules_f(version):
     assert used == ({1} if version == 3 else {0, 1})
 
 
+@pytest.mark.covering
 @both_versions
 @pytest.mark.parametrize(("founders", "faulty"), [("abc", "e"), ("abcd", "de")])
 def test_a_convicted_newcomer_does_not_halt_the_run(version, founders, faulty):

@@ -16,6 +16,7 @@ def pausing(seconds: float, number: int = 2) -> Script:
     return Script(slow_rounds={number: seconds})
 
 
+@pytest.mark.covering
 @pytest.mark.parametrize("version", [1, 2])
 @pytest.mark.parametrize("number", [0, 2])
 @pytest.mark.parametrize("seconds", [12.0, 120.0, pytest.param(HOURS, marks=pytest.mark.slow)])

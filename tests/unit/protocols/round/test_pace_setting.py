@@ -41,6 +41,7 @@ def with_newcomer(slowness, version=4, probation=64):
     return harness, [after - before for before, after in pairwise(times)]
 
 
+@pytest.mark.covering
 @pytest.mark.parametrize("version", [3, 4])
 @pytest.mark.parametrize("slowness", [1.14, 2.8])
 def test_a_newcomer_on_probation_lengthens_a_round_by_at_most_the_grace(version, slowness):

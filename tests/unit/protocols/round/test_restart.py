@@ -19,9 +19,7 @@ def run_with_crash(after_effects: int) -> Scenario:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(
-    "offset", [0, *(pytest.param(offset, marks=pytest.mark.slow) for offset in range(1, 5))]
-)
+@pytest.mark.parametrize("offset", range(5))
 def test_a_crash_between_any_two_effects_is_survived(offset: int) -> None:
     step = offset
     while (run := run_with_crash(step)).cluster.nodes[A].life == 2:

@@ -48,6 +48,7 @@ def finish(harness, judges, absent=""):
     return ["".join(result.dropped) for result in judges.results.values()]
 
 
+@pytest.mark.covering
 @pytest.mark.parametrize("judging", ["colluding", "mute", "abstaining"])
 @pytest.mark.parametrize(("names", "attackers"), [("abcd", "d"), ("abcdefg", "bf")])
 def test_attackers_are_dropped_however_they_judge(names, attackers, judging):

@@ -5,6 +5,7 @@ from functools import partial
 import pytest
 
 from membership_search import ledger_with, play_round, violations
+from thinning import further
 from torchbft.protocols.round.features.credit import deposits, staking
 from torchbft.protocols.round.ledger.membership import guests, roster, together
 from torchbft.protocols.round.ledger.state import next_round_members
@@ -12,7 +13,7 @@ from torchbft.runfile import continuation
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("most", [3, pytest.param(6, marks=pytest.mark.slow)])
+@pytest.mark.parametrize("most", [4, further(6)])
 def test_no_membership_breaks_an_invariant(most):
     visited = {}
     assert next(violations(most, visited), None) is None

@@ -17,6 +17,7 @@ from audited_loops import AuditedNode
 from checks import raises
 from forged_openings import bundle
 from optimizer_zoo import EagerMasterSGD, MasterSGD, MixedPrecision
+from thinning import further
 from torchbft import attacks
 from torchbft.attacks.adversary import Adversary
 from torchbft.attacks.cheats.training import Cheat
@@ -376,6 +377,7 @@ class EagerHalfPrecision(HalfPrecision):
     optimizer = EagerMasterSGD
 
 
+@pytest.mark.covering
 @pytest.mark.parametrize("task", [Plain, HalfPrecision, EagerHalfPrecision])
 @pytest.mark.parametrize("codec", ["float32", "mask"])
 def test_kept_state_passes_after_restarts_void_rounds_and_rejections(task, codec, tmp_path):
@@ -443,6 +445,7 @@ def test_drift_with_carried_state_is_disputed_only_in_version_2(codec, version, 
     assert (verdict.is_disputed, verdict.wrong_step) == (version == 2, None)
 
 
+@pytest.mark.covering
 @pytest.mark.parametrize("name", ["low_precision", "half_batch", "skip_steps", "wrong_data"])
 @pytest.mark.parametrize("codec", ["mask", "compact"])
 def test_a_cheat_fails_with_a_lossy_codec_and_kept_state(codec, name, tmp_path):
@@ -461,7 +464,7 @@ class OneStep(Cheat):
         return train([x[:4] for x in batch] if is_wrong else batch, **at)
 
 
-@pytest.mark.parametrize("step", [1, 5, 8, 13])
+@pytest.mark.parametrize("step", [1, further(5), 8, 13])
 def test_bisection_finds_the_one_wrong_step_in_few_states(step, tmp_path):
     run = tiny_run("mask", inner_state="keep", inner_steps=13)
     member = SoloMember(Plain(), run, tmp_path, OneStep(step))
@@ -530,6 +533,7 @@ def test_opened_values_with_the_checksum_of_frozen_ones_do_not_stay(tmp_path):
     assert not audit(auditor, tmp_path, member.present(member.train())).is_disputed
 
 
+@pytest.mark.covering
 @pytest.mark.parametrize("audit_table", [{}, EXACT | {"exact_version": exact_version()}])
 @pytest.mark.parametrize("codec", ["mask", "mask:parts=1,bits=2,keep=0,decay=0"])
 def test_a_task_passes_with_overlap(codec, audit_table, tmp_path):

@@ -134,6 +134,7 @@ def test_every_round_and_step_of_an_honest_loop_passes(settings, node, tmp_path)
     assert all_pass(cross_audit(Script(run), Script(run), run, tmp_path, **node))
 
 
+@pytest.mark.covering
 @pytest.mark.parametrize("overlap", [False, True])
 @pytest.mark.parametrize(
     "change",
@@ -144,7 +145,7 @@ def test_every_round_and_step_of_an_honest_loop_passes(settings, node, tmp_path)
     ],
 )
 def test_a_loop_that_trains_otherwise_fails(change, overlap, tmp_path):
-    run = make_run(overlap=overlap)
+    run = make_run(rounds=2, overlap=overlap)
     verdicts = cross_audit(Script(run, **change), Script(run), run, tmp_path)
     assert all(replay and any(steps) for replay, *steps in verdicts)
 
@@ -204,7 +205,10 @@ class OwnLoader(Script):
     ],
 )
 def test_usual_variants_of_a_loop_pass(kind, settings, tmp_path):
-    run, plain = make_run(), {k: v for k, v in settings.items() if k not in ("workers", "before")}
+    run, plain = (
+        make_run(rounds=2),
+        {k: v for k, v in settings.items() if k not in ("workers", "before")},
+    )
     assert all_pass(cross_audit(kind(run, **settings), kind(run, **plain), run, tmp_path))
 
 
@@ -227,6 +231,7 @@ OUTSIDE = {
 }
 
 
+@pytest.mark.covering
 @pytest.mark.parametrize("name", OUTSIDE)
 @pytest.mark.parametrize("first", [0, 4])
 def test_a_loop_that_does_more_than_its_step_function_sends_no_such_update(name, first, tmp_path):

@@ -10,6 +10,7 @@ from torch.nn.functional import cross_entropy
 from torch.utils.data import TensorDataset
 
 import node_swarm
+import small_runs
 import torchbft
 from judging_node import KEEPS_ALL, JudgingNode, exactly
 from loop_styles import BATCH, DTYPES, Script, Style, pairwise_styles
@@ -20,7 +21,7 @@ from torchbft.pytorch.features.scoring import loss_call
 from torchbft.pytorch.features.screening import gradient
 from torchbft.pytorch.features.screening.extension import ScreeningExtension
 from torchbft.pytorch.links.ipc import ProcessLink
-from torchbft.pytorch.solo import SoloNode, local_run
+from torchbft.pytorch.solo import SoloNode
 from torchbft.verify.run import verify
 
 pytestmark = pytest.mark.filterwarnings("ignore::UserWarning")
@@ -28,19 +29,17 @@ pytestmark = pytest.mark.filterwarnings("ignore::UserWarning")
 NO_GRADIENT = "judges without a gradient"
 
 
-def run_of(style, peers=1, rounds=2, **tables):
-    training = {"rounds": rounds, "inner_steps": 6, "batch_size": BATCH}
-    training["accumulate"] = style.accumulate
-    return local_run(peers, training=training, data={"mode": "private"}, **tables)
+run_of = partial(small_runs.run_of, private=True, rounds=2, inner_steps=6, batch_size=BATCH)
 
 
 @pytest.fixture
-def train(monkeypatch):
+def run_script(monkeypatch):
     monkeypatch.setattr(ScreeningExtension, "_expects_jobs", lambda self: True)
 
-    def train(style, node_class):
+    def run_script(style, node_class):
         torch.compiler.reset()
-        run = run_of(style, **{"screening": {}} if node_class is JudgingNode else {})
+        tables = {"screening": {}} if node_class is JudgingNode else {}
+        run = run_of(accumulate=style.accumulate, **tables)
         node = node_class(run)
         script = Script(style)
         script.join(partial(torchbft.join, run, link=node, private=True))
@@ -48,7 +47,7 @@ def train(monkeypatch):
         assert script.swarm.over.status == "finished"
         return script, node
 
-    return train
+    return run_script
 
 
 @pytest.mark.parametrize(
@@ -59,9 +58,9 @@ def train(monkeypatch):
     ],
     ids="-".join,
 )
-def test_training_is_bitwise_the_same_and_the_harmful_update_is_found(style, train, caplog):
-    plain, _ = train(style, SoloNode)
-    judged, node = train(style, JudgingNode)
+def test_training_is_bitwise_the_same_and_the_harmful_update_is_found(style, run_script, caplog):
+    plain, _ = run_script(style, SoloNode)
+    judged, node = run_script(style, JudgingNode)
     assert exactly(judged.model, judged.optimizer) == exactly(plain.model, plain.optimizer)
     assert node.accuses_the_reversed_update()
     assert judged.judged_in == {DTYPES.get(style.precision)}
@@ -73,17 +72,19 @@ def test_training_is_bitwise_the_same_and_the_harmful_update_is_found(style, tra
 
 
 def test_without_loss_scaling_the_judge_notices_that_its_gradient_underflows(
-    train, monkeypatch, caplog
+    run_script, monkeypatch, caplog
 ):
     monkeypatch.setattr(gradient, "FLOAT16_SCALES", (1.0,))
-    _, node = train(Style(precision="float16"), JudgingNode)
+    _, node = run_script(Style(precision="float16"), JudgingNode)
     assert NO_GRADIENT in caplog.text
     assert node.accuses_the_reversed_update()
 
 
-def test_with_cached_casts_the_judge_notices_that_its_loss_ignores_the_weights(train, monkeypatch):
+def test_with_cached_casts_the_judge_notices_that_its_loss_ignores_the_weights(
+    run_script, monkeypatch
+):
     monkeypatch.setattr(loss_call.torch, "clear_autocast_cache", lambda: None)
-    _, node = train(Style("step_in_autocast", "bfloat16"), JudgingNode)
+    _, node = run_script(Style("step_in_autocast", "bfloat16"), JudgingNode)
     assert node.causes == ["no-signal"]
 
 
@@ -95,7 +96,7 @@ def test_a_judge_takes_the_gradient_of_a_model_in_exact_arithmetic(monkeypatch, 
     exact.convert(model, optimizer)
     inputs = torch.randn(256, 8)
     data = TensorDataset(inputs, (inputs[:, 0] > 0).long())
-    run = run_of(Style(), screening={})
+    run = run_of(screening={})
     node = JudgingNode(run)
     swarm = torchbft.join(run, model, optimizer, link=node)
     swarm.score_with(lambda model, batch: cross_entropy(model(batch[0]), batch[1]))
@@ -120,7 +121,7 @@ ROUNDS = 3
 def train_with_nodes(directory, monkeypatch, **tables):
     """The last member ascends in the last round. Return the scripts, and each round's model."""
     swarm = node_swarm.LocalSwarm(directory / "peers", timing=node_swarm.PATIENT)
-    run = run_of(Style(), 4, ROUNDS, aggregation={"rule": KEEPS_ALL}, **tables)
+    run = run_of(4, rounds=ROUNDS, aggregation={"rule": KEEPS_ALL}, **tables)
     run = replace(run, members=swarm.run.members, timing=swarm.run.timing)
     for name, keys in swarm.keys.items():
         run = run.signed(name, keys.identity)

@@ -27,6 +27,7 @@ from torch.utils.data import (
 import torchbft
 from checks import raises
 from judging_node import JudgingNode, MovingAverage, exactly
+from plain_member import take_step
 from torchbft.primitives.errors import MisuseError
 from torchbft.pytorch.features import training_state
 from torchbft.pytorch.features.checked_indices import checking_indices
@@ -57,7 +58,7 @@ def mse(model, batch):
     return nn.functional.mse_loss(model(batch[0]).float(), batch[1])
 
 
-def train(
+def judged_run(
     loss=mse, source=DATA, *, model=None, node=None, judge=None, keep=None, scoring=None, **loading
 ):
     """Run the README's loop, and return its node and all that it ends with."""
@@ -71,10 +72,7 @@ def train(
     )
     swarm.score_with(judge or loss, **scoring or {})
     for batch in swarm.batches(source, **loading):
-        optimizer.zero_grad()
-        (value := loss(model, batch)).backward()
-        optimizer.step()
-        swarm.record(value)
+        swarm.record(take_step(model, optimizer, batch, loss))
     return node, (exactly(model, optimizer), [each["train_loss"] for each in logged])
 
 
@@ -135,7 +133,7 @@ def train_eventfully(node):
             history.append(value.item())
         return value
 
-    _, found = train(loss, Augmented(), model=model, node=node, keep={"average": kept})
+    _, found = judged_run(loss, Augmented(), model=model, node=node, keep={"average": kept})
     return found, exactly(kept, unkept), history, model._meter.by_name
 
 
@@ -170,6 +168,7 @@ class ReplayBuffer:
         raise IndexError(index)
 
 
+@pytest.mark.covering
 @pytest.mark.parametrize("kind", [Slotted, AttributeDict, ReplayBuffer, argparse.Namespace])
 @pytest.mark.parametrize("zero", [0, np.zeros(2, np.uint32)[::-1]], ids=["number", "array"])
 def test_state_is_put_back_in_any_kind_of_object_that_a_hook_uses(kind, zero):
@@ -181,7 +180,7 @@ def test_state_is_put_back_in_any_kind_of_object_that_a_hook_uses(kind, zero):
 
     model = linear()
     model.register_forward_hook(count)
-    node, _ = train(model=model)
+    node, _ = judged_run(model=model)
     assert node.accuses_the_reversed_update()
     assert np.all(state.count == 12)
 
@@ -202,7 +201,7 @@ def test_a_project_trains_alike_once_it_is_installed(directory, tmp_path, monkey
     (tmp_path / directory).mkdir()
     (tmp_path / directory / f"{name}.py").write_text(COUNTING_LOSS)
     monkeypatch.syspath_prepend(tmp_path / directory)
-    node, _ = train(loss := importlib.import_module(name).CountingLoss())
+    node, _ = judged_run(loss := importlib.import_module(name).CountingLoss())
     assert (loss.calls, node.accuses_the_reversed_update()) == (12, True)
 
 
@@ -222,7 +221,7 @@ def test_a_scripted_module_and_an_average_in_a_plain_dict_train_as_without_judgi
                 average[name] = average[name].lerp(values, 0.1)
             return mse(model, batch)
 
-        return train(loss, model=model, node=node)[1], [x.tolist() for x in average.values()]
+        return judged_run(loss, model=model, node=node)[1], [x.tolist() for x in average.values()]
 
     assert run(node := JudgingNode(RUN)) == run(SoloNode(RUN))
     assert all(node.scores)
@@ -246,7 +245,7 @@ def test_a_lazy_setup_and_another_optimizer_are_undone_whole():
             optimizer.step()
             return mse(model, batch)
 
-        return train(loss, model=model, node=node)[1], exactly(probe, optimizer)
+        return judged_run(loss, model=model, node=node)[1], exactly(probe, optimizer)
 
     assert run(node := JudgingNode(RUN)) == run(SoloNode(RUN))
     assert all(node.scores)
@@ -259,7 +258,7 @@ def test_what_the_loss_has_not_changed_is_not_written(tmp_path):
     model.table = torch.from_numpy(np.load(tmp_path / "table.npy", mmap_mode="r"))
     model.stages = deque("ab")
     stages = iter(model.stages)
-    train(model=model)
+    judged_run(model=model)
     assert [*stages] == ["a", "b"]
 
 
@@ -278,7 +277,7 @@ def test_what_a_signal_handler_or_a_thread_changes_meanwhile_stays():
 
     previous = signal.signal(signal.SIGUSR1, lambda *_: setattr(model, "is_preempted", True))
     try:
-        train(model=model, judge=judge)
+        judged_run(model=model, judge=judge)
     finally:
         signal.signal(signal.SIGUSR1, previous)
     assert (model.is_preempted, inbox) == (True, [True])
@@ -286,7 +285,7 @@ def test_what_a_signal_handler_or_a_thread_changes_meanwhile_stays():
 
 def test_a_loss_that_cannot_be_undone_is_called_only_by_rare_self_tests():
     numbers = iter(range(100))
-    node, _ = train(judge=lambda *both: mse(*both) + next(numbers))
+    node, _ = judged_run(judge=lambda *both: mse(*both) + next(numbers))
     assert (node.causes, next(numbers)) == (["varies"], 2 * 3)
 
 
@@ -301,7 +300,7 @@ def test_a_list_of_auxiliary_losses_gets_none_of_the_judges():
             pending.clear()
             return value
 
-        return train(loss, model=model, judge=mse, node=node)[1]
+        return judged_run(loss, model=model, judge=mse, node=node)[1]
 
     assert run(node := JudgingNode(RUN)) == run(SoloNode(RUN))
     assert node.accuses_the_reversed_update()
@@ -320,7 +319,7 @@ def test_such_a_list_out_of_reach_gets_a_warning_and_breaks_no_step(is_guarded, 
     def loss(model, batch):
         return forward(model, batch) + 1e-3 * sum(pending.get() for _ in range(pending.qsize()))
 
-    node, _ = train(loss, judge=forward)
+    node, _ = judged_run(loss, judge=forward)
     assert node.accuses_the_reversed_update()
     assert ("is_judging" in caplog.text) != is_guarded
 
@@ -348,12 +347,12 @@ def named_mse(model, batch):
 
 @pytest.mark.parametrize("dataset", [None, DATA, [*DATA]], ids=["none", "same", "other"])
 def test_a_judge_collates_as_training_does(dataset):
-    node, _ = train(named_mse, scoring={"dataset": dataset}, collate_fn=by_name)
+    node, _ = judged_run(named_mse, scoring={"dataset": dataset}, collate_fn=by_name)
     assert node.accuses_the_reversed_update()
 
 
 def test_a_loss_for_default_collation_still_judges():
-    node, _ = train(named_mse, judge=mse, scoring={"dataset": DATA}, collate_fn=by_name)
+    node, _ = judged_run(named_mse, judge=mse, scoring={"dataset": DATA}, collate_fn=by_name)
     assert node.accuses_the_reversed_update()
 
 
@@ -366,6 +365,7 @@ SAMPLERS = {
 }
 
 
+@pytest.mark.covering
 @pytest.mark.parametrize("sampler", SAMPLERS)
 @pytest.mark.parametrize("dataset", [None, DATA], ids=["none", "same"])
 def test_a_judge_reads_only_the_loaders_samples_and_in_its_batches(sampler, dataset):
@@ -377,7 +377,7 @@ def test_a_judge_reads_only_the_loaders_samples_and_in_its_batches(sampler, data
         return mse(model, batch)
 
     loader = DataLoader(DATA, 4, sampler=SAMPLERS[sampler])
-    node, _ = train(loss, loader, scoring={"dataset": dataset})
+    node, _ = judged_run(loss, loader, scoring={"dataset": dataset})
     assert all(node.scores)
     assert {*map(len, judged)} == {4}
     assert set(torch.cat(judged).tolist()).issubset(EVEN) == (sampler != "all")
@@ -405,7 +405,7 @@ def test_a_round_on_other_data_is_not_thrown_away(forgets, monkeypatch):
 
     model = linear()
     nn.init.constant_(model.weight, 0.6)
-    node, _ = train(source=stages(), model=model, batched=True)
+    node, _ = judged_run(source=stages(), model=model, batched=True)
     assert (node.dropped[1] == ("c",)) == forgets
 
 
@@ -447,9 +447,9 @@ class Positioned:
 
 def test_a_judge_with_a_batch_function_leaves_its_position_alone():
     loader = Positioned()
-    node, found = train(source=loader, scoring={"dataset": loader.next_batch})
+    node, found = judged_run(source=loader, scoring={"dataset": loader.next_batch})
     assert node.accuses_the_reversed_update()
-    assert found == train(source=Positioned(), node=SoloNode(RUN))[1]
+    assert found == judged_run(source=Positioned(), node=SoloNode(RUN))[1]
 
 
 class RestartedNode(JudgingNode):
@@ -467,8 +467,8 @@ class RestartedNode(JudgingNode):
 
 
 def test_a_restarted_member_judges_before_its_stream_has_given_it_a_batch():
-    earlier, expected = train(source=Positioned())
-    node, found = train(source=Positioned(), node=RestartedNode(earlier))
+    earlier, expected = judged_run(source=Positioned())
+    node, found = judged_run(source=Positioned(), node=RestartedNode(earlier))
     assert (node.causes, node.accuses_the_reversed_update()) == ([], True)
     assert found == expected
 
@@ -485,7 +485,7 @@ def test_a_judge_has_trainings_precision(is_in_loop):
         return nn.functional.mse_loss(output.float(), batch[1])
 
     node = JudgingNode(RUN)
-    train(torch.autocast("cpu", enabled=is_in_loop)(loss), judge=loss, node=node)
+    judged_run(torch.autocast("cpu", enabled=is_in_loop)(loss), judge=loss, node=node)
     assert all(node.scores)
     assert seen == {(torch.bfloat16, is_in_loop)}
 
@@ -502,7 +502,7 @@ def test_a_judge_has_trainings_modes_but_keeps_running_statistics():
         seen.add((model.training, model.train()[0].training))
         return mse(model, batch)
 
-    train(step, model=nn.Sequential(nn.BatchNorm1d(8), linear()), judge=judge)
+    judged_run(step, model=nn.Sequential(nn.BatchNorm1d(8), linear()), judge=judge)
     assert seen == {(True, False)}
 
 
@@ -512,9 +512,9 @@ def test_a_loss_with_a_gradient_penalty_judges():
         (slope,) = torch.autograd.grad(model(inputs).sum(), inputs, create_graph=True)
         return mse(model, batch) + 0.01 * slope.square().mean()
 
-    node, found = train(penalized)
+    node, found = judged_run(penalized)
     assert node.accuses_the_reversed_update()
-    assert found == train(penalized, node=SoloNode(RUN))[1]
+    assert found == judged_run(penalized, node=SoloNode(RUN))[1]
 
 
 # --- The self-test --------------------------------------------------------------------------------
@@ -551,10 +551,10 @@ def test_a_member_that_cannot_judge_is_warned_after_its_first_batch(judge, cause
         warnings.append(caplog.text.count("judges none"))
         return mse(model, batch)
 
-    node, found = train(loss, judge=judge)
+    node, found = judged_run(loss, judge=judge)
     assert warnings == [0] + [1] * 11
     assert (node.causes, node.scores) == ([cause], [(), ()])
-    assert found == train(node=SoloNode(RUN))[1]
+    assert found == judged_run(node=SoloNode(RUN))[1]
 
 
 def test_noise_near_a_loss_of_zero_is_no_failure():
@@ -563,7 +563,7 @@ def test_noise_near_a_loss_of_zero_is_no_failure():
         return (model(batch[0]) - teacher(batch[0])).square().mean() + noise
 
     teacher = linear().requires_grad_(False)
-    node, _ = train(lambda *both: 0 * mse(*both), judge=loss)
+    node, _ = judged_run(lambda *both: 0 * mse(*both), judge=loss)
     assert "varies" not in node.causes
 
 
@@ -586,7 +586,7 @@ def without_weights_gradient(model, batch):
     ],
 )
 def test_a_judge_with_a_wrong_gradient_says_so_and_uses_forward_passes(judge, reason, caplog):
-    node, _ = train(judge=judge)
+    node, _ = judged_run(judge=judge)
     assert node.accuses_the_reversed_update()
     assert [reason in message for message in caplog.messages] == ([True] if reason else [])
 
@@ -602,23 +602,23 @@ def test_a_gradient_is_taken_again_after_one_failure(failing):
                 raise torch.OutOfMemoryError("CUDA out of memory.")
         return mse(model, batch)
 
-    train(judge=judge, node=(node := JudgingNode(RUN)))
+    judged_run(judge=judge, node=(node := JudgingNode(RUN)))
     assert (all(node.scores), rounds[-1]) == (True, 1)
 
 
 def test_another_precision_than_trainings_gets_a_warning(caplog):
-    train(judge=torch.autocast("cpu", torch.bfloat16)(mse))
+    judged_run(judge=torch.autocast("cpu", torch.bfloat16)(mse))
     assert "judges with autocast to bfloat16, but trains without" in caplog.text
 
 
 def test_a_smaller_batch_size_is_a_remedy():
-    node, _ = train(judge=out_of_memory, scoring={"batch_size": 2})
+    node, _ = judged_run(judge=out_of_memory, scoring={"batch_size": 2})
     assert node.accuses_the_reversed_update()
 
 
 def test_a_member_judges_as_soon_as_its_loss_works():
     node = JudgingNode(RUN)
-    train(judge=lambda *both: mse(*both) * (1 / len(node.scores)), node=node)
+    judged_run(judge=lambda *both: mse(*both) * (1 / len(node.scores)), node=node)
     assert (node.causes, [*map(bool, node.scores)]) == (["raises", None], [False, True])
 
 
@@ -632,7 +632,7 @@ def test_a_member_judges_as_soon_as_its_loss_works():
 )
 def test_bad_arguments_are_rejected(scoring, code):
     with raises(MisuseError, code):
-        train(scoring=scoring)
+        judged_run(scoring=scoring)
 
 
 ASSERTING = {

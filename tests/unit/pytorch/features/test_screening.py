@@ -81,6 +81,7 @@ class Round:
 # --- Whole rounds ---------------------------------------------------------------------------------
 
 
+@pytest.mark.covering
 @pytest.mark.parametrize("codec", CODECS)
 @pytest.mark.parametrize(("size", "version"), [(0.1, 6), (1e30, 6), (1.0, 5), (1.0, 4)])
 def test_a_harmful_update_is_found_at_any_size_with_any_codec(codec, size, version):
@@ -321,6 +322,7 @@ LOSSES = {
 }
 
 
+@pytest.mark.covering
 @pytest.mark.parametrize("kind", LOSSES)
 @pytest.mark.parametrize("codec", ["float32", "mask"])
 def test_a_loss_judges_with_or_without_a_gradient_and_the_trainings_stays(kind, codec):
@@ -356,6 +358,7 @@ def raises_without_labels(model, batch):
     return loss(model, batch) * int(nan_without_labels(model, batch).detach() * 0 + 1)
 
 
+@pytest.mark.covering
 @pytest.mark.parametrize("partial_loss", [nan_without_labels, raises_without_labels])
 @pytest.mark.parametrize("seed", range(4))
 def test_batches_without_a_loss_at_the_old_weights_are_skipped(partial_loss, seed):

@@ -9,12 +9,12 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 import torch
 from torch import Tensor, nn
-from torch.nn import functional
 from torch.nn.utils import parametrizations
 from torch.utils.data import TensorDataset
 
 import torchbft
 from checks import raises
+from plain_member import train
 from torchbft.primitives.errors import ConfigError, MisuseError, TorchbftError
 from torchbft.pytorch.joining.inventory import ModelInventory
 from torchbft.pytorch.joining.model_checks import check_model
@@ -198,10 +198,7 @@ def test_normalisation_state_is_agreed(
     def member(peer: str, model: nn.Module) -> torchbft.Swarm:
         optimizer = sgd(model)
         swarm = torchbft.join(run, model, optimizer, link=hub.link(peer), name=peer)
-        for x, y in swarm.batches(points):
-            optimizer.zero_grad()
-            functional.cross_entropy(model(x), y).backward()
-            optimizer.step()
+        train(swarm, model, optimizer, points)
         return swarm
 
     with ThreadPoolExecutor(4) as pool:

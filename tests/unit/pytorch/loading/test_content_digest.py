@@ -15,6 +15,11 @@ from torchbft.pytorch.loading import content_digest as module
 from torchbft.pytorch.loading.content_digest import content_digest
 
 
+@pytest.fixture
+def _few_rereads() -> None:
+    """Override the fixture of ``conftest.py``, so that these tests see the real digest."""
+
+
 class Made:
     """A dataset that computes its samples, and counts the reads."""
 

@@ -159,6 +159,7 @@ def test_reading_between_backward_and_step_warns(
     assert "swarm.step()" in caplog.text
 
 
+@pytest.mark.covering
 @pytest.mark.parametrize("wrap", [iter, passed_through])
 @pytest.mark.parametrize("skipped", [{0}, {0, 1}, {STEPS - 1}, {0, STEPS - 1}])
 def test_skipping_batches_is_not_prefetching(

@@ -17,7 +17,7 @@ from torchbft.primitives.errors import ConfigError
 from torchbft.pytorch.solo import SoloNode, local_run
 
 
-def train(model: nn.Module, points: TensorDataset, **options: Any) -> None:
+def report_two_rounds(model: nn.Module, points: TensorDataset, **options: Any) -> None:
     run = local_run(1, training={"rounds": 2, "inner_steps": 2}, data={"samples": 96})
     optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
     swarm = torchbft.join(run, model, optimizer, link=SoloNode(run), **options)
@@ -46,14 +46,14 @@ def test_progress_shows_on_a_terminal_or_on_request(
     progress: bool | None, shown: bool,
 ) -> None:  # fmt: skip
     monkeypatch.setattr("sys.stderr", output := stream())
-    train(model, points, progress=progress)
+    report_two_rounds(model, points, progress=progress)
     for text in ("2/2 rounds", "loss 3", "accepted 1/1"):
         assert (text in output.getvalue()) == shown
 
 
 def test_a_callable_gets_one_dict_per_round(model: nn.Module, points: TensorDataset) -> None:
     rounds: list[dict[str, float]] = []
-    train(model, points, metrics=rounds.append)
+    report_two_rounds(model, points, metrics=rounds.append)
     assert all(values.pop("train_seconds") >= 0 for values in rounds)
     same = {"loss": 0.5, "accuracy": 0.25, "accepted": 1, "accepted_members": 1}
     assert rounds == [{"round": round, "train_loss": 2.0 + round, **same} for round in (0, 1)]
@@ -67,7 +67,7 @@ def test_tensorboard_gets_the_scalars(
     from torch.utils.tensorboard import SummaryWriter
 
     with SummaryWriter(str(tmp_path / "own")) as writer:
-        train(model, points, metrics=writer if own_writer else tmp_path / "made")
+        report_two_rounds(model, points, metrics=writer if own_writer else tmp_path / "made")
     written = events.EventAccumulator(str(tmp_path / ("own" if own_writer else "made"))).Reload()
     scalars = written.Scalars("torchbft/train_loss")
     assert [(event.step, event.value) for event in scalars] == [(0, 2.0), (1, 3.0)]
@@ -75,4 +75,4 @@ def test_tensorboard_gets_the_scalars(
 
 def test_an_unusable_metrics_target_is_rejected(model: nn.Module, points: TensorDataset) -> None:
     with raises(ConfigError, "bad-metrics-target"):
-        train(model, points, metrics=True)
+        report_two_rounds(model, points, metrics=True)

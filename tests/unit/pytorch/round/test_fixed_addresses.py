@@ -3,6 +3,7 @@
 import pytest
 import torch
 
+from plain_member import take_step
 from torchbft.pytorch.features.audit.snapshots import load_optimizer_state, optimizer_state
 from torchbft.pytorch.round.optimizers import cleared_state
 from torchbft.pytorch.session import Swarm
@@ -11,36 +12,39 @@ from torchbft.pytorch.solo import SoloNode, local_run
 DATA = torch.utils.data.TensorDataset(torch.linspace(-1, 1, 256).view(64, 4))
 
 
-def train(kind, inner_state, void, folder):
+def root_and_addresses(kind, inner_state, void, folder):
     """Return the final root, and the optimizer's tensors after each step."""
     torch.manual_seed(0)
     training = {"rounds": 3, "inner_steps": 2, "inner_state": inner_state}
     run, model = local_run(training=training, data={"samples": 64}), torch.nn.Linear(4, 1)
     optimizer, held = kind(model.parameters()), []
     swarm = Swarm(run, SoloNode(run, void=void), model, [optimizer], residual_folder=folder)
-    for (x,) in swarm.batches(DATA):
-        optimizer.zero_grad()
-        model(x).square().mean().backward()
-        optimizer.step()
+    for batch in swarm.batches(DATA):
+        take_step(model, optimizer, batch, lambda model, batch: model(*batch).square().mean())
         held.append([*optimizer.state[model.weight].values()])
     return swarm.state.root(), {tuple(each.data_ptr() for each in state) for state in held}
 
 
+@pytest.mark.covering
 @pytest.mark.parametrize("kind", cleared_state._BEGIN_AS_ZEROS)
 @pytest.mark.parametrize(("inner_state", "void"), [("keep", [0, 2]), ("reset", [])])
 def test_state_stays_in_place_and_trains_as_new_state_does(
     kind, inner_state, void, tmp_path_factory, monkeypatch
 ):
-    root, addresses = train(kind, inner_state, void, tmp_path_factory.mktemp("in-place"))
+    root, addresses = root_and_addresses(
+        kind, inner_state, void, tmp_path_factory.mktemp("in-place")
+    )
     assert len(addresses) == 1
     monkeypatch.setattr(cleared_state, "_BEGIN_AS_ZEROS", ())
-    expected, addresses = train(kind, inner_state, void, tmp_path_factory.mktemp("replaced"))
+    expected, addresses = root_and_addresses(
+        kind, inner_state, void, tmp_path_factory.mktemp("replaced")
+    )
     assert len(addresses) > 1
     assert root == expected
 
 
 def test_any_optimizers_saved_state_is_restored_in_place(tmp_path):
-    assert len(train(torch.optim.NAdam, "keep", [1], tmp_path)[1]) == 1
+    assert len(root_and_addresses(torch.optim.NAdam, "keep", [1], tmp_path)[1]) == 1
 
 
 def test_audits_see_cleared_state_as_none_but_opened_zeros_as_state():

@@ -6,10 +6,10 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 import torch
 from torch import nn
-from torch.nn import functional
 
 import torchbft
 from checks import raises
+from plain_member import take_step
 from torchbft.primitives.errors import DecodeError, MisuseError
 from torchbft.pytorch.joining.start_state import initial_state
 from torchbft.pytorch.round.model_sync import ModelSync, Origin
@@ -29,7 +29,9 @@ def freeze(model, frozen=True):
     return model
 
 
-def train(points, models, before_step=lambda index, round, model, optimizer: None, **tables):
+def train_together(
+    points, models, before_step=lambda index, round, model, optimizer: None, **tables
+):
     """Train one member per model. Returns the hub, and member 0's state after each round."""
     run = local_run(len(models), **{"training": TRAINING, **tables})
     hub, states = LocalSwarm(run, samples=len(points)), []
@@ -40,11 +42,9 @@ def train(points, models, before_step=lambda index, round, model, optimizer: Non
         optimizer = torch.optim.SGD(groups, lr=0.1)
         swarm = torchbft.join(run, model, optimizer, link=hub.link(hub.peers[index]))
         swarm.on_round(lambda _: states.append(swarm.state) if index == 0 else None)
-        for x, y in swarm.batches(points):
+        for batch in swarm.batches(points):
             before_step(index, swarm.round, model, optimizer)
-            optimizer.zero_grad()
-            functional.cross_entropy(model(x), y).backward()
-            optimizer.step()
+            take_step(model, optimizer, batch)
 
     with ThreadPoolExecutor(len(models)) as pool:
         list(pool.map(member, range(len(models))))
@@ -62,7 +62,7 @@ def same(one, other):
 def test_only_trainable_tensors_are_sent_and_checkpointed(points, contribution):
     training = {**TRAINING, "inner_steps": 1, "contribution": contribution}
     models = [freeze(build()) for _ in range(4)]
-    hub, states = train(points, models, training=training)
+    hub, states = train_together(points, models, training=training)
     trainable = 4 * 603
     assert all(trainable < len(payload) < 1.05 * trainable for payload in hub.payloads.values())
     assert list(states[-1].state_dict(frozen=False)) == ["3.bias", "3.weight"]
@@ -72,7 +72,7 @@ def test_only_trainable_tensors_are_sent_and_checkpointed(points, contribution):
 
 
 def test_a_version_1_run_sends_every_tensor(points):
-    hub, _ = train(points, [freeze(build())], version=1)
+    hub, _ = train_together(points, [freeze(build())], version=1)
     assert min(map(len, hub.payloads.values())) > 4 * sum(p.numel() for p in build().parameters())
 
 
@@ -82,7 +82,7 @@ def test_a_frozen_tensor_moves_only_if_more_than_f_members_train_it(
     points, caplog, rule, forgetful, moves
 ):
     models = [freeze(build(), index >= forgetful) for index in range(4)]
-    train(points, models, aggregation={"rule": rule})
+    train_together(points, models, aggregation={"rule": rule})
     assert all(same(model, models[0]) for model in models)
     assert same(models[0][:2], build()[:2]) != moves
     assert ("too few others" in caplog.text) != moves
@@ -97,6 +97,7 @@ def test_members_that_froze_different_tensors_start_from_one_root():
     assert initial_state(other, run).root() not in roots
 
 
+@pytest.mark.covering
 @pytest.mark.parametrize("codec", ["float32", "int8", "compact"])
 @pytest.mark.parametrize("how", ["requires_grad", "learning rate"])
 def test_a_tensor_frozen_midway_stays_until_it_is_unfrozen(points, codec, how):
@@ -107,7 +108,9 @@ def test_a_tensor_frozen_midway_stays_until_it_is_unfrozen(points, codec, how):
         else:
             optimizer.param_groups[0]["lr"] = 0.0 if frozen else 0.1
 
-    hub, states = train(points, [build() for _ in range(4)], schedule, aggregation={"codec": codec})
+    hub, states = train_together(
+        points, [build() for _ in range(4)], schedule, aggregation={"codec": codec}
+    )
     weights = [state.value("0.weight") for state in states]
     assert [torch.equal(weight, weights[0]) for weight in weights] == [True, True, True, False]
     assert len(hub.payloads[1, "peer-00"]) < len(hub.payloads[0, "peer-00"])
@@ -121,7 +124,9 @@ def test_unfreezing_gives_the_model_of_a_version_1_run(points):
     for version, members in models.items():
         for model in members:
             model[3].requires_grad_()
-        train(points, members, schedule, version=version, aggregation={"rule": "trimmed_mean"})
+        train_together(
+            points, members, schedule, version=version, aggregation={"rule": "trimmed_mean"}
+        )
     assert same(models[2][0], models[1][0])
     assert not same(models[2][0][0], build()[0])
 
@@ -131,7 +136,7 @@ def test_a_tensor_changed_without_gradients_is_agreed(points):
         model[0].weight.data.mul_(0.9 + index / 100)
 
     models = [freeze(build()) for _ in range(4)]
-    train(points, models, decay)
+    train_together(points, models, decay)
     assert all(same(model, models[0]) for model in models)
     assert models[0][0].weight.norm() < 0.9 * build()[0].weight.norm()
 
@@ -152,7 +157,7 @@ def checkpoint(points, tmp_path):
     model = freeze(build())
     initial_state(model, local_run()).save(tmp_path / "start.safetensors")
     (tmp_path / "checkpoints").mkdir()
-    _, states = train(points, [model])
+    _, states = train_together(points, [model])
     states[-1].save(tmp_path / "checkpoints/round-4.safetensors")
     return model, tmp_path / "checkpoints/round-4.safetensors"
 

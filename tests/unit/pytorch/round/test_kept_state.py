@@ -3,6 +3,7 @@
 import errno
 import itertools
 from dataclasses import replace
+from functools import partial
 from types import SimpleNamespace
 
 import pytest
@@ -23,10 +24,13 @@ from optimizer_zoo import (
     two_optimizers,
 )
 from paced_link import ScriptedNode
+from plain_member import take_step, train
+from round_driver import CRASHES, RoundDriver
+from small_runs import run_of
 from torchbft.primitives.errors import ConfigError
 from torchbft.primitives.machine import SAVE_EVERY
 from torchbft.pytorch.joining.start_state import initial_state
-from torchbft.pytorch.links.base import RoundOutcome, RoundStart
+from torchbft.pytorch.links.base import RoundStart
 from torchbft.pytorch.round import state_files
 from torchbft.pytorch.round.gradients import GradientWatch
 from torchbft.pytorch.round.local_round import LocalRound
@@ -35,26 +39,19 @@ from torchbft.pytorch.round.optimizers.optimizer_state import optimizer_chain
 from torchbft.pytorch.round.step_hooks import StepHooks
 from torchbft.pytorch.session import Swarm
 from torchbft.pytorch.sharding.ranks import Ranks
-from torchbft.pytorch.solo import SoloNode, local_run
+from torchbft.pytorch.solo import SoloNode
 from torchbft.pytorch.train import train_with
 from torchbft.storage import save_pace
-from torchbft.tensors.advance import LedgerFields, advance
-from torchbft.tensors.pipeline import UpdatePipeline
 
 STEPS, ROUNDS, BATCH = 4, 4, 4
 MASK = "mask:parts=3,keep=0.5,dense=8"
 COPYING = ["master", "eager master", "wrapped master", "lookahead", *SCHEDULE_FREE]
 
 
-def run_of(codec="float32", version=3, rate=0.7, samples=96, **training):
-    training = {"inner_steps": STEPS, "rounds": ROUNDS, "inner_state": "keep", **training}
-    return local_run(
-        version=version,
-        training={"batch_size": BATCH, **training},
-        data={"samples": samples},
-        outer={"learning_rate": rate, "momentum": 0.0},
-        aggregation={"codec": codec, "rule": "mean"},
-    )
+def kept_run(codec="float32", version=3, rate=0.7, **settings):
+    training = {"inner_steps": STEPS, "rounds": ROUNDS, "batch_size": BATCH, "inner_state": "keep"}
+    tables = {"outer": {"learning_rate": rate, "momentum": 0.0}, "aggregation": {"rule": "mean"}}
+    return run_of(codec=codec, version=version, **training | tables | settings)
 
 
 def build(kind="adamw"):
@@ -67,10 +64,9 @@ def weights(model):
     return torch.cat([p.detach().flatten() for _, p in sorted(model.named_parameters())]).double()
 
 
-def step(model, optimizer, x, y):
-    optimizer.zero_grad()
-    functional.cross_entropy(model(x.to(model[0].weight.dtype)).float(), y).backward()
-    optimizer.step()
+def loss(model, batch):
+    x, y = batch
+    return functional.cross_entropy(model(x.to(model[0].weight.dtype)).float(), y)
 
 
 def batch(points, index):
@@ -78,93 +74,41 @@ def batch(points, index):
     return points[start : start + BATCH]
 
 
-class Member:
-    """A trainer that can be replaced by a new one, and the node that outlives it."""
-
-    def __init__(self, points, folder, kind="adamw", run=None):
-        self.points, self.folder, self.kind, self.run = points, folder, kind, run or run_of()
-        self.state = self.initial = initial_state(build(kind), self.run)
-        self.number, self.last_accepted = 0, -1
-        self.restart()
-
-    def restart(self, make=None):
-        self.model = build(self.kind)
-        self.optimizer = (make or OPTIMIZERS[self.kind])(self.model.parameters())
-        options = {"start": self.initial, "residual_folder": self.folder}
-        self.work = LocalRound(self.model, [self.optimizer], (), self.run, **options)
-        self.work.restore()
-        self.work.resume(self.state)
-
-    def begin(self):
-        self.work.begin(RoundStart(self.number, None, self.state, last_accepted=self.last_accepted))
-
-    def train(self, each=lambda work: None):
-        self.begin()
-        for index in range(STEPS):
-            step(self.model, self.optimizer, *batch(self.points, self.state.inner_step + index))
-            each(self.work)
-            self.work.batch_done()
-        return bytes(self.work.finish().payload)
-
-    def decide(self, payload, *, void=False):
-        number, self.number = self.number, self.number + 1
-        if not void:
-            pipeline = UpdatePipeline.from_run(self.run)
-            steps = self.state.inner_step + STEPS
-            ledger = LedgerFields(number + 1, steps, 0, 0, bytes(32), bytes(32))
-            updates = [("a", pipeline.codec.read(payload, self.state.layout))]
-            self.state, _ = advance(
-                self.state, updates, rule=pipeline.rule, f=0, outer=pipeline.outer, ledger=ledger
-            )
-            self.last_accepted = number
-        return RoundOutcome(number, not void, void, "", self.state)
-
-    def payloads(self, crash="", void=(), rounds=ROUNDS):
-        """Crash at the same point of every round."""
-        sent = []
-        for number in range(rounds):
-            payload = self.train()
-            if crash == "before the commitment":
-                self.restart()
-                payload = self.train()
-            outcome = self.decide(payload, void=number in void)
-            if crash != "before the outcome":
-                self.work.settle(outcome)
-            if crash in ("before the outcome", "between rounds"):
-                self.restart()
-            sent.append(payload)
-        return sent
+def driver(points, folder, kind="adamw", run=None):
+    parts = partial(build, kind), partial(batch, points), folder, OPTIMIZERS[kind], loss
+    return RoundDriver(run or kept_run(), *parts)
 
 
+@pytest.mark.covering
+@pytest.mark.parametrize("crash", CRASHES)
 @pytest.mark.parametrize(
     ("kind", "codec"),
     [*((kind, "float32") for kind in OPTIMIZERS), ("master", MASK), ("AdamWScheduleFree", MASK)],
 )
-def test_a_restarted_member_sends_the_same_bytes(kind, codec, points, tmp_path_factory, caplog):
-    run = run_of(codec)
-    expected = Member(points, None, kind, run).payloads()
-    for crash in ("before the commitment", "before the outcome", "between rounds"):
-        member = Member(points, tmp_path_factory.mktemp("member"), kind, run)
-        assert member.payloads(crash) == expected, crash
+def test_a_restarted_member_sends_the_same_bytes(kind, codec, crash, points, tmp_path, caplog):
+    run = kept_run(codec, rounds=3)
+    expected = driver(points, None, kind, run).payloads()
+    assert driver(points, tmp_path, kind, run).payloads(crash) == expected
     assert not caplog.records
-    assert Member(points, None, kind, run).payloads("between rounds") != expected
+    assert driver(points, None, kind, run).payloads("between rounds") != expected
 
 
+@pytest.mark.covering
+@pytest.mark.parametrize("crash", ["", "before the outcome"])
 @pytest.mark.parametrize("kind", OPTIMIZERS)
-def test_a_void_round_is_repeated_from_the_state_that_it_began_with(kind, points, tmp_path_factory):
-    first, second = Member(points, None, kind).payloads(rounds=2)
-    for crash in ("", "before the outcome"):
-        member = Member(points, tmp_path_factory.mktemp("member"), kind)
-        assert member.payloads(crash, void=(0, 2, 3), rounds=5) == [first] * 2 + [second] * 3
-    assert Member(points, None, kind).payloads(void=(1,), rounds=3)[1:] != [second] * 2
+def test_a_void_round_is_repeated_from_the_state_that_it_began_with(kind, crash, points, tmp_path):
+    first, second, again = driver(points, None, kind).payloads(void=(1,), rounds=3)
+    assert again != second, "without saved state"
+    sent = driver(points, tmp_path, kind).payloads(crash, void=(0, 2, 3), rounds=5)
+    assert sent == [first] * 2 + [second] * 3
 
 
 def test_a_member_that_missed_rounds_continues_from_its_last_state(points, tmp_path):
-    steady, restarted = Member(points, None), Member(points, tmp_path)
+    steady, restarted = driver(points, None), driver(points, tmp_path)
     for member in (steady, restarted):
         member.decide(member.payloads(rounds=1)[0])
     restarted.restart()
-    assert restarted.train() == steady.train()
+    assert restarted.train().payload == steady.train().payload
 
 
 def test_state_that_the_script_loads_is_used_until_there_is_saved_state(points, tmp_path):
@@ -175,7 +119,7 @@ def test_state_that_the_script_loads_is_used_until_there_is_saved_state(points, 
             optimizer.state[p] = {"step": torch.tensor(100.0), **moments}
         return optimizer
 
-    member = Member(points, tmp_path)
+    member = driver(points, tmp_path)
     member.restart(pretrained)
     member.payloads(void=(0,), rounds=2)
     member.restart(pretrained)
@@ -184,7 +128,7 @@ def test_state_that_the_script_loads_is_used_until_there_is_saved_state(points, 
 
 
 def test_a_restart_keeps_the_options_of_the_new_script(points, tmp_path):
-    member = Member(points, tmp_path)
+    member = driver(points, tmp_path)
     member.payloads(rounds=1)
     member.restart(lambda p: torch.optim.AdamW(p, lr=0.5, weight_decay=0.25))
     member.begin()
@@ -194,14 +138,14 @@ def test_a_restart_keeps_the_options_of_the_new_script(points, tmp_path):
 
 @pytest.mark.parametrize("damage", ["flipped", "truncated", "empty", "other run", "other class"])
 def test_an_unusable_file_gives_a_warning_and_fresh_state(damage, points, tmp_path, caplog):
-    member = Member(points, tmp_path)
+    member = driver(points, tmp_path)
     member.payloads(rounds=1)
     (path,) = tmp_path.iterdir()
     assert path.stat().st_mode & 0o077 == 0
     data = bytearray(path.read_bytes())
     data[-1] ^= damage == "flipped"
     path.write_bytes(data[: {"truncated": -4, "empty": 0}.get(damage)])
-    member.run = run_of() if damage == "other run" else member.run
+    member.run = kept_run() if damage == "other run" else member.run
     member.restart(torch.optim.RMSprop if damage == "other class" else None)
     member.begin()
     assert not member.optimizer.state
@@ -213,35 +157,35 @@ def test_state_that_cannot_be_saved_is_reported_once(cause, points, tmp_path, mo
     def fail(*_):
         raise OSError(errno.ENOSPC, "No space left on device")
 
-    member = Member(points, tmp_path)
+    member = driver(points, tmp_path)
     sent = member.payloads(rounds=1)
     if cause == "object":
         member.optimizer.state["generator"] = torch.Generator()
     else:
         monkeypatch.setattr(state_files, "replace_file", fail)
-    assert sent + member.payloads(rounds=3) == Member(points, None).payloads()
+    assert sent + member.payloads(rounds=3) == driver(points, None).payloads()
     assert len(caplog.records) == 1
     assert not [*tmp_path.iterdir()]
 
 
 def test_a_diverged_round_leaves_no_state_behind(points, tmp_path):
-    member = Member(points, tmp_path, "wrapped adamw")
+    member = driver(points, tmp_path, "wrapped adamw")
     member.payloads(rounds=1)
-    assert not member.train(lambda _: member.optimizer.wide[0].data.fill_(torch.inf))
+    assert not member.train(lambda _: member.optimizer.wide[0].data.fill_(torch.inf)).payload
     member.work.settle(member.decide(b"", void=True))
-    expected = member.train()
+    expected = bytes(member.train().payload)
     member.restart()
-    assert member.train() == expected != b""
+    assert member.train().payload == expected != b""
 
 
 @pytest.mark.parametrize("settings", [{"version": 2}, {"inner_state": "reset"}])
 def test_runs_that_keep_nothing_write_nothing(settings, points, tmp_path):
-    Member(points, tmp_path, run=run_of(**settings)).payloads()
+    driver(points, tmp_path, run=kept_run(**settings)).payloads()
     assert not [*tmp_path.iterdir()]
 
 
 def test_sparse_momentum_survives_a_restart(tmp_path):
-    run = run_of()
+    run = kept_run()
 
     def momentum(restart):
         model = nn.Embedding(5, 2, sparse=True)
@@ -259,12 +203,13 @@ def test_sparse_momentum_survives_a_restart(tmp_path):
     assert torch.equal(after.to_dense(), before.to_dense())
 
 
+@pytest.mark.covering(pairs=True)
 @pytest.mark.parametrize("kind", COPYING)
 @pytest.mark.parametrize("inner_state", ["keep", "reset"])
 @pytest.mark.parametrize("codec", ["float32", MASK])
 def test_a_copy_of_the_weights_does_not_undo_the_agreed_model(kind, inner_state, codec, points):
     def drift(version):
-        member = Member(points, None, kind, run_of(codec, version, inner_state=inner_state))
+        member = driver(points, None, kind, kept_run(codec, version, inner_state=inner_state))
         member.payloads(rounds=1)
         member.state = replace(member.state, parameters_D=member.state.parameters_D + 4)
         member.train()
@@ -281,7 +226,7 @@ def test_suspending_a_round_does_not_change_it(kind, points):
         torch.testing.assert_close(weights(work.model), agreed, atol=0.01, rtol=0)
         work.unsuspend()
 
-    steady, member = Member(points, None, kind), Member(points, None, kind)
+    steady, member = driver(points, None, kind), driver(points, None, kind)
     for each in (steady, member):
         each.payloads(rounds=1)
     agreed = member.state.parameters_D.double()
@@ -294,7 +239,7 @@ def alone(kind, points, indices, make=None):
     model = build(kind)
     optimizer = (make or OPTIMIZERS[kind])(model.parameters())
     for index in indices:
-        step(model, optimizer, *batch(points, index))
+        take_step(model, optimizer, batch(points, index), loss)
     getattr(optimizer, "eval", lambda: None)()
     return weights(model)
 
@@ -315,8 +260,7 @@ def joined(kind, points, run, folder=None, make=None, **script):
         assert torch.equal(weights(model), agreed)
         getattr(optimizer, "train", lambda: None)()
 
-    for x, y in swarm.batches(points):
-        step(model, optimizer, x, y)
+    train(swarm, model, optimizer, points, loss=loss)
     assert swarm.over.status == "finished"
     getattr(optimizer, "eval", lambda: None)()
     return weights(model)
@@ -327,6 +271,7 @@ def assert_learns_alike(found, expected, kind):
     assert (found - expected).norm() < tolerance * (expected - weights(build(kind))).norm()
 
 
+@pytest.mark.covering
 @pytest.mark.parametrize("kind", OPTIMIZERS)
 @pytest.mark.parametrize(
     ("training", "script", "trained"),
@@ -341,13 +286,19 @@ def assert_learns_alike(found, expected, kind):
     ids=["plain", "void", "overlap", "overlap and void", "unequal steps", "cut short"],
 )
 def test_one_member_trains_as_plain_pytorch(kind, training, script, trained, points, tmp_path):
-    found = joined(kind, points, run_of(rate=1.0, **training), tmp_path, **script)
+    found = joined(kind, points, kept_run(rate=1.0, **training), tmp_path, **script)
     assert_learns_alike(found, alone(kind, points, trained), kind)
     assert not [*tmp_path.iterdir()], "a finished run leaves no files"
 
 
+@pytest.mark.parametrize("kind", COPYING)
+def test_a_head_start_releases_the_optimizers_copy_of_the_weights(kind, points, tmp_path):
+    found = joined(kind, points, kept_run(rate=1.0, overlap=True), tmp_path, delay=2)
+    assert_learns_alike(found, alone(kind, points, range(16)), kind)
+
+
 def test_reset_state_does_not_train_as_plain_pytorch(points):
-    found = joined("adamw", points, run_of(rate=1.0, inner_state="reset"))
+    found = joined("adamw", points, kept_run(rate=1.0, inner_state="reset"))
     with pytest.raises(AssertionError):
         assert_learns_alike(found, alone("adamw", points, range(16)), "adamw")
 
@@ -358,7 +309,7 @@ def test_progress_below_the_rounding_step_accumulates(kind, points):
         return HALF_PRECISION[kind](parameters, lr=5e-4)
 
     def error(inner_state):
-        run = run_of(rate=1.0, rounds=40, inner_steps=2, inner_state=inner_state)
+        run = kept_run(rate=1.0, rounds=40, inner_steps=2, inner_state=inner_state)
         return (joined(kind, points, run, make=make) - expected).norm()
 
     expected = alone(kind, points, range(80), make)
@@ -367,7 +318,7 @@ def test_progress_below_the_rounding_step_accumulates(kind, points):
 
 @pytest.mark.parametrize("version", [2, 3])
 def test_schedule_free_weights_get_a_warning_only_where_they_stay_local(version, caplog):
-    run, model = run_of(version=version), build()
+    run, model = kept_run(version=version), build()
     optimizer = OPTIMIZERS["AdamWScheduleFree"](model.parameters())
     with torchbft.join(run, model, optimizer, link=SoloNode(run)) as swarm:
         assert len(caplog.records) == (version == 2)
@@ -382,13 +333,13 @@ def test_load_agreed_shows_the_averaged_weights_and_changes_no_later_step(points
             assert torch.equal(weights(work.model), member.state.parameters_D.double())
             work.unsuspend()
 
-    member = Member(points, None, "AdamWScheduleFree")
-    member.begin = lambda: (Member.begin(member), show(member.work))
-    assert member.payloads() == Member(points, None, "AdamWScheduleFree").payloads()
+    member = driver(points, None, "AdamWScheduleFree")
+    member.begin = lambda: (RoundDriver.begin(member), show(member.work))
+    assert member.payloads() == driver(points, None, "AdamWScheduleFree").payloads()
 
 
 def test_an_optimizer_of_a_copy_of_the_model_is_still_rejected():
-    run = run_of()
+    run = kept_run()
     with raises(ConfigError, "foreign-parameters"):
         torchbft.join(run, build(), MasterSGD(build().parameters()), link=SoloNode(run))
 
@@ -411,7 +362,7 @@ def test_a_task_keeps_its_state_across_a_restart(tmp_path):
     def root(task, node, folder):
         return train_with(task, node, run, peer=node.peer, folder=folder).state.root()
 
-    run, roots = run_of(samples=SAMPLES), []
+    run, roots = kept_run(samples=SAMPLES), []
     for folder in (tmp_path, None):
         calls, node = itertools.count(), Lasting(run)
         with pytest.raises(KeyboardInterrupt):
@@ -436,10 +387,10 @@ def test_gradients_are_read_from_every_wrapped_optimizer(points):
     model = build()
     optimizer = two_optimizers(model.parameters())
     watch = GradientWatch(
-        [optimizer], StepHooks(), initial_state(model, run_of()).layout, ModelSync(model)
+        [optimizer], StepHooks(), initial_state(model, kept_run()).layout, ModelSync(model)
     )
-    step(model, optimizer, *batch(points, 0))
-    layout = initial_state(model, run_of()).layout
+    take_step(model, optimizer, batch(points, 0), loss)
+    layout = initial_state(model, kept_run()).layout
     taken = watch.take(layout, Ranks())
     assert all(taken(spec.name, slice(None)).all() for spec, _ in layout.group("parameter"))
 
@@ -448,10 +399,10 @@ def test_gradients_are_read_from_every_wrapped_optimizer(points):
 def test_saving_rarely_changes_no_update_unless_a_void_round_lacks_its_file(
     points, tmp_path_factory, monkeypatch, void
 ):
-    run = run_of(MASK, rounds=9)
-    expected = Member(points, tmp_path_factory.mktemp("a"), run=run).payloads(void=void, rounds=6)
+    run = kept_run(MASK, rounds=9)
+    expected = driver(points, tmp_path_factory.mktemp("a"), run=run).payloads(void=void, rounds=6)
     monkeypatch.setenv(SAVE_EVERY, "2")
-    rare = Member(points, folder := tmp_path_factory.mktemp("b"), run=run)
+    rare = driver(points, folder := tmp_path_factory.mktemp("b"), run=run)
     assert (rare.payloads(void=void, rounds=6) == expected) == (void != (1, 3))
     assert rare.work.kept.files.load(99).header.inner_step == (6 - len(void)) // 2 * 2 * STEPS
     assert not [*folder.glob("residual*")]
@@ -466,7 +417,7 @@ def test_slow_saves_are_skipped_unless_an_interval_is_set(
     monkeypatch.setenv(SAVE_EVERY, setting)
     monkeypatch.setattr(save_pace, "monotonic", iter(range(99)).__next__)
     monkeypatch.setattr(save_pace, "MIN_BYTES", 0)
-    member = Member(points, tmp_path, run=run_of(MASK, rounds=9))
+    member = driver(points, tmp_path, run=kept_run(MASK, rounds=9))
     member.payloads(rounds=3)
     member.restart()
     member.begin()
@@ -478,7 +429,7 @@ def test_slow_saves_are_skipped_unless_an_interval_is_set(
 def test_a_restart_between_saves_has_older_moments_and_no_outdated_residual(
     points, tmp_path, monkeypatch
 ):
-    member = Member(points, tmp_path, run=run_of(MASK, rounds=9))
+    member = driver(points, tmp_path, run=kept_run(MASK, rounds=9))
     member.payloads(rounds=1)
     monkeypatch.setenv(SAVE_EVERY, "2")
     member.restart()

@@ -12,6 +12,7 @@ from torch.nn import functional
 from torch.utils.data import TensorDataset
 
 from checks import raises
+from plain_member import take_step
 from torchbft.primitives.errors import ConfigError
 from torchbft.primitives.runspec import RunSpec
 from torchbft.pytorch.joining.start_state import initial_state
@@ -38,10 +39,8 @@ class Harness:
 
     def round(self, *batches: tuple[Tensor, Tensor]) -> Contribution:
         self.work.begin(RoundStart(self.number, None, self.state))
-        for x, y in batches:
-            self.optimizer.zero_grad()
-            functional.cross_entropy(self.model(x), y).backward()
-            self.optimizer.step()
+        for batch in batches:
+            take_step(self.model, self.optimizer, batch)
             self.work.batch_done()
         return self.work.finish()
 

@@ -8,6 +8,7 @@ from torch import nn
 from torch.nn import functional
 
 from checks import raises
+from plain_member import take_step
 from thread_swarm import train_members
 from torchbft.primitives.errors import ConfigError
 from torchbft.pytorch.data import Feed
@@ -41,9 +42,7 @@ def test_each_member_keeps_its_own_head_and_statistics(points, codec):
     def member(index, model, join):
         optimizer = torch.optim.AdamW(model.parameters(), 0.05)
         for x, y in join(model, optimizer).batches(points):
-            optimizer.zero_grad()
-            functional.cross_entropy(model(x + index), y + index).backward()
-            optimizer.step()
+            take_step(model, optimizer, (x + index, y + index))
 
     models = [Net(classes=3 + index) for index in range(4)]
     hub = train_members(member, models, training={"local": LOCAL}, aggregation={"codec": codec})

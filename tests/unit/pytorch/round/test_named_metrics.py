@@ -8,6 +8,7 @@ import torch
 from torch import nn
 
 from checks import raises
+from plain_member import train
 from thread_swarm import train_members
 from torchbft.primitives.errors import MisuseError
 from torchbft.pytorch.round.measurement import Measurement, read_measured
@@ -51,7 +52,11 @@ def test_what_does_not_fit_in_a_report_is_left_out_with_a_warning():
     assert len(set(warnings)) == 3
 
 
-def train(register, **tables):
+def squared_output(model, x):
+    return model(x).square().mean()
+
+
+def metrics_seen(register, **tables):
     """Return what each of four sites sees after the run."""
     seen = {}
 
@@ -59,10 +64,7 @@ def train(register, **tables):
         optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
         swarm = join(model, optimizer)
         register(swarm, site)
-        for x in swarm.batches(BATCHES, batched=True):
-            optimizer.zero_grad()
-            model(x).square().mean().backward()
-            optimizer.step()
+        train(swarm, model, optimizer, BATCHES, loss=squared_output, batched=True)
         seen[site] = swarm.site_metrics(timeout=60.0)
 
     train_members(member, [nn.Linear(2, 1) for _ in range(4)], rounds=2, **tables)
@@ -75,14 +77,14 @@ def report_site(swarm, site):
 
 
 def test_every_script_sees_all_sites_and_their_summary():
-    seen = train(report_site, metrics={"shared": True})
+    seen = metrics_seen(report_site, metrics={"shared": True})
     assert all(each == seen[0] for each in seen.values())
     assert seen[0].sites["peer-03"] == {"dice": 99.0, "round": 1.0, "loss": 1.5}
     assert (seen[0].round, seen[0].summary["dice"], seen[0].missing) == (1, 0.5, [])
 
 
 def test_metrics_stay_at_their_site_unless_the_run_file_shares_them():
-    seen = train(report_site)
+    seen = metrics_seen(report_site)
     assert (list(seen[2].sites), seen[2].summary) == (["peer-02"], {})
 
 
@@ -95,6 +97,6 @@ def test_a_private_member_shares_only_what_it_declares_public(monkeypatch, caplo
         swarm.on_round(lambda _: {"secret": 1.0})
         swarm.on_round(lambda _: {"public": 2.0}, public=True)
 
-    sites = train(register, metrics={"shared": True})[0].sites
+    sites = metrics_seen(register, metrics={"shared": True})[0].sites
     assert (sites["peer-00"].keys(), sites["peer-01"].keys()) == ({"secret", "public"}, {"public"})
     assert "does not share them" in caplog.text

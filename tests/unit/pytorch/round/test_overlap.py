@@ -16,6 +16,7 @@ from torch.utils.data import DataLoader, TensorDataset
 import torchbft
 from checks import raises
 from paced_link import ScriptedNode
+from plain_member import take_step
 from torchbft.primitives.errors import ConfigError
 from torchbft.primitives.runspec import RunSpec, dump_run
 from torchbft.pytorch.solo import local_run
@@ -64,9 +65,7 @@ class Loop:
     def _step(self, x: Tensor, y: Tensor) -> None:
         self.positions.append(self.scheduler.last_epoch)
         self.inputs.append(x)
-        self.optimizer.zero_grad()
-        functional.cross_entropy(self.model(x), y).backward()
-        self.optimizer.step()
+        take_step(self.model, self.optimizer, (x, y))
         self.scheduler.step()
 
     def batches(self, points: TensorDataset) -> Loop:
@@ -113,6 +112,7 @@ STYLES = pytest.mark.parametrize("style", [Loop.batches, Loop.steps])
 Style = Callable[[Loop, TensorDataset], Loop]
 
 
+@pytest.mark.covering
 @STYLES
 @pytest.mark.parametrize("delay", [1, 3, 99])
 def test_early_steps_move_onto_the_agreed_model_within_one_round(

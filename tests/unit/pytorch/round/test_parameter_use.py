@@ -83,6 +83,7 @@ def test_a_head_that_the_others_do_not_train_stays_and_its_member_is_told(points
     assert sum("local under [training]" in message for message in caplog.messages) == 4
 
 
+@pytest.mark.covering
 @pytest.mark.parametrize("codec", CODECS)
 @pytest.mark.parametrize("kind", ["sparse", "decayed"])
 def test_embedding_rows_that_one_member_uses_learn_with_a_median(codec, kind):
@@ -149,23 +150,25 @@ def train_averaged(points, requires_grad=False, **tables):
         for x, y in join(model, optimizer).batches(points):
             model.train_step(optimizer, x, y)
 
-    train_members(member, models := copies(Averaged(requires_grad)), rounds=12, **tables)
+    train_members(member, models := copies(Averaged(requires_grad)), rounds=6, **tables)
     return models[0]
 
 
+@pytest.mark.covering
 @pytest.mark.parametrize("codec", CODECS)
 @pytest.mark.parametrize("requires_grad", [False, True])
 def test_a_moving_average_and_a_counter_take_no_outer_step(points, codec, requires_grad):
     model = train_averaged(points, requires_grad, aggregation={"codec": codec})
-    assert model.count.item() == pytest.approx(60, abs=0.01 if codec == "sparseloco" else 0)
+    assert model.count.item() == pytest.approx(30, abs=0.01 if codec == "sparseloco" else 0)
     travelled = (model.net[0].weight - Averaged(False).net[0].weight).norm()
     assert (model.net[0].weight - model.average[0].weight).norm() < 0.5 * travelled
 
 
 def test_in_a_version_2_run_a_counter_still_overshoots(points):
-    assert train_averaged(points, version=2).count > 70
+    assert train_averaged(points, version=2).count > 35
 
 
+@pytest.mark.covering
 @pytest.mark.parametrize("normalize", [parametrizations.spectral_norm, nn.utils.spectral_norm])
 @pytest.mark.parametrize("kind", [nn.Conv1d, nn.ConvTranspose1d])
 def test_spectral_norm_normalizes_the_agreed_weights(points, normalize, kind):

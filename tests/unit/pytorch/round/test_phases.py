@@ -2,6 +2,7 @@
 
 import re
 import subprocess
+from functools import partial
 from pathlib import Path
 
 import pytest
@@ -9,33 +10,30 @@ import torch
 from torch import nn
 from torch.utils.data import TensorDataset
 
+import small_runs
 import torchbft
 from checks import raises
 from paced_link import ScriptedNode
+from plain_member import regression_loss, take_step
 from torchbft.primitives.errors import MisuseError
 from torchbft.pytorch.round import cycle
 from torchbft.pytorch.round.phases import TRANSITIONS, TrainerEvent, TrainerPhase, next_phase
-from torchbft.pytorch.solo import SoloNode, local_run
+from torchbft.pytorch.solo import SoloNode
 from warm_python import warm_python
 
 DATA = TensorDataset(torch.linspace(-1, 1, 256).reshape(64, 4), torch.ones(64, 1))
 
 
-def make_run(**training):
-    return local_run(training={"rounds": 3, "inner_steps": 3, **training}, data={"samples": 64})
+run_of = partial(small_runs.run_of, samples=64, rounds=3, inner_steps=3)
 
 
-def train(run, link, body=lambda swarm: None):
+def finish(run, link, body=lambda swarm: None):
     torch.manual_seed(0)
     model = nn.Linear(4, 1)
     optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
     swarm = torchbft.join(run, model, optimizer, link=link)
-    for x, y in swarm.batches(DATA):
-        optimizer.zero_grad()
-        loss = nn.functional.mse_loss(model(x), y)
-        loss.backward()
-        optimizer.step()
-        swarm.record(loss)
+    for batch in swarm.batches(DATA):
+        swarm.record(take_step(model, optimizer, batch, regression_loss))
         body(swarm)
     return swarm
 
@@ -54,21 +52,21 @@ def visited(monkeypatch):
 
 
 def test_a_plain_run_repeats_three_phases(visited):
-    run = make_run()
-    train(run, SoloNode(run))
+    run = run_of()
+    finish(run, SoloNode(run))
     assert visited == ["training", "submitted", "between"] * 3 + ["over", "closed"]
 
 
 def test_overlap_defers_every_round_but_the_last(visited):
-    run = make_run(overlap=True)
-    train(run, ScriptedNode(run))
+    run = run_of(overlap=True)
+    finish(run, ScriptedNode(run))
     deferred = ["training", "submitted", "deferred", "ahead", "merging", "between"]
     assert visited == [*deferred * 2, "training", "submitted", "between", "over", "closed"]
 
 
 def test_a_member_can_leave_in_the_middle_of_a_round(visited):
-    run = make_run()
-    swarm = train(run, SoloNode(run), lambda swarm: swarm.leave())
+    run = run_of()
+    swarm = finish(run, SoloNode(run), lambda swarm: swarm.leave())
     assert visited == ["training", "left", "closed"]
     assert swarm.over.status == "stopped"
 
@@ -76,7 +74,7 @@ def test_a_member_can_leave_in_the_middle_of_a_round(visited):
 def test_a_callback_may_open_the_round_that_ran_ahead():
     def root(calls_begin):
         torch.manual_seed(0)
-        run, model = make_run(overlap=True), nn.Linear(4, 1)
+        run, model = run_of(overlap=True), nn.Linear(4, 1)
         optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
         swarm = torchbft.join(run, model, optimizer, link=ScriptedNode(run))
 
@@ -86,9 +84,7 @@ def test_a_callback_may_open_the_round_that_ran_ahead():
                 swarm.begin()
 
         while swarm.begin():
-            optimizer.zero_grad()
-            nn.functional.mse_loss(model(DATA.tensors[0]), DATA.tensors[1]).backward()
-            optimizer.step()
+            take_step(model, optimizer, DATA.tensors, regression_loss)
             swarm.step()
         return swarm.state.parameters_D
 
@@ -119,8 +115,8 @@ class SixMethods:
 
 @pytest.mark.parametrize("training", [{}, {"overlap": True}, {"adaptive_steps": True}], ids=str)
 def test_a_link_with_only_six_methods_reaches_the_same_model(training):
-    run = make_run(**training)
-    assert train(run, SixMethods(run)).state.root() == train(run, SoloNode(run)).state.root()
+    run = run_of(**training)
+    assert finish(run, SixMethods(run)).state.root() == finish(run, SoloNode(run)).state.root()
 
 
 def test_a_link_that_cannot_abstain_gets_an_empty_payload():
@@ -128,9 +124,9 @@ def test_a_link_that_cannot_abstain_gets_an_empty_payload():
         if swarm.ledger_round == 0:
             swarm.model.bias.data.fill_(torch.nan)
 
-    run = make_run()
+    run = run_of()
     link = SixMethods(run)
-    assert train(run, link, spoil_the_first_round).over.status == "finished"
+    assert finish(run, link, spoil_the_first_round).over.status == "finished"
     assert link.inner.swarm.payloads[0, "peer-00"] == b""
 
 

@@ -2,61 +2,39 @@
 
 from __future__ import annotations
 
-import copy
 import dataclasses
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
-from typing import Any
+from functools import partial
 
 import pytest
 import torch
-from torch import Tensor, nn
-from torch.nn import functional
+from torch import nn
 from torch.utils.data import DataLoader, TensorDataset
 
-import torchbft
+import small_runs
 from checks import raises
+from plain_member import Member
 from torchbft.primitives.errors import MisuseError
 from torchbft.primitives.runspec import RunSpec
 from torchbft.pytorch.links.base import NodeLink, RoundOutcome, RunOver
-from torchbft.pytorch.solo import LocalSwarm, SoloNode, local_run
+from torchbft.pytorch.solo import LocalSwarm, SoloNode
 from torchbft.pytorch.tasks import get_task
 from torchbft.pytorch.train import train_with
 
 STEPS = 3
 
 
-def run_of(peers: int = 1, rounds: int = 4, **tables: Any) -> RunSpec:
-    training = {"rounds": rounds, "inner_steps": STEPS, "batch_size": 8}
-    return local_run(peers, training=training, **{"data": {"samples": 96}, **tables})
+run_of = partial(small_runs.run_of, rounds=4, inner_steps=STEPS, batch_size=8)
 
 
-class Member:
-    def __init__(self, run: RunSpec, link: NodeLink, name: str = "peer-00") -> None:
-        self.model, self.name = nn.Linear(6, 3), name
-        self.optimizer = torch.optim.SGD(self.model.parameters(), lr=0.1, momentum=0.9)
-        self.swarm = torchbft.join(run, self.model, self.optimizer, link=link, name=name)
-
-    def train(self, x: Tensor, y: Tensor) -> None:
-        self.optimizer.zero_grad()
-        functional.cross_entropy(self.model(x), y).backward()
-        self.optimizer.step()
-
-    def loop(self, points: TensorDataset, until: Callable[[], object] = bool) -> None:
-        for x, y in self.swarm.batches(points):
-            self.train(x, y)
-            if until():
-                break
-
-    def holds_agreed_model(self) -> bool:
-        agreed = copy.deepcopy(self.model)
-        self.swarm.state.load_into(agreed)
-        return all(map(torch.equal, agreed.parameters(), self.model.parameters()))
+def join(run: RunSpec, link: NodeLink, name: str = "peer-00") -> Member:
+    return Member(run, nn.Linear(6, 3), link, momentum=0.9, name=name)
 
 
 def together(hub: LocalSwarm, script: Callable[[Member], object]) -> list[Member]:
     def member(name: str) -> Member:
-        made = Member(hub.run, hub.link(name), name)
+        made = join(hub.run, hub.link(name), name)
         with made.swarm:
             script(made)
         return made
@@ -66,22 +44,22 @@ def together(hub: LocalSwarm, script: Callable[[Member], object]) -> list[Member
 
 
 def test_break_restores_the_agreed_model(points: TensorDataset) -> None:
-    member = Member(run := run_of(), SoloNode(run))
-    member.loop(points, until=lambda: member.swarm.round == 1)
+    member = join(run := run_of(), SoloNode(run))
+    member.run_batches(points, until=lambda: member.swarm.round == 1)
     assert member.swarm.state.inner_step == STEPS
     assert member.holds_agreed_model()
 
 
 def test_an_exception_restores_the_agreed_model(points: TensorDataset) -> None:
-    member = Member(run := run_of(), SoloNode(run))
+    member = join(run := run_of(), SoloNode(run))
     with pytest.raises(ZeroDivisionError):
-        member.loop(points, until=lambda: 1 / (member.swarm.round - 1) > 0)
+        member.run_batches(points, until=lambda: 1 / (member.swarm.round - 1) > 0)
     assert member.holds_agreed_model()
 
 
 @pytest.mark.parametrize("in_callback", [False, True])
 def test_calling_leave_ends_the_loop(points: TensorDataset, in_callback: bool) -> None:
-    member = Member(run := run_of(), SoloNode(run))
+    member = join(run := run_of(), SoloNode(run))
     if in_callback:
         member.swarm.on_round(lambda round: member.swarm.leave())
     for x, y in member.swarm.batches(points):
@@ -94,9 +72,9 @@ def test_calling_leave_ends_the_loop(points: TensorDataset, in_callback: bool) -
 
 
 def test_changes_after_a_finished_run_survive_leaving(points: TensorDataset) -> None:
-    member = Member(run := run_of(), SoloNode(run))
+    member = join(run := run_of(), SoloNode(run))
     with member.swarm:
-        member.loop(points)
+        member.run_batches(points)
         member.train(*points[:8])
     assert not member.holds_agreed_model()
 
@@ -113,7 +91,7 @@ def test_three_votes_end_the_run_for_all_four(points: TensorDataset, style: str)
             return votes and style == "break"
 
         if style != "step":
-            member.loop(points, until=vote)
+            member.run_batches(points, until=vote)
             return
         loader = DataLoader(points, batch_sampler=swarm.batch_sampler(points))
         while not swarm.over:
@@ -129,7 +107,7 @@ def test_three_votes_end_the_run_for_all_four(points: TensorDataset, style: str)
 
 
 def test_a_stopped_run_ends_the_loop_within_the_round(points: TensorDataset) -> None:
-    member, batches = Member(run := run_of(), SoloNode(run)), 0
+    member, batches = join(run := run_of(), SoloNode(run)), 0
     for x, y in member.swarm.batches(points):
         member.train(x, y)
         batches += 1
@@ -146,7 +124,7 @@ def test_a_lone_stop_vote_does_not_end_the_run(
     def script(member: Member) -> None:
         if member.name == "peer-03":
             member.swarm.stop()
-        member.loop(points, until=lambda: member.name == "peer-03")
+        member.run_batches(points, until=lambda: member.name == "peer-03")
 
     *others, voter = together(LocalSwarm(run_of(4)), script)
     assert {member.swarm.state.inner_step for member in others} == {4 * STEPS}
@@ -156,7 +134,7 @@ def test_a_lone_stop_vote_does_not_end_the_run(
 
 
 def test_a_version_1_run_cannot_be_stopped_by_vote() -> None:
-    member = Member(run := run_of(version=1), SoloNode(run))
+    member = join(run := run_of(version=1), SoloNode(run))
     with raises(MisuseError, "stop-unsupported") as caught:
         member.swarm.stop()
     assert caught.value.hint
@@ -166,10 +144,10 @@ def test_a_link_with_only_the_released_methods_trains(points: TensorDataset) -> 
     node = SoloNode(run := run_of())
     names = ("start", "next_round", "submit", "outcome", "report", "leave")
     link = type("Released", (), {name: staticmethod(getattr(node, name)) for name in names})()
-    member = Member(run, link)
+    member = join(run, link)
     with raises(MisuseError, "stop-unsupported"):
         member.swarm.stop()
-    member.loop(points)
+    member.run_batches(points)
     assert member.swarm.state.inner_step == 4 * STEPS
 
 
@@ -195,7 +173,10 @@ def test_members_learn_whose_data_differs(
 ) -> None:
     x, y = points.tensors
     other = TensorDataset(x, (y + differs) % 3)
-    together(LocalSwarm(run_of(4, 1)), lambda m: m.loop(other if m.name == "peer-01" else points))
+    together(
+        LocalSwarm(run_of(4, rounds=1)),
+        lambda m: m.run_batches(other if m.name == "peer-01" else points),
+    )
     assert caplog.text.count("dataset of peer-01 differs") == 3 * differs
 
 
@@ -212,7 +193,7 @@ def test_an_update_that_does_not_count_is_explained_without_spam(
             assert isinstance(outcome, RoundOutcome)
             return dataclasses.replace(outcome, accepted=False, reason=reason)
 
-    Member(run := run_of(rounds=20), Rejecting(run)).loop(points)
+    join(run := run_of(rounds=20), Rejecting(run)).run_batches(points)
     assert [expected in message for message in caplog.messages] == [True] * 3
 
 
@@ -225,9 +206,9 @@ def test_a_void_round_is_repeated_under_its_number_from_version_2(
     reported: list[int],
 ) -> None:  # fmt: skip
     node = SoloNode(run := run_of(rounds=3, version=version), void={1})
-    member, seen, called = Member(run, node), [], []
+    member, seen, called = join(run, node), [], []
     member.swarm.on_round(lambda round: called.append(round) or 1.0)
-    member.loop(points, until=lambda: seen.append(member.swarm.round))
+    member.run_batches(points, until=lambda: seen.append(member.swarm.round))
     assert seen[::STEPS] == numbers
     assert called == ([0, 1, 2] if version == 2 else [0, 2])
     assert [report[0] for report in node.swarm.reports] == reported
@@ -236,13 +217,13 @@ def test_a_void_round_is_repeated_under_its_number_from_version_2(
 
 def test_a_member_that_is_behind_evaluates_the_final_model(points: TensorDataset) -> None:
     node = SoloNode(run := run_of())
-    member, called = Member(run, node), []
+    member, called = join(run, node), []
     member.swarm.on_round(lambda round: called.append((round, member.holds_agreed_model())))
 
     def finish_elsewhere() -> None:
         node.swarm._state = dataclasses.replace(member.swarm.state, round=4, inner_step=4 * STEPS)
 
-    member.loop(points, until=finish_elsewhere)
+    member.run_batches(points, until=finish_elsewhere)
     assert called == [(3, True)]
 
 
@@ -257,6 +238,6 @@ def test_a_task_evaluates_its_last_round_despite_void_rounds_or_a_stop(
             return super().poll(timeout)
 
     task = get_task("digits")
-    node = Stopping(run := run_of(data={"samples": len(task.train_set)}), void={1})
+    node = Stopping(run := run_of(samples=len(task.train_set)), void={1})
     train_with(task, node, run, peer=node.peer, evaluate_every=100)
     assert [report[0] for report in node.swarm.reports] == evaluated

@@ -6,6 +6,7 @@ from torch import nn
 
 import torchbft
 from checks import raises
+from plain_member import take_step
 from torchbft.primitives.errors import ConfigError
 from torchbft.pytorch.round.step_hooks import Stage, StepHooks
 from torchbft.pytorch.solo import SoloNode, local_run
@@ -62,12 +63,7 @@ def test_a_replay_takes_the_place_of_the_members_hooks(model):
     assert calls == ["replay", "script", "member", "script"]
 
 
-def train_step(model, optimizer, batch):
-    optimizer.zero_grad()
-    nn.functional.cross_entropy(model(batch[0]), batch[1]).backward()
-    optimizer.step()
-
-
+@pytest.mark.covering
 @pytest.mark.parametrize("ends_early", [False, True])
 @pytest.mark.parametrize(
     ("training", "tables"),
@@ -87,10 +83,10 @@ def test_joining_again_adds_no_hook_and_leaving_removes_all(points, training, ta
     for _ in range(2):
         swarm = torchbft.join(run, model, optimizer, link=SoloNode(run))
         swarm.score_with(lambda model, batch: model(batch[0]).square().mean())
-        swarm.audit_with(train_step, points)
+        swarm.audit_with(take_step, points)
         counts.append(attached(model, optimizer))
         for batch in swarm.batches(points):
-            train_step(model, optimizer, batch)
+            take_step(model, optimizer, batch)
             if ends_early and swarm.round:
                 break
         assert attached(model, optimizer) == 0

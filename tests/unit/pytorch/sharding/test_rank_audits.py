@@ -17,7 +17,7 @@ from rank_processes import run_ranks
 DATA = Plain().train_set
 
 
-def train(kind, run, folder, *, audits, dropout=0.0, scale=1.0):
+def audited_run(kind, run, folder, *, audits, dropout=0.0, scale=1.0):
     """Return rank 0's verdicts, final root and fingerprints."""
 
     def train_step(model, optimizer, batch):
@@ -66,8 +66,8 @@ def train(kind, run, folder, *, audits, dropout=0.0, scale=1.0):
 )
 def test_members_of_any_layout_pass_each_others_audits(member, auditor, settings, tmp_path):
     run = tiny_run("mask", rounds=2, inner_steps=2, inner_state="keep", **settings)
-    train(member, run, tmp_path, audits=False)
-    verdicts, _, _ = train(auditor, run, tmp_path, audits=True)
+    audited_run(member, run, tmp_path, audits=False)
+    verdicts, _, _ = audited_run(auditor, run, tmp_path, audits=True)
     assert len(verdicts) == 2
     assert all_pass(verdicts) == (auditor != "tp"), "that script does not clip"
 
@@ -75,15 +75,17 @@ def test_members_of_any_layout_pass_each_others_audits(member, auditor, settings
 @pytest.mark.slow
 def test_dropout_replays_with_as_many_ranks_and_leaves_no_trace(tmp_path):
     run = tiny_run("mask", rounds=2, inner_steps=2, inner_state="keep")
-    _, root, setup = train("fsdp", run, tmp_path, audits=False, dropout=0.25)
-    verdicts, own_root, _ = train("fsdp", run, tmp_path, audits=True, dropout=0.25)
+    _, root, setup = audited_run("fsdp", run, tmp_path, audits=False, dropout=0.25)
+    verdicts, own_root, _ = audited_run("fsdp", run, tmp_path, audits=True, dropout=0.25)
     assert (len(verdicts), all_pass(verdicts), own_root) == (2, True, root)
-    assert train("single", run, tmp_path, audits=False, dropout=0.25)[2]["step"] != setup["step"]
+    assert (
+        audited_run("single", run, tmp_path, audits=False, dropout=0.25)[2]["step"] != setup["step"]
+    )
 
 
 @pytest.mark.slow
 def test_a_sharded_auditor_fails_a_cheater(tmp_path):
     run = tiny_run("mask", rounds=2, inner_steps=2, inner_state="keep")
-    train("single", run, tmp_path, audits=False, scale=1.01)
-    verdicts, _, _ = train("fsdp", run, tmp_path, audits=True)
+    audited_run("single", run, tmp_path, audits=False, scale=1.01)
+    verdicts, _, _ = audited_run("fsdp", run, tmp_path, audits=True)
     assert [found[:3] for found in verdicts] == [[True] * 3] * 2

@@ -30,7 +30,7 @@ def build(seed=0):
     return model
 
 
-class Member:
+class RankLink:
     """One rank's link. On rank 0, the node ends the run once it has ``expected`` results."""
 
     def __init__(self, *, is_sharded=False):
@@ -62,7 +62,7 @@ class Member:
 
 def test_ranks_take_the_same_steps_while_they_wait():
     def main(rank):
-        member, events = Member(), []
+        member, events = RankLink(), []
 
         def total(request):
             for _ in range(2):
@@ -107,7 +107,7 @@ def test_ranks_take_the_same_steps_while_they_wait():
 
 def test_overdue_jobs_from_signals_run_by_the_clock_of_rank_0():
     def main(rank):
-        member, clock, steps = Member(), [0.0], []
+        member, clock, steps = RankLink(), [0.0], []
         jobs.time = type("Clock", (), {"monotonic": lambda: clock[0]})  # in a forked process
 
         def endless(request):
@@ -143,7 +143,7 @@ def test_polls_do_not_communicate_and_errors_of_rank_0_reach_all_ranks():
         raise ConfigError("the setup differs", code="out-of-range")
 
     def main(rank):
-        member = Member()
+        member = RankLink()
         if not rank:
             member.link.link._read = reject
         member.submit("any")
@@ -165,7 +165,7 @@ def test_a_rank_that_dies_in_a_step_ends_the_wait(victim):
         def die(request):
             yield os._exit(1) if rank == victim else None
 
-        member = Member()
+        member = RankLink()
         member.link.jobs.register("die", die)
         member.submit("die")
         with raises(HaltError, "rank-lost"):
@@ -178,7 +178,7 @@ def test_a_rank_that_dies_in_a_step_ends_the_wait(victim):
 @pytest.mark.parametrize("is_sharded", [False, True])
 def test_any_state_can_be_shared_beside_the_current_one(is_sharded):
     def main(rank):
-        member, sent = Member(is_sharded=is_sharded), []
+        member, sent = RankLink(is_sharded=is_sharded), []
         link, other = member.link, AgreedState.initial(build(seed=1), version=3)
         share_boxes = link._share_boxes
         link._share_boxes = lambda state, names: (sent.extend(names), share_boxes(state, names))[1]

@@ -7,6 +7,7 @@ import sys
 import tempfile
 import time
 from datetime import timedelta
+from functools import partial
 
 import pytest
 import torch
@@ -21,6 +22,7 @@ from torch.distributed.tensor.parallel import ColwiseParallel, RowwiseParallel, 
 from torch.nn.parallel import DistributedDataParallel
 from torch.utils.data import TensorDataset
 
+import small_runs
 import torchbft
 from checks import raises
 from paced_link import ScriptedNode
@@ -116,10 +118,7 @@ def weights(model):
     return {n: (x.full_tensor() if isinstance(x, DTensor) else x).detach() for n, x in tensors}
 
 
-def run_of(codec="mask", mode="assigned", **training):
-    training = {"rounds": ROUNDS, "inner_steps": STEPS, "batch_size": 12, **training}
-    data = {"mode": mode, "samples": 96 * (mode == "assigned")}
-    return local_run(training=training, data=data, aggregation={"codec": codec})
+run_of = partial(small_runs.run_of, codec="mask", rounds=ROUNDS, inner_steps=STEPS, batch_size=12)
 
 
 def join(run, model, optimizer, node, **options):
@@ -159,12 +158,12 @@ def small_blocks(monkeypatch):
 
 CASES = {
     "mask": (run_of(), {}),
-    "two bits, void round": (run_of("mask:bits=2,dense=0"), {"void": {1}}),
-    "float32": (run_of("float32"), {}),
-    "int8": (run_of("int8"), {}),
-    "compact": (run_of("compact"), {}),
-    "sparseloco, private": (run_of("sparseloco:chunk=64,k=4", "private"), {"void": {1}}),
-    "float32, private": (run_of("float32", "private"), {"void": {1, 2}}),
+    "two bits, void round": (run_of(codec="mask:bits=2,dense=0"), {"void": {1}}),
+    "float32": (run_of(codec="float32"), {}),
+    "int8": (run_of(codec="int8"), {}),
+    "compact": (run_of(codec="compact"), {}),
+    "sparseloco, private": (run_of(codec="sparseloco:chunk=64,k=4", private=True), {"void": {1}}),
+    "float32, private": (run_of(codec="float32", private=True), {"void": {1, 2}}),
     "momentum": (run_of(contribution="momentum", inner_steps=1), {}),
 }
 KINDS = {
@@ -201,13 +200,13 @@ def test_a_job_sends_the_bytes_of_one_process(kind, tmp_path):
 @pytest.mark.parametrize("codec", ["mask", "compact", "mask:parts=1,bits=2,keep=0,decay=0"])
 def test_a_job_overlaps_as_one_process_does(codec):
     """With the last two codecs, the member keeps a share of what rounding has changed."""
-    run = run_of(codec, overlap=True)
+    run = run_of(codec=codec, overlap=True)
 
     def root(kind):
         return scripted(run, kind, ScriptedNode(run))[1]
 
     assert run_ranks(2, lambda _: root("fsdp")) == [root("plain")] * 2
-    assert root("plain") != scripted(run_of(codec), "plain", SoloNode(run_of(codec)))[1]
+    assert root("plain") != scripted(run_of(codec=codec), "plain", SoloNode(run_of(codec=codec)))[1]
 
 
 def on_another_host(monkeypatch, rank):
@@ -239,6 +238,7 @@ class MappingNode(SoloNode):
         return self._latest[1]
 
 
+@pytest.mark.covering
 @pytest.mark.slow
 @pytest.mark.skipif(sys.platform != "linux", reason="ranks find each other's files in /proc")
 @pytest.mark.parametrize("remote", [None, 1])
@@ -247,7 +247,7 @@ def test_only_a_rank_on_another_host_moves_tensors_through_rank_0(
     kind, remote, tmp_path, monkeypatch
 ):
     monkeypatch.setattr(state_module, "MIN_MAPPED_BYTES", 0)
-    run, send, broadcast = run_of(mode="private"), ranks.Ranks.send, ranks.Ranks.broadcast_bytes
+    run, send, broadcast = run_of(private=True), ranks.Ranks.send, ranks.Ranks.broadcast_bytes
     sizes = []
 
     def session(_):
@@ -301,7 +301,7 @@ def test_a_damaged_file_of_one_rank_is_dropped_by_all(tmp_path):
 @pytest.mark.parametrize("remote", [None, 1])
 def test_a_member_restarts_with_other_world_sizes(tmp_path, monkeypatch, remote):
     """With ``remote``, the second job cannot read the files that the first one's ranks wrote."""
-    run = run_of(mode="private", local=["block.0.bias"])
+    run = run_of(private=True, local=["block.0.bias"])
     expected, state = scripted(run, "plain", SoloNode(run))[1], None
     four_ranks = "2d" if torch.__version__ >= "2.8" else "hsdp"  # 2.7 has no uneven FSDP with TP
     for until, kind in enumerate(("fsdp3", four_ranks, "plain", "ddp"), 1):
@@ -320,7 +320,7 @@ def test_a_member_restarts_with_other_world_sizes(tmp_path, monkeypatch, remote)
 
 def trained(kind, *, make=torch.optim.AdamW, prepare=lambda model: None, folder=None, **options):
     """Train with real forward and backward passes, and evaluate between rounds."""
-    run, model = run_of("float32", rounds=3), build(norm=nn.LayerNorm)
+    run, model = run_of(codec="float32", rounds=3), build(norm=nn.LayerNorm)
     prepare(model)
     wrapped = distribute(model, kind, **options)
     optimizer = make([p for p in model.parameters() if p.requires_grad], lr=0.01)

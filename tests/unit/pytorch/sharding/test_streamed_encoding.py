@@ -32,6 +32,7 @@ def encoded(codec, layout, values_D, turn):
     return bytes(payload), total_D, fault
 
 
+@pytest.mark.covering
 @pytest.mark.parametrize("has_idle_rows", [False, True])
 @pytest.mark.parametrize("name", CODECS)
 def test_bytes_and_residual_are_the_codecs(name, has_idle_rows, monkeypatch):

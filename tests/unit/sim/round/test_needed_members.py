@@ -3,6 +3,7 @@
 import pytest
 from msgspec.structs import replace
 
+from thinning import further
 from torchbft.attacks.protocol.agent import Agent
 from torchbft.primitives.effects import Send
 from torchbft.protocols.round.roles.interface import Abstained, StopTraining, Waiting
@@ -35,6 +36,7 @@ def finish(harness, names):
     assert (harness.halted, harness.violations()) == ({}, [])
 
 
+@pytest.mark.covering
 @pytest.mark.parametrize("version", [2, 4])
 @pytest.mark.parametrize("names", ["ab", "abc"])
 def test_two_or_three_sites_wait_for_a_long_validation_and_say_so(names, version):
@@ -80,6 +82,7 @@ def adaptive_run(names, steps):
     return replace(run, training=replace(run.training, inner_steps=steps, adaptive_steps=True))
 
 
+@pytest.mark.covering
 @pytest.mark.parametrize("attack", ["bad_opener", "withholder"])
 @pytest.mark.parametrize("slowness", [5.0, 8.0])
 def test_a_member_with_one_slow_step_does_not_give_way_to_useless_commitments(attack, slowness):
@@ -119,7 +122,7 @@ class TargetSkewer(Agent):
         return [] if own.slot in self.withheld else [effect]
 
 
-@pytest.mark.parametrize(("honest", "attackers"), [("abc", "d"), ("abcde", "fg")])
+@pytest.mark.parametrize(("honest", "attackers"), [("abc", "d"), further("abcde", "fg")])
 def test_skewed_targets_do_not_make_two_rounds_in_a_row_void(honest, attackers):
     byzantine = {name: from_agent(TargetSkewer)(bytes(32), [*attackers]) for name in attackers}
     run = adaptive_run(honest + attackers, steps=20)

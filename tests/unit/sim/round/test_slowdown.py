@@ -4,6 +4,7 @@ import dataclasses
 
 import pytest
 
+from thinning import further
 from torchbft.protocols.peer import BlockCommitted
 from torchbft.protocols.round.features.pacing.records import Paces
 from torchbft.protocols.round.features.pacing.role import Pacer
@@ -32,6 +33,7 @@ def played(job, prepare=lambda stalling: None):
     return stalling
 
 
+@pytest.mark.covering
 @pytest.mark.parametrize("adaptive", [False, True])
 @pytest.mark.parametrize("overlap", [False, True])
 def test_an_attacker_that_is_late_in_every_phase_stays_within_the_bound(overlap, adaptive):
@@ -47,7 +49,10 @@ def test_the_check_fails_if_lateness_costs_no_savings(monkeypatch):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(("peers", "seed"), [*((4, x) for x in range(8)), (7, 0), (7, 1)])
+@pytest.mark.parametrize(
+    ("peers", "seed"),
+    [(4, 0), (4, 1), (7, 0), *(further(4, x) for x in range(2, 8)), further(7, 1)],
+)
 def test_drawn_jobs_stay_within_the_bound(peers, seed):
     assert slowdown.run(seed, peers, (peers - 1) // 3).violations == []
 

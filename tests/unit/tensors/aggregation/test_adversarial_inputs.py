@@ -261,6 +261,7 @@ EXCEPT: dict[Callable[[Subject], None], dict[str, str]] = {
 }
 
 
+@pytest.mark.covering(pairs=True)
 @pytest.mark.parametrize("mode", ["deterministic", "fast"])
 @pytest.mark.parametrize("name", NAMES)
 @pytest.mark.parametrize("case", CASES, ids=lambda case: case.__name__)

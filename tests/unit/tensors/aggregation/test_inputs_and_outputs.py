@@ -191,6 +191,7 @@ def test_a_pre_aggregation_validates_before_it_writes(
 LONG_ND = torch.randn(13, 70_001, generator=torch.Generator().manual_seed(1)) + 1.0
 
 
+@pytest.mark.covering
 @pytest.mark.parametrize("name", ["median", "bulyan", "arc+nnm+trimmed_mean", "centred_clipping"])
 @pytest.mark.parametrize("dtype", [torch.float32, torch.float64, torch.bfloat16])
 def test_lists_and_state_dicts_give_the_same_result_as_a_matrix(
@@ -305,6 +306,7 @@ def lazy_zeros(like: torch.Tensor) -> torch.Tensor:
     return torch.autograd.grad(leaf.sgn().sum(), leaf)[0]
 
 
+@pytest.mark.covering
 @pytest.mark.parametrize("name", ["mean", "median", "nna"])
 @pytest.mark.parametrize(
     "lazy", [torch._neg_view, lambda x: torch.complex(x, x).conj().imag, lazy_zeros]

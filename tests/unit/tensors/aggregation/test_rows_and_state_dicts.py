@@ -43,6 +43,7 @@ def joined(updates: list[dict[str, torch.Tensor]]) -> torch.Tensor:
 # --- out -------------------------------------------------------------------------------------
 
 
+@pytest.mark.covering(pairs=True)
 @pytest.mark.parametrize("mode", MODES)
 @pytest.mark.parametrize("name", NAMES)
 @pytest.mark.parametrize("dtype", [torch.float32, torch.float64, torch.bfloat16])
