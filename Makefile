@@ -29,15 +29,16 @@ EXTRAS := $(addprefix --extra=,accelerate bench chain docs huggingface lightning
 COMPUTE := tests/conformance $(filter-out %/pytorch %/__pycache__,$(wildcard tests/property/*)) \
 	$(addprefix tests/unit/,attacks bench exact protocols sim tensors verify) \
 	$(wildcard tests/unit/pytorch/features/test_audit*.py)
-# .ci/run sets this, because it runs test-compute beside the other tiers.
-OTHERS := $(if $(WITHOUT_COMPUTE),$(addprefix --ignore=,$(COMPUTE)))
+PYTEST := $(BIN)/python -m pytest -n 2 --dist loadgroup
+# What `make test` leaves. .ci/run divides it between test-compute and test-processes.
+REMAINING := -m 'slow or not default_run'
 # The tests' processes already use every core, and spinning threads slow them down.
-test test-slow test-compute test-gpu test-oldest test-arm: export OMP_NUM_THREADS ?= 1
+test test-all test-slow test-release test-compute test-processes test-gpu test-oldest test-arm: export OMP_NUM_THREADS ?= 1
 # Only tests in .venv record their CPU time: another environment may lack psutil.
 test-contract test-oldest test-arm: export TEST_CPU_TIMES :=
 unexport PYTHONDONTWRITEBYTECODE  # or each of the tests' many processes compiles the package again
 
-.PHONY: demo environments test test-slow test-compute test-gpu test-contract test-oldest test-arm oldest-pins lint lint-workflows docs bench libraries flower torchft minilm attacks cometbft chain contract proto clean
+.PHONY: demo environments test test-all test-slow test-release test-compute test-processes test-gpu test-contract test-oldest test-arm oldest-pins lint lint-workflows docs bench libraries flower torchft minilm attacks cometbft chain contract proto clean
 
 demo: $(DEMO_READY) ## four members with private data, one of them Byzantine, one model
 	$(BIN)/torchbft demo --out runs/demo --force --attack turned --peers 4 --byzantine 1 \
@@ -45,14 +46,23 @@ demo: $(DEMO_READY) ## four members with private data, one of them Byzantine, on
 
 environments: $(OLDEST)/.ready $(CONTRACT)/.ready ## install the Python packages of all test tiers
 
-test: $(READY) ## the quick tests; they need no network, Go or root
-	$(BIN)/python -m pytest -n 2 --dist loadgroup -m 'not slow' $(OTHERS)
+test: $(READY) ## the quick tests of a default run: its protocols, tensors and trainer
+	$(PYTEST) -m 'not slow' @tests/default-run.txt
+
+test-all: $(READY) ## all quick tests; they need no network, Go or root
+	$(PYTEST) -m 'not slow'
 
 test-slow: $(READY) cometbft chain test-contract ## all other tests: CometBFT, pretrained models, long sweeps
-	$(BIN)/python -m pytest -n 2 --dist loadgroup -m slow $(OTHERS)
+	$(PYTEST) -m slow
 
-test-compute: $(READY) ## the quick and slow tests that only compute: simulations, kernels, oracles
-	$(BIN)/python -m pytest -n 2 --dist loadgroup $(COMPUTE)
+test-release: $(READY) cometbft chain ## the further seeds and combinations that no other target runs
+	TEST_RELEASE=1 $(PYTEST)
+
+test-compute: $(READY) ## of the tests that `make test` leaves, those that only compute
+	$(PYTEST) $(REMAINING) $(COMPUTE)
+
+test-processes: $(READY) cometbft chain test-contract ## and those that may start processes or wait
+	$(PYTEST) $(REMAINING) $(addprefix --ignore=,$(COMPUTE))
 
 test-gpu: $(READY) ## the device tests, on this machine's CUDA, MPS or XPU accelerator
 	$(BIN)/python -m pytest -m gpu --accelerator $(wildcard tests/devices/*_on_device.py)
