@@ -72,7 +72,6 @@ def test_code_for_the_cpu_alone_is_caught(device: torch.device, careless: Any) -
         compare(careless, device)
 
 
-@pytest.mark.covering(pairs=True)
 @every_mode
 @pytest.mark.parametrize("dtype", DTYPES, ids=str)
 @pytest.mark.parametrize("name", NAMES)

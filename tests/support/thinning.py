@@ -16,7 +16,7 @@ from itertools import combinations
 import pytest
 from hypothesis import settings
 
-IS_RELEASE = bool(os.environ.get("TEST_RELEASE"))
+IS_RELEASE = os.environ.get("TEST_RELEASE") == "1"
 
 
 def further(*values):
@@ -26,6 +26,7 @@ def further(*values):
 
 def seeds(count, in_release):
     """Return the seeds below ``count``, and those below ``in_release`` as further cases."""
+    assert count < in_release, f"seeds({count}, {in_release}) has no further seed"
     return [*range(count), *map(further, range(count, in_release))]
 
 
@@ -72,11 +73,18 @@ def covering_set(rows, strength, is_costly=lambda index: False):
     return chosen
 
 
+def _strength_of(case, mark):
+    if mark.args or mark.kwargs.keys() - {"pairs"}:
+        raise pytest.UsageError(f"{case.nodeid}: the only argument of covering is pairs=True")
+    strength = 2 if mark.kwargs.get("pairs") else 1
+    if len([*case.iter_markers("parametrize")]) <= strength:
+        raise pytest.UsageError(f"{case.nodeid}: covering needs {strength + 1} parametrize marks")
+    return strength
+
+
 def _mark_uncovered(cases, strength):
     cases = [case for case in cases if not case.get_closest_marker("release")]
     rows = [tuple(case.callspec._idlist) for case in cases]  # one id per parametrize mark
-    if any(len(row) <= strength for row in rows):
-        raise pytest.UsageError(f"{cases[0].nodeid} has too few parametrize marks for covering")
     is_slow = [case.get_closest_marker("slow") is not None for case in cases]
     chosen = covering_set(rows, strength, is_slow.__getitem__)
     for index, case in enumerate(cases):
@@ -94,10 +102,13 @@ def _by_function(items):
 @pytest.hookimpl(tryfirst=True)  # before -k and -m, so that they do not change a covering set
 def pytest_collection_modifyitems(config, items):
     """Keep either the cases for a release or the others, and any that is named by its id."""
-    named = {argument.partition("::")[2] for argument in config.args}
+    ids = [*config.args]
+    if config.getoption("lf", False):  # --last-failed names its cases too
+        ids += config.cache.get("cache/lastfailed", {})
+    named = {each.partition("::")[2] for each in ids}
     for cases in _by_function(items):
         if covering := cases[0].get_closest_marker("covering"):
-            _mark_uncovered(cases, 2 if covering.kwargs.get("pairs") else 1)
+            _mark_uncovered(cases, _strength_of(cases[0], covering))
         is_left_out = all(case.get_closest_marker("release") for case in cases)
         if is_left_out and not IS_RELEASE and not any(case.name in named for case in cases):
             raise pytest.UsageError(f"{cases[0].nodeid} needs a case without the mark release")

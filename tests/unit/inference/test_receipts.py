@@ -271,7 +271,6 @@ def test_f_honest_ranks_complete_a_collection_and_fewer_do_not(seed):
     assert found.is_complete == (len(honest) > 1) != found.has_failed(20)
 
 
-@pytest.mark.covering
 @pytest.mark.parametrize("temperature", [0, 1e-320, 0.3, 1.5])
 @pytest.mark.parametrize("top_p", [0, 0.6, 1])
 def test_candidates_cover_every_error_within_the_tolerance(temperature, top_p):

@@ -54,7 +54,7 @@ def assert_same_training(member: FrameworkMember, reference: FrameworkMember) ->
     torch.testing.assert_close(member.weights(), reference.weights())
 
 
-@pytest.mark.covering
+@pytest.mark.covering(pairs=True)
 @frameworks
 @pytest.mark.parametrize("private", [False, True], ids=["assigned", "private"])
 @pytest.mark.parametrize(
@@ -149,7 +149,6 @@ def test_training_lasts_longer_by_a_void_round(train: Train, void: int) -> None:
     assert len(member.rates) == (ROUNDS + 1) * STEPS
 
 
-@pytest.mark.covering
 @pytest.mark.slow
 @frameworks
 @pytest.mark.parametrize("done", [1, ROUNDS])

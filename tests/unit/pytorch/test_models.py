@@ -12,7 +12,7 @@ from torch.nn import functional
 from torch.utils.data import TensorDataset
 
 import torchbft
-from plain_member import train
+from plain_member import take_step, train
 from torchbft.pytorch.session import Swarm
 from torchbft.pytorch.solo import LocalSwarm, SoloNode, local_run
 from torchbft.tensors.layout import StateLayout
@@ -60,9 +60,7 @@ def plain(points: TensorDataset) -> Callable[[int, Swarm, nn.Module], None]:
     def script(index: int, session: Swarm, model: nn.Module) -> None:
         optimizer = session.optimizer  # type: ignore[attr-defined]
         for x, y in session.batches(points):
-            optimizer.zero_grad()
-            functional.cross_entropy(model(x.to(next(model.parameters()).dtype)), y).backward()
-            optimizer.step()
+            take_step(model, optimizer, (x.to(next(model.parameters()).dtype), y))
 
     return script
 
@@ -173,10 +171,7 @@ def test_tied_weights_are_sent_once_and_stay_tied() -> None:
     model = seeded(Tied)
     swarm, optimizer = solo_session(model)
     tokens = TensorDataset(torch.arange(96) % 5, (torch.arange(96) + 1) % 5)
-    for x, y in swarm.batches(tokens):
-        optimizer.zero_grad()
-        functional.cross_entropy(model(x), y).backward()
-        optimizer.step()
+    train(swarm, model, optimizer, tokens)
     assert model.head.weight.data_ptr() == model.embedding.weight.data_ptr()  # type: ignore[union-attr,operator]
     assert swarm.state.layout.parameter_count == 20
     assert len(swarm._driver.cycle.node.link.swarm.payloads[0, "peer-00"]) < 2 * 20 * 4  # type: ignore[attr-defined]

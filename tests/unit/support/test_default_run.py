@@ -8,7 +8,16 @@ import pytest
 from warm_python import warm_python
 
 ROOT = Path(__file__).parents[3]
-FRAMEWORKS = ("accelerate", "datasets", "lightning", "openai", "peft", "transformers", "trl", "web3")
+FRAMEWORKS = (
+    "accelerate",
+    "datasets",
+    "lightning",
+    "openai",
+    "peft",
+    "transformers",
+    "trl",
+    "web3",
+)
 COLLECT = f"""
 import sys, pytest
 assert pytest.main(["--collect-only", "-p", "no:cacheprovider", *sys.argv[1:]]) == 0

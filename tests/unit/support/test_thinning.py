@@ -1,5 +1,6 @@
 """Covering sets cover, and every case runs either in CI or in ``make test-release``."""
 
+import math
 import os
 import re
 import subprocess
@@ -10,7 +11,6 @@ from pathlib import Path
 import pytest
 
 from thinning import covering_set
-import math
 
 SUPPORT = Path(__file__).parents[2] / "support"
 GRID = """
@@ -33,13 +33,16 @@ def combinations_in(rows, strength):
     return {found for row in rows for found in combinations(enumerate(row), strength)}
 
 
-@pytest.mark.parametrize(("sizes", "strength"), [((7, 2), 1), ((2, 3, 5), 1), ((5, 4, 2), 2), ((3,) * 4, 2)])
+@pytest.mark.parametrize(
+    ("sizes", "strength"), [((7, 2), 1), ((2, 3, 5), 1), ((5, 4, 2), 2), ((3,) * 4, 2)]
+)
 def test_a_covering_set_is_small_and_holds_every_combination(sizes, strength):
     rows = [*product(*map(range, sizes))]
     chosen = [rows[index] for index in sorted(covering_set(rows, strength))]
     assert combinations_in(chosen, strength) == combinations_in(rows, strength)
     assert combinations_in(chosen[:1], strength) != combinations_in(rows, strength)
-    least = math.prod(sorted(sizes)[-strength:])  # a row holds one combination of the longest axes
+    # A row holds one combination of the longest axes.
+    least = math.prod(sorted(sizes)[-strength:])
     assert least <= len(chosen) < 2 * least
 
 
@@ -79,6 +82,16 @@ def test_a_further_case_runs_if_it_is_named(tmp_path):
     assert collect(tmp_path, GRID, "::test_seeds[2]") == (0, ["seeds[2]"])
 
 
-def test_a_function_that_only_a_release_would_run_is_rejected(tmp_path):
-    code, _ = collect(tmp_path, GRID.replace("seeds(1, 3)", "seeds(0, 3)"))
+@pytest.mark.parametrize(
+    ("right", "wrong"),
+    [
+        ("seeds(1, 3)", "seeds(0, 3)"),
+        ("covering", "covering(pair=True)"),
+        ("covering", "covering(pairs=True)"),
+        ("def test_plain", "@pytest.mark.covering\ndef test_plain"),
+    ],
+    ids=["no case in CI", "unknown argument", "pairs of two marks", "no parameters"],
+)
+def test_a_mistake_is_rejected(right, wrong, tmp_path):
+    code, _ = collect(tmp_path, GRID.replace(right, wrong))
     assert code == pytest.ExitCode.USAGE_ERROR

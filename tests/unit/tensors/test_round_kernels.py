@@ -34,7 +34,7 @@ pytestmark = [
 SEEDS = [(name, seed) for name, (_, count) in CASES.items() for seed in range(count)]
 COVERING_SEEDS = {
     "outer_step": (0, 1, 2, 3, 4, 5, 6),
-    "aggregation": (1, 2, 3, 4, 5, 6, 8),
+    "aggregation": (0, 1, 2, 3, 4, 5, 6, 8, 10),
     "training": (0, 2, 4, 6, 8, 10, 12),
 }
 """Seeds that together make nearly all of a case's choices, such as its rule, parts and bits."""

@@ -69,7 +69,7 @@ def play(harness, judges, rounds):
 # --- Whole runs -----------------------------------------------------------------------------------
 
 
-@pytest.mark.covering
+@pytest.mark.covering(pairs=True)
 @pytest.mark.parametrize("judging", ["colluding", "mute", "abstaining"])
 @pytest.mark.parametrize(("names", "attackers"), [("abcd", "d"), ("abcdefg", "bf")])
 @pytest.mark.parametrize("version", [5, 6])
@@ -149,7 +149,6 @@ def test_a_round_that_was_not_checked_is_reported_with_the_reason(behaviour, rea
     assert (("screen", tuple("bcd")) in waits) == ("mute" in behaviour)
 
 
-@pytest.mark.covering
 @pytest.mark.usefixtures("_no_drawn_trials")
 @pytest.mark.parametrize(
     ("harmful", "insisting", "more", "is_confirmed"),
@@ -172,7 +171,6 @@ def test_a_stopped_runs_model_is_tried_and_repaired_unless_more_than_f_insist(
     assert harness.violations() == []
 
 
-@pytest.mark.covering
 @pytest.mark.usefixtures("_no_drawn_trials")
 @pytest.mark.parametrize("behaviour", ["mute", "harmful"])
 @pytest.mark.parametrize("version", [5, 6])

@@ -14,6 +14,7 @@ from torch.utils.data import TensorDataset
 
 import torchbft
 from judging_node import KEEPS_ALL, as_every_judge, candidates_of
+from plain_member import train
 from torchbft.protocols.round.features.credit.scores import encode_scores
 from torchbft.protocols.round.features.screening.attempts import Attempt
 from torchbft.protocols.round.features.screening.interface import ScreeningQuestion
@@ -81,7 +82,6 @@ class Round:
 # --- Whole rounds ---------------------------------------------------------------------------------
 
 
-@pytest.mark.covering
 @pytest.mark.parametrize("codec", CODECS)
 @pytest.mark.parametrize(("size", "version"), [(0.1, 6), (1e30, 6), (1.0, 5), (1.0, 4)])
 def test_a_harmful_update_is_found_at_any_size_with_any_codec(codec, size, version):
@@ -482,10 +482,7 @@ def train_in_threads(harmful="", judging=True, rows=None, **tables):
         swarm = torchbft.join(run, model, optimizer, name=name, link=link, metrics=metrics)
         if judging:
             swarm.score_with(loss, DATA)
-        for batch in swarm.batches(DATA):
-            optimizer.zero_grad()
-            loss(model, batch).backward()
-            optimizer.step()
+        train(swarm, model, optimizer, DATA, loss=loss)
         return model.weight
 
     with ThreadPoolExecutor(4) as pool:

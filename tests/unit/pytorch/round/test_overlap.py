@@ -17,6 +17,7 @@ import torchbft
 from checks import raises
 from paced_link import ScriptedNode
 from plain_member import take_step
+from small_runs import run_of
 from torchbft.primitives.errors import ConfigError
 from torchbft.primitives.runspec import RunSpec, dump_run
 from torchbft.pytorch.solo import local_run
@@ -24,13 +25,9 @@ from torchbft.pytorch.solo import local_run
 STEPS, ROUNDS, BATCH, RATE, OUTER = 4, 3, 4, 0.1, 0.5
 
 
-def make_run(codec: str = "float32", *, private: bool = False, **training: object) -> RunSpec:
-    return local_run(
-        training={"rounds": ROUNDS, "inner_steps": STEPS, "batch_size": BATCH, **training},
-        data={"mode": "private"} if private else {"samples": 96},
-        outer={"learning_rate": OUTER, "momentum": 0.0},
-        aggregation={"codec": codec},
-    )
+def make_run(codec: str = "float32", **settings: object) -> RunSpec:
+    sizes = {"rounds": ROUNDS, "inner_steps": STEPS, "batch_size": BATCH}
+    return run_of(codec=codec, outer={"learning_rate": OUTER, "momentum": 0.0}, **sizes | settings)
 
 
 def weights(model: nn.Module) -> Tensor:

@@ -15,6 +15,7 @@ from torch.utils.data import TensorDataset
 import torchbft
 from checks import raises
 from paced_link import ScriptedNode
+from plain_member import regression_loss, take_step
 from rank_processes import run_ranks
 from torchbft.primitives.errors import ConfigError
 from torchbft.pytorch.round.round_files import RoundFiles
@@ -42,9 +43,7 @@ def parts():
 
 
 def step(model, optimizer, batch=DATA[:4]):
-    optimizer.zero_grad()
-    nn.functional.mse_loss(model(batch[0]), batch[1]).backward()
-    optimizer.step()
+    take_step(model, optimizer, batch, regression_loss)
 
 
 def joined(folder, model, optimizer, *schedulers, run=RUN, node=None, resume=None, **options):

@@ -238,7 +238,6 @@ class MappingNode(SoloNode):
         return self._latest[1]
 
 
-@pytest.mark.covering
 @pytest.mark.slow
 @pytest.mark.skipif(sys.platform != "linux", reason="ranks find each other's files in /proc")
 @pytest.mark.parametrize("remote", [None, 1])

@@ -8,8 +8,9 @@ rule-specific cases are in ``test_known_pitfalls.py``.
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from dataclasses import dataclass
+from itertools import product
 
 import numpy as np
 import pytest
@@ -17,6 +18,7 @@ import torch
 from torch import Tensor
 
 from checks import raises
+from thinning import further
 from torchbft import robust
 from torchbft.primitives.errors import MisuseError, PreconditionError
 from torchbft.tensors.aggregation.compose import STANDARD
@@ -261,13 +263,21 @@ EXCEPT: dict[Callable[[Subject], None], dict[str, str]] = {
 }
 
 
-@pytest.mark.covering(pairs=True)
-@pytest.mark.parametrize("mode", ["deterministic", "fast"])
-@pytest.mark.parametrize("name", NAMES)
-@pytest.mark.parametrize("case", CASES, ids=lambda case: case.__name__)
+def combinations() -> Iterator[object]:
+    """Every rule meets every case in the mode of a node, and every fourth in the fast mode."""
+    for (row, case), (column, name) in product(enumerate(CASES), enumerate(NAMES)):
+        if name in EXCEPT.get(case, {}):
+            continue
+        if case is both_modes_agree:
+            yield case, name, "fast"
+            continue
+        yield case, name, "deterministic"
+        yield further(case, name, "fast") if (row + column) % 4 else (case, name, "fast")
+
+
+@pytest.mark.parametrize(("case", "name", "mode"), [*combinations()])
 def test_every_rule_handles(case: Callable[[Subject], None], name: str, mode: str) -> None:
-    if name not in EXCEPT.get(case, {}):
-        case(Subject(name, mode))
+    case(Subject(name, mode))
 
 
 def test_every_exception_is_needed() -> None:

@@ -279,7 +279,6 @@ def test_every_known_name_has_an_oracle() -> None:
     assert set(robust.known()) == {name.split("(")[0] for name in ORACLES} | ELSEWHERE
 
 
-@pytest.mark.covering(pairs=True)
 @pytest.mark.parametrize("mode", ["deterministic", "fast"])
 @pytest.mark.parametrize("name", NAMES)
 @pytest.mark.parametrize(("n", "f", "d"), [(7, 2, 501), (12, 3, 40), (13, 0, 300)])
