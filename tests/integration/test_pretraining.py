@@ -101,7 +101,6 @@ def create_run():
     floors = ("commit_floor", "open_floor", "attest_floor", "root_floor", "first_round")
     timing = Timing(**dict.fromkeys(floors, float(SECONDS)))
     run = replace(load_run(Path("run.toml")), members=members, timing=timing, signatures=())
-    run = replace(run, screening=replace(run.screening, batches=2))  # ten ranks take each one
     for name, own in keys.items():
         run = run.signed(name, own.identity)
     Path("run.toml").write_text(dump_run(run))
