@@ -61,7 +61,7 @@ test-release: $(READY) cometbft chain ## the further seeds and combinations that
 test-compute: $(READY) ## of the tests that `make test` leaves, those that only compute
 	$(PYTEST) $(REMAINING) $(COMPUTE)
 
-test-processes: $(READY) cometbft chain test-contract ## and those that may start processes or wait
+test-processes: $(READY) cometbft chain test-contract ## of the tests that `make test` leaves, those that may start processes or wait
 	$(PYTEST) $(REMAINING) $(addprefix --ignore=,$(COMPUTE))
 
 test-gpu: $(READY) ## the device tests, on this machine's CUDA, MPS or XPU accelerator

@@ -12,7 +12,7 @@ from typing import Any
 
 import pytest
 
-pytestmark = [pytest.mark.slow, pytest.mark.xdist_group("bits")]  # one worker runs the grid once
+pytestmark = pytest.mark.slow
 
 BITS = Path(__file__).with_name("bits.py")
 X86 = platform.machine() in ("x86_64", "AMD64")

@@ -22,8 +22,6 @@ from torchbft.pytorch.export.model_config import MODEL_CONFIG, MODEL_CONSTANTS, 
 from torchbft.storage.lock import lock_holder, stop_lock_holder
 from torchbft.verify import stored_form
 
-pytestmark = pytest.mark.xdist_group("edited_directory")
-
 UP, GATE = (f"model.layers.0.mlp.{x}_proj.weight" for x in ("up", "gate"))
 ADDITIONS = {
     "renamed": {UP: GATE, GATE: UP},
