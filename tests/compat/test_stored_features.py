@@ -26,6 +26,7 @@ import pytest
 from msgspec.structs import replace
 
 from stored_runs import resume
+from thinning import further
 from torchbft.cli.doctor import run_checks
 from torchbft.cli.main import main
 from torchbft.primitives.runspec import dump_run, load_run, parse_run
@@ -66,9 +67,22 @@ def test_run_replays_to_its_last_signed_root(stored_run, name):
     assert [each.root for each in verdict.rounds if each.root][-1] == LAST_SIGNED_ROOTS[name]
 
 
-@pytest.mark.covering
-@pytest.mark.parametrize("name", LAST_SIGNED_ROOTS)
-@pytest.mark.parametrize("command", ["verify", "status", "report"])
+CASES_IN_CI = {
+    "audited-staked-stopped": ("verify", "report"),
+    "rollouts-stopped": ("status", "report"),
+    "mask-overlap-stopped": ("report",),
+    "gossip-finished": ("verify",),
+}
+
+
+@pytest.mark.parametrize(
+    ("command", "name"),
+    [
+        (command, name) if command in CASES_IN_CI[name] else further(command, name)
+        for command in ("verify", "status", "report")
+        for name in LAST_SIGNED_ROOTS
+    ],
+)
 def test_commands_read_a_stored_run(stored_run, capsys, name, command):
     assert main([command, str(stored_run(name)), "--json"]) == 0
     assert json.loads(capsys.readouterr().out)

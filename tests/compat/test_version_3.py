@@ -10,6 +10,7 @@ from safetensors.torch import load_file
 
 from chain_runs import local_chain
 from stored_runs import MEMBERS, resume, starts_nodes, summarize
+from thinning import further
 from torchbft.chain.contract import Contract
 from torchbft.chain.encoding import Deployment
 from torchbft.cli.main import main
@@ -36,9 +37,15 @@ def test_a_changed_payload_is_detected(stored_run):
     assert not summarize(directory)["ok"]
 
 
-@pytest.mark.covering
-@pytest.mark.parametrize("name", LEDGERED)
-@pytest.mark.parametrize("command", ["report", "status"])
+@pytest.mark.parametrize(
+    ("command", "name"),
+    [
+        *(("report", name) for name in ("public", "loop", "rollouts", "trainer")),
+        *(("status", name) for name in ("chain", "rollouts", "lightning")),
+        *(further("report", name) for name in ("chain", "lightning")),
+        *(further("status", name) for name in ("public", "loop", "trainer")),
+    ],
+)
 def test_commands_read_a_run(stored_run, capsys, name, command):
     assert main([command, str(stored_run(f"v3-{name}")), "--json"]) == 0
     assert json.loads(capsys.readouterr().out)

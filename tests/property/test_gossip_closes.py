@@ -8,7 +8,7 @@ import networkx as nx
 import pytest
 
 from gossip_faults import closers, counting_world, heartbeat, repeat, vote
-from thinning import seeds
+from thinning import further
 from torchbft.primitives.runspec import Gossip, Timing
 from torchbft.protocols.gossip import messages as m
 from torchbft.protocols.gossip.machine import GossipMachine
@@ -73,7 +73,8 @@ def check(seed):
     assert world.run(2, honest), "the rest follow before the closing round can time out"
 
 
-@pytest.mark.parametrize("seed", seeds(6, 20))
+# Seed 9 cuts a member off from its neighbours, so that it must ask distant members.
+@pytest.mark.parametrize("seed", [x if x < 6 or x == 9 else further(x) for x in range(20)])
 def test_all_honest_members_reach_the_closing_round_together(seed):
     check(seed)
 

@@ -35,6 +35,7 @@ from framework_members import (
     with_lightning,
     with_trainer,
 )
+from thinning import further
 from torchbft.integrations.huggingface import SwarmCallback
 from torchbft.primitives.errors import ConfigError, MisuseError
 from torchbft.primitives.runspec import Aggregation, Metrics
@@ -136,10 +137,18 @@ def test_data_that_can_be_read_only_once_is_an_error() -> None:
         with_lightning(FrameworkMember(make_run(private=True), data=Once()))
 
 
-@pytest.mark.covering
 @pytest.mark.slow
-@frameworks
-@pytest.mark.parametrize("void", [0, ROUNDS - 1])
+@pytest.mark.parametrize(
+    ("void", "train"),
+    [
+        (0, with_trainer),
+        further(0, with_lightning),
+        (0, with_accelerate),
+        (ROUNDS - 1, with_trainer),
+        (ROUNDS - 1, with_lightning),
+        further(ROUNDS - 1, with_accelerate),
+    ],
+)
 def test_training_lasts_longer_by_a_void_round(train: Train, void: int) -> None:
     run = make_run()
     member, reference = (

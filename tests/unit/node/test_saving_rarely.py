@@ -101,7 +101,6 @@ def test_a_kill_after_any_round_loses_neither_its_state_nor_the_one_before(node,
     assert [path.name for path in (rare.folder / "replay").iterdir()] == ["9"]
 
 
-@pytest.mark.covering
 @pytest.mark.parametrize("restarts", [False, True])
 @pytest.mark.parametrize("voided", [0, 2, 3, 4])
 def test_a_round_is_rolled_back_wherever_the_checkpoints_are(node, voided, restarts):

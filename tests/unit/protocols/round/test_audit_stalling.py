@@ -161,7 +161,6 @@ def test_leaving_does_not_end_a_silence():
     assert accounts_of(finish(harness, 2 * LIMIT))["d"].slashed >= 10_000
 
 
-@pytest.mark.covering
 @both_versions
 @pytest.mark.parametrize("duty", [io.Duty.ANSWER, io.Duty.OPEN_ALL, io.Duty.JUDGE])
 def test_a_task_that_fails_locally_is_tried_again(version, duty):

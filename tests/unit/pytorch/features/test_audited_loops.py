@@ -231,7 +231,6 @@ OUTSIDE = {
 }
 
 
-@pytest.mark.covering
 @pytest.mark.parametrize("name", OUTSIDE)
 @pytest.mark.parametrize("first", [0, 4])
 def test_a_loop_that_does_more_than_its_step_function_sends_no_such_update(name, first, tmp_path):

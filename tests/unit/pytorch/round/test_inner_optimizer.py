@@ -191,7 +191,6 @@ def test_the_cadence_survives_a_restart(
     assert trained(2) == pytest.approx(whole[2:]), "the file of release 0.3.0"
 
 
-@pytest.mark.covering
 @pytest.mark.parametrize(("times", "every"), [(2, 1), (3, 2), (1, 2), (1, 3), (1, 7)])
 @pytest.mark.parametrize("last", [4 * STEPS, 4 * STEPS + 2])
 def test_a_schedule_continues_however_often_it_steps(last, times, every, points, model, tmp_path):

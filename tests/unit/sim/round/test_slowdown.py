@@ -51,7 +51,7 @@ def test_the_check_fails_if_lateness_costs_no_savings(monkeypatch):
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("peers", "seed"),
-    [(4, 0), (4, 1), (7, 0), *(further(4, x) for x in range(2, 8)), further(7, 1)],
+    [(4, 0), (4, 1), (4, 4), (4, 5), (7, 0), *(further(4, x) for x in (2, 3, 6, 7)), further(7, 1)],
 )
 def test_drawn_jobs_stay_within_the_bound(peers, seed):
     assert slowdown.run(seed, peers, (peers - 1) // 3).violations == []
