@@ -19,6 +19,7 @@ from pathlib import Path
 import pytest
 
 from stored_runs import resume
+from thinning import further
 from torchbft.cli.main import main
 from torchbft.cometbft.binary import find_binary
 from torchbft.primitives.errors import ConfigError
@@ -68,9 +69,23 @@ def test_verification_fails_when_a_stored_payload_is_altered(stored_run):
     assert not verify(directory).ok
 
 
-@pytest.mark.covering
-@pytest.mark.parametrize("name", RUN_IDS)
-@pytest.mark.parametrize("command", ["verify", "status", "report"])
+CASES_IN_CI = {
+    "embedded-finished": ("verify",),
+    "cometbft-finished": ("verify", "status"),
+    "embedded-stopped": ("report",),
+    "frozen-int8-stopped": ("verify",),
+    "cometbft-stopped": ("status",),
+}
+
+
+@pytest.mark.parametrize(
+    ("command", "name"),
+    [
+        (command, name) if command in CASES_IN_CI[name] else further(command, name)
+        for command in ("verify", "status", "report")
+        for name in RUN_IDS
+    ],
+)
 def test_commands_read_a_stored_run(stored_run, capsys, name, command):
     assert main([command, str(stored_run(name)), "--json"]) == 0
     assert json.loads(capsys.readouterr().out)

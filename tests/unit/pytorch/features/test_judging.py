@@ -28,6 +28,7 @@ import torchbft
 from checks import raises
 from judging_node import JudgingNode, MovingAverage, exactly
 from plain_member import take_step
+from thinning import further
 from torchbft.primitives.errors import MisuseError
 from torchbft.pytorch.features import training_state
 from torchbft.pytorch.features.checked_indices import checking_indices
@@ -168,12 +169,21 @@ class ReplayBuffer:
         raise IndexError(index)
 
 
-@pytest.mark.covering
-@pytest.mark.parametrize("kind", [Slotted, AttributeDict, ReplayBuffer, argparse.Namespace])
-@pytest.mark.parametrize("zero", [0, np.zeros(2, np.uint32)[::-1]], ids=["number", "array"])
+ZEROS = {"number": 0, "array": np.zeros(2, np.uint32)[::-1]}
+
+
+@pytest.mark.parametrize(
+    ("zero", "kind"),
+    [
+        *(("number", kind) for kind in (Slotted, ReplayBuffer)),
+        *(("array", kind) for kind in (Slotted, AttributeDict, argparse.Namespace)),
+        *(further("number", kind) for kind in (AttributeDict, argparse.Namespace)),
+        further("array", ReplayBuffer),
+    ],
+)
 def test_state_is_put_back_in_any_kind_of_object_that_a_hook_uses(kind, zero):
     state = kind()
-    state.count = copy.copy(zero)
+    state.count = copy.copy(ZEROS[zero])
 
     def count(*_):
         state.count += 1
