@@ -225,6 +225,23 @@ def test_the_trainer_measures_with_running_statistics_and_restores_its_model(tmp
     assert model[1].training
 
 
+@pytest.mark.parametrize(("biases", "counts"), [((0.0, 5.0), (0, 4)), ((0.0, 0.0), (0, 0))])
+def test_the_trainer_replaces_batches_whose_loss_is_zero_at_every_model(biases, counts, tmp_path):
+    model = nn.Linear(1, 1)
+    model.weight.requires_grad_(False)
+    run = local_run(4, gossip={}, screening={})
+    start = initial_state(model, run)
+    feed = Feed(TensorDataset(torch.arange(64.0) % 2), 1)
+    probe = MixProbe(
+        run, model, lambda m, batch: m.bias[0] * batch[0][0], feed, start.initial_values
+    )
+    losses = trainer_losses(tmp_path, lambda job, done: done(run_to_end(probe.run_job(job))))
+    shifted = [replace(start, parameters_D=torch.tensor([bias])) for bias in biases]
+    answers = []
+    losses.measure(screen.Measurement(shifted, 4, bytes(32)), answers.append)
+    assert tuple(sum(map(bool, each)) for each in answers[0]) == counts
+
+
 def test_each_measurement_is_answered_once_if_the_trainer_fails_hangs_or_declines(tmp_path):
     jobs, answers = [], []
     asked = screen.Measurement([], 1, bytes(32))

@@ -21,7 +21,7 @@ from torchbft.pytorch.features.training_state import changeable_parameters
 from torchbft.tensors.dtensors import local_values
 
 TRIES = 8
-"""A judge draws so many times before it concludes that no batch has a finite loss."""
+"""A judge draws so many times before it concludes that no batch has a useful loss."""
 
 CPU_TOLERANCE = 1e-5
 DEVICE_TOLERANCE = 1e-2

@@ -9,14 +9,19 @@ from functools import partial
 import msgspec
 
 from torchbft.node.gossip.losses import MIX_JOB, MixRequest
+from torchbft.primitives.digests import sha256
 from torchbft.primitives.wire import decode
 from torchbft.pytorch.features.scoring.batches import DrawnBatch
 from torchbft.pytorch.features.scoring.extension import MeasuringExtension
 from torchbft.pytorch.features.scoring.probe import LossProbe
+from torchbft.pytorch.features.scoring.self_test import TRIES
 from torchbft.pytorch.links.jobs import JobSteps
 from torchbft.pytorch.sharding.whole import scatter_
 from torchbft.tensors.defaults import standard_tensor_defaults
 from torchbft.tensors.state import AgreedState
+
+_BatchLosses = tuple[float, ...]
+"""Each model's loss on one batch."""
 
 
 class MixProbe(LossProbe):
@@ -28,18 +33,33 @@ class MixProbe(LossProbe):
     def run_job(self, data: bytes) -> JobSteps:
         """Handle the node's ``MixRequest``, one model per step."""
         request = decode(data, MixRequest, limit=len(data))
-        batches = self._source.draw(request.batches, request.seed)
-        found = yield from self._measure(request.files, batches)
-        has_useless_batch = math.inf in map(min, zip(*found, strict=True))
+        seed = request.seed
+        informative: list[_BatchLosses] = []
+        for _ in range(TRIES):  # a batch whose loss is 0 at every model is replaced
+            missing = request.batches - len(informative)
+            found = yield from self._measure_usable(request.files, missing, seed)
+            informative += filter(any, found)
+            if all(map(any, found)):
+                break
+            seed = sha256("gossip/again", seed)
+        by_batch = informative or found
+        by_model = [[each[index] for each in by_batch] for index in range(len(request.files))]
+        return msgspec.msgpack.encode(by_model)
+
+    def _measure_usable(
+        self, files: Sequence[str], count: int, seed: bytes
+    ) -> Generator[None, None, list[_BatchLosses]]:
+        found = yield from self._measure(files, self._source.draw(count, seed))
+        has_useless_batch = math.inf in map(min, found)
         if has_useless_batch:
-            batches, _ = self._draw_usable(request.batches, request.seed)  # by the own weights
+            batches, _ = self._draw_usable(count, seed)  # by the own weights
             if batches:
-                found = yield from self._measure(request.files, batches)
-        return msgspec.msgpack.encode(found)
+                found = yield from self._measure(files, batches)
+        return found
 
     def _measure(
         self, files: Sequence[str], batches: Sequence[DrawnBatch]
-    ) -> Generator[None, None, list[list[float]]]:
+    ) -> Generator[None, None, list[_BatchLosses]]:
         found = []
         for file in files:
             yield
@@ -48,7 +68,7 @@ class MixProbe(LossProbe):
                 # Only rank 0 has the state, and only it is asked for values.
                 scatter_(self._ranks, stored, state.value if state else stored.__getitem__)
                 found.append(self._call.losses(batches))
-        return found
+        return [*zip(*found, strict=True)]
 
     @standard_tensor_defaults()
     def _open(self, file: str) -> AgreedState:

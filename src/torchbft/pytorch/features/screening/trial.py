@@ -123,7 +123,8 @@ def compare(
     """Measure a model's gain, on more batches for as long as it may or may not exceed ``allowed``.
 
     Args:
-        candidate: The candidate's losses, which must not be infinite. NaN skips a batch.
+        candidate: The candidate's losses, which must not be infinite. NaN skips a batch, and so
+            does a loss of 0 at both models.
         other: The other model's.
         passes: They must end with one that is not early.
         allowed: The gain that makes no difference.
@@ -134,10 +135,11 @@ def compare(
             return Gain(-math.inf, 0.0)
         reference = yield from candidate(count)
         pairs = zip(reference, own, strict=True)
-        gains = [*filter(math.isfinite, (before - after for before, after in pairs))]
-        if is_early and len(gains) < MIN_BATCHES:
+        differences = (before - after for before, after in pairs if before or after)
+        gains = [*filter(math.isfinite, differences)]
+        gain = Gain.of(gains or [0.0])
+        if len(gains) < MIN_BATCHES and (is_early or len(gains) < len(own)):
             continue
-        gain = Gain.of(gains)
         if gain.at_least(PLAINLY_HARMLESS if is_early else HARMLESS) <= allowed:
             break
         if not is_early and gain.at_least(CLEARLY_HARMFUL) > allowed:
@@ -175,7 +177,7 @@ class TrialResult(NamedTuple):
     """One judge's measurements.
 
     Attributes:
-        loss: The size of the old model's loss.
+        loss: The unit of the scores: the size of the old model's loss.
         rise: The old model's gain.
         errors: The standard errors by which a gain is reduced.
         gains: Each alternative's.
@@ -223,6 +225,15 @@ def _skipping(old: Losses, model: Losses, count: int) -> Generator[None, None, l
         return found
     pairs = zip(found, (yield from old(count)), strict=True)
     return [math.nan if loss == before == math.inf else loss for loss, before in pairs]
+
+
+def _informative(old: Losses, candidate: Losses, count: int) -> Generator[None, None, list[float]]:
+    """Return the old model's finite losses, without those that are 0 at the candidate too."""
+    found = yield from old(count)
+    if 0 in found:
+        pairs = zip(found, (yield from candidate(count)), strict=True)
+        found = [before for before, after in pairs if before or after]
+    return [*filter(math.isfinite, found)]
 
 
 def _doubt(candidate: Losses, approximate: Losses, count: int) -> Generator[None, None, float]:
@@ -279,15 +290,16 @@ def hold_trial(
 ) -> Generator[None, None, TrialResult | None]:
     """Measure the models in turn. Return None if the loss is constant, or the old one has none.
 
-    Batches without a finite loss at the old model are skipped. ``margin`` is ``screening.margin``.
-    ``negligible_at`` returns the negligible harm for the old model's loss.
+    Batches without a finite loss at the old model are skipped, and so are those whose loss is 0 at
+    both the old model and the candidate. ``margin`` is ``screening.margin``. ``negligible_at``
+    returns the negligible harm for the old model's loss.
     """
     skipping = partial(_skipping, old)
     candidate = partial(skipping, candidate)
     old = partial(skipping, old)
     # The round's progress excuses some harm, so it is not measured on an early pass alone.
     for count, _ in passes if is_final else _regular(passes):
-        first = [*filter(math.isfinite, (yield from old(count)))]
+        first = yield from _informative(old, candidate, count)
         if len(first) >= MIN_BATCHES:
             break
     if not first:
