@@ -36,7 +36,7 @@ Row = Sequence[str]
 
 API = {
     "Training": {
-        "torchbft": "join Swarm RunOver is_judging save_weights Task train",
+        "torchbft": "join Swarm RunOver ClassPrior is_judging save_weights Task train",
         "torchbft.pytorch.solo": "local_run SoloNode",
         "torchbft.primitives.site_metrics": "RoundMetrics",
     },

@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Any
 from torchbft._version import __version__
 
 __all__ = [
+    "ClassPrior",
     "ReceiptError",
     "RunOver",
     "Swarm",
@@ -38,6 +39,7 @@ if TYPE_CHECKING:
     from torchbft.inference.redundant import vote, vote_among_ranks
     from torchbft.inference.tensor_parallel.module import parallelize
     from torchbft.primitives.errors import ReceiptError
+    from torchbft.pytorch.classes.prior import ClassPrior
     from torchbft.pytorch.joining.start_state import save_weights
     from torchbft.pytorch.judging import is_judging
     from torchbft.pytorch.links.base import RunOver
@@ -47,6 +49,7 @@ if TYPE_CHECKING:
 
 _LAZY = {
     "all_reduce": "distributed.process_group",
+    "ClassPrior": "pytorch.classes.prior",
     "is_judging": "pytorch.judging",
     "join": "pytorch.session",
     "parallelize": "inference.tensor_parallel.module",

@@ -6,7 +6,7 @@ import copy
 import statistics
 import time
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import contextmanager, nullcontext
 from dataclasses import dataclass, replace
 from multiprocessing import get_context
 from typing import Any
@@ -16,6 +16,7 @@ from torch import Tensor
 from torch.utils.data import DataLoader, TensorDataset
 
 from parts.arena.workloads import Workload, loss
+from torchbft import ClassPrior
 
 SITES = 4
 ATTACKER = SITES - 1
@@ -49,7 +50,11 @@ class Case:
 
 
 class Site:
-    """A model with its optimizer and its data. An ``index`` of None has all sites' data."""
+    """A model with its optimizer and its data. An ``index`` of None has all sites' data.
+
+    A site with skewed classes trains with its prior. The held-out data is everyone's, so it is
+    evaluated without.
+    """
 
     def __init__(self, case: Case, work: Workload, index: int | None) -> None:
         self.work = work
@@ -59,6 +64,9 @@ class Site:
         rate = case.rate * work.learning_rate
         self.optimizer = torch.optim.AdamW(self._trained, rate, fused=True)
         self.data = work.train_set if index is None else _shard(case, work, index)
+        self._prior = None
+        if case.alpha and work.is_accuracy and index is not None:
+            self._prior = ClassPrior(self.model, self.data.tensors[1])
         self._seed = SITES * case.seed + (index or 0)
         torch.manual_seed(self._seed)
         self._is_attacker = case.is_attacked and index == ATTACKER
@@ -111,7 +119,7 @@ class Site:
         samples = slice(None) if share is None else slice(share, None, SITES)
         inputs, targets = self.work.held_out
         work = replace(self.work, held_out=(inputs[samples], targets[samples]))
-        with self.timed("evaluating"):
+        with self.timed("evaluating"), self._prior.disabled() if self._prior else nullcontext():
             row = {"quality": work.quality(self.model.eval())}
             has_statistics = any(hasattr(each, "running_mean") for each in self.model.modules())
             if has_statistics and share is not None:

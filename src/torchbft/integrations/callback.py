@@ -5,7 +5,7 @@ from __future__ import annotations
 import inspect
 import logging
 import re
-from collections.abc import Callable, Generator, Iterator, Mapping, Sequence
+from collections.abc import Callable, Generator, Iterable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, suppress
 from itertools import islice
 from pathlib import Path
@@ -21,6 +21,7 @@ from torchbft.integrations.state_file import FrameworkStateFile, decode_state
 from torchbft.primitives.errors import ConfigError, MisuseError
 from torchbft.primitives.runspec import RunSpec, load_run
 from torchbft.primitives.site_metrics import validation_metric
+from torchbft.pytorch.classes.prior import ClassPrior
 from torchbft.pytorch.data import MapStyle
 from torchbft.pytorch.features.extension import LossFunction
 from torchbft.pytorch.features.loop_step import LoopStep
@@ -92,6 +93,7 @@ class BaseSwarmCallback:
 
     Args:
         run: Path of the run file. With ``link``, also a RunSpec.
+        class_prior: The labels of this site's training samples, for a ``torchbft.ClassPrior``.
         **options: Keyword arguments of ``torchbft.join``, such as ``name`` and ``metrics``.
             ``private`` defaults to the run file's data mode, ``process_group`` to all processes
             of the job, and ``data_parallel`` to how the framework divides a batch among them.
@@ -99,17 +101,22 @@ class BaseSwarmCallback:
     Attributes:
         run: The run.
         swarm: The member's session; None until training starts.
+        prior: The ``ClassPrior`` of ``class_prior``; None until training starts.
     """
 
     _state_name: str
     """The file in the member's directory that keeps the framework's state."""
 
-    def __init__(self, run: str | Path | RunSpec, **options: Any) -> None:
+    def __init__(
+        self, run: str | Path | RunSpec, *, class_prior: Iterable[Any] | None = None, **options: Any
+    ) -> None:
         inspect.signature(join).bind(run, None, None, None, **options)  # fail on a typo now
         if Rehearsal.active is not None:
             run = Rehearsal.active.run_file
         self.run = run if isinstance(run, RunSpec) else load_run(Path(run))
         self.swarm: Swarm | None = None
+        self.prior: ClassPrior | None = None
+        self._labels = class_prior
         self._source = run
         self._private = self.run.data.mode == "private"
         self._options = {"private": self._private, **options}
@@ -250,6 +257,8 @@ class BaseSwarmCallback:
         ``step`` takes the session and the user's loader, and describes the framework's step.
         ``objects`` are the framework's that have a ``state_dict``, such as its loss and its scaler.
         """
+        if self._labels is not None and self.prior is None:
+            self.prior = ClassPrior(model, self._labels)
         group = dist.group.WORLD if world_size > 1 else None
         options = {"process_group": group, **self._options, "data_parallel": self._share}
         if group is None:

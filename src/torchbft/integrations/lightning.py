@@ -60,6 +60,7 @@ class SwarmCallback(BaseSwarmCallback, Callback):  # type: ignore[misc]
 
     Args:
         run: Path of the run file. With ``link``, also a ``RunSpec``.
+        class_prior: The labels of this site's training samples, for a ``torchbft.ClassPrior``.
         **options: Keyword arguments of ``torchbft.join``, such as ``name`` and ``metrics``.
             ``private`` defaults to the run file's data mode, ``process_group`` to all processes of
             the job, and ``data_parallel`` to how the Trainer divides a batch among them.
@@ -67,6 +68,7 @@ class SwarmCallback(BaseSwarmCallback, Callback):  # type: ignore[misc]
     Attributes:
         run: The run's settings.
         swarm: The member's session; None until training starts.
+        prior: The ``ClassPrior`` of ``class_prior``; None until training starts.
 
     Raises:
         TypeError: An option is not an argument of ``join``.

@@ -213,6 +213,16 @@ def test_a_step_that_is_split_to_save_memory_counts_once(loop):
     assert counted(engine) == ROUNDS * STEPS
 
 
+@pytest.mark.parametrize("has_prior", [False, True])
+def test_a_private_member_is_warned_that_its_class_counts_have_no_noise(has_prior, caplog):
+    _, model, optimizer, _ = made_private()
+    if has_prior:
+        torchbft.ClassPrior(model, DATA.tensors[1])
+    with torchbft.join(RUN, model, optimizer, link=SoloNode(RUN), private=True) as swarm:
+        swarm.begin()
+    assert ("ClassPrior" in caplog.text) == has_prior
+
+
 def test_joining_before_the_optimizer_is_private_sends_nothing():
     _, model, optimizer, loader = made_private()
     node = SoloNode(RUN)

@@ -6,6 +6,7 @@ import torchmetrics
 from msgspec.structs import replace
 
 import framework_members as members
+import torchbft
 from judging_node import JudgingNode, MovingAverage, exactly
 from torchbft.primitives.screening import Screening
 from torchbft.pytorch.solo import SoloNode
@@ -32,9 +33,10 @@ def screened_run(**options):
     return replace(members.make_run(**options), screening=Screening())
 
 
-def fit(framework, run, link, prepare=lambda callback: None, **settings):
+def fit(framework, run, link, prepare=lambda callback: None, class_prior=None, **settings):
     """Return the final root and all that the framework has recorded."""
-    member = members.FrameworkMember(run, options={"link": link}, **settings)
+    options = {"link": link, "class_prior": class_prior}
+    member = members.FrameworkMember(run, options=options, **settings)
     if framework == "trainer":
         trainer = members.hf_trainer(member, logging_steps=1)
         prepare(member.callback)
@@ -164,3 +166,15 @@ def test_the_users_own_loss_replaces_the_training_loss(framework, tmp_path):
     run = screened_run()
     fit(framework, run, node := JudgingNode(run), use_constant_loss)
     assert node.scores == [()] * members.ROUNDS
+
+
+@pytest.mark.parametrize("framework", FRAMEWORKS)
+def test_a_callbacks_class_prior_equals_one_on_the_model(framework, tmp_path):
+    run = screened_run(private=True)
+    labels = [sample["labels"] for sample in members.SAMPLES]
+    model = members.tiny_gpt2()
+    torchbft.ClassPrior(model, labels)
+    expected, _ = fit(framework, run, SoloNode(run), model=model)
+    found, _ = fit(framework, run, node := JudgingNode(run), class_prior=labels)
+    assert all(node.scores)
+    assert found == expected != fit(framework, run, SoloNode(run))[0]

@@ -1,0 +1,1 @@
+"""Remedies for sites whose classes are unequally common: a local prior, and balanced draws."""
