@@ -40,6 +40,7 @@ from torchbft.cli.run_options import RunOptions, given_options, with_run_options
 from torchbft.cli.run_summary import record_signed
 from torchbft.net.ports import is_loopback
 from torchbft.primitives.console import print_status, report_if_slow
+from torchbft.primitives.diversity import DEFAULT_RULES
 from torchbft.primitives.errors import ConfigError
 from torchbft.primitives.features import check_conflicts
 from torchbft.primitives.ids import parse_peer_id
@@ -56,7 +57,7 @@ from torchbft.primitives.runspec import (
     new_member,
 )
 from torchbft.pytorch.pinning.task import draft_error, pin_task
-from torchbft.runfile.new_run import DEFAULT_RULE, RunSettings, serving_run
+from torchbft.runfile.new_run import RunSettings, serving_run
 from torchbft.runfile.planner.summary import PlanSummary
 from torchbft.runfile.planner.timing import TYPICAL_LINK, TYPICAL_MEMBERS
 from torchbft.runfile.runnable import (
@@ -217,7 +218,7 @@ def init(
         mode = Data(mode="private") if private else Data(samples=samples)
         run = settings.draft(title, secrets.token_bytes(32), (member,), mode)
         is_large = members > DEFAULT_RULE_MEMBERS and not given_options(context, ["rule"])
-        if is_large and not run.is_gossip and run.aggregation.rule == DEFAULT_RULE:
+        if is_large and not run.is_gossip and run.aggregation.rule in DEFAULT_RULES:
             run = replace(run, aggregation=replace(run.aggregation, rule=LARGE_RUN_RULE))
         run = replace(run, transport=replace(run.transport, relays=relays or UNSET))
         run, start = _with_weights(replace(run, storage=storage), context, run_file.parent)

@@ -12,7 +12,7 @@ import msgspec
 import typer
 
 from torchbft.cli.options import CODECS, RULES, STAGES, check_choice
-from torchbft.primitives.diversity import DIVERSE_RULE
+from torchbft.primitives.diversity import PRIVATE_RULE
 from torchbft.primitives.errors import ConfigError
 from torchbft.primitives.rl import MAX_STALENESS, Rl
 from torchbft.primitives.runspec import Audit, Gossip, MemberWeights, TopologyName
@@ -30,7 +30,7 @@ PRESETS: dict[str, dict[str, Any]] = {
         "adaptive_steps": True,
         "light_members": True,
     },
-    "diverse": {"rule": DIVERSE_RULE},
+    "diverse": {"rule": PRIVATE_RULE},
     "fedavg": {"rule": "mean", "trust_all": True, "screening": False},
 }
 """The values that each preset gives to the options that the command line omits."""
@@ -45,9 +45,9 @@ class RunOptions:
         typer.Option(
             metavar="NAME",
             help="public: a network that anyone may join, with compression, overlap, unequal"
-            " steps, light members, audits, pay and granted seats. diverse: a member whose data is"
-            " unlike the others' still counts, and an attacker can do more harm. fedavg: plain"
-            " federated averaging, which trusts every member. Other options override a preset.",
+            " steps, light members, audits, pay and granted seats. fedavg: plain federated"
+            " averaging, which trusts every member. diverse: the defaults for private data. Other"
+            " options override a preset.",
         ),
     ] = ""
     rounds: Annotated[int, typer.Option(help="Number of training rounds.", min=1)] = (
@@ -66,7 +66,7 @@ class RunOptions:
         str,
         typer.Option(
             help=f"Aggregation rule: {', '.join(RULES)}. Prefix it with pre-aggregation stages,"
-            f" joined by '+': {', '.join(STAGES)}.",
+            f" joined by '+': {', '.join(STAGES)}. auto suits shared or private data.",
         ),
     ] = RunSettings.rule
     codec: Annotated[
@@ -175,13 +175,6 @@ class RunOptions:
                 "use at least 0.01",
             )
             raise ConfigError(what, code="conflicting-options", where="--audit-rate", hint=hint)
-        if self.preset == "diverse" and (self.topology or self.screening is False):
-            raise ConfigError(
-                "--preset diverse needs every member to screen every round",
-                code="conflicting-options",
-                where="--topology" if self.topology else "--no-screening",
-                hint="omit one of the two options",
-            )
         if self.topology:
             check_choice("--topology", self.topology, TOPOLOGIES)
             table = {"topology": self.topology, "rule": NEW_GOSSIP_RULE}

@@ -24,7 +24,7 @@ from torchbft.local.scripts.verdict import STAY, UNKNOWN, join_verdict
 from torchbft.local.swarm import SwarmPlan, create_script_run
 from torchbft.node.telemetry.health import LEFT_OUT_CODES
 from torchbft.primitives.console import print_status, report_if_slow
-from torchbft.primitives.diversity import GUIDE, is_diverse
+from torchbft.primitives.diversity import GUIDE
 from torchbft.primitives.errors import ConfigError
 from torchbft.primitives.runspec import Data
 from torchbft.primitives.signals import sigterm_interrupts
@@ -284,12 +284,11 @@ def _left_out_notes(script: Script, rehearsal: ScriptRun) -> Iterator[str]:
     if not _has_own_data(script) or run.is_gossip:
         return
     arguments: dict[str, str] = dict(zip(rehearsal.local.names, script.each, strict=False))
-    remedy = f"see {GUIDE}" if is_diverse(run) else "rehearse again with --preset diverse"
     for finding in health_of(rehearsal.view).findings:
         if finding.code in LEFT_OUT_CODES:
             name = finding.member
             member = f"{name} ({arguments[name]})" if name in arguments else name
-            yield f"the model learns little from {member}; before anyone signs, {remedy}"
+            yield f"the model learns little from {member}; before anyone signs, see {GUIDE}"
 
 
 def _init_command(context: typer.Context, samples: int, real: PlanSummary | None) -> str:

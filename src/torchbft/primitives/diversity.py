@@ -1,30 +1,33 @@
-"""The settings for members whose data differs, and the advice that leads to them."""
+"""The rule for members whose data differs, and advice for such members."""
 
 from __future__ import annotations
 
-from torchbft.primitives.runspec import RunSpec
+from torchbft.primitives.runspec import Aggregation, RunSpec
 
-DIVERSE_RULE = "norm_clipping+mean"
-"""The rule of ``--preset diverse``. It discards no update, and leaves that to screening."""
+PRIVATE_RULE = "norm_clipping+centred_clipping(history=false)"
+"""The rule of a new run on private data. It only clips the longest updates, where the rule for
+shared data would shrink all to those of sites that have nothing left to learn. It drops no outlier,
+which may be an honest site with other data, but clips its distance from the others."""
+DEFAULT_RULES = (Aggregation().rule, PRIVATE_RULE)
+"""Those for shared and for private data. They have no state, and work with any members."""
 GUIDE = "docs/guides/different-data.md"
 
 
-def is_diverse(run: RunSpec) -> bool:
-    """Return whether a run has the settings of ``--preset diverse``."""
-    excuses_dilution = run.screening and run.screening.excuse_dilution
-    return run.aggregation.rule == DIVERSE_RULE and excuses_dilution is True
-
-
-def different_data_advice(run: RunSpec, *, is_suspected: bool = False) -> str:
-    """Return the remedy for an honest member that is left out, or nothing if the run has none.
-
-    Every remedy weakens the defences, so none is named for a member that looks harmful.
-    """
+def different_data_advice(run: RunSpec) -> str:
+    """Return where an honest member that is left out finds help, or nothing for shared data."""
     if run.data.mode == "assigned" or run.is_gossip:
         return ""
-    if is_suspected or is_diverse(run):
-        return f"If its data is of another kind, see {GUIDE}"
+    return f"If its data is of another kind, see {GUIDE}"
+
+
+def corrections_advice(run: RunSpec) -> str:
+    """Return a sentence to append to a warning that the loss rises, if the run has momentum.
+
+    Such corrections assume that the next model is the members' mean, and momentum overshoots that.
+    """
+    if run.training.contribution != "pseudo_gradient" or not run.outer.momentum:
+        return ""
     return (
-        "If you know that it is honest and has another kind of data, create the run with --preset"
-        f" diverse, which also lets an attacker do more harm; see {GUIDE}"
+        ". A loop that corrects its gradients for drift, as SCAFFOLD does, needs a run with"
+        " --preset fedavg"
     )

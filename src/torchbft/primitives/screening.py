@@ -32,7 +32,7 @@ class Screening(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_only
 
     excuse_dilution: bool | msgspec.UnsetType = msgspec.UNSET
     """Judges accept an update that only takes weight from the updates that help them, as one from
-    another language does. An attacker can then slow the run down. `--preset diverse` sets it.
+    another language does. An attacker can then slow the run down. `init --private` sets it.
     """
 
     def affordable_models(self, trained_batches: int) -> float:

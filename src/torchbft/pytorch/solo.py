@@ -16,6 +16,7 @@ from typing import Any
 import msgspec
 
 from torchbft.primitives.digests import sha256
+from torchbft.primitives.diversity import PRIVATE_RULE
 from torchbft.primitives.errors import DecodeError, HaltError, MisuseError
 from torchbft.primitives.features import features, parts
 from torchbft.primitives.ids import PeerId
@@ -71,8 +72,8 @@ def local_run(peers: int = 1, *, seed: int = 0, **tables: Any) -> RunSpec:
         seed: Determines the run's seed.
         **tables: Fields of the run file, with each table as a dict. See
             ``docs/reference/run-file.md``. The outer optimizer, ``inner_state`` and the rule are
-            those that ``torchbft init`` writes for the codec, unless they are given. Unlike
-            ``init``, it defaults to the codec ``float32``, without screening or a cooldown.
+            those that ``torchbft init`` writes for the codec and the data, unless they are given.
+            Unlike ``init``, it defaults to the codec ``float32``, without screening or a cooldown.
 
     Raises:
         msgspec.ValidationError: A field is unknown or has the wrong type.
@@ -101,8 +102,12 @@ def local_run(peers: int = 1, *, seed: int = 0, **tables: Any) -> RunSpec:
             run = msgspec.structs.replace(run, training=kept)
         if "outer" not in tables and not run.is_gossip:
             run = msgspec.structs.replace(run, outer=NEW_OUTER)
+    has_rule = "rule" in tables.get("aggregation", ())
+    if run.format.is_latest and run.data.mode == "private" and not has_rule:
+        private = msgspec.structs.replace(run.aggregation, rule=PRIVATE_RULE)
+        run = msgspec.structs.replace(run, aggregation=private)
     preset = with_codec_preset(run)
-    rule = (run if "rule" in tables.get("aggregation", ()) else preset).aggregation.rule
+    rule = (run if has_rule else preset).aggregation.rule
     aggregation = msgspec.structs.replace(preset.aggregation, rule=rule)
     outer = (run if "outer" in tables else preset).outer
     return msgspec.structs.replace(run, aggregation=aggregation, outer=outer)

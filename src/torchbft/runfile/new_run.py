@@ -9,6 +9,7 @@ from msgspec import UNSET, UnsetType
 from msgspec.structs import replace
 
 from torchbft.primitives import runspec
+from torchbft.primitives.diversity import PRIVATE_RULE
 from torchbft.primitives.errors import ConfigError, PreconditionError
 from torchbft.primitives.incentives import default_tables
 from torchbft.primitives.rl import Rl
@@ -16,6 +17,8 @@ from torchbft.primitives.runspec import Audit, Data, EngineName, Gossip, Member,
 from torchbft.primitives.screening import TRIAL_SHARE, Screening
 
 DEFAULT_RULE = "norm_scaling+min_covariance"
+"""The rule for shared data."""
+AUTO_RULE = "auto"
 DEFAULT_CODEC = "auto"
 AUTO_CODECS = ("compact", "float32")
 """Those that it stands for. They need no preset, and work with any members."""
@@ -31,10 +34,11 @@ class RunSettings:
     """What the creator of a run chooses.
 
     Attributes:
+        rule: ``"auto"`` is ``PRIVATE_RULE`` for private data, and otherwise ``DEFAULT_RULE``.
         codec: ``"auto"`` is ``compact``, or ``float32`` where the exact values matter.
         kind: The consensus engine.
         screening: Add a ``[screening]`` table with its defaults. None adds it too.
-        excuse_dilution: Set that key of the table.
+        excuse_dilution: Set that key of the table, as private data always does.
         credit: Add a ``[credit]`` table with its defaults.
         stake: Add ``[credit]`` and ``[stake]``.
         public: Also admit anyone, on a grant if it has no stake.
@@ -50,7 +54,7 @@ class RunSettings:
     batch_size: int = 32
     accumulate: int = 1
     contribution: Literal["pseudo_gradient", "momentum", "gradient"] = "pseudo_gradient"
-    rule: str = DEFAULT_RULE
+    rule: str = AUTO_RULE
     codec: str = DEFAULT_CODEC
     encrypt: bool = True
     kind: EngineName = "embedded"
@@ -77,9 +81,11 @@ class RunSettings:
         bits: Literal[4, 8] | UnsetType = UNSET
         if self.light_members:  # a mask's values are all of one size, and have only a bit or two
             bits = 4 if self.codec.partition(":")[0] == "mask" else 8
-        cools = (
-            self.has_adaptive_outer and data.mode == "private" and self.rounds >= MIN_COOLED_ROUNDS
-        )
+        is_private = data.mode == "private"
+        cools = self.has_adaptive_outer and is_private and self.rounds >= MIN_COOLED_ROUNDS
+        rule = self.rule
+        if rule == AUTO_RULE:
+            rule = PRIVATE_RULE if is_private else DEFAULT_RULE
         run = RunSpec(
             name=name,
             seed=seed.hex(),
@@ -101,7 +107,7 @@ class RunSettings:
             ),
             outer=runspec.NEW_OUTER if self.contribution == "pseudo_gradient" else Outer(),
             aggregation=runspec.Aggregation(
-                self.rule, self.codec_name, aggregate_bits=bits, member_weights=self.member_weights
+                rule, self.codec_name, aggregate_bits=bits, member_weights=self.member_weights
             ),
             ledger=runspec.Ledger(kind=self.kind),
             timing=self._timing,
@@ -111,7 +117,7 @@ class RunSettings:
             storage=runspec.Storage(),
             audit=self.audit,
             rl=self.rl,
-            screening=self._screening,
+            screening=self._screening(is_private=is_private),
             metrics=runspec.Metrics() if self.share_metrics else UNSET,
             **default_tables(credit=self.credit, stake=self.stake, public=self.public),
         )
@@ -121,11 +127,11 @@ class RunSettings:
             run = _with_codec(run)
         return replace(run, outer=self.outer or run.outer)
 
-    @property
-    def _screening(self) -> Screening | UnsetType:
+    def _screening(self, *, is_private: bool) -> Screening | UnsetType:
         if self.screening is False:
             return UNSET
-        return Screening(trial_share=TRIAL_SHARE, excuse_dilution=self.excuse_dilution or UNSET)
+        excuses_dilution = self.excuse_dilution or is_private
+        return Screening(trial_share=TRIAL_SHARE, excuse_dilution=excuses_dilution or UNSET)
 
     @property
     def _timing(self) -> runspec.Timing:

@@ -14,6 +14,7 @@ import msgspec
 from torchbft.net.ports import is_loopback, is_wildcard
 from torchbft.primitives import wire
 from torchbft.primitives.digests import sha256
+from torchbft.primitives.diversity import DEFAULT_RULES, PRIVATE_RULE
 from torchbft.primitives.errors import ConfigError, PreconditionError
 from torchbft.primitives.features import check_conflicts
 from torchbft.primitives.formats import Format
@@ -182,6 +183,8 @@ def _check_pipeline(run: RunSpec) -> None:
     unweighted = msgspec.structs.replace(run.aggregation, member_weights=msgspec.UNSET)
     if run.format.has_compact_codec and unweighted.codec == "compact":
         unweighted = msgspec.structs.replace(unweighted, codec="float32")
+    if unweighted.rule == PRIVATE_RULE:
+        unweighted = msgspec.structs.replace(unweighted, rule=Aggregation().rule)
     if unweighted == Aggregation() and limit >= SMALL_PAYLOAD_BYTES:
         return  # works with any members
     from torchbft.tensors.pipeline import UpdatePipeline
@@ -216,7 +219,7 @@ def start_checksum(run: RunSpec) -> str:
         ConfigError: The rule is unknown.
     """
     rule_state: tuple[str, ...] = ()
-    if run.aggregation.rule != Aggregation().rule:  # the default has no state
+    if run.aggregation.rule not in DEFAULT_RULES:
         from torchbft.tensors import aggregation
 
         try:

@@ -17,6 +17,7 @@ import torch
 from torch import Tensor
 
 from torchbft import robust
+from torchbft.primitives.diversity import PRIVATE_RULE
 from torchbft.primitives.errors import PreconditionError
 
 STEPS, D = 24, 6
@@ -117,6 +118,15 @@ def test_every_rule_that_is_known_to_have_a_bound_takes_part() -> None:
         VARIANTS[0],
     ):
         assert {name, f"nnm+{name}", f"arc+nnm+{name}"} <= taking_part
+
+
+@pytest.mark.parametrize(("n", "f"), [(4, 1), (6, 2), (7, 2), (22, 7)])
+def test_the_rule_for_private_data_stays_within_five_radii(n: int, f: int) -> None:
+    rng = np.random.default_rng(n)
+    honest_ND = torch.from_numpy(rng.standard_normal((n - f, D)))
+    limit = 5**2 * max(excess(row_D, honest_ND) for row_D in honest_ND)
+    assert search(robust.get(PRIVATE_RULE).last, n, f, honest_ND, rng) <= limit
+    assert search(lambda rows_ND, f: rows_ND.mean(0), n, f, honest_ND, rng) > limit
 
 
 class TrimsTooFew(robust.TrimmedMean):

@@ -30,7 +30,8 @@ def test_a_gossip_run_is_signed_once_it_has_three_members(torchbft, tmp_path):
         assert torchbft("admit", file, tmp_path / name, "--name", "a").code == 0
     run = load_run(file)
     assert (run.countersigned_by(), run.gossip.topology, run.outer.momentum) == (("a",), "ring", 0)
-    assert (run.gossip.rule, run.screening) == ("nearest", Screening(trial_share=TRIAL_SHARE))
+    screening = Screening(trial_share=TRIAL_SHARE, excuse_dilution=True)
+    assert (run.gossip.rule, run.screening) == ("nearest", screening)
     voted = torchbft("members", file, "remove", "b", "--name", "a")
     voted.assert_error("gossip-unsupported")
 

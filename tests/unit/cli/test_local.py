@@ -75,7 +75,7 @@ def test_the_run_file_is_the_plan_signed_by_all(plan: SwarmPlan) -> None:
     assert run.countersigned_by() == local.names == ("peer-1", "peer-2", "peer-3", "peer-4")
     assert (run.training.rounds, run.training.inner_steps, run.training.batch_size) == (3, 1, 5)
     assert (run.training.contribution, run.aggregation.codec) == ("gradient", "int8")
-    assert run.aggregation.rule == plan.rule
+    assert run.aggregation.rule == "norm_scaling+min_covariance"
     assert not run.transport.encrypt_payloads
     assert (run.name, run.task.name, run.ledger.kind) == ("local-tiny", "Tiny", "embedded")
     assert (run.data.mode, run.data.samples) == ("assigned", SAMPLES)

@@ -10,6 +10,7 @@ import pytest
 from torchbft.cli.doctor import CheckResult, run_checks
 from torchbft.net.ports import free_ports
 from torchbft.node import launch
+from torchbft.primitives.diversity import PRIVATE_RULE
 from torchbft.primitives.runspec import Aggregation, load_run
 from torchbft.pytorch.solo import local_run
 from torchbft.runfile import runnable
@@ -56,7 +57,7 @@ def test_behind_nat_rejects_an_address_a_vote_and_a_new_run(
 @pytest.mark.parametrize(
     ("options", "rule"),
     [
-        ("--members 15", Aggregation().rule),
+        ("--members 15", PRIVATE_RULE),
         ("--members 16 --codec mask", runnable.LARGE_RUN_RULE),
         ("--members 256 --codec sparseloco", "norm_clipping+mean"),
         (f"--members 256 --rule {Aggregation().rule}", Aggregation().rule),

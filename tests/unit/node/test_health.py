@@ -67,9 +67,7 @@ def test_only_private_data_can_explain_unusual_updates(mode):
     (finding,) = diagnose(RunSymptoms(run, [*map(ended, range(8))])).findings
     assert "attack" in finding.text.split(". ")[1], "silent judges clear nobody"
     assert ("its data may" in finding.text) == (mode == "private")
-    assert ("--preset diverse" in finding.text) == (mode == "private")
-    (finding,) = diagnose(RunSymptoms(run, [ended(x, suspects=(LAST,)) for x in range(8)])).findings
-    assert "--preset" not in finding.text, "nobody is advised to admit a harmful member"
+    assert (GUIDE in finding.text) == (mode == "private")
 
 
 @pytest.mark.parametrize(

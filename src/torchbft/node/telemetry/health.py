@@ -20,7 +20,7 @@ from torchbft.node.telemetry.learning import (
     learning_curves,
     overall_trend,
 )
-from torchbft.primitives.diversity import GUIDE, different_data_advice
+from torchbft.primitives.diversity import GUIDE, corrections_advice, different_data_advice
 from torchbft.primitives.runspec import RunSpec
 from torchbft.primitives.shares import shares
 from torchbft.primitives.telemetry import (
@@ -180,7 +180,7 @@ def _learning(seen: RunSymptoms) -> tuple[HealthAnswer, str]:
     rejected = seen.screening.rejected if seen.screening else ()
     if sum(ended.round in rejected for ended in latest) == STREAK:
         answer = HealthAnswer("no", f"screening has rejected the last {STREAK} models")
-        return answer, "Lower the learning rate"
+        return answer, f"Lower the learning rate{corrections_advice(seen.run)}"
     if not seen.curves:
         reason = "too few rounds"
         if len(seen.rounds) > STREAK and not seen.losses:
@@ -190,6 +190,7 @@ def _learning(seen: RunSymptoms) -> tuple[HealthAnswer, str]:
     remedy = "Lower the learning rate, and go on with torchbft continue --best"
     if seen.run.data.mode == "private":
         remedy += f". If the model is worse only on this member's data, see {GUIDE} instead"
+        remedy += corrections_advice(seen.run)
     return HealthAnswer(trend.state, trend.reason), remedy if trend.has_worsened else ""
 
 
@@ -260,7 +261,7 @@ def _left_out(seen: RunSymptoms, name: str) -> Iterator[Finding]:
     if any(ended.weights[name] for ended in unused):
         counts += ", wholly or mostly"
     is_suspected = harmful >= max(MIN_LEFT_OUT, HARMFUL_SHARE * len(sent))
-    remedy = different_data_advice(seen.run, is_suspected=is_suspected)
+    remedy = different_data_advice(seen.run)
     advice = ". ".join(filter(None, (_who_left_out(unused, name), remedy, _removal(seen, name))))
     if is_suspected and _has_converged(seen):
         looks = "It may be harmful, but once the loss is flat, this also happens to honest members"

@@ -11,6 +11,7 @@ from pathlib import Path
 import msgspec
 
 from torchbft.primitives.console import print_status
+from torchbft.primitives.diversity import corrections_advice
 from torchbft.primitives.nesting import decode_json
 from torchbft.primitives.printable import printable_record
 from torchbft.primitives.runspec import RunSpec
@@ -168,7 +169,8 @@ class Notices:
                 "rejected",
                 f"screening rejected round {round}, because every choice of its updates raised the"
                 " judges' loss: the model is unchanged and the round's steps are lost. If that"
-                " recurs, check the data and lower the learning rate",
+                " recurs, check the data and lower the learning rate"
+                f"{corrections_advice(self._run)}",
             )
         elif self.is_dropped(outcome):
             self._repeated(

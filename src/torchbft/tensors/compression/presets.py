@@ -7,8 +7,9 @@ from typing import Any
 
 from msgspec.structs import replace
 
+from torchbft.primitives.diversity import DEFAULT_RULES
 from torchbft.primitives.errors import PreconditionError
-from torchbft.primitives.runspec import NEW_OUTER, Aggregation, Outer, RunSpec
+from torchbft.primitives.runspec import NEW_OUTER, Outer, RunSpec
 from torchbft.tensors.compression.codec import get_codec
 from torchbft.tensors.compression.lowbit import LowBitCodec
 from torchbft.tensors.compression.mask import MaskCodec
@@ -44,6 +45,7 @@ def with_codec_preset(run: RunSpec) -> RunSpec:
     ``UpdatePipeline.from_run`` reports.
 
     Example:
+        >>> from torchbft.primitives.runspec import Aggregation
         >>> from torchbft.pytorch.solo import local_run
         >>> run = replace(local_run(4), aggregation=Aggregation(codec="sparseloco:k=32"))
         >>> aggregation = with_codec_preset(run).aggregation
@@ -59,7 +61,7 @@ def with_codec_preset(run: RunSpec) -> RunSpec:
     rule = run.aggregation.rule
     outer = run.outer
     chosen = dict[str, Any]()
-    if rule == Aggregation().rule and not codec.robust_compatible:
+    if rule in DEFAULT_RULES and not codec.robust_compatible:
         rule = BOUNDED_RULE
     if run.training.contribution == "pseudo_gradient":
         if outer == NEW_OUTER:

@@ -413,9 +413,12 @@ def test_a_round_on_other_data_is_not_thrown_away(forgets, monkeypatch):
             x, y, _ = DATA[torch.randint(96, (8,))]
             yield x, y if number < TRAINING["inner_steps"] else -3 * y
 
+    def above_the_floor(model, batch):
+        return 1e3 * mse(model, batch)
+
     model = linear()
     nn.init.constant_(model.weight, 0.6)
-    node, _ = judged_run(source=stages(), model=model, batched=True)
+    node, _ = judged_run(above_the_floor, stages(), model=model, batched=True)
     assert (node.dropped[1] == ("c",)) == forgets
 
 

@@ -54,7 +54,10 @@ def towards(*directions):
 class Round:
     """A model at zero, the updates in ``rows``, and one judge whose scores stand for all."""
 
-    def __init__(self, rows, loss=loss, rule=KEEPS_ALL, data=DATA, model=None, idle=None, **tables):
+    def __init__(
+        self, rows, loss=loss, rule=KEEPS_ALL, data=DATA, model=None, idle=None, mode="", **tables
+    ):
+        tables |= {"data": {"mode": mode}} if mode else {}
         self.run = local_run(len(rows), **{"screening": {}} | tables)
         self.model = model or nn.Linear(64, 64, bias=False)
         nn.init.zeros_(next(self.model.parameters()))
@@ -219,6 +222,86 @@ def test_only_negligible_harm_is_excused(first_loss, harm, rounds, dropped):
     found = Round(rows, nearly_zero, training={"rounds": rounds})
     found.judge.memory.check(first_loss, first_loss, dict.fromkeys(found.payloads, 0.0), f=1)
     assert found.dropped() == dropped
+
+
+def mostly_empty(empty):
+    """Return a loss that has nothing to measure on three of four batches."""
+
+    def masked(model, batch):
+        return loss(model, batch) * (1.0 if batch[0][0, 0] > 0.67 else empty)
+
+    return masked
+
+
+@pytest.mark.parametrize("empty", [0.0, math.nan])
+def test_batches_with_nothing_to_learn_from_are_skipped(empty):
+    found = Round(towards(1, 1, -1, 1), mostly_empty(empty))
+    trial_of_each = Attempt(1, (), tuple((x,) for x in found.payloads))
+    for attempt in (Attempt(), trial_of_each):
+        answers = [found.ask(replace(CHECK, attempt=attempt, seed=bytes([x]))) for x in range(12)]
+        assert answers.count(None) <= 2
+    assert found.dropped() == [2]
+
+
+def test_a_loss_of_zero_at_the_old_model_hides_no_harm():
+    def hinge(model, batch):
+        return (model.weight.mean().abs() - 0.003).relu()
+
+    rows = noise(4)
+    assert Round(rows, hinge).ask() is None
+    rows[2] += 0.5
+    assert Round(rows, hinge).dropped() == [2]
+
+
+def screen_with_idle_sites(mode, reversed_share=0.0):
+    """Return who is dropped if two judges have nothing to learn, and two other members teach."""
+
+    def idle(model, batch):  # it is 0.69 for a blank model, and 6e-6 for the old one
+        logit = 100 * model.weight[0, 0] + 10 * model.weight[1:].mean()
+        return nn.functional.softplus(logit + 1e-3 * batch[0].mean())
+
+    def learning(model, batch):
+        return 1 + (1 - model.weight[1:].mean()) ** 2 + 1e-3 * batch[0].mean()
+
+    rows = torch.zeros(4, 4096)
+    rows[1:, 64:] = 0.2 * torch.tensor([[reversed_share], [-1.0], [-1.0]])
+    tables = {"screening": {"excuse_dilution": True}, "training": {"rounds": 1}}
+    found = Round(rows, idle, "norm_clipping+mean", mode=mode, **tables)
+    start = found.candidates.base.parameters_D.clone()
+    start[0] = -0.12
+    base = replace(found.candidates.base, parameters_D=start)
+    judges = {}
+    for name, own in zip(found.payloads, (idle, idle, learning, learning), strict=True):
+        judge = UpdateJudge(found.run, found.model, own, Feed(DATA, 16), base.initial_values)
+        judges[name] = judge.judge
+    screening = InProcessScreening(found.run)
+    screening.step(replace(found.candidates, base=base), judges)
+    return [int(name) for name in screening.latest.dropped]
+
+
+def test_sites_with_nothing_left_to_learn_do_not_outvote_the_others():
+    assert screen_with_idle_sites("private") == []
+    assert screen_with_idle_sites("assigned"), "without the floor, they do"
+
+
+def test_the_floor_does_not_blind_the_judges_that_still_learn():
+    assert screen_with_idle_sites("private", reversed_share=1.0) == [1]
+
+
+@pytest.mark.parametrize("scale", [1e-6, 1.0, 1e6])
+def test_harm_is_found_in_private_data_at_any_scale_of_the_loss(scale):
+    found = Round(towards(1, 1, -1, 1), lambda *x: scale * loss(*x), mode="private")
+    assert found.dropped() == [2]
+
+
+@pytest.mark.parametrize(
+    ("losses", "floor"),
+    [([0.5, 0.0, math.inf, 0.7], 0.3), ([1e9], 1.0), ([0.0, math.inf], None)],
+)
+def test_a_huge_loss_of_the_blank_model_cannot_inflate_the_floor(losses, floor):
+    memory = JudgeMemory()
+    memory.note_blank_losses(losses)
+    assert memory.loss_floor == pytest.approx(floor)
 
 
 # --- The check ------------------------------------------------------------------------------------

@@ -40,6 +40,10 @@ share of the loss itself would vanish with it, and could exceed all that fine-tu
 MAX_NEGLIGIBLE = 0.01
 """The most harm that is negligible. For a cross-entropy, it raises the perplexity by 1 %. Without
 this cap, a regression whose first loss is huge would excuse many times its final loss."""
+FLOOR_SHARE = 0.5
+"""With private data, a judge's loss counts as at least this share of a blank model's."""
+MAX_FLOOR = 1.0
+"""Without this cap, a regression with large targets would lose all sight of harm."""
 
 
 @dataclass(slots=True)
@@ -67,6 +71,7 @@ class JudgeMemory:
         self._changes: deque[float] = deque(maxlen=REMEMBERED_ROUNDS)
         self._spreads: deque[float] = deque(maxlen=REMEMBERED_ROUNDS)
         self.evidence: dict[str, float] = {}
+        self.loss_floor: float | None = None
         self._first_loss: float | None = None
         self._round: int | None = None
         self._latest: _Check | None = None
@@ -83,6 +88,11 @@ class JudgeMemory:
         if self._first_loss is None:
             return 0.0
         return min(NEGLIGIBLE_SHARE * max(self._first_loss - loss, 0.0), MAX_NEGLIGIBLE)
+
+    def note_blank_losses(self, losses: Sequence[float]) -> None:
+        """Set ``loss_floor`` from the losses of a model that knows nothing, if any is of use."""
+        if useful := [abs(loss) for loss in losses if loss and math.isfinite(loss)]:
+            self.loss_floor = min(FLOOR_SHARE * statistics.fmean(useful), MAX_FLOOR)
 
     def alarming_rise(self, loss: float) -> float:
         """Return the rise from this loss that raises an alarm. Early progress must not hide one."""

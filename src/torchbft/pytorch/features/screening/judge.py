@@ -20,7 +20,7 @@ from torchbft.protocols.round.features.credit.scores import MAX_SCORE, encode_sc
 from torchbft.protocols.round.features.screening.attempts import Attempt
 from torchbft.protocols.round.features.screening.interface import ScreeningQuestion
 from torchbft.protocols.round.features.screening.rows import CheckScores
-from torchbft.pytorch.features.scoring.self_test import Inability
+from torchbft.pytorch.features.scoring.self_test import TRIES, Inability
 from torchbft.pytorch.features.screening import trial, version_4
 from torchbft.pytorch.features.screening.approximation import approximate
 from torchbft.pytorch.features.screening.evidence import ALARM_BATCHES, JudgeMemory
@@ -208,6 +208,23 @@ class UpdateJudge(CandidateMeter):
     def _sample(
         self, measured: MeasuredRound, question: ScreeningQuestion, seed: bytes
     ) -> Generator[None, None, _Sample | None]:
+        """Skip batches with nothing to learn from, such as those without events for a Cox loss.
+
+        Both models must show that. A loss of 0 at the old model alone must not hide harm.
+        """
+        for _ in range(TRIES):
+            sample = yield from self._sample_once(measured, question, seed)
+            if sample is None:
+                break
+            before, after, *slopes = sample
+            if after != before or any(slopes):
+                return sample
+            seed = sha256("screen/again", seed)
+        return None
+
+    def _sample_once(
+        self, measured: MeasuredRound, question: ScreeningQuestion, seed: bytes
+    ) -> Generator[None, None, _Sample | None]:
         self._load(measured, measured.base)
         with self._sharing_state():
             batches, losses = self._draw_usable(1, seed, question.trained)
@@ -219,7 +236,7 @@ class UpdateJudge(CandidateMeter):
             after, slopes = yield from self._slopes(measured, measured.candidate, batch)
         if not slopes:  # the candidate has no loss, but a trial still needs an order of suspects
             _, slopes = yield from self._slopes(measured, measured.base, batch)
-        if not slopes or (after == before and not any(slopes)):
+        if not slopes:
             return None
         return before, after, *(x if abs(x) < _STEEPEST else _STEEPEST for x in slopes)
 
@@ -230,12 +247,31 @@ class UpdateJudge(CandidateMeter):
         result = yield from self._hold_trial(measured, question, attempt, suspects)
         if result is None:
             return None
+        if self._run.data.mode == "private":
+            floor = yield from self._loss_floor(measured, question)
+            result = result._replace(loss=max(result.loss, floor))
         limit = memory.rejected_rise(result.loss)
         weight = self._run.outer.learning_rate / len(measured.authors)
         usual = trial.CLEAR_HARM * weight * (memory.usual_spread or math.inf)
         scores = result.scores(limit, usual)
         memory.note_trial(is_rejected=scores.is_rejected)
         return scores.to_row()
+
+    def _loss_floor(
+        self, measured: MeasuredRound, question: ScreeningQuestion
+    ) -> Generator[None, None, float]:
+        """Return the least unit of regrets and rejections, which is measured once.
+
+        Without it, a judge whose own loss is near 0 would find any change disastrous, and outvote
+        those that still learn. The judge's first loss would not do, since after a restart or in a
+        continued run that is near 0 too.
+        """
+        if self.memory.loss_floor is None:
+            yield
+            seed = sha256("screen/floor", question.seed)
+            batches = self._source.draw(self._scaled(self._settings.batches), seed)
+            self.memory.note_blank_losses(self._blank_losses(measured, batches))
+        return self.memory.loss_floor or 0.0
 
     def _harm_scores(self, measured: MeasuredRound, question: ScreeningQuestion) -> _Scores:
         check = yield from self._check_scores(measured, question)

@@ -19,6 +19,7 @@ from torchbft.pytorch.features.scoring.backoff import Backoff
 from torchbft.pytorch.features.scoring.batches import DrawnBatch
 from torchbft.pytorch.features.scoring.loss_call import describe_error
 from torchbft.pytorch.features.scoring.probe import LossProbe
+from torchbft.pytorch.features.scoring.self_test import TRIES
 from torchbft.pytorch.features.screening.approximation import ApproximateModel
 from torchbft.pytorch.features.screening.gradient import take_gradient
 from torchbft.pytorch.features.screening.gradient_check import gradient_error, keeps_graph
@@ -32,6 +33,9 @@ from torchbft.tensors.dtensors import fsdp_modules, local_values
 from torchbft.tensors.exact import Array
 from torchbft.tensors.layout import StateLayout
 from torchbft.tensors.state import AgreedState
+
+BLANK_SCALE = 1e-3
+"""Zeros would not do: a model may divide by a weight's norm, or assert its sign."""
 
 
 @dataclass(frozen=True, eq=False)
@@ -174,6 +178,18 @@ class CandidateMeter(LossProbe):
         self._load(measured, model)
         return self._call.losses(batches)
 
+    def _blank_losses(self, measured: MeasuredRound, batches: Sequence[DrawnBatch]) -> list[float]:
+        """Return the losses of a model that knows nothing: the old one, with tiny parameters."""
+
+        def values(name: str) -> Tensor:
+            is_parameter = measured.layout.specs[name].kind == "parameter"
+            values_T = measured.base.value(name)
+            return values_T * BLANK_SCALE if is_parameter else values_T
+
+        self._loaded = None
+        scatter_(self._ranks, self._tensors(measured), values)
+        return self._call.losses(batches)
+
     def _slopes(
         self, measured: MeasuredRound, state: AgreedState, batch: DrawnBatch
     ) -> Generator[None, None, tuple[float, list[float]]]:
@@ -226,7 +242,10 @@ class CandidateMeter(LossProbe):
         call = self._call
         call.watched = changeable_parameters(self._model)
         parameters = {str(index): parameter for index, parameter in enumerate(call.watched)}
-        batches, _ = self._draw_usable(1, b"gradient")
+        for number in range(TRIES):  # on a batch with a loss of 0, any gradient would pass
+            batches, losses = self._draw_usable(1, b"gradient" + bytes(number))
+            if losses != [0.0]:
+                break
         if not batches:
             return "it has no finite loss to test one on"
         (batch,) = batches

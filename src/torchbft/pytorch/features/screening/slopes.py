@@ -17,12 +17,12 @@ import torch
 from torch import Tensor
 
 from torchbft.pytorch.sharding.box import DEVICE_BLOCK_VALUES, Box
-from torchbft.tensors.aggregation.preaggregation import MAX_UPSCALING
+from torchbft.tensors.aggregation.preaggregation import MAX_UPSCALING, NormClipping
 from torchbft.tensors.candidates import RoundCandidates
 from torchbft.tensors.defaults import standard_tensor_defaults
 from torchbft.tensors.exact import Array, row_norms, spans
 from torchbft.tensors.layout import TensorSpec
-from torchbft.tensors.step.rare_signals import SomeColumns
+from torchbft.tensors.step.rare_signals import SomeColumns, clipping_factors, norm_bound
 from torchbft.tensors.step.short_updates import step_shares
 
 BLOCK_VALUES = 1 << 19
@@ -60,6 +60,8 @@ class UpdateMatrix:
         if len(self._rare_E):
             self._rows_NP = SomeColumns(self._rows_NP, self._rare_E, inside=False)
         self._shares_N = np.array(step_shares(self.updates.steps) or 1.0)
+        stages = candidates.pipeline.rule.stages
+        self._is_clipping = [*map(type, stages)] == [NormClipping]
         self.parameters = [*self.columns.places]
         self.moving = {*layout.slices, *self.followers}
         self._window = slice(0, 0), torch.empty(0)
@@ -137,7 +139,13 @@ class UpdateMatrix:
         return np.array(row_norms(self._rows_NP))
 
     def factors(self, norms_N: Array) -> Array:
-        """Return what scales each update to the median norm, or a short one to its share of it."""
+        """Return what scales each update to the median norm, or a short one to its share of it.
+
+        A rule that only clips is followed instead. Idle members may set the median to 0 there.
+        """
+        if self._is_clipping:
+            norms = norms_N.tolist()
+            return clipping_factors(norms, norm_bound(norms, self.updates.f))
         typical = np.sort(norms_N)[(len(norms_N) - 1) // 2]
         scales_N = np.minimum(typical / np.where(norms_N > 0, norms_N, 1), MAX_UPSCALING)
         factors_N: Array = scales_N * self._shares_N
