@@ -9,7 +9,7 @@ PRIVATE_RULE = "norm_clipping+centred_clipping(history=false)"
 shared data would shrink all to those of sites that have nothing left to learn. It drops no outlier,
 which may be an honest site with other data, but clips its distance from the others."""
 DEFAULT_RULES = (Aggregation().rule, PRIVATE_RULE)
-"""Those for shared and for private data. They have no state, and work with any members."""
+"""The rules for shared and for private data. They have no state, and work with any members."""
 GUIDE = "docs/guides/different-data.md"
 
 
@@ -29,5 +29,5 @@ def corrections_advice(run: RunSpec) -> str:
         return ""
     return (
         ". A loop that corrects its gradients for drift, as SCAFFOLD does, needs a run with"
-        " --preset fedavg"
+        " --preset fedavg, which trusts every member"
     )

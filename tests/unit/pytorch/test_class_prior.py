@@ -2,6 +2,9 @@
 
 import copy
 import math
+import pickle
+from collections import Counter
+from contextlib import nullcontext
 
 import numpy as np
 import pytest
@@ -13,9 +16,22 @@ from torch.utils.data import TensorDataset
 import torchbft
 from torchbft import ClassPrior
 from torchbft.primitives.errors import MisuseError
+from torchbft.pytorch.judging import judging
 from torchbft.pytorch.solo import SoloNode, local_run
 
 NAN = math.nan
+
+
+class Table:
+    """Like a pandas DataFrame, which the default run's tests do not import."""
+
+    columns = (0, 1)
+
+    def __init__(self, rows):
+        self.to_numpy = lambda: np.array(rows)
+
+    def __iter__(self):
+        return iter(self.columns)
 
 
 def shift_of(model, inputs):
@@ -33,7 +49,7 @@ def shift_of(model, inputs):
         np.array([0, 0, 0, 1], np.uint8),
         torch.tensor([0.0, 0.0, NAN, 0.0, 1.0]),
         iter([torch.tensor(0), 0, np.int64(0), True, -100]),
-        [[0, 0, -100, 0], [1, -100]],
+        [[0, -100, 0], [0, 1]],
     ],
     ids=["list", "array", "floats", "mixed", "tokens"],
 )
@@ -80,12 +96,18 @@ def test_masks_with_a_channel_for_each_output_have_sigmoids():
         ),
     ],
 )
-def test_a_site_teaches_nothing_about_a_class_that_it_lacks(labels, loss):
-    model = nn.Linear(2, 3)
-    ClassPrior(model, labels)
-    loss(model(torch.randn(3, 2)), labels).backward()
-    assert model.weight.grad.abs().sum(1).bool().tolist() == [True, True, False]
-    assert shift_of(model.eval(), torch.ones(1, 2)).abs().max() < 2, "it can still be predicted"
+def test_a_site_teaches_nothing_about_a_lacking_class_unless_it_wins(labels, loss):
+    def gradient(raised_by, context=nullcontext):
+        model = nn.Linear(2, 3)
+        model.bias.data = torch.tensor([0.0, 0.0, raised_by])
+        ClassPrior(model, labels)
+        with context():
+            loss(model(torch.zeros(3, 2)), labels).backward()
+        return float(model.bias.grad[2])
+
+    assert gradient(0.5) == 0
+    assert gradient(0.5, judging) > 0, "a judge sees the class rise"
+    assert gradient(3.0) > 0, "once it would be predicted, training lowers it"
 
 
 def test_balanced_draws_repeat_rare_classes_and_change_only_the_training_prior():
@@ -123,9 +145,45 @@ def test_a_second_prior_replaces_the_first():
     assert not shift_of(model, torch.ones(2)).any()
 
 
+def test_a_copy_of_the_layer_follows_the_prior():
+    model = nn.Sequential(nn.Linear(2, 2))
+    prior = ClassPrior(model, [0, 0, 1])
+    model[0] = copy.deepcopy(model[0])
+    inputs = torch.ones(2)
+    own = model(inputs)
+    with prior.disabled():
+        assert not shift_of(model, inputs).any()
+    with prior.folded():
+        torch.testing.assert_close(model(inputs), own)
+
+
+def test_a_pickled_model_does_not_hold_the_labels():
+    def pickled(labels):
+        model = nn.Sequential(nn.Linear(2, 2))
+        ClassPrior(model, labels)
+        return pickle.dumps(model)
+
+    assert len(pickled([0, 1] * 1000)) < len(pickled([0, 1])) + 100
+
+
+def test_a_table_of_targets_is_read_by_rows_and_one_hot_ones_get_a_warning(caplog):
+    rows = [[1, 0], [1, 1], [0, 1], [1, 0]]
+    found = ClassPrior(nn.Linear(2, 2), Table(rows)).shift
+    assert torch.equal(found, ClassPrior(nn.Linear(2, 2), rows).shift)
+    assert not caplog.records
+    ClassPrior(nn.Linear(2, 2), torch.eye(2))
+    assert len(caplog.records) == 1
+
+
+def test_the_prior_comes_before_a_networks_own_sigmoid():
+    model = nn.Sequential(nn.Conv2d(1, 1, 1), nn.Sigmoid())
+    model.out_channels = 1
+    assert ClassPrior(model, [torch.eye(2)]).layer is model[0]
+
+
 def test_a_compiled_model_has_the_prior_in_one_graph():
     model = nn.Sequential(nn.Linear(2, 3))
-    ClassPrior(model, [0, 0, 1, 2])
+    ClassPrior(model, [0, 0, 1])
     compiled = torch.compile(model, fullgraph=True, backend="eager")
     assert torch.equal(compiled(torch.ones(1, 2)), model(torch.ones(1, 2)))
 
@@ -149,7 +207,19 @@ def test_the_agreed_model_has_no_trace_of_the_counts():
 
 @pytest.mark.parametrize(
     "labels",
-    [[], [-1], [3], [0.5], ["1"], "012", 3, [None], [[0, 2, 0]], [[0, 1, 0], [0, 1]]],
+    [
+        [],
+        [-1],
+        [3],
+        [0.5],
+        ["1"],
+        "012",
+        3,
+        [None],
+        [[0, 7, 0]],
+        Counter([0, 1]),
+        [[0, 1, 0], [0, 1]],
+    ],
     ids=str,
 )
 def test_invalid_labels_are_rejected(labels):
@@ -185,6 +255,11 @@ def test_a_prior_on_a_hidden_layer_is_an_error():
     ("misuse", "code"),
     [
         (lambda: ClassPrior(nn.ReLU(), [0]), "no-output-layer"),
+        (
+            lambda: ClassPrior(nn.ModuleList([nn.Linear(4, 2), nn.Linear(8, 2)]), [0]),
+            "no-output-layer",
+        ),
+        (lambda: ClassPrior(nn.Linear(2, 1), [-1, 1, 1]), "invalid-labels"),
         (lambda: ClassPrior(nn.Linear(2, 2), [0, 1]).balance([0]), "invalid-labels"),
         (
             lambda: ClassPrior(nn.Linear(2, 2, bias=False), [0]).folded().__enter__(),

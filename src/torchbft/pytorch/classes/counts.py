@@ -6,7 +6,8 @@ P positions of one sample, such as its pixels.
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator
+import logging
+from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass
 from typing import Any
 
@@ -16,13 +17,15 @@ from torch import Tensor
 
 from torchbft.primitives.errors import MisuseError
 
-LACKING = 128.0
-"""A shift of this size makes a probability exactly 0 or 1 in float32, and fits into float16."""
+IGNORED_TOKEN = -100
+"""The label that PyTorch's and transformers' losses skip."""
 
 _REMEDY = (
     "pass each training sample's target as the loss gets it: a class index, a mask of those, or a"
     " value from 0 to 1 for each output"
 )
+
+_log = logging.getLogger(__name__)
 
 
 @dataclass(frozen=True)
@@ -43,34 +46,34 @@ class ClassCounts:
     classes_E: Tensor
     counts_E: Tensor
 
-    def log_prior(self) -> Tensor:
-        """Return the shift of each logit for prediction. It is 0 for equally common classes.
+    def log_prior(self, repeats_S: Tensor | None = None) -> Tensor:
+        """Return the shift of each logit, which is 0 if the classes are equally common.
 
-        Every class gets one more count, so that one that the site lacks can still be predicted.
-        """
-        return self._log_odds(self._per_class(self.counts_E))
-
-    def training_shift(self, repeats_S: Tensor | None = None) -> Tensor:
-        """Return the shift for training on the samples, each repeated so often.
-
-        A class that the site lacks gets no gradient at all. Adam would scale even a tiny one up to
-        a full step, and undo what the other sites teach about that class.
+        Every class gets one more count, so that one that the site lacks has a finite shift.
         """
         counts_E = self.counts_E if repeats_S is None else self.counts_E * repeats_S[self.samples_E]
-        totals_K = self._per_class(counts_E)
-        shift_C = self._log_odds(totals_K)
+        totals_K = self._per_class(counts_E) + 1
         if self.is_exclusive:
-            return shift_C.masked_fill(totals_K == 0, -LACKING)
-        has_positives_C, has_negatives_C = (totals_K > 0).float().chunk(2)
-        signs_C = has_positives_C - has_negatives_C
-        return torch.where(signs_C == 0, shift_C, LACKING * signs_C)
-
-    def _log_odds(self, totals_K: Tensor) -> Tensor:
-        smoothed_K = totals_K + 1
-        if self.is_exclusive:
-            return (smoothed_K / smoothed_K.mean()).log().float()
-        positives_C, negatives_C = smoothed_K.chunk(2)
+            return (totals_K / totals_K.mean()).log().float()
+        positives_C, negatives_C = totals_K.chunk(2)
         return (positives_C / negatives_C).log().float()
+
+    def lacking(self) -> Tensor | None:
+        """Return ``LogitShift.lacking_C``."""
+        is_seen_K = (self._per_class(self.counts_E) > 0).to(torch.int8)
+        if self.is_exclusive:
+            lacking_C = is_seen_K - 1
+        else:
+            has_positives_C, has_negatives_C = is_seen_K.chunk(2)
+            lacking_C = has_positives_C - has_negatives_C
+        return lacking_C if lacking_C.any() else None
+
+    def is_one_hot(self) -> bool:
+        """Return whether every position has exactly one positive target, of several sigmoids."""
+        if self.is_exclusive or self.outputs == 1:
+            return False
+        positives = self.counts_E[self.classes_E < self.outputs].sum()
+        return bool(torch.isclose(positives * self.outputs, self.counts_E.sum()))
 
     def repeats(self) -> Tensor:
         """Return how often to draw each sample, by the square root of its rarest class's rarity.
@@ -110,10 +113,11 @@ def count_classes(
     """
     entries = []
     samples = 0
+    lowest = 0.0
     is_exclusive = None
     for block in _blocks(labels):
         if is_exclusive is None:
-            is_exclusive = outputs > 1 and not _has_each_output(block, outputs, class_axis)
+            is_exclusive = outputs > 1 and _has_indices(block, outputs, class_axis)
         is_known = block >= 0
         if ignore_index is not None:
             is_known &= block != ignore_index
@@ -123,17 +127,27 @@ def count_classes(
             rows_E, classes_E, counts_E = _count_targets(block, is_known, outputs, class_axis)
         entries.append((rows_E + samples, classes_E, counts_E))
         samples += len(block)
+        lowest = min(lowest, float(block.nan_to_num().min())) if block.numel() else lowest
     if not any(len(rows_E) for rows_E, _, _ in entries):
-        raise _label_error(f"there is no label among {samples} samples")
-    return ClassCounts(
-        samples, outputs, bool(is_exclusive), *map(torch.cat, zip(*entries, strict=True))
-    )
+        raise _invalid_labels(f"there is no label among {samples} samples")
+    columns = map(torch.cat, zip(*entries, strict=True))
+    counts = ClassCounts(samples, outputs, bool(is_exclusive), *columns)
+    if outputs == 1 and lowest == -1 and not counts.classes_E.any():
+        raise _invalid_labels("the labels are -1 and 1", "use 0 and 1, and NaN for a missing label")
+    if counts.is_one_hot():
+        _log.warning(
+            "ClassPrior takes each output to have a sigmoid, but the labels look one-hot. If the"
+            " loss has a softmax, pass the class indices instead, as in labels.argmax(1)"
+        )
+    return counts
 
 
 def _blocks(labels: Iterable[Any]) -> Iterator[Tensor]:
     """Yield the targets of consecutive samples. Masks may be large or differ in shape."""
-    if isinstance(labels, str | bytes) or not isinstance(labels, Iterable):
-        raise _label_error(f"labels must have an entry for each sample, got {labels!r:.60}")
+    if hasattr(labels, "columns") and hasattr(labels, "to_numpy"):  # a DataFrame yields its keys
+        labels = labels.to_numpy()
+    if isinstance(labels, str | bytes | Mapping) or not isinstance(labels, Iterable):
+        raise _invalid_labels(f"labels must have an entry for each sample, got {labels!r:.60}")
     if isinstance(labels, Tensor | np.ndarray) and labels.ndim in (1, 2):
         yield _as_numbers(labels)
         return
@@ -159,7 +173,7 @@ def _as_numbers(values: Any) -> Tensor:
             return torch.from_numpy(array.astype(np.float64))
     except (TypeError, ValueError, RuntimeError):
         pass
-    raise _label_error(f"a label must be numeric, got {values!r:.60}")
+    raise _invalid_labels(f"a label must be numeric, got {values!r:.60}")
 
 
 def _has_each_output(block: Tensor, outputs: int, class_axis: int) -> bool:
@@ -167,10 +181,17 @@ def _has_each_output(block: Tensor, outputs: int, class_axis: int) -> bool:
     return bool(shape) and shape[class_axis] == outputs
 
 
+def _has_indices(block: Tensor, outputs: int, class_axis: int) -> bool:
+    """A sequence of class indices may happen to be as long as the model is wide."""
+    if not _has_each_output(block, outputs, class_axis):
+        return True
+    return bool((block == IGNORED_TOKEN).any() or ((block > 1) & (block < outputs)).any())
+
+
 def _count_indices(block: Tensor, is_known: Tensor, outputs: int) -> tuple[Tensor, Tensor, Tensor]:
     known = block[is_known]
     if len(wrong := known[(known >= outputs) | (known != known.round())]):
-        raise _label_error(
+        raise _invalid_labels(
             f"the label {float(wrong[0]):g} is no class of a model with {outputs} outputs",
             f"{_REMEDY}. If it marks unlabelled data, pass it as ignore_index",
         )
@@ -183,9 +204,9 @@ def _count_targets(
     block: Tensor, is_known: Tensor, outputs: int, class_axis: int
 ) -> tuple[Tensor, Tensor, Tensor]:
     if outputs > 1 and not _has_each_output(block, outputs, class_axis):
-        raise _label_error(f"a target of shape {tuple(block.shape[1:])} lacks {outputs} values")
+        raise _invalid_labels(f"a target of shape {tuple(block.shape[1:])} lacks {outputs} values")
     if len(wrong := block[is_known & (block > 1)]):
-        raise _label_error(f"the target {float(wrong[0]):g} of a sigmoid is not between 0 and 1")
+        raise _invalid_labels(f"the target {float(wrong[0]):g} of a sigmoid is not between 0 and 1")
 
     def per_output(values: Tensor) -> Tensor:
         values = torch.where(is_known, values, 0.0)
@@ -198,5 +219,5 @@ def _count_targets(
     return rows_E, classes_E, counts_SK[rows_E, classes_E]
 
 
-def _label_error(what: str, hint: str = _REMEDY) -> MisuseError:
+def _invalid_labels(what: str, hint: str = _REMEDY) -> MisuseError:
     return MisuseError(what, where="ClassPrior", hint=hint, code="invalid-labels")

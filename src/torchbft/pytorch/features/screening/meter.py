@@ -14,6 +14,7 @@ from functools import cached_property, partial
 import numpy as np
 from torch import Tensor
 
+from torchbft.pytorch.classes.hook import without_priors
 from torchbft.pytorch.features.attribution import has_tripped_assertion
 from torchbft.pytorch.features.scoring.backoff import Backoff
 from torchbft.pytorch.features.scoring.batches import DrawnBatch
@@ -188,7 +189,8 @@ class CandidateMeter(LossProbe):
 
         self._loaded = None
         scatter_(self._ranks, self._tensors(measured), values)
-        return self._call.losses(batches)
+        with without_priors(self._model):  # at a site with one class, the prior alone has no loss
+            return self._call.losses(batches)
 
     def _slopes(
         self, measured: MeasuredRound, state: AgreedState, batch: DrawnBatch

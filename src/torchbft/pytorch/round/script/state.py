@@ -12,7 +12,7 @@ from torch.amp.grad_scaler import GradScaler
 from torch.optim import Optimizer
 
 from torchbft.primitives.runspec import RunSpec
-from torchbft.pytorch.classes.prior import priors_of
+from torchbft.pytorch.classes.hook import has_prior
 from torchbft.pytorch.round.optimizers.inner_optimizer import has_step_count, unwrap_scheduler
 from torchbft.pytorch.round.optimizers.plateau import needs_metric
 from torchbft.pytorch.round.script import privacy
@@ -161,7 +161,7 @@ class ScriptState:
         """Prepare for a round. Call it before the agreed weights are loaded."""
         self.weights.check("after join")
         self.kept.begin(inner_step)
-        if self.is_private and not self._has_begun and priors_of(self._model):
+        if self.is_private and not self._has_begun and has_prior(self._model):
             self._warn(
                 "the ClassPrior makes every gradient depend on the class counts, which have no"
                 " noise. Differential privacy holds only if the labels that it got are public"
