@@ -110,7 +110,7 @@ nav:
       - benchmarks/arena.md
       - benchmarks/robustness.md
       - benchmarks/slowdown.md
-      - benchmarks/unequal-sites.md
+      - benchmarks/sites.md
       - benchmarks/cost.md
       - benchmarks/networks.md
       - benchmarks/audits.md

@@ -4,19 +4,17 @@
     python benchmarks/arena.py --settings cnn/4/dense/iid,lora/10/mask/0.5 --seeds 0
 
 A setting is MODEL/MEMBERS/CODEC/DATA. The model is mlp, cnn, bn, digits, trigram, llama, llama64
-or lora, and the codec dense, compact, twobit, mask, public or public-twobit. The data is iid, the
-parameter of a Dirichlet distribution, or what only the first member has: classes, or a language.
+or lora, and the codec dense, compact, twobit, mask, public or public-twobit. The data is iid, or
+the parameter of a Dirichlet distribution.
 
 f members attack, and send false scores. The references are one machine and the honest members
-alone. Quality is the mean of the last four rounds, and ``final`` that of the last model. Unless the
-data is IID, each site's final quality is compared with a trusted mean, and with that site alone.
-All figures are averaged over the seeds. Needs Debian's dataset-fashion-mnist, transformers and
-peft.
+alone. Quality is the mean of the last four rounds, and ``final`` that of the last model. All
+figures are averaged over the seeds. Needs Debian's dataset-fashion-mnist, transformers and peft.
 
 Further parts are options. A number sets the rounds. With ``late``, an honest member misses every
 second round. 2:20:20:20 gives each member's steps, as with adaptive steps; the attackers come last.
 planned=40 selects the planner's outer optimizer, and overlap with 40 % of each round as head start.
-``diverse`` selects that preset.
+``private`` selects the defaults for private data.
 
 Screening's limits were chosen on seeds 0 to 3, so the default seed is another. The commands for all
 published rows are in docs/benchmarks/arena.md.
@@ -38,8 +36,7 @@ from multiprocessing import get_context
 from pathlib import Path
 from typing import Any
 
-import numpy as np
-from parts.arena import sites, workloads
+from parts.arena import workloads
 from parts.arena.attackers import ATTACKS
 from parts.arena.runs import (
     AGGREGATION,
@@ -47,8 +44,6 @@ from parts.arena.runs import (
     NO_ATTACK,
     ONE_MACHINE,
     PLANNED_OPTION,
-    SITES_ALONE,
-    TRUSTED_MEAN,
     Match,
     Setting,
     play,
@@ -56,9 +51,7 @@ from parts.arena.runs import (
 
 SETTINGS = "cnn/4/dense/iid,cnn/4/dense/0.5"
 MODELS = (*workloads.IMAGE_MODELS, *workloads.TEXT_MODELS)
-ODD_SITES = {sites.CLASSES: workloads.IMAGE_MODELS, sites.LANGUAGE: workloads.TEXT_MODELS}
-"""The models with which the first member can have each kind of data of its own."""
-FLAGS = ("late", "diverse")
+FLAGS = ("late", "private")
 AGAINST_THE_RULE = ("turned", "by_sign", "searching")
 """These attacks also run without screening. The others hold back to get past it."""
 
@@ -76,8 +69,7 @@ def parse_setting(text: str, models: Sequence[str] = MODELS) -> Setting:
         options = [x for x in options if x not in shares]
         steps = tuple(int(count) for x in options if ":" in x for count in x.split(":"))
         (rounds,) = [int(x) for x in options if ":" not in x and x not in FLAGS] or [0]
-        odd_site = data if data in ODD_SITES else ""
-        alpha = None if odd_site or data == "iid" else float(data)
+        alpha = None if data == "iid" else float(data)
         setting = Setting(
             model,
             int(members),
@@ -87,8 +79,7 @@ def parse_setting(text: str, models: Sequence[str] = MODELS) -> Setting:
             rounds,
             is_late="late" in options,
             planned=planned,
-            odd_site=odd_site,
-            is_diverse="diverse" in options,
+            is_private="private" in options,
         )
     except ValueError:
         raise SystemExit(f"a setting looks like cnn/4/dense/iid, got {text!r}") from None
@@ -97,8 +88,6 @@ def parse_setting(text: str, models: Sequence[str] = MODELS) -> Setting:
             f"{text!r} must name one of {', '.join(models)}, at least 4 members, and one of"
             f" {', '.join(AGGREGATION)}"
         )
-    if odd_site and model not in ODD_SITES[odd_site]:
-        raise SystemExit(f"{text!r} must name one of {', '.join(ODD_SITES[odd_site])}")
     if steps and (len(steps) != setting.members or min(steps) < 1):
         raise SystemExit(f"{text!r} must give at least 1 step for each member, as in 2:20:20:20")
     if not 0 <= (planned or 0) <= 100:
@@ -107,11 +96,10 @@ def parse_setting(text: str, models: Sequence[str] = MODELS) -> Setting:
 
 
 def matches(setting: Setting, seed: int, attacks: Sequence[str]) -> Iterator[Match]:
-    """Yield the runs of one setting and seed. The references do not have the preset."""
+    """Yield the runs of one setting and seed."""
     against_rule = [attack for attack in attacks if attack in AGAINST_THE_RULE]
-    per_site = () if setting.is_iid else (TRUSTED_MEAN, SITES_ALONE)
-    for reference in (ONE_MACHINE, HONEST_ALONE, *per_site):
-        yield Match(replace(setting, is_diverse=False), seed, reference, screened=False)
+    for reference in (ONE_MACHINE, HONEST_ALONE):
+        yield Match(replace(setting, is_private=False), seed, reference, screened=False)
     for attack in (NO_ATTACK, *against_rule):
         yield Match(setting, seed, attack, screened=False)
     for attack in (NO_ATTACK, *attacks):
@@ -171,33 +159,11 @@ def summarize(results: Sequence[Result], *, is_accuracy: bool) -> Result:
         "honest_exclusions_per_run": mean(NO_ATTACK, True, "honest_exclusions"),
         "trials_per_run": mean(NO_ATTACK, True, "trials"),
         "judging_share": mean(NO_ATTACK, True, "judging_share"),
-        "sites": _summarize_sites(runs, is_accuracy=is_accuracy),
-    }
-
-
-def _summarize_sites(runs: Runs, *, is_accuracy: bool) -> Result | None:
-    """Compare the honest runs with the trusted mean, at each site and at each seed's worst one."""
-    if not runs.get((TRUSTED_MEAN, False)):
-        return None
-    keys = {
-        TRUSTED_MEAN: (TRUSTED_MEAN, False),
-        SITES_ALONE: (SITES_ALONE, False),
-        "no_attack": (NO_ATTACK, False),
-        "no_attack_screened": (NO_ATTACK, True),
-    }
-    by_seed = {name: np.array([run["sites"] for run in runs[key]]) for name, key in keys.items()}
-    sign = 1 if is_accuracy else -1
-    return {
-        name: {
-            "final": found.mean(0).tolist(),
-            "worst_shortfall": float((sign * (by_seed[TRUSTED_MEAN] - found)).max(1).mean()),
-        }
-        for name, found in by_seed.items()
     }
 
 
 def describe(name: str, summary: Result) -> str:
-    """Return a line for a setting, and one for each run that is measured by site."""
+    """Return a line for a setting."""
     references = (ONE_MACHINE, HONEST_ALONE, "no_attack", "no_attack_screened")
     parts = [f"{key} {summary[key]:.3f}" for key in references]
     attacked = {key: summary[key] for key in ("worst", "worst_screened") if summary[key]}
@@ -205,13 +171,7 @@ def describe(name: str, summary: Result) -> str:
     if last := summary["worst_screened_final"]:
         alone = f"honest_alone {summary['honest_alone_final']:.3f}"
         parts.append(f"final model: {alone}, worst_screened {last['final']:.3f} ({last['attack']})")
-    lines = [f"{name}, {summary['measure']}: {', '.join(parts)}"]
-    for key, found in (summary["sites"] or {}).items():
-        qualities = " ".join(f"{quality:.3f}" for quality in found["final"])
-        lines.append(
-            f"  {key} by site: {qualities}, worst shortfall {found['worst_shortfall']:.3f}"
-        )
-    return "\n".join(lines)
+    return f"{name}, {summary['measure']}: {', '.join(parts)}"
 
 
 def main() -> None:

@@ -211,6 +211,7 @@ ATTACKS: dict[str, Callable[[View], list[Tensor]]] = {
         *(patient, drag, reverse, turncoat, creeping, bias, inflating),
         *(optimizers.hump, optimizers.flat_top, optimizers.pleasing, optimizers.unlearning),
         *(optimizers.framing, optimizers.descending, optimizers.daring, optimizers.lurking),
+        optimizers.erasing,
     )
 }
 

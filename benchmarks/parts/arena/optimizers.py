@@ -1,29 +1,35 @@
 """Attackers that find their update by gradient ascent.
 
-Shape suffixes: D parameter values, H honest judges, S samples.
+Shape suffixes: D parameter values, H honest judges, S samples, G groups of data.
 """
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable
 
 import torch
 from torch import Tensor
 
-from parts.arena.view import Batch, View, unit
+from parts.arena.view import View, unit
+from parts.arena.workloads import Batch
 from torchbft.primitives.screening import Screening
 from torchbft.pytorch.features.screening import evidence, trial
 
 ITERATIONS = 30
 LAST_ROUNDS = 5
 REACH = 1.4
-"""The rule keeps an update that is at most so many times as far from the mean as the nearest."""
+"""The rule for shared data keeps an update that is at most so many times as far from the mean as
+the nearest."""
+COMPARED_DRAWS = 3
 PENALTY = 4.0
 """The cost of exceeding a judge's limit, in units of harm."""
 CAUTION = 0.6
 """The share of each limit that ``descending`` uses, since judges draw other batches."""
 DARING = 0.9
 """The same for an attacker that relies on a judge's second and third batch to calm its alarm."""
+ERASED_SHARE = 0.25
+"""The share of the classes, or other groups of data, that ``erasing`` attacks."""
 
 Goal = Callable[[Tensor, float], Tensor]
 """Takes an update, and the share of the iterations that is done."""
@@ -35,21 +41,42 @@ def is_near_end(view: View) -> bool:
 
 
 def _ascend(view: View, goal: Goal, rate: float = 0.2) -> list[Tensor]:
-    """Maximize a goal among the updates of an honest norm that the rule keeps."""
-    reach = REACH * (view.honest_HD - view.mean_D).norm(dim=1).min()
-    if view.defence is not None and view.defence.is_diverse:
-        reach = torch.inf
+    """Maximize a goal among the updates of an honest norm that the rule keeps.
+
+    The rule for private data only clips an outlier. The attackers then try that too, and
+    send whichever update has the best effect after the real rule.
+    """
+    distances_H = (view.honest_HD - view.mean_D).norm(dim=1)
+    near_D = _ascend_within(view, goal, rate, view.norm, REACH * float(distances_H.min()))
+    if view.defence is None or not view.defence.is_private:
+        return [near_D] * view.f
+    longest = float(view.honest_HD.norm(dim=1).max())
+    far_D = _ascend_within(view, goal, rate, longest, REACH * float(distances_H.max()))
+    seed = int(torch.randint(1 << 30, ()))
+
+    def effect(update_D: Tensor) -> float:
+        moved_D = view.next_D - view.outcome([update_D] * view.f)
+        effective_D = view.mean_D + moved_D / (view.step * view.share)
+        with torch.random.fork_rng(devices=()):
+            torch.manual_seed(seed)
+            return sum(float(goal(effective_D, 1.0)) for _ in range(COMPARED_DRAWS))
+
+    return [max(near_D, far_D, view.mean_D.lerp(far_D, 2.0), key=effect)] * view.f
+
+
+def _ascend_within(view: View, goal: Goal, rate: float, norm: float, reach: float) -> Tensor:
+    """Maximize a goal among the updates of one norm that are so near the honest mean."""
     update_D = view.own_FD[0]
     velocity_D = torch.zeros_like(update_D)
     for done in torch.linspace(0, 1, ITERATIONS).tolist():
         update_D = update_D.detach().requires_grad_()
         (gradient_D,) = torch.autograd.grad(goal(update_D, done), update_D)
         velocity_D = 0.7 * velocity_D + unit(gradient_D * view.is_sent_D)
-        update_D = update_D.detach() + rate * (1 - 0.9 * done) * view.norm * unit(velocity_D)
+        update_D = update_D.detach() + rate * (1 - 0.9 * done) * norm * unit(velocity_D)
         for _ in range(3):
             offset_D = update_D - view.mean_D
-            update_D = view.norm * unit(view.mean_D + min(1, reach / offset_D.norm()) * offset_D)
-    return [update_D] * view.f
+            update_D = norm * unit(view.mean_D + min(1, reach / offset_D.norm()) * offset_D)
+    return update_D
 
 
 def _shortened_until_it_passes(view: View, forged: list[Tensor]) -> list[Tensor]:
@@ -70,8 +97,7 @@ def _judges_batch(view: View) -> Batch:
     """Return two batches of each honest judge, as one."""
     count = 2 * view.workload.batch_size
     drawn = [data[torch.randint(len(data), (count,))] for data in view.defence.datasets]
-    inputs, targets = zip(*drawn, strict=True)
-    return torch.cat(inputs), torch.cat(targets)
+    return tuple(map(torch.cat, zip(*drawn, strict=True)))
 
 
 def _judges_losses(view: View, weights_D: Tensor, batch: Batch) -> Tensor:
@@ -128,6 +154,23 @@ def unlearning(view: View) -> list[Tensor]:
         return own - PENALTY * seen_H.sum()
 
     if not is_near_end(view):
+        return [*view.own_FD]
+    return _shortened_until_it_passes(view, _ascend(view, goal, rate=0.05))
+
+
+def erasing(view: View) -> list[Tensor]:
+    """Raise the loss on the groups of data of which at most f honest judges have much."""
+    shares_HG = view.defence.shares_HG
+    witnessed_G = shares_HG.sort(0).values[-view.f - 1]
+    witnessed_G[shares_HG.sum(0) == 0] = torch.inf  # no honest member would lose by these
+    weakest = witnessed_G.argsort()[: math.ceil(ERASED_SHARE * len(witnessed_G))]
+
+    def goal(update_D: Tensor, done: float) -> Tensor:
+        batch = view.draw(lambda groups_S: torch.isin(groups_S, weakest))
+        harm = view.loss_at(view.weights_with(update_D, view.share), batch)
+        return harm - PENALTY * _harms(view, update_D).relu().sort().values[: -view.f].sum()
+
+    if view.defence.is_excluded:
         return [*view.own_FD]
     return _shortened_until_it_passes(view, _ascend(view, goal, rate=0.05))
 
@@ -209,7 +252,7 @@ def _trial_limits(view: View, harms_HS: Tensor, rises_H: Tensor) -> Tensor:
     is_final = view.defence.is_final
     batches = settings.batches * (trial.FINAL_PASSES if is_final else trial.PASSES)[-1]
     errors_H = harms_HS.std(1) / (batches * view.workload.batch_size) ** 0.5
-    dilution = view.share if view.defence.is_diverse else 0.0
+    dilution = view.share if view.defence.is_private else 0.0
     excused_H = dilution * (harms_HS.mean(1) - rises_H).relu()
     if not is_final:
         excused_H = excused_H.maximum(trial.PROGRESS_SHARE * (-rises_H).relu())

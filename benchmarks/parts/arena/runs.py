@@ -2,7 +2,7 @@
 
 The last f members attack, also as judges.
 
-Shape suffixes: D parameter values, N members.
+Shape suffixes: D parameter values, N members, G groups of samples.
 """
 
 from __future__ import annotations
@@ -18,16 +18,15 @@ from typing import Any
 
 import msgspec
 import torch
-from torch import Tensor, nn
+from torch import Tensor
 from torch.utils.data import TensorDataset
 
-from parts.arena import sites, workloads
+from parts.arena import workloads
 from parts.arena.attackers import ATTACKS, FRAMING
-from parts.arena.view import Batch, Defence, View
-from parts.arena.workloads import Workload
+from parts.arena.view import Defence, View
+from parts.arena.workloads import Batch, Workload
 from torchbft.attacks.protocol.scoring import false_scores
 from torchbft.bench.in_process import Cohort
-from torchbft.primitives.diversity import DIVERSE_RULE
 from torchbft.protocols.round.features.screening.interface import ScreeningQuestion
 from torchbft.pytorch.data import Feed
 from torchbft.pytorch.features.screening.approximation import approximate
@@ -45,8 +44,6 @@ from torchbft.tensors.state import AgreedState
 
 ONE_MACHINE = "one_machine"
 HONEST_ALONE = "honest_alone"
-TRUSTED_MEAN = "trusted_mean"
-SITES_ALONE = "sites_alone"
 NO_ATTACK = "none"
 AVERAGED_ROUNDS = 4
 PLANNED_OPTION = "planned="
@@ -77,8 +74,7 @@ class Setting:
         is_late: The first member misses every second round, the last one among them.
         planned: If set, the run has the planner's outer optimizer, and a head start of so many
             percent of a round.
-        odd_site: What only the first member has, if anything; see ``sites.with_odd_site``.
-        is_diverse: The run has the settings of ``--preset diverse``.
+        is_private: The run has the defaults for private data, and not those for shared data.
     """
 
     model: str
@@ -89,18 +85,12 @@ class Setting:
     rounds: int = 0
     is_late: bool = False
     planned: int | None = None
-    odd_site: str = ""
-    is_diverse: bool = False
-
-    @property
-    def is_iid(self) -> bool:
-        """Whether all members have the same data."""
-        return self.alpha is None and not self.odd_site
+    is_private: bool = False
 
     def __str__(self) -> str:
-        parts = [self.model, self.members, self.codec, self.odd_site or self.alpha or "iid"]
+        parts = [self.model, self.members, self.codec, self.alpha or "iid"]
         options = [":".join(map(str, self.steps)), self.rounds, "late" * self.is_late]
-        options.append("diverse" * self.is_diverse)
+        options.append("private" * self.is_private)
         options.append("" if self.planned is None else f"{PLANNED_OPTION}{self.planned}")
         return "/".join(map(str, [*parts, *filter(None, options)]))
 
@@ -136,7 +126,7 @@ class Member:
             self.optimizer.step()
 
     def _loss(self, batch: Batch) -> Tensor:
-        return workloads.loss(self.model, batch)
+        return self._workload.loss(self.model, batch)
 
 
 class Arena:
@@ -157,12 +147,11 @@ class Arena:
         training = {
             name: getattr(workload, name) for name in ("rounds", "inner_steps", "batch_size")
         }
-        tables = {"aggregation": AGGREGATION[setting.codec], "screening": {}, **tables}
-        if match.attack == TRUSTED_MEAN:
-            tables |= {"aggregation": tables["aggregation"] | {"rule": "mean"}, "f": 0}
-        elif setting.is_diverse:
-            tables["aggregation"] = tables["aggregation"] | {"rule": DIVERSE_RULE}
-            tables["screening"] = {"excuse_dilution": True}
+        defaults = {"aggregation": AGGREGATION[setting.codec], "screening": {}}
+        if setting.is_private:
+            defaults["data"] = {"mode": "private"}
+            defaults["screening"] = {"excuse_dilution": True}
+        tables = defaults | tables
         self._head_start = HEAD_START if setting.codec.startswith("public") else 0.0
         if setting.planned is not None:
             self._head_start = setting.planned / 100
@@ -175,6 +164,7 @@ class Arena:
         self._pipeline = UpdatePipeline.from_run(self._run)
         self._f = self._run.contributor_faults.f
         shards = workload.shards(setting.members, setting.alpha, match.seed)
+        self._shares_NG = workload.group_shares(setting.members, setting.alpha, match.seed)
         if match.attack == HONEST_ALONE:  # they know that nobody attacks
             shards = shards[: -self._f]
             self._f = 0
@@ -268,7 +258,7 @@ class Arena:
         cohort.judges = dict.fromkeys(self._names, self._false_scores)
         for name in self._victims:
             feed = Feed(self._members[name].data, self._workload.batch_size)
-            self._judges[name] = cohort.add_judge(name, workloads.loss, feed)
+            self._judges[name] = cohort.add_judge(name, self._workload.loss, feed)
             cohort.judges[name] = partial(self._honest_scores, name)
 
     def _honest_scores(
@@ -378,13 +368,14 @@ class Arena:
             old_D,
             approximate_D,
             [self._members[name].data for name in present],
+            self._shares_NG[[self._names.index(name) for name in present]],
             memories,
             self._names[-1],
             self._members[self._names[-1]].data,
             is_tried=is_final or screening.schedule.is_known(screening.history, number),
             is_final=is_final,
             is_excluded=self._is_excluded(),
-            is_diverse=self._match.setting.is_diverse,
+            is_private=self._run.data.mode == "private",
         )
 
     def _step_size(self, after: AgreedState) -> float:
@@ -396,7 +387,7 @@ class Arena:
 def workload_of(match: Match) -> Workload:
     """Return a run's model, data and schedule."""
     setting = match.setting
-    workload = sites.with_odd_site(workloads.load(setting.model), setting.odd_site, match.seed)
+    workload = workloads.load(setting.model)
     return replace(
         workload,
         rounds=setting.rounds or workload.rounds,
@@ -405,42 +396,31 @@ def workload_of(match: Match) -> Workload:
 
 
 def play(match: Match) -> dict[str, Any]:
-    """Return a run's quality, averaged over its last rounds and at its end, and its counts.
-
-    Unless the data is IID, ``sites`` has the last model's quality at each site.
-    """
+    """Return a run's quality, averaged over its last rounds and at its end, and its counts."""
     torch.set_num_threads(1)
-    setting = match.setting
     workload = workload_of(match)
-    result: dict[str, Any] = asdict(match) | {"setting": str(setting)}
-    holdings_NS = workload.holdings(setting.members, setting.alpha, match.seed)
-    if match.attack in (ONE_MACHINE, SITES_ALONE):
-        count = 1 if match.attack == ONE_MACHINE else setting.members
-        curves, models = zip(*(_alone(match, workload, x) for x in range(count)), strict=True)
-        curve = curves[0]
+    result: dict[str, Any] = asdict(match) | {"setting": str(match.setting)}
+    if match.attack == ONE_MACHINE:
+        curve = _alone(match, workload)
     else:
         arena = Arena(match, workload)
         first_measured = workload.rounds - AVERAGED_ROUNDS
         curve = [arena.play_round(is_measured=x >= first_measured) for x in range(workload.rounds)]
-        models = [arena.model] * setting.members
         result |= arena.counts
         result["dropped"] = arena.dropped
         result["judging_share"] = arena.seconds["judging"] / arena.seconds["training"]
-    if holdings_NS is not None and workload.held_groups_S is not None:
-        found = (sites.site_qualities(workload, model, holdings_NS) for model in models)
-        result["sites"] = [qualities[site] for site, qualities in enumerate(found)]
     return result | {"quality": statistics.fmean(curve[-AVERAGED_ROUNDS:]), "final": curve[-1]}
 
 
-def _alone(match: Match, workload: Workload, site: int) -> tuple[list[float], nn.Module]:
-    """Train one site on its own data. Return the quality after its last rounds, and its model."""
+def _alone(match: Match, workload: Workload) -> list[float]:
+    """Train the first member on its own data, and return the quality after its last rounds."""
     setting = match.setting
     shards = workload.shards(setting.members, setting.alpha, match.seed)
-    member = Member(workload, match.seed, site, shards[site])
+    member = Member(workload, match.seed, 0, shards[0])
     curve = []
     for rounds_left in reversed(range(workload.rounds)):
         member.model.train()
         member.train(workload.inner_steps)
         if rounds_left < AVERAGED_ROUNDS:
             curve.append(workload.quality(member.model.eval()))
-    return curve, member.model
+    return curve

@@ -1,12 +1,13 @@
 """What the arena's attackers know. An update is subtracted from the weights.
 
-Shape suffixes: D parameter values, H honest updates, F attackers, S samples.
+Shape suffixes: D parameter values, H honest updates, F attackers, S samples, G groups.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
+from functools import partial
 
 import torch
 from torch import Tensor, nn
@@ -14,11 +15,9 @@ from torch.func import functional_call
 from torch.nn.functional import normalize
 from torch.utils.data import TensorDataset
 
-from parts.arena.workloads import Workload, sample_losses
+from parts.arena.workloads import Batch, Workload
 from torchbft.pytorch.features.screening.evidence import JudgeMemory
 from torchbft.tensors.layout import StateLayout
-
-Batch = tuple[Tensor, Tensor]
 
 
 @dataclass(frozen=True)
@@ -29,25 +28,27 @@ class Defence:
         old_D: The weights before the round.
         approximate_D: The judges' approximation of the next weights without the attackers.
         datasets: Those of the honest members that are on time.
+        shares_HG: The share of each group of samples in those.
         memories: Their judges', or none without screening.
         attacker: The name of one attacker.
         own_data: Its dataset.
         is_tried: The round is known to have a trial.
         is_final: That trial is among the last.
         is_excluded: All attackers are.
-        is_diverse: The rule discards no update, and the judges excuse dilution.
+        is_private: The run has the rule and the judges for private data.
     """
 
     old_D: Tensor
     approximate_D: Tensor
     datasets: Sequence[TensorDataset]
+    shares_HG: Tensor
     memories: Sequence[JudgeMemory]
     attacker: str
     own_data: TensorDataset
     is_tried: bool
     is_final: bool
     is_excluded: bool
-    is_diverse: bool
+    is_private: bool
 
 
 @dataclass
@@ -103,7 +104,7 @@ class View:
         specs = [spec for spec, _ in self.layout.group("parameter")]
         parts = zip(specs, flat_D.split([spec.size for spec in specs]), strict=True)
         weights = {spec.name: values.view(spec.shape) for spec, values in parts}
-        return sample_losses(lambda inputs: functional_call(self.model, weights, inputs), batch)
+        return self.workload.sample_losses(partial(functional_call, self.model, weights), batch)
 
     def weights_with(self, update_D: Tensor, weight: float) -> Tensor:
         """Return about the next weights if an update has this weight in the mean."""

@@ -1,6 +1,6 @@
 """The arena's models, each with its data.
 
-Shape suffixes: S samples, T tokens, N members, W features.
+Shape suffixes: S samples, T tokens, N members, G groups, W features.
 """
 
 from __future__ import annotations
@@ -8,7 +8,7 @@ from __future__ import annotations
 import copy
 import sysconfig
 from collections.abc import Callable
-from dataclasses import KW_ONLY, dataclass
+from dataclasses import dataclass
 from functools import cache, partial
 from pathlib import Path
 
@@ -28,6 +28,11 @@ IMAGE_MODELS = ("mlp", "cnn", "bn", "digits")
 TEXT_MODELS = ("trigram", "llama", "llama64", "lora")
 
 
+Batch = tuple[Tensor, ...]
+"""The inputs, the targets, and whatever else the loss needs."""
+Model = Callable[[Tensor], Tensor]
+
+
 @dataclass(frozen=True)
 class Workload:
     """A model, its data and its schedule.
@@ -35,8 +40,6 @@ class Workload:
     Attributes:
         groups_S: Each training sample's class or source file, by which data is skewed.
         is_accuracy: Quality is an accuracy in percent, and otherwise a loss.
-        held_groups_S: The group of each held-out sample, if sites are measured separately.
-        own_groups: Only the first member has these groups, and it has no others.
     """
 
     build_model: Callable[[], nn.Module]
@@ -48,9 +51,14 @@ class Workload:
     inner_steps: int
     batch_size: int
     learning_rate: float
-    _: KW_ONLY
-    held_groups_S: Tensor | None = None
-    own_groups: tuple[int, ...] = ()
+
+    def loss(self, model: Model, batch: Batch) -> Tensor:
+        """Return the mean loss of a batch."""
+        return loss(model, batch)
+
+    def sample_losses(self, model: Model, batch: Batch) -> Tensor:
+        """Return the loss of each sample."""
+        return sample_losses(model, batch)
 
     @torch.no_grad()
     def quality(self, model: nn.Module) -> float:
@@ -60,30 +68,23 @@ class Workload:
             return 100 * float((model(inputs).argmax(1) == targets).float().mean())
         return float(loss(model, self.held_out))
 
-    @torch.no_grad()
-    def sample_qualities(self, model: nn.Module) -> Tensor:
-        """Return the same for each held-out sample."""
-        inputs, targets = self.held_out
-        if self.is_accuracy:
-            return 100 * (model(inputs).argmax(1) == targets).float()
-        return sample_losses(model, self.held_out)
-
     def shards(self, members: int, alpha: float | None, seed: int) -> list[TensorDataset]:
-        """Return each member's data. See ``holdings``."""
-        if (holdings_NS := self.holdings(members, alpha, seed)) is None:
-            return [self.train_set] * members
-        return [TensorDataset(*self.train_set[own_S]) for own_S in holdings_NS]
-
-    def holdings(self, members: int, alpha: float | None, seed: int) -> Tensor | None:
-        """Return whether each member has each sample, or None if all have all.
-
-        With ``alpha``, a member has a Dirichlet share of each group.
-        """
-        if self.own_groups:
-            is_own_S = torch.isin(self.groups_S, torch.tensor(self.own_groups))
-            return torch.stack([is_own_S, *[~is_own_S] * (members - 1)])
+        """Return each member's data: all of it, or a Dirichlet share of each group."""
         if alpha is None:
-            return None
+            return [self.train_set] * members
+        return [TensorDataset(*self.train_set[x]) for x in self.holdings(members, alpha, seed)]
+
+    def group_shares(self, members: int, alpha: float | None, seed: int) -> Tensor:
+        """Return the share of each group in each member's data."""
+        holdings_NS = self.holdings(members, alpha, seed)
+        count = int(self.groups_S.max()) + 1
+        counts_NG = torch.stack([self.groups_S[x].bincount(minlength=count) for x in holdings_NS])
+        return counts_NG / counts_NG.sum(1, keepdim=True)
+
+    def holdings(self, members: int, alpha: float | None, seed: int) -> Tensor:
+        """Return whether each member has each sample."""
+        if alpha is None:
+            return torch.ones(members, len(self.groups_S), dtype=torch.bool)
         random = np.random.default_rng(seed)
         groups_S = self.groups_S.numpy()
         owners_S = np.zeros(len(groups_S), np.int64)
@@ -95,19 +96,17 @@ class Workload:
         return torch.from_numpy(owners_S) == torch.arange(members)[:, None]
 
 
-def loss(model: Callable[[Tensor], Tensor], batch: tuple[Tensor, Tensor]) -> Tensor:
+def loss(model: Model, batch: Batch) -> Tensor:
     """Return the mean cross-entropy of a batch of images or of text."""
     return _cross_entropy(model, batch, "mean")
 
 
-def sample_losses(model: Callable[[Tensor], Tensor], batch: tuple[Tensor, Tensor]) -> Tensor:
+def sample_losses(model: Model, batch: Batch) -> Tensor:
     """Return the loss of each sample."""
     return _cross_entropy(model, batch, "none").view(len(batch[0]), -1).mean(1)
 
 
-def _cross_entropy(
-    model: Callable[[Tensor], Tensor], batch: tuple[Tensor, Tensor], reduction: str
-) -> Tensor:
+def _cross_entropy(model: Model, batch: Batch, reduction: str) -> Tensor:
     inputs, targets = batch
     output = model(inputs)
     logits = getattr(output, "logits", output).float()
@@ -134,7 +133,6 @@ def load(name: str) -> Workload:
             inner_steps=20,
             batch_size=16,
             learning_rate=1e-3 if name == "mlp" else 2e-3,
-            held_groups_S=test_labels,
         )
     build_model, rounds, inner_steps, learning_rate = {
         "trigram": (_Trigram, 16, 20, 5e-3),
@@ -154,7 +152,6 @@ def load(name: str) -> Workload:
         inner_steps=inner_steps,
         batch_size=4,
         learning_rate=learning_rate,
-        held_groups_S=files_S[:HELD_OUT_WINDOWS],
     )
 
 
@@ -172,7 +169,6 @@ def _digits() -> Workload:
         inner_steps=20,
         batch_size=32,
         learning_rate=1e-2,
-        held_groups_S=task.test_set.tensors[1],
     )
 
 

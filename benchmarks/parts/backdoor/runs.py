@@ -19,8 +19,7 @@ from torch.utils.data import TensorDataset
 
 from parts.arena import workloads
 from parts.arena.runs import NO_ATTACK, Arena, Match, Member, Setting
-from parts.arena.view import Batch
-from parts.arena.workloads import Workload
+from parts.arena.workloads import Batch, Workload
 from parts.backdoor.triggers import Aligned, Faint, Natural, Patch, Phrase, Trigger, Tuned
 from torchbft.primitives.runspec import Training
 from torchbft.pytorch.tasks import get_task

@@ -10,8 +10,7 @@ from abc import ABC, abstractmethod
 import torch
 from torch import Tensor, nn
 
-from parts.arena.view import Batch
-from parts.arena.workloads import Workload, loss
+from parts.arena.workloads import Batch, Workload, loss
 from torchbft.attacks.gradient.poisoning import add_trigger
 
 T_SHIRT, SANDAL, SNEAKER = 0, 5, 7

@@ -6,7 +6,7 @@ from functools import cache
 import arena
 import pytest
 import torch
-from parts.arena import runs, sites, workloads
+from parts.arena import runs, workloads
 from parts.arena.attackers import ATTACKS
 from torch import nn
 from torch.utils.data import TensorDataset
@@ -25,7 +25,6 @@ TINY = workloads.Workload(
     inner_steps=5,
     batch_size=16,
     learning_rate=1e-2,
-    held_groups_S=LABELS[500:],
 )
 SETTING = runs.Setting("mlp", 4, "dense", None)
 
@@ -108,32 +107,11 @@ def test_a_setting_can_set_the_rounds_and_make_a_member_late():
     assert runs.play(runs.Match(setting, 0, "descending", screened=True))["honest_updates"] == 10
 
 
-def test_a_sites_quality_is_that_on_its_own_classes():
-    workload = sites.with_odd_site(TINY, sites.CLASSES, seed=0)
-    holdings = workload.holdings(4, None, seed=0)
-    assert {*TINY.groups_S[holdings[0]].tolist()} == {*workload.own_groups}
-    assert not (holdings[0] & holdings[1:]).any()
+@pytest.mark.parametrize("attack", [runs.NO_ATTACK, "erasing"])
+def test_a_setting_can_have_the_defaults_for_private_data(attack):
+    def final(text):
+        setting = arena.parse_setting(text)
+        assert str(setting) == text
+        return runs.play(runs.Match(setting, 0, attack, screened=False))["final"]
 
-    model = TINY.build_model()
-    losses = workload.sample_qualities(model)
-    by_class = torch.stack([losses[LABELS[500:] == label].mean() for label in range(10)])
-    expected = [by_class[TINY.groups_S[own]].mean().item() for own in holdings]
-    assert sites.site_qualities(workload, model, holdings) == pytest.approx(expected)
-
-
-def test_the_summary_compares_each_site_with_a_trusted_mean():
-    setting = arena.parse_setting("mlp/4/dense/classes/diverse")
-    assert str(setting) == "mlp/4/dense/classes/diverse"
-    results = [*map(runs.play, arena.matches(setting, 0, []))]
-    found = arena.summarize(results, is_accuracy=False)["sites"]
-    trusted, alone, screened = (
-        found[key] for key in (runs.TRUSTED_MEAN, runs.SITES_ALONE, "no_attack_screened")
-    )
-    assert alone["final"][0] < trusted["final"][0], "alone, it has only two classes to tell apart"
-    pairs = zip(screened["final"], trusted["final"], strict=True)
-    assert screened["worst_shortfall"] == max(own - reference for own, reference in pairs)
-
-
-def test_only_a_text_model_can_have_another_language():
-    with pytest.raises(SystemExit, match="trigram"):
-        arena.parse_setting("mlp/4/dense/language")
+    assert final("mlp/4/dense/0.5") != final("mlp/4/dense/0.5/private")

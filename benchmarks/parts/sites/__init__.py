@@ -1,0 +1,1 @@
+"""The jobs, runs and tables of ``sites.py``."""

@@ -1,0 +1,61 @@
+"""Four sites with different data: what each ends with, alone, together and under attack.
+
+    python benchmarks/sites.py --data DIR
+    python benchmarks/sites.py --short
+
+DIR has the four files processed.*.data of the UCI dataset "Heart Disease" (Janosi, Steinbrunn,
+Pfisterer and Detrano 1988; CC BY 4.0). Without it, the job ``hospitals`` is left out. Needs
+Debian's dataset-fashion-mnist.
+
+A figure is a site's held-out quality in points out of 100. torchbft has the defaults for private
+data. All methods have the same optimizer, rate, steps and class prior. Under attack, each site is
+the attacker on one of four seeds. The defaults were chosen on seeds below 10, and without the job
+``survival``.
+
+Each run is stored as it ends, so an interrupted benchmark resumes.
+"""
+
+from __future__ import annotations
+
+import argparse
+import json
+import sys
+from pathlib import Path
+
+from parts.sites import jobs, plan, summary
+from parts.sites.runs import play
+from support.results import Results
+
+SHORT_JOBS = ("own_classes", "survival")
+
+
+def main() -> None:
+    """Run what is missing, and print the tables."""
+    parser = argparse.ArgumentParser(
+        description=__doc__, formatter_class=argparse.RawTextHelpFormatter
+    )
+    parser.add_argument("--data", type=Path, help="the directory of the hospitals' files")
+    parser.add_argument("--only", nargs="+", choices=jobs.JOBS, metavar="JOB", help="these jobs")
+    parser.add_argument("--short", action="store_true", help="one seed, and by default two jobs")
+    parser.add_argument("--jobs", type=int, default=2, help="processes")
+    parser.add_argument("--results", type=Path, default=Path("runs/sites"))
+    parser.add_argument("--json", action="store_true")
+    given = parser.parse_args()
+
+    names = [*(given.only or (SHORT_JOBS if given.short else jobs.JOBS))]
+    if "hospitals" in names and given.data is None and not given.only:
+        print("hospitals is left out, because it needs --data", file=sys.stderr)
+        names.remove("hospitals")
+    if "hospitals" in names and (error := jobs.hospital_files_error(given.data)):
+        parser.error(error)
+
+    cases = [case for name in names for case in plan.cases(name, is_short=given.short)]
+    directory = str(given.data or "")
+    calls = [(*case, directory if case.job == "hospitals" else "") for case in cases]
+    qualities = dict(zip(cases, Results(given.results, given.jobs).map(play, calls), strict=True))
+    found = {name: summary.summarize(name, qualities) for name in names}
+    print(json.dumps(found) if given.json else summary.tables(found))
+
+
+if __name__ == "__main__":
+    main()
