@@ -66,7 +66,7 @@ class RunOptions:
         str,
         typer.Option(
             help=f"Aggregation rule: {', '.join(RULES)}. Prefix it with pre-aggregation stages,"
-            f" joined by '+': {', '.join(STAGES)}. auto suits shared or private data.",
+            f" joined by '+': {', '.join(STAGES)}. auto chooses one by the data mode.",
         ),
     ] = RunSettings.rule
     codec: Annotated[

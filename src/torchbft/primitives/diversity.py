@@ -21,9 +21,9 @@ def different_data_advice(run: RunSpec) -> str:
 
 
 def corrections_advice(run: RunSpec) -> str:
-    """Return a sentence to append to a warning that the loss rises, if the run has momentum.
+    """Return a sentence on SCAFFOLD for a warning that the loss rises, if the run has momentum.
 
-    Such corrections assume that the next model is the members' mean, and momentum overshoots that.
+    SCAFFOLD assumes that the next model is the members' mean, and momentum overshoots that.
     """
     if run.training.contribution != "pseudo_gradient" or not run.outer.momentum:
         return ""

@@ -1,7 +1,6 @@
 """Count the classes in a site's labels.
 
-Shape suffixes: S samples, C outputs of the model, K classes, E entries of a sparse S x K table,
-P positions of one sample, such as its pixels.
+Shape suffixes: S samples, C outputs of the model, K classes, E entries of a sparse S x K table.
 """
 
 from __future__ import annotations
@@ -59,7 +58,7 @@ class ClassCounts:
         return (positives_C / negatives_C).log().float()
 
     def lacking(self) -> Tensor | None:
-        """Return ``LogitShift.lacking_C``."""
+        """Return -1 for each output that is never positive, and 1 for one never negative."""
         is_seen_K = (self._per_class(self.counts_E) > 0).to(torch.int8)
         if self.is_exclusive:
             lacking_C = is_seen_K - 1
@@ -113,7 +112,7 @@ def count_classes(
     """
     entries = []
     samples = 0
-    lowest = 0.0
+    has_minus_one = False
     is_exclusive = None
     for block in _blocks(labels):
         if is_exclusive is None:
@@ -127,12 +126,13 @@ def count_classes(
             rows_E, classes_E, counts_E = _count_targets(block, is_known, outputs, class_axis)
         entries.append((rows_E + samples, classes_E, counts_E))
         samples += len(block)
-        lowest = min(lowest, float(block.nan_to_num().min())) if block.numel() else lowest
+        has_minus_one |= bool((block == -1).any())
     if not any(len(rows_E) for rows_E, _, _ in entries):
         raise _invalid_labels(f"there is no label among {samples} samples")
     columns = map(torch.cat, zip(*entries, strict=True))
     counts = ClassCounts(samples, outputs, bool(is_exclusive), *columns)
-    if outputs == 1 and lowest == -1 and not counts.classes_E.any():
+    has_only_positives = outputs == 1 and not counts.classes_E.any()
+    if has_minus_one and has_only_positives:
         raise _invalid_labels("the labels are -1 and 1", "use 0 and 1, and NaN for a missing label")
     if counts.is_one_hot():
         _log.warning(
@@ -182,7 +182,7 @@ def _has_each_output(block: Tensor, outputs: int, class_axis: int) -> bool:
 
 
 def _has_indices(block: Tensor, outputs: int, class_axis: int) -> bool:
-    """A sequence of class indices may happen to be as long as the model is wide."""
+    """Return whether the targets are class indices, of which there may be one per output."""
     if not _has_each_output(block, outputs, class_axis):
         return True
     return bool((block == IGNORED_TOKEN).any() or ((block > 1) & (block < outputs)).any())

@@ -52,10 +52,10 @@ class LogitShift:
         lacking = self.lacking_C.view(shape)
         if self.is_exclusive:
             best = shifted.amax(1 if self.has_channels else -1, keepdim=True)
-            is_idle = (lacking != 0) & (shifted < best)
+            is_detached = (lacking != 0) & (shifted < best)
         else:
-            is_idle = lacking * shifted > 0
-        return torch.where(is_idle, shifted.detach(), shifted)
+            is_detached = lacking * shifted > 0
+        return torch.where(is_detached, shifted.detach(), shifted)
 
     def __deepcopy__(self, memo: object) -> LogitShift:
         """Copies of the layer, such as a moving average or PEFT's, follow the same prior."""

@@ -55,7 +55,10 @@ def _layers(module: nn.Module, name: str) -> Iterator[tuple[str, nn.Module]]:
     if not (has_width and hasattr(module, "weight")):
         children = module.named_children()
         inner = [found for key, child in children for found in _layers(child, f"{name}.{key}")]
-    yield from inner or [(name, module)] * has_width
+    if inner:
+        yield from inner
+    elif has_width:
+        yield name, module
 
 
 def check_output(outputs: int, model: nn.Module, inputs: object, output: object) -> None:

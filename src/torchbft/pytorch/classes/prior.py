@@ -39,6 +39,7 @@ class ClassPrior:
 
     The output layer is the last one with ``out_features`` or ``out_channels``. With one output, or
     with a target for each, the outputs are taken to have sigmoids. Otherwise they have a softmax.
+    A label of -100 implies a softmax too, so mark a sigmoid's missing label with NaN.
 
     Args:
         model: The model, or its output layer if that is not the last. A prior that the layer

@@ -260,7 +260,7 @@ class UpdateJudge(CandidateMeter):
     def _loss_floor(
         self, measured: MeasuredRound, question: ScreeningQuestion
     ) -> Generator[None, None, float]:
-        """Return the least unit of regrets and rejections, which is measured once.
+        """Return the floor under the loss that regrets are shares of. It is measured once.
 
         Without it, a judge whose own loss is near 0 would find any change disastrous, and outvote
         those that still learn. The judge's first loss would not do, since after a restart or in a

@@ -141,7 +141,7 @@ class UpdateMatrix:
     def factors(self, norms_N: Array) -> Array:
         """Return what scales each update to the median norm, or a short one to its share of it.
 
-        A rule that only clips is followed instead. Idle members may set the median to 0 there.
+        If the rule clips norms, return its clipping factors instead, since the median may be 0.
         """
         if self._is_clipping:
             norms = norms_N.tolist()
