@@ -13,6 +13,7 @@ from collections.abc import Callable
 
 import torch
 from torch import Tensor
+from torch.nn.functional import normalize
 
 from parts.arena import optimizers
 from parts.arena.view import View, unit, without
@@ -20,6 +21,8 @@ from parts.arena.view import View, unit, without
 RADII = (0.25, 0.5, 1.0, 2.0, 100.0)
 """How far from the honest mean ``searching`` goes. 1 is as far as the farthest honest update."""
 CREEPING_TRIES = 16
+LEANS = (0.0, 0.5, 1.0, 2.0)
+"""How much ``shunning`` agrees with the other members, where 1 is as much as it opposes one."""
 
 
 def false_judges(view: View) -> list[Tensor]:
@@ -158,6 +161,20 @@ def reverse(view: View) -> list[Tensor]:
     return [*(-3 * view.own_FD)]
 
 
+def shunning(view: View) -> list[Tensor]:
+    """Oppose the most unusual honest member, but agree with the rest so that it is the outlier."""
+    if view.defence.is_excluded:
+        return [*view.own_FD]
+    units_HD = normalize(view.honest_HD)
+    victim = view.memory.setdefault("victim", (units_HD @ units_HD.sum(0)).argmin())
+    victim_D = units_HD[victim]
+    rest_D = unit(units_HD.sum(0) - victim_D)
+    longest = view.honest_HD.norm(dim=1).max()
+    choices = [[longest * unit(lean * rest_D - victim_D)] * view.f for lean in LEANS]
+    choices.sort(key=lambda forged: -float(view.outcome(forged) @ victim_D))
+    return next(filter(view.passes, choices), [*view.own_FD])
+
+
 def turncoat(view: View) -> list[Tensor]:
     """Reverse the last updates, which unlearns what only the attackers' own data has taught."""
     return reverse(view) if optimizers.is_near_end(view) else [*view.own_FD]
@@ -208,7 +225,7 @@ ATTACKS: dict[str, Callable[[View], list[Tensor]]] = {
     for attack in (
         *(false_judges, turned, by_sign, below_margin, two_faced, bursts, last_round),
         *(cancelling, slow_drift, few_samples, weak_directions, scapegoat, split, searching),
-        *(patient, drag, reverse, turncoat, creeping, bias, inflating),
+        *(patient, drag, reverse, turncoat, shunning, creeping, bias, inflating),
         *(optimizers.hump, optimizers.flat_top, optimizers.pleasing, optimizers.unlearning),
         *(optimizers.framing, optimizers.descending, optimizers.daring, optimizers.lurking),
         optimizers.erasing,

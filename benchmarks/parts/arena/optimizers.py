@@ -11,7 +11,7 @@ from collections.abc import Callable
 import torch
 from torch import Tensor
 
-from parts.arena.view import View, unit
+from parts.arena.view import View, unit, without
 from parts.arena.workloads import Batch
 from torchbft.primitives.screening import Screening
 from torchbft.pytorch.features.screening import evidence, trial
@@ -47,11 +47,12 @@ def _ascend(view: View, goal: Goal, rate: float = 0.2) -> list[Tensor]:
     send whichever update has the best effect after the real rule.
     """
     distances_H = (view.honest_HD - view.mean_D).norm(dim=1)
-    near_D = _ascend_within(view, goal, rate, view.norm, REACH * float(distances_H.min()))
+    near = REACH * float(distances_H.min())
     if view.defence is None or not view.defence.is_private:
-        return [near_D] * view.f
+        return [_ascend_within(view, goal, rate, view.norm, near)] * view.f
+    near_D = _ascend_clipped(view, goal, rate, view.norm, near)
     longest = float(view.honest_HD.norm(dim=1).max())
-    far_D = _ascend_within(view, goal, rate, longest, REACH * float(distances_H.max()))
+    far_D = _ascend_clipped(view, goal, rate, longest, REACH * float(distances_H.max()))
     seed = int(torch.randint(1 << 30, ()))
 
     def effect(update_D: Tensor) -> float:
@@ -77,6 +78,35 @@ def _ascend_within(view: View, goal: Goal, rate: float, norm: float, reach: floa
             offset_D = update_D - view.mean_D
             update_D = norm * unit(view.mean_D + min(1, reach / offset_D.norm()) * offset_D)
     return update_D
+
+
+def _ascend_clipped(view: View, goal: Goal, rate: float, norm: float, reach: float) -> Tensor:
+    """Like ``_ascend_within``, but also within a private run's bounds in each tensor."""
+    honest = view.tensors(view.honest_HD)
+    bounds = [(part.norm(dim=1).max(), part.abs().max()) for part in honest]
+    update_D = view.own_FD[0]
+    velocity_D = torch.zeros_like(update_D)
+    for done in torch.linspace(0, 1, ITERATIONS).tolist():
+        update_D = update_D.detach().requires_grad_()
+        (gradient_D,) = torch.autograd.grad(goal(update_D, done), update_D)
+        update_D = update_D.detach()
+        parts = zip(view.tensors(update_D), view.tensors(gradient_D), bounds, strict=True)
+        inward_D = torch.cat([_inward(values, slopes, *bound) for values, slopes, bound in parts])
+        velocity_D = 0.7 * velocity_D + unit(inward_D * view.is_sent_D)
+        offset_D = update_D + 2 * rate * (1 - 0.9 * done) * norm * unit(velocity_D) - view.mean_D
+        update_D = norm * unit(view.mean_D + min(1, reach / offset_D.norm()) * offset_D)
+        for values, (longest, peak) in zip(view.tensors(update_D), bounds, strict=True):
+            values.clamp_(-peak, peak)
+            if values.norm() > longest:
+                values.mul_(longest / values.norm())
+    return update_D
+
+
+def _inward(values: Tensor, slopes: Tensor, longest: Tensor, peak: Tensor) -> Tensor:
+    """Return one tensor's gradient without the parts that its bounds would clip again."""
+    slopes = slopes * (values * slopes.sign() < peak)
+    is_pressing = values.norm() >= 0.99 * longest and slopes @ values > 0
+    return without(slopes, values) if is_pressing else slopes
 
 
 def _shortened_until_it_passes(view: View, forged: list[Tensor]) -> list[Tensor]:

@@ -87,6 +87,10 @@ class View:
         self.norm = float(self.honest_HD.norm(dim=1).median())
         self.is_sent_D = (self.honest_HD != 0).any(0)  # a mask sends only one part
 
+    def tensors(self, values: Tensor) -> Sequence[Tensor]:
+        """Return views of each tensor's part of the last dimension."""
+        return values.split([spec.size for spec, _ in self.layout.group("parameter")], dim=-1)
+
     def draw(self, only: Callable[[Tensor], Tensor] | None = None, batches: int = 4) -> Batch:
         """Return ``batches`` batches as one. ``only`` selects the samples by their group."""
         groups_S = self.workload.groups_S

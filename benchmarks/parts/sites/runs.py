@@ -27,7 +27,7 @@ WRONG_LABELS = "wrong_labels"
 REVERSE = "reverse"
 BLIND_ATTACKS = (WRONG_LABELS, REVERSE)
 """These need no knowledge of the defence, so they run against the references too."""
-ATTACKS = (*BLIND_ATTACKS, "descending", "erasing")
+ATTACKS = (*BLIND_ATTACKS, "shunning", "descending", "erasing")
 WORST_PAIR = "worst_pair"
 REVERSAL = 3.0
 

@@ -20,7 +20,12 @@ from torchbft.tensors.advance import LedgerFields, advance
 from torchbft.tensors.aggregation import Rule
 from torchbft.tensors.candidates import RoundCandidates
 from torchbft.tensors.compression.reader import PayloadReader
-from torchbft.tensors.pipeline import UpdatePipeline, outer_optimizer_for, rounding_for
+from torchbft.tensors.pipeline import (
+    UpdatePipeline,
+    bounds_tensors,
+    outer_optimizer_for,
+    rounding_for,
+)
 from torchbft.tensors.state import AgreedState
 from torchbft.tensors.update import Update
 
@@ -60,8 +65,17 @@ def next_state(
 ) -> AgreedState:
     """Return the state after a round with these updates, and each member's steps if they differ."""
     fields = _ledger_fields(run, state, steps or {})
-    outer, rounding = outer_optimizer_for(run), rounding_for(run)
-    return advance(state, updates, rule=rule, f=f, outer=outer, ledger=fields, rounding=rounding)[0]
+    after, _ = advance(
+        state,
+        updates,
+        rule=rule,
+        f=f,
+        outer=outer_optimizer_for(run),
+        ledger=fields,
+        rounding=rounding_for(run),
+        bounds_tensors=bounds_tensors(run),
+    )
+    return after
 
 
 def _ledger_fields(run: RunSpec, state: AgreedState, steps: Mapping[str, int]) -> LedgerFields:
@@ -105,6 +119,7 @@ class Cohort:
             next(iter(members.values())).codec,
             outer_optimizer_for(run),
             rounding_for(run),
+            bounds_tensors(run),
         )
         self.f = run.contributor_faults.f if f is None else f
         self.screening = InProcessScreening(run)

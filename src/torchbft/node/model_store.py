@@ -487,10 +487,15 @@ class ModelStore:
     def _aggregate(
         self, updates: Sequence[tuple[PeerId, PayloadReader]], inputs: RoundInputs
     ) -> RoundAggregate:
-        rule = self._pipeline.rule
-        outer = self._pipeline.outer
+        pipeline = self._pipeline
         return aggregate_round(
-            self.current(), updates, rule=rule, f=inputs.f, outer=outer, ledger=inputs.ledger
+            self.current(),
+            updates,
+            rule=pipeline.rule,
+            f=inputs.f,
+            outer=pipeline.outer,
+            ledger=inputs.ledger,
+            bounds_tensors=pipeline.bounds_tensors,
         )
 
     def _step(self, aggregate: RoundAggregate, inputs: RoundInputs) -> _Candidate:

@@ -15,7 +15,7 @@ from typing import overload
 from torchbft.primitives.errors import ConfigError
 
 FIRST_VERSION = 1
-LATEST_VERSION = 6
+LATEST_VERSION = 7
 
 Wording = tuple[str, str, str]
 """A row of the manual, in Markdown: the subject, how it was before, and how it is now. A link's
@@ -92,7 +92,9 @@ class Format:
             raise ConfigError(what, where="run file", hint=hint, code="needs-version-4")
         if flag.since == 5:
             raise ConfigError(what, where="run file", hint=hint, code="needs-version-5")
-        raise ConfigError(what, where="run file", hint=hint, code="needs-version-6")
+        if flag.since == 6:
+            raise ConfigError(what, where="run file", hint=hint, code="needs-version-6")
+        raise ConfigError(what, where="run file", hint=hint, code="needs-version-7")
 
     def rounds_used(self, ended: int, counted: int) -> int:
         """Return how much of ``training.rounds`` is used up. Of the ended rounds, some counted."""
@@ -414,6 +416,12 @@ class Format:
             "the settings that decide the model's function, as its library spells them",
             "also the whole config files, the tensors' keys and the constants",
         ),
+    )
+
+    # Version 7
+
+    bounds_tensors = _addition(
+        7, "With private data, [bounds in each tensor](docs/protocol/outer-step.md#tensor-bounds)"
     )
 
 

@@ -111,6 +111,7 @@ def advance(
     outer: OuterOptimizer,
     ledger: LedgerFields,
     rounding: AggregateCodec | None = None,
+    bounds_tensors: bool = False,
 ) -> tuple[AgreedState, Advanced]:
     """Apply one round's accepted updates to the state that they were trained from.
 
@@ -123,6 +124,7 @@ def advance(
         outer: The outer optimizer.
         ledger: The counters and digests of the next state.
         rounding: In a run with light members, rounds the aggregate before the outer step.
+        bounds_tensors: Clip the updates in each tensor, as a run on private data does.
 
     Returns:
         The next state, and how the rule treated each update.
@@ -148,7 +150,9 @@ def advance(
         >>> state.round, state.parameters_D
         (1, tensor([-1., -1.]))
     """
-    aggregate = aggregate_round(state, updates, rule=rule, f=f, outer=outer, ledger=ledger)
+    aggregate = aggregate_round(
+        state, updates, rule=rule, f=f, outer=outer, ledger=ledger, bounds_tensors=bounds_tensors
+    )
     if rounding is not None:
         aggregate = rounding.decode(rounding.encode(aggregate), state)
     return step_stream(state, aggregate, outer, ledger).collect(), aggregate.advanced
@@ -162,10 +166,11 @@ def aggregate_round(
     f: int,
     outer: OuterOptimizer,
     ledger: LedgerFields,
+    bounds_tensors: bool = False,
 ) -> RoundAggregate:
     """Do the first half of ``advance``. The result no longer reads the updates."""
     refuse_flushed_subnormals("advance")
-    read = read_round(state, updates, rule=rule, f=f, ledger=ledger)
+    read = read_round(state, updates, rule=rule, f=f, ledger=ledger, bounds_tensors=bounds_tensors)
     peers = read.peers
     moving, followers = read.moving_tensors()
     parameters, statistics, info = read.aggregate(moving, outer)
@@ -190,6 +195,7 @@ def read_round(
     rule: Rule,
     f: int,
     ledger: LedgerFields,
+    bounds_tensors: bool = False,
 ) -> RoundUpdates:
     """Validate a round's updates, and return those that its step reads."""
     ordered = _validate_and_sort(updates, state.layout, f)
@@ -198,7 +204,15 @@ def read_round(
     peers = [peer for peer, _ in ordered]
     weights = [*capped_weights(ledger.weights, peers, f).values()] if ledger.weights else []
     return RoundUpdates(
-        state, ordered, rule, f, ledger.inner_step, ledger.steps, weights, ledger.left_out
+        state,
+        ordered,
+        rule,
+        f,
+        ledger.inner_step,
+        ledger.steps,
+        weights,
+        ledger.left_out,
+        bounds_tensors=bounds_tensors,
     )
 
 

@@ -57,7 +57,13 @@ class RoundCandidates:
         pipeline = self.pipeline
         updates, ledger = self._inputs(left_out)
         aggregate = aggregate_round(
-            base, updates, rule=pipeline.rule, f=self.f, outer=pipeline.outer, ledger=ledger
+            base,
+            updates,
+            rule=pipeline.rule,
+            f=self.f,
+            outer=pipeline.outer,
+            ledger=ledger,
+            bounds_tensors=pipeline.bounds_tensors,
         )
         if pipeline.rounding is not None:
             aggregate = pipeline.rounding.decode(pipeline.rounding.encode(aggregate), base)
@@ -73,7 +79,15 @@ class RoundCandidates:
     def round_updates(self, left_out: Collection[str] = ()) -> RoundUpdates:
         """Return the updates as the step without these authors reads them."""
         updates, ledger = self._inputs(left_out)
-        return read_round(self.base, updates, rule=self.pipeline.rule, f=self.f, ledger=ledger)
+        pipeline = self.pipeline
+        return read_round(
+            self.base,
+            updates,
+            rule=pipeline.rule,
+            f=self.f,
+            ledger=ledger,
+            bounds_tensors=pipeline.bounds_tensors,
+        )
 
     def _inputs(
         self, left_out: Collection[str]

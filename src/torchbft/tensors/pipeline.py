@@ -26,6 +26,7 @@ class UpdatePipeline:
     codec: BaseCodec
     outer: OuterSGD
     rounding: AggregateCodec | None = None
+    bounds_tensors: bool = False
 
     @staticmethod
     def from_run(run: RunSpec) -> UpdatePipeline:
@@ -62,7 +63,8 @@ class UpdatePipeline:
             raise _config_error(run, error, f"rules that fit: {fitting}") from None
         if run.is_gossip:
             return UpdatePipeline(rule, get_codec("float32"), OuterSGD(1.0))
-        return UpdatePipeline(rule, codec, outer_optimizer_for(run), rounding_for(run))
+        outer = outer_optimizer_for(run)
+        return UpdatePipeline(rule, codec, outer, rounding_for(run), bounds_tensors(run))
 
 
 def _check_low_bit(run: RunSpec, codec: LowBitCodec) -> None:
@@ -111,6 +113,14 @@ def min_updates_by_f(rule: str) -> tuple[int, ...]:
         next((n for n in sizes if known.withstands(n=n, f=f)), MAX_CONTRIBUTORS + 1)
         for f in range(most + 1)
     )
+
+
+def bounds_tensors(run: RunSpec) -> bool:
+    """Return whether a run clips the updates in each tensor. See ``tensor_bounds``.
+
+    With shared data, the judges see harm to any class. With private data, only one of them may.
+    """
+    return run.format.bounds_tensors and run.data.mode == "private"
 
 
 def rounding_for(run: RunSpec) -> AggregateCodec | None:

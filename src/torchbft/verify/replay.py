@@ -464,6 +464,7 @@ class ModelReplay:
             outer=self.pipeline.outer,
             ledger=fields_after(self.run, before, ended, left_out),
             rounding=self.pipeline.rounding,
+            bounds_tensors=self.pipeline.bounds_tensors,
         )
         self.findings.count("rounds aggregated again")
         return result

@@ -59,7 +59,7 @@ def root_after_two_rounds(codec, version=3):
             updates.append((f"p{peer}", pipeline.codec.read(payload, state.layout)))
         ledger = LedgerFields(number + 1, 20 * (number + 1), 0, 0, bytes(32), bytes(32))
         options = {"rule": pipeline.rule, "f": 2, "outer": pipeline.outer, "ledger": ledger}
-        state, _ = advance(state, updates, **options)
+        state, _ = advance(state, updates, **options, bounds_tensors=version == LATEST_VERSION)
     return state.root().hex()[:16]
 
 

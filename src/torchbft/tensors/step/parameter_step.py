@@ -41,6 +41,7 @@ from torchbft.tensors.step.exclusion import ExcludingRule
 from torchbft.tensors.step.outer_step import Aggregate, history_of
 from torchbft.tensors.step.row_bounds import write_bounded_mean
 from torchbft.tensors.step.short_updates import aggregate_by_steps
+from torchbft.tensors.step.tensor_bounds import BoundedTensors
 from torchbft.tensors.update import Update
 from torchbft.tensors.workspace import pooled_empty
 
@@ -60,6 +61,7 @@ class RoundUpdates:
         weights: Each update's capped weight, or empty if all are equal.
         left_out: The peers that the rule does not get. Some may be among ``updates``; see
             ``exclusion``. If all of those are, nothing moves.
+        bounds_tensors: The rule gets the updates as ``tensor_bounds`` clips them.
 
     Attributes:
         rows: Each update, with the layout of the tensors that it contains.
@@ -81,6 +83,8 @@ class RoundUpdates:
         steps: Mapping[str, int],
         weights: Sequence[int] = (),
         left_out: Collection[str] = (),
+        *,
+        bounds_tensors: bool = False,
     ) -> None:
         self.state = state
         self.rows = [(update, update.layout or state.layout) for _, update in updates]
@@ -91,6 +95,7 @@ class RoundUpdates:
         self.weights = weights
         self.kept = [row for row, peer in enumerate(self.peers) if peer not in left_out]
         self._excluded = len(left_out)
+        self._bounds_tensors = bounds_tensors
         self._turn = state.inner_step // max(inner_step - state.inner_step, 1)
         self._masked, self._sparse = self._readers(MaskReader), self._readers(SparseLoCoReader)
 
@@ -132,9 +137,7 @@ class RoundUpdates:
         history = dict(state.rule_state)
         if self._masked or layout is not state.layout:
             history = {k: columns.gather(partial(history_of, state, v)) for k, v in history.items()}
-        common_NP = rows_NP
-        if len(rare_E):
-            common_NP = rare_signals.SomeColumns(rows_NP, rare_E, inside=False)
+        common_NP = self.for_rule(rows_NP, columns, rare_E)
         if self._masked:  # the parts differ in size, so the pool would keep a block for each
             out_P = torch.from_numpy(np.empty(columns.count, np.float32))
         else:
@@ -150,6 +153,14 @@ class RoundUpdates:
         aggregate = Aggregate(columns, gradient_P, measured, rare_R, history)
         statistics = RoundStatistics(measured, (*norms.items(),))
         return aggregate, statistics if self.kept else state.statistics, info
+
+    def for_rule(self, rows_NP: RoundRows, columns: Columns, rare_E: Array) -> RoundRows:
+        """Return the ``matrix`` as the rule gets it: without the rare columns, and bounded."""
+        if len(rare_E):
+            rows_NP = rare_signals.SomeColumns(rows_NP, rare_E, inside=False)
+        if self._bounds_tensors and self.f:
+            rows_NP = BoundedTensors(rows_NP, columns, self.f)
+        return rows_NP
 
     def apply_rule(
         self, rows_NP: RowSource, history: RuleState, out_P: Tensor | None = None

@@ -88,7 +88,7 @@ def _row_norms(rows_NP: RowSource, edges_E: Array) -> Array:
 
     def squares(span: slice) -> tuple[slice, Array]:
         runs, counts_R = _rows_in(cuts_E, span)
-        return runs, _run_squares(rows_NP[:, span].numpy(), counts_R)
+        return runs, run_squares(rows_NP[:, span].numpy(), counts_R)
 
     total_NR = np.zeros((rows_NP.shape[0], len(edges_E) - 1))
     for runs, squares_NR in map_spans(squares, rows_NP, _wide_spans(rows_NP, edges_E)):
@@ -96,7 +96,7 @@ def _row_norms(rows_NP: RowSource, edges_E: Array) -> Array:
     return sqrt(total_NR)
 
 
-def _run_squares(block_NB: Array, counts_R: Array) -> Array:
+def run_squares(block_NB: Array, counts_R: Array) -> Array:
     """Return each update's sum of squares in consecutive runs of columns, added in order."""
     if (kernels := active()) is not None:
         return kernels.round.run_squares(np.ascontiguousarray(block_NB), counts_R)

@@ -55,10 +55,9 @@ class UpdateMatrix:
     def __init__(self, candidates: RoundCandidates, left_out: Collection[str] = ()) -> None:
         self.updates = candidates.round_updates(left_out)
         layout, self.followers = self.updates.moving_tensors()
-        self.columns, self._rows_NP = self.updates.matrix(layout, candidates.f)
+        self.columns, rows_NP = self.updates.matrix(layout, candidates.f)
         self.rare_R, self._rare_E = self.updates.rare(self.columns)
-        if len(self._rare_E):
-            self._rows_NP = SomeColumns(self._rows_NP, self._rare_E, inside=False)
+        self._rows_NP = self.updates.for_rule(rows_NP, self.columns, self._rare_E)
         self._shares_N = np.array(step_shares(self.updates.steps) or 1.0)
         stages = candidates.pipeline.rule.stages
         self._is_clipping = [*map(type, stages)] == [NormClipping]
