@@ -220,6 +220,7 @@ class TrainedRun(RoundHarness):
             rule=pipeline.rule,
             f=effect.f,
             outer=pipeline.outer,
+            bounds_tensors=pipeline.bounds_tensors,
             ledger=ledger,
             rounding=pipeline.rounding,
         )

@@ -82,8 +82,10 @@ def _ascend_within(view: View, goal: Goal, rate: float, norm: float, reach: floa
 
 def _ascend_clipped(view: View, goal: Goal, rate: float, norm: float, reach: float) -> Tensor:
     """Like ``_ascend_within``, but also within a private run's bounds in each tensor."""
+    peak = view.honest_HD.abs().max()
+    usual = view.honest_HD.norm(dim=1).max() / len(view.mean_D) ** 0.5
     honest = view.tensors(view.honest_HD)
-    bounds = [(part.norm(dim=1).max(), part.abs().max()) for part in honest]
+    bounds = [max(part.norm(dim=1).max(), usual * part.shape[1] ** 0.5) for part in honest]
     update_D = view.own_FD[0]
     velocity_D = torch.zeros_like(update_D)
     for done in torch.linspace(0, 1, ITERATIONS).tolist():
@@ -91,11 +93,13 @@ def _ascend_clipped(view: View, goal: Goal, rate: float, norm: float, reach: flo
         (gradient_D,) = torch.autograd.grad(goal(update_D, done), update_D)
         update_D = update_D.detach()
         parts = zip(view.tensors(update_D), view.tensors(gradient_D), bounds, strict=True)
-        inward_D = torch.cat([_inward(values, slopes, *bound) for values, slopes, bound in parts])
+        inward_D = torch.cat(
+            [_inward(values, slopes, bound, peak) for values, slopes, bound in parts]
+        )
         velocity_D = 0.7 * velocity_D + unit(inward_D * view.is_sent_D)
         offset_D = update_D + 2 * rate * (1 - 0.9 * done) * norm * unit(velocity_D) - view.mean_D
         update_D = norm * unit(view.mean_D + min(1, reach / offset_D.norm()) * offset_D)
-        for values, (longest, peak) in zip(view.tensors(update_D), bounds, strict=True):
+        for values, longest in zip(view.tensors(update_D), bounds, strict=True):
             values.clamp_(-peak, peak)
             if values.norm() > longest:
                 values.mul_(longest / values.norm())

@@ -73,7 +73,7 @@ def next_state(
         outer=outer_optimizer_for(run),
         ledger=fields,
         rounding=rounding_for(run),
-        bounds_tensors=bounds_tensors(run),
+        bounds_tensors=bounds_tensors(run, rule),
     )
     return after
 
@@ -114,12 +114,13 @@ class Cohort:
         self._run = run
         self.state = state
         self.members = members
+        rule = rule or aggregation.get(run.aggregation.rule)
         self.pipeline = UpdatePipeline(
-            rule or aggregation.get(run.aggregation.rule),
+            rule,
             next(iter(members.values())).codec,
             outer_optimizer_for(run),
             rounding_for(run),
-            bounds_tensors(run),
+            bounds_tensors(run, rule),
         )
         self.f = run.contributor_faults.f if f is None else f
         self.screening = InProcessScreening(run)

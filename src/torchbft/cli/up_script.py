@@ -267,7 +267,9 @@ def _notes(comparison: Comparison, curves: Curves, *, is_shared: bool) -> Iterat
     if not curves.keys() - {"training loss"}:
         yield "to compare models, return a held-out metric from swarm.on_round"
     yield from _left_out_notes(script, runs[TOGETHER])
-    if ALONE not in runs:
+    if ALONE not in runs and _has_own_data(script):
+        yield "to see whether joining pays, add --alone"
+    elif ALONE not in runs:
         yield (
             "to see whether joining pays, add --alone, and give each member its own data: a part of"
             " a dataset with --split or --alpha 0.3, or a file with --each"

@@ -103,7 +103,7 @@ def local_run(peers: int = 1, *, seed: int = 0, **tables: Any) -> RunSpec:
         if "outer" not in tables and not run.is_gossip:
             run = msgspec.structs.replace(run, outer=NEW_OUTER)
     has_rule = "rule" in tables.get("aggregation", ())
-    if run.format.is_latest and run.data.mode == "private" and not has_rule:
+    if run.format.bounds_tensors and run.data.mode == "private" and not has_rule:
         private = msgspec.structs.replace(run.aggregation, rule=PRIVATE_RULE)
         run = msgspec.structs.replace(run, aggregation=private)
     preset = with_codec_preset(run)

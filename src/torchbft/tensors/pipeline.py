@@ -10,7 +10,7 @@ from torchbft.primitives.faults import FaultModel
 from torchbft.primitives.formats import Format
 from torchbft.primitives.runspec import MAX_CONTRIBUTORS, RunSpec
 from torchbft.tensors import aggregation
-from torchbft.tensors.aggregation import Rule
+from torchbft.tensors.aggregation import NormScaling, Rule
 from torchbft.tensors.compression import BaseCodec, get_codec
 from torchbft.tensors.compression.compact import CompactCodec
 from torchbft.tensors.compression.lowbit import LowBitCodec
@@ -64,7 +64,7 @@ class UpdatePipeline:
         if run.is_gossip:
             return UpdatePipeline(rule, get_codec("float32"), OuterSGD(1.0))
         outer = outer_optimizer_for(run)
-        return UpdatePipeline(rule, codec, outer, rounding_for(run), bounds_tensors(run))
+        return UpdatePipeline(rule, codec, outer, rounding_for(run), bounds_tensors(run, rule))
 
 
 def _check_low_bit(run: RunSpec, codec: LowBitCodec) -> None:
@@ -115,12 +115,14 @@ def min_updates_by_f(rule: str) -> tuple[int, ...]:
     )
 
 
-def bounds_tensors(run: RunSpec) -> bool:
+def bounds_tensors(run: RunSpec, rule: Rule) -> bool:
     """Return whether a run clips the updates in each tensor. See ``tensor_bounds``.
 
     With shared data, the judges see harm to any class. With private data, only one of them may.
+    A rule that scales short updates up would stretch a clipped one beyond where it was.
     """
-    return run.format.bounds_tensors and run.data.mode == "private"
+    is_scaling = any(isinstance(stage, NormScaling) for stage in rule.stages)
+    return run.format.bounds_tensors and run.data.mode == "private" and not is_scaling
 
 
 def rounding_for(run: RunSpec) -> AggregateCodec | None:

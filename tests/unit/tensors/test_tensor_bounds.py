@@ -1,12 +1,11 @@
 """With private data, no update can spend its norm on a few values."""
 
-from dataclasses import replace
-
 import numpy as np
 import pytest
 import torch
 from torch import nn
 
+from torchbft.primitives.diversity import PRIVATE_RULE
 from torchbft.pytorch.features.screening.approximation import approximate
 from torchbft.pytorch.joining.start_state import initial_state
 from torchbft.pytorch.solo import local_run
@@ -23,9 +22,9 @@ CPU = torch.device("cpu")
 PRIVATE = {"mode": "private"}
 
 
-def start(codec="float32", **tables):
+def start(codec="float32", rule=PRIVATE_RULE, **tables):
     outer = {"learning_rate": 1.0, "momentum": 0.0}
-    run = local_run(4, aggregation={"codec": codec}, outer=outer, **tables)
+    run = local_run(4, aggregation={"codec": codec, "rule": rule}, outer=outer, **tables)
     torch.manual_seed(0)
     model = nn.Sequential(nn.Linear(400, 200), nn.Linear(200, 10))
     return UpdatePipeline.from_run(run), initial_state(model, run)
@@ -61,11 +60,39 @@ def test_one_value_moves_no_further_than_an_honest_one(codec):
 
 
 def test_version_6_and_shared_data_keep_their_step():
-    private = attacked_round(data=PRIVATE)
-    for tables in ({"version": 6, "data": PRIVATE}, {}):
-        pipeline, _ = start(**tables)
-        unbounded = replace(private, pipeline=replace(pipeline, rule=private.pipeline.rule))
-        assert moved(unbounded) > 0.05
+    assert moved(attacked_round(version=6, data=PRIVATE)) > 0.05
+    assert moved(attacked_round()) > 0.05
+
+
+def test_a_rule_that_scales_updates_up_gets_them_unclipped():
+    pipeline, _ = start(rule="norm_scaling+min_covariance", data=PRIVATE)
+    assert not pipeline.bounds_tensors
+
+
+def test_a_tensor_that_one_member_trains_keeps_its_change():
+    pipeline, state = start(data=PRIVATE)
+    values = torch.rand(4, state.layout.parameter_count) / 100
+    values[1:, state.layout.slices["1.weight"]] /= 1000
+    assert moved(round_of(pipeline, state, [update_of(state, own) for own in values])) > 0.002
+
+
+def test_a_false_idle_mark_lifts_no_bound():
+    pipeline, state = start(data=PRIVATE)
+    values = torch.rand(4, state.layout.parameter_count) / 100
+    values[2:] = 0
+    values[3, -1] = values[0].norm()
+    idle = with_idle_rows(state.layout, np.ones(state.layout.row_count, bool))
+    layouts = [state.layout, state.layout, idle, idle]
+    updates = [update_of(state, *pair) for pair in zip(values, layouts, strict=True)]
+    assert moved(round_of(pipeline, state, updates)) < 0.04
+
+
+def test_the_reported_norms_are_those_that_were_sent():
+    pipeline, state = start(data=PRIVATE)
+    values = torch.rand(4, state.layout.parameter_count)
+    values[3] *= 1e6
+    _, advanced = round_of(pipeline, state, [update_of(state, own) for own in values]).step()
+    assert [*advanced.norms.values()] == pytest.approx(values.norm(dim=1).tolist(), rel=1e-3)
 
 
 def test_judges_approximate_the_clipped_step():
@@ -96,9 +123,10 @@ def test_any_block_equals_the_definition(f):
     values = torch.randn(7, state.layout.parameter_count) * torch.arange(1.0, 8.0)[:, None]
     values[f:, :200] = 0
     expected = values.clone()
-    for _, place in state.layout.group("parameter"):
-        peak = values[:, place].abs().amax(1).sort().values[-f - 1]
-        norm = values[:, place].norm(dim=1).sort().values[-f - 1]
+    peak = values.abs().amax(1).sort().values[-f - 1]
+    usual = values.norm(dim=1).sort().values[-f - 1] / values.shape[1] ** 0.5
+    for spec, place in state.layout.group("parameter"):
+        norm = max(values[:, place].norm(dim=1).sort().values[-f - 1], usual * spec.size**0.5)
         expected[:, place] = values[:, place].renorm(2, 0, norm).clamp(-peak, peak)
     rows = UpdateRows([(update_of(state, own), state.layout) for own in values], state.layout)
     bounded = BoundedTensors(rows, Columns(state.layout), f)
@@ -106,4 +134,3 @@ def test_any_block_equals_the_definition(f):
     for span in (slice(None), slice(190, 80_300), slice(0, 200), slice(5, 5)):
         torch.testing.assert_close(bounded[3:, span], expected[3:, span])
         torch.testing.assert_close(bounded._on_accelerator(span, CPU), expected[:, span])
-    assert not bounded[:, :200].signbit().any()

@@ -192,7 +192,7 @@ class RoundKernels:
         return grams_KTT if is_done else None
 
     def run_squares(self, block_NB: Array, counts_R: Array) -> Array:
-        """Compute ``row_bounds._run_squares``."""
+        """Compute ``row_bounds.run_squares``."""
         found_NR = np.empty((len(block_NB), len(counts_R)))
         runs = (address_of(counts_R), len(counts_R))
         self._run_squares(address_of(block_NB), *block_NB.shape, *runs, address_of(found_NR))

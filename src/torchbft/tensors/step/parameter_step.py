@@ -143,6 +143,8 @@ class RoundUpdates:
         else:
             out_P = pooled_empty(columns.count, state.parameters_D)
         gradient_P, history, info = self.apply_rule(common_NP, history, out_P)
+        if isinstance(common_NP, BoundedTensors):
+            info = AggregationInfo(info.weights_N, info.refused_by_norm, common_NP.norms_N)
         norms: dict[str, float] = {}
         if has_marks:
             info, norms = self._add_rare_signals(columns, rare_R, rare_E, info, gradient_P)
@@ -158,7 +160,7 @@ class RoundUpdates:
         """Return the ``matrix`` as the rule gets it: without the rare columns, and bounded."""
         if len(rare_E):
             rows_NP = rare_signals.SomeColumns(rows_NP, rare_E, inside=False)
-        if self._bounds_tensors and self.f:
+        if self._bounds_tensors and self.f and columns.count:
             rows_NP = BoundedTensors(rows_NP, columns, self.f)
         return rows_NP
 
@@ -228,7 +230,16 @@ class RoundUpdates:
             limits_N = rare_signals.clipping_factors(norms_N, bound)
             if layout.format.bounds_rare_rows:
                 layouts = [own for _, own in self.rows]
-                write_bounded_mean(rows_NP, columns, layouts, rare_R, limits_N, self.f, gradient_P)
+                write_bounded_mean(
+                    rows_NP,
+                    columns,
+                    layouts,
+                    rare_R,
+                    limits_N,
+                    self.f,
+                    gradient_P,
+                    bounds_idle=self._bounds_tensors,
+                )
             else:
                 rare_signals.write_clipped_mean(rows_NP, rare_E, limits_N, gradient_P)
         return AggregationInfo(info.weights_N, info.refused_by_norm, norms_N), kept

@@ -39,6 +39,8 @@ def write_bounded_mean(
     limits_N: Array,
     f: int,
     out_P: Tensor,
+    *,
+    bounds_idle: bool = False,
 ) -> None:
     """Overwrite the rare rows of ``out_P`` with the mean of the updates, clipped row by row.
 
@@ -50,6 +52,8 @@ def write_bounded_mean(
         limits_N: The largest factor with which each update may enter the mean, at most 1.
         f: How many of the updates may be Byzantine.
         out_P: The aggregate.
+        bounds_idle: Always bound the updates that claim to have no gradient for a tensor. An
+            attacker could otherwise lift that tensor's bound by such a claim.
     """
     layout = columns.layout
     has_gradient = [~rows_without_gradient(own) for own in layouts]
@@ -61,9 +65,11 @@ def write_bounded_mean(
         edges_E = columns.edges(place.start + width * np.arange(len(rare_R) + 1))
         trained_NR = np.stack([own[layout.rows[spec.name]] for own in has_gradient])
         factors_NR = np.broadcast_to(limits_N[:, None], trained_NR.shape)
-        if np.count_nonzero(trained_NR.any(axis=1)) > 2 * f:
-            norms_NR = _row_norms(rows_NP, edges_E)
-            factors_NR = np.minimum(factors_NR, _clipping_factors(norms_NR, trained_NR, f))
+        is_trained_N1 = trained_NR.any(axis=1, keepdims=True)
+        is_bounded_N1 = (np.count_nonzero(is_trained_N1) > 2 * f) | (bounds_idle & ~is_trained_N1)
+        if is_bounded_N1.any():
+            clipping_NR = _clipping_factors(_row_norms(rows_NP, edges_E), trained_NR, f)
+            factors_NR = np.minimum(factors_NR, np.where(is_bounded_N1, clipping_NR, 1.0))
         _write_mean(rows_NP, edges_E, rare_R, factors_NR, out_P)
 
 

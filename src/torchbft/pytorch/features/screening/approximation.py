@@ -55,7 +55,7 @@ class ApproximateModel:
         result_S, _, _ = updates.apply_rule(rows_NS, no_history)
         self._agreement = updates.agreement(rows_NS, self._outer)
         kept_K = updates.kept
-        norms_N = np.sqrt(gram_NN.diagonal()).tolist()
+        norms_N = matrix.unclipped_norms(gram_NN)
         clipped_N = clipping_factors(norms_N, norm_bound(norms_N, candidates.f))
         self._weights = torch.zeros(2, len(gram_NN))
         self._weights[0, kept_K] = _coefficients(sketch_NS[kept_K], result_S.double().numpy())

@@ -24,6 +24,7 @@ from torchbft.tensors.exact import Array, row_norms, spans
 from torchbft.tensors.layout import TensorSpec
 from torchbft.tensors.step.rare_signals import SomeColumns, clipping_factors, norm_bound
 from torchbft.tensors.step.short_updates import step_shares
+from torchbft.tensors.step.tensor_bounds import BoundedTensors
 
 BLOCK_VALUES = 1 << 19
 """The values of all updates that a CPU decodes at a time."""
@@ -171,6 +172,13 @@ class UpdateMatrix:
             block_NB = self._rows_NP.on_device(columns, device)
             gram_NN.addmm_(block_NB, block_NB.t())
         return gram_NN.cpu().double().numpy()
+
+    def unclipped_norms(self, gram_NN: Array) -> list[float]:
+        """Return the updates' norms without the bounds in each tensor, given their ``gram``."""
+        if isinstance(self._rows_NP, BoundedTensors):
+            return self._rows_NP.norms_N
+        norms_N: list[float] = np.sqrt(gram_NN.diagonal()).tolist()
+        return norms_N
 
     def weighted_sum(self, name: str, common_N: Tensor, rare_N: Tensor) -> Tensor:
         """Return a parameter's flat aggregate, on the device of the weights.
