@@ -315,7 +315,7 @@ def _train(run_file: Path, name: str, options: TrainingOptions, *, as_json: bool
     result = {"name": me, "status": over.status, "reason": over.reason, "root": root}
     text = f"{over.status}{': ' + over.reason if over.reason else ''}; model root {root[:16]}…"
     print_result(result, as_json=as_json, text=text)
-    if contribution := describe_contribution(directory):
+    if contribution := describe_contribution(directory, run):
         print_status(contribution)
     if over.status == "finished":
         print_status(f"checkpoints are in {directory / 'checkpoints'}")

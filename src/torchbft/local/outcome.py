@@ -12,9 +12,9 @@ from typing import Any
 from msgspec import structs, to_builtins
 
 from torchbft.local.swarm import LocalRun, read_peer_phase
-from torchbft.node.telemetry.health import DOWN_WEIGHT_THRESHOLD
 from torchbft.primitives.faults import FaultModel
 from torchbft.primitives.ids import PeerId
+from torchbft.primitives.shares import is_left_out
 from torchbft.protocols.round.features.screening.counts import KEPT_ROUNDS
 from torchbft.report.accusations import unverified_reports
 from torchbft.report.compression import compression_stats
@@ -172,7 +172,7 @@ def _gossip_results(
     """Return the keys that a gossip run adds to, or changes in, the ``result`` of a local run."""
     if (gossip := gossip_view(view, attackers)) is None:
         return {}
-    low = {name for name, share in gossip.relative_weights.items() if share < DOWN_WEIGHT_THRESHOLD}
+    low = {name for name, share in gossip.relative_weights.items() if is_left_out(share, 1.0)}
     return {
         "topology": gossip.topology,
         "consensus_distance": next((far for _, far in reversed(gossip.consensus_distance)), None),
@@ -239,7 +239,7 @@ def flagged_peers(
         weights = [
             cell.relative_weight for cell in row.values() if cell.relative_weight is not None
         ]
-        if weights and sum(weights) / len(weights) < DOWN_WEIGHT_THRESHOLD:
+        if weights and is_left_out(sum(weights), len(weights)):
             down_weighted.append(name)
     suspected = {a.peer for a in confirmed} - proven
     return {"named": sorted(proven), "suspected": sorted(suspected), "down_weighted": down_weighted}

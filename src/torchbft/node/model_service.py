@@ -185,13 +185,15 @@ class ModelService:
                 return model.apply_aggregate(number, effect.from_root, effect.aggregate, fields)
             return model.apply(number, effect.from_root, inputs.accepted, effect.f, fields)
 
-        self._node.effects.in_thread(apply, partial(self._on_applied, effect.f))
+        self._node.effects.in_thread(apply, partial(self._on_applied, effect))
 
-    def _on_applied(self, f: int, applied: AppliedRound | None) -> None:
+    def _on_applied(self, effect: rounds.Advance, applied: AppliedRound | None) -> None:
         if applied is not None:  # otherwise state sync supplies the state, and reports it
             self._node.emit(applied)
             if self._node.machine.round_result(applied.round).accepted:
-                self._warn(self._left_out.observe(applied.advanced, f))
+                authors = [item.author for item in effect.accepted]
+                steps = dict(effect.steps)
+                self._warn(self._left_out.observe(applied.advanced, authors, effect.f, steps))
             self._warn(self._model.retention.take_warning())
             number = Round(applied.round)
             if applied.aggregate is not None:

@@ -1,12 +1,20 @@
-"""Turn the run file's member weights into shares of the aggregate that f members cannot abuse."""
+"""The share of the aggregate that each update is due, and when one counts as left out."""
 
 from __future__ import annotations
 
+import statistics
 from bisect import bisect_left
-from collections.abc import Iterable, Mapping
+from collections.abc import Collection, Iterable, Mapping
 
 RESOLUTION = 1000
 """The cap is a multiple of one weight unit divided by this."""
+LEFT_OUT_SHARE = 0.5
+"""An update is left out if it gets less than this part of its due share."""
+WINDOW = 20
+"""A warning covers so many of the latest rounds."""
+MIN_LEFT_OUT, USUALLY = 6, 0.75
+"""A member is named if it was left out of so many rounds, and of this share of them. The rule for
+shared data leaves one of four honest updates out of every round, so fewer would be noise."""
 
 
 def capped_weights(listed: Mapping[str, int], names: Iterable[str], f: int) -> dict[str, int]:
@@ -44,3 +52,36 @@ def shares(listed: Mapping[str, int], names: Iterable[str], f: int) -> dict[str,
     weights = capped_weights(listed, names, f)
     total = sum(weights.values())
     return {name: weight / total for name, weight in weights.items()}
+
+
+def due_shares(
+    listed: Mapping[str, int] | None, names: Collection[str], f: int, steps: Mapping[str, int]
+) -> dict[str, float]:
+    """Return each update's share of the aggregate if the rule and the judges find no fault.
+
+    Args:
+        listed: The run file's weights, if it has any.
+        names: The authors of the accepted updates.
+        f: How many of them may be Byzantine.
+        steps: Their inner steps, or empty. Fewer steps than the median earn a smaller share.
+
+    Example:
+        >>> due_shares(None, "abc", 0, {"a": 20, "b": 20, "c": 10})
+        {'a': 0.4, 'b': 0.4, 'c': 0.2}
+    """
+    weights = capped_weights(listed, names, max(f, 0)) if listed and names else {}
+    taken = {name: count for name in names if (count := steps.get(name))}
+    typical = statistics.median_high(taken.values() or [1])
+    due = {name: weights.get(name, 1) * min(taken.get(name, typical), typical) for name in names}
+    total = sum(due.values())
+    return {name: part / total for name, part in due.items()}
+
+
+def is_left_out(weight: float, due: float) -> bool:
+    """Return whether an accepted update hardly counted. One that screening dropped has weight 0."""
+    return weight < LEFT_OUT_SHARE * due
+
+
+def is_usually_left_out(count: int, rounds: int) -> bool:
+    """Return whether a member that was left out of so many of its rounds is worth a warning."""
+    return count >= max(MIN_LEFT_OUT, USUALLY * rounds)

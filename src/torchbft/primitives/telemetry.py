@@ -13,6 +13,8 @@ import msgspec
 
 from torchbft.primitives.faults import Threshold
 from torchbft.primitives.nesting import decode_json
+from torchbft.primitives.runspec import RunSpec
+from torchbft.primitives.shares import due_shares, is_left_out
 from torchbft.primitives.wire import Count
 
 MAX_TIMESTAMP = 1e11
@@ -152,6 +154,16 @@ class RoundEnded(Record, frozen=True, tag="round"):
     """The accepted updates that screening kept from the rule. None if the writer did not know."""
     judged_loss: float | None = None
     """The loss of one batch at the model from which the round started, if this peer judged."""
+
+    def due_shares(self, run: RunSpec | None) -> dict[str, float]:
+        """Return what each accepted update would get if nobody found a fault in it."""
+        listed = run.aggregation.member_weights if run else None
+        return due_shares(listed, self.accepted, self.f, self.steps)
+
+    def left_out(self, run: RunSpec | None) -> set[str]:
+        """Return the authors of the accepted updates that are known to have hardly counted."""
+        known = ((x, due) for x, due in self.due_shares(run).items() if x in self.weights)
+        return {name for name, due in known if is_left_out(self.weights[name], due)}
 
 
 class MemberRoles(msgspec.Struct, frozen=True):

@@ -418,7 +418,7 @@ class LocalSwarm:
             if notice := self.screening.notice:
                 _log.warning("%s", notice)
         for peer in decoded:
-            if warning := self._left_out[peer].observe(advanced, f):
+            if warning := self._left_out[peer].observe(advanced, decoded, f, {}):
                 _log.warning("%s", warning)
         return after
 

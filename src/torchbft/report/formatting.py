@@ -36,7 +36,7 @@ DOWN_WEIGHTED = CellStyle(
     "d",
     "low",
     "down-weighted",
-    "accepted with less than half of an equal weight, or dropped by screening; this is not an"
+    "accepted with less than half of its due weight, or dropped by screening; this is not an"
     " accusation, since honest peers with unusual data are down-weighted too",
 )
 _STYLES: dict[str, CellStyle] = {

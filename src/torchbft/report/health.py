@@ -9,13 +9,13 @@ from collections.abc import Collection, Iterable, Iterator, Sequence
 from msgspec.structs import replace
 
 from torchbft.node.telemetry.health import (
-    WINDOW,
     Finding,
     Health,
     HealthAnswer,
     RunSymptoms,
     diagnose,
 )
+from torchbft.primitives.shares import WINDOW
 from torchbft.primitives.telemetry import RoundEnded
 from torchbft.report.run_view import RunView, median
 from torchbft.report.screening import screening_view

@@ -17,13 +17,12 @@ from typing import Any, TypeVar
 
 import msgspec
 
-from torchbft.node.telemetry.health import DOWN_WEIGHT_THRESHOLD
 from torchbft.primitives.errors import PreconditionError, TorchbftError
 from torchbft.primitives.evidence import ContributionOutcome
 from torchbft.primitives.faults import FaultModel, Threshold
 from torchbft.primitives.nesting import decode_json
 from torchbft.primitives.runspec import RunSpec, load_run
-from torchbft.primitives.shares import shares
+from torchbft.primitives.shares import is_left_out
 from torchbft.primitives.site_metrics import RoundMetrics
 from torchbft.primitives.telemetry import (
     SEAT_ENDED,
@@ -114,8 +113,7 @@ class MatrixCell:
 
     Attributes:
         weight: The update's weight in the aggregate, or None if no trace recorded it.
-        equal_share: The weight that a plain mean would give it: 1 / accepted updates, or less
-            for an update of fewer steps than the others.
+        equal_share: Its due share, which allows for member weights and unequal steps.
         source: Where the outcome comes from: ``LEDGER`` or ``UNSIGNED``.
         weight_source: ``LEDGER`` only if the verifier repeated the round's aggregation.
     """
@@ -135,16 +133,16 @@ class MatrixCell:
 
     @property
     def relative_weight(self) -> float | None:
-        """The weight divided by the equal share, or None if it is unknown."""
+        """The weight divided by the due share, or None if it is unknown."""
         if self.weight is None or not self.equal_share:
             return None
         return self.weight / self.equal_share
 
     @property
     def down_weighted(self) -> bool:
-        """Whether the update was accepted with a weight below ``DOWN_WEIGHT_THRESHOLD``."""
+        """Whether the update was accepted but left out."""
         weight = self.relative_weight
-        return self.accepted and weight is not None and weight < DOWN_WEIGHT_THRESHOLD
+        return self.accepted and weight is not None and is_left_out(weight, 1.0)
 
 
 Matrix = dict[str, dict[int, MatrixCell]]
@@ -513,10 +511,7 @@ class RunView:
         """Return the outcome of every member's update in every round."""
         cells: Matrix = {name: {} for name in self.members}
         for ended in self.rounds():
-            row = round_cells(ended, self.members_of(ended))
-            for name, per_step in with_weights_per_step(ended, self.spec).weights.items():
-                if (cell := row.get(name)) and cell.weight and per_step > cell.weight:
-                    row[name] = replace(cell, equal_share=cell.equal_share * cell.weight / per_step)
+            row = round_cells(ended, self.members_of(ended), self.spec)
             if self.ledger is not None:
                 weights = LEDGER if self.ledger[ended.round].weights else UNSIGNED
                 row = {n: replace(c, source=LEDGER, weight_source=weights) for n, c in row.items()}
@@ -633,35 +628,19 @@ def _consensus_fields(ended: RoundEnded) -> object:
     return ended.void, ended.accepted, ended.root, membership, tuple(ended.steps.items())
 
 
-def round_cells(ended: RoundEnded, members: Iterable[str]) -> dict[str, MatrixCell]:
+def round_cells(
+    ended: RoundEnded, members: Iterable[str], run: RunSpec | None = None
+) -> dict[str, MatrixCell]:
     """Return the outcome of each member's update in one round."""
-    share = 1.0 / len(ended.accepted) if ended.accepted else 0.0
+    due = ended.due_shares(run)
     weight_of = ended.weights.get
     cells = {name: MatrixCell(VOID, ended.reason) for name in members} if ended.void else {}
-    for name in ended.accepted:
+    for name, share in due.items():
         cells[name] = MatrixCell(ContributionOutcome.ACCEPTED, "", "", weight_of(name), share)
     for r in ended.refusals:
+        share = due.get(r.peer, 0.0)
         cells[r.peer] = MatrixCell(r.outcome, r.reason, r.evidence, weight_of(r.peer), share)
     return cells
-
-
-def with_weights_per_step(ended: RoundEnded, run: RunSpec | None = None) -> RoundEnded:
-    """Undo the scaling of updates by their steps and their members' weights, up to an equal weight.
-
-    A member with a tenth of the median steps has a tenth of the weight by design; see
-    ``tensors.step.short_updates``. Only a weight below that reflects the aggregation rule.
-    """
-    steps = {name: count for name in ended.accepted if (count := ended.steps.get(name))}
-    listed = run.aggregation.member_weights if run else None
-    if not (steps or (listed and ended.accepted)):
-        return ended
-    typical, equal = statistics.median_high(steps.values() or [1]), 1.0 / len(ended.accepted)
-    due = shares(listed or {}, ended.accepted, max(ended.f, 0))
-    weights = {}
-    for name, weight in ended.weights.items():
-        factor = typical / steps.get(name, typical) * equal / due.get(name, equal)
-        weights[name] = max(weight, min(weight * factor, equal))
-    return msgspec.structs.replace(ended, weights=weights)
 
 
 def median(values: Iterable[float | None]) -> float | None:

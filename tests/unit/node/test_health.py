@@ -27,6 +27,8 @@ from torchbft.report.dashboard.monitor import RunMonitor
 from torchbft.report.html import render
 from torchbft.report.run_view import load_run_view
 from torchbft.report.terminal import render_status
+from torchbft.tensors.step.left_out import LeftOutWatch
+from torchbft.tensors.step.round_aggregate import Advanced
 
 RUN = local_run(4, screening={})
 NAMES = FIRST, _, _, LAST = tuple(member.name for member in RUN.members)
@@ -200,7 +202,46 @@ def test_all_views_name_a_harmful_member_and_the_command_that_removes_it(tmp_pat
         assert f"torchbft members run.toml remove {LAST}" in text
     assert f'code="harmful",member="{LAST}"' in generate_latest(recorder.metrics).decode()
     assert recorder.health.new_warnings() == []
-    assert all(part in describe_contribution(folder) for part in ("8 of 8", "33 %", "7 of 8"))
+    assert all(part in describe_contribution(folder, RUN) for part in ("8 of 8", "33 %", "7 of 8"))
+
+
+@pytest.mark.parametrize(
+    ("settings", "steps", "due"),
+    [
+        ({}, {}, 1 / 4),
+        ({"f": 0, "aggregation": {"member_weights": {FIRST: 1, LAST: 7}}}, {}, 7 / 10),
+        ({}, dict.fromkeys(NAMES, 20) | {LAST: 4}, 1 / 16),
+    ],
+)
+def test_all_views_count_the_same_rounds_as_left_out(tmp_path, settings, steps, due):
+    """Nine of these twelve weights are under half of what is due, and only two of them are 0."""
+    parts = [0.55, 1.0, 0.6, 0.0, 0.0, 0.1, 0.2, 0.3, 0.4, 0.45, 0.3, 0.4]
+    run = local_run(4, **settings)
+    f = run.contributor_faults.f
+    (tmp_path / "run.toml").write_text(dump_run(run))
+    folder = tmp_path / "peers" / LAST
+    folder.mkdir(parents=True)
+    recorder = TelemetryRecorder(folder, LAST, Meter())
+    recorder.run_started(run, 1)
+    watch = LeftOutWatch(run, LAST)
+    for number, part in enumerate(parts):
+        weights = dict.fromkeys(NAMES, (1 - part * due) / 3) | {LAST: part * due}
+        recorder.write(ended(number, weights=weights, steps=steps, f=f))
+        warning = watch.observe(Advanced(weights, (), dict.fromkeys(NAMES, 1.0)), NAMES, f, steps)
+    recorder.update_status(force=True)
+    recorder.close()
+
+    view = load_run_view(tmp_path)
+    console = Console(record=True, width=1000)
+    console.print(render_status(view))
+    monitor = RunMonitor(tmp_path)
+    monitor.refresh()
+    assert "in 9 of its last 12 rounds" in warning
+    assert "left out of 9 of them" in describe_contribution(folder, run)
+    assert f"{LAST} was left out of 9 of its last 12 rounds" in console.export_text()
+    assert "by the rule in 9 of 12 rounds" in render(view)
+    shown = [monitor.history.details(LAST, number, number)[0] for number in range(12)]
+    assert [text.startswith("down-weighted") for text in shown] == [x < 0.5 for x in parts]
 
 
 @pytest.mark.parametrize(("other", "is_cut"), [(1e20, True), (-1e4, True), (5.0, False)])

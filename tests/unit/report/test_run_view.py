@@ -78,7 +78,7 @@ def test_a_short_update_is_down_weighted_only_below_its_share_of_steps(is_verifi
     ledger = {0: VerifiedRound(0, False, "", names, (), weights=weights)} if is_verified else None
     matrix = RunView(Path(), {"a": PeerView("a", rounds={0: ended})}, ledger=ledger).matrix()
     assert [name for name, row in matrix.items() if row[0].down_weighted] == ["bad"]
-    assert matrix["slow"][0].relative_weight == pytest.approx(1.0)
+    assert matrix["slow"][0].relative_weight == pytest.approx(1.024)
     assert matrix["slow"][0].weight == weights["slow"]
 
 

@@ -85,7 +85,7 @@ def test_the_status_can_use_ascii_glyphs(make_run: Make) -> None:
 
 def test_the_down_weighted_glyph_is_explained(make_run: Make) -> None:
     text = " ".join(status_text(make_run(4)).split())
-    assert "◐ accepted with less than half of an equal weight, or dropped by screening;" in text
+    assert "◐ accepted with less than half of its due weight, or dropped by screening;" in text
     assert "this is not an accusation" in text
     without = make_run(4)
     for path in without.glob("peers/*/trace.jsonl"):

@@ -12,12 +12,12 @@ from torch import nn
 from kernel_selection import use_kernels
 from thread_swarm import train_members
 from torchbft import robust
-from torchbft.primitives.shares import RESOLUTION, capped_weights
+from torchbft.primitives.shares import MIN_LEFT_OUT, RESOLUTION, capped_weights
 from torchbft.pytorch.solo import local_run
 from torchbft.tensors.advance import LedgerFields, advance
 from torchbft.tensors.outer import OuterSGD
 from torchbft.tensors.state import AgreedState
-from torchbft.tensors.step.left_out import LIMIT, LeftOutWatch
+from torchbft.tensors.step.left_out import LeftOutWatch
 from torchbft.tensors.step.round_aggregate import Advanced
 from torchbft.tensors.update import Update
 
@@ -196,7 +196,7 @@ def watch(rounds, **tables):
             (),
             dict(zip(names, norms, strict=True)),
         )
-        yield watcher.observe(advanced, run.contributor_faults.f)
+        yield watcher.observe(advanced, names, run.contributor_faults.f, {})
 
 
 @pytest.mark.parametrize(
@@ -210,8 +210,11 @@ def watch(rounds, **tables):
 )
 def test_a_member_that_is_always_left_out_is_told_why_at_growing_intervals(weights, norm, cause):
     warnings = list(watch([(weights, [norm, 1, 1, 1])] * 40))
-    assert [number for number, text in enumerate(warnings, 1) if text] == [LIMIT, 4 * LIMIT]
-    assert cause in warnings[LIMIT - 1]
+    assert [number for number, text in enumerate(warnings, 1) if text] == [
+        MIN_LEFT_OUT,
+        4 * MIN_LEFT_OUT,
+    ]
+    assert cause in warnings[MIN_LEFT_OUT - 1]
 
 
 def test_a_member_that_is_left_out_in_its_turn_or_has_a_small_weight_is_not_warned():

@@ -22,7 +22,7 @@ from torchbft.node.telemetry.learning import (
 )
 from torchbft.primitives.diversity import GUIDE, corrections_advice, different_data_advice
 from torchbft.primitives.runspec import RunSpec
-from torchbft.primitives.shares import shares
+from torchbft.primitives.shares import MIN_LEFT_OUT, is_usually_left_out
 from torchbft.primitives.telemetry import (
     NOT_JOINED,
     MemberStanding,
@@ -34,20 +34,12 @@ from torchbft.primitives.telemetry import (
 if TYPE_CHECKING:
     from torchbft.protocols.round.features.screening.counts import ScreeningSummary
 
-WINDOW = 20
-"""The diagnosis covers so many of the latest rounds."""
 STREAK = 3
 """Something that happens in so many rounds in a row is no accident."""
-MIN_LEFT_OUT = 6
-LEFT_OUT_SHARE = 0.75
-"""The default rule leaves one of four honest updates out of every round, so a member is named only
-if that happens to it far more often."""
 HARMFUL_SHARE = 0.5
 """A member looks harmful if it is both left out and suspected in this share of its rounds."""
 LEFT_OUT_CODES = ("different", "harmful", "left-out")
 """The findings about a member whose updates hardly count."""
-DOWN_WEIGHT_THRESHOLD = 0.5
-"""An update with less than this part of its due weight is down-weighted, or "left out"."""
 SLOW_SHARE, SLOW_SECONDS = 0.2, 30.0
 """A member gets a warning if it has cost this share of the recent time, and so many seconds."""
 NAMED_DELAYS = 3
@@ -111,7 +103,7 @@ class RunSymptoms:
     """What a node, or a directory, has seen.
 
     Attributes:
-        rounds: The latest ``WINDOW`` rounds, oldest first.
+        rounds: The latest ``shares.WINDOW`` rounds, oldest first.
         losses: The agreed model's loss after some rounds, including the first that has one.
         end: How the run has ended, if it has.
         outages: By running member, the relays that it cannot use.
@@ -243,19 +235,10 @@ def _current_members(seen: RunSymptoms) -> list[str]:
     return sorted(set(named) - restricted)
 
 
-def _has_weight(run: RunSpec, ended: RoundEnded, name: str) -> bool:
-    listed = run.aggregation.member_weights
-    due = (
-        shares(listed, ended.accepted, max(ended.f, 0))[name] if listed else 1 / len(ended.accepted)
-    )
-    due *= ended.steps.get(name, run.training.inner_steps) / run.training.inner_steps
-    return ended.weights[name] >= DOWN_WEIGHT_THRESHOLD * due
-
-
 def _left_out(seen: RunSymptoms, name: str) -> Iterator[Finding]:
     sent = [x for x in seen.rounds if name in x.weights and name in x.accepted]
     sent = [ended for ended in sent if any(ended.weights.values())]  # or all were rejected
-    unused = [ended for ended in sent if not _has_weight(seen.run, ended, name)]
+    unused = [ended for ended in sent if name in ended.left_out(seen.run)]
     harmful = sum(name in (ended.suspects or ()) for ended in unused)
     counts = f"{name} was left out of {len(unused)} of its last {len(sent)} rounds"
     if any(ended.weights[name] for ended in unused):
@@ -272,7 +255,7 @@ def _left_out(seen: RunSymptoms, name: str) -> Iterator[Finding]:
             f" suspected its update. Ask it to check its labels and its learning rate. {advice}"
         )
         yield Finding("harmful", text, name)
-    elif len(unused) >= max(MIN_LEFT_OUT, LEFT_OUT_SHARE * len(sent)):
+    elif is_usually_left_out(len(unused), len(sent)):
         looks = _possible_cause(seen.run, unused)
         yield Finding("different", f"{counts}. {looks}. {advice}", name, needs_action=False)
 

@@ -6,9 +6,10 @@ from collections import deque
 from collections.abc import Mapping
 from typing import Any
 
-from torchbft.node.telemetry.health import WINDOW, Health, RunSymptoms, diagnose
+from torchbft.node.telemetry.health import Health, RunSymptoms, diagnose
 from torchbft.primitives import telemetry
 from torchbft.primitives.runspec import RunSpec
+from torchbft.primitives.shares import WINDOW
 
 
 def _keep_first_and_latest(by_round: dict[int, Any]) -> None:

@@ -9,6 +9,7 @@ from pathlib import Path
 import msgspec
 
 from torchbft.primitives.nesting import decode_json
+from torchbft.primitives.runspec import RunSpec
 from torchbft.primitives.telemetry import Gossiped, RoundEnded, read_trace
 
 
@@ -21,7 +22,7 @@ class _StatusCounts(msgspec.Struct):
     screening: _ScreenedCount | None = None
 
 
-def describe_contribution(folder: Path) -> str:
+def describe_contribution(folder: Path, run: RunSpec) -> str:
     """Return the line for a member's directory, or ``""`` if its node has left no files."""
     with suppress(OSError, msgspec.DecodeError):
         status = decode_json((folder / "status.json").read_bytes(), _StatusCounts)
@@ -32,11 +33,11 @@ def describe_contribution(folder: Path) -> str:
             checked = sum(not record.unchecked for record in mixed) if status.screening else 0
             return f"{folder.name} took part in {len(mixed)} gossip rounds, and screened {checked}"
         rounds = [x for x in records if isinstance(x, RoundEnded) and not x.void]
-        return f"{_contributed(folder.name, rounds)}; {_checked(status.screening)}"
+        return f"{_contributed(folder.name, rounds, run)}; {_checked(status.screening)}"
     return ""
 
 
-def _contributed(name: str, rounds: list[RoundEnded]) -> str:
+def _contributed(name: str, rounds: list[RoundEnded], run: RunSpec) -> str:
     own = [ended for ended in rounds if name in ended.accepted]
     if not own:
         return f"{name} contributed to none of the rounds"
@@ -46,8 +47,9 @@ def _contributed(name: str, rounds: list[RoundEnded]) -> str:
     text = f"{name} contributed to {len(own)} of {len(rounds)} rounds"
     if weights:
         text += f", with {100 * statistics.fmean(weights):.0f} % of the weight on average"
-    if unused := weights.count(0.0):
-        text += f" (and no weight in {unused} of them)"
+    counted = (ended for ended in own if any(ended.weights.values()))
+    if unused := sum(name in ended.left_out(run) for ended in counted):
+        text += f" (left out of {unused} of them)"
     return text
 
 

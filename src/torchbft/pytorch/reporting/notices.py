@@ -219,7 +219,7 @@ class Notices:
 
     def closed(self) -> None:
         """Print what this member has contributed. That is no warning, so it is not logged."""
-        if self._folder is not None and (line := describe_contribution(self._folder)):
+        if self._folder is not None and (line := describe_contribution(self._folder, self._run)):
             print_status(line)
 
     def _repeated(self, kind: str, message: str) -> None:

@@ -16,8 +16,9 @@ import msgspec
 import numpy as np
 from numpy.typing import NDArray
 
-from torchbft.node.telemetry.health import DOWN_WEIGHT_THRESHOLD
 from torchbft.primitives.evidence import ContributionOutcome
+from torchbft.primitives.runspec import RunSpec
+from torchbft.primitives.shares import LEFT_OUT_SHARE
 from torchbft.primitives.telemetry import RoundEnded
 from torchbft.report.dashboard.throughput import accepted_samples
 from torchbft.report.formatting import LEGEND, CellStyle, cell_style, describe_cell
@@ -104,7 +105,7 @@ class RunHistory:
         cost = view.cost(number)
         is_measured = cost is not None and cost.consensus is not None
         costs = tuple(getattr(cost, key) if is_measured else None for key in COSTS)
-        cells = self._encode(ended, view.members_of(ended) if ended.void else ())
+        cells = self._encode(ended, view.members_of(ended) if ended.void else (), view.spec)
         samples = accepted_samples(view.spec, ended) if view.spec else 0
         self._rounds[number] = _Round(traces, ended.void, samples, costs, *cells)
         self.samples += samples - (old.samples if old else 0)
@@ -119,7 +120,7 @@ class RunHistory:
                 self._members[name] = len(self._members)
 
     def _encode(
-        self, ended: RoundEnded, members: tuple[str, ...]
+        self, ended: RoundEnded, members: tuple[str, ...], run: RunSpec | None
     ) -> tuple[NDArray[np.uint16], NDArray[np.float32]]:
         """Return what ``round_cells`` does, without an object for each accepted update."""
         others = round_cells(msgspec.structs.replace(ended, accepted=()), members)
@@ -128,10 +129,11 @@ class RunHistory:
         kinds_M, weights_M = np.zeros(len(rows), np.uint16), np.full(len(rows), np.nan, np.float32)
         names = [name for name in ended.accepted if name in rows]
         index = [rows[name] for name in names]
+        due = ended.due_shares(run)
         with np.errstate(over="ignore"):
             weights = np.array([ended.weights.get(name, np.nan) for name in names])
-            weights_M[index] = relative = weights / (1.0 / max(len(ended.accepted), 1))
-        kinds_M[index] = np.where(relative < DOWN_WEIGHT_THRESHOLD, _DOWN_WEIGHTED, _ACCEPTED)
+            weights_M[index] = relative = weights / [due[name] for name in names]
+        kinds_M[index] = np.where(relative < LEFT_OUT_SHARE, _DOWN_WEIGHTED, _ACCEPTED)
         for name, cell in others.items():
             if name in rows:
                 kinds_M[rows[name]] = self._kind(cell)

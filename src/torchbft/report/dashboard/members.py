@@ -139,7 +139,7 @@ def _steps(view: RunView, last: RoundEnded | None) -> dict[str, Entry]:
     if last is None:
         return {}
     full, entries = view.spec.training.inner_steps if view.spec else 0, {}
-    for name, cell in round_cells(last, view.members_of(last)).items():
+    for name, cell in round_cells(last, view.members_of(last), view.spec).items():
         steps = last.steps.get(name, 0 if lacks_steps(view, last) else full)
         if not cell.accepted:
             entries[name] = Entry(cell_style(cell).label)

@@ -28,7 +28,7 @@ from torchbft.report.dashboard.throughput import (
     measure_throughput,
 )
 from torchbft.report.html import render
-from torchbft.report.run_view import RunFollower, with_weights_per_step
+from torchbft.report.run_view import RunFollower
 
 READ_BYTES = 4 * 1024 * 1024
 """Read per trace and step, before old rounds leave the view."""
@@ -103,8 +103,6 @@ class _BoundedFollower(RunFollower):
                 self.touched.add(record.round)
             elif isinstance(record, RosterChanged):
                 self.rosters[name] = record
-            if isinstance(record, RoundEnded):
-                record = with_weights_per_step(record, self.view.spec)
             yield record
         self.sizes[name] = _size(path)  # afterwards, or a trace that grew would seem truncated
 

@@ -4,20 +4,14 @@ from __future__ import annotations
 
 import statistics
 from collections import Counter, deque
+from collections.abc import Collection, Mapping
 from typing import NamedTuple
 
 from torchbft.primitives.diversity import different_data_advice
 from torchbft.primitives.ids import PeerId
 from torchbft.primitives.runspec import RunSpec
-from torchbft.primitives.shares import shares
+from torchbft.primitives.shares import WINDOW, due_shares, is_left_out, is_usually_left_out
 from torchbft.tensors.step.round_aggregate import Advanced
-
-WINDOW, LIMIT = 10, 8
-"""A member is warned if it was left out in ``LIMIT`` of its last ``WINDOW`` rounds. A rule that
-drops one of four equal members at random does that in 1 of 2,400 windows."""
-
-LEFT_OUT_SHARE = 0.25
-"""An update is left out if it gets less than this fraction of its due share."""
 
 NORM_FACTOR = 3.0
 """An update's norm is unusual if it differs from the median by more than this factor."""
@@ -66,12 +60,19 @@ class LeftOutWatch:
         self._rounds = 0
         self._next_warning = 0
 
-    def observe(self, advanced: Advanced, f: int) -> str:
+    def observe(
+        self, advanced: Advanced, accepted: Collection[str], f: int, steps: Mapping[str, int]
+    ) -> str:
         """Take a round that accepted the member's update. Return a warning if one is due."""
+        is_rejected = not advanced.weights  # the run kept its old model, which singles out nobody
+        if is_rejected or self._me not in accepted:
+            return ""
         self._rounds += 1
-        self._reasons.append(self._reason(advanced, f))
+        due = due_shares(self._run.aggregation.member_weights, accepted, f, steps)
+        self._reasons.append(self._reason(advanced, due[self._me]))
         found = Counter(filter(None, self._reasons))
-        if found.total() < LIMIT or self._rounds < self._next_warning:
+        is_notable = is_usually_left_out(found.total(), len(self._reasons))
+        if not is_notable or self._rounds < self._next_warning:
             return ""
         self._next_warning = 4 * self._rounds
         ((reason, _),) = found.most_common(1)
@@ -84,14 +85,11 @@ class LeftOutWatch:
         advice = different_data_advice(self._run) if reason.may_differ else ""
         return f"{text}. {advice}" if advice else text
 
-    def _reason(self, advanced: Advanced, f: int) -> _Reason | None:
+    def _reason(self, advanced: Advanced, due: float) -> _Reason | None:
         me = self._me
         if me not in advanced.weights:
             return _SCREENED
-        due = shares(self._run.aggregation.member_weights or {}, advanced.weights, f)[me]
-        # A slow member's share follows its steps, and it is told of that already.
-        factor = 1 / self._run.training.inner_steps if self._run.training.is_adaptive else 1.0
-        if advanced.weights[me] >= LEFT_OUT_SHARE * factor * due:
+        if not is_left_out(advanced.weights[me], due):
             return None
         norm = advanced.norms[me]
         typical = statistics.median(advanced.norms.values())
