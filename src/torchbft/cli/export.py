@@ -152,17 +152,22 @@ def export(
 
 def _local_tensors(checkpoint: SignedCheckpoint, folders: list[Path]) -> dict[str, Tensor]:
     """Return the local tensors of the only member in ``folders``, if the run declares any."""
-    from torchbft.pytorch.round.local_tensors import LATEST_STEP, saved_local_tensors
+    from torchbft.pytorch.round.local_tensors import (
+        LATEST_STEP,
+        local_tensors_of,
+        saved_local_tensors,
+    )
 
     if not (patterns := ", ".join(checkpoint.run.training.local_patterns)):
         return {}
     if len(folders) > 1:
         what = f"each member has its own {patterns[:200]}"
         raise ConfigError(what, code="local-needs-member", hint="choose one with --name")
-    if found := saved_local_tensors(folders[0], checkpoint.run, checkpoint.state.inner_step):
+    state = checkpoint.state
+    if found := local_tensors_of(folders[0], checkpoint.run, state.round - 1, state.inner_step):
         return found
     if found := saved_local_tensors(folders[0], checkpoint.run, LATEST_STEP):
-        print_status(f"warning: {patterns[:200]} is kept only for the last rounds, and is newer")
+        print_status(f"warning: {patterns[:200]} was not kept for this round, and is newer")
         return found
     print_status(f"warning: {folders[0]} has no saved {patterns[:200]}, so the export lacks them")
     return {}

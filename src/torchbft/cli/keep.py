@@ -12,13 +12,13 @@ from torchbft.cli.options import DEFAULT_RUN_FILE, Json, MemberName, RunFile
 from torchbft.cli.output import print_result, print_status
 from torchbft.cli.quantities import parse_bytes
 from torchbft.cli.round_choice import parse_metric
+from torchbft.primitives.metric_names import is_minimized
 from torchbft.primitives.runspec import RunSpec, load_run
-from torchbft.primitives.site_metrics import is_minimized
 from torchbft.report.formatting import format_bytes
 from torchbft.runfile.runnable import check_trains
 from torchbft.storage.checkpoints import CHECKPOINTS_KEPT, recorded_rounds, stored_rounds
 from torchbft.storage.peer_keys import PeerKeys
-from torchbft.storage.retention import KeepPolicy, load_policy, update_policy
+from torchbft.storage.retention import KeepPolicy, load_policy, unknown_direction, update_policy
 from torchbft.storage.run_archive import belongs_to_run
 
 
@@ -79,6 +79,8 @@ def keep(
         changes["budget_bytes"] = parse_bytes(budget, "--budget")
     if changes:
         policy = update_policy(directory, run, **changes)
+    if best and is_minimized(policy.best, policy.mode) is None:
+        print_status(f"warning: {unknown_direction(policy.best)}")
     stored = _stored(directory, run)
     newest = max([0, *stored, *recorded_rounds(directory)])
     for number in rounds or ():
@@ -98,8 +100,9 @@ def _stored(directory: Path, run: RunSpec) -> list[int]:
 def _describe(policy: KeepPolicy, run: RunSpec) -> str:
     parts = []
     if policy.best:
-        wants_least = is_minimized(policy.best, policy.mode)
-        parts.append(f"the round with the {'lowest' if wants_least else 'highest'} {policy.best}")
+        extremes = {True: "lowest", False: "highest", None: "lowest and that with the highest"}
+        extreme = extremes[is_minimized(policy.best, policy.mode)]
+        parts.append(f"the round with the {extreme} {policy.best}")
     if policy.rounds:
         parts.append(f"round {', '.join(map(str, policy.rounds))}")
     if policy.every:

@@ -77,6 +77,8 @@ class RoundChoice:
             raise ConfigError(what, code="gossip-unsupported", hint="omit --best and --metric")
         ranking = self._ranking(ledger)
         best = next(iter(ranking.values))
+        if ranking.guess:
+            print_status(f"warning: {ranking.guess}")
         print_status(f"round {best} is the best: {ranking.describe(best)}")
         try:
             return RoundChoice(best).checkpoint(ledger)

@@ -19,8 +19,8 @@ from torch.optim.lr_scheduler import LRScheduler
 from torchbft.integrations import loaders
 from torchbft.integrations.state_file import FrameworkStateFile, decode_state
 from torchbft.primitives.errors import ConfigError, MisuseError
+from torchbft.primitives.metric_names import validation_metric
 from torchbft.primitives.runspec import RunSpec, load_run
-from torchbft.primitives.site_metrics import validation_metric
 from torchbft.pytorch.classes.prior import ClassPrior
 from torchbft.pytorch.data import MapStyle
 from torchbft.pytorch.features.extension import LossFunction

@@ -423,6 +423,14 @@ class Format:
     bounds_tensors = _addition(
         7, "With private data, [bounds in each tensor](docs/protocol/outer-step.md#tensor-bounds)"
     )
+    reports_undefined_metrics = Flag(
+        7,
+        (
+            "[A metric that is NaN](docs/protocol/metrics.md#the-summary) at a site",
+            "is not reported",
+            "counts towards the sites that a summary needs",
+        ),
+    )
 
 
 @lru_cache(maxsize=16)  # bounded, because a version may come from an untrusted file

@@ -3,8 +3,7 @@
 from __future__ import annotations
 
 import math
-import re
-from collections.abc import Iterable, Sequence
+from collections.abc import Sequence
 from dataclasses import dataclass, field
 from typing import Annotated
 
@@ -21,15 +20,11 @@ MAX_PARTS = 3
 MetricValues = Annotated[
     dict[
         Annotated[str, msgspec.Meta(min_length=1, max_length=MAX_NAME_CHARS)],
-        Annotated[float, msgspec.Meta(ge=-MAX_VALUE, le=MAX_VALUE)],
+        Annotated[float, msgspec.Meta(ge=-MAX_VALUE, le=MAX_VALUE)] | None,
     ],
     msgspec.Meta(max_length=MAX_METRICS),
 ]
-
-_KINDS = {"loss": "loss", "accuracy": "acc|accuracy"}
-_MAXIMIZED = "acc|accuracy|f1|auc|auroc|precision|recall|m?iou|map|dice|bleu|rouge.*|r2|reward"
-_VALIDATION = "e?val|valid|validation|dev"
-_MINIMIZED = "loss|err|error|nll|ppl|perplexity|r?mse|mae|wer|cer"
+"""None stands for a value that is not finite, such as the AUC of a site without positives."""
 
 
 class SiteReport(msgspec.Struct, frozen=True, tag="report", forbid_unknown_fields=True):
@@ -71,6 +66,7 @@ class RoundMetrics:
         samples: How many samples each site evaluated, or 0 if it did not say.
         counted: The sites that enter the summary. Empty unless the run shares metrics.
         f: How many of those may be Byzantine.
+        undefined: For each metric, the sites at which it is NaN or infinite.
     """
 
     round: int
@@ -78,6 +74,7 @@ class RoundMetrics:
     samples: dict[str, int] = field(default_factory=dict)
     counted: tuple[str, ...] = ()
     f: int = 0
+    undefined: dict[str, set[str]] = field(default_factory=dict)
 
     def __post_init__(self) -> None:
         self._parts: dict[tuple[str, str], int] = {}
@@ -93,14 +90,30 @@ class RoundMetrics:
         """Each metric that more than 2f counted sites have reported, combined across them.
 
         The f highest and the f lowest values are left out, and the rest are averaged by their
-        samples. So f sites cannot move it outside the range of the honest values.
+        samples. So f sites cannot move it outside the range of the honest values. Sites at which
+        the metric is ``undefined`` count as having reported. If that leaves at most 2f values, the
+        summary is their median, and has no such protection.
         """
         columns: dict[str, list[tuple[float, int]]] = {}
         for site in self.counted:
             for name, value in self.sites.get(site, {}).items():
                 columns.setdefault(name, []).append((value, self.samples[site]))
-        usable = {name: column for name, column in columns.items() if len(column) > 2 * self.f}
-        return {name: _trimmed_mean(column, self.f) for name, column in usable.items()}
+        return {
+            name: _trimmed_mean(column, min(self.f, (len(column) - 1) // 2))
+            for name, column in columns.items()
+            if len(column) + len(self._undefined_at(name)) > 2 * self.f
+        }
+
+    def _undefined_at(self, name: str) -> list[str]:
+        return [site for site in self.counted if site in self.undefined.get(name, ())]
+
+    def caveat(self, name: str) -> str:
+        """Return which sites a metric's summary lacks because it is not finite there, if any."""
+        if not (sites := self._undefined_at(name)):
+            return ""
+        text = f"{name} is NaN or infinite at {', '.join(sites)}, so its summary is of the others"
+        values = sum(name in self.sites.get(site, ()) for site in self.counted)
+        return text if values > 2 * self.f else f"{text}, and one of those could falsify it"
 
 
 def _trimmed_mean(column: Sequence[tuple[float, int]], f: int) -> float:
@@ -135,60 +148,14 @@ def _add_report(known: RoundMetrics, report: SiteReport) -> None:
             known._parts[report.site, name] = report.part
         return True
 
-    latest = {name: value for name, value in report.values.items() if claim(name)}
-    known.sites.setdefault(report.site, {}).update(latest)
+    own = known.sites.setdefault(report.site, {})
+    for name in filter(claim, report.values):
+        if (value := report.values[name]) is None:
+            own.pop(name, None)
+            known.undefined.setdefault(name, set()).add(report.site)
+        else:
+            own[name] = value
+            known.undefined.get(name, set()).discard(report.site)
     known.samples.setdefault(report.site, 0)
     if report.samples and claim(""):  # which is not the name of a metric
         known.samples[report.site] = report.samples
-
-
-def _has_word(name: str, pattern: str) -> bool:
-    return re.search(rf"(?i)(?<![a-z])({pattern})(?![a-z])", name) is not None
-
-
-def validation_metric(names: Iterable[str], kind: str) -> str | None:
-    """Return the shortest name of a validation ``loss`` or ``accuracy``, such as ``eval_loss``."""
-    found = (x for x in names if _has_word(x, _KINDS[kind]) and _has_word(x, _VALIDATION))
-    return min(found, key=len, default=None)
-
-
-def find_metric(names: Iterable[str], wanted: str) -> str | None:
-    """Return the name that is ``wanted``, or else a framework's name for it.
-
-    Example:
-        >>> find_metric(["train_loss", "val/loss"], "loss")
-        'val/loss'
-    """
-    names = list(names)
-    if wanted in names:
-        return wanted
-    return validation_metric(names, wanted) if wanted in _KINDS else None
-
-
-def is_minimized(name: str, mode: str) -> bool:
-    """Return whether lower values are better, by the name if the mode is ``auto``."""
-    return _has_word(name, _MINIMIZED) if mode == "auto" else mode == "min"
-
-
-def quality_metric(names: Iterable[str]) -> str | None:
-    """Return the metric that best shows a model's quality, if a name gives its direction.
-
-    Example:
-        >>> quality_metric(["epoch", "train_loss", "macro_f1"])
-        'macro_f1'
-    """
-    names = [name for name in names if not _has_word(name, "train|training")]
-    usual = (find_metric(names, kind) for kind in _KINDS)
-    others = (name for name in names if _has_word(name, f"{_MINIMIZED}|{_MAXIMIZED}"))
-    return next(filter(None, (*usual, *others)), None)
-
-
-def as_costs(name: str, values: Sequence[float]) -> list[float]:
-    """Convert a metric's values so that lower is better. An accuracy becomes an error rate."""
-    costs = [*values]
-    if not is_minimized(name, "auto"):
-        costs = [-value for value in values]
-        if _has_word(name, _KINDS["accuracy"]):
-            best = 1 if max(values) <= 1 else 100
-            costs = [1 - value / best for value in values]
-    return [cost if math.isfinite(cost) else math.inf for cost in costs]

@@ -16,6 +16,7 @@ so mixed precision (a skipped step counts), gradient accumulation, several optim
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import ExitStack
 from functools import partial
@@ -28,6 +29,7 @@ from torch.optim import Optimizer
 from torch.optim.lr_scheduler import LRScheduler
 
 from torchbft.primitives.errors import MisuseError
+from torchbft.primitives.metric_names import is_minimized
 from torchbft.primitives.runspec import RunSpec, load_run
 from torchbft.primitives.site_metrics import RoundMetrics
 from torchbft.pytorch.counted_loops import CountedLoops
@@ -61,10 +63,12 @@ from torchbft.pytorch.round.script.privacy import without_privacy_wrapper
 from torchbft.pytorch.round.script.visible import script_objects, with_loss_parameters
 from torchbft.pytorch.sharding.job_checks import data_share, unwrap
 from torchbft.pytorch.sharding.ranks import Ranks
-from torchbft.storage.retention import Mode, load_policy, update_policy
+from torchbft.storage.retention import Mode, load_policy, unknown_direction, update_policy
 from torchbft.tensors.files.state_file import START_FILE as START_FILE
 from torchbft.tensors.layout import StateLayout
 from torchbft.tensors.state import AgreedState
+
+_log = logging.getLogger(__name__)
 
 
 class Swarm:
@@ -443,13 +447,16 @@ class Swarm:
 
         Args:
             metric: A name that ``on_round`` or a framework's evaluation reports.
-            mode: ``"min"`` or ``"max"``. By default losses and errors are minimized.
+            mode: ``"min"`` or ``"max"``. By default the name decides, as for ``hd95`` or ``dice``.
+                For an unknown name, a warning is logged and its trend against the loss decides.
 
         Raises:
             ConfigError: An argument is invalid.
         """
         if self.folder is not None:
             update_policy(self.folder, self.run, best=metric, mode=mode)
+            if metric and is_minimized(metric, mode) is None:
+                _log.warning("%s", unknown_direction(metric))
 
     def keep_round(self) -> None:
         """Keep the checkpoint of the latest agreed model, for ``torchbft export --round``."""

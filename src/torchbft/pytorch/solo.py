@@ -478,7 +478,7 @@ class LocalNode:
             self._swarm.reports.append((round, self.peer, loss, accuracy, train_loss))
 
     def report_metrics(
-        self, round: int, values: dict[str, float], samples: int, *, is_public: bool
+        self, round: int, values: dict[str, float | None], samples: int, *, is_public: bool
     ) -> None:
         """See ``ProcessLink.report_metrics``."""
         swarm = self._swarm

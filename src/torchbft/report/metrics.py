@@ -43,6 +43,10 @@ def round_metrics(view: RunView, number: int) -> RoundMetrics:
     for site in sorted({site for copy in copies for site in copy.sites}):
         entries = [(x.sites[site], x.samples[site]) for x in copies if site in x.sites]
         merged.sites[site], merged.samples[site] = plurality(entries, repr)
+    for copy in copies:
+        for name, sites in copy.undefined.items():
+            lacking = (site for site in sites if name not in merged.sites[site])
+            merged.undefined.setdefault(name, set()).update(lacking)
     return merged
 
 
@@ -86,6 +90,7 @@ def metrics_table(view: RunView) -> MetricsTable | None:
     if summary := latest.summary:
         rows.append(row(SUMMARY, 0, summary))
     notes = [*_notes(latest, has_summary=bool(summary))]
+    notes += filter(None, map(latest.caveat, shown))
     if len(names) > len(shown):
         notes.append(f"torchbft status --json has {len(names) - len(shown)} more metrics")
     return MetricsTable(latest.round, ["member", "samples", *shown], rows, "; ".join(notes))

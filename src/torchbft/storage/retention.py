@@ -7,7 +7,7 @@ more rounds to report on it.
 from __future__ import annotations
 
 from collections.abc import Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Annotated, Literal
 
@@ -15,13 +15,9 @@ import msgspec
 
 from torchbft.primitives.errors import ConfigError, DecodeError
 from torchbft.primitives.ids import Round
+from torchbft.primitives.metric_names import find_metric, is_minimized
 from torchbft.primitives.runspec import DEFAULT_PAYLOAD_BUDGET, RunSpec
-from torchbft.primitives.site_metrics import (
-    MAX_NAME_CHARS,
-    RoundMetrics,
-    find_metric,
-    is_minimized,
-)
+from torchbft.primitives.site_metrics import MAX_NAME_CHARS, RoundMetrics
 from torchbft.primitives.toml import convert, decode_toml, dump_toml, read_text
 from torchbft.primitives.wire import Count
 from torchbft.storage.fsync import replace_file
@@ -38,7 +34,7 @@ class KeepPolicy(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_onl
 
     Attributes:
         best: The metric by which the best round is kept. Empty keeps none.
-        mode: Whether its lowest or highest value is best. ``auto`` goes by its name.
+        mode: Whether its lowest or highest value is best. ``auto`` goes by its name or its trend.
         every: Keep each round that completes a multiple of this many, unless it is 0.
         budget_bytes: The limit on all of these checkpoints together. 0 means the run's disk budget.
         rounds: Further rounds to keep.
@@ -91,18 +87,43 @@ class Ranking:
 
     Attributes:
         summarized: The rounds whose value is a summary across sites, and not this member's own.
+        guess: If the metric's direction is not known, a warning that says how it was guessed.
+        caveats: For each round, what its summary lacks.
     """
 
     metric: str
     is_minimized: bool
     summarized: frozenset[int]
     values: dict[int, float]
+    guess: str = ""
+    caveats: Mapping[int, str] = field(default_factory=dict)
 
     def describe(self, number: int) -> str:
         """Return a round's value, with what it is the best of."""
         extreme = "lowest" if self.is_minimized else "highest"
         source = "across sites" if number in self.summarized else "at this site"
-        return f"{self.metric} {self.values[number]:.6g} {source}, where the {extreme} is best"
+        text = f"{self.metric} {self.values[number]:.6g} {source}, where the {extreme} is best"
+        return "; ".join(filter(None, (text, self.caveats.get(number))))
+
+
+def unknown_direction(metric: str) -> str:
+    """Return the warning for a metric whose name does not say which values are better."""
+    return (
+        f"the name {metric!r} does not say whether lower or higher is better, so its trend decides;"
+        f" to choose, write min:{metric} or max:{metric}, or pass a mode to keep_best"
+    )
+
+
+def _falls_with_the_loss(values: Mapping[int, float], losses: Mapping[int, float]) -> bool:
+    """Return whether a metric mostly moves as the loss does. Without one, later is taken as better.
+
+    Each round is compared with the first, where a run has the most left to gain.
+    """
+    if len(values.keys() & losses.keys()) < 2:
+        losses = {number: -number for number in values}
+    first, *later = sorted(values.keys() & losses.keys())
+    products = ((values[x] - values[first]) * (losses[x] - losses[first]) for x in later)
+    return sum((product > 0) - (product < 0) for product in products) > 0
 
 
 def rank_rounds(rounds: Mapping[int, RoundMetrics], site: str, metric: str, mode: Mode) -> Ranking:
@@ -112,13 +133,20 @@ def rank_rounds(rounds: Mapping[int, RoundMetrics], site: str, metric: str, mode
     without one comes first if ``site`` found it better than the round with the best summary.
     """
 
-    def pick(tables: Mapping[int, Mapping[str, float]]) -> dict[int, float]:
-        names = {number: find_metric(table, metric) for number, table in tables.items()}
+    def pick(tables: Mapping[int, Mapping[str, float]], wanted: str) -> dict[int, float]:
+        names = {number: find_metric(table, wanted) for number, table in tables.items()}
         return {number: tables[number][name] for number, name in names.items() if name}
 
-    summaries = pick({number: record.summary for number, record in rounds.items()})
-    own = pick({number: record.sites.get(site, {}) for number, record in rounds.items()})
+    shared_tables = {number: record.summary for number, record in rounds.items()}
+    own_tables = {number: record.sites.get(site, {}) for number, record in rounds.items()}
+    summaries = pick(shared_tables, metric)
+    own = pick(own_tables, metric)
+    guess = ""
     wants_least = is_minimized(metric, mode)
+    if wants_least is None:
+        guess = unknown_direction(metric)
+        losses = pick(shared_tables if summaries else own_tables, "loss")
+        wants_least = bool(summaries or own) and _falls_with_the_loss(summaries or own, losses)
     sign = 1 if wants_least else -1
 
     def best_first(values: Mapping[int, float]) -> dict[int, float]:
@@ -130,7 +158,9 @@ def rank_rounds(rounds: Mapping[int, RoundMetrics], site: str, metric: str, mode
         leader = next(iter(summaries))
         to_beat = own.get(leader, summaries[leader])
         rivals = {number: x for number, x in rivals.items() if sign * x < sign * to_beat}
-    return Ranking(metric, wants_least, frozenset(summaries), best_first(rivals) | summaries)
+    values = best_first(rivals) | summaries
+    caveats = {number: rounds[number].caveat(metric) for number in summaries}
+    return Ranking(metric, wants_least, frozenset(summaries), values, guess, caveats)
 
 
 class Retention:
@@ -163,8 +193,14 @@ class Retention:
         except ConfigError:
             return False
         rounds = self._metrics.refresh(self._folder)
-        ranking = rank_rounds(rounds, self._folder.name, policy.best, policy.mode)
-        return number == next(iter(ranking.values), None)
+        return number in self._best(policy, rounds)
+
+    def _best(self, policy: KeepPolicy, rounds: Mapping[int, RoundMetrics]) -> list[int]:
+        """Return the best round. If the direction is unknown, both extremes may turn out to be."""
+        is_known = is_minimized(policy.best, policy.mode) is not None
+        modes: tuple[Mode, ...] = (policy.mode,) if is_known else ("min", "max")
+        rankings = (rank_rounds(rounds, self._folder.name, policy.best, mode) for mode in modes)
+        return [next(iter(ranking.values)) for ranking in rankings if ranking.values]
 
     def choose(self, sizes: Mapping[Round, int]) -> set[Round]:
         """Return the checkpoints to keep, given the size of each one that is due for deletion.
@@ -195,9 +231,8 @@ class Retention:
         for number in [x for x in rounds if x < max(stored) and x not in stored]:
             del rounds[number]
         candidates = {number: rounds[number] for number in stored.intersection(rounds)}
-        ranking = rank_rounds(rounds, self._folder.name, policy.best, policy.mode)
-        best = [number for number in ranking.values if number in stored][:1]
-        if candidates and not ranking.values and policy.best not in ("", KeepPolicy().best):
+        best = self._best(policy, candidates)
+        if candidates and not best and policy.best not in ("", KeepPolicy().best):
             self._warn(f"no round has the metric {policy.best!r}, so no best round is kept")
         periodic = [x for x in stored if policy.every and (x + 1) % policy.every == 0]
         asked = [*best, *policy.rounds, *sorted(periodic, reverse=True)]

@@ -51,6 +51,15 @@ def test_the_members_must_beat_the_best_that_one_reaches_in_their_time(
     assert answer(timing_of(), metric=metric, sign=sign, **ends).answer == expected
 
 
+@pytest.mark.parametrize("metric", ["accuracy", "auroc", "val/f1", "dice"])
+def test_a_gain_near_1_is_measured_against_what_is_left(metric):
+    def rising(top):
+        return [(n, top - 0.2 * 0.3**n) for n in range(10)]
+
+    ends = {"together": rising(0.99), "alone": rising(0.981), "alone_same_time": rising(0.981)}
+    assert answer(timing_of(), metric=metric, **ends).answer == verdict.JOIN
+
+
 def test_planned_settings_are_advised_if_one_machine_would_then_lose():
     slow = [(n, 0.9 + (39 - n) / 10) for n in range(40)]
     found = answer(timing_of(40), together=1.0, alone=9.0, alone_same_time=slow)

@@ -4,11 +4,17 @@ import pytest
 
 from checks import raises
 from torchbft.primitives.errors import ConfigError
-from torchbft.primitives.site_metrics import CountedSites, SiteReport
+from torchbft.primitives.site_metrics import CountedSites, SiteReport, add_record
 from torchbft.pytorch.solo import local_run
 from torchbft.storage.checkpoints import CheckpointStore
 from torchbft.storage.metrics_file import METRICS_FILE, MetricsReader, append_record
-from torchbft.storage.retention import POLICY_FILE, Retention, load_policy, update_policy
+from torchbft.storage.retention import (
+    POLICY_FILE,
+    Retention,
+    load_policy,
+    rank_rounds,
+    update_policy,
+)
 
 RUN = local_run()
 LOSSES = [9.0, 5.0, 2.0, 3.0, 4.0, 8.0, 6.0, 7.0, 7.5, 7.7]
@@ -118,3 +124,63 @@ def test_a_torn_or_overlong_line_costs_no_other_record(folder):
     assert reader.refresh(folder) == {}
     append_record(folder, *own(3))
     assert list(reader.refresh(folder)) == [3]
+
+
+def rounds_with(metric, values, losses=LOSSES):
+    rounds = {}
+    for number, (value, loss) in enumerate(zip(values, losses, strict=True)):
+        found = {metric: value} if loss is None else {metric: value, "val_loss": loss}
+        add_record(rounds, SiteReport(number, "a", found))
+    return rounds
+
+
+@pytest.mark.parametrize("name", ["hd95", "val/brier", "logloss", "mape", "ece", "dice_loss"])
+def test_the_lowest_value_of_an_error_is_best(name):
+    ranking = rank_rounds(rounds_with(name, LOSSES[::-1]), "a", name, "auto")
+    assert (next(iter(ranking.values)), ranking.guess) == (7, "")
+
+
+@pytest.mark.parametrize("losses", [LOSSES, [None] * len(LOSSES)])
+@pytest.mark.parametrize("sign", [1, -1])
+def test_an_unknown_metric_goes_by_its_trend_and_says_so(sign, losses):
+    rounds = rounds_with("score", [sign * loss for loss in LOSSES], losses)
+    ranking = rank_rounds(rounds, "a", "score", "auto")
+    assert next(iter(ranking.values)) == 2
+    assert "min:score or max:score" in ranking.guess
+    assert not rank_rounds(rounds, "a", "score", "max").guess
+
+
+def test_an_unknown_metric_follows_a_loss_that_rises():
+    rising = sorted(LOSSES)
+    assert rank_rounds(rounds_with("score", rising, rising), "a", "score", "auto").is_minimized
+
+
+def test_both_extremes_of_an_unknown_metric_are_kept(folder):
+    update_policy(folder, RUN, best="score")
+    kept, _ = retained_rounds(folder, lambda x: [SiteReport(x, "a", {"score": LOSSES[x]})])
+    assert kept == [0, 2]
+
+
+def test_sites_with_and_without_an_auc_choose_the_same_round():
+    rounds = {}
+    for number, aucs in enumerate([(0.9, 0.5), (0.8, 0.8), (0.5, 0.9)]):
+        add_record(rounds, CountedSites(number, tuple("abcd"), 1))
+        for site, auc in zip("abcd", (*aucs, None, None), strict=True):
+            add_record(rounds, SiteReport(number, site, {"auc": auc}))
+    for site in "abcd":
+        ranking = rank_rounds(rounds, site, "auc", "auto")
+        assert next(iter(ranking.values)) == 1
+        assert "NaN or infinite at c, d" in ranking.describe(1)
+        assert "could falsify" in ranking.describe(1)
+
+
+@pytest.mark.parametrize(
+    ("values", "summary"),
+    [((0.5, 0.6, None, 1e9), 0.6), ((0.5, 0.7, None), 0.6), ((1e9, None), None)],
+)
+def test_a_summary_needs_answers_from_2f_plus_1_sites(values, summary):
+    rounds = {}
+    add_record(rounds, CountedSites(0, tuple("abcd"), 1))
+    for site, value in zip("abcd", values, strict=False):
+        add_record(rounds, SiteReport(0, site, {"auc": value}))
+    assert rounds[0].summary.get("auc") == summary

@@ -19,8 +19,8 @@ from torchbft.local.scripts.verdict import NO_METRIC
 from torchbft.local.swarm import LocalRun, SwarmPlan, create_script_run, read_peer_phase
 from torchbft.primitives.console import print_status
 from torchbft.primitives.errors import ConfigError
+from torchbft.primitives.metric_names import quality_metric
 from torchbft.primitives.runspec import Data
-from torchbft.primitives.site_metrics import quality_metric
 from torchbft.primitives.spelling import choices_hint
 from torchbft.report.rehearsal import (
     ALONE,

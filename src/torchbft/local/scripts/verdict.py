@@ -12,7 +12,7 @@ from dataclasses import dataclass
 from itertools import pairwise
 
 from torchbft.local.scripts.timing import RehearsalTiming
-from torchbft.primitives.site_metrics import as_costs, quality_metric
+from torchbft.primitives.metric_names import as_costs, quality_metric
 from torchbft.report.formatting import format_seconds
 from torchbft.report.rehearsal import (
     ALONE,

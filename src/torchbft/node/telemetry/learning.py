@@ -13,7 +13,7 @@ from dataclasses import dataclass
 from itertools import pairwise
 from typing import NamedTuple
 
-from torchbft.primitives.site_metrics import as_costs, quality_metric
+from torchbft.primitives.metric_names import as_costs, quality_metric
 from torchbft.primitives.telemetry import RoundEnded
 
 SMOOTHED = 3

@@ -246,8 +246,9 @@ def _optimizer_warnings(
                 " optimizer.eval() replaces the agreed model with a local one. Use an optimizer"
                 " without train and eval modes, such as AdamW with a scheduler"
             )
-    groups = [group for optimizer in optimizers for group in optimizer.param_groups]
-    if not schedulers and any("initial_lr" in group for group in groups):
+    # A scheduler leaves this mark. A script may set ``initial_lr`` by itself.
+    steps = (getattr(each, "step", None) for outer in optimizers for each in optimizer_chain(outer))
+    if not schedulers and any(hasattr(step, "_wrapped_by_lr_sched") for step in steps):
         yield (
             "the optimizer has a learning-rate scheduler that was not passed to join, so the"
             " schedule starts over after a restart. Pass it as join(..., scheduler=scheduler)"

@@ -142,7 +142,7 @@ class NodeClient:
             self._report_judged_loss(round, loss)
 
     def report_metrics(
-        self, round: int, values: dict[str, float], samples: int, *, is_public: bool
+        self, round: int, values: dict[str, float | None], samples: int, *, is_public: bool
     ) -> None:
         """See ``ProcessLink.report_metrics``."""
         if self._report_metrics is not None:

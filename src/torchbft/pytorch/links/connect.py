@@ -146,7 +146,7 @@ class _SpawnedLink(ProcessLink):
             trace.write(Evaluated(round, loss, accuracy, train_loss, at=time.time()))
 
     def report_metrics(
-        self, round: int, values: dict[str, float], samples: int, *, is_public: bool
+        self, round: int, values: dict[str, float | None], samples: int, *, is_public: bool
     ) -> None:
         if not self._left and self.process.poll() is None:
             super().report_metrics(round, values, samples, is_public=is_public)

@@ -138,7 +138,7 @@ class ProcessLink:
         self._send(ipc.JudgedLoss(round, loss))
 
     def report_metrics(
-        self, round: int, values: dict[str, float], samples: int, *, is_public: bool
+        self, round: int, values: dict[str, float | None], samples: int, *, is_public: bool
     ) -> None:
         """Report named metrics of the agreed model after a round. Only public ones are shared."""
         self._send(ipc.NamedMetrics(round, values, samples, is_public))

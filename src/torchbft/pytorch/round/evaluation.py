@@ -137,7 +137,10 @@ class Evaluations:
             self._node.report(agreed.ledger_round, loss, found.accuracy, train_loss, seconds)
 
     def _report_metrics(self, agreed: AgreedRound, found: Measurement, *, is_public: bool) -> None:
-        if not (values := found.reportable(self._warn)):
+        values = found.reportable(self._warn)
+        if not self._run.format.reports_undefined_metrics:
+            values = {name: value for name, value in values.items() if value is not None}
+        if not values:
             return
         if self._run.shares_metrics and not is_public:
             self._warn(

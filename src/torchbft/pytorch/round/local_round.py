@@ -429,6 +429,7 @@ class LocalRound:
         else:
             self._inner.end(void=outcome.void)
             self.local.load(outcome.state.inner_step)
+        self.local.keep(outcome.state)
         if outcome.accepted and self._discards is not None:
             self._discards.check(self._sent, self._state, outcome.state)
         self._observe(outcome.state)

@@ -1,24 +1,32 @@
 """Keep the tensors that a run declares as local to each member across restarts and void rounds.
 
 They are saved in the member's directory after each round's steps, and stay there once the run has
-finished, for ``torchbft export``.
+finished, for ``torchbft export``. So do those of each round whose checkpoint the member keeps.
 """
 
 from __future__ import annotations
 
+import os
+import shutil
+from contextlib import suppress
 from pathlib import Path
 
 import torch
 from torch import Tensor, nn
 
-from torchbft.primitives.errors import ConfigError
+from torchbft.primitives.errors import ConfigError, DecodeError
 from torchbft.primitives.runspec import RunSpec
 from torchbft.primitives.spelling import did_you_mean
-from torchbft.pytorch.round.round_files import RoundFiles, SavedRound
+from torchbft.pytorch.round.round_files import RoundFiles, RoundHeader, SavedRound
+from torchbft.pytorch.round.saved_state import SavedFiles
 from torchbft.pytorch.sharding.ranks import Ranks
+from torchbft.storage.checkpoints import CHECKPOINTS_KEPT, stored_rounds
 from torchbft.tensors.layout import local_tensors
+from torchbft.tensors.state import AgreedState
 
 _KIND = "local"
+_KEPT = "local-round-{}.safetensors"
+"""The tensors that belong to the checkpoint with that number."""
 LATEST_STEP = 2**62
 """A step that no run reaches, which selects the newest saved tensors."""
 
@@ -47,15 +55,28 @@ def check_local_patterns(model: nn.Module, run: RunSpec) -> None:
 
 def saved_local_tensors(folder: Path, run: RunSpec, inner_step: int) -> dict[str, Tensor]:
     """Return the local tensors that a member saved up to an agreed step, if any."""
-    found = RoundFiles(folder, _KIND, run.run_id).load(inner_step)
-    return {name: found.whole(name).clone() for name in found.forms} if found else {}
+    return _whole(RoundFiles(folder, _KIND, run.run_id).load(inner_step))
+
+
+def local_tensors_of(folder: Path, run: RunSpec, number: int, inner_step: int) -> dict[str, Tensor]:
+    """Return the local tensors that a member had after a round, if it still has them."""
+    with suppress(DecodeError):
+        files = SavedFiles(folder, _KIND, run.run_id, Ranks(), by_rank=False)
+        if kept := _whole(files.read(_KEPT.format(number + 1), RoundHeader)):
+            return kept
+    return saved_local_tensors(folder, run, inner_step)
+
+
+def _whole(saved: SavedRound | None) -> dict[str, Tensor]:
+    return {name: saved.whole(name).clone() for name in saved.forms} if saved else {}
 
 
 def hand_over_local_tensors(
     folder: Path, parent: RunSpec, inner_step: int, target: Path, child: RunSpec
 ) -> None:
-    """Give a continued run the local tensors of a step, or the newest if those are gone."""
-    found = saved_local_tensors(folder, parent, inner_step)
+    """Give a continued run the local tensors of a model, or the newest if those are gone."""
+    assert child.parent, "it continues a run"
+    found = local_tensors_of(folder, parent, child.parent.round, inner_step)
     if found := found or saved_local_tensors(folder, parent, LATEST_STEP):
         target.mkdir(parents=True, exist_ok=True)
         RoundFiles(target, _KIND, child.run_id).save(0, 0, None, found)
@@ -110,8 +131,33 @@ class LocalTensors:
             self._valid_from = inner_step + self._steps
             self._files.save(inner_step, self._valid_from, None, self._live())
 
+    def keep(self, state: AgreedState) -> None:
+        """Keep the saved tensors of a new agreed model, for as long as its checkpoint is kept.
+
+        The node chooses the best round only later, so the latest rounds are always kept.
+        """
+        if not self._patterns or (saved := self._files.path_at(state.inner_step)) is None:
+            return
+        folder = saved.parent
+        with suppress(OSError):  # ``export`` warns if they are missing
+            _link(saved, folder / _KEPT.format(state.round))
+            latest = range(state.round - CHECKPOINTS_KEPT, state.round + 1)
+            wanted = {_KEPT.format(x) for x in (*latest, *stored_rounds(folder / "checkpoints"))}
+            for path in folder.glob(_KEPT.format("*")):
+                if path.name not in wanted:
+                    path.unlink()
+
     def _live(self) -> dict[str, Tensor]:
         return local_tensors(self._model, self._patterns)
+
+
+def _link(source: Path, target: Path) -> None:
+    """Saved files are replaced and never changed, so both names can share one."""
+    target.unlink(missing_ok=True)
+    try:
+        os.link(source, target)
+    except OSError:
+        shutil.copy(source, target)
 
 
 def _check_shapes(live: dict[str, Tensor], saved: SavedRound) -> None:

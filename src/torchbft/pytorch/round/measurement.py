@@ -8,7 +8,8 @@ from numbers import Integral
 from typing import Any
 
 from torchbft.primitives.errors import MisuseError
-from torchbft.primitives.site_metrics import MAX_METRICS, MAX_NAME_CHARS, MAX_VALUE, find_metric
+from torchbft.primitives.metric_names import find_metric
+from torchbft.primitives.site_metrics import MAX_METRICS, MAX_NAME_CHARS, MAX_VALUE
 
 Measured = float | Mapping[str, Any] | tuple[Any, ...] | None
 """What an ``on_round`` callback may return. See ``Swarm.on_round``."""
@@ -40,9 +41,9 @@ class Measurement:
         name = find_metric(self.values, "accuracy")
         return self.values[name] if name and 0 <= self.values[name] <= 1 else None
 
-    def reportable(self, warn: Callable[[str], None]) -> dict[str, float]:
-        """Return the values that fit in a report, and warn of the others."""
-        fitting: dict[str, float] = {}
+    def reportable(self, warn: Callable[[str], None]) -> dict[str, float | None]:
+        """Return the values that fit in a report, and warn of the others. None is not finite."""
+        fitting: dict[str, float | None] = {}
         for name, value in self.values.items():
             if not (0 < len(name) <= MAX_NAME_CHARS and name.isprintable()):
                 rule = f"a name must have 1 to {MAX_NAME_CHARS} printable characters"
@@ -51,6 +52,9 @@ class Measurement:
                 warn(f"only the first {MAX_METRICS} metrics of an evaluation are recorded")
             elif abs(value) <= MAX_VALUE:
                 fitting[name] = value
+            else:
+                fitting[name] = None
+                warn(f"the metric {name!r} is NaN or infinite at this site, so it is not counted")
         return fitting
 
 

@@ -110,6 +110,11 @@ class RoundFiles:
         self._steps = {name: saved.header.inner_step for name, saved in found.items()}
         return found.get(self._newest(inner_step))
 
+    def path_at(self, inner_step: int) -> Path | None:
+        """Return the file that applies at a step, among those saved or loaded. Only on rank 0."""
+        name = self._newest(inner_step)
+        return self._folder / name if self._folder is not None and name else None
+
     def discard(self, reason: str) -> None:
         """Delete the files because the state cannot be saved, and warn the first time."""
         self.clear()

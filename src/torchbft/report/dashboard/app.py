@@ -64,7 +64,8 @@ def create_app(monitor: RunMonitor, stop: threading.Event) -> Starlette:
             if 0 < latest < len(history.numbers):
                 first = history.numbers[-latest]
             matrix = history.matrix(first, last, min(max(columns, 1), MAX_COLUMNS))
-            return _json({"series": history.series(first, last), "matrix": matrix})
+            series = history.series(first, last)
+            return _json({"series": series, "metric": history.metric, "matrix": matrix})
 
     def cell(request: Request) -> Response:
         first, last = _number(request, "first", 0), _number(request, "last", MAX_ROUND)

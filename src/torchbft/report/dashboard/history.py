@@ -8,8 +8,9 @@ Shapes: R rounds, M members, C columns on the screen, S series.
 from __future__ import annotations
 
 from bisect import bisect_left, bisect_right, insort
-from collections import Counter
+from collections import Counter, defaultdict
 from dataclasses import asdict, dataclass, replace
+from itertools import chain
 from typing import Any
 
 import msgspec
@@ -17,6 +18,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from torchbft.primitives.evidence import ContributionOutcome
+from torchbft.primitives.metric_names import find_metric, held_out_metrics, quality_metric
 from torchbft.primitives.runspec import RunSpec
 from torchbft.primitives.shares import LEFT_OUT_SHARE
 from torchbft.primitives.telemetry import RoundEnded
@@ -31,6 +33,7 @@ from torchbft.report.run_view import (
 
 EVALUATIONS = ("loss", "accuracy", "train_loss")
 COSTS = ("train", "wait", "judging", "consensus", "sent_payload", "sent_control")
+SERIES = ("round", "metric", *EVALUATIONS, *COSTS)
 """The series: fields of ``Evaluated`` and of ``RoundCost``."""
 MAX_NAMES, MAX_KINDS, MAX_TEXT = 2048, 4096, 200
 """Limits on what forged traces can add: members, distinct reasons, and the length of either."""
@@ -74,12 +77,15 @@ class RunHistory:
         numbers: The recorded rounds, in order.
         void_rounds: How many of them did not count.
         samples: The samples behind their accepted updates, or 0 without a run file.
+        metric: The name of the series ``metric``, which stands in for a missing accuracy.
     """
 
     def __init__(self) -> None:
         self.numbers: list[int] = []
         self.void_rounds = self.samples = 0
         self._has_rewards = False
+        self.metric = ""
+        self._metrics: dict[int, float | None] = {}
         self._rounds: dict[int, _Round] = {}
         self._evaluations: dict[int, tuple[int, tuple[float | None, ...]]] = {}
         self._members: dict[str, int] = {}
@@ -112,6 +118,19 @@ class RunHistory:
         self.void_rounds += ended.void - bool(old and old.void)
         if old is None:
             insort(self.numbers, number)
+
+    def record_metrics(self, view: RunView) -> None:
+        """Take the local members' own values of one metric, other than the loss."""
+        tables: dict[int, list[dict[str, float]]] = defaultdict(list)
+        for peer in view.peers.values():
+            for number, found in peer.metrics.items():
+                tables[number].append(found.sites.get(peer.name, {}))
+        if not self.metric:
+            names = dict.fromkeys(name for own in chain(*tables.values()) for name in own)
+            others = [name for name in held_out_metrics(names) if not find_metric([name], "loss")]
+            self.metric = quality_metric(others) or next(iter(others), "")
+        for number, found in tables.items():
+            self._metrics[number] = median(own.get(self.metric) for own in found)
 
     def add_members(self, names: tuple[str, ...]) -> None:
         """Give each new name a row in the matrix."""
@@ -158,15 +177,18 @@ class RunHistory:
     def series(self, first: int, last: int) -> dict[str, list[float]]:
         """Return ``round`` and each series over a range of rounds. NaN means not measured."""
         if not (numbers := self._between(first, last)):
-            return {key: [] for key in ("round", *EVALUATIONS, *COSTS)}
+            return {key: [] for key in SERIES}
         absent = 0, (None,) * len(EVALUATIONS)
-        rows = [(n, *self._evaluations.get(n, absent)[1], *self._rounds[n].costs) for n in numbers]
+        rows = [
+            (n, self._metrics.get(n), *self._evaluations.get(n, absent)[1], *self._rounds[n].costs)
+            for n in numbers
+        ]
         values_RS, starts = np.array(rows, np.float64), _starts(len(numbers), MAX_POINTS)
         known_RS = np.isfinite(values_RS)
         with np.errstate(all="ignore"):
             sums = np.add.reduceat(np.where(known_RS, values_RS, 0.0), starts)
             means = sums / np.add.reduceat(known_RS, starts, dtype=np.int64)
-        series = dict(zip(("round", *EVALUATIONS, *COSTS), means.T.tolist(), strict=True))
+        series = dict(zip(SERIES, means.T.tolist(), strict=True))
         return series | ({"reward": [0 - x for x in series["loss"]]} if self._has_rewards else {})
 
     def matrix(self, first: int, last: int, columns: int) -> dict[str, Any]:

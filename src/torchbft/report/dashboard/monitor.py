@@ -178,8 +178,11 @@ class RunMonitor:
     def _read(self) -> bool:
         """Move one piece of each trace into the history, and return whether more is waiting."""
         follower, before = self._follower, dict(self._follower.offsets)
+        metrics_before = sum(reader.offset for reader in follower.metrics.values())
         view = follower.refresh()
         with self.lock:
+            if sum(reader.offset for reader in follower.metrics.values()) > metrics_before:
+                self.history.record_metrics(view)
             self.history.add_members(view.members_of(None))
             for number in follower.touched:
                 with suppress(*INPUT_ERRORS):  # such as a forged count that overflows a float

@@ -161,6 +161,13 @@ def test_a_scheduler_that_was_not_passed_is_reported(
     assert "scheduler=" in caplog.text
 
 
+def test_a_script_that_keeps_its_own_initial_rate_has_no_scheduler(model, caplog):
+    optimizer = sgd(model)
+    optimizer.param_groups[0]["initial_lr"] = 0.1
+    check_model(ModelInventory.of(model), [optimizer], [], hooks=StepHooks())
+    assert "scheduler" not in caplog.text
+
+
 def test_an_optimizer_with_an_eval_mode_is_reported(
     model: nn.Module, caplog: pytest.LogCaptureFixture
 ) -> None:

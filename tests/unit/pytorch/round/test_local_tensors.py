@@ -16,8 +16,9 @@ from torchbft.pytorch.features.scoring.scorer import UpdateScorer
 from torchbft.pytorch.joining.start_state import initial_state
 from torchbft.pytorch.links.base import RoundOutcome, RoundStart
 from torchbft.pytorch.round.local_round import LocalRound
-from torchbft.pytorch.round.local_tensors import saved_local_tensors
+from torchbft.pytorch.round.local_tensors import local_tensors_of, saved_local_tensors
 from torchbft.pytorch.solo import local_run
+from torchbft.storage.checkpoints import checkpoint_name
 from torchbft.tensors.advance import LedgerFields, advance
 from torchbft.tensors.pipeline import UpdatePipeline
 from torchbft.tensors.state import AgreedState
@@ -151,3 +152,17 @@ def test_a_tensor_that_is_tied_to_a_local_one_is_local_too():
     model = Net()
     model.tied = model.head
     assert not [name for name in initial_state(model, RUN).layout.specs if "tied" in name]
+
+
+def test_the_local_tensors_of_a_kept_checkpoint_stay(points, tmp_path):
+    (tmp_path / "checkpoints").mkdir()
+    (tmp_path / "checkpoints" / checkpoint_name(2)).touch()
+    trainer = Trainer(tmp_path)
+    heads = []
+    for _ in range(8):
+        trainer.round(points)
+        heads.append(trainer.model.head.bias.clone())
+    found = [local_tensors_of(tmp_path, RUN, number, number + 1) for number in range(8)]
+    assert [number for number, tensors in enumerate(found) if tensors] == [1, 4, 5, 6, 7]
+    for head, tensors in zip(heads, found, strict=True):
+        assert not tensors or torch.equal(tensors["head.bias"], head)

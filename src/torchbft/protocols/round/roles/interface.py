@@ -65,7 +65,7 @@ class MetricsReported:
     """This peer's metrics of the model after a round, for a run that shares them."""
 
     round: int
-    values: dict[str, float]
+    values: dict[str, float | None]
     samples: int
 
 

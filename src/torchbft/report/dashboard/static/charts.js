@@ -29,6 +29,7 @@ const REWARD_CHARTS = { ...CHARTS, loss: [short, [["reward", "eval reward", "c0"
 const steps = (base, factors, powers) => powers.flatMap((p) => factors.map((f) => f * base ** p));
 const ROUND_STEPS = steps(10, [1, 2, 5], [...Array(13).keys()]);
 const BYTE_STEPS = steps(1024, [1, 2, 5, 10, 20, 50, 100, 200, 512], [0, 1, 2, 3, 4]);
+const SIDE_SCALES = { accuracy: "share", metric: "metric" };
 const plots = new Map();
 
 function axis(format, more) {
@@ -95,13 +96,14 @@ function isLossLogarithmic(data) {
 
 function create(element, format, lines, isLog, onSelect) {
   const hasAccuracy = lines.some(([key]) => key === "accuracy");
+  const hasMetric = lines.some(([key]) => key === "metric");
   const series = lines.map(([key, label, name]) => ({
     label,
     stroke: colour(name),
     width: 1.75,
     spanGaps: true,
     points: { show: (plot) => plot.data[0].length < 25, size: 4, fill: colour(name) },
-    scale: key === "accuracy" ? "share" : "y",
+    scale: SIDE_SCALES[key] ?? "y",
     value: legendValue(key === "accuracy" ? percent : format),
   }));
   const select = (plot) => {
@@ -122,17 +124,22 @@ function create(element, format, lines, isLog, onSelect) {
       axis((round) => round.toLocaleString("en"), { size: 24, incrs: ROUND_STEPS, grid: { show: false } }),
       axis(format, isLog ? LOG_AXIS : format === bytes ? { incrs: BYTE_STEPS } : {}),
       ...(hasAccuracy ? [axis(percent, { scale: "share", side: 1, size: 46, grid: { show: false } })] : []),
+      ...(hasMetric ? [axis(short, { scale: "metric", side: 1, grid: { show: false } })] : []),
     ],
     series: [{ label: "round", value: legendValue((round) => Math.round(round).toLocaleString("en")) }, ...series],
     hooks: { setSelect: [select] },
   }, [[], ...lines.map(() => [])], element);
 }
 
-export function drawCharts(data, onSelect) {
-  document.getElementById("loss-title").textContent = data.reward ? "Reward" : "Loss";
+export function drawCharts(data, metric, onSelect) {
+  const has = (key) => data[key].some((value) => value != null);
+  const showsMetric = has("metric") && !has("accuracy");
+  const title = data.reward ? "Reward" : "Loss";
+  document.getElementById("loss-title").textContent = showsMetric ? `${title} and ${metric}` : title;
   for (const [id, [format, all]] of Object.entries(data.reward ? REWARD_CHARTS : CHARTS)) {
     const element = document.getElementById(id);
-    const lines = all.filter(([key]) => data[key].some((value) => value != null));
+    const lines = all.filter(([key]) => has(key));
+    if (id === "loss" && showsMetric) lines.push(["metric", metric, "c2"]);
     const isLog = id === "loss" && isLossLogarithmic(data);
     element.dataset.scale = isLog ? "log" : "linear";
     const look = JSON.stringify([lines, isLog, colour("ink"), element.clientWidth]);

@@ -52,7 +52,7 @@ async function loadRounds() {
       const columns = data.matrix.columns, ends = [columns[0]?.[0], columns.at(-1)?.[1]];
       const text = `Rounds ${ends.map((round) => round?.toLocaleString("en")).join(" to ")}.`;
       byId("range").textContent = columns.length ? `${text} Drag over a chart to zoom in.` : "";
-      drawCharts(data.series, zoom);
+      drawCharts(data.series, data.metric, zoom);
       drawMatrix(data.matrix);
     }
   } finally {

@@ -62,7 +62,7 @@ class SimulatedSites(FeaturePart):
         """Send each peer another extreme value, as this site and in the name of an honest one."""
         harness = self.harness
         for victim in harness.honest:
-            values = {"loss": self._random.choice([-MAX_VALUE, 0.0, MAX_VALUE])}
+            values = {"loss": self._random.choice([-MAX_VALUE, 0.0, MAX_VALUE, None])}
             sites = attacker, self._random.choice(harness.honest)
             drafts = (SiteReport(number, site, values, 2**62) for site in sites)
             reports = tuple(signed(x, harness.run.run_id, key_of(attacker)) for x in drafts)

@@ -1,0 +1,86 @@
+"""What a metric's name says: which kind it is, and whether lower or higher values are better."""
+
+from __future__ import annotations
+
+import math
+import re
+from collections.abc import Iterable, Sequence
+
+_KINDS = {"loss": "loss", "accuracy": "acc|accuracy"}
+_VALIDATION = "e?val|valid|validation|dev"
+_MINIMIZED = (
+    "(log)?loss|err|error|nll|ppl|perplexity|bp[bc]|n?r?msl?e|mae|s?mape|mase|crps|brier|ece"
+    "|wer|cer|eer|f[pn]r|hd|hausdorff|assd|fid"
+)
+_FRACTIONS = (
+    "acc|accuracy|f1|auc|auroc|rocauc|auprc?|m?ap|precision|recall|sensitivity|specificity"
+    "|m?iou|jaccard|dice|dsc|bleu|rouge.*|r2|mcc|kappa|c.?index|concordance|ssim|ndcg|mrr"
+)
+"""Higher is better, up to 1 or to 100 %."""
+_MAXIMIZED = f"{_FRACTIONS}|reward|psnr"
+
+
+def _has_word(name: str, pattern: str) -> bool:
+    return re.search(rf"(?i)(?<![a-z])({pattern})(?![a-z])", name) is not None
+
+
+def validation_metric(names: Iterable[str], kind: str) -> str | None:
+    """Return the shortest name of a validation ``loss`` or ``accuracy``, such as ``eval_loss``."""
+    found = (x for x in names if _has_word(x, _KINDS[kind]) and _has_word(x, _VALIDATION))
+    return min(found, key=len, default=None)
+
+
+def find_metric(names: Iterable[str], wanted: str) -> str | None:
+    """Return the name that is ``wanted``, or else a framework's name for it.
+
+    Example:
+        >>> find_metric(["train_loss", "val/loss"], "loss")
+        'val/loss'
+    """
+    names = list(names)
+    if wanted in names:
+        return wanted
+    return validation_metric(names, wanted) if wanted in _KINDS else None
+
+
+def is_minimized(name: str, mode: str = "auto") -> bool | None:
+    """Return whether lower values are better, or None if neither the mode nor the name says.
+
+    Example:
+        >>> [is_minimized(name) for name in ("val/hd95", "dice_loss", "dice", "score")]
+        [True, True, False, None]
+    """
+    if mode != "auto":
+        return mode == "min"
+    if _has_word(name, _MINIMIZED):
+        return True
+    return False if _has_word(name, _MAXIMIZED) else None
+
+
+def held_out_metrics(names: Iterable[str]) -> list[str]:
+    """Return the names that are not those of a figure on the training data."""
+    return [name for name in names if not _has_word(name, "train|training")]
+
+
+def quality_metric(names: Iterable[str]) -> str | None:
+    """Return the metric that best shows a model's quality, if a name gives its direction.
+
+    Example:
+        >>> quality_metric(["epoch", "train_loss", "macro_f1"])
+        'macro_f1'
+    """
+    names = held_out_metrics(names)
+    usual = (find_metric(names, kind) for kind in _KINDS)
+    others = (name for name in names if is_minimized(name) is not None)
+    return next(filter(None, (*usual, *others)), None)
+
+
+def as_costs(name: str, values: Sequence[float]) -> list[float]:
+    """Convert a metric's values so that lower is better. A fraction becomes what it lacks of 1."""
+    costs = [*values]
+    if not is_minimized(name):
+        costs = [-value for value in values]
+        if _has_word(name, _FRACTIONS):
+            best = 1 if max(values) <= 1 else 100
+            costs = [1 - value / best for value in values]
+    return [cost if math.isfinite(cost) else math.inf for cost in costs]
