@@ -39,6 +39,7 @@ API = {
         "torchbft": "join Swarm RunOver ClassPrior is_judging save_weights Task train",
         "torchbft.pytorch.solo": "local_run SoloNode",
         "torchbft.primitives.site_metrics": "RoundMetrics",
+        "torchbft.pytorch.tuning.own_model": "OwnModel",
     },
     "Framework callbacks": {
         "torchbft.integrations.huggingface": "SwarmCallback",
@@ -71,7 +72,7 @@ API = {
 MEMBERS = {
     "torchbft.Swarm": "state round ledger_round inner_step over batch_index is_replaying batches"
     " begin load_agreed step batch_sampler on_round on_finish site_metrics keep_best keep_round"
-    " score_with audit_with record stop leave",
+    " score_with tune audit_with record stop leave",
     "torchbft.integrations.huggingface.SwarmCallback": "attach",
     "torchbft.integrations.lightning.SwarmCallback": "",
     "torchbft.robust.Rule": "kappa init advance aggregate partial_gram plan_for combine_slice",

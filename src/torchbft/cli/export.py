@@ -61,6 +61,9 @@ def export(
         bool,
         typer.Option("--trust-config", help="Export although the config is unsigned or missing."),
     ] = False,
+    tuned: Annotated[
+        bool, typer.Option("--tuned", help="Export what swarm.tune made of it. That is not signed.")
+    ] = False,
 ) -> None:
     """Export the trained model for PyTorch, transformers or peft.
 
@@ -97,6 +100,7 @@ def export(
     )
     config = form.config
     local = _local_tensors(checkpoint, folders)
+    own_tensors = _tuned_tensors(checkpoint, folders) if tuned else {}
     is_dcp = file_format == ExportFormat.DCP
     targets = _targets(out := out or run_dir / "export", config, is_dcp=is_dcp)
     weights = next(iter(targets))
@@ -108,7 +112,7 @@ def export(
     with report_if_slow(f"writing {weights}"):
         every = [part for _, part in _parts(out, config)]
         models = {
-            path: ExportedModel(checkpoint, part, local, form.constants, every)
+            path: ExportedModel(checkpoint, part, local, form.constants, every, own_tensors)
             for path, part in targets.items()
         }
         check_complete(layout, models.values())
@@ -122,6 +126,7 @@ def export(
         print_status("warning: this is not the final model of a finished run")
     own = [*local] or checkpoint.run.training.local_patterns
     unchecked = [*form.unchecked, *(f"local tensor {name}" for name in own)]
+    unchecked += (f"tuned tensor {name}" for name in own_tensors)
     if form.unchecked:
         whose = f"not verified, and taken from the directory of {member_name(form.folder)}"
         _warn(f"{whose}: {_listed(form.unchecked)}")
@@ -134,13 +139,16 @@ def export(
         "tensors": len(models[weights].entries),
         "run_id": checkpoint.run.run_id.hex(),
         "round": checkpoint.state.round,
-        "root": root,
+        "root": None if own_tensors else root,
+        "tuned_from": root if own_tensors else None,
         "final": checkpoint.is_final,
         "member": member_name(checkpoint.folder),
         "unchecked": unchecked,
     }
     last = checkpoint.state.round - 1
     text = f"wrote {weights}: the model after round {last}, signed root {root}"
+    if own_tensors:
+        text = f"wrote {weights}: a tuned model, which is NOT SIGNED. It began as root {root}"
     for path, part in targets.items() if directories or not config.files else ():
         usage = _LOAD_WITH["dcp" if is_dcp else part.library]
         what = "it" if path == weights else f"its part {path.parent.name!r}"
@@ -171,6 +179,19 @@ def _local_tensors(checkpoint: SignedCheckpoint, folders: list[Path]) -> dict[st
         return found
     print_status(f"warning: {folders[0]} has no saved {patterns[:200]}, so the export lacks them")
     return {}
+
+
+def _tuned_tensors(checkpoint: SignedCheckpoint, folders: list[Path]) -> dict[str, Tensor]:
+    """Return those of the only member in ``folders``. There are none if tuning did not help."""
+    from torchbft.pytorch.tuning.stored import load_tuned
+
+    if len(folders) > 1:
+        what = "each member has its own tuned model"
+        raise ConfigError(what, code="local-needs-member", hint="choose one with --name")
+    folder = folders[0] if folders else checkpoint.folder
+    if not (found := load_tuned(folder, checkpoint.run, checkpoint.state)):
+        print_status("tuning found nothing better, so this is the agreed model")
+    return found
 
 
 def _listed(names: Sequence[str]) -> str:

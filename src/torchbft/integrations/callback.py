@@ -7,6 +7,7 @@ import logging
 import re
 from collections.abc import Callable, Generator, Iterable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, suppress
+from functools import partial
 from itertools import islice
 from pathlib import Path
 from typing import Any
@@ -31,6 +32,8 @@ from torchbft.pytorch.round.evaluation import Measured
 from torchbft.pytorch.round.measurement import Measurement, numbers_in
 from torchbft.pytorch.round.script.visible import with_loss_parameters
 from torchbft.pytorch.session import Swarm, join
+from torchbft.pytorch.tuning.own_model import OwnModel
+from torchbft.pytorch.tuning.search import MAX_STEPS
 
 RESUME_HINT = (
     "remove it: a member resumes from the agreed model in its own directory. To start a new run"
@@ -173,6 +176,27 @@ class BaseSwarmCallback:
         if self.swarm is not None:
             self._scoring(self.swarm)
 
+    def tune(
+        self,
+        train_set: MapStyle | None = None,
+        held_out: MapStyle | None = None,
+        *,
+        max_steps: int = MAX_STEPS,
+    ) -> OwnModel:
+        """After training, return this site's own model, as ``Swarm.tune`` does.
+
+        The default loss is the framework's.
+
+        Args:
+            train_set: As for ``Swarm.tune``.
+            held_out: As for ``Swarm.tune``.
+            max_steps: As for ``Swarm.tune``.
+        """
+        swarm = self._joined()
+        if self._scoring is None:
+            _judge_with_training_loss(swarm, self._describe_step())
+        return swarm.tune(train_set, held_out, max_steps=max_steps)
+
     def stop(self) -> None:
         """Vote to end the run early, as ``Swarm.stop`` does. Training continues until it ends.
 
@@ -267,13 +291,14 @@ class BaseSwarmCallback:
         self._link.enter_context(swarm.holding_link())
         for function, public in self._round_callbacks:
             swarm.on_round(function, public=public)
+        self._describe_step = partial(step, swarm, self._loader)
         if self._scoring is not None:
             self._scoring(swarm)
         elif self.run.screening:
-            _judge_with_training_loss(swarm, step(swarm, self._loader))
+            _judge_with_training_loss(swarm, self._describe_step())
         self._read_state(swarm)
         if swarm.replays.is_audited:
-            swarm.replays.use_step(step(swarm, self._loader))
+            swarm.replays.use_step(self._describe_step())
         if not self._private:
             self._loader = loaders.assigned_loader(swarm, self._loader, self._batch_size)
         else:

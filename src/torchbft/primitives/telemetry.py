@@ -158,7 +158,7 @@ class RoundEnded(Record, frozen=True, tag="round"):
     def due_shares(self, run: RunSpec | None) -> dict[str, float]:
         """Return what each accepted update would get if nobody found a fault in it."""
         listed = run.aggregation.member_weights if run else None
-        return due_shares(listed, self.accepted, self.f, self.steps)
+        return due_shares(listed or None, self.accepted, self.f, self.steps)
 
     def left_out(self, run: RunSpec | None) -> set[str]:
         """Return the authors of the accepted updates that are known to have hardly counted."""

@@ -47,6 +47,7 @@ from torchbft.pytorch.round.attacker import hooked_batch, intercept_updates
 from torchbft.pytorch.round.cycle import Reporters, RoundCycle
 from torchbft.pytorch.round.local_round import LocalRound
 from torchbft.pytorch.round.opener import RoundOpener
+from torchbft.pytorch.round.optimizers.optimizer_state import optimizer_chain
 from torchbft.pytorch.round.script.kept import Stateful
 from torchbft.pytorch.round.script.privacy import without_privacy_wrapper
 from torchbft.pytorch.round.script.state import ScriptState
@@ -72,6 +73,8 @@ class LoopDriver:
     Attributes:
         cycle: The rounds.
         work: Turns a round's steps into an update.
+        optimizers: The script's.
+        first_rates: The learning rate of each of their innermost groups, before any schedule.
         extensions: The features' parts.
         data: Reads a round's batches.
         was_interrupted: An exception has made the member leave before the run's end.
@@ -120,6 +123,7 @@ class LoopDriver:
         self.private = private
         self.folder = residual_folder or folder
         self._hook = hook
+        self.optimizers = optimizers
         self._thread = threading.get_ident()
         self._has_seen_script = replayable
         is_first = ranks.is_first if ranks.size > 1 else share[0] == 0
@@ -135,6 +139,7 @@ class LoopDriver:
             hooks = self._step_hooks = StepHooks()
             on_failure.callback(hooks.close)
             initial = offer_model(model, optimizers, schedulers, run, ranks, folder, warn, hooks)
+            self.first_rates = _first_rates(optimizers)
             with ranks.together():
                 script = ScriptState(
                     run, self.model, optimizers, schedulers, keep or {}, ranks, warn, hooks
@@ -402,10 +407,14 @@ class LoopDriver:
         with closing(self.ranks):
             self.cycle.leave()
 
-    def make_way(self) -> None:
-        """Leave, and free the model and the member's directory for another ``join``."""
+    def finish(self) -> None:
+        """Leave, and stop watching the model and the optimizers."""
         self.leave()
         self._hooks.remove()
+
+    def make_way(self) -> None:
+        """Leave, and free the model and the member's directory for another ``join``."""
+        self.finish()
         if self.cycle.node.link is not None:
             connect.stop_node(self.cycle.node.link)
 
@@ -533,6 +542,12 @@ class LoopDriver:
                 code="left-run",
             )
         self._has_looped = True
+
+
+def _first_rates(optimizers: Sequence[Optimizer]) -> list[float]:
+    """An optimizer that chooses its own rate may have none, which gives 0."""
+    groups = (group for each in optimizers for group in optimizer_chain(each)[-1].param_groups)
+    return [float(group.get("initial_lr") or group.get("lr") or 0.0) for group in groups]
 
 
 def _open_notices(run: RunSpec, peer: str, folder: Path | None, *, is_first: bool) -> Notices:

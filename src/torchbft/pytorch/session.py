@@ -63,6 +63,8 @@ from torchbft.pytorch.round.script.privacy import without_privacy_wrapper
 from torchbft.pytorch.round.script.visible import script_objects, with_loss_parameters
 from torchbft.pytorch.sharding.job_checks import data_share, unwrap
 from torchbft.pytorch.sharding.ranks import Ranks
+from torchbft.pytorch.tuning.own_model import OwnModel, tune
+from torchbft.pytorch.tuning.search import MAX_STEPS
 from torchbft.storage.retention import Mode, load_policy, unknown_direction, update_policy
 from torchbft.tensors.files.state_file import START_FILE as START_FILE
 from torchbft.tensors.layout import StateLayout
@@ -189,6 +191,7 @@ class Swarm:
             keep=keep,
         )
         self._registered: dict[str, Callable[[LoopDriver], None]] = {}
+        self._loss: LossMeasure | None = None
         self._join_again: Callable[[], Swarm] | None = None
         self._adopt(driver)
 
@@ -476,8 +479,8 @@ class Swarm:
         """Judge the members' updates, for screening, credit or stake. Call it before the loop.
 
         Between rounds, the model is evaluated on a few random batches with other weights, and then
-        put back. A self-test after the first batch warns if that cannot work. In other runs this
-        does nothing. In a job of several ranks, call it on all. See ``docs/guides/judging.md``.
+        put back. A self-test after the first batch warns if that cannot work. In other runs only
+        ``tune`` uses it. In a job of several ranks, call it on all. See ``docs/guides/judging.md``.
 
         Args:
             loss_fn: Takes the model and a batch, and returns the mean loss.
@@ -504,11 +507,38 @@ class Swarm:
                     hint="pass data that needs no protection",
                     code="public-without-dataset",
                 )
+            self._loss = how
             if public or not self._driver.cycle.script.is_private:
                 values = _InitialValues(self)
                 self._register(
                     "loss", lambda driver: driver.extensions.use_loss(driver.model, how, values)
                 )
+
+    def tune(
+        self,
+        train_set: MapStyle | None = None,
+        held_out: MapStyle | None = None,
+        *,
+        max_steps: int = MAX_STEPS,
+    ) -> OwnModel:
+        """Return this site's own model: a copy of the agreed one, tuned on its data.
+
+        Call it after the loop. It trains with the loss of ``score_with`` and the run's optimizer,
+        and stops when the held-out loss no longer falls. Unless that loss is clearly lower, the
+        copy keeps the agreed weights. It logs which, with both losses. The agreed model stays as
+        it is, and ``torchbft export --tuned`` writes the tuned one.
+
+        Args:
+            train_set: A map-style dataset. By default, the one that the loop has read.
+            held_out: Samples to stop by, in the same form. By default a fifth of ``train_set``,
+                which shows less of a gain because the agreed model has trained on it.
+            max_steps: The most optimizer steps.
+
+        Raises:
+            MisuseError: The run is in progress, there is no loss or no dataset, or the member has
+                several processes or differential privacy.
+        """
+        return tune(self._driver, self._loss, train_set, held_out, max_steps)
 
     def audit_with(
         self,

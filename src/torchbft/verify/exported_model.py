@@ -48,6 +48,7 @@ class ExportedModel:
         local: One member's local tensors.
         constants: The constants that the config names.
         adapters: The configs of all adapters, whose tensors are not base weights.
+        tuned: Tensors that take the place of agreed or local ones. The file then has no root.
 
     Attributes:
         entries: The tensors by key, in the model's dtypes.
@@ -65,7 +66,9 @@ class ExportedModel:
         local: Mapping[str, Tensor],
         constants: Mapping[str, Tensor] = {},
         adapters: Iterable[ModelConfig] = (),
+        tuned: Mapping[str, Tensor] = {},
     ) -> None:
+        self._is_tuned = bool(tuned)
         self._checkpoint, self._root = checkpoint, checkpoint.state.root()
         self._config = config = config or PLAIN
         _check_local(local, checkpoint.state.layout)
@@ -73,6 +76,7 @@ class ExportedModel:
         self.names = set(sources.values()) - local.keys()
         found = {name: TensorEntry.of(tensor) for name, tensor in local.items()}
         found |= {name: self._entry(name) for name in sorted(self.names)}
+        found |= _tuned_entries(tuned, found)
         self.entries = {key: found[name] for key, name in sources.items()}
         _require(config.constants.values(), constants)
         for key, name in config.constants.items():
@@ -150,7 +154,7 @@ class ExportedModel:
             **self._config.metadata,
             "format": "pt",
             "torchbft_run_id": self._checkpoint.run.run_id.hex(),
-            "torchbft_root": self._root.hex(),
+            "torchbft_tuned_from" if self._is_tuned else "torchbft_root": self._root.hex(),
         }
 
         def fill(temporary: Path) -> None:
@@ -180,6 +184,19 @@ def check_complete(layout: StateLayout, models: Iterable[ExportedModel]) -> None
             code="export-incomplete",
             hint=f"several adapters need a directory as --out. Otherwise {_OTHER_CONFIG}",
         )
+
+
+def _tuned_entries(
+    tuned: Mapping[str, Tensor], agreed: Mapping[str, TensorEntry]
+) -> dict[str, TensorEntry]:
+    """Return the tuned tensors among those of one file, in the same dtypes."""
+    entries = {}
+    for name in tuned.keys() & agreed.keys():
+        if tuple(tuned[name].shape) != tuple(agreed[name].shape):
+            what = f"the tuned tensor {name!r:.200} has another shape than the model's"
+            raise DecodeError(what, code="tuned-mismatch", hint="tune again, or omit --tuned")
+        entries[name] = TensorEntry.of(tuned[name].to(agreed[name].dtype))
+    return entries
 
 
 def _check_local(names: Iterable[str], layout: StateLayout) -> None:

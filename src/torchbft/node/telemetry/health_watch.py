@@ -54,7 +54,7 @@ class HealthWatch:
     def add_metrics(self, round_: int, values: Mapping[str, float | None]) -> None:
         """Take note of this member's named metrics."""
         finite = {name: value for name, value in values.items() if value is not None}
-        self._metrics[round_] = self._metrics.get(round_, {}) | finite
+        self._metrics[round_] = {**self._metrics.get(round_, {}), **finite}
         _keep_first_and_latest(self._metrics)
 
     def health(self) -> Health | None:

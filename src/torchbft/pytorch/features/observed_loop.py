@@ -69,6 +69,8 @@ class ObservedLoop(TrainingObserver):
         objects: What the loss may change besides the model. An integration adds its own.
         why_no_loss: An integration's reason for not supplying its framework's loss.
         preview: Returns some batches of training's loader, whose position stays as it is.
+        training: The data that training reads, as far as it is known.
+        reads_whole_dataset: Training may read any sample of that dataset.
         has_trained: A batch has ended.
         first_module: The outermost module of the first forward pass that had a backward pass,
             unless that was compiled.
@@ -89,7 +91,8 @@ class ObservedLoop(TrainingObserver):
         self._model = model
         self._ranks = ranks
         self._hooks: ActivityHooks | None = None
-        self._training = DataChoice()
+        self.training = DataChoice()
+        self.reads_whole_dataset = False
         self._recent: RecentBatches | None = None
         self._wanted: DataChoice | None = None
         self.objects = [kept for kept in keep.values() if not is_data_source(kept)]
@@ -150,7 +153,8 @@ class ObservedLoop(TrainingObserver):
 
     def note_dataset(self, training: DataChoice) -> None:
         """Note that training may read any sample of a dataset."""
-        self._training = training
+        self.training = training
+        self.reads_whole_dataset = True
 
     def note_source(self, source: Any, options: ReadOptions) -> None:
         """Note the arguments of ``Swarm.batches``."""
@@ -165,8 +169,9 @@ class ObservedLoop(TrainingObserver):
     def note_loader(self, loader: Any, collate: Collate = None) -> None:
         """Note that training reads a loader or a stream. Pass each batch to ``note_batch``."""
         dataset, own_collate = dataset_and_collate(loader)
-        self._training = DataChoice(dataset, own_collate or collate, loader_batch_size(loader))
-        if not reads_whole_dataset(loader, self._ranks):
+        self.training = DataChoice(dataset, own_collate or collate, loader_batch_size(loader))
+        self.reads_whole_dataset = reads_whole_dataset(loader, self._ranks)
+        if not self.reads_whole_dataset:
             self._recent = RecentBatches(self._batch_size)
 
     def note_epoch(self, loader: Any) -> None:
@@ -202,7 +207,7 @@ class ObservedLoop(TrainingObserver):
         A loss that comes with a dataset may have been written for default collation.
         """
         wanted = self._wanted or DataChoice()
-        training = self._training
+        training = self.training
         size = wanted.batch_size or self._batch_size
         if wanted.dataset is not None and not is_map_style(wanted.dataset):
             return [BatchFunction(wanted.dataset, size)]
@@ -219,11 +224,11 @@ class ObservedLoop(TrainingObserver):
 
     @property
     def _batch_size(self) -> int:
-        return self._training.batch_size or self._run.training.batch_size // self._ranks
+        return self.training.batch_size or self._run.training.batch_size // self._ranks
 
     def _is_trainings(self, wanted: DataChoice) -> bool:
-        own = self._training.dataset
+        own = self.training.dataset
         is_same = wanted.dataset is (own.dataset if isinstance(own, MemberPart) else own)
         return wanted.dataset is None or (
-            is_same and wanted.collate in (None, self._training.collate)
+            is_same and wanted.collate in (None, self.training.collate)
         )

@@ -129,8 +129,8 @@ class RunHistory:
             names = dict.fromkeys(name for own in chain(*tables.values()) for name in own)
             others = [name for name in held_out_metrics(names) if not find_metric([name], "loss")]
             self.metric = quality_metric(others) or next(iter(others), "")
-        for number, found in tables.items():
-            self._metrics[number] = median(own.get(self.metric) for own in found)
+        for number, sites in tables.items():
+            self._metrics[number] = median(own.get(self.metric) for own in sites)
 
     def add_members(self, names: tuple[str, ...]) -> None:
         """Give each new name a row in the matrix."""

@@ -68,7 +68,7 @@ class LeftOutWatch:
         if is_rejected or self._me not in accepted:
             return ""
         self._rounds += 1
-        due = due_shares(self._run.aggregation.member_weights, accepted, f, steps)
+        due = due_shares(self._run.aggregation.member_weights or None, accepted, f, steps)
         self._reasons.append(self._reason(advanced, due[self._me]))
         found = Counter(filter(None, self._reasons))
         is_notable = is_usually_left_out(found.total(), len(self._reasons))

@@ -1,0 +1,156 @@
+"""Tune a member's model after its run, with the loss, data and optimizers of that run."""
+
+from __future__ import annotations
+
+import copy
+import logging
+from collections.abc import Iterator, Sequence
+from contextlib import ExitStack, contextmanager
+from dataclasses import dataclass
+
+import torch
+from torch import Tensor, nn
+from torch.optim import Optimizer
+
+from torchbft.primitives.console import report_if_slow
+from torchbft.primitives.errors import MisuseError
+from torchbft.pytorch.data import Batch, MapStyle, is_map_style
+from torchbft.pytorch.driver import LoopDriver
+from torchbft.pytorch.features.extension import LossMeasure
+from torchbft.pytorch.features.observed_loop import DataChoice
+from torchbft.pytorch.loading.recent_batches import copy_batch
+from torchbft.pytorch.loading.rehearsal import own_data
+from torchbft.pytorch.round.optimizers.optimizer_state import optimizer_chain
+from torchbft.pytorch.tuning.samples import Samples
+from torchbft.pytorch.tuning.search import load_tensors, search
+from torchbft.pytorch.tuning.stored import save_tuned
+
+RATE_SHARE = 0.3
+"""The share of the run's learning rate. One site's gradients are noisier than all of theirs."""
+
+_log = logging.getLogger(__name__)
+
+
+@dataclass(frozen=True)
+class OwnModel:
+    """A site's model after ``Swarm.tune``. Its text says whether tuning helped.
+
+    Attributes:
+        model: A copy of the agreed model, with the tuned weights if they are better. It shares the
+            frozen parameters with the agreed one.
+        is_tuned: Whether they are. Such a model is not signed.
+        steps: The steps that gave the lowest held-out loss.
+        agreed_loss: The agreed model's loss on the held-out samples.
+        tuned_loss: The lowest that tuning has reached there.
+    """
+
+    model: nn.Module
+    is_tuned: bool
+    steps: int
+    agreed_loss: float
+    tuned_loss: float
+
+    def __str__(self) -> str:
+        losses = f"{self.agreed_loss:.4g} with the agreed model and {self.tuned_loss:.4g}"
+        if self.is_tuned:
+            return f"tuned for {self.steps} steps: the held-out loss is {losses} with the tuned one"
+        noise = ", which is within the noise" if self.tuned_loss < self.agreed_loss else ""
+        return f"kept the agreed model: the held-out loss is {losses} at best after tuning{noise}"
+
+
+def tune(
+    driver: LoopDriver,
+    how: LossMeasure | None,
+    train_set: MapStyle | None,
+    held_out: MapStyle | None,
+    max_steps: int,
+) -> OwnModel:
+    """See ``Swarm.tune``. ``how`` is what ``score_with`` got."""
+    _check(driver, max_steps)
+    if how is None:
+        why = driver.observed.why_no_loss or "it has no loss"
+        raise _cannot_tune(why, "call score_with(loss_fn) first")
+    data = _training_data(driver, train_set)
+    training, held = _samples(data, how, held_out)
+    driver.finish()
+    model = driver.model
+    device = next(model.parameters()).device
+
+    def loss(batch: Batch) -> Tensor | float:
+        with ExitStack() as stack:
+            for kind, dtype in driver.observed.autocast.items():
+                stack.enter_context(torch.autocast(kind, dtype))
+            return how.loss(model, copy_batch(batch, device))
+
+    batch_size = data.batch_size or driver.run.training.batch_size
+    with _slower(driver.optimizers, driver.first_rates) as optimizers, report_if_slow("tuning"):
+        found = search(model, loss, optimizers, training, held, batch_size, max_steps)
+    if driver.folder is not None:
+        save_tuned(driver.folder, driver.run, driver.cycle.state, found.weights)
+    tuned = _copy_of(model)
+    load_tensors(tuned, found.weights)
+    own = OwnModel(tuned, bool(found.weights), found.steps, found.agreed_loss, found.tuned_loss)
+    _log.warning("%s", own)
+    return own
+
+
+def _cannot_tune(why: str, hint: str) -> MisuseError:
+    return MisuseError(f"this member cannot tune: {why}", where="tune", hint=hint, code="no-tuning")
+
+
+def _check(driver: LoopDriver, max_steps: int) -> None:
+    if not (driver.cycle.over or driver.cycle.phase.has_left):
+        raise _cannot_tune("its run is still in progress", "call tune after the loop")
+    if driver.cycle.script.is_private:
+        hint = "train a copy with your own private optimizer, whose accountant counts the steps"
+        raise _cannot_tune("it trains with differential privacy, and tuning adds no noise", hint)
+    if driver.ranks.size > 1:
+        hint = "once the run has finished, start the script again as one process"
+        raise _cannot_tune(f"it has {driver.ranks.size} processes", hint)
+    if not (isinstance(max_steps, int) and max_steps >= 1):
+        raise _cannot_tune(f"max_steps is {max_steps!r}", "pass an integer of at least 1")
+
+
+def _training_data(driver: LoopDriver, train_set: MapStyle | None) -> DataChoice:
+    data = driver.observed.training
+    if train_set is None and not driver.observed.reads_whole_dataset:
+        why = "its loop reads a stream, its own batches, or only a part of a dataset"
+        raise _cannot_tune(why, "pass a map-style dataset as train_set")
+    return data if train_set is None else data._replace(dataset=own_data(train_set))
+
+
+def _samples(data: DataChoice, how: LossMeasure, held_out: MapStyle | None) -> tuple[Samples, ...]:
+    """Return the samples to train on, and those to stop by."""
+    for name, given in (("train_set", data.dataset), ("held_out", held_out)):
+        if given is not None and not (is_map_style(given) and len(given)):
+            what = f"{name} is a {type(given).__name__} without samples to index"
+            raise _cannot_tune(what, "pass a map-style dataset")
+    training = Samples.all_of(data.dataset, data.collate)
+    if held_out is None:
+        return training.split()
+    return training, Samples.all_of(held_out, how.collate or data.collate)
+
+
+@contextmanager
+def _slower(optimizers: Sequence[Optimizer], rates: Sequence[float]) -> Iterator[list[Optimizer]]:
+    """Yield the innermost optimizers at a constant rate. A schedule may have ended at 0."""
+    inner = [optimizer_chain(optimizer)[-1] for optimizer in optimizers]
+    groups = [group for optimizer in inner for group in optimizer.param_groups]
+    with ExitStack() as stack:
+        for group, rate in zip(groups, rates, strict=False):
+            if rate:
+                stack.callback(group.update, lr=group["lr"])
+                group["lr"] = RATE_SHARE * rate
+        yield inner
+
+
+def _copy_of(model: nn.Module) -> nn.Module:
+    """Share the frozen parameters, and objects such as loggers, which may not allow a copy."""
+    shared: dict[int, object] = {id(x): x for x in model.parameters() if not x.requires_grad}
+    for module in model.modules():
+        for value in vars(module).values():
+            if isinstance(value, Tensor):
+                shared[id(value)] = value.detach().clone()  # it may be the result of a forward pass
+            elif not (callable(value) or isinstance(value, dict | list | tuple | set)):
+                shared[id(value)] = value
+    return copy.deepcopy(model, shared)

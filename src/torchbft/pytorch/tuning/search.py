@@ -1,0 +1,141 @@
+"""Train a model for as long as that lowers its held-out loss."""
+
+from __future__ import annotations
+
+import math
+import statistics
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import ExitStack, contextmanager
+from dataclasses import dataclass
+
+import torch
+from torch import Tensor, nn
+from torch.optim import Optimizer
+
+from torchbft.pytorch.data import Batch
+from torchbft.pytorch.judging import judging
+from torchbft.pytorch.randomness import seeding
+from torchbft.pytorch.tuning.samples import Samples
+from torchbft.tensors.layout import named_tensors
+
+MAX_STEPS = 200
+CHECKS = 20
+"""The held-out loss is measured so often in ``MAX_STEPS``."""
+PATIENCE = 4
+"""Tuning stops after so many measurements without a new best."""
+STANDARD_ERRORS = 1.0
+"""The best of many measurements is lucky, so its gain must exceed so many standard errors."""
+
+Weights = dict[str, Tensor]
+
+
+@dataclass(frozen=True)
+class Search:
+    """What tuning has found.
+
+    Attributes:
+        weights: The tensors that training can change, on the CPU. Empty unless they are better.
+        steps: How many gave the lowest held-out loss.
+        agreed_loss: The held-out loss before tuning.
+        tuned_loss: The lowest after it.
+    """
+
+    weights: Weights
+    steps: int
+    agreed_loss: float
+    tuned_loss: float
+
+
+def search(
+    model: nn.Module,
+    loss: Callable[[Batch], Tensor | float],
+    optimizers: Sequence[Optimizer],
+    training: Samples,
+    held_out: Samples,
+    batch_size: int,
+    max_steps: int = MAX_STEPS,
+) -> Search:
+    """Tune a model, and put it back as it was. A framework's loss knows no other model."""
+    batches = training.endless(batch_size)
+    parts = held_out.parts(batch_size)
+    interval = math.ceil(max_steps / CHECKS)
+    with _restoring(model):
+        before = _losses(model, loss, parts)
+        best = Search({}, 0, _mean(before), math.inf)
+        for step in range(1, max_steps + 1):
+            _take_step(model, loss, optimizers, next(batches))
+            if step % interval and step < max_steps:
+                continue
+            after = _losses(model, loss, parts)
+            if _mean(after) < best.tuned_loss:
+                weights = changing_tensors(model) if _is_better(before, after) else {}
+                best = Search(weights, step, best.agreed_loss, _mean(after))
+            elif step >= best.steps + PATIENCE * interval:
+                break
+    return best
+
+
+def changing_tensors(model: nn.Module) -> Weights:
+    """Return copies on the CPU of the trained parameters and of the buffers."""
+    return {
+        name: tensor.detach().to("cpu", copy=True)
+        for name, tensor in named_tensors(model).items()
+        if tensor.requires_grad or not isinstance(tensor, nn.Parameter)
+    }
+
+
+@torch.no_grad()
+def load_tensors(model: nn.Module, weights: Weights) -> None:
+    """Overwrite the tensors that ``changing_tensors`` has named."""
+    live = named_tensors(model)
+    for name, values in weights.items():
+        live[name].copy_(values)
+
+
+@contextmanager
+def _restoring(model: nn.Module) -> Iterator[None]:
+    with ExitStack() as stack:
+        stack.callback(load_tensors, model, changing_tensors(model))
+        stack.callback(model.zero_grad)
+        for module in model.modules():
+            stack.callback(setattr, module, "training", module.training)
+        stack.enter_context(judging())
+        stack.enter_context(seeding(0, ()))
+        yield
+
+
+@torch.enable_grad()
+def _take_step(
+    model: nn.Module,
+    loss: Callable[[Batch], Tensor | float],
+    optimizers: Sequence[Optimizer],
+    batch: Batch,
+) -> None:
+    model.train()
+    model.zero_grad()
+    value = loss(batch)
+    if isinstance(value, Tensor) and value.requires_grad and value.isfinite():
+        torch.autograd.backward(value)
+        for optimizer in optimizers:
+            optimizer.step()
+
+
+@torch.no_grad()
+def _losses(
+    model: nn.Module, loss: Callable[[Batch], Tensor | float], parts: Sequence[Batch]
+) -> list[float]:
+    model.eval()
+    return [float(loss(part)) for part in parts]
+
+
+def _mean(losses: Sequence[float]) -> float:
+    """A masked loss is NaN on a part that has nothing to predict."""
+    return statistics.fmean([loss for loss in losses if not math.isnan(loss)] or [math.inf])
+
+
+def _is_better(before: Sequence[float], after: Sequence[float]) -> bool:
+    gains = [old - new for old, new in zip(before, after, strict=True) if math.isfinite(old)]
+    if len(gains) < 2 or not all(map(math.isfinite, gains)):
+        return False
+    error = statistics.stdev(gains) / math.sqrt(len(gains))
+    return statistics.fmean(gains) > STANDARD_ERRORS * error
