@@ -9,8 +9,8 @@ Debian's dataset-fashion-mnist.
 
 A figure is a site's held-out quality in points out of 100. torchbft has the defaults for private
 data. All methods have the same optimizer, rate, steps and class prior. Under attack, each site is
-the attacker on one of four seeds. The defaults were chosen on seeds below 10, and without the job
-``survival``.
+the attacker on one of four seeds. A tuned model is what ``Swarm.tune`` gives a site after the run.
+The defaults were chosen on seeds below 10, and without the job ``survival``.
 
 Each run is stored as it ends, so an interrupted benchmark resumes.
 """
@@ -52,8 +52,8 @@ def main() -> None:
     cases = [case for name in names for case in plan.cases(name, is_short=given.short)]
     directory = str(given.data or "")
     calls = [(*case, directory if case.job == "hospitals" else "") for case in cases]
-    qualities = dict(zip(cases, Results(given.results, given.jobs).map(play, calls), strict=True))
-    found = {name: summary.summarize(name, qualities) for name in names}
+    results = dict(zip(cases, Results(given.results, given.jobs).map(play, calls), strict=True))
+    found = {name: summary.summarize(name, results) for name in names}
     print(json.dumps(found) if given.json else summary.tables(found))
 
 

@@ -11,7 +11,7 @@ from collections.abc import Sequence
 from functools import partial
 
 import torch
-from torch import Tensor, nn
+from torch import Tensor
 
 from parts.arena.runs import Member
 from parts.sites.job import SiteWorkload
@@ -28,10 +28,8 @@ from torchbft.tensors.state import AgreedState
 from torchbft.tensors.update import Update
 
 
-def train(
-    workload: SiteWorkload, members: Sequence[Member], seed: int, last_factor: float
-) -> nn.Module:
-    """Return the closing round's model. The last member multiplies its updates by a factor."""
+def train(workload: SiteWorkload, members: Sequence[Member], seed: int, last_factor: float) -> None:
+    """Give the first member the closing round's model. The last multiplies its updates."""
     names = local_run(len(members)).members
     settings = RunSettings(rounds=workload.rounds, gossip=Gossip("complete", rule=NEW_GOSSIP_RULE))
     run = settings.draft("sites", bytes(32), names, Data(mode="private"))
@@ -56,7 +54,6 @@ def train(
     closed = GossipReplica(config, start, get_codec("float32"), OuterSGD(1.0))
     closed.apply(_update(start, change_D))
     closed.state.load_into(members[0].model)
-    return members[0].model
 
 
 def _update(state: AgreedState, values_D: Tensor) -> Update:

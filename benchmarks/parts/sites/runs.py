@@ -7,12 +7,12 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from dataclasses import replace
-from itertools import combinations
+from functools import partial
+from itertools import combinations, cycle
 from statistics import fmean
 from typing import Any
 
 import torch
-from torch import nn
 from torch.nn.utils import parameters_to_vector, vector_to_parameters
 from torch.utils.data import TensorDataset
 
@@ -21,6 +21,10 @@ from parts.sites import gossip, jobs
 from parts.sites.job import PreparedJob, SiteWorkload
 from parts.sites.jobs import SITES
 from torchbft import robust
+from torchbft.pytorch.classes.hook import lacks_a_class
+from torchbft.pytorch.tuning.own_model import RATE_SHARE
+from torchbft.pytorch.tuning.samples import Samples
+from torchbft.pytorch.tuning.search import load_tensors, search
 from torchbft.tensors.compression.reader import PayloadReader
 
 WRONG_LABELS = "wrong_labels"
@@ -30,6 +34,8 @@ BLIND_ATTACKS = (WRONG_LABELS, REVERSE)
 ATTACKS = (*BLIND_ATTACKS, "shunning", "descending", "erasing")
 WORST_PAIR = "worst_pair"
 REVERSAL = 3.0
+TUNED = {"torchbft": "torchbft_tuned", "fedavg": "fedavg_tuned"}
+"""The methods after which each site tunes the model, and the names of the results."""
 
 Qualities = list[float | None]
 """Each site's held-out quality, or None for the attacker."""
@@ -37,6 +43,12 @@ Qualities = list[float | None]
 
 class _SiteArena(Arena):
     """A site with wrong labels sends what it has trained, and defends that as a judge."""
+
+    def members(self) -> list[Member]:
+        """Return the members, with the agreed model."""
+        for member in self._members.values():
+            self.state.load_into(member.model)
+        return [*self._members.values()]
 
     def _new_member(self, index: int, data: TensorDataset) -> Member:
         return self._workload.member(self._match.seed, index)
@@ -49,24 +61,24 @@ def _members(workload: SiteWorkload, seed: int) -> list[Member]:
     return [workload.member(seed, index) for index in range(len(workload.datasets))]
 
 
-def _alone(workload: SiteWorkload, seed: int, attack: str) -> list[nn.Module]:
+def _alone(workload: SiteWorkload, seed: int, attack: str) -> list[Member]:
     members = _members(workload, seed)
     for member in members:
         member.train(workload.rounds * workload.inner_steps)
-    return [member.model for member in members]
+    return members
 
 
-def _pooled(workload: SiteWorkload, seed: int, attack: str) -> list[nn.Module]:
+def _pooled(workload: SiteWorkload, seed: int, attack: str) -> list[Member]:
     """One machine has all the data, and a batch as large as all the sites' together."""
     larger = replace(workload, batch_size=SITES * workload.batch_size)
     member = Member(larger, seed, 0, workload.train_set)
     member.train(workload.rounds * workload.inner_steps)
-    return [member.model] * SITES
+    return [member]
 
 
 def _fedavg(
     workload: SiteWorkload, seed: int, attack: str, *, has_krum: bool = False
-) -> list[nn.Module]:
+) -> list[Member]:
     """Weight the sites by their samples. Multi-Krum first drops one, as Flower's does."""
     members = _members(workload, seed)
     krum = robust.get("multi_krum(variant=allouah)")
@@ -84,14 +96,14 @@ def _fedavg(
         weights_D = weights_D + sizes_N / sizes_N.sum() @ updates_ND
         for member in members:
             vector_to_parameters(weights_D.clone(), member.model.parameters())
-    return [member.model for member in members]
+    return members
 
 
-def _multi_krum(workload: SiteWorkload, seed: int, attack: str) -> list[nn.Module]:
+def _multi_krum(workload: SiteWorkload, seed: int, attack: str) -> list[Member]:
     return _fedavg(workload, seed, attack, has_krum=True)
 
 
-def _torchbft(workload: SiteWorkload, seed: int, attack: str, **tables: Any) -> list[nn.Module]:
+def _torchbft(workload: SiteWorkload, seed: int, attack: str, **tables: Any) -> list[Member]:
     """The defaults for private data. Fewer than four members have f = 0, and do not screen."""
     count = len(workload.datasets)
     setting = Setting("", count, "compact", None, is_private=True)
@@ -99,19 +111,21 @@ def _torchbft(workload: SiteWorkload, seed: int, attack: str, **tables: Any) -> 
     arena = _SiteArena(Match(setting, seed, attack, is_screened), workload, **tables)
     for _ in range(workload.rounds):
         arena.play_round(is_measured=False)
-    return [arena.model] * SITES
+    return arena.members()
 
 
-def _trusting(workload: SiteWorkload, seed: int, attack: str) -> list[nn.Module]:
+def _trusting(workload: SiteWorkload, seed: int, attack: str) -> list[Member]:
     """``--trust-all``, with each site's samples as its ``--member-weight``."""
     weights = {f"peer-{index:02d}": len(data) for index, data in enumerate(workload.datasets)}
     aggregation = {"codec": "compact", "member_weights": weights}
     return _torchbft(workload, seed, attack, f=0, aggregation=aggregation)
 
 
-def _gossip(workload: SiteWorkload, seed: int, attack: str) -> list[nn.Module]:
+def _gossip(workload: SiteWorkload, seed: int, attack: str) -> list[Member]:
     factor = -REVERSAL if attack == REVERSE else 1.0
-    return [gossip.train(workload, _members(workload, seed), seed, factor)] * SITES
+    members = _members(workload, seed)
+    gossip.train(workload, members, seed, factor)
+    return members[:1]
 
 
 METHODS = {
@@ -123,27 +137,57 @@ METHODS = {
     "trusting": _trusting,
     "gossip": _gossip,
 }
+"""Each returns the trained members. If they are fewer than the sites, all have the same model."""
 
 
-def play(name: str, prior: str, method: str, attack: str, seed: int, data: str = "") -> Qualities:
-    """Return each site's quality. ``HONEST_ALONE`` and ``WORST_PAIR`` count as attacks."""
+def _tune(workload: SiteWorkload, member: Member) -> None:
+    """Do what ``Swarm.tune`` does by default."""
+    if lacks_a_class(member.model):
+        return
+    for group in member.optimizer.param_groups:
+        group["lr"] *= RATE_SHARE
+    training, held_out = Samples.all_of(member.data, None).split()
+    loss = partial(workload.loss, member.model)
+    found = search(member.model, loss, [member.optimizer], training, held_out, workload.batch_size)
+    load_tensors(member.model, found.weights)
+
+
+def play(
+    name: str, prior: str, method: str, attack: str, seed: int, data: str = ""
+) -> dict[str, Qualities]:
+    """Return each site's quality with a method, and after tuning if it has a name in ``TUNED``.
+
+    ``HONEST_ALONE`` and ``WORST_PAIR`` count as attacks.
+    """
     job = jobs.load(name, seed, data)
     attacker = seed % SITES
     honest = [index for index in range(SITES) if index != attacker]
     if attack == WRONG_LABELS:
         job = job.with_wrong_labels(attacker)
     prepared = PreparedJob(job, prior)
+    everyone = [*honest, attacker]
+    measured = everyone if attack == NO_ATTACK else honest
 
-    def qualities(members: Sequence[int], played: str) -> Qualities:
-        models = METHODS[method](prepared.workload(members), seed, played)
+    def qualities(members: Sequence[Member]) -> Qualities:
         found: Qualities = [None] * SITES
-        for place, index in enumerate(honest if attack != NO_ATTACK else members):
-            found[index] = prepared.quality(models[place], index)
+        for index, member in zip(measured, cycle(members)):
+            found[index] = prepared.quality(member.model, index)
         return found
 
+    def without_attacker(sites: Sequence[int]) -> Qualities:
+        return qualities(METHODS[method](prepared.workload(sites), seed, NO_ATTACK))
+
     if attack == WORST_PAIR:
-        pairs = (qualities(pair, NO_ATTACK) for pair in combinations(honest, 2))
-        return min(pairs, key=lambda found: fmean(x for x in found if x is not None))
+        pairs = map(without_attacker, combinations(honest, 2))
+        return {method: min(pairs, key=lambda found: fmean(x for x in found if x is not None))}
     if attack == HONEST_ALONE:
-        return qualities(honest, NO_ATTACK)
-    return qualities([*honest, attacker], attack)
+        return {method: without_attacker(honest)}
+
+    workload = prepared.workload(everyone)
+    members = METHODS[method](workload, seed, attack)
+    results = {method: qualities(members)}
+    if method in TUNED:
+        for member in members[: len(measured)]:
+            _tune(workload, member)
+        results[TUNED[method]] = qualities(members)
+    return results

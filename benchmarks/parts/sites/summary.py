@@ -11,21 +11,25 @@ from typing import Any
 from parts.arena.runs import HONEST_ALONE, NO_ATTACK
 from parts.sites.job import BALANCED, NO_PRIOR
 from parts.sites.plan import Case, usual_prior
-from parts.sites.runs import ATTACKS, BLIND_ATTACKS, WORST_PAIR, WRONG_LABELS, Qualities
+from parts.sites.runs import ATTACKS, BLIND_ATTACKS, TUNED, WORST_PAIR, WRONG_LABELS, Qualities
 
 CLEAR_GAP = 2.0
 """The points by which pooled data must beat training alone, for a share of that gap to be given."""
+STANDARD_ERRORS = 2.0
+"""A site's mean difference from training alone is noise up to so many standard errors."""
+OWN_MODEL = TUNED["torchbft"]
 
 Summary = dict[str, Any]
 _BySeed = dict[int, Qualities]
 
 
-def summarize(job: str, qualities: Mapping[Case, Qualities]) -> Summary:
+def summarize(job: str, results: Mapping[Case, Mapping[str, Qualities]]) -> Summary:
     """Return a job's figures. ``runs`` has those of each PRIOR/METHOD/ATTACK."""
     groups: dict[str, _BySeed] = defaultdict(dict)
-    for case, found in qualities.items():
+    for case, by_method in results.items():
         if case.job == job:
-            groups[f"{case.prior}/{case.method}/{case.attack}"][case.seed] = found
+            for method, found in by_method.items():
+                groups[f"{case.prior}/{method}/{case.attack}"][case.seed] = found
     runs = {name: _averages(by_seed) for name, by_seed in groups.items()}
     prior = usual_prior(job)
     alone, pooled, ours = (
@@ -37,6 +41,11 @@ def summarize(job: str, qualities: Mapping[Case, Qualities]) -> Summary:
         "runs": runs,
         "gap_closed": (ours - alone) / (pooled - alone) if pooled - alone >= CLEAR_GAP else None,
         "most_lost_to_wrong_labels": _most_lost(honest, mislabelled),
+        "worse_than_alone": {
+            f"{method}/{attack}": _worse_than_alone(groups, prior, method, attack)
+            for method in ("torchbft", OWN_MODEL)
+            for attack in (NO_ATTACK, *ATTACKS)
+        },
     }
 
 
@@ -60,12 +69,36 @@ def _mean(values: Sequence[float | None]) -> float | None:
 
 def _most_lost(honest: _BySeed, attacked: _BySeed) -> float:
     """Return the largest mean loss of a site, over the seeds on which it is honest."""
+    return max(map(fmean, _losses(honest, attacked).values()))
+
+
+def _losses(reference: _BySeed, compared: _BySeed) -> dict[int, list[float]]:
+    """Return what each site loses against a reference, for each seed on which it is honest."""
     losses = defaultdict(list)
-    for seed, found in attacked.items():
+    for seed, found in compared.items():
         for site, quality in enumerate(found):
             if quality is not None:
-                losses[site].append(honest[seed][site] - quality)
-    return max(map(fmean, losses.values()))
+                losses[site].append(reference[seed][site] - quality)
+    return losses
+
+
+def _worse_than_alone(
+    groups: Mapping[str, _BySeed], prior: str, method: str, attack: str
+) -> dict[int, float] | None:
+    """Return the mean loss of each site that loses beyond the noise, or None for a single seed.
+
+    The noise is measured without an attacker, or an erratic attack would excuse itself.
+    """
+    alone = groups[f"{prior}/alone/{NO_ATTACK}"]
+    if len(alone) < 2:
+        return None
+    unattacked = _losses(alone, groups[f"{prior}/{method}/{NO_ATTACK}"])
+    found = {}
+    for site, losses in sorted(_losses(alone, groups[f"{prior}/{method}/{attack}"]).items()):
+        error = stdev(unattacked[site]) / math.sqrt(len(losses))
+        if fmean(losses) > STANDARD_ERRORS * error:
+            found[site] = fmean(losses)
+    return found
 
 
 def tables(summaries: Mapping[str, Summary]) -> str:
@@ -96,10 +129,18 @@ def _rows(job: str, summary: Summary) -> Iterator[tuple[str, dict[str, str]]]:
     yield "No attacker", row
 
     row = {"job": job}
-    for method in methods[:5]:
+    for method in (*methods[:5], *TUNED.values()):
         sites = runs[f"{usual}/{method}/{NO_ATTACK}"]["sites"]
         row[method] = " ".join(f"{site:.1f}" for site in sites)
     yield "No attacker: each site", row
+
+    for method in ("torchbft", OWN_MODEL):
+        row = {"job": job}
+        for attack in (NO_ATTACK, *ATTACKS):
+            worse = summary["worse_than_alone"][f"{method}/{attack}"]
+            losses = (f"{site + 1}: {loss:.1f}" for site, loss in (worse or {}).items())
+            row[attack] = "needs more seeds" if worse is None else ", ".join(losses)
+        yield f"{method}: the sites that end worse than alone, and by how much", row
 
     if usual != NO_PRIOR:
         row = {"job": job}

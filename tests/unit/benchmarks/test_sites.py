@@ -31,10 +31,10 @@ def test_the_fedavg_reference_equals_the_products_preset():
         "aggregation": {"rule": "mean", "member_weights": weights},
         "outer": {"learning_rate": 1.0, "momentum": 0.0, "nesterov": False},
     }
-    plain = runs.METHODS["fedavg"](workload, 0, NO_ATTACK)[0].weight
+    plain = runs.METHODS["fedavg"](workload, 0, NO_ATTACK)[0].model.weight
     torchbft = runs.METHODS["torchbft"]
-    torch.testing.assert_close(torchbft(workload, 0, NO_ATTACK, **preset)[0].weight, plain)
-    assert not torch.allclose(torchbft(workload, 0, NO_ATTACK)[0].weight, plain, atol=1e-3)
+    torch.testing.assert_close(torchbft(workload, 0, NO_ATTACK, **preset)[0].model.weight, plain)
+    assert not torch.allclose(torchbft(workload, 0, NO_ATTACK)[0].model.weight, plain, atol=1e-3)
 
 
 def test_the_short_mode_reports_every_attack_and_resumes(monkeypatch, tmp_path, capsys):
@@ -61,11 +61,24 @@ def test_the_summary_gives_the_share_of_the_gap_and_the_loss_of_the_worst_hit_si
         if case.attack != NO_ATTACK:
             found[2] -= 6
             found[case.seed % 4] = None
-        return found
+        return {case.method: found}
 
     cases = plan.cases("iid", is_short=False)
     found = summary.summarize("iid", {case: qualities(case) for case in cases})
     assert (found["gap_closed"], found["most_lost_to_wrong_labels"]) == (0.75, 6.0)
+
+
+def test_a_site_counts_as_worse_than_alone_only_beyond_the_noise_of_the_seeds():
+    def qualities(case):
+        if case.method != "torchbft":
+            return {case.method: [70.0] * 4}
+        noise = 4.0 if case.seed % 2 else -4.0
+        return {case.method: [60.0] * 4, summary.OWN_MODEL: [75, 69 + noise, 65 + noise, 70]}
+
+    cases = plan.cases("iid", is_short=False)
+    found = summary.summarize("iid", {case: qualities(case) for case in cases})["worse_than_alone"]
+    assert found[f"{summary.OWN_MODEL}/none"] == {2: 5.0}
+    assert [*found["torchbft/none"]] == [0, 1, 2, 3]
 
 
 def test_the_hospitals_need_their_files(monkeypatch, tmp_path, capsys):
@@ -82,7 +95,7 @@ def test_wrong_labels_harm_a_site_alone_in_every_job(name):
 
     def quality(played):
         prepared = PreparedJob(played, plan.usual_prior(name))
-        (model,) = runs.METHODS["alone"](prepared.workload([0]), 0, NO_ATTACK)
-        return prepared.quality(model, 0)
+        (member,) = runs.METHODS["alone"](prepared.workload([0]), 0, NO_ATTACK)
+        return prepared.quality(member.model, 0)
 
     assert quality(job.with_wrong_labels(0)) < quality(job)

@@ -76,6 +76,29 @@ def test_harmful_tuning_keeps_the_agreed_model_and_says_so(caplog):
     assert all(f"{loss:.4g}" in caplog.text for loss in (found.agreed_loss, found.tuned_loss))
 
 
+def test_a_site_that_lacks_a_class_tunes_only_against_samples_that_it_names():
+    inputs = site(0.0).tensors[0]
+    data = TensorDataset(inputs, (inputs[:, 0] > 0).long())
+    mirrored = TensorDataset(-inputs, data.tensors[1])
+
+    def loss(model, batch):
+        return nn.functional.cross_entropy(model(batch[0]), batch[1])
+
+    def tuned(classes, **options):
+        swarm, optimizer, _ = joined(model := nn.Linear(4, classes))
+        torchbft.ClassPrior(model, data.tensors[1])
+        swarm.score_with(loss)
+        train(swarm, model, optimizer, data, loss=loss)
+        return swarm.tune(mirrored, **options)
+
+    kept = tuned(3)
+    assert kept.tuned_loss < kept.agreed_loss / 2
+    assert not kept.is_tuned
+    assert "lacks a class" in str(kept)
+    assert tuned(3, held_out=mirrored).is_tuned
+    assert tuned(2).is_tuned
+
+
 def test_a_schedule_that_has_ended_at_zero_does_not_stop_tuning():
     def falling(optimizer):
         return torch.optim.lr_scheduler.LinearLR(optimizer, 1.0, 0.0, total_iters=50)

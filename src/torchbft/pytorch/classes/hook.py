@@ -75,6 +75,11 @@ def has_prior(model: nn.Module) -> bool:
     return any(shifts_of(model))
 
 
+def lacks_a_class(model: nn.Module) -> bool:
+    """Return whether a model has the prior of a site that lacks a class."""
+    return any(hook.lacking_C is not None for _, _, hook in shifts_of(model))
+
+
 @contextmanager
 def disabling(hook: LogitShift) -> Iterator[None]:
     """Leave the logits as they are within this context."""

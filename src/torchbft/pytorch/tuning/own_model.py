@@ -14,6 +14,7 @@ from torch.optim import Optimizer
 
 from torchbft.primitives.console import report_if_slow
 from torchbft.primitives.errors import MisuseError
+from torchbft.pytorch.classes.hook import lacks_a_class
 from torchbft.pytorch.data import Batch, MapStyle, is_map_style
 from torchbft.pytorch.driver import LoopDriver
 from torchbft.pytorch.features.extension import LossMeasure
@@ -42,6 +43,8 @@ class OwnModel:
         steps: The steps that gave the lowest held-out loss.
         agreed_loss: The agreed model's loss on the held-out samples.
         tuned_loss: The lowest that tuning has reached there.
+        may_forget: The site lacks a class, so its own samples cannot show that tuning forgets it.
+            The agreed weights are then kept.
     """
 
     model: nn.Module
@@ -49,13 +52,21 @@ class OwnModel:
     steps: int
     agreed_loss: float
     tuned_loss: float
+    may_forget: bool = False
 
     def __str__(self) -> str:
         losses = f"{self.agreed_loss:.4g} with the agreed model and {self.tuned_loss:.4g}"
         if self.is_tuned:
             return f"tuned for {self.steps} steps: the held-out loss is {losses} with the tuned one"
-        noise = ", which is within the noise" if self.tuned_loss < self.agreed_loss else ""
-        return f"kept the agreed model: the held-out loss is {losses} at best after tuning{noise}"
+        kept = f"kept the agreed model: the held-out loss is {losses} at best after tuning"
+        if self.tuned_loss >= self.agreed_loss:
+            return kept
+        if self.may_forget:
+            return (
+                f"{kept}, but this site lacks a class, which tuning can forget. To tune, pass "
+                "held_out with samples of every class that matters to you"
+            )
+        return f"{kept}, which is within the noise"
 
 
 def tune(
@@ -85,11 +96,14 @@ def tune(
     batch_size = data.batch_size or driver.run.training.batch_size
     with _slower(driver.optimizers, driver.first_rates) as optimizers, report_if_slow("tuning"):
         found = search(model, loss, optimizers, training, held, batch_size, max_steps)
+    may_forget = held_out is None and lacks_a_class(model)
+    weights = {} if may_forget else found.weights
     if driver.folder is not None:
-        save_tuned(driver.folder, driver.run, driver.cycle.state, found.weights)
+        save_tuned(driver.folder, driver.run, driver.cycle.state, weights)
     tuned = _copy_of(model)
-    load_tensors(tuned, found.weights)
-    own = OwnModel(tuned, bool(found.weights), found.steps, found.agreed_loss, found.tuned_loss)
+    load_tensors(tuned, weights)
+    losses = found.agreed_loss, found.tuned_loss
+    own = OwnModel(tuned, bool(weights), found.steps, *losses, may_forget)
     _log.warning("%s", own)
     return own
 
