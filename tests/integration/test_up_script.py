@@ -48,11 +48,12 @@ if sys.argv[1] == "lightning":
     from torchbft.integrations.lightning import SwarmCallback
     class Model(lightning.LightningModule):
         def training_step(self, batch, _): return cross_entropy(net(batch["x"]), batch["labels"])
+        def validation_step(self, batch, _): self.log("eval_loss", self.training_step(batch, _))
         def configure_optimizers(self): return torch.optim.SGD(self.parameters(), lr=0.1)
     model = Model()
     model.net = net
     trainer = lightning.Trainer(callbacks=[SwarmCallback("run.toml")], logger=False)
-    trainer.fit(model, torch.utils.data.DataLoader(data, 32))
+    trainer.fit(model, *[torch.utils.data.DataLoader(data, 32)] * 2)
 else:
     from transformers import Trainer, TrainingArguments
     from torchbft.integrations.huggingface import SwarmCallback
@@ -60,8 +61,9 @@ else:
         def forward(self, x, labels): return {"loss": cross_entropy(net(x), labels)}
     model = Model()
     model.net = net
-    arguments = TrainingArguments("out", per_device_train_batch_size=32)
-    Trainer(model, arguments, train_dataset=data, callbacks=[SwarmCallback("run.toml")]).train()
+    settings = {"learning_rate": 0.01, "per_device_train_batch_size": 32, "eval_strategy": "epoch"}
+    sets = {"train_dataset": data, "eval_dataset": data, "callbacks": [SwarmCallback("run.toml")]}
+    Trainer(model, TrainingArguments("out", **settings), **sets).train()
 """
 
 
@@ -89,6 +91,8 @@ def test_a_script_is_compared_together_attacked_and_alone(up):
     final = {label: points[-1][1] for label, points in result["metrics"]["error"].items()}
     assert max(final["together"], final["attacked"], final["pooled"]) < final["alone"]
     assert result["verdict"]["answer"] == "join"
+    assert len({site["alone"] for site in result["sites"]["sites"]}) > 1, "each has its own part"
+    assert "left out while peer-4 attacks" in Path(result["report"]).read_text()
     seconds = {label: run["seconds"] for label, run in result["times"].items()}
     assert seconds["alone_same_time"] == seconds["pooled"]
     assert seconds["pooled"] == pytest.approx(seconds["together"], rel=0.05)
@@ -113,12 +117,34 @@ def test_a_script_is_compared_together_attacked_and_alone(up):
 
 @pytest.mark.slow
 @pytest.mark.usefixtures("warm_children")
+def test_each_site_gets_its_own_answer_and_a_callback_saves_the_agreed_model(up):
+    flip = 'y = 9 - y if sys.argv[2] == "<odd>" else y\n'
+    save = "swarm.on_round(lambda _: torch.save(model.state_dict(), sys.argv[3]))\n"
+    script = LOOP.replace("model = ", flip + "model = ").replace("for inputs", save + "for inputs")
+    sites = "--each north --each <odd> --member-weight north=9 --member-weight peer-2=1"
+    code, result, err = up(script, f"--rounds 8 --alone {sites} -- 99 {{each}} {{out}}/model.pt")
+    assert code == 0, err
+    north, odd = result["sites"]["sites"]
+    assert (north["name"], odd["name"]) == ("north", "<odd>")
+    assert north["weight"] == pytest.approx(0.9)
+    assert max(odd["alone"], odd["tuned"]) < odd["together"] / 2
+    assert odd["remedies"]
+    assert "<odd>" in result["verdict"]["reason"]
+    page = Path(result["report"]).read_text()
+    assert ("&lt;odd&gt;" in page, "<odd>" in page) == (True, False)
+    saved = [torch.load(f"run/outputs/peer-{number}/model.pt") for number in (1, 2)]
+    torch.testing.assert_close(*saved)
+
+
+@pytest.mark.slow
+@pytest.mark.usefixtures("warm_children")
 def test_a_long_job_is_measured_planned_and_rehearsed_briefly(up):
     code, result, err = up(LOOP, "--steps 50000 --link 0.5 -- 99")
     assert code == 0, err
     plan = result["plan"]
     assert (plan["parameters"], plan["link"], plan["assumed"]) == (110, 0.5, [])
     assert result["rounds_counted"] <= 10
+    assert f"training.rounds = {plan['rounds']}" in result["unrehearsed"]
     assert "speed:" in Path(result["report"]).read_text()
     assert main(shlex.split(result["init_command"].replace("NAME", "a"))[1:]) == 0
     training = load_run(Path("run.toml")).training
@@ -134,10 +160,14 @@ def test_timing_a_script_takes_no_more_steps_than_its_job(up):
 
 
 @pytest.mark.slow
-def test_the_trainer_and_lightning_share_a_split_dataset_and_no_checkpoint(up, monkeypatch):
+def test_the_trainer_and_lightning_share_a_split_dataset_and_no_checkpoint_and_tune(
+    up, monkeypatch
+):
     monkeypatch.setattr(subprocess, "Popen", forking_popen(warm_python(WITH_FRAMEWORKS)))
-    code, result, err = up(FRAMEWORKS, "--rounds 2 --alpha 1 --each lightning --each hf -- {each}")
+    options = "--rounds 2 --split --alone --link 1e6 --each lightning --each hf -- {each}"
+    code, result, err = up(FRAMEWORKS, options)
     assert (code, result and result["rounds_counted"]) == (0, 2), err
+    assert all(site["tuned"] < site["together"] for site in result["sites"]["sites"]), result
     assert {path.parent.name for path in Path("run/outputs").glob("*/*")} == {"peer-1", "peer-2"}
 
 

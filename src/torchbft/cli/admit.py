@@ -17,6 +17,7 @@ from torchbft.cli.run_summary import (
     changed_settings,
     format_run,
     last_signed,
+    print_new_warnings,
     record_signed,
     signed_settings,
 )
@@ -35,7 +36,6 @@ from torchbft.primitives.runspec import (
 )
 from torchbft.primitives.toml import decode_toml
 from torchbft.pytorch.pinning.task import draft_error, refresh_pin
-from torchbft.runfile.runnable import run_warnings
 from torchbft.storage.checkpoints import recorded_rounds
 from torchbft.storage.peer_keys import PeerKeys
 from torchbft.storage.run_archive import belongs_to_run
@@ -100,8 +100,7 @@ def admit(
         raise unfinished
     run = _merge_signatures(run, copies)
     print_status(format_run(run, previous))
-    for warning in run_warnings(run):
-        print_status(f"warning: {warning}")
+    print_new_warnings(run, previous)
     if has_rounds and not belongs_to_run(directory, run.run_id):
         _warn_of_new_start(run)
     if unfinished is None:

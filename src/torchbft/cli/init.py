@@ -37,10 +37,9 @@ from torchbft.cli.planning import (
 )
 from torchbft.cli.quantities import parse_bytes
 from torchbft.cli.run_options import RunOptions, given_options, with_run_options
-from torchbft.cli.run_summary import record_signed
+from torchbft.cli.run_summary import print_new_warnings, record_signed
 from torchbft.net.ports import is_loopback
 from torchbft.primitives.console import print_status, report_if_slow
-from torchbft.primitives.diversity import DEFAULT_RULES
 from torchbft.primitives.errors import ConfigError
 from torchbft.primitives.features import check_conflicts
 from torchbft.primitives.ids import parse_peer_id
@@ -61,12 +60,11 @@ from torchbft.runfile.new_run import RunSettings, serving_run
 from torchbft.runfile.planner.summary import PlanSummary
 from torchbft.runfile.planner.timing import TYPICAL_LINK, TYPICAL_MEMBERS
 from torchbft.runfile.runnable import (
-    DEFAULT_RULE_MEMBERS,
     LARGE_RUN_RULE,
     check_readable,
-    run_warnings,
     serve_command,
     stake_seat_hint,
+    with_large_run_rule,
 )
 from torchbft.storage.peer_keys import WEIGHTS_FILE, PeerKeys
 
@@ -217,9 +215,8 @@ def init(
         settings, plan, loaded = _planned(context, settings)
         mode = Data(mode="private") if private else Data(samples=samples)
         run = settings.draft(title, secrets.token_bytes(32), (member,), mode)
-        is_large = members > DEFAULT_RULE_MEMBERS and not given_options(context, ["rule"])
-        if is_large and not run.is_gossip and run.aggregation.rule in DEFAULT_RULES:
-            run = replace(run, aggregation=replace(run.aggregation, rule=LARGE_RUN_RULE))
+        if not given_options(context, ["rule"]):
+            run = with_large_run_rule(run, members)
         run = replace(run, transport=replace(run.transport, relays=relays or UNSET))
         run, start = _with_weights(replace(run, storage=storage), context, run_file.parent)
         run, is_runnable = _complete_run(run, task, loaded)
@@ -400,8 +397,7 @@ def _with_weights(
 def _complete_run(run: RunSpec, task: str, loaded: Task | None) -> tuple[RunSpec, bool]:
     """Validate a new run and pin its task. Also return whether it can be run, and so be signed."""
     run.check_training()  # before the slow import of torch
-    for warning in run_warnings(run):
-        print_status(f"warning: {warning}")
+    print_new_warnings(run, None)
     if task:
         with report_if_slow("loading PyTorch and the task"):
             run = pin_task(run, task, loaded, is_draft=True)

@@ -41,7 +41,7 @@ from torchbft.cli.output import print_result
 from torchbft.cli.plain_settings import format_rows
 from torchbft.cli.quantities import parse_seconds
 from torchbft.cli.run_options import given_options
-from torchbft.cli.run_summary import last_signed, record_signed
+from torchbft.cli.run_summary import last_signed, print_new_warnings, record_signed
 from torchbft.cli.signing_summary import signing_summary
 from torchbft.net.ports import is_loopback
 from torchbft.node.invitations.records import Invitation, InvitationStore, format_time
@@ -63,7 +63,6 @@ from torchbft.runfile.runnable import (
     builtin_task,
     check_changeable,
     check_runnable,
-    run_warnings,
     task_class,
 )
 from torchbft.storage.keystore import member_entry
@@ -175,7 +174,7 @@ def invite(
         _check_accepts_newcomers(inviter, guests)
         _print_tokens(inviter, _issue(inviter, guests, lifetime), as_json=as_json)
         return _explain_vote(inviter, guests)
-    draft = _checked_draft(inviter, guests, task)
+    draft, trial = _checked_draft(inviter, guests, task)
     if wait:
         options.check(draft)
         options.check_port(inviter.entry)
@@ -188,7 +187,7 @@ def invite(
     _print_tokens(inviter, invitations, as_json=as_json)
     if not wait:
         return print_status("the tokens work while this command runs without --no-wait")
-    _found(inviter, draft, invitations, options.address(inviter.entry))
+    _found(inviter, draft, trial, invitations, options.address(inviter.entry))
     train_or_explain(run_file, me, options, as_json=as_json)
 
 
@@ -248,8 +247,8 @@ def _check_accepts_newcomers(inviter: _Inviter, guests: Sequence[str]) -> None:
         )
 
 
-def _checked_draft(inviter: _Inviter, guests: Sequence[str], task: str) -> RunSpec:
-    """Return the run file with a fresh pin, after checking that it can run with the guests."""
+def _checked_draft(inviter: _Inviter, guests: Sequence[str], task: str) -> tuple[RunSpec, RunSpec]:
+    """Return the run file with a fresh pin, and the same with placeholders for the guests."""
     run, me = inviter.run, inviter.entry.name
     check_own_entry(run, me, inviter.keys)
     if run.stake is not UNSET and run.stake.on_chain:
@@ -278,9 +277,8 @@ def _checked_draft(inviter: _Inviter, guests: Sequence[str], task: str) -> RunSp
             entry = new_member(guest or secrets.token_hex(8), keys.identity, keys.voting, **fields)
             trial = with_member(trial, entry, "")
     check_runnable(trial)
-    for warning in run_warnings(trial):
-        print_status(f"warning: {warning}")
-    return replace(draft, signatures=())
+    print_new_warnings(trial, previous)
+    return replace(draft, signatures=()), trial
 
 
 def _issue(inviter: _Inviter, guests: Sequence[str], lifetime: int) -> list[Invitation]:
@@ -379,6 +377,7 @@ def _revoke(inviter: _Inviter, names: Sequence[str], *, as_json: bool) -> None:
 def _found(
     inviter: _Inviter,
     draft: RunSpec,
+    trial: RunSpec,
     invitations: Sequence[Invitation],
     address: tuple[str, int] | None,
 ) -> None:
@@ -402,5 +401,4 @@ def _found(
     )
     run = asyncio.run(handler.serve(address, save))
     print_status(f"all {len(run.members)} members have signed; saved {path}")
-    for warning in run_warnings(run):
-        print_status(f"warning: {warning}")
+    print_new_warnings(run, trial)

@@ -29,7 +29,7 @@ if TYPE_CHECKING:
 MAX_STEPS = 10**9
 STEP_SECONDS = 1e-6, 86_400.0
 LINKS = 1e-3, 1e7
-_PLANNED_OPTIONS = ("rounds", "inner_steps", "codec", "overlap")
+PLANNED_OPTIONS = ("rounds", "inner_steps", "codec", "overlap")
 
 Steps = Annotated[
     str,
@@ -94,7 +94,7 @@ class JobOptions:
             given["step_time"] or 0.0,
             given["link"],
             has_link=bool(given_options(context, ["link"])),
-            explicit=[name for name in _PLANNED_OPTIONS if given_options(context, [name])],
+            explicit=[name for name in PLANNED_OPTIONS if given_options(context, [name])],
         )
 
     @property
@@ -120,7 +120,7 @@ class JobOptions:
         Raises:
             ConfigError: The explicit options do not fit the steps, or name no codec.
         """
-        plan = best_plan(self._job(settings, members), self._choices(settings))
+        plan = best_plan(self._job(settings, members), self.choices(settings))
         planned = plan.settings()
         if not settings.has_adaptive_outer:  # such a run reproduces a published algorithm
             del planned["outer"]
@@ -140,7 +140,8 @@ class JobOptions:
             audit_rate=settings.audit.rate if settings.audit else 0.0,
         )
 
-    def _choices(self, settings: RunSettings) -> Choices:
+    def choices(self, settings: RunSettings) -> Choices:
+        """Return what the options leave to the planner."""
         may_choose = settings.has_adaptive_outer and not (self.has_rollouts or settings.rl)
         is_overlap_open = may_choose and not settings.public and "overlap" not in self.explicit
         return Choices(

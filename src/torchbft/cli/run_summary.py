@@ -15,6 +15,7 @@ from torchbft.cli.member_files import write_atomic
 from torchbft.cli.output import print_status
 from torchbft.primitives.errors import TorchbftError
 from torchbft.primitives.runspec import RunSpec, dump_run, load_run
+from torchbft.runfile.runnable import run_warnings
 
 LAST_SIGNED_FILE = "signed.toml"
 """In a member's directory: a copy of the run file that the member signed last."""
@@ -49,6 +50,14 @@ def record_signed(directory: Path, run: RunSpec) -> None:
         write_atomic(directory / LAST_SIGNED_FILE, dump_run(run))
     except OSError as error:
         print_status(f"warning: cannot write {directory / LAST_SIGNED_FILE}: {error.strerror}")
+
+
+def print_new_warnings(run: RunSpec, seen: RunSpec | None) -> None:
+    """Print a run's warnings, except those that this member has had for an earlier draft."""
+    earlier = [] if seen is None else run_warnings(seen)
+    for warning in run_warnings(run):
+        if warning not in earlier:
+            print_status(f"warning: {warning}")
 
 
 def signed_settings(run: RunSpec) -> dict[str, Any]:

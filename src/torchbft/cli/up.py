@@ -77,7 +77,7 @@ def up(
         str, typer.Option(help="Also run the script while one member attacks, as with sign_flip.")
     ] = "",
     alone: Annotated[
-        bool, typer.Option("--alone", help="Compare with one machine in the same time.")
+        bool, typer.Option("--alone", help="Compare each site with itself alone, in the same time.")
     ] = False,
     link: Link = TYPICAL_LINK,
     samples: Annotated[
@@ -96,7 +96,7 @@ def up(
     A script needs torchbft.join or a SwarmCallback, and no run file or keys. Its members share the
     cores and GPUs. If one fails, all are stopped. The result compares the script's own metrics,
     forecasts the time on a real link, and gives the command that creates the real run. With
-    --alone, it ends with an answer: join, join with other settings, or do not join.
+    --alone, it shows each site alone, together and tuned, and answers whether to join.
 
     With --steps, it first times a few of the script's steps alone, and plans the real run. The
     members then rehearse that plan, or only the first steps of a long one.

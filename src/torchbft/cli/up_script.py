@@ -3,9 +3,8 @@
 from __future__ import annotations
 
 import math
-import shlex
 from collections.abc import Iterator, Sequence
-from dataclasses import dataclass, fields, replace
+from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any
 
@@ -13,14 +12,16 @@ import msgspec
 import typer
 
 from torchbft.cli.output import ExitCode, outcome_exit_code, print_result
-from torchbft.cli.planning import JobOptions
-from torchbft.cli.run_options import RunOptions, given_options
+from torchbft.cli.planning import PLANNED_OPTIONS, JobOptions
+from torchbft.cli.run_options import given_options
+from torchbft.cli.up_real_run import ROUND_OPTIONS, RealRun
 from torchbft.local.outcome import assess_run
 from torchbft.local.scripts import probe
 from torchbft.local.scripts.comparison import Comparison, ScriptRun, check_attack
 from torchbft.local.scripts.launcher import Script
+from torchbft.local.scripts.site_answers import UNEQUAL_STARTS, answer_sites
 from torchbft.local.scripts.timing import forecast_round
-from torchbft.local.scripts.verdict import STAY, UNKNOWN, join_verdict
+from torchbft.local.scripts.verdict import JOIN_WITH
 from torchbft.local.swarm import SwarmPlan, create_script_run
 from torchbft.node.telemetry.health import LEFT_OUT_CODES
 from torchbft.primitives.console import print_status, report_if_slow
@@ -36,23 +37,15 @@ from torchbft.report.rehearsal import (
     SUMMARY_FILE,
     TOGETHER,
     Curves,
-    JoinVerdict,
     RehearsalSummary,
 )
+from torchbft.runfile.planner.plan import Choices
 from torchbft.runfile.planner.summary import PlanSummary
 
 SCRIPT_OPTIONS = ("each", "split", "alpha", "attack", "alone", "samples", "private")
 MAX_WHOLE_STEPS = 800
 """A planned job of at most so many steps is rehearsed in full. That is a run's default length."""
 SHORT_ROUNDS, SHORT_INNER_STEPS = 10, 20
-_UNEQUAL_STARTS = (
-    "the runs began with different weights. If the script resumes from a file that it saves, put"
-    " {out} into that path; otherwise seed its initialization"
-)
-_FIXED_SCHEDULE = (
-    "the lone member could not use its extra steps, probably because the learning rate schedule has"
-    " a fixed length. Take that length from the rounds and inner_steps of swarm.run.training"
-)
 
 
 @dataclass(frozen=True)
@@ -86,6 +79,7 @@ def up_script(
     peers = len(options.each) or plan.peers
     # The script may change its working directory.
     plan = replace(plan, out=plan.out.absolute(), task="script", peers=peers, alpha=options.alpha)
+    plan = _with_member_weights(plan, options.each)
     parts = peers if options.is_split else 0
     script = Script(options.path, options.arguments, options.each, parts, not options.as_json)
     with report_if_slow("loading PyTorch"):
@@ -94,10 +88,10 @@ def up_script(
     if options.attack:
         check_attack(plan, options.attack)
     data = Data(samples=options.samples) if options.samples else Data(mode="private")
-    real = None
-    if job is not None:
-        plan, real = _planned(job, plan, script, data)
-    comparison = _compare(Comparison(create_script_run(plan, data), script), options, real)
+    real = RealRun(plan) if job is None else _planned(job, plan, script, data)
+    plan = _shortened(real)
+    comparison = Comparison(create_script_run(plan, data), script)
+    _compare(comparison, options, real.plan, _free_job(context, options).choices(plan))
 
     main = comparison.runs[TOGETHER]
     summary = _summarize(context, options, comparison, real)
@@ -110,17 +104,17 @@ def up_script(
     result |= msgspec.structs.asdict(summary)
     result["health"] = {label: health_of(run.view) for label, run in comparison.runs.items()}
     print_result(
-        result, as_json=options.as_json, text="\n".join(_lines(result, summary, comparison.runs))
+        result, as_json=options.as_json, text="\n".join(_lines(result, summary, comparison))
     )
     return ExitCode.CHECK_FAILED if main.status == "stopped" else outcome_exit_code(result)
 
 
 def _compare(
-    comparison: Comparison, options: ScriptOptions, real: PlanSummary | None
-) -> Comparison:
+    comparison: Comparison, options: ScriptOptions, real: PlanSummary | None, choices: Choices
+) -> None:
     try:
         if options.alone:
-            comparison.run_alone(options.link, real)
+            comparison.run_alone(options.link, real, choices)
         if options.attack:
             comparison.run_attacked(options.attack)
         comparison.run_together()
@@ -130,7 +124,6 @@ def _compare(
                 "warning: the members' honest run did not finish, so any model that the script"
                 " has saved outside {out} may be from a comparison"
             )
-    return comparison
 
 
 def _has_finished(run: ScriptRun | None) -> bool:
@@ -138,57 +131,72 @@ def _has_finished(run: ScriptRun | None) -> bool:
 
 
 def _summarize(
-    context: typer.Context, options: ScriptOptions, comparison: Comparison, real: PlanSummary | None
+    context: typer.Context, options: ScriptOptions, comparison: Comparison, real: RealRun
 ) -> RehearsalSummary:
     main = comparison.runs[TOGETHER]
-    plan = main.local.plan
-    curves = comparison.curves()
+    first = main.local.names[0]
+    curves = comparison.curves(first)
+    answers = answer_sites(comparison)
+    if answers.verdict and answers.verdict.answer == JOIN_WITH and comparison.timing:
+        advised = comparison.timing.planned().job
+        job = _free_job(context, options)
+        job = replace(job, steps=advised.steps, parameters=advised.parameters)
+        job = replace(job, step_seconds=advised.step_seconds)
+        real = replace(_with_plan(job, real.settings), is_advised=True)
     samples = 0 if options.private else options.samples or _shared_samples(comparison.script, main)
+    real = replace(real, samples=samples)
     return RehearsalSummary(
         curves,
         forecast_round(main.view, options.link),
-        notes=[*_notes(comparison, curves, is_shared=bool(samples)), *_length_notes(plan, real)],
-        init_command=_init_command(context, samples, real),
-        plan=real,
-        times=comparison.times(),
-        verdict=_verdict(comparison, curves) if options.alone else None,
+        notes=[*_notes(comparison, curves, is_shared=bool(samples)), *answers.notes],
+        init_command=real.command(context),
+        plan=real.plan,
+        times=comparison.times(first),
+        verdict=answers.verdict,
+        sites=answers.gains,
+        unrehearsed=real.unrehearsed(context, main.local.run),
+        under_attack=[*_attack_lines(comparison)],
     )
 
 
-def _verdict(comparison: Comparison, curves: Curves) -> JoinVerdict:
-    if not comparison.has_equal_starts:
-        return JoinVerdict(UNKNOWN, _UNEQUAL_STARTS)
-    rounds = comparison.runs[TOGETHER].view.rounds_used()
-    verdict = join_verdict(curves, comparison.times(), comparison.timing, rounds)
-    if comparison.has_fixed_schedule and verdict.answer != STAY:  # it is unfair to the lone member
-        return JoinVerdict(UNKNOWN, _FIXED_SCHEDULE)
-    return verdict
+def _free_job(context: typer.Context, options: ScriptOptions) -> JobOptions:
+    """Return a job of any size, whose rounds are left to the planner."""
+    kept = (name for name in PLANNED_OPTIONS if name not in ROUND_OPTIONS)
+    explicit = [name for name in kept if given_options(context, [name])]
+    return JobOptions(1, 1, 1.0, options.link, has_link=True, explicit=explicit)
 
 
-def _planned(
-    job: JobOptions, plan: SwarmPlan, script: Script, data: Data
-) -> tuple[SwarmPlan, PlanSummary]:
-    """Measure what the job lacks, and plan it. Return the rehearsal's settings, and the plan."""
+def _planned(job: JobOptions, plan: SwarmPlan, script: Script, data: Data) -> RealRun:
+    """Measure what the job lacks, and plan it."""
     job.plan(plan, plan.peers)  # rejects conflicting options before the script runs
     if not job.is_known and job.steps >= probe.ROUNDS:
         step = probe.measure_script(plan, script, data, job.steps)
         parameters = job.parameters or step.parameters
         job = replace(job, parameters=parameters, step_seconds=job.step_seconds or step.seconds)
+    return _with_plan(job, plan)
+
+
+def _with_plan(job: JobOptions, plan: SwarmPlan) -> RealRun:
     planned, summary = job.plan(plan, plan.peers)
-    plan = replace(plan, **planned)
-    if job.steps > MAX_WHOLE_STEPS:
-        plan = replace(
-            plan,
-            rounds=min(plan.rounds, SHORT_ROUNDS),
-            inner_steps=min(plan.inner_steps, SHORT_INNER_STEPS),
-        )
-    return plan, summary
+    return RealRun(replace(plan, **planned), plan=summary)
 
 
-def _length_notes(rehearsal: SwarmPlan, real: PlanSummary | None) -> Iterator[str]:
-    steps = rehearsal.rounds * rehearsal.inner_steps
-    if real is not None and steps < real.rounds * real.inner_steps:
-        yield f"the members rehearsed only the first {steps} steps, in {rehearsal.rounds} rounds"
+def _shortened(real: RealRun) -> SwarmPlan:
+    """Return the rehearsal's settings."""
+    plan = real.settings
+    if real.plan is None or real.plan.steps <= MAX_WHOLE_STEPS:
+        return plan
+    rounds = min(plan.rounds, SHORT_ROUNDS)
+    return replace(plan, rounds=rounds, inner_steps=min(plan.inner_steps, SHORT_INNER_STEPS))
+
+
+def _with_member_weights(plan: SwarmPlan, each: Sequence[str]) -> SwarmPlan:
+    """Let ``--member-weight`` name a member by its value of ``--each``."""
+    if not plan.member_weights:
+        return plan
+    members: dict[str, str] = dict(zip(each, plan.names, strict=False))
+    weights = {members.get(name, name): weight for name, weight in plan.member_weights.items()}
+    return replace(plan, member_weights=weights)
 
 
 def _check_options(context: typer.Context, options: ScriptOptions, plan: SwarmPlan) -> None:
@@ -233,17 +241,10 @@ def _check_options(context: typer.Context, options: ScriptOptions, plan: SwarmPl
             raise ConfigError(what, code="conflicting-options", hint=hint)
 
 
-def _has_own_data(script: Script) -> bool:
-    """Return whether the members' data may differ, judging by the command line."""
-    return bool(script.parts) or any(
-        mark in word for word in script.arguments for mark in ("{each}", "{index}", "{name}")
-    )
-
-
 def _shared_samples(script: Script, run: ScriptRun) -> int:
     """Return the size of the dataset if the script is written for a shared one, or else 0."""
     first = run.results[0]
-    return 0 if first.is_private or _has_own_data(script) else first.samples
+    return 0 if first.is_private or script.has_own_data else first.samples
 
 
 def _notes(comparison: Comparison, curves: Curves, *, is_shared: bool) -> Iterator[str]:
@@ -254,7 +255,7 @@ def _notes(comparison: Comparison, curves: Curves, *, is_shared: bool) -> Iterat
         if run.status != "finished":
             yield f"the run {label!r} {run.status} early; see torchbft status {run.view.run_dir}"
     if ALONE not in runs and not comparison.has_equal_starts:
-        yield _UNEQUAL_STARTS
+        yield UNEQUAL_STARTS
     if ATTACKED in runs:
         yield "the rule keeps other updates under attack, so that run can end better by chance"
     if not first.is_seeded:
@@ -267,14 +268,14 @@ def _notes(comparison: Comparison, curves: Curves, *, is_shared: bool) -> Iterat
     if not curves.keys() - {"training loss"}:
         yield "to compare models, return a held-out metric from swarm.on_round"
     yield from _left_out_notes(script, runs[TOGETHER])
-    if ALONE not in runs and _has_own_data(script):
+    if ALONE not in runs and script.has_own_data:
         yield "to see whether joining pays, add --alone"
     elif ALONE not in runs:
         yield (
             "to see whether joining pays, add --alone, and give each member its own data: a part of"
             " a dataset with --split or --alpha 0.3, or a file with --each"
         )
-    elif not _has_own_data(script):
+    elif not script.has_own_data:
         yield "the member alone had the whole dataset; --split gives each member a part"
     if comparison.timing and comparison.together.run.is_gossip:
         yield "the members' time is forecast for rounds on the ledger, and gossip needs less"
@@ -283,7 +284,7 @@ def _notes(comparison: Comparison, curves: Curves, *, is_shared: bool) -> Iterat
 def _left_out_notes(script: Script, rehearsal: ScriptRun) -> Iterator[str]:
     """Name the members that hardly count. Nobody attacks, so their data may be the cause."""
     run = rehearsal.local.run
-    if not _has_own_data(script) or run.is_gossip:
+    if not script.has_own_data or run.is_gossip:
         return
     arguments: dict[str, str] = dict(zip(rehearsal.local.names, script.each, strict=False))
     for finding in health_of(rehearsal.view).findings:
@@ -293,47 +294,41 @@ def _left_out_notes(script: Script, rehearsal: ScriptRun) -> Iterator[str]:
             yield f"the model learns little from {member}; before anyone signs, see {GUIDE}"
 
 
-def _init_command(context: typer.Context, samples: int, real: PlanSummary | None) -> str:
-    """Return the command that creates a real run with the given settings."""
-    words = ["torchbft", "init", "--name", "NAME", "--host", "HOST"]
-    words += ["--samples", str(samples)] if samples else ["--private"]
-    if real is not None:
-        words += ["--steps", str(real.steps), "--parameters", str(real.parameters)]
-        words += ["--step-time", f"{real.step_seconds:g}", "--link", f"{real.link:g}"]
-        words += ["--members", str(real.members)]
-    for name in (*(field.name for field in fields(RunOptions)), "ledger", "local"):
-        value = context.params[name]
-        if not (option := given_options(context, [name])):
-            continue
-        if isinstance(value, bool):
-            words.append(option if value else option.replace("--", "--no-"))
-            continue
-        for item in value if isinstance(value, list | tuple) else [value]:
-            words += [option, str(item)]
-    return shlex.join(words)
-
-
 def _left_out_line(run: ScriptRun) -> str:
     answer = who_was_left_out(run.view, left_out(run.view, run.view.matrix()))
     return answer.reason if answer.state != NOBODY else str(answer)
 
 
+def _attack_lines(comparison: Comparison) -> Iterator[str]:
+    if (run := comparison.runs.get(ATTACKED)) is None:
+        return
+    health = health_of(run.view)
+    attacker = run.local.names[-1]
+    lines = [
+        f"protected while {attacker} attacks: {health.protected}",
+        f"left out while {attacker} attacks: {_left_out_line(run)}",
+        *(f"under attack: {finding.text}" for finding in health.findings),
+    ]
+    yield from map(comparison.with_site_names, lines)
+
+
 def _lines(
-    result: dict[str, Any], summary: RehearsalSummary, runs: dict[str, ScriptRun]
+    result: dict[str, Any], summary: RehearsalSummary, comparison: Comparison
 ) -> Iterator[str]:
     same = "yes" if result["honest_roots_equal"] else "NO"
     rounds = result["rounds_counted"]
     yield f"\n{result['status']}: {rounds} rounds, same model on all members: {same}"
-    yield from result["health"][TOGETHER].lines()
-    yield f"left out: {_left_out_line(runs[TOGETHER])}"
-    if ATTACKED in runs:
-        attacker = runs[ATTACKED].local.names[-1]
-        yield f"protected while {attacker} attacks: {result['health'][ATTACKED].protected}"
-        yield f"left out while {attacker} attacks: {_left_out_line(runs[ATTACKED])}"
-        yield from (f"under attack: {x.text}" for x in result["health"][ATTACKED].findings)
+    heading = "left out without an attacker" if summary.under_attack else "left out"
+    left_out_line = f"{heading}: {_left_out_line(comparison.runs[TOGETHER])}"
+    yield from map(comparison.with_site_names, [*result["health"][TOGETHER].lines(), left_out_line])
+    yield from summary.under_attack
     yield from summary.lines()
+    if summary.sites is not None:
+        yield from summary.sites.lines()
     yield f"report: {result['report']}"
     yield f"to create the real run: {summary.init_command}"
+    if summary.unrehearsed:
+        yield f"not rehearsed: {'; '.join(summary.unrehearsed)}"
     if (verdict := summary.verdict) is not None:
         yield f"\nanswer: {verdict.heading}"
         yield f"why: {verdict.reason}"

@@ -289,6 +289,9 @@ class BaseSwarmCallback:
             model = with_loss_parameters(model, optimizers, objects)
         swarm = self.swarm = join(self._source, model, optimizers, schedulers, **options)
         self._link.enter_context(swarm.holding_link())
+        if Rehearsal.active is not None and (member := Rehearsal.active.member):
+            member.tune = self.tune
+            member.evaluate = lambda: numbers_in(self._evaluate())
         for function, public in self._round_callbacks:
             swarm.on_round(function, public=public)
         self._describe_step = partial(step, swarm, self._loader)
@@ -311,6 +314,10 @@ class BaseSwarmCallback:
         """Give all ranks the saved state. In a finished run they disconnect at ``Swarm.begin``."""
         self._file = FrameworkStateFile(swarm.folder / self._state_name if swarm.folder else None)
         self._saved = decode_state(swarm.ranks.broadcast_bytes(self._file.read()))
+
+    def _evaluate(self) -> Mapping[str, Any]:
+        """After training, return the framework's metrics of the model, if it has any."""
+        return {}
 
     def _report_evaluation(self, metrics: Mapping[str, Any], loader: Any = None) -> None:
         """Pass an evaluation during training on to the node, if it is of the agreed model."""

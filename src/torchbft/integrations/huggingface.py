@@ -11,7 +11,7 @@ import functools
 import inspect
 import json
 import logging
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import ExitStack
 from typing import Any
 
@@ -193,6 +193,9 @@ class SwarmCallback(BaseSwarmCallback, TrainerCallback):  # type: ignore[misc]
     def on_train_end(self, args: Any, state: Any, control: Any, **_: Any) -> None:
         """Leave the run."""
         self._finish()
+
+    def _evaluate(self) -> Mapping[str, Any]:
+        return {} if self._trainer.eval_dataset is None else self._trainer.evaluate()
 
     def _finish(self) -> None:
         self._file.save(capture_state(self._trainer))

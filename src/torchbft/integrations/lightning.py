@@ -217,6 +217,13 @@ class SwarmCallback(BaseSwarmCallback, Callback):  # type: ignore[misc]
         self._patches.close()
         self._leave()
 
+    def _evaluate(self) -> Mapping[str, Any]:
+        trainer = self._trainer
+        if trainer.val_dataloaders is None:
+            return {}
+        trainer.validate(trainer.lightning_module, trainer.val_dataloaders, verbose=False)
+        return dict(trainer.callback_metrics)
+
     def _save_states(self, callbacks: list[Any]) -> None:
         self._states |= copy.deepcopy(lightning_state.capture_callbacks(callbacks))
         self._file.save({"global_step": self._trainer.global_step, "callbacks": self._states})

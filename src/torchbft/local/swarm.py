@@ -59,6 +59,7 @@ class SwarmPlan(RunSettings):
         model: Pretrained model for the task ``lora``; None means its default.
         text: Text file for the task ``lora``; None means its default.
         workers: How many peers, from the last, only generate rollouts. They open no port.
+        lone_name: Names the peer of a run that has only one.
     """
 
     out: Path
@@ -71,10 +72,13 @@ class SwarmPlan(RunSettings):
     model: str | None = None
     text: Path | None = None
     workers: int = 0
+    lone_name: PeerId | None = None
 
     @property
     def names(self) -> tuple[PeerId, ...]:
         """The peer names, zero-padded so that they sort in numerical order."""
+        if self.lone_name is not None:
+            return (self.lone_name,)
         width = len(str(self.peers))
         return tuple(PeerId(f"peer-{number:0{width}d}") for number in range(1, self.peers + 1))
 
@@ -236,7 +240,7 @@ def open_local_run(recipe: Recipe, *, with_task: bool) -> LocalRun:
         text=None if recipe.text is None else Path(recipe.text),
     )
     run = load_run(plan.out / "run.toml")
-    keys = {name: PeerKeys.load(plan.out / "peers" / name) for name in plan.names}
+    keys = {PeerId(x.name): PeerKeys.load(plan.out / "peers" / x.name) for x in run.members}
     task: Any = _load_task(plan, run.task.digest) if with_task else None
     shards = _private_shards(plan, task) if with_task and plan.alpha else None
     return LocalRun(plan, run, task, keys, shards)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 import re
-from collections.abc import Iterable, Sequence
+from collections.abc import Collection, Iterable, Sequence
 
 _KINDS = {"loss": "loss", "accuracy": "acc|accuracy"}
 _VALIDATION = "e?val|valid|validation|dev"
@@ -75,12 +75,24 @@ def quality_metric(names: Iterable[str]) -> str | None:
     return next(filter(None, (*usual, *others)), None)
 
 
+def fraction_scale(name: str, values: Collection[float]) -> int:
+    """Return the best possible value of a fraction, 1 or 100, or 0 for any other metric."""
+    if is_minimized(name) or not _has_word(name, _FRACTIONS):
+        return 0
+    return 1 if max(values) <= 1 else 100
+
+
+def is_rate(name: str, values: Collection[float]) -> bool:
+    """Return whether a metric may be the share of the samples that are right, or wrong."""
+    is_error = _has_word(name, "err|error") and all(0 <= value <= 1 for value in values)
+    return is_error or _has_word(name, _KINDS["accuracy"])
+
+
 def as_costs(name: str, values: Sequence[float]) -> list[float]:
     """Convert a metric's values so that lower is better. A fraction becomes what it lacks of 1."""
     costs = [*values]
-    if not is_minimized(name):
+    if best := fraction_scale(name, values):
+        costs = [1 - value / best for value in values]
+    elif not is_minimized(name):
         costs = [-value for value in values]
-        if _has_word(name, _FRACTIONS):
-            best = 1 if max(values) <= 1 else 100
-            costs = [1 - value / best for value in values]
     return [cost if math.isfinite(cost) else math.inf for cost in costs]

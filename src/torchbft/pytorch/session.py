@@ -51,7 +51,7 @@ from torchbft.pytorch.links import connect
 from torchbft.pytorch.links.base import NodeLink, RunOver, TrainerHook
 from torchbft.pytorch.loading.member_data import MemberData
 from torchbft.pytorch.loading.prefetch import reject_worker_process
-from torchbft.pytorch.loading.rehearsal import Rehearsal
+from torchbft.pytorch.loading.rehearsal import Rehearsal, RehearsedMember
 from torchbft.pytorch.loading.sampling import RoundBatchSampler
 from torchbft.pytorch.loading.streams import Passes
 from torchbft.pytorch.loading.workers import ReadOptions
@@ -796,8 +796,10 @@ def join(
             keep=keep,
         )
         on_failure.pop_all()
-    if rehearsal is not None and len(spec.members) == 1:
-        swarm.on_round(partial(rehearsal.note_rate, _as_tuple(optimizer)))
+    if rehearsal is not None:
+        rehearsal.member = RehearsedMember(swarm._driver, swarm.tune)
+        if len(spec.members) == 1:
+            swarm.on_round(partial(rehearsal.note_rate, _as_tuple(optimizer)))
     if directory is not None:
         update_model_config(swarm.model, directory, spec)
     if directory is not None and process_group is None:

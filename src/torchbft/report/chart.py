@@ -1,4 +1,4 @@
-"""Line charts and stacked bar charts as inline SVG, styled by ``report.css``.
+"""Line charts, stacked bar charts and dot plots as inline SVG, styled by ``report.css``.
 
 The classes ``c0`` to ``c7`` select colours from the Okabe-Ito colour-blind safe palette. Each
 series also has a label, and its own dash pattern or position in the stack, so colour never carries
@@ -9,12 +9,14 @@ from __future__ import annotations
 
 import math
 import statistics
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from html import escape
 
 WIDTH, HEIGHT = 720, 300
 LEFT, RIGHT, TOP, BOTTOM = 66, 14, 12, 44
+DOTS_LEFT, DOTS_LABEL = 170, 18
+"""A dot plot's room for the names of its rows, in pixels and in characters."""
 MAX_BARS = 120
 """Longer runs are drawn as averages of adjacent rounds, so that a bar stays at least 4 px wide."""
 MAX_POINTS = 400
@@ -130,6 +132,44 @@ def stacked_bars(series: Sequence[Series], *, title: str, y_label: str) -> str:
                     f' width="{width:.1f}" height="{bottom - top:.1f}"/>'
                 )
     return _figure(title, "".join(body)) + _legend([s.name for s in series], "bar")
+
+
+def dot_chart(
+    rows: Mapping[str, Sequence[float | None]], kinds: Sequence[str], *, title: str, x_label: str
+) -> str:
+    """Return the HTML of a dot plot with a legend. A row has a value or None for each kind."""
+    dots = [
+        (place, kind, value)
+        for place, values in enumerate(rows.values())
+        for kind, value in enumerate(values)
+        if value is not None and abs(value) <= MAX_PLOTTED
+    ]
+    if not dots:
+        return _empty(title)
+    values = [value for _, _, value in dots]
+    ticks = nice_ticks(min(values), max(values))
+    x = Scale(ticks[0], ticks[-1], DOTS_LEFT, WIDTH - 2 * RIGHT)
+    y = Scale(0, len(rows), TOP, HEIGHT - BOTTOM)
+    body = [_text((x.start + x.end) / 2, HEIGHT - 4, "middle", x_label)]
+    body += [_text(x(tick), HEIGHT - BOTTOM + 18, "middle", f"{tick:.4g}") for tick in ticks]
+    for place, name in enumerate(rows):
+        label = name if len(name) <= DOTS_LABEL else f"…{name[1 - DOTS_LABEL :]}"
+        body.append(_text(DOTS_LEFT - 12, y(place + 0.5) + 5, "end", label))
+        at = f"{y(place + 1):.1f}"
+        body.append(f'<line class="grid" x1="{x.start}" x2="{x.end}" y1="{at}" y2="{at}"/>')
+    for place, kind, value in dots:
+        # Each kind has its own height in a row, so equal values stay visible.
+        at = f"{y(place + (kind + 1) / (len(kinds) + 1)):.1f}"
+        body.append(
+            f'<circle class="dot c{kind % 8}" cx="{x(value):.1f}" cy="{at}" r="6">'
+            f"<title>{escape(kinds[kind])}: {value:.4g}</title></circle>"
+        )
+    return _figure(title, "".join(body)) + _legend(kinds, "bar")
+
+
+def _text(x: float, y: float, anchor: str, text: str) -> str:
+    place = f'x="{x:.1f}" y="{y:.1f}" text-anchor="{anchor}"'
+    return f'<text class="tick" {place}>{escape(text)}</text>'
 
 
 def _finite(points: Sequence[tuple[float, float]]) -> list[tuple[float, float]]:

@@ -142,6 +142,11 @@ def format_bytes(value: float) -> str:
     return f"{value:.0f} {unit}" if unit == "B" or value >= 100 else f"{value:.3g} {unit}"
 
 
+def format_weight(share: float | None) -> str:
+    """Format a member's share of the aggregate, if it is known."""
+    return "" if share is None else f"{100 * share:.0f} %"
+
+
 def format_percent(fraction: float) -> str:
     """Format a fraction between 0 and 1 as a percentage."""
     return f"{100 * fraction:.1f} %"

@@ -10,6 +10,7 @@ from markupsafe import Markup
 
 from torchbft.primitives.site_metrics import RoundMetrics
 from torchbft.report.chart import Series, line_chart
+from torchbft.report.formatting import format_weight
 from torchbft.report.run_view import RunView, plurality
 
 MAX_COLUMNS = 8
@@ -74,6 +75,16 @@ def _columns(view: RunView, latest: RoundMetrics) -> list[str]:
     return sorted(counts, key=lambda name: (name not in local, -counts[name]))
 
 
+def mean_weights(view: RunView) -> dict[str, float]:
+    """Return each member's mean share of the aggregate, over the rounds that changed the model."""
+    used = [ended for ended in view.rounds() if any(ended.weights.values())]
+    totals = dict.fromkeys((name for ended in used for name in ended.members), 0.0)
+    for ended in used:
+        for name, weight in ended.weights.items():
+            totals[name] = totals.get(name, 0.0) + weight
+    return {name: total / len(used) for name, total in totals.items()}
+
+
 def metrics_table(view: RunView) -> MetricsTable | None:
     """Return the table of the latest metrics, or None if there is nothing to show."""
     latest = latest_metrics(view)
@@ -81,10 +92,12 @@ def metrics_table(view: RunView) -> MetricsTable | None:
         return None
     names = _columns(view, latest)
     shown = names[:MAX_COLUMNS]
+    weights = mean_weights(view)
 
     def row(label: str, samples: int, values: dict[str, float]) -> list[str]:
         cells = (f"{values[name]:.5g}" if name in values else "" for name in shown)
-        return [label, f"{samples:,}" if samples else "", *cells]
+        weight = format_weight(weights.get(label))
+        return [label, f"{samples:,}" if samples else "", *cells, weight]
 
     rows = [row(site, latest.samples[site], values) for site, values in latest.sites.items()]
     if summary := latest.summary:
@@ -93,7 +106,8 @@ def metrics_table(view: RunView) -> MetricsTable | None:
     notes += filter(None, map(latest.caveat, shown))
     if len(names) > len(shown):
         notes.append(f"torchbft status --json has {len(names) - len(shown)} more metrics")
-    return MetricsTable(latest.round, ["member", "samples", *shown], rows, "; ".join(notes))
+    header = ["member", "samples", *shown, "weight"]
+    return MetricsTable(latest.round, header, rows, "; ".join(notes))
 
 
 def _notes(latest: RoundMetrics, *, has_summary: bool) -> Iterator[str]:

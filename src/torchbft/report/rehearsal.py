@@ -12,6 +12,7 @@ from markupsafe import Markup
 from torchbft.primitives.nesting import decode_json
 from torchbft.report.chart import Series, line_chart
 from torchbft.report.formatting import format_bytes, format_seconds
+from torchbft.report.site_gains import SiteGains
 from torchbft.runfile.planner.summary import PlanSummary
 
 SUMMARY_FILE = "rehearsal.json"
@@ -19,6 +20,8 @@ SUMMARY_FILE = "rehearsal.json"
 TOGETHER, ATTACKED, ALONE = "together", "attacked", "alone"
 SAME_TIME, POOLED = "alone_same_time", "pooled"
 """The labels of the runs. The last two take the members' time, and the others a member's steps."""
+TUNED = "tuned"
+"""The label of a site's tuned model, which has one value."""
 _WORDS = {SAME_TIME: "alone in the same time", POOLED: "with all the data in the same time"}
 
 Curves = dict[str, dict[str, list[tuple[int, float]]]]
@@ -66,7 +69,14 @@ class JoinVerdict(msgspec.Struct, frozen=True):
 
 
 class RehearsalSummary(msgspec.Struct, frozen=True):
-    """The content of ``SUMMARY_FILE``. ``init_command`` creates the real run."""
+    """The content of ``SUMMARY_FILE``.
+
+    Attributes:
+        metrics: Those of the first member, as are the ``times``.
+        init_command: Creates the real run, which follows ``plan``.
+        unrehearsed: The settings of that run that the rehearsal did not have.
+        under_attack: What happened in the run with an attacker.
+    """
 
     metrics: Curves
     forecast: LinkForecast | None
@@ -75,16 +85,21 @@ class RehearsalSummary(msgspec.Struct, frozen=True):
     plan: PlanSummary | None = None
     times: dict[str, TimedRun] = {}
     verdict: JoinVerdict | None = None
+    sites: SiteGains | None = None
+    unrehearsed: list[str] = []
+    under_attack: list[str] = []
 
     def lines(self) -> Iterator[str]:
         """Yield each metric's last value in each run, the times, and the notes."""
+        place = f" at {self.sites.sites[0].name}" if self.sites and self.sites.sites else ""
         for name, curves in self.metrics.items():
             values = (f"{x[-1][1]:.4g} {_words(label)}" for label, x in curves.items() if x)
-            yield f"final {name}: {', '.join(values)}"
+            yield f"final {name}{place}: {', '.join(values)}"
         if self.times:
             yield f"time: {self._describe_times()}"
         if self.plan is not None:
-            yield from self.plan.lines()
+            # A verdict is measured on the sites' own data, so it replaces the general forecast.
+            yield from self.plan.plan_lines() if self.verdict else self.plan.lines()
         elif self.forecast is not None and not self.times:
             yield f"forecast: {self.forecast.describe()}"
         yield from (f"note: {note}" for note in self.notes)

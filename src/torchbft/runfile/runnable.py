@@ -277,6 +277,15 @@ def repin_command(run: RunSpec) -> str:
     return f"torchbft admit run.toml --repin{option}"
 
 
+def with_large_run_rule(run: RunSpec, members: int) -> RunSpec:
+    """Replace a default rule if it has no proven bound for so many members."""
+    has_default = run.aggregation.rule in DEFAULT_RULES and not run.is_gossip
+    if members <= DEFAULT_RULE_MEMBERS or not has_default:
+        return run
+    aggregation = msgspec.structs.replace(run.aggregation, rule=LARGE_RUN_RULE)
+    return msgspec.structs.replace(run, aggregation=aggregation)
+
+
 def run_warnings(run: RunSpec) -> list[str]:
     """Return the settings that allow the run to start, but are probably mistakes or are weak."""
     warnings, count = [], len(run.contributors)

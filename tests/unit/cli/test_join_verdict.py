@@ -2,10 +2,12 @@
 
 import pytest
 
+from torchbft.cli.main import main
 from torchbft.local.scripts import verdict
 from torchbft.local.scripts.timing import RehearsalTiming, StepCost
+from torchbft.primitives.runspec import load_run
 from torchbft.pytorch.solo import local_run
-from torchbft.report.rehearsal import TimedRun
+from torchbft.report.rehearsal import RehearsalSummary, TimedRun
 from torchbft.runfile.planner.plan import best_plan
 from torchbft.runfile.planner.summary import PlanSummary
 from torchbft.runfile.planner.timing import Job
@@ -60,10 +62,14 @@ def test_a_gain_near_1_is_measured_against_what_is_left(metric):
     assert answer(timing_of(), metric=metric, **ends).answer == verdict.JOIN
 
 
-def test_planned_settings_are_advised_if_one_machine_would_then_lose():
+def test_planned_settings_are_advised_if_one_machine_would_then_lose(tmp_path, monkeypatch):
     slow = [(n, 0.9 + (39 - n) / 10) for n in range(40)]
     found = answer(timing_of(40), together=1.0, alone=9.0, alone_same_time=slow)
-    assert (found.answer, found.settings) == (verdict.JOIN_WITH, "--steps 800")
+    assert found.answer == verdict.JOIN_WITH
+    monkeypatch.chdir(tmp_path)
+    assert main(["init", "--name", "a", "--private", *found.settings.split()]) == 0
+    training = load_run(tmp_path / "run.toml").training
+    assert f"{training.rounds} rounds of {training.inner_steps} steps" in found.reason
 
 
 def test_pooling_is_advised_only_if_it_is_as_good():
@@ -91,6 +97,16 @@ def test_the_beginning_of_a_long_job_rules_out_joining_only_with_the_planner(
     job = PlanSummary.of(best_plan(Job(steps=20_000, link=link)))
     timing = timing_of(link=link, real=job)
     assert answer(timing, together=1.0, alone=3.0, alone_same_time=same_time).answer == expected
+
+
+def test_a_gain_is_not_shown_beside_a_forecast_that_joining_is_slower():
+    ends = {"together": 1.0, "alone": 3.0, "alone_same_time": 2.0}
+    for link, has_forecast in ((0.01, False), (1000, True)):
+        job = PlanSummary.of(best_plan(Job(steps=20_000, link=link)))
+        found = answer(timing_of(link=link, real=job), **ends)
+        screen = [*RehearsalSummary({}, None, [], "", job, verdict=found).lines(), found.reason]
+        assert found.answer == verdict.JOIN
+        assert any("times the speed" in line for line in screen) == has_forecast
 
 
 def test_a_slower_link_gives_one_machine_more_steps_up_to_a_limit():

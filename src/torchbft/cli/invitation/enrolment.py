@@ -33,6 +33,7 @@ from torchbft.cli.run_summary import (
     changed_settings,
     format_changes,
     last_signed,
+    print_new_warnings,
     record_signed,
 )
 from torchbft.cli.signing_summary import signing_summary
@@ -67,7 +68,7 @@ from torchbft.primitives.runspec import (
 )
 from torchbft.primitives.toml import decode_toml
 from torchbft.runfile.builtin_tasks import DOWNLOADS
-from torchbft.runfile.runnable import builtin_task, check_runnable, run_warnings
+from torchbft.runfile.runnable import builtin_task, check_runnable
 from torchbft.storage.keystore import own_entry, rotated_keys, save_contact
 from torchbft.storage.peer_keys import KEY_FILES, PeerKeys
 
@@ -465,8 +466,7 @@ def show_run(run: RunSpec, member: Member, directory: Path) -> None:
     print_status(format_rows(rows))
     if previous := last_signed(directory, member.name, run):
         print_status(format_changes(run, previous))
-    for warning in run_warnings(run):
-        print_status(f"warning: {warning}")
+    print_new_warnings(run, previous)
     if heavy := [
         f"{member.name} has {member.power}" for member in run.members if member.power != 1
     ]:

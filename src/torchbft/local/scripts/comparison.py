@@ -7,6 +7,7 @@ remain are those of that run.
 from __future__ import annotations
 
 import math
+import re
 import statistics
 from dataclasses import dataclass, field, replace
 
@@ -19,8 +20,10 @@ from torchbft.local.scripts.verdict import NO_METRIC
 from torchbft.local.swarm import LocalRun, SwarmPlan, create_script_run, read_peer_phase
 from torchbft.primitives.console import print_status
 from torchbft.primitives.errors import ConfigError
+from torchbft.primitives.ids import PeerId
 from torchbft.primitives.metric_names import quality_metric
 from torchbft.primitives.runspec import Data
+from torchbft.primitives.site_facts import SiteFacts
 from torchbft.primitives.spelling import choices_hint
 from torchbft.report.rehearsal import (
     ALONE,
@@ -32,21 +35,20 @@ from torchbft.report.rehearsal import (
     TimedRun,
 )
 from torchbft.report.run_view import RunView, load_run_view
+from torchbft.runfile.planner.plan import Choices
 from torchbft.runfile.planner.summary import PlanSummary
 from torchbft.storage.checkpoints import checkpoint_name, stored_rounds
 
 LOWER_RATE = 0.5
 """A longer run whose learning rate falls below this share of the short run's has a fixed schedule.
 One that follows the run's length gives both the same rate in each round."""
-_LONGER_RUNS = {
-    SAME_TIME: "as the first member alone",
-    POOLED: "as one machine with all the data",
-}
+OTHER_SITES = "sites"
+"""The directory for the lone runs of the members after the first."""
 
 
 @dataclass(frozen=True)
 class ScriptRun:
-    """One run of the script that has ended. The first member is honest in all of them."""
+    """One run of the script that has ended. Its first member is honest."""
 
     local: LocalRun
     results: list[ScriptResult]
@@ -104,7 +106,8 @@ class Comparison:
 
     Attributes:
         together: The members' honest run, which has not started.
-        runs: Those that have ended, by label.
+        runs: Those that have ended, by label. The lone ones are the first member's.
+        lone_runs: Each member's lone runs, by label.
         timing: Known once the script has run alone.
         has_failed_longer: The script has failed when it ran alone with more steps.
     """
@@ -112,30 +115,54 @@ class Comparison:
     together: LocalRun
     script: Script
     runs: dict[str, ScriptRun] = field(default_factory=dict)
+    lone_runs: dict[PeerId, dict[str, ScriptRun]] = field(default_factory=dict)
     timing: RehearsalTiming | None = None
     has_failed_longer: bool = False
 
-    def run_alone(self, link: float, real: PlanSummary | None) -> None:
-        """Run one machine for a member's steps, and then for the members' time on that link."""
+    @property
+    def compared(self) -> tuple[PeerId, ...]:
+        """The members that run alone. If all have the same data, one stands for them."""
+        return self.together.names[: None if self.script.has_own_data else 1]
+
+    def site_name(self, name: PeerId) -> str:
+        """Return what the user calls a member."""
+        if not (each := self.script.each):
+            return name
+        given = each[self.together.names.index(name)]
+        is_clear = given.strip() and given.isprintable() and each.count(given) == 1
+        return given if is_clear else name
+
+    def with_site_names(self, text: str) -> str:
+        """Add the user's name to each member that a text mentions, except in a path."""
+        for name in self.together.names:
+            if (site := self.site_name(name)) != name:
+                named = f"{site} ({name})".replace("\\", "\\\\")
+                text = re.sub(rf"(?<![/(]){name}\b", named, text)
+        return text
+
+    def run_alone(self, link: float, real: PlanSummary | None, choices: Choices) -> None:
+        """Run each site for a member's steps, and then for the members' time on that link."""
         plan = plain_training(self.together.plan)
-        self._run_aside(ALONE, plan, self.script, "as the first member alone")
-        if quality_metric([*self.curves()]) is None:
+        first, *others = self.compared
+        self._run_lone(ALONE, first, plan)
+        if quality_metric([*self.curves(first)]) is None:
             print_status(f"warning: --alone will give no answer, because {NO_METRIC}")
+            others = []
         if (step := self.runs[ALONE].step_cost()) is None:
             return
-        self.timing = RehearsalTiming.of(self.together.run, step, link, real)
+        self.timing = RehearsalTiming.of(self.together.run, step, link, real, choices)
+        for name in others:
+            self._run_lone(ALONE, name, plan)
         inner_steps = max(round(self.timing.affordable_steps / plan.rounds), plan.inner_steps)
-        scripts = {SAME_TIME: self.script} if inner_steps > plan.inner_steps else {}
-        if self.script.parts:
-            scripts[POOLED] = replace(self.script, parts=0)
-        for label, script in scripts.items():
-            how = f"{_LONGER_RUNS[label]}, for {plan.rounds * inner_steps:,} steps"
-            try:
-                self._run_aside(label, replace(plan, inner_steps=inner_steps), script, how)
-            except ConfigError:  # as when its schedule has a fixed length
-                print_status("warning: the script fails with more steps; going on without them")
-                self.has_failed_longer = True
-                return
+        longer = replace(plan, inner_steps=inner_steps)
+        try:
+            for name in (first, *others) if inner_steps > plan.inner_steps else ():
+                self._run_lone(SAME_TIME, name, longer)
+            if self.script.parts:
+                self._run_lone(POOLED, first, longer)
+        except ConfigError:  # as when its schedule has a fixed length
+            print_status("warning: the script fails with more steps; going on without them")
+            self.has_failed_longer = True
 
     def run_attacked(self, attack: str) -> None:
         """Run the members while the last of them attacks."""
@@ -147,12 +174,27 @@ class Comparison:
     def run_together(self) -> None:
         """Run the honest members. Call it last."""
         how = f"as {len(self.together.names)} members"
-        self.runs = {TOGETHER: run_as(self.together, self.script, how), **self.runs}
+        script = replace(self.script, measures_sites=bool(self.lone_runs))
+        self.runs = {TOGETHER: run_as(self.together, script, how), **self.runs}
 
-    def _run_aside(self, label: str, plan: SwarmPlan, script: Script, how: str) -> None:
-        plan = replace(plan, out=self.together.plan.out / label)
-        local = create_script_run(plan, Data(mode="private"))
-        self.runs[label] = run_as(local, replace(script, is_shown=False), how)
+    def _run_lone(self, label: str, name: PeerId, plan: SwarmPlan) -> None:
+        index = self.together.names.index(name)
+        out = plan.out / OTHER_SITES / name if index else plan.out
+        plan = replace(plan, out=out / label, lone_name=name)
+        script = replace(self.script, is_shown=False, first_index=index)
+        who = f"{self.site_name(name)} alone"
+        if label == POOLED:
+            script = replace(script, parts=0)
+            who = "one machine with all the data"
+        how = f"as {who}, for {plan.rounds * plan.inner_steps:,} steps"
+        run = run_as(create_script_run(plan, Data(mode="private")), script, how)
+        self.lone_runs.setdefault(name, {})[label] = run
+        if not index:
+            self.runs[label] = run
+
+    def _runs_of(self, name: PeerId) -> dict[str, ScriptRun]:
+        shared = {x: run for x, run in self.runs.items() if x in (TOGETHER, ATTACKED)}
+        return shared | self.lone_runs.get(name, {})
 
     @property
     def has_equal_starts(self) -> bool:
@@ -171,29 +213,38 @@ class Comparison:
         rates = [*zip(short, long, strict=False)][: len(short) // 2 + 1]
         return any(longer < LOWER_RATE * usual for usual, longer in rates)
 
-    def times(self) -> dict[str, TimedRun]:
+    def facts(self, name: PeerId) -> SiteFacts:
+        """Return what was measured at a member after the honest run."""
+        return self.runs[TOGETHER].results[self.together.names.index(name)].facts
+
+    def test_samples(self, name: PeerId) -> int:
+        """Return how many samples a member's script says that it evaluates, or 0."""
+        reports = self.runs[TOGETHER].view.peers[name].metrics.values()
+        return max((report.samples.get(name, 0) for report in reports), default=0)
+
+    def times(self, name: PeerId) -> dict[str, TimedRun]:
         """Return the steps of each run without an attacker, and their time on real machines."""
         if (timing := self.timing) is None:
             return {}
         times = {}
-        for label, run in self.runs.items():
+        for label, run in self._runs_of(name).items():
             if label == TOGETHER:
                 times[label] = TimedRun(run.steps, timing.seconds * run.steps / timing.steps)
             elif label != ATTACKED:
                 times[label] = TimedRun(run.steps, timing.seconds_alone(run.steps))
         return times
 
-    def curves(self) -> Curves:
-        """Return what the first member's script has measured, or else its training loss."""
+    def curves(self, name: PeerId) -> Curves:
+        """Return what a member's script has measured, or else its training loss."""
         measured: Curves = {}
         trained: Curves = {}
-        for label, run in self.runs.items():
-            peer = run.view.peers[run.local.names[0]]
+        for label, run in self._runs_of(name).items():
+            peer = run.view.peers[name]
             for number, ended in sorted(peer.rounds.items()):
                 sites = peer.metrics[number].sites if number in peer.metrics else {}
                 point = run.view.rounds_used(number) - 1
-                for name, value in sites.get(peer.name, {}).items():
-                    measured.setdefault(name, {}).setdefault(label, []).append((point, value))
+                for metric, value in sites.get(name, {}).items():
+                    measured.setdefault(metric, {}).setdefault(label, []).append((point, value))
                 if ended.train_loss is not None and math.isfinite(ended.train_loss):
                     curve = trained.setdefault("training loss", {}).setdefault(label, [])
                     curve.append((point, ended.train_loss))

@@ -47,6 +47,8 @@ class Script:
         parts: Into how many parts the dataset is split, or 0.
         uses_stdout: Whether the members' output may go to stdout. Otherwise it goes to stderr.
         is_shown: Whether the first member's output is printed. Otherwise only its progress is.
+        first_index: The ``{index}`` of the run's first member. A later one may run alone.
+        measures_sites: Whether each member tunes its model afterwards, and gives ``SiteFacts``.
     """
 
     path: Path
@@ -55,6 +57,14 @@ class Script:
     parts: int = 0
     uses_stdout: bool = True
     is_shown: bool = True
+    first_index: int = 0
+    measures_sites: bool = False
+
+    @property
+    def has_own_data(self) -> bool:
+        """Whether the members' data may differ, judging by the command line."""
+        marks = ("{each}", "{index}", "{name}")
+        return bool(self.parts) or any(mark in word for word in self.arguments for mark in marks)
 
     def arguments_of(self, index: int, name: str, run_file: Path) -> list[str]:
         """Return one member's arguments. Other braces, as in JSON, stay as they are."""
@@ -89,10 +99,12 @@ class _RunningScript:
         self._is_muted = not self.is_shown
         self.last_lines: deque[str] = deque(maxlen=TAIL_LINES)
         self._output = sys.stdout if script.uses_stdout else sys.stderr
-        order = ScriptOrder(recipe_of(local), name, (index, script.parts) if script.parts else None)
+        site = script.first_index + index
+        part = (site, script.parts) if script.parts else None
+        order = ScriptOrder(recipe_of(local), name, part, script.measures_sites)
         python = [sys.executable, "-P", "-m", "torchbft.local.scripts.member"]
         run_file = local.plan.out / "run.toml"
-        arguments = script.arguments_of(index, name, run_file)
+        arguments = script.arguments_of(site, name, run_file)
         if any("{out}" in word for word in script.arguments):
             output_directory(run_file, name).mkdir(parents=True, exist_ok=True)
         self.process = subprocess.Popen(

@@ -19,6 +19,7 @@ from torchbft.local.swarm import Recipe
 from torchbft.primitives.errors import ConfigError
 from torchbft.primitives.ids import PeerId
 from torchbft.primitives.nesting import decode_json
+from torchbft.primitives.site_facts import SiteFacts
 
 RESULT_FILE = "script.json"
 _SEED_OFFSET = 0x70AC4BF7
@@ -31,6 +32,7 @@ class ScriptOrder(msgspec.Struct, frozen=True):
     recipe: Recipe
     name: PeerId
     part: tuple[int, int] | None
+    measures_site: bool = False
 
 
 class OptionError(msgspec.Struct, frozen=True):
@@ -53,6 +55,7 @@ class ScriptResult(msgspec.Struct, frozen=True):
     option_error: OptionError | None = None
     weight_sum: float = 0.0
     rates: list[float] = []
+    facts: SiteFacts = SiteFacts()
 
 
 def output_directory(run_file: Path, name: str) -> Path:
@@ -68,6 +71,7 @@ def main(encoded_order: str, script: str, *arguments: str) -> int:
     import torch
 
     from torchbft.pytorch.loading.rehearsal import SPLIT_ERRORS, Rehearsal
+    from torchbft.pytorch.tuning.rehearsed import measure_site
 
     order = decode_json(encoded_order, ScriptOrder)
     threads = torch.get_num_threads()
@@ -86,8 +90,11 @@ def main(encoded_order: str, script: str, *arguments: str) -> int:
     sys.path.insert(0, str(Path(script).resolve().parent))
     crash = ""
     option_error = None
+    facts = SiteFacts()
     try:
-        runpy.run_path(script, run_name="__main__")
+        _run(script)
+        if order.measures_site and own.member is not None:
+            facts = measure_site(own)
     except Exception as error:  # noqa: BLE001  (the launcher prints it, once for all members)
         crash = _own_traceback(error, script)
         if isinstance(error, ConfigError) and error.code in SPLIT_ERRORS:
@@ -102,9 +109,18 @@ def main(encoded_order: str, script: str, *arguments: str) -> int:
             option_error=option_error,
             weight_sum=own.weight_sum,
             rates=own.rates,
+            facts=facts,
         )
         (local.peer_directory(order.name) / RESULT_FILE).write_bytes(msgspec.json.encode(result))
     return 1 if crash else 0
+
+
+def _run(script: str) -> None:
+    try:
+        runpy.run_path(script, run_name="__main__")
+    except SystemExit as end:
+        if end.code:
+            raise
 
 
 def _own_traceback(error: Exception, script: str) -> str:

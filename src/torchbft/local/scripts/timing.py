@@ -5,9 +5,9 @@ from __future__ import annotations
 from dataclasses import dataclass, replace
 
 from torchbft.primitives.runspec import RunSpec
+from torchbft.primitives.screening import Screening
 from torchbft.report.rehearsal import LinkForecast
 from torchbft.report.run_view import RunView, median
-from torchbft.runfile.planner.codecs import planned_codecs
 from torchbft.runfile.planner.plan import Choices, Plan, best_plan, job_of, plan_of
 from torchbft.runfile.planner.summary import PlanSummary
 from torchbft.runfile.planner.timing import BLOCK_SECONDS, transfer_seconds
@@ -32,14 +32,22 @@ class RehearsalTiming:
         plan: The real run. Its step time may be that of another device.
         steps: Each member's steps in the rehearsal.
         measured: A step on this machine.
+        choices: What the user's options leave to the planner.
     """
 
     plan: Plan
     steps: int
     measured: StepCost
+    choices: Choices | None = None
 
     @staticmethod
-    def of(run: RunSpec, step: StepCost, link: float, real: PlanSummary | None) -> RehearsalTiming:
+    def of(
+        run: RunSpec,
+        step: StepCost,
+        link: float,
+        real: PlanSummary | None,
+        choices: Choices | None = None,
+    ) -> RehearsalTiming:
         """Forecast a rehearsal's run, or the ``real`` one of which it is the beginning."""
         plan = plan_of(run, job_of(run, step.parameters, step.seconds, link))
         steps = plan.schedule.steps
@@ -47,7 +55,7 @@ class RehearsalTiming:
             job = replace(plan.job, steps=real.steps, parameters=real.parameters)
             schedule = replace(plan.schedule, rounds=real.rounds, inner_steps=real.inner_steps)
             plan = Plan(replace(job, step_seconds=real.step_seconds), schedule)
-        return RehearsalTiming(plan, steps, step)
+        return RehearsalTiming(plan, steps, step, choices)
 
     @property
     def seconds(self) -> float:
@@ -65,9 +73,8 @@ class RehearsalTiming:
         return round(min(self.steps / self.plan.training_share, limit))
 
     def planned(self) -> Plan:
-        """Return what ``--steps`` would choose for the same job."""
-        codecs = planned_codecs(is_audited=bool(self.plan.job.audit_rate))
-        return best_plan(self.plan.job, Choices(codecs=codecs))
+        """Return what ``--steps`` would choose for the same job. It assumes default judges."""
+        return best_plan(replace(self.plan.job, screening=Screening()), self.choices)
 
 
 def forecast_round(view: RunView, megabits: float) -> LinkForecast | None:

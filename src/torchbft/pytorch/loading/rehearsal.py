@@ -3,11 +3,11 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import Any, ClassVar
+from typing import TYPE_CHECKING, Any, ClassVar
 
 import torch
 from torch import nn
@@ -20,6 +20,10 @@ from torchbft.pytorch.links.base import TrainerHook
 from torchbft.pytorch.loading.loader_parts import indexing_error, loader_batch_size, loader_options
 from torchbft.pytorch.loading.partition import dirichlet_shards, similarity_shards
 
+if TYPE_CHECKING:
+    from torchbft.pytorch.driver import LoopDriver
+    from torchbft.pytorch.tuning.own_model import OwnModel
+
 SPLIT_ERRORS = ("cannot-split", "no-class-labels")
 """The codes of errors in splitting a dataset."""
 _OWN_DATA = (
@@ -29,6 +33,15 @@ _OWN_DATA = (
 
 class MemberPart(Subset[Any]):
     """One member's part of a dataset that the script holds in full."""
+
+
+@dataclass
+class RehearsedMember:
+    """How to tune a script's model, and how its framework evaluates that."""
+
+    driver: LoopDriver
+    tune: Callable[[], OwnModel]
+    evaluate: Callable[[], Mapping[str, float]] = dict
 
 
 @dataclass
@@ -45,6 +58,9 @@ class Rehearsal:
         samples: The size of the script's dataset, or 0 if a run could not assign its samples.
         weight_sum: The L1 norm of the trained weights with which it has joined.
         rates: The highest learning rate after each round, if the member is alone.
+        member: Known once it has joined.
+        own: The latest result of ``tune``.
+        loss_spread: As in ``SiteFacts``. Tuning measures it.
     """
 
     active: ClassVar[Rehearsal | None] = None
@@ -63,6 +79,9 @@ class Rehearsal:
     has_split: bool = False
     weight_sum: float = 0.0
     rates: list[float] = field(default_factory=list)
+    member: RehearsedMember | None = None
+    own: OwnModel | None = None
+    loss_spread: float = 0.0
 
     def on_join(self, model: nn.Module, *, private: bool | None) -> None:
         """Note how the script joins."""

@@ -101,6 +101,14 @@ class Evaluations:
         """Run the ``on_finish`` callbacks."""
         self._call(self.on_finish, agreed, None)
 
+    def measure(self, round: int) -> dict[str, float]:
+        """Return what the ``on_round`` callbacks measure now, without reporting it."""
+        values: dict[str, float] = {}
+        for callback in self.on_round:
+            if (measured := callback(round)) is not None:
+                values |= read_measured(measured, self._warn).values
+        return values
+
     def report(self, agreed: AgreedRound, found: Measurement) -> None:
         """Report the first evaluation that a framework makes of a model by itself."""
         if agreed.inner_step <= self._framework_step:

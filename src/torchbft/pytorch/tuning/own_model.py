@@ -20,7 +20,7 @@ from torchbft.pytorch.driver import LoopDriver
 from torchbft.pytorch.features.extension import LossMeasure
 from torchbft.pytorch.features.observed_loop import DataChoice
 from torchbft.pytorch.loading.recent_batches import copy_batch
-from torchbft.pytorch.loading.rehearsal import own_data
+from torchbft.pytorch.loading.rehearsal import Rehearsal, own_data
 from torchbft.pytorch.round.optimizers.optimizer_state import optimizer_chain
 from torchbft.pytorch.tuning.samples import Samples
 from torchbft.pytorch.tuning.search import load_tensors, search
@@ -105,6 +105,9 @@ def tune(
     losses = found.agreed_loss, found.tuned_loss
     own = OwnModel(tuned, bool(weights), found.steps, *losses, may_forget)
     _log.warning("%s", own)
+    if (rehearsal := Rehearsal.active) is not None:
+        rehearsal.own = own
+        rehearsal.loss_spread = found.loss_spread
     return own
 
 

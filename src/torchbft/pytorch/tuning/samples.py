@@ -61,9 +61,13 @@ class Samples:
             order = random.sample(self.positions, len(self.positions))
             yield from feed.batches(order[: len(order) - len(order) % size])
 
+    def part_size(self, batch_size: int) -> int:
+        """Return the size of the batches of ``parts``."""
+        return min(batch_size, max(len(self.positions) // MIN_PARTS, 1))
+
     def parts(self, batch_size: int) -> list[Batch]:
         """Return the samples, or a random choice of them, in batches of one size."""
-        size = min(batch_size, max(len(self.positions) // MIN_PARTS, 1))
+        size = self.part_size(batch_size)
         count = min(len(self.positions) // size, MAX_HELD_OUT_BATCHES)
         chosen = Random(0).sample(self.positions, count * size)
         return [*Feed(self.dataset, size, self.collate).batches(chosen)]

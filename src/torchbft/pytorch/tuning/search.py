@@ -6,7 +6,7 @@ import math
 import statistics
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 import torch
 from torch import Tensor, nn
@@ -38,12 +38,14 @@ class Search:
         steps: How many gave the lowest held-out loss.
         agreed_loss: The held-out loss before tuning.
         tuned_loss: The lowest after it.
+        loss_spread: The standard deviation of a sample's loss before tuning, over their mean.
     """
 
     weights: Weights
     steps: int
     agreed_loss: float
     tuned_loss: float
+    loss_spread: float
 
 
 def search(
@@ -59,9 +61,10 @@ def search(
     batches = training.endless(batch_size)
     parts = held_out.parts(batch_size)
     interval = math.ceil(max_steps / CHECKS)
-    with _restoring(model):
+    with restoring(model):
         before = _losses(model, loss, parts)
-        best = Search({}, 0, _mean(before), math.inf)
+        spread = _relative_spread(before) * math.sqrt(held_out.part_size(batch_size))
+        best = Search({}, 0, _mean(before), math.inf, spread)
         for step in range(1, max_steps + 1):
             _take_step(model, loss, optimizers, next(batches))
             if step % interval and step < max_steps:
@@ -69,7 +72,7 @@ def search(
             after = _losses(model, loss, parts)
             if _mean(after) < best.tuned_loss:
                 weights = changing_tensors(model) if _is_better(before, after) else {}
-                best = Search(weights, step, best.agreed_loss, _mean(after))
+                best = replace(best, weights=weights, steps=step, tuned_loss=_mean(after))
             elif step >= best.steps + PATIENCE * interval:
                 break
     return best
@@ -93,7 +96,8 @@ def load_tensors(model: nn.Module, weights: Weights) -> None:
 
 
 @contextmanager
-def _restoring(model: nn.Module) -> Iterator[None]:
+def restoring(model: nn.Module) -> Iterator[None]:
+    """Put back the model's tensors and modes, and the random generators, after this context."""
     with ExitStack() as stack:
         stack.callback(load_tensors, model, changing_tensors(model))
         stack.callback(model.zero_grad)
@@ -131,6 +135,13 @@ def _losses(
 def _mean(losses: Sequence[float]) -> float:
     """A masked loss is NaN on a part that has nothing to predict."""
     return statistics.fmean([loss for loss in losses if not math.isnan(loss)] or [math.inf])
+
+
+def _relative_spread(losses: Sequence[float]) -> float:
+    finite = [*filter(math.isfinite, losses)]
+    if len(finite) < 2 or not statistics.fmean(finite):
+        return 0.0
+    return statistics.stdev(finite) / abs(statistics.fmean(finite))
 
 
 def _is_better(before: Sequence[float], after: Sequence[float]) -> bool:

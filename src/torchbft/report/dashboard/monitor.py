@@ -28,6 +28,7 @@ from torchbft.report.dashboard.throughput import (
     measure_throughput,
 )
 from torchbft.report.html import render
+from torchbft.report.rehearsal import SUMMARY_FILE
 from torchbft.report.run_view import RunFollower
 
 READ_BYTES = 4 * 1024 * 1024
@@ -200,7 +201,9 @@ class RunMonitor:
         statuses = [peer.status for peer in view.peers.values() if peer.status]
         metrics = [reader.offset for reader in follower.metrics.values()]
         running = [peer.is_running for peer in view.peers.values()]
-        shown = dict(follower.offsets), metrics, running, statuses, view.spec_problem, is_loading
+        has_summary = (view.run_dir / SUMMARY_FILE).exists()
+        files = dict(follower.offsets), metrics, has_summary
+        shown = files, running, statuses, view.spec_problem, is_loading
         if shown == self._shown:
             return
         self._shown = shown

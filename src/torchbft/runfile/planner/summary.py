@@ -8,6 +8,7 @@ import msgspec
 
 from torchbft.runfile.planner.codecs import TWO_BITS
 from torchbft.runfile.planner.plan import Plan
+from torchbft.runfile.planner.timing import TYPICAL_MEMBERS
 
 SIMILAR_DATA = "the forecast holds only if the members' data is alike"
 
@@ -90,8 +91,21 @@ class PlanSummary(msgspec.Struct, frozen=True):
         rounds = f"{_counted(self.rounds, 'round')} of {_counted(self.inner_steps, 'step')}"
         return f"{rounds}, {codec}, and {'overlap' if self.overlap else 'no overlap'}"
 
+    def options(self) -> list[str]:
+        """Return the options with which ``init`` plans the same."""
+        words = ["--steps", str(self.steps), "--parameters", str(self.parameters)]
+        words += ["--step-time", f"{self.step_seconds:g}", "--link", f"{self.link:g}"]
+        if self.members != TYPICAL_MEMBERS:
+            words += ["--members", str(self.members)]
+        return words
+
     def lines(self) -> Iterator[str]:
         """Yield the job, the plan and the forecast."""
+        yield from self.plan_lines()
+        yield from self._forecast_lines()
+
+    def plan_lines(self) -> Iterator[str]:
+        """Yield the job and the plan."""
         facts = {
             "--parameters": f"{self.parameters:,} trained parameters",
             "--step-time": f"{self.step_seconds:.3g} s per step",
@@ -102,6 +116,8 @@ class PlanSummary(msgspec.Struct, frozen=True):
         yield f"plan: {self.describe_settings()}"
         if (planned := self.rounds * self.inner_steps) != self.steps:
             yield f"note: rounds are equally long, so these are {planned:,} of {self.steps:,} steps"
+
+    def _forecast_lines(self) -> Iterator[str]:
         if self.forecast is not None:
             yield f"speed: {self.forecast.describe()}"
             yield f"note: {SIMILAR_DATA}"

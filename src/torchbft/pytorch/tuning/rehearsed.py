@@ -1,0 +1,72 @@
+"""What ``torchbft up --alone`` measures at a member, once its script has ended."""
+
+from __future__ import annotations
+
+import io
+import math
+from collections import Counter
+from contextlib import redirect_stdout, suppress
+from random import Random
+
+from torch import nn
+from torch.utils.data import Subset
+
+from torchbft.primitives.errors import ConfigError, TorchbftError
+from torchbft.primitives.site_facts import SiteFacts
+from torchbft.pytorch.classes.hook import has_prior
+from torchbft.pytorch.data import MapStyle, is_map_style
+from torchbft.pytorch.loading.rehearsal import Rehearsal, class_labels
+from torchbft.pytorch.tuning.search import changing_tensors, load_tensors, restoring
+
+MAX_LABELS = 500
+"""The class shares are estimated from so many samples."""
+MAX_REASON_CHARS = 300
+
+
+def measure_site(rehearsal: Rehearsal) -> SiteFacts:
+    """Tune the model unless the script has, and evaluate the result as the script would."""
+    member = rehearsal.member
+    assert member is not None, "the script has joined"
+    has_tuned_itself = rehearsal.own is not None
+    tuned: dict[str, float] = {}
+    why_untuned = ""
+    try:
+        own = rehearsal.own or member.tune()
+        if own.is_tuned:
+            tuned = _evaluate(rehearsal, own.model)
+    except Exception as error:  # noqa: BLE001  (the script's code, on what the script left behind)
+        why = error.what if isinstance(error, TorchbftError) else repr(error)
+        why_untuned = why[:MAX_REASON_CHARS]
+    dataset = member.driver.observed.training.dataset
+    is_indexed = dataset is not None and is_map_style(dataset)
+    return SiteFacts(
+        tuned=tuned,
+        why_untuned=why_untuned,
+        has_tuned_itself=has_tuned_itself,
+        loss_spread=rehearsal.loss_spread,
+        samples=len(dataset) if is_indexed else 0,
+        class_shares=_class_shares(dataset) if is_indexed else {},
+        has_prior=has_prior(member.driver.model),
+    )
+
+
+def _evaluate(rehearsal: Rehearsal, tuned: nn.Module) -> dict[str, float]:
+    """The script's callbacks know only its own model, so that gets the tuned weights meanwhile."""
+    member = rehearsal.member
+    assert member is not None, "the script has joined"
+    driver = member.driver
+    last_round = driver.cycle.state.round - 1
+    with redirect_stdout(io.StringIO()):
+        with restoring(driver.model):
+            load_tensors(driver.model, changing_tensors(tuned))
+            values = {**member.evaluate(), **driver.cycle.evaluations.measure(last_round)}
+        driver.cycle.evaluations.measure(last_round)  # a callback may have saved the model
+    return {name: value for name, value in values.items() if math.isfinite(value)}
+
+
+def _class_shares(dataset: MapStyle) -> dict[int, float]:
+    chosen = Random(0).sample(range(len(dataset)), min(len(dataset), MAX_LABELS))
+    with suppress(ConfigError):  # the samples have no classes
+        counts = Counter(class_labels(Subset(dataset, chosen)).tolist())  # type: ignore[arg-type]
+        return {label: count / len(chosen) for label, count in counts.items()}
+    return {}
