@@ -10,7 +10,7 @@ _KINDS = {"loss": "loss", "accuracy": "acc|accuracy"}
 _VALIDATION = "e?val|valid|validation|dev"
 _MINIMIZED = (
     "(log)?loss|err|error|nll|ppl|perplexity|bp[bc]|n?r?msl?e|mae|s?mape|mase|crps|brier|ece"
-    "|wer|cer|eer|f[pn]r|hd|hausdorff|assd|fid"
+    "|wer|cer|eer|f[pn]r|hd|hausdorff|assd|fid|cross.?entropy|bce"
 )
 _FRACTIONS = (
     "acc|accuracy|f1|auc|auroc|rocauc|auprc?|m?ap|precision|recall|sensitivity|specificity"
@@ -18,6 +18,8 @@ _FRACTIONS = (
 )
 """Higher is better, up to 1 or to 100 %."""
 _MAXIMIZED = f"{_FRACTIONS}|reward|psnr"
+_INVERTED = r"neg|minus|^1 ?-.*"
+"""As in ``neg_log_loss`` and ``1-dice``. Such a name says nothing reliable."""
 
 
 def _has_word(name: str, pattern: str) -> bool:
@@ -52,6 +54,8 @@ def is_minimized(name: str, mode: str = "auto") -> bool | None:
     """
     if mode != "auto":
         return mode == "min"
+    if _has_word(name, _INVERTED):
+        return None
     if _has_word(name, _MINIMIZED):
         return True
     return False if _has_word(name, _MAXIMIZED) else None
@@ -77,7 +81,7 @@ def quality_metric(names: Iterable[str]) -> str | None:
 
 def fraction_scale(name: str, values: Collection[float]) -> int:
     """Return the best possible value of a fraction, 1 or 100, or 0 for any other metric."""
-    if is_minimized(name) or not _has_word(name, _FRACTIONS):
+    if is_minimized(name) is not False or not _has_word(name, _FRACTIONS):
         return 0
     return 1 if max(values) <= 1 else 100
 

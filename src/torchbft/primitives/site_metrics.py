@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Sequence
+import statistics
+from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Annotated
 
@@ -94,15 +95,22 @@ class RoundMetrics:
         the metric is ``undefined`` count as having reported. If that leaves at most 2f values, the
         summary is their median, and has no such protection.
         """
+        return self.summary_excusing(self.undefined)
+
+    def summary_excusing(self, excused: Mapping[str, Collection[str]]) -> dict[str, float]:
+        """Return ``summary``, but let a metric's undefined value count only at these sites."""
         columns: dict[str, list[tuple[float, int]]] = {}
         for site in self.counted:
             for name, value in self.sites.get(site, {}).items():
                 columns.setdefault(name, []).append((value, self.samples[site]))
-        return {
-            name: _trimmed_mean(column, min(self.f, (len(column) - 1) // 2))
-            for name, column in columns.items()
-            if len(column) + len(self._undefined_at(name)) > 2 * self.f
-        }
+        found = {}
+        for name, column in columns.items():
+            others = [site for site in self._undefined_at(name) if site in excused.get(name, ())]
+            if len(column) > 2 * self.f:
+                found[name] = _trimmed_mean(column, self.f)
+            elif len(column) + len(others) > 2 * self.f:
+                found[name] = statistics.median(value for value, _ in column)
+        return found
 
     def _undefined_at(self, name: str) -> list[str]:
         return [site for site in self.counted if site in self.undefined.get(name, ())]
@@ -112,8 +120,11 @@ class RoundMetrics:
         if not (sites := self._undefined_at(name)):
             return ""
         text = f"{name} is NaN or infinite at {', '.join(sites)}, so its summary is of the others"
-        values = sum(name in self.sites.get(site, ()) for site in self.counted)
-        return text if values > 2 * self.f else f"{text}, and one of those could falsify it"
+        return text if self.is_protected(name) else f"{text}, any of which could falsify it"
+
+    def is_protected(self, name: str) -> bool:
+        """Return whether a metric has so many values that f sites cannot falsify its summary."""
+        return sum(name in self.sites.get(site, ()) for site in self.counted) > 2 * self.f
 
 
 def _trimmed_mean(column: Sequence[tuple[float, int]], f: int) -> float:

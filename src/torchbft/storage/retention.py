@@ -126,6 +126,18 @@ def _falls_with_the_loss(values: Mapping[int, float], losses: Mapping[int, float
     return sum((product > 0) - (product < 0) for product in products) > 0
 
 
+def _never_defined(rounds: Mapping[int, RoundMetrics]) -> dict[str, set[str]]:
+    """Return the sites whose data cannot give a metric. At the others, a NaN means a bad model."""
+    found: dict[str, set[str]] = {}
+    for record in rounds.values():
+        for name, sites in record.undefined.items():
+            found.setdefault(name, set()).update(sites)
+    for record in rounds.values():
+        for name, sites in found.items():
+            sites -= {site for site in sites if name in record.sites.get(site, ())}
+    return found
+
+
 def rank_rounds(rounds: Mapping[int, RoundMetrics], site: str, metric: str, mode: Mode) -> Ranking:
     """Rank the rounds by their summaries, and those without one by the values of ``site``.
 
@@ -137,7 +149,8 @@ def rank_rounds(rounds: Mapping[int, RoundMetrics], site: str, metric: str, mode
         names = {number: find_metric(table, wanted) for number, table in tables.items()}
         return {number: tables[number][name] for number, name in names.items() if name}
 
-    shared_tables = {number: record.summary for number, record in rounds.items()}
+    excused = _never_defined(rounds)
+    shared_tables = {number: x.summary_excusing(excused) for number, x in rounds.items()}
     own_tables = {number: record.sites.get(site, {}) for number, record in rounds.items()}
     summaries = pick(shared_tables, metric)
     own = pick(own_tables, metric)
@@ -159,7 +172,11 @@ def rank_rounds(rounds: Mapping[int, RoundMetrics], site: str, metric: str, mode
         to_beat = own.get(leader, summaries[leader])
         rivals = {number: x for number, x in rivals.items() if sign * x < sign * to_beat}
     values = best_first(rivals) | summaries
-    caveats = {number: rounds[number].caveat(metric) for number in summaries}
+    names = {number: find_metric(shared_tables[number], metric) or metric for number in summaries}
+    caveats = {number: rounds[number].caveat(name) for number, name in names.items()}
+    # A false summary of any round can decide which one is best.
+    if weak := [number for number, name in names.items() if not rounds[number].is_protected(name)]:
+        caveats = dict.fromkeys(caveats, caveats[weak[0]])
     return Ranking(metric, wants_least, frozenset(summaries), values, guess, caveats)
 
 

@@ -140,6 +140,11 @@ def test_the_lowest_value_of_an_error_is_best(name):
     assert (next(iter(ranking.values)), ranking.guess) == (7, "")
 
 
+@pytest.mark.parametrize("name", ["neg_log_loss", "1-dice"])
+def test_an_inverted_name_is_not_taken_at_its_word(name):
+    assert rank_rounds(rounds_with(name, LOSSES), "a", name, "auto").guess
+
+
 @pytest.mark.parametrize("losses", [LOSSES, [None] * len(LOSSES)])
 @pytest.mark.parametrize("sign", [1, -1])
 def test_an_unknown_metric_goes_by_its_trend_and_says_so(sign, losses):
@@ -172,6 +177,15 @@ def test_sites_with_and_without_an_auc_choose_the_same_round():
         assert next(iter(ranking.values)) == 1
         assert "NaN or infinite at c, d" in ranking.describe(1)
         assert "could falsify" in ranking.describe(1)
+
+
+def test_an_attacker_cannot_make_a_diverged_round_the_best():
+    rounds = {}
+    for number, losses in enumerate([(1.0, 1.0, 1.0, 1.0), (None, None, None, 0.0)]):
+        add_record(rounds, CountedSites(number, tuple("abcd"), 1))
+        for site, loss in zip("abcd", losses, strict=True):
+            add_record(rounds, SiteReport(number, site, {"loss": loss}))
+    assert rank_rounds(rounds, "a", "loss", "auto").values == {0: 1.0}
 
 
 @pytest.mark.parametrize(

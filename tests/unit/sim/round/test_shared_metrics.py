@@ -10,7 +10,7 @@ from msgspec.structs import replace
 from torchbft.primitives import site_metrics
 from torchbft.primitives.effects import Received, Send
 from torchbft.primitives.runspec import Metrics
-from torchbft.primitives.site_metrics import MAX_METRICS, RoundMetrics, SiteReport
+from torchbft.primitives.site_metrics import MAX_METRICS, MAX_VALUE, RoundMetrics, SiteReport
 from torchbft.primitives.wire import encode
 from torchbft.protocols.peer import ROUND
 from torchbft.protocols.round.features.metrics import messages
@@ -21,9 +21,9 @@ from torchbft.sim.round.mutator import plain_attacker
 from torchbft.sim.runtime.network import NetworkConditions
 
 
-def run(names="abcd", attackers="", validators=None, **options):
+def run(names="abcd", attackers="", validators=None, version=4, **options):
     spec = replace(
-        simulated_run(names, rounds=3, version=4, validators=validators), metrics=Metrics()
+        simulated_run(names, rounds=3, version=version, validators=validators), metrics=Metrics()
     )
     byzantine = dict.fromkeys(attackers, plain_attacker(list(names), list(attackers)))
     harness = RoundHarness(spec, byzantine=byzantine, **options)
@@ -51,10 +51,11 @@ def test_members_that_are_not_neighbours_get_each_others_reports():
 
 
 def test_an_attacker_neither_forges_a_report_nor_moves_the_summary():
-    harness, views = run(attackers="d")
+    harness, views = run(attackers="d", version=7)
     assert harness.violations() == []
     assert all(1 <= views[name][2].summary["loss"] <= 2 for name in "abc")
-    assert not 1 <= views["a"][2].sites["d"]["loss"] <= 2
+    claims = [seen.sites["d"].get("loss") for name in "abc" for seen in views[name].values()]
+    assert {None, MAX_VALUE} <= {*claims}
 
 
 def test_the_checker_notices_a_forged_report(monkeypatch):
@@ -83,12 +84,20 @@ def test_the_checker_notices_a_summary_that_is_not_trimmed(monkeypatch):
     ids=str,
 )
 def test_only_a_report_within_the_limits_is_stored(changes):
-    harness, _ = run("ab")
-    report = replace(SiteReport(2, "b", {"x": 1.0}, part=2), **changes)
+    assert is_stored(replace(SiteReport(2, "b", {"x": 1.0}, part=2), **changes)) == (not changes)
+
+
+@pytest.mark.parametrize("version", [6, 7])
+def test_only_version_7_stores_an_undefined_value(version):
+    assert is_stored(SiteReport(2, "b", {"x": None}, part=2), version) == (version == 7)
+
+
+def is_stored(report, version=4):
+    harness, _ = run("ab", version=version)
     message = encode(Reports((signed(report, harness.run.run_id, key_of(report.site)),)))
     machine = harness.cluster.nodes["a"].machine
     effects = machine.handle(Received("b", ROUND + message), harness.cluster.clock.now)
-    assert any(getattr(x, "record", None) for x in effects) == (not changes)
+    return any(getattr(x, "record", None) for x in effects)
 
 
 def test_a_flood_of_requests_gets_one_answer():

@@ -102,9 +102,11 @@ class MetricsRole(FeatureRole):
         if isinstance(message, ReportsHeld):
             return self._answer(event.sender, message, now)
         effects: list[Effect] = []
+        allows_nil = state.genesis.format.reports_undefined_metrics
         for report in message.reports if message else ():
             is_new = id_of(report) not in self._reports and self._is_in_window(report.round)
-            if is_new and messages.is_authentic(report, state):
+            is_allowed = allows_nil or None not in report.values.values()
+            if is_new and is_allowed and messages.is_authentic(report, state):
                 effects += self._store(report, state, now)
         return effects
 
