@@ -21,10 +21,9 @@ from parts.sites import gossip, jobs
 from parts.sites.job import PreparedJob, SiteWorkload
 from parts.sites.jobs import SITES
 from torchbft import robust
-from torchbft.pytorch.classes.hook import lacks_a_class
 from torchbft.pytorch.tuning.own_model import RATE_SHARE
 from torchbft.pytorch.tuning.samples import Samples
-from torchbft.pytorch.tuning.search import load_tensors, search
+from torchbft.pytorch.tuning.search import blind_spot, load_tensors, search
 from torchbft.tensors.compression.reader import PayloadReader
 
 WRONG_LABELS = "wrong_labels"
@@ -142,14 +141,13 @@ METHODS = {
 
 def _tune(workload: SiteWorkload, member: Member) -> None:
     """Do what ``Swarm.tune`` does by default."""
-    if lacks_a_class(member.model):
-        return
     for group in member.optimizer.param_groups:
         group["lr"] *= RATE_SHARE
     training, held_out = Samples.all_of(member.data, None).split()
     loss = partial(workload.loss, member.model)
     found = search(member.model, loss, [member.optimizer], training, held_out, workload.batch_size)
-    load_tensors(member.model, found.weights)
+    if not blind_spot(member.model, found):
+        load_tensors(member.model, found.weights)
 
 
 def play(

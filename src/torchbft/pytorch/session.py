@@ -531,7 +531,7 @@ class Swarm:
         Args:
             train_set: A map-style dataset. By default, the one that the loop has read.
             held_out: Samples to stop by, in the same form. By default a fifth of ``train_set``,
-                which shows less of a gain because the agreed model has trained on it.
+                which is weaker evidence because the agreed model has trained on it.
             max_steps: The most optimizer steps.
 
         Raises:

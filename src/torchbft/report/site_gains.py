@@ -27,7 +27,7 @@ class SiteGain(msgspec.Struct, frozen=True):
         tuned: That of its tuned model, unless tuning kept the agreed one.
         noise: A smaller difference is a tie.
         outcome: ``GAIN``, ``TIE`` or ``LOSS`` for the better of ``together`` and ``tuned``.
-        remedies: What to try, if the agreed model is worse than ``alone``.
+        remedies: What to try, if the agreed model is worse than ``alone``, or tuning harms.
     """
 
     name: str

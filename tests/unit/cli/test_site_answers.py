@@ -70,6 +70,8 @@ LOSING = {"together": 0.5, "alone": 0.8}
         (LOSING, SKEWED, [remedies.PRIOR]),
         (LOSING, EVEN, [remedies.HELD_OUT, remedies.OWN_LAYERS]),
         (LOSING, SiteFacts(samples=900), [remedies.WEIGHTS]),
+        ({"together": 0.8, "alone": 0.8, "tuned": 0.5}, EVEN, [remedies.HARMFUL_TUNING]),
+        (LOSING, SiteFacts(why_untuned="it has two ranks"), [remedies.TRY_TUNING]),
         (LOSING | {"tuned": 0.8}, EVEN, [remedies.TUNE]),
         (LOSING | {"tuned": 0.8}, SiteFacts(has_tuned_itself=True), []),
         ({"together": 0.7, "alone": 0.6, "alone_same_time": 0.8}, SKEWED, [remedies.MORE_STEPS]),

@@ -99,6 +99,23 @@ def test_a_site_that_lacks_a_class_tunes_only_against_samples_that_it_names():
     assert tuned(2).is_tuned
 
 
+def test_samples_that_the_run_has_memorized_do_not_justify_tuning():
+    inputs = torch.eye(2).repeat(50, 1) * 10
+    data = TensorDataset(inputs, inputs.argmax(1))
+
+    def loss(model, batch):
+        return nn.functional.cross_entropy(model(batch[0]), batch[1])
+
+    torch.manual_seed(0)
+    swarm, optimizer, _ = joined(model := nn.Linear(2, 2))
+    swarm.score_with(loss)
+    train(swarm, model, optimizer, data, loss=loss)
+    kept = swarm.tune()
+    assert not kept.is_tuned
+    assert "memorized" in kept.doubt
+    assert not swarm.tune(held_out=data).doubt
+
+
 def test_a_schedule_that_has_ended_at_zero_does_not_stop_tuning():
     def falling(optimizer):
         return torch.optim.lr_scheduler.LinearLR(optimizer, 1.0, 0.0, total_iters=50)
@@ -132,6 +149,7 @@ def test_a_loader_that_reads_a_part_of_its_dataset_is_not_read_whole():
     [
         ({"max_steps": 0}, "no-tuning"),
         ({"held_out": iter([])}, "no-tuning"),
+        ({"held_out": site(0.0).tensors}, "no-tuning"),
         ({"train_set": site(0.0, count=3)}, "too-few-samples"),
     ],
 )

@@ -16,6 +16,12 @@ SKEWED = 0.2
 """The total variation distance of a site's class shares from the mean ones that a prior is for."""
 
 TUNE = "the agreed model is worse than its own until it is tuned. Call swarm.tune() after the loop"
+TRY_TUNING = (
+    "a tuned model may do better, but none could be measured. Try swarm.tune() after the loop"
+)
+HARMFUL_TUNING = (
+    "tuning made the model worse. Keep the agreed one, or call swarm.tune(held_out=...)"
+)
 MORE_STEPS = (
     "alone, it wins only by taking more steps in the same time. Rehearse the real length with"
     " --steps"
@@ -43,12 +49,16 @@ def remedies(
 ) -> list[str]:
     """Return what to try for one of the sites. ``has_weights`` says that the run sets them."""
     if race.outcome != LOSS:
+        if race.is_harmed_by_tuning:
+            return [HARMFUL_TUNING]
         return [TUNE] if race.needs_tuning and not site.has_tuned_itself else []
     if race.loses_only_by_time:
         return [MORE_STEPS]
     if found := [*_by_pattern(site, sites, has_weights=has_weights)]:
         return found
-    has_kept_agreed = not (site.tuned or site.why_untuned or site.has_tuned_itself)
+    if site.why_untuned:
+        return [TRY_TUNING]
+    has_kept_agreed = not (site.tuned or site.has_tuned_itself)
     return [HELD_OUT, OWN_LAYERS] if has_kept_agreed else [OWN_LAYERS]
 
 

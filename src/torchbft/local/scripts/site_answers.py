@@ -123,5 +123,11 @@ def _notes(comparison: Comparison, races: dict[PeerId, Race]) -> Iterator[str]:
     lacking = [comparison.site_name(name) for name in comparison.compared if name not in races]
     if races and lacking:
         yield f"there is no answer without the metric at {', '.join(lacking)}"
-    reasons = dict.fromkeys(comparison.facts(name).why_untuned for name in races)
-    yield from (f"there is no tuned model: {reason}" for reason in reasons if reason)
+    failures: dict[str, list[str]] = {}
+    for name in races:
+        if reason := comparison.facts(name).why_untuned:
+            failures.setdefault(reason, []).append(comparison.site_name(name))
+    for reason, names in failures.items():
+        yield f"no tuned model could be measured at {', '.join(names)}: {reason}"
+    if any(comparison.facts(name).tuned for name in races):
+        yield "on_round also ran with the tuned weights, so a best model that it saves may be tuned"

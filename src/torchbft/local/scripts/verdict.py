@@ -162,6 +162,12 @@ class Race:
         return self._is_clearly_better(self.alone, self._best(TOGETHER))
 
     @property
+    def is_harmed_by_tuning(self) -> bool:
+        """Whether the tuned model is worse than the last agreed one."""
+        last = self._points[TOGETHER][-1]
+        return TUNED in self._points and self._is_clearly_better(last, self._best(TUNED))
+
+    @property
     def loses_only_by_time(self) -> bool:
         """Whether the site gains if it takes no more steps alone."""
         return self._is_clearly_better(self._together, self._best(ALONE))
@@ -183,6 +189,9 @@ class Race:
         return max(chance, NEGLIGIBLE * abs(self._together.cost))
 
     def _margin(self, one: _Point, other: _Point) -> float:
+        """The agreed model also changes from round to round, which a tuned one does not."""
+        if any(point is one or point is other for point in self._points.get(TUNED, ())):
+            return self._tolerance(one, other)
         latest = self._points[TOGETHER][-NOISE_ROUNDS - 1 :]
         changes = [abs(after.cost - before.cost) for before, after in pairwise(latest)]
         return max(self._tolerance(one, other), statistics.median(changes or [0.0]))

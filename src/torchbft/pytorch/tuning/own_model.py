@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import copy
 import logging
-from collections.abc import Iterator, Sequence
+import math
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass
 
@@ -14,7 +15,6 @@ from torch.optim import Optimizer
 
 from torchbft.primitives.console import report_if_slow
 from torchbft.primitives.errors import MisuseError
-from torchbft.pytorch.classes.hook import lacks_a_class
 from torchbft.pytorch.data import Batch, MapStyle, is_map_style
 from torchbft.pytorch.driver import LoopDriver
 from torchbft.pytorch.features.extension import LossMeasure
@@ -23,7 +23,7 @@ from torchbft.pytorch.loading.recent_batches import copy_batch
 from torchbft.pytorch.loading.rehearsal import Rehearsal, own_data
 from torchbft.pytorch.round.optimizers.optimizer_state import optimizer_chain
 from torchbft.pytorch.tuning.samples import Samples
-from torchbft.pytorch.tuning.search import load_tensors, search
+from torchbft.pytorch.tuning.search import blind_spot, load_tensors, search
 from torchbft.pytorch.tuning.stored import save_tuned
 
 RATE_SHARE = 0.3
@@ -43,8 +43,8 @@ class OwnModel:
         steps: The steps that gave the lowest held-out loss.
         agreed_loss: The agreed model's loss on the held-out samples.
         tuned_loss: The lowest that tuning has reached there.
-        may_forget: The site lacks a class, so its own samples cannot show that tuning forgets it.
-            The agreed weights are then kept.
+        doubt: Why the held-out samples cannot show whether tuning helps, or empty. The agreed
+            weights are then kept.
     """
 
     model: nn.Module
@@ -52,20 +52,20 @@ class OwnModel:
     steps: int
     agreed_loss: float
     tuned_loss: float
-    may_forget: bool = False
+    doubt: str = ""
 
     def __str__(self) -> str:
         losses = f"{self.agreed_loss:.4g} with the agreed model and {self.tuned_loss:.4g}"
         if self.is_tuned:
-            return f"tuned for {self.steps} steps: the held-out loss is {losses} with the tuned one"
+            steps = "1 step" if self.steps == 1 else f"{self.steps} steps"
+            return f"tuned for {steps}: the held-out loss is {losses} with the tuned one"
+        if not math.isfinite(self.agreed_loss):
+            return "kept the agreed model: its loss is NaN or infinite on the held-out samples"
         kept = f"kept the agreed model: the held-out loss is {losses} at best after tuning"
         if self.tuned_loss >= self.agreed_loss:
             return kept
-        if self.may_forget:
-            return (
-                f"{kept}, but this site lacks a class, which tuning can forget. To tune, pass "
-                "held_out with samples of every class that matters to you"
-            )
+        if self.doubt:
+            return f"{kept}, but {self.doubt}. To tune, pass your validation set as held_out"
         return f"{kept}, which is within the noise"
 
 
@@ -96,14 +96,14 @@ def tune(
     batch_size = data.batch_size or driver.run.training.batch_size
     with _slower(driver.optimizers, driver.first_rates) as optimizers, report_if_slow("tuning"):
         found = search(model, loss, optimizers, training, held, batch_size, max_steps)
-    may_forget = held_out is None and lacks_a_class(model)
-    weights = {} if may_forget else found.weights
+    doubt = blind_spot(model, found) if held_out is None else ""
+    weights = {} if doubt else found.weights
     if driver.folder is not None:
         save_tuned(driver.folder, driver.run, driver.cycle.state, weights)
     tuned = _copy_of(model)
     load_tensors(tuned, weights)
     losses = found.agreed_loss, found.tuned_loss
-    own = OwnModel(tuned, bool(weights), found.steps, *losses, may_forget)
+    own = OwnModel(tuned, bool(weights), found.steps, *losses, doubt)
     _log.warning("%s", own)
     if (rehearsal := Rehearsal.active) is not None:
         rehearsal.own = own
@@ -139,9 +139,10 @@ def _training_data(driver: LoopDriver, train_set: MapStyle | None) -> DataChoice
 def _samples(data: DataChoice, how: LossMeasure, held_out: MapStyle | None) -> tuple[Samples, ...]:
     """Return the samples to train on, and those to stop by."""
     for name, given in (("train_set", data.dataset), ("held_out", held_out)):
-        if given is not None and not (is_map_style(given) and len(given)):
+        is_container = isinstance(given, tuple | str | Mapping)  # as of inputs and targets
+        if given is not None and (is_container or not (is_map_style(given) and len(given))):
             what = f"{name} is a {type(given).__name__} without samples to index"
-            raise _cannot_tune(what, "pass a map-style dataset")
+            raise _cannot_tune(what, "pass a map-style dataset, such as TensorDataset(x, y)")
     training = Samples.all_of(data.dataset, data.collate)
     if held_out is None:
         return training.split()

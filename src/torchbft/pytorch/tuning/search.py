@@ -12,10 +12,11 @@ import torch
 from torch import Tensor, nn
 from torch.optim import Optimizer
 
+from torchbft.pytorch.classes.hook import lacks_a_class
 from torchbft.pytorch.data import Batch
 from torchbft.pytorch.judging import judging
 from torchbft.pytorch.randomness import seeding
-from torchbft.pytorch.tuning.samples import Samples
+from torchbft.pytorch.tuning.samples import MIN_PARTS, Samples
 from torchbft.tensors.layout import named_tensors
 
 MAX_STEPS = 200
@@ -25,6 +26,10 @@ PATIENCE = 4
 """Tuning stops after so many measurements without a new best."""
 STANDARD_ERRORS = 1.0
 """The best of many measurements is lucky, so its gain must exceed so many standard errors."""
+BLANK_SCALE = 1e-3
+"""A blank model has its trained parameters multiplied by this. Zero could make a norm 0."""
+MEMORIZED = 0.01
+"""A model has memorized samples on which its loss is below this share of a blank model's."""
 
 Weights = dict[str, Tensor]
 
@@ -39,6 +44,7 @@ class Search:
         agreed_loss: The held-out loss before tuning.
         tuned_loss: The lowest after it.
         loss_spread: The standard deviation of a sample's loss before tuning, over their mean.
+        blank_loss: The held-out loss of a model that has learned nothing.
     """
 
     weights: Weights
@@ -46,6 +52,7 @@ class Search:
     agreed_loss: float
     tuned_loss: float
     loss_spread: float
+    blank_loss: float
 
 
 def search(
@@ -64,7 +71,7 @@ def search(
     with restoring(model):
         before = _losses(model, loss, parts)
         spread = _relative_spread(before) * math.sqrt(held_out.part_size(batch_size))
-        best = Search({}, 0, _mean(before), math.inf, spread)
+        best = Search({}, 0, _mean(before), math.inf, spread, _blank_loss(model, loss, parts))
         for step in range(1, max_steps + 1):
             _take_step(model, loss, optimizers, next(batches))
             if step % interval and step < max_steps:
@@ -76,6 +83,15 @@ def search(
             elif step >= best.steps + PATIENCE * interval:
                 break
     return best
+
+
+def blind_spot(model: nn.Module, found: Search) -> str:
+    """Return why samples that the run has trained on cannot show whether tuning harms, if so."""
+    if lacks_a_class(model):
+        return "this site lacks a class, which tuning can forget"
+    if 0 <= found.agreed_loss < MEMORIZED * found.blank_loss < math.inf:
+        return "the run has memorized these samples, so tuning may only overfit them"
+    return ""
 
 
 def changing_tensors(model: nn.Module) -> Weights:
@@ -130,6 +146,17 @@ def _losses(
 ) -> list[float]:
     model.eval()
     return [float(loss(part)) for part in parts]
+
+
+@torch.no_grad()
+def _blank_loss(
+    model: nn.Module, loss: Callable[[Batch], Tensor | float], parts: Sequence[Batch]
+) -> float:
+    with restoring(model):
+        for parameter in model.parameters():
+            if parameter.requires_grad:
+                parameter.mul_(BLANK_SCALE)
+        return _mean(_losses(model, loss, parts[:MIN_PARTS]))
 
 
 def _mean(losses: Sequence[float]) -> float:
