@@ -289,9 +289,9 @@ class BaseSwarmCallback:
             model = with_loss_parameters(model, optimizers, objects)
         swarm = self.swarm = join(self._source, model, optimizers, schedulers, **options)
         self._link.enter_context(swarm.holding_link())
-        if Rehearsal.active is not None and (member := Rehearsal.active.member):
-            member.tune = self.tune
-            member.evaluate = lambda: numbers_in(self._evaluate())
+        if (rehearsal := Rehearsal.active) is not None:
+            rehearsal.tune = self.tune
+            rehearsal.evaluate = lambda: numbers_in(self._evaluate())
         for function, public in self._round_callbacks:
             swarm.on_round(function, public=public)
         self._describe_step = partial(step, swarm, self._loader)

@@ -51,7 +51,7 @@ from torchbft.pytorch.links import connect
 from torchbft.pytorch.links.base import NodeLink, RunOver, TrainerHook
 from torchbft.pytorch.loading.member_data import MemberData
 from torchbft.pytorch.loading.prefetch import reject_worker_process
-from torchbft.pytorch.loading.rehearsal import Rehearsal, RehearsedMember
+from torchbft.pytorch.loading.rehearsal import Rehearsal
 from torchbft.pytorch.loading.sampling import RoundBatchSampler
 from torchbft.pytorch.loading.streams import Passes
 from torchbft.pytorch.loading.workers import ReadOptions
@@ -64,6 +64,7 @@ from torchbft.pytorch.round.script.visible import script_objects, with_loss_para
 from torchbft.pytorch.sharding.job_checks import data_share, unwrap
 from torchbft.pytorch.sharding.ranks import Ranks
 from torchbft.pytorch.tuning.own_model import OwnModel, tune
+from torchbft.pytorch.tuning.rehearsed import measure_site
 from torchbft.pytorch.tuning.search import MAX_STEPS
 from torchbft.storage.retention import Mode, load_policy, unknown_direction, update_policy
 from torchbft.tensors.files.state_file import START_FILE as START_FILE
@@ -797,7 +798,8 @@ def join(
         )
         on_failure.pop_all()
     if rehearsal is not None:
-        rehearsal.member = RehearsedMember(swarm._driver, swarm.tune)
+        rehearsal.tune = swarm.tune
+        rehearsal.measure = partial(measure_site, rehearsal, swarm._driver)
         if len(spec.members) == 1:
             swarm.on_round(partial(rehearsal.note_rate, _as_tuple(optimizer)))
     if directory is not None:

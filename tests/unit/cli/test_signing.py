@@ -63,7 +63,9 @@ def request_from(torchbft: Torchbft, file: Path, name: str) -> Path:
     copy = file.parent.parent / name / "run.toml"
     copy.parent.mkdir()
     copy.write_bytes(file.read_bytes())
-    assert torchbft("init", copy, "--name", name, "--port", free_ports(1)[0]).code == 0
+    taken = {member.port for member in load_run(file).members}  # nothing listens on them
+    port = min({*free_ports(len(taken) + 1)} - taken)
+    assert torchbft("init", copy, "--name", name, "--port", port).code == 0
     return Path(torchbft("request", copy, "--json").data["request"])
 
 

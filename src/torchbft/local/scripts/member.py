@@ -71,7 +71,6 @@ def main(encoded_order: str, script: str, *arguments: str) -> int:
     import torch
 
     from torchbft.pytorch.loading.rehearsal import SPLIT_ERRORS, Rehearsal
-    from torchbft.pytorch.tuning.rehearsed import measure_site
 
     order = decode_json(encoded_order, ScriptOrder)
     threads = torch.get_num_threads()
@@ -93,8 +92,8 @@ def main(encoded_order: str, script: str, *arguments: str) -> int:
     facts = SiteFacts()
     try:
         _run(script)
-        if order.measures_site and own.member is not None:
-            facts = measure_site(own)
+        if order.measures_site:
+            facts = own.measure()
     except Exception as error:  # noqa: BLE001  (the launcher prints it, once for all members)
         crash = _own_traceback(error, script)
         if isinstance(error, ConfigError) and error.code in SPLIT_ERRORS:

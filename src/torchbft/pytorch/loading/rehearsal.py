@@ -7,7 +7,7 @@ from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, ClassVar
+from typing import Any, ClassVar
 
 import torch
 from torch import nn
@@ -15,14 +15,11 @@ from torch.optim import Optimizer
 from torch.utils.data import DataLoader, Subset
 
 from torchbft.primitives.errors import INPUT_ERRORS, ConfigError
+from torchbft.primitives.site_facts import SiteFacts
 from torchbft.pytorch.data import is_map_style
 from torchbft.pytorch.links.base import TrainerHook
 from torchbft.pytorch.loading.loader_parts import indexing_error, loader_batch_size, loader_options
 from torchbft.pytorch.loading.partition import dirichlet_shards, similarity_shards
-
-if TYPE_CHECKING:
-    from torchbft.pytorch.driver import LoopDriver
-    from torchbft.pytorch.tuning.own_model import OwnModel
 
 SPLIT_ERRORS = ("cannot-split", "no-class-labels")
 """The codes of errors in splitting a dataset."""
@@ -33,15 +30,6 @@ _OWN_DATA = (
 
 class MemberPart(Subset[Any]):
     """One member's part of a dataset that the script holds in full."""
-
-
-@dataclass
-class RehearsedMember:
-    """How to tune a script's model, and how its framework evaluates that."""
-
-    driver: LoopDriver
-    tune: Callable[[], OwnModel]
-    evaluate: Callable[[], Mapping[str, float]] = dict
 
 
 @dataclass
@@ -58,8 +46,11 @@ class Rehearsal:
         samples: The size of the script's dataset, or 0 if a run could not assign its samples.
         weight_sum: The L1 norm of the trained weights with which it has joined.
         rates: The highest learning rate after each round, if the member is alone.
-        member: Known once it has joined.
-        own: The latest result of ``tune``.
+        measure: Returns its facts, once its script has ended.
+        tune: Tunes its model, as its script would.
+        evaluate: Returns the metrics that its framework measures.
+        has_tuned: ``tune`` has been called.
+        tuned: The latest result, unless that kept the agreed model.
         loss_spread: As in ``SiteFacts``. Tuning measures it.
     """
 
@@ -79,8 +70,11 @@ class Rehearsal:
     has_split: bool = False
     weight_sum: float = 0.0
     rates: list[float] = field(default_factory=list)
-    member: RehearsedMember | None = None
-    own: OwnModel | None = None
+    measure: Callable[[], SiteFacts] = SiteFacts
+    tune: Callable[[], object] = object
+    evaluate: Callable[[], Mapping[str, float]] = dict
+    has_tuned: bool = False
+    tuned: nn.Module | None = None
     loss_spread: float = 0.0
 
     def on_join(self, model: nn.Module, *, private: bool | None) -> None:

@@ -106,7 +106,8 @@ def tune(
     own = OwnModel(tuned, bool(weights), found.steps, *losses, doubt)
     _log.warning("%s", own)
     if (rehearsal := Rehearsal.active) is not None:
-        rehearsal.own = own
+        rehearsal.has_tuned = True
+        rehearsal.tuned = own.model if own.is_tuned else None
         rehearsal.loss_spread = found.loss_spread
     return own
 

@@ -15,6 +15,7 @@ from torchbft.primitives.errors import ConfigError, TorchbftError
 from torchbft.primitives.site_facts import SiteFacts
 from torchbft.pytorch.classes.hook import has_prior
 from torchbft.pytorch.data import MapStyle, is_map_style
+from torchbft.pytorch.driver import LoopDriver
 from torchbft.pytorch.loading.rehearsal import Rehearsal, class_labels
 from torchbft.pytorch.tuning.search import changing_tensors, load_tensors, restoring
 
@@ -23,21 +24,20 @@ MAX_LABELS = 500
 MAX_REASON_CHARS = 300
 
 
-def measure_site(rehearsal: Rehearsal) -> SiteFacts:
+def measure_site(rehearsal: Rehearsal, driver: LoopDriver) -> SiteFacts:
     """Tune the model unless the script has, and evaluate the result as the script would."""
-    member = rehearsal.member
-    assert member is not None, "the script has joined"
-    has_tuned_itself = rehearsal.own is not None
+    has_tuned_itself = rehearsal.has_tuned
     tuned: dict[str, float] = {}
     why_untuned = ""
     try:
-        own = rehearsal.own or member.tune()
-        if own.is_tuned:
-            tuned = _evaluate(rehearsal, own.model)
+        if not has_tuned_itself:
+            rehearsal.tune()
+        if rehearsal.tuned is not None:
+            tuned = _evaluate(rehearsal, driver, rehearsal.tuned)
     except Exception as error:  # noqa: BLE001  (the script's code, on what the script left behind)
         why = error.what if isinstance(error, TorchbftError) else repr(error)
         why_untuned = why[:MAX_REASON_CHARS]
-    dataset = member.driver.observed.training.dataset
+    dataset = driver.observed.training.dataset
     is_indexed = dataset is not None and is_map_style(dataset)
     return SiteFacts(
         tuned=tuned,
@@ -46,20 +46,17 @@ def measure_site(rehearsal: Rehearsal) -> SiteFacts:
         loss_spread=rehearsal.loss_spread,
         samples=len(dataset) if is_indexed else 0,
         class_shares=_class_shares(dataset) if is_indexed else {},
-        has_prior=has_prior(member.driver.model),
+        has_prior=has_prior(driver.model),
     )
 
 
-def _evaluate(rehearsal: Rehearsal, tuned: nn.Module) -> dict[str, float]:
+def _evaluate(rehearsal: Rehearsal, driver: LoopDriver, tuned: nn.Module) -> dict[str, float]:
     """The script's callbacks know only its own model, so that gets the tuned weights meanwhile."""
-    member = rehearsal.member
-    assert member is not None, "the script has joined"
-    driver = member.driver
     last_round = driver.cycle.state.round - 1
     with redirect_stdout(io.StringIO()):
         with restoring(driver.model):
             load_tensors(driver.model, changing_tensors(tuned))
-            values = {**member.evaluate(), **driver.cycle.evaluations.measure(last_round)}
+            values = {**rehearsal.evaluate(), **driver.cycle.evaluations.measure(last_round)}
         driver.cycle.evaluations.measure(last_round)  # a callback may have saved the model
     return {name: value for name, value in values.items() if math.isfinite(value)}
 

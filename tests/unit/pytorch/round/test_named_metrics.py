@@ -48,8 +48,8 @@ def test_what_does_not_fit_in_a_report_is_left_out_with_a_warning():
     metrics = {"per_class": torch.ones(3), "a\nb": 1, "nan": math.nan}
     metrics |= {f"m{index}": index for index in range(40)}
     kept = read_measured(metrics, warnings.append).reportable(warnings.append)
-    assert list(kept) == [f"m{index}" for index in range(32)]
-    assert len(set(warnings)) == 3
+    assert kept == {"nan": None} | {f"m{index}": index for index in range(31)}
+    assert len(set(warnings)) == 4
 
 
 def squared_output(model, x):
