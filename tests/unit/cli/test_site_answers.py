@@ -32,6 +32,11 @@ def test_a_difference_within_the_noise_of_the_test_set_is_a_tie(scale, samples, 
     assert (found.noise > scale * 0.05) == (expected == TIE)
 
 
+def test_a_test_set_of_unknown_size_has_noise_too():
+    found = [race(0, "auroc", together=value, alone=0.9).outcome for value in (0.904, 0.95)]
+    assert found == [TIE, GAIN]
+
+
 def test_a_loss_that_varies_little_between_samples_has_little_noise():
     ends = {"samples": 100, "metric": "loss", "together": 2.85, "alone": 3.0}
     assert [race(spread=spread, **ends).outcome for spread in (1.0, 0.1)] == [TIE, GAIN]

@@ -10,6 +10,8 @@ from torchbft.primitives.metric_names import fraction_scale, is_rate
 from torchbft.report.rehearsal import Curves
 
 MAX_INFERRED_SAMPLES = 20_000
+ASSUMED_SAMPLES = 1000
+"""The size of a test set that is not known, for a fraction. A loss may average many tokens."""
 ROUNDING = 2e-7
 """The error of a rate that was computed in float32."""
 
@@ -42,13 +44,11 @@ class HeldOutSet:
 
         Two models mostly err on the same samples, so the true one is about half of that.
         """
-        if not self.samples:
-            return 0.0
-        deviation = self.spread * abs(cost)
         if is_fraction and 0 <= cost <= 1:
-            share = (cost * self.samples + 1) / (self.samples + 2)  # a flawless test proves little
-            deviation = math.sqrt(share * (1 - share))
-        return deviation * math.sqrt(2 / self.samples)
+            samples = self.samples or ASSUMED_SAMPLES
+            share = (cost * samples + 1) / (samples + 2)  # a flawless test proves little
+            return math.sqrt(2 * share * (1 - share) / samples)
+        return self.spread * abs(cost) * math.sqrt(2 / self.samples) if self.samples else 0.0
 
 
 def _common_denominator(fractions: Collection[float]) -> int:

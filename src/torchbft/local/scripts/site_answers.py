@@ -119,7 +119,7 @@ def _verdict(comparison: Comparison, metric: str | None, races: dict[PeerId, Rac
 
 def _notes(comparison: Comparison, races: dict[PeerId, Race]) -> Iterator[str]:
     if any(not race.held_out.samples for race in races.values()):
-        yield "to count the test set's noise, return (metrics, samples) from swarm.on_round"
+        yield "the noise needs the test set's size: return (metrics, samples) from swarm.on_round"
     lacking = [comparison.site_name(name) for name in comparison.compared if name not in races]
     if races and lacking:
         yield f"there is no answer without the metric at {', '.join(lacking)}"
