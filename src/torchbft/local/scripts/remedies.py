@@ -1,6 +1,6 @@
 """What helps a site for which the agreed model is worse than its own.
 
-``docs/benchmarks/sites.md`` has the measurement behind each remedy.
+``docs/benchmarks/sites.md`` measures the class prior, the weights and tuning.
 """
 
 from __future__ import annotations
