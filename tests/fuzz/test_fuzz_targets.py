@@ -50,6 +50,7 @@ DEFECTS = {
     "tunnels": ("net.tunnel.suppress", no_blame),
     "state_sync": ("node.state_sync.protocol.DecodeError", KeyError),
     "fingerprints": ("node.fingerprints.suppress", no_blame),
+    "differences": ("node.differences.suppress", no_blame),
     "checkpoint_votes": ("chain.signatures.recover", lambda *_: ADDRESS),
     "objects": ("distributed.object_decoder.INPUT_ERRORS", ()),
     "mailbox": ("distributed.mailbox.DecodeError", KeyError),

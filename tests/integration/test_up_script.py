@@ -2,11 +2,13 @@
 
 import json
 import shlex
+import shutil
 import subprocess
 from pathlib import Path
 
 import pytest
 import torch
+from safetensors.torch import load_file
 from torch.utils.data import DataLoader, TensorDataset
 
 from checks import raises
@@ -134,6 +136,38 @@ def test_each_site_gets_its_own_answer_and_a_callback_saves_the_agreed_model(up)
     assert ("&lt;odd&gt;" in page, "<odd>" in page) == (True, False)
     saved = [torch.load(f"run/outputs/peer-{number}/model.pt") for number in (1, 2)]
     torch.testing.assert_close(*saved)
+
+
+SITES = """
+import sys, torch, torchbft
+site, unit = sys.argv[1].split(":")
+data = torch.utils.data.TensorDataset(torch.randn(64, 2))
+data.feature_names = ["age", "weight"][:: 1 if site == "north" else -1]
+model = torch.nn.Linear(2, 1)
+model.register_buffer("scale", torch.tensor(float(len(site))))
+optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
+for (x,) in torchbft.join("run.toml", model, optimizer, same={"unit": unit}).batches(data):
+    optimizer.zero_grad()
+    model(x / model.scale).square().mean().backward()
+    optimizer.step()
+"""
+
+
+@pytest.mark.slow
+@pytest.mark.usefixtures("warm_children")
+def test_differences_are_shown_and_each_site_keeps_its_constants(up):
+    code, _, err = up(SITES, "--rounds 1 --each north:kg --each east:lb -- {each}")
+    assert code == 2
+    assert 'unit: it is "kg" at north:kg, but "lb" at east:lb' in err
+    assert "--local scale" in err
+    shutil.rmtree("run")
+    code, result, err = up(SITES, "--rounds 1 --each north:kg --each east:kg -- {each}")
+    assert code == 0, err
+    (difference,) = result["differences"]
+    assert 'entry 0 is "age" at north:kg, but "weight" at east:kg' in difference
+    assert result["init_command"].endswith("--local scale")
+    assert main(["export", "run", "--name", "peer-2", "--out", "east.safetensors"]) == 0
+    assert load_file("east.safetensors")["scale"] == len("east")
 
 
 @pytest.mark.slow

@@ -52,6 +52,7 @@ from torchbft.net.endpoint import Contact, Endpoint
 from torchbft.net.framing import frame
 from torchbft.net.metering import Meter
 from torchbft.net.tls import server_context
+from torchbft.node.differences import AnnouncedLists, AnnouncedModel, DifferenceWatch
 from torchbft.node.features.stake import StakeService
 from torchbft.node.fingerprints import Fingerprint, Fingerprints
 from torchbft.node.invitations import token as tokens
@@ -63,6 +64,7 @@ from torchbft.node.state_sync.protocol import StateOffered, StateSyncProtocol, S
 from torchbft.primitives import wire
 from torchbft.primitives.digests import payload_root, sha256
 from torchbft.primitives.errors import ConfigError, DecodeError, HaltError
+from torchbft.primitives.formats import LATEST_VERSION
 from torchbft.primitives.incentives import default_tables
 from torchbft.primitives.runspec import (
     MAX_RUN_FILE_BYTES,
@@ -73,6 +75,7 @@ from torchbft.primitives.runspec import (
     parse_run,
     voted_body,
 )
+from torchbft.primitives.site_lists import SiteList
 from torchbft.protocols.round.features.credit import staking
 from torchbft.protocols.round.features.credit.bridge import settlement
 from torchbft.protocols.round.features.credit.claims import sign_claim
@@ -84,6 +87,7 @@ from torchbft.sim.round.features.credit import application_of
 from torchbft.sim.round.harness import identity_of, key_of, simulated_run
 from torchbft.storage.payloads import PayloadStore
 from torchbft.storage.stake_orders import load_orders
+from torchbft.tensors.files.state_file import encode_layout
 from torchbft.tensors.pipeline import UpdatePipeline
 from torchbft.tensors.state import AgreedState
 
@@ -313,6 +317,24 @@ def fingerprints(c):
     known.announce("model", bytes(32))
     known.on_message("b", mutated_message(Fingerprint("model", b"x" * 32), c, WORDS))
     return "accepted" if known.new_warnings() else "rejected"
+
+
+@cache
+def layout_of(width):
+    return AgreedState.initial(torch.nn.Linear(2, width), version=LATEST_VERSION).layout
+
+
+def differences(c):
+    """Whatever a peer says of its model and its lists is shown as one line of text."""
+    watch = DifferenceWatch(simulated_run("ab", rounds=1, version=LATEST_VERSION), Mock())
+    watch.announce_model(layout_of(1))
+    watch._lists = (SiteList.of("declared", "unit", ['"kg"']),)
+    model = AnnouncedModel(bytes(32), encode_layout(layout_of(2)))
+    lists = AnnouncedLists((SiteList.of("declared", "unit", ['"g"', "1"]),))
+    watch.on_message("b", mutated_message(c.pick((model, lists)), c, WORDS))
+    warnings = watch.new_warnings()
+    assert all(map(str.isprintable, warnings))
+    return "accepted" if warnings else "rejected"
 
 
 @cache

@@ -19,6 +19,7 @@ EXAMPLES = {
     messages.tunnels: 60,
     messages.state_sync: 30,
     messages.fingerprints: 40,
+    messages.differences: 60,
     messages.checkpoint_votes: 40,
     messages.objects: 200,
     messages.mailbox: 60,

@@ -42,9 +42,11 @@ class RealRun:
             words += self.plan.options()
         elif self.settings.peers > DEFAULT_RULE_MEMBERS:
             words += ["--members", str(self.settings.peers)]
-        for name in (*(field.name for field in fields(RunOptions)), "ledger", "local"):
+        for name in (*(field.name for field in fields(RunOptions)), "ledger"):
             if not (self.is_advised and name in ROUND_OPTIONS):
                 words += _option_words(context, name)
+        for pattern in self.settings.local:
+            words += ["--local", pattern]
         return shlex.join(words)
 
     def unrehearsed(self, context: typer.Context, rehearsed: RunSpec) -> list[str]:

@@ -144,7 +144,8 @@ def _summarize(
         job = replace(job, step_seconds=advised.step_seconds)
         real = replace(_with_plan(job, real.settings), is_advised=True)
     samples = 0 if options.private else options.samples or _shared_samples(comparison.script, main)
-    real = replace(real, samples=samples)
+    settings = replace(real.settings, local=main.local.plan.local)
+    real = replace(real, settings=settings, samples=samples)
     return RehearsalSummary(
         curves,
         forecast_round(main.view, options.link),
@@ -156,6 +157,7 @@ def _summarize(
         sites=answers.gains,
         unrehearsed=real.unrehearsed(context, main.local.run),
         under_attack=[*_attack_lines(comparison)],
+        differences=comparison.differences(main.local).lines(),
     )
 
 
@@ -256,6 +258,9 @@ def _notes(comparison: Comparison, curves: Curves, *, is_shared: bool) -> Iterat
             yield f"the run {label!r} {run.status} early; see torchbft status {run.view.run_dir}"
     if ALONE not in runs and not comparison.has_equal_starts:
         yield UNEQUAL_STARTS
+    if comparison.kept:
+        names = ", ".join(comparison.kept)
+        yield f"the buffers {names} differ between the sites, so each keeps its own, with --local"
     if ATTACKED in runs:
         yield "the rule keeps other updates under attack, so that run can end better by chance"
     if not first.is_seeded:

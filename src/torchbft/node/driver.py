@@ -34,10 +34,10 @@ from torchbft.net.endpoint import Endpoint
 from torchbft.net.payloads.plane import DataPlane
 from torchbft.node.abstentions import Abstentions
 from torchbft.node.admin import ADMIN_SIGNAL, pop_stop_request, pop_void_request
-from torchbft.node.configuration_watch import ConfigurationWatch
 from torchbft.node.consensus.choice import consensus_class
 from torchbft.node.consensus.service import ConsensusSetup
 from torchbft.node.context import HostedPeer, NodeContext
+from torchbft.node.differences import DifferenceWatch
 from torchbft.node.feature_service import FeatureService
 from torchbft.node.fingerprints import FINGERPRINT, Fingerprints
 from torchbft.node.invitations.service import InvitationService
@@ -56,6 +56,7 @@ from torchbft.node.telemetry.events import StatusChanged
 from torchbft.node.telemetry.subscriber import TelemetrySubscriber
 from torchbft.node.telemetry.time_advice import TimeAdvice
 from torchbft.node.trainer_session import TrainerSession
+from torchbft.primitives.effects import Received, Tick
 from torchbft.primitives.evidence import Fault
 from torchbft.primitives.features import parts
 from torchbft.primitives.ids import PeerId, Round
@@ -206,7 +207,7 @@ class PeerHost:
         self._fingerprints = Fingerprints(node)
         self._abstentions = Abstentions(node)
         self._advice = TimeAdvice(node, self._recorder)
-        self._configurations = ConfigurationWatch(control.send)
+        self._differences = DifferenceWatch(run, control.send)
         self._lifecycle = NodeLifecycle(node, self._link, self._new_warnings)
         stack.callback(self._lifecycle.shutdown.close)
         self._trainer = TrainerSession(
@@ -214,6 +215,7 @@ class PeerHost:
             self._model,
             self._lifecycle,
             self._fingerprints,
+            self._differences,
             self._abstentions,
             lock,
             self._secret,
@@ -224,7 +226,7 @@ class PeerHost:
         return [
             *self._fingerprints.new_warnings(),
             *self._abstentions.new_warnings(),
-            *self._configurations.new_warnings(),
+            *self._differences.new_warnings(),
             *self._shell.new_warnings(),
             *self._advice.new_warnings(),
             *self._model.new_warnings(),
@@ -278,7 +280,6 @@ class PeerHost:
         await self._consensus.start(node, stack, self._lifecycle.fail)
 
     def _on_trainer(self) -> None:
-        self._configurations.announce(self._folder, self._node.control.connected())
         for service in self._features:
             service.on_trainer(self._lifecycle.trainer.dismiss)
 
@@ -307,7 +308,7 @@ class PeerHost:
         for service in self._features:
             service.on_block(block)
         self._payloads.follow_round(self._model.follow_round())
-        self._trainer.start_agreement.decide()
+        self._trainer.start_agreement.feed(Tick())
         self._membership.update_roster()
         self._invitations.publish_candidates()
         if is_voted_out(self._node.state, self._member, self._folder):
@@ -323,16 +324,20 @@ class PeerHost:
         elif self._is_taken_by_service(sender, message):
             return
         elif kind == FINGERPRINT:
-            self._fingerprints.on_message(sender, message[1:])
-            self._trainer.start_agreement.decide()
-            self._abstentions.on_message(sender, message[1:])
-            self._configurations.on_message(sender, message[1:])
+            self._on_fingerprint(sender, message[1:])
         elif message == FINISHED:
             self._lifecycle.shutdown.on_finished(sender)
         elif self._run.is_gossip and kind == GOSSIP:
             self._node.control.send(sender, CLOSING)
         elif kind != PROPOSAL and not (self._run.is_gossip and kind == CLOSING):
             self._effects.receive(sender, message)
+
+    def _on_fingerprint(self, sender: PeerId, message: bytes) -> None:
+        self._fingerprints.on_message(sender, message)
+        self._abstentions.on_message(sender, message)
+        self._trainer.start_agreement.feed(Received(sender, message))
+        if self._differences.on_message(sender, message):
+            self._trainer.report_differences()
 
     def _is_taken_by_service(self, sender: PeerId, message: bytes) -> bool:
         """Offer a message to the consensus engine and the features, until one takes it."""
@@ -345,7 +350,8 @@ class PeerHost:
             self._lifecycle.shutdown.on_connected(peer)
             self._fingerprints.on_connected(peer)
             self._abstentions.on_connected(peer)
-            self._configurations.on_connected(peer)
+            self._differences.on_connected(peer)
+            self._trainer.start_agreement.on_connected(peer)
             for service in self._features:
                 service.on_connected(peer)
         present = tuple(sorted(self._node.control.connected()))

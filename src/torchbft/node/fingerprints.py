@@ -38,12 +38,6 @@ class Fingerprint(Wire, frozen=True):
     digest: Bytes32
 
 
-class StartKept(Wire, frozen=True, tag="kept"):
-    """The root of the initial model that a member has kept for good. From version 6 on."""
-
-    root: Bytes32
-
-
 class Setup(Wire, frozen=True):
     """All fingerprints of a member of an audited plain loop. From version 3 on.
 
@@ -65,8 +59,6 @@ class Fingerprints:
         self._prints: defaultdict[str, dict[Subject, bytes]] = defaultdict(dict)
         self._announced: set[str] = set()
         """The members whose ``Setup`` is known."""
-        self.kept: dict[str, bytes] = {}
-        """Each member's ``StartKept``."""
         self._peers: set[PeerId] = set()
         self._reported: dict[Subject, str] = {}
         self._hold_until: float | None = None
@@ -79,15 +71,6 @@ class Fingerprints:
         self._prints[self._me][subject] = digest
         self._spread()
 
-    def announce_kept(self, root: bytes) -> None:
-        """Record that this member has kept its initial model, and send that to the others."""
-        self.kept[self._me] = root
-        self._spread()
-
-    def of(self, subject: _Digested) -> dict[str, bytes]:
-        """Return each member's latest digest."""
-        return {name: own[subject] for name, own in self._prints.items() if subject in own}
-
     def announce_setup(self, prints: SetupPrints) -> None:
         """Record and send the trainer's fingerprints. Its next update waits for the others'."""
         node = self._node
@@ -95,7 +78,7 @@ class Fingerprints:
         if not node.run.format.has_loop_audits or self._me in self._announced:
             return
         own.update(prints)
-        if not node.run.task.start_root and not node.model.current().round:
+        if not (node.run.task.start_root or node.run.agrees_on_start or node.model.current().round):
             own["model"] = node.model.current().root()  # after a restart, the stored one
         self._announced.add(self._me)
         self._hold_until = asyncio.get_running_loop().time() + HOLD_SECONDS
@@ -111,9 +94,6 @@ class Fingerprints:
         with suppress(DecodeError):
             found = decode(message, Fingerprint)
             self._prints[sender][found.subject] = found.digest
-            return
-        with suppress(DecodeError):
-            self.kept[sender] = decode(message, StartKept).root
             return
         try:
             setup = decode(message, Setup)
@@ -197,7 +177,5 @@ class Fingerprints:
             messages: list[Wire] = [Fingerprint(x, own[x]) for x in get_args(_Digested) if x in own]
             if self._me in self._announced:
                 messages = [Setup(tuple(own.items()), asks=peer not in self._announced)]
-            if self._me in self.kept:
-                messages.append(StartKept(self.kept[self._me]))
             for message in messages:
                 self._node.control.send(peer, FINGERPRINT + encode(message))

@@ -98,6 +98,10 @@ class TrainerSetup(wire.Wire, frozen=True, tag="setup"):
     prints: SetupPrints
 
 
+class ListsChanged(wire.Wire, frozen=True, tag="lists"):
+    """Trainer to node: the member's directory has the class or column names of another dataset."""
+
+
 class JudgeStatus(wire.Wire, frozen=True, tag="judging"):
     """Trainer to node, and on to the other nodes: why it judges no updates, or None if it does."""
 
@@ -231,6 +235,7 @@ IpcMessage = (
     | VoteStop
     | DataDigest
     | TrainerSetup
+    | ListsChanged
     | JudgeStatus
     | Evaluation
     | JudgedLoss

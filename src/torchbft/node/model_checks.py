@@ -4,10 +4,12 @@ from __future__ import annotations
 
 from pathlib import Path
 
-from torchbft.node.start_rounding import differs_only_by_rounding
+from torchbft.node.start_rounding import differs_only_by_rounding, is_rounded_alike
 from torchbft.primitives.errors import ConfigError, HaltError
+from torchbft.primitives.printable import printable
 from torchbft.tensors.aggregation import Rule
-from torchbft.tensors.layout import StateLayout, first_difference
+from torchbft.tensors.layout import StateLayout, shape_differences
+from torchbft.tensors.model_difference import is_adoptable, model_difference, other_values
 from torchbft.tensors.state import AgreedState, is_start_state
 
 
@@ -19,15 +21,16 @@ def check_architecture(agreed: StateLayout, own: StateLayout) -> None:
         "a new model needs a new run: change the seed in run.toml, sign it with torchbft admit,"
         " and start again"
     )
-    what = f"the model's architecture is not the run's: {first_difference(agreed, own)}"
+    what = f"the model's architecture is not the run's: {shape_differences(own, agreed)}"
     raise ConfigError(what, hint=hint, code="model-mismatch")
 
 
 def check_fetched_architecture(fetched: StateLayout, own: StateLayout) -> None:
     """Raise HaltError if the other members' model is not this member's."""
     if fetched.architecture != own.architecture:
+        how = printable(shape_differences(own, fetched))
         raise HaltError(
-            "the model's architecture differs from the other members'",
+            f"the model's architecture differs from the other members': {how}",
             where="initial model",
             hint="build it as the other members do, or use the run's task",
             code="model-mismatch",
@@ -46,8 +49,15 @@ def check_pinned_start(fetched: AgreedState, expected: StateLayout, rule: Rule) 
         )
 
 
-def check_proposed_start(fetched: AgreedState, rule: Rule) -> None:
-    """Raise HaltError if the start state that other members propose cannot be one."""
+def check_proposed_start(fetched: AgreedState, own: AgreedState, rule: Rule, holders: str) -> None:
+    """Raise HaltError if the start state of other members must not replace this member's."""
+    alike = []
+    if fetched.layout.architecture == own.layout.architecture:
+        buffers = (x for x in other_values(own.layout, fetched.layout) if x.kind != "parameter")
+        alike = [spec.name for spec in buffers if is_rounded_alike(own, fetched, spec)]
+    if not is_adoptable(own.layout, fetched.layout, alike):
+        error = model_difference(own.layout, fetched.layout, f"at {holders}")
+        raise HaltError(error.what, hint=error.hint, code=error.code)
     if not is_start_state(fetched, rule):
         raise HaltError(
             "the other members' start state holds more than weights, such as outer momentum",
@@ -69,18 +79,17 @@ def check_initial_weights(fetched: AgreedState, own: AgreedState) -> None:
         )
 
 
-def check_frozen_tensors(fetched: StateLayout, own: StateLayout, stored_at: Path | None) -> None:
+def check_frozen_tensors(fetched: StateLayout, own: StateLayout, stored_at: Path) -> None:
     """Raise HaltError if a tensor that is not sent differs from this member's initial one.
 
-    ``stored_at`` is the file of the start state, if a restart would load that again.
+    ``stored_at`` is the file of the start state, which a restart would load again.
     """
-    stale = f" delete {stored_at} and the checkpoints," if stored_at else ""
     for spec in fetched.frozen:
         if not own.is_initial(spec, fetched.initial_digest[spec.name]):
             raise HaltError(
                 f"the frozen tensor {spec.name!r} differs from the other members'",
                 where="initial model",
                 hint="frozen tensors are not sent: load the same pretrained weights or use the"
-                f" same seed,{stale} and join again",
+                f" same seed, delete {stored_at} and the checkpoints, and join again",
                 code="frozen-tensor-mismatch",
             )

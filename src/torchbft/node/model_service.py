@@ -16,6 +16,7 @@ from torchbft.primitives.ids import PeerId, Round
 from torchbft.protocols.round.roles import interface as rounds
 from torchbft.protocols.round.roles.aggregates import SERVED_ROUNDS
 from torchbft.protocols.round.roles.state_follower import MAX_BACKLOG
+from torchbft.tensors.model_difference import model_difference
 from torchbft.tensors.step.left_out import LeftOutWatch
 
 
@@ -77,19 +78,26 @@ class ModelService:
 
     def adopt_start(self, root: bytes, holders: Sequence[str], then: Callable[[], None]) -> None:
         """Fetch other members' initial model in place of this member's, and then call back."""
-        own = self._model.current().root()
+        own = self._model.current().layout
+        names = self._model.start_holders = ", ".join(holders)
 
         def adopted() -> None:
-            if (new := self._model.current().root()) != own:
+            if (layout := self._model.current().layout).digest() != own.digest():
                 self._warn(
-                    f"this member's initial weights differ from those of {', '.join(holders)}, so"
-                    f" it trains from theirs (root {new.hex()[:16]}…). If that is not intended,"
-                    " stop the run, and load the same saved weights at every member"
+                    f"{model_difference(own, layout, f'at {names}').what}, so this member trains"
+                    " from theirs. If that is not intended, stop the run, and load the same saved"
+                    " weights at every member"
                 )
             then()
 
         self._on_start = adopted
         self.state_sync.request(rounds.CatchUp(rounds.GENESIS_ROUND, root, self._others()))
+
+    def keep_start(self) -> None:
+        """Make the initial model final, and report it."""
+        self._model.confirm_start()
+        self._on_start = None
+        self.publish_state()
 
     def _others(self) -> tuple[PeerId, ...]:
         node = self._node
@@ -97,7 +105,8 @@ class ModelService:
 
     def _on_adopted(self) -> None:
         then = self._on_start or self.publish_state
-        self._on_start = None
+        if not self._model.is_start_pending:  # or a later request may yet replace this state
+            self._on_start = None
         then()
 
     def publish_state(self) -> None:

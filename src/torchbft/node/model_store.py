@@ -127,6 +127,7 @@ class ModelStore:
     ) -> None:
         self._run = run
         self._pipeline = pipeline
+        self.rule = pipeline.rule
         self._store = store
         self.start_path = folder / START
         self.retention = Retention(run, folder)
@@ -135,6 +136,8 @@ class ModelStore:
         self._pending_path = self.start_path.with_suffix(".pending")
         self.is_start_pending = False
         """The start state is this member's proposal, which a restart forgets."""
+        self.start_holders = "the other members"
+        """Who has the start state that is being fetched in its place."""
         self._log = ReplayLog(folder)
         self._images = StateImages(share.may_hold) if share else None
         self._schedule = CheckpointSchedule(run, share.settings if share else LocalSettings())
@@ -355,7 +358,9 @@ class ModelStore:
                 self._checkpoints.path(later).unlink(missing_ok=True)
         if self._start is not None and state.root() == self._start.state.root():
             self._set_current(self._start)
-        elif is_proposal or state.root().hex() == self._run.task.start_root:
+        elif is_proposal:  # no root covers which tensors its file marks as frozen
+            self._set_start(state.select(self.current().layout.slices), self.start_path)
+        elif state.root().hex() == self._run.task.start_root:
             self._set_start(state, self.start_path)
         else:
             path = self._checkpoints.save(Round(state.round), state.encode_chunks())
@@ -367,19 +372,20 @@ class ModelStore:
 
     def _check_same_model(self, state: AgreedState, *, is_proposal: bool) -> None:
         """Check a fetched state. One that ``is_proposal`` would replace a pending start state."""
-        rule = self._pipeline.rule
+        rule = self.rule
         if self.state is None:
             if self.expected is not None:
                 model_checks.check_pinned_start(state, self.expected, rule)
+            return
+        if is_proposal:
+            model_checks.check_proposed_start(state, self.state, rule, self.start_holders)
             return
         model_checks.check_fetched_architecture(state.layout, self.state.layout)
         if self.missing_start_root:
             model_checks.check_initial_weights(state, self.state)
         elif self._start is not None:
-            if is_proposal:
-                model_checks.check_proposed_start(state, rule)
-            stored_at = None if is_proposal else self.start_path
-            model_checks.check_frozen_tensors(state.layout, self._start.state.layout, stored_at)
+            own = self._start.state.layout
+            model_checks.check_frozen_tensors(state.layout, own, self.start_path)
 
     def rollback(self, round_: int) -> bool:
         """Undo a round that was voided after it was decided, and return whether it had been

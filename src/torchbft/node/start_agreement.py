@@ -5,18 +5,32 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import Callable
+from functools import partial
 
 from torchbft.node.context import NodeContext
-from torchbft.node.fingerprints import ASK_SECONDS, HOLD_SECONDS, Fingerprints
+from torchbft.node.differences import DifferenceWatch
+from torchbft.node.fingerprints import FINGERPRINT, Fingerprints
 from torchbft.node.model_service import ModelService
+from torchbft.node.telemetry.events import NodeNotice
+from torchbft.node.trainer_port import TrainerPort
+from torchbft.primitives.effects import Broadcast, Effect, Send, Tick
 from torchbft.primitives.errors import ConfigError
-from torchbft.protocols.initial_model import StartAnnouncements, StartVerdict, judge_start
-from torchbft.protocols.round.ledger.state import RoundPhase
-
-REMEDY = (
-    "call torch.manual_seed(0) directly before building the model, or load the same saved weights"
-    " at every member. Then start the script again, with the same run file"
+from torchbft.primitives.ids import PeerId
+from torchbft.protocols.initial_model import (
+    FetchStart,
+    KeepStart,
+    RejectStart,
+    StartAnnouncement,
+    StartAwaited,
+    StartMachine,
+    StartStage,
 )
+from torchbft.tensors.model_difference import SEED_HINT
+from torchbft.tensors.state import start_root
+
+DESCRIPTION_SECONDS = 1.0
+"""Time for the members to exchange their layouts, before one fetches a model or gives up."""
+NAMED_MODELS = 3
 
 
 class StartAgreement:
@@ -25,8 +39,9 @@ class StartAgreement:
     Args:
         node: The node's shared resources.
         model: Fetches another model, and reports the agreed one.
-        fingerprints: Exchanges the roots.
-        dismiss: Makes the trainer raise an error.
+        fingerprints: Compares the roots in runs without this protocol.
+        differences: Describes the other members' models.
+        port: Reaches the trainer.
     """
 
     def __init__(
@@ -34,123 +49,102 @@ class StartAgreement:
         node: NodeContext,
         model: ModelService,
         fingerprints: Fingerprints,
-        dismiss: Callable[[ConfigError], None],
+        differences: DifferenceWatch,
+        port: TrainerPort,
     ) -> None:
         self._node = node
         self._model = model
         self._fingerprints = fingerprints
-        self._dismiss = dismiss
-        self._is_deciding = False
-        self._fetched_root = b""
-        """The root of the model that is being fetched, if any."""
-        self._waited_seconds = 0.0
-        """The time since n − f contributors had announced a model."""
-        self._reported: tuple[str, ...] = ()
-        self._reminder: asyncio.TimerHandle | None = None
-
-    @property
-    def is_needed(self) -> bool:
-        """Whether the run leaves its initial model to this protocol. Gossip compares its own."""
-        run = self._node.run
-        return run.format.agrees_on_start and not (run.task.start_root or run.is_gossip)
-
-    @property
-    def _has_begun(self) -> bool:
-        """Whether round 0 has opened. The phase is also ``READY`` before each later epoch."""
-        state = self._node.state
-        return state.previous is not None or state.phase != RoundPhase.READY
+        self._differences = differences
+        self._port = port
+        self._machine = StartMachine(node.me, lambda: node.state.current)
+        self._timers: dict[str, asyncio.TimerHandle] = {}
 
     def begin(self) -> None:
-        """Announce the model that has been loaded or resumed, and report it once it is agreed."""
-        self._announce()
-        if self._node.model.is_start_pending:
-            self._is_deciding = True
-            self.decide()
-        else:
-            self._model.publish_state()
-
-    def decide(self) -> None:
-        """Act on the announcements and the ledger as they are now."""
-        node = self._node
-        if not self._is_deciding or node.effects.stopped:
-            return
-        verdict = self._verdict()
-        if self._fetched_root:  # its holders may have moved on to another model
-            if verdict.root not in (b"", self._fetched_root):
-                self._adopt(verdict)
-        elif verdict.action == "adopt" and node.state.previous is None:
-            self._adopt(verdict)
-        elif verdict.action == "keep" or self._has_begun:
-            # Once the run has begun, a member with another model catches up after a round.
-            self._is_deciding = False
-            node.model.confirm_start()
-            self.begin()
-        elif verdict.action == "stop":
-            self._is_deciding = False
-            self._stop(verdict.members)
-
-    def close(self) -> None:
-        """Stop repeating the announcement."""
-        if self._reminder is not None:
-            self._reminder.cancel()
-
-    def _announce(self) -> None:
-        """Control messages can be lost, so this is repeated until the run has begun."""
+        """Announce the model that has been loaded or fetched, and report it once it is agreed."""
         node = self._node
         state = node.model.current()
-        if state.round or node.run.task.start_root:
-            return
-        self._fingerprints.announce("model", state.root())
-        if not self.is_needed:
-            return
+        self._differences.announce_model(state.layout)
         if not node.model.is_start_pending:
-            self._fingerprints.announce_kept(state.root())
-        self.close()
-        self._reminder = asyncio.get_running_loop().call_later(ASK_SECONDS, self._remind)
+            self._model.publish_state()
+        if node.run.agrees_on_start:
+            stage = StartStage.HELD if node.model.is_start_pending else StartStage.KEPT
+            self.feed(StartAnnouncement(stage, start_root(state.layout, node.model.rule)))
+        elif not (state.round or node.run.task.start_root):
+            self._fingerprints.announce("model", state.root())
 
-    def _remind(self) -> None:
+    def on_connected(self, peer: PeerId) -> None:
+        """Announce the model to a peer."""
+        if (message := self._machine.announcement()) is not None:
+            self._node.control.send(peer, FINGERPRINT + message)
+
+    def feed(self, event: object) -> None:
+        """Give the machine an input, and carry out its effects."""
+        if self._node.effects.stopped:
+            return
+        now = asyncio.get_running_loop().time()
+        for effect in self._machine.handle(event, now):
+            self._execute(effect)
+        if (deadline := self._machine.deadline()) is not None:
+            self._schedule("tick", deadline - now, partial(self.feed, Tick()))
+
+    def close(self) -> None:
+        """Cancel all that is pending."""
+        for timer in self._timers.values():
+            timer.cancel()
+
+    def _schedule(self, name: str, seconds: float, action: Callable[[], None]) -> None:
+        if name in self._timers:
+            self._timers[name].cancel()
+        self._timers[name] = asyncio.get_running_loop().call_later(seconds, action)
+
+    def _execute(self, effect: Effect) -> None:
         node = self._node
-        if node.effects.stopped or self._has_begun:
-            return
-        self._announce()
-        if not self._is_deciding:
-            return
-        current = node.state.current
-        heard = self._fingerprints.of("model").keys() & {x.name for x in current.contributors}
-        if len(heard) >= len(current.contributors) - current.f:
-            self._waited_seconds += ASK_SECONDS
-        if (awaited := self._verdict().members) != self._reported:
-            self._reported = awaited
-            names = ", ".join(awaited) or "the validators"
-            node.notice(f"round 0 waits for enough members to have one initial model: {names}")
-        self.decide()
+        match effect:
+            case Broadcast():
+                for peer in node.control.connected():
+                    node.control.send(peer, FINGERPRINT + effect.message)
+            case Send():
+                node.control.send(effect.to, FINGERPRINT + effect.message)
+            case KeepStart():
+                self._model.keep_start()
+            case FetchStart():
+                self._schedule("step", DESCRIPTION_SECONDS, partial(self._fetch, effect))
+            case RejectStart():
+                self._schedule("step", DESCRIPTION_SECONDS, partial(self._reject, effect))
+            case StartAwaited():
+                self._report_wait(effect)
 
-    def _verdict(self) -> StartVerdict:
-        current = self._node.state.current
-        heard = StartAnnouncements(
-            self._fingerprints.of("model"),
-            self._fingerprints.kept,
-            has_waited=self._waited_seconds >= HOLD_SECONDS,
+    def _fetch(self, effect: FetchStart) -> None:
+        """A layout decides the root, so a holder cannot describe that model falsely."""
+        store = self._node.model
+        layouts = self._differences.layouts
+        described = [x for x in layouts if start_root(layouts[x], store.rule) == effect.root]
+        if described and layouts[described[0]].architecture != store.current().layout.architecture:
+            self._dismiss(self._differences.model_errors(described)[0])
+        else:
+            self._model.adopt_start(effect.root, effect.holders, then=self.begin)
+
+    def _reject(self, effect: RejectStart) -> None:
+        errors = self._differences.model_errors(effect.differing)[:NAMED_MODELS]
+        what = (
+            f"the initial model differs from that of {', '.join(effect.differing)}, and too few"
+            " members have the same one to adopt it safely"
         )
-        contributors = [member.name for member in current.contributors]
-        own = self._node.model.current().root()
-        return judge_start(own, heard, contributors, current.f, current.is_quorum)
+        what = ": ".join([what, "; ".join(error.what for error in errors)]) if errors else what
+        hint = ". ".join(dict.fromkeys(error.hint for error in errors)) or SEED_HINT
+        self._dismiss(ConfigError(what, hint=hint, code="initial-weights-mismatch"))
 
-    def _adopt(self, verdict: StartVerdict) -> None:
-        def adopted() -> None:
-            self._fetched_root = b""
-            self.begin()
-
-        self._fetched_root = verdict.root
-        self._model.adopt_start(verdict.root, verdict.members, then=adopted)
-
-    def _stop(self, differing: tuple[str, ...]) -> None:
-        error = ConfigError(
-            f"the initial weights differ from those of {', '.join(differing)}, and too few members"
-            " have the same ones to adopt them safely",
-            where="join",
-            hint=REMEDY,
-            code="initial-weights-mismatch",
-        )
+    def _dismiss(self, error: ConfigError) -> None:
         self._node.notice(f"{error}; {error.hint}", logging.ERROR)
-        self._dismiss(error)
+        self._port.dismiss(error)
+
+    def _report_wait(self, effect: StartAwaited) -> None:
+        reasons = [f"none is known of {', '.join(effect.missing)}"] if effect.missing else []
+        reasons += [f"it differs at {', '.join(effect.differing)}"] if effect.differing else []
+        why = ", and ".join(reasons) or "too few validators have confirmed it"
+        text = f"round 0 waits for enough members to have one initial model: {why}"
+        self._node.emit(NodeNotice(text, logging.INFO, (*effect.missing, *effect.differing)))
+        if effect.differing:  # the script's own notice names those that have not started
+            errors = self._differences.unreported_models(effect.differing)[:NAMED_MODELS]
+            self._port.warn("; ".join([text, *(f"{x.what}; {x.hint}" for x in errors)]))

@@ -8,7 +8,7 @@ import torch
 
 from torchbft.tensors.exact import spans
 from torchbft.tensors.files.tensor_file import STREAMED_VALUES, evict_tensor
-from torchbft.tensors.state import AgreedState
+from torchbft.tensors.state import AgreedState, TensorSpec
 from torchbft.tensors.workspace import lazy_zeros
 
 START_ROUNDING = 1e-4
@@ -22,10 +22,8 @@ def differs_only_by_rounding(own: AgreedState, other: AgreedState) -> bool:
 
     Without this check, the author of the run file could name initial weights of their own choosing.
     """
-    for spec in own.layout.all_tensors:
-        tolerance = 0.0 if spec.kind == "int_buffer" else START_ROUNDING
-        if not _is_close(own.value(spec.name), other.value(spec.name), tolerance):
-            return False
+    if not all(is_rounded_alike(own, other, spec) for spec in own.layout.all_tensors):
+        return False
     zeros_D = lazy_zeros(other.layout.parameter_count)
     alike = replace(
         own,
@@ -37,6 +35,12 @@ def differs_only_by_rounding(own: AgreedState, other: AgreedState) -> bool:
         rule_state=dict.fromkeys(own.rule_state, zeros_D),
     )
     return alike.root() == other.root()
+
+
+def is_rounded_alike(own: AgreedState, other: AgreedState, spec: TensorSpec) -> bool:
+    """Return whether one tensor of two start states differs only by rounding."""
+    tolerance = 0.0 if spec.kind == "int_buffer" else START_ROUNDING
+    return _is_close(own.value(spec.name), other.value(spec.name), tolerance)
 
 
 def _is_close(mine: torch.Tensor, theirs: torch.Tensor, tolerance: float) -> bool:

@@ -22,6 +22,10 @@ from torchbft.protocols.round.roles.results import RESULTS_KEPT, RoundResult
 
 UNCHANGED = b""
 """Sent instead of a state that the previous message already carried."""
+PROMPT_WARNINGS = 16
+"""So many warnings are sent although the trainer may not be reading. They fit in the socket."""
+GATHER_SECONDS = 0.5
+"""``warn`` waits for so long, so that one warning can name several members."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -49,8 +53,9 @@ class TrainerPort:
         peers: The names of the run's members.
         state: Returns the current agreed state and its file.
         result_of: Returns how a round turned out for this peer.
-        warnings: Returns new warnings. Polled only when the trainer is about to read, so that a
-            trainer that is busy for hours cannot fill the socket and block the node.
+        warnings: Returns new warnings. Apart from ``warn``, it is polled only when the trainer is
+            about to read, so that one that is busy for hours cannot fill the socket and block the
+            node.
     """
 
     def __init__(
@@ -72,6 +77,10 @@ class TrainerPort:
         self._end: ipc.EndRun | None = None
         self._begun = self._submitted = False
         self._cut = self._cut_sent = -1
+        self._unsent: list[str] = []
+        self._prompt_warnings = 0
+        self._is_gathering = False
+        self.has_closed_round = False
         self.is_idle = endpoint is None
         """Whether nothing remains to be sent: the trainer has exited or has been sent ``EndRun``.
         """
@@ -150,6 +159,21 @@ class TrainerPort:
         self._training = None
         self._send_pending()
 
+    def warn(self, *texts: str) -> None:
+        """Send these and any new warnings soon, even if the trainer's round does not end."""
+        self._unsent = [*self._unsent, *texts][-PROMPT_WARNINGS:]
+        if not self._is_gathering:
+            self._is_gathering = True
+            asyncio.get_running_loop().call_later(GATHER_SECONDS, self._send_prompt_warnings)
+
+    def _send_prompt_warnings(self) -> None:
+        self._is_gathering = False
+        if self._begun and not self.is_idle and self._prompt_warnings < PROMPT_WARNINGS:
+            self._unsent += self._warnings()
+            while self._unsent and self._prompt_warnings < PROMPT_WARNINGS:
+                self._prompt_warnings += 1
+                self._send_warning(self._unsent.pop(0))
+
     def disconnected(self) -> None:
         """Note that the trainer has closed its socket."""
         self.is_idle = True
@@ -167,6 +191,7 @@ class TrainerPort:
                 round_, result.accepted, result.void, reason, result.members, result.dropped
             )
             self._send(closed, state)
+            self.has_closed_round = True
             self._training = None
             self._submitted = False
             state = UNCHANGED
@@ -215,8 +240,13 @@ class TrainerPort:
         return next((number for number in earlier if self._result_of(number).accepted), -1)
 
     def _send_warnings(self) -> None:
-        for warning in self._warnings():
-            self._send(ipc.TrainerWarning(warning[: ipc.MAX_TEXT_CHARS]))
+        warnings = [*self._unsent, *self._warnings()]
+        self._unsent = []
+        for warning in warnings:
+            self._send_warning(warning)
+
+    def _send_warning(self, text: str) -> None:
+        self._send(ipc.TrainerWarning(text[: ipc.MAX_TEXT_CHARS]))
 
     def _has_ended(self, round_: int) -> bool:
         return self._end is not None or (self._next is not None and self._next.round > round_)

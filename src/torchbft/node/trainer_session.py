@@ -10,6 +10,7 @@ from functools import partial
 from torchbft.node import ipc
 from torchbft.node.abstentions import Abstentions
 from torchbft.node.context import NodeContext
+from torchbft.node.differences import DifferenceWatch
 from torchbft.node.fingerprints import Fingerprints
 from torchbft.node.lifecycle import NodeLifecycle
 from torchbft.node.model_service import ModelService
@@ -19,6 +20,7 @@ from torchbft.node.trainer_port import TrainingAssignment
 from torchbft.primitives.errors import ConfigError
 from torchbft.primitives.ids import Round
 from torchbft.protocols.round.ledger.assignment import Assignment, sample_count, sample_indices
+from torchbft.protocols.round.ledger.jury import committee_of, jury_of
 from torchbft.protocols.round.ledger.messages import derive_secret
 from torchbft.protocols.round.roles import interface as rounds
 from torchbft.storage.lock import DirectoryLock
@@ -44,6 +46,7 @@ class TrainerSession:
         model: ModelService,
         lifecycle: NodeLifecycle,
         fingerprints: Fingerprints,
+        differences: DifferenceWatch,
         abstentions: Abstentions,
         lock: DirectoryLock,
         secret: bytes,
@@ -52,11 +55,12 @@ class TrainerSession:
         self._model = model
         self._lifecycle = lifecycle
         self._fingerprints = fingerprints
+        self._differences = differences
         self._lock = lock
         self._secret = secret
         self._abstentions = abstentions
         self._port = lifecycle.trainer
-        self.start_agreement = StartAgreement(node, model, fingerprints, self._port.dismiss)
+        self.start_agreement = StartAgreement(node, model, fingerprints, differences, self._port)
 
     def listen(self, on_attached: Callable[[], None]) -> None:
         """Start reading the trainer's messages. ``on_attached`` runs before it gets a round."""
@@ -75,6 +79,13 @@ class TrainerSession:
     def stop_round(self, effect: rounds.StopTraining) -> None:
         """Have the trainer give up a round for which it is too slow."""
         self._port.cut(effect.round)
+
+    def report_differences(self) -> None:
+        """Let the trainer know how the others differ. Light members cannot outvote a committee."""
+        state = self._node.state
+        jury = jury_of(state, state.current)
+        jury = committee_of(state, state.current, jury) or jury
+        self._differences.inform(self._port, {*jury.members} - {self._node.me}, jury.f)
 
     def _plan(self, number: int, assignment: Assignment) -> TrainingAssignment:
         run = self._node.run
@@ -128,6 +139,9 @@ class TrainerSession:
                 self._fingerprints.announce("data", message.digest)
             case ipc.TrainerSetup():
                 self._fingerprints.announce_setup(message.prints)
+            case ipc.ListsChanged():
+                self._differences.announce(node.folder)
+                self.report_differences()
             case ipc.JudgeStatus():
                 self._abstentions.announce(message)
             case ipc.Evaluation() | ipc.JudgedLoss():
@@ -145,10 +159,12 @@ class TrainerSession:
         def attached(is_first: bool) -> None:
             if is_first:
                 node.emit(NodeStarted(node.model.current().layout.parameter_count))
+            self._differences.announce(node.folder)
             self._on_attached()
             self._port.begin()
             node.jobs.open()
             self.start_agreement.begin()
+            self.report_differences()
             self._lifecycle.exit_when_idle()
 
         def expected(_: None) -> None:
@@ -159,7 +175,7 @@ class TrainerSession:
 
         if has_weights:
             decode = partial(AgreedState.decode, encoded, trusted=True)
-            attach = partial(node.model.attach, is_pending=self.start_agreement.is_needed)
+            attach = partial(node.model.attach, is_pending=node.run.agrees_on_start)
             node.effects.in_thread(lambda: attach(decode()), attached)
         else:
             layout = state_file.decode(encoded).header.layout

@@ -29,6 +29,8 @@ MAX_ENTRIES = 400
 MAX_ENTRIES_BYTES = 3700
 """What a transaction has left beside its header and its signature."""
 NAMED_DIFFERENCES = 5
+DECLARED = "same"
+"""The source of the settings that a script passes to ``join``."""
 
 _SOURCE_BYTES, _NAME_BYTES = 2, 7
 
@@ -78,14 +80,18 @@ def missing_entries(own: Iterable[str], other: Entries) -> dict[bytes, str]:
 
 def unknown_sources(own: Configuration, signed: Entries) -> list[str]:
     """Return the files of which nothing is signed, although all of the model's settings fit."""
-    sources = {name[:_SOURCE_BYTES] for name, _ in signed} - {
-        hash_name("tokenizer")[:_SOURCE_BYTES]
-    }
+    fileless = {hash_name(source)[:_SOURCE_BYTES] for source in ("tokenizer", DECLARED)}
+    sources = {name[:_SOURCE_BYTES] for name, _ in signed} - fileless
     may_be_cut = len(encode(signed)) > MAX_ENTRIES_BYTES * 3 // 4
     if may_be_cut or not sources:
         return []
     unknown = (name for name in own if hash_name(name)[:_SOURCE_BYTES] not in sources)
     return sorted({name.partition(": ")[0] for name in unknown})
+
+
+def without_declared(own: Configuration) -> Configuration:
+    """Return the settings of the model and the tokenizer."""
+    return {name: value for name, value in own.items() if not name.startswith(f"{DECLARED}: ")}
 
 
 def is_accepted(name: str) -> bool:
@@ -94,7 +100,7 @@ def is_accepted(name: str) -> bool:
     return any(name == end or name.endswith((f": {end}", f".{end}")) for end in given)
 
 
-def describe_differences(own: Configuration, other: Entries, where: str) -> str:
+def describe_differences(own: Configuration, other: Entries, where: str, here: str = "here") -> str:
     """Name the settings that differ, with both values. ``where`` says who has ``other``.
 
     Example:
@@ -103,7 +109,7 @@ def describe_differences(own: Configuration, other: Entries, where: str) -> str:
     """
     values = dict(other)
     pairs = ((name, value, values.get(hash_name(name), value)) for name, value in own.items())
-    found = [f"{name} is {a} here, but {b} {where}" for name, a, b in pairs if a != b]
+    found = [f"{name} is {a} {here}, but {b} {where}" for name, a, b in pairs if a != b]
     if len(found) > NAMED_DIFFERENCES:
         found[NAMED_DIFFERENCES:] = [f"and {len(found) - NAMED_DIFFERENCES} more"]
     return printable("; ".join(found))

@@ -464,6 +464,11 @@ class RunSpec(_Table, frozen=True):
         return self.gossip is not msgspec.UNSET
 
     @property
+    def agrees_on_start(self) -> bool:
+        """Whether the members agree on an initial model before round 0. Gossip compares its own."""
+        return self.format.agrees_on_start and not (self.task.start_root or self.is_gossip)
+
+    @property
     def is_serving(self) -> bool:
         """Whether ``serve`` is on."""
         return self.serve is True

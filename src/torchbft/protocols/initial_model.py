@@ -1,101 +1,221 @@
 """Agree on one initial model before round 0, in a run that pins none.
 
-Each member announces the root of its model, and again when it adopts another or keeps it for good.
-With the n and f of the contributors:
+A member first *holds* a model, then *chooses* one, and then *keeps* one. It announces its stage and
+its root whenever they change, and repeats that until it has kept one. It then answers those that
+have not. The last two stages are those of Bracha's reliable broadcast (1987). The first rule that
+applies decides. If it names another model than the member's, that is fetched first.
 
-- Upon a quorum of validators with this member's root, keep the model. Round 0 opens only once a
-  quorum has got this far.
-- Upon a quorum of validators with another root, or more than f contributors that have kept one,
-  adopt that model.
-- Upon a most common model that more than f contributors have, adopt it. A tie goes to the first
-  holder by name. While the missing announcements could change the choice, wait for them up to a
-  timeout. Otherwise two halves could each adopt the other's model.
-- Upon so many different roots that none can reach f + 1, stop with an error.
+- Upon a root that a quorum of validators has chosen, or more than f of them have kept, keep it.
+- Upon a root that a quorum holds, or more than f have chosen, choose it. A member chooses once.
+- Upon a most common model that more than f contributors hold, hold it. A tie goes to the first
+  holder by name. While the missing announcements could change that, wait for them up to a timeout.
+  Otherwise two halves could each adopt the other's model.
+- Upon so many different roots that none can reach f + 1 contributors, stop with an error.
 
-Each of those groups has an honest member, so Byzantine ones cannot plant a model of their own.
+Each of those groups has an honest member, so Byzantine ones cannot plant a model of their own. Two
+quorums share an honest member, so no two models are kept. A member trains only once it has kept
+one, however late it starts.
 
-The announcements are not on the ledger. They decide nothing but the weights that an honest member
-trains from, and the root of round 0 still needs its certificate.
+The announcements are not on the ledger, so they cannot break every tie. See
+``docs/protocol/round.md``, "The initial model".
 """
 
 from __future__ import annotations
 
+import math
 from collections import defaultdict
-from collections.abc import Callable, Mapping, Sequence, Set
-from dataclasses import dataclass, field
-from typing import Literal
+from collections.abc import Callable, Iterable
+from dataclasses import dataclass
+from enum import IntEnum
+
+from torchbft.primitives.effects import Broadcast, Effect, Received, Send
+from torchbft.primitives.errors import DecodeError
+from torchbft.primitives.wire import Bytes32, Wire, decode, encode
+from torchbft.protocols.round.ledger.state import RoundState
+
+REPEAT_SECONDS = 5.0
+"""The interval between announcements, because control messages can be lost."""
+HOLD_SECONDS = 30.0
+"""How long the last f contributors are awaited, if they could change the most common model."""
+
+
+class StartStage(IntEnum):
+    """How far a member has got. Each stage implies the earlier ones."""
+
+    HELD = 0
+    CHOSEN = 1
+    KEPT = 2
+
+
+class StartAnnouncement(Wire, frozen=True, tag="start"):
+    """A member's initial model. As an input, the one that this member has loaded or fetched."""
+
+    stage: StartStage
+    root: Bytes32
 
 
 @dataclass(frozen=True, slots=True)
-class StartVerdict:
-    """What a member does with its initial model.
+class FetchStart:
+    """Effect: replace the initial model, and announce the new one. It ends an earlier fetch."""
 
-    Attributes:
-        root: The root of the model to keep or adopt.
-        members: Those that have it, or that are awaited, or whose models differ.
-    """
-
-    action: Literal["keep", "wait", "adopt", "stop"]
-    root: bytes = b""
-    members: tuple[str, ...] = ()
+    root: bytes
+    holders: tuple[str, ...]
 
 
 @dataclass(frozen=True, slots=True)
-class StartAnnouncements:
-    """What a member has heard, including from itself.
-
-    Attributes:
-        roots: Each member's latest root.
-        kept: The roots that members have kept for good.
-        has_waited: Up to f missing contributors are no longer awaited.
-    """
-
-    roots: Mapping[str, bytes]
-    kept: Mapping[str, bytes] = field(default_factory=dict)
-    has_waited: bool = False
+class KeepStart:
+    """Effect: make the initial model durable, and report it to the round machine."""
 
 
-def judge_start(
-    own: bytes,
-    heard: StartAnnouncements,
-    contributors: Sequence[str],
-    f: int,
-    is_quorum: Callable[[Set[str]], bool],
-) -> StartVerdict:
-    """Decide from the announcements so far.
+@dataclass(frozen=True, slots=True)
+class RejectStart:
+    """Effect: end the trainer with an error."""
+
+    differing: tuple[str, ...]
+
+
+@dataclass(frozen=True, slots=True)
+class StartAwaited:
+    """Effect: these contributors are ``missing``, or hold another model."""
+
+    missing: tuple[str, ...]
+    differing: tuple[str, ...]
+
+
+class StartMachine:
+    """One member's part. Its inputs are a ``StartAnnouncement``, ``Received`` and ``Tick``.
 
     Args:
-        own: This member's root.
-        heard: The announcements.
-        contributors: In order of name.
-        f: How many of them may be Byzantine.
-        is_quorum: Returns whether the validators among some members are a quorum.
+        me: This member.
+        current: Returns the ledger's current round, for its members and thresholds.
     """
-    roots = heard.roots
-    for root, names in _holders(roots, sorted(roots)).items():
-        if is_quorum({*names}):
-            return StartVerdict("keep" if root == own else "adopt", root, names)
-    awaited = StartVerdict("wait", members=tuple(x for x in contributors if roots.get(x) != own))
-    for root, names in _holders(heard.kept, contributors).items():
-        if len(names) > f:
-            return awaited if root == own else StartVerdict("adopt", root, names)
 
-    holders = _holders(roots, contributors)
-    missing = sum(name not in roots for name in contributors)
-    common = max(holders, key=lambda root: len(holders[root]), default=own)  # the first of a tie
-    count = len(holders.get(common, ()))
-    second = max((len(names) for root, names in holders.items() if root != common), default=0)
-    is_settled = count > second + missing or missing <= (f if heard.has_waited else 0)
-    if common != own and count > f and is_settled:
-        return StartVerdict("adopt", common, holders[common])
-    if count + missing <= f:
-        differing = (name for name in contributors if roots.get(name, own) != own)
-        return StartVerdict("stop", members=tuple(differing))
-    return awaited
+    def __init__(self, me: str, current: Callable[[], RoundState]) -> None:
+        self._me = me
+        self._current = current
+        self._heard: dict[str, StartAnnouncement] = {}
+        self._fetched_root = b""
+        self._repeat_at: float | None = None
+        """None unless this member has a model that it has not kept."""
+        self._is_rejected = False
+        self._hold_until = math.inf
+        self._reported: StartAwaited | None = None
 
+    def announcement(self) -> bytes | None:
+        """Return the message for a peer that has just connected, if this member has a model."""
+        own = self._heard.get(self._me)
+        return None if own is None else encode(own)
 
-def _holders(roots: Mapping[str, bytes], names: Sequence[str]) -> dict[bytes, tuple[str, ...]]:
-    holders = defaultdict[bytes, tuple[str, ...]](tuple)
-    for name in filter(roots.__contains__, names):
-        holders[roots[name]] += (name,)
-    return holders
+    def deadline(self) -> float | None:
+        """Return when the next ``Tick`` is due."""
+        return self._repeat_at
+
+    def handle(self, event: object, now: float) -> list[Effect]:
+        """Process an input, and return the effects in order."""
+        effects: list[Effect] = []
+        if isinstance(event, StartAnnouncement):
+            if event.root == self._fetched_root:
+                self._fetched_root = b""
+            effects += self._announce(event, now)
+        elif isinstance(event, Received):
+            effects += self._on_message(event)
+        if self._repeat_at is not None and not self._is_rejected:
+            effects += self._decide(now)
+        if self._repeat_at is not None and now >= self._repeat_at:
+            effects += self._announce(self._heard[self._me], now)
+            effects += self._report_wait()
+        return effects
+
+    def _on_message(self, event: Received) -> list[Effect]:
+        try:
+            other = decode(event.message, StartAnnouncement)
+        except DecodeError:
+            return []
+        self._heard[event.sender] = other
+        own = self._heard.get(self._me)
+        if own is not None and other.stage < own.stage == StartStage.KEPT:
+            return [Send(event.sender, encode(own))]
+        return []
+
+    def _announce(self, own: StartAnnouncement, now: float) -> list[Effect]:
+        self._heard[self._me] = own
+        self._repeat_at = None if own.stage == StartStage.KEPT else now + REPEAT_SECONDS
+        return [Broadcast(encode(own))]
+
+    def _decide(self, now: float) -> list[Effect]:
+        own = self._heard[self._me]
+        goal = self._goal(own, now)
+        if goal is None:
+            return self._reject_if_hopeless()
+        if goal.root != (self._fetched_root or own.root):
+            self._fetched_root = goal.root
+            return [FetchStart(goal.root, self._holders(sorted(self._heard))[goal.root])]
+        if self._fetched_root or goal.stage <= own.stage:
+            return []
+        if goal.stage == StartStage.KEPT:
+            return [KeepStart(), *self._announce(goal, now)]
+        return [*self._announce(goal, now), *self._decide(now)]
+
+    def _goal(self, own: StartAnnouncement, now: float) -> StartAnnouncement | None:
+        """Return the model that this member should have, and the stage that it may enter."""
+        if root := self._backed_root(StartStage.KEPT):
+            return StartAnnouncement(StartStage.KEPT, root)
+        if own.stage == StartStage.CHOSEN:
+            return own
+        if root := self._backed_root(StartStage.CHOSEN):
+            return StartAnnouncement(StartStage.CHOSEN, root)
+        if root := self._most_common_root(now):
+            return StartAnnouncement(StartStage.HELD, root)
+        return None
+
+    def _backed_root(self, stage: StartStage) -> bytes | None:
+        """Return a root that a quorum has at the stage before, or an honest validator at this."""
+        current = self._current()
+        for root, names in self._holders(self._heard).items():
+            before = {name for name in names if self._heard[name].stage >= stage - 1}
+            there = {name for name in names if self._heard[name].stage >= stage}
+            if current.is_quorum(before) or current.power(there) > current.voting.f:
+                return root
+        return None
+
+    def _most_common_root(self, now: float) -> bytes | None:
+        f = self._current().f
+        missing = len(self._awaited().missing)
+        if missing <= f:
+            self._hold_until = min(self._hold_until, now + HOLD_SECONDS)
+        holders = self._holders(self._contributors())
+        ranked = sorted(holders, key=lambda root: -len(holders[root]))  # ties stay in order of name
+        first, second, *_ = [*(len(holders[root]) for root in ranked), 0, 0]
+        is_settled = first > second + missing or not missing or now >= self._hold_until
+        return ranked[0] if first > f and is_settled else None
+
+    def _reject_if_hopeless(self) -> list[Effect]:
+        awaited = self._awaited()
+        most = max(map(len, self._holders(self._contributors()).values()), default=0)
+        if most + len(awaited.missing) > self._current().f:
+            return []
+        self._is_rejected = True
+        return [RejectStart(awaited.differing)]
+
+    def _report_wait(self) -> list[Effect]:
+        awaited = self._awaited()
+        if awaited == self._reported or self._is_rejected:
+            return []
+        self._reported = awaited
+        return [awaited]
+
+    def _awaited(self) -> StartAwaited:
+        heard = self._heard
+        contributors = self._contributors()
+        missing = (name for name in contributors if name not in heard)
+        others = (x for x in contributors if x in heard and heard[x].root != heard[self._me].root)
+        return StartAwaited(tuple(missing), tuple(others))
+
+    def _contributors(self) -> list[str]:
+        return [member.name for member in self._current().contributors]
+
+    def _holders(self, names: Iterable[str]) -> dict[bytes, tuple[str, ...]]:
+        holders = defaultdict[bytes, tuple[str, ...]](tuple)
+        for name in filter(self._heard.__contains__, names):
+            holders[self._heard[name].root] += (name,)
+        return holders

@@ -28,6 +28,7 @@ from torchbft.pytorch.features.extension import (
     TrainerExtensions,
 )
 from torchbft.pytorch.features.observed_loop import DataChoice, ObservedLoop
+from torchbft.pytorch.joining.meanings import save_found_lists
 from torchbft.pytorch.joining.offer import check_run, offer_model
 from torchbft.pytorch.judging import is_judging
 from torchbft.pytorch.links import connect
@@ -197,7 +198,9 @@ class LoopDriver:
             self._opener.cycle = self.cycle
             on_failure.pop_all()
 
-        self.observed = ObservedLoop(run, model, share[1], keep or {}, self._batches_left)
+        self.observed = ObservedLoop(
+            run, model, share[1], keep or {}, self._batches_left, self._announce_lists
+        )
         self._attach_extensions(member_data, share)
         atexit.register(self.leave)
 
@@ -222,6 +225,11 @@ class LoopDriver:
             lambda: cycle.round,
         )
         self.extensions.on_join(member)
+
+    def _announce_lists(self, source: object) -> None:
+        node = self.cycle.node
+        if self.folder and node.compares_lists and save_found_lists(self.folder, source):
+            node.announce_lists()
 
     def _connect(
         self,

@@ -47,6 +47,7 @@ from torchbft.pytorch.features.extension import (
 )
 from torchbft.pytorch.features.loop_step import LoopStep, TrainStep
 from torchbft.pytorch.joining import notebooks
+from torchbft.pytorch.joining.meanings import declared_lists
 from torchbft.pytorch.links import connect
 from torchbft.pytorch.links.base import NodeLink, RunOver, TrainerHook
 from torchbft.pytorch.loading.member_data import MemberData
@@ -676,6 +677,7 @@ def join(
     keep: Mapping[str, Stateful] | None = None,
     tokenizer: object = None,
     listen: str = "",
+    same: Mapping[str, object] | None = None,
 ) -> Swarm:
     """Join a run: start this member's node and load the agreed weights into ``model``.
 
@@ -708,6 +710,9 @@ def join(
             as the configuration of a transformers or peft model is.
         listen: ``HOST:PORT`` for the node to bind, and after a comma CometBFT's, if the others dial
             another address. By default the environment variable ``TORCHBFT_LISTEN``.
+        same: What else must be equal at every member, by name: a unit, a list of classes or
+            columns, an array or a tokenizer. A member that differs gets an error before it trains.
+            The others see these values, except that they get only a digest of ``bytes``.
 
     Returns:
         The session. Loop over ``Swarm.batches``, or call ``Swarm.step`` from your own loop.
@@ -743,6 +748,7 @@ def join(
             hint="put several modules into one nn.ModuleDict",
             code="not-a-module",
         )
+    declared = declared_lists(same)
     if (rehearsal := Rehearsal.active) is not None:
         rehearsal.on_join(model, private=private)
         run = rehearsal.run_file
@@ -759,9 +765,10 @@ def join(
             return link
         assert directory is not None
         connect.check_member(spec, directory)
-        save_configuration(
-            unwrap(without_privacy_wrapper(model)), tokenizer, directory, spec.format
-        )
+        if rehearsal is not None:
+            rehearsal.layout = layout
+        plain = unwrap(without_privacy_wrapper(model))
+        save_configuration(plain, tokenizer, directory, spec.format, declared)
         node = connect.connect(run, directory, listen)
         on_failure.callback(connect.stop_node, node)
         return node

@@ -76,6 +76,7 @@ class RehearsalSummary(msgspec.Struct, frozen=True):
         init_command: Creates the real run, which follows ``plan``.
         unrehearsed: The settings of that run that the rehearsal did not have.
         under_attack: What happened in the run with an attacker.
+        differences: How the sites' lists, configurations and initial models differ.
     """
 
     metrics: Curves
@@ -88,6 +89,7 @@ class RehearsalSummary(msgspec.Struct, frozen=True):
     sites: SiteGains | None = None
     unrehearsed: list[str] = []
     under_attack: list[str] = []
+    differences: list[str] = []
 
     def lines(self) -> Iterator[str]:
         """Yield each metric's last value in each run, the times, and the notes."""
@@ -102,6 +104,7 @@ class RehearsalSummary(msgspec.Struct, frozen=True):
             yield from self.plan.plan_lines() if self.verdict else self.plan.lines()
         elif self.forecast is not None and not self.times:
             yield f"forecast: {self.forecast.describe()}"
+        yield from (f"difference: {line}" for line in self.differences)
         yield from (f"note: {note}" for note in self.notes)
 
     def _describe_times(self) -> str:

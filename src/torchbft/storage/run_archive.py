@@ -33,6 +33,7 @@ NOT_ARCHIVED = (
     "contacts",
     "heartbeat*",
     "invitations",
+    "lists.json",  # like configuration.json
     "lock",
     "starting",
     "node.log",

@@ -79,6 +79,8 @@ MAX_DIMENSIONS = 16
 """Limit on the dimensions of an untrusted tensor. Real tensors have far fewer."""
 MAX_VALUES = 1 << 40
 """Limit on the values in an untrusted layout: 4 TiB of float32, more than one machine holds."""
+NAMED_TENSORS = 4
+"""A message about different models names so many tensors."""
 
 
 @dataclass(frozen=True)
@@ -371,7 +373,7 @@ class StateLayout:
         found = StateLayout.from_module(model, self.local, version=version)
         if found != self.architecture:
             raise MisuseError(
-                f"the model differs from the agreed layout: {first_difference(self, found)}",
+                f"the model differs from the agreed layout: {shape_differences(found, self)}",
                 code="layout-mismatch",
                 hint="build the model exactly as when it joined the run",
             )
@@ -514,15 +516,22 @@ def _validate_spec(spec: TensorSpec) -> None:
         raise DecodeError(f"tensor {shown} has an invalid shape")
 
 
-def first_difference(agreed: StateLayout, found: StateLayout) -> str:
-    """Describe how the architecture of a model, ``found``, differs from the agreed one."""
+def shape_differences(
+    own: StateLayout, other: StateLayout, there: str = "in the run", here: str = "here"
+) -> str:
+    """Describe how the architecture of a model differs from another."""
 
     def describe(spec: TensorSpec | None) -> str:
         return (
             f"a {spec.dtype}{list(spec.shape)} {spec.kind.replace('_', ' ')}" if spec else "absent"
         )
 
-    for name in sorted({*agreed.specs, *found.specs}):
-        if (ours := agreed.specs.get(name)) != (theirs := found.specs.get(name)):
-            return f"{name[:80]} is {describe(theirs)} here, but {describe(ours)} in the run"
-    return "the tied weights differ"
+    names = sorted({spec.name for spec in {*own.all_tensors} ^ {*other.all_tensors}})
+    found = [
+        f"{name[:80]} is {describe(own.specs.get(name))} {here},"
+        f" but {describe(other.specs.get(name))} {there}"
+        for name in names[:NAMED_TENSORS]
+    ]
+    if names[NAMED_TENSORS:]:
+        found.append(f"{len(names) - NAMED_TENSORS} more tensors differ")
+    return "; ".join(found) or f"the tied weights are not the same {here} and {there}"

@@ -279,16 +279,12 @@ class AgreedState:
     @cached_property
     def _root(self) -> bytes:
         leaves = self._leaves_v2() if self.layout.format.has_tensor_leaves else self._leaves_v1()
-        return blake3_digest(
-            "state/root",
-            self.layout.version.to_bytes(8, "little"),
-            self.layout.digest(),
-            merkle_root("state/tensors", list(leaves)),
-            b"".join(count.to_bytes(8, "little") for count in _counters(self)),
-            self.membership_digest,
-            self.credit_digest,
-            *([wire.encode(self.statistics)] if self.layout.format.has_round_statistics else []),
-        )
+        return _root_of(self._header, leaves)
+
+    @property
+    def _header(self) -> StateHeader:
+        digests = self.membership_digest, self.credit_digest
+        return StateHeader(self.layout, _counters(self), *digests, self.statistics)
 
     def _leaves_v1(self) -> Iterator[bytes]:
         groups: tuple[tuple[str, Kind, Tensor], ...] = (
@@ -308,13 +304,9 @@ class AgreedState:
             yield tensor_root(f"rule/{key}", self.rule_state[key])
 
     def _leaves_v2(self) -> Iterator[bytes]:
-        keys = sorted(self.rule_state)
-        yield blake3_digest("state/rule", *(key.encode() for key in keys))
-        no_history = (NO_DIGEST,) * (1 + len(keys))
-        for name in self.layout.specs:
-            values = self._value_digests.get(name) or self.layout.initial_digest[name]
-            history = self._history_digests.get(name, no_history)
-            yield blake3_digest("state/tensor", values, *history)
+        return _tensor_leaves(
+            self.layout, self.rule_state, self._value_digests, self._history_digests
+        )
 
     @cached_property
     def _history_digests(self) -> dict[str, tuple[bytes, ...]]:
@@ -352,14 +344,7 @@ class AgreedState:
             entries[state_file.FROZEN + spec.name] = TensorEntry(
                 spec.torch_dtype, spec.shape, values
             )
-        header = StateHeader(
-            self.layout,
-            _counters(self),
-            self.membership_digest,
-            self.credit_digest,
-            self.statistics,
-        )
-        return state_file.encode(header, entries)
+        return state_file.encode(self._header, entries)
 
     def encode(self) -> bytes:
         """Return the state as a safetensors file. Equal states give equal bytes."""
@@ -543,13 +528,42 @@ def _from_content(
     return replace(state, initial_values={**initial_values, **stored, **content.frozen})
 
 
+def _root_of(header: StateHeader, leaves: Iterable[bytes]) -> bytes:
+    layout = header.layout
+    return blake3_digest(
+        "state/root",
+        layout.version.to_bytes(8, "little"),
+        layout.digest(),
+        merkle_root("state/tensors", list(leaves)),
+        b"".join(count.to_bytes(8, "little") for count in header.counters),
+        header.membership_digest,
+        header.credit_digest,
+        *([wire.encode(header.statistics)] if layout.format.has_round_statistics else []),
+    )
+
+
+def _tensor_leaves(
+    layout: StateLayout,
+    rule_keys: Iterable[str],
+    values: Mapping[str, bytes],
+    histories: Mapping[str, tuple[bytes, ...]],
+) -> Iterator[bytes]:
+    keys = sorted(rule_keys)
+    yield blake3_digest("state/rule", *(key.encode() for key in keys))
+    no_history = (NO_DIGEST,) * (1 + len(keys))
+    for name in layout.specs:
+        digest = values.get(name) or layout.initial_digest[name]
+        yield blake3_digest("state/tensor", digest, *histories.get(name, no_history))
+
+
+def start_root(layout: StateLayout, rule: Rule) -> bytes:
+    """Return the root of the state before round 0, which a layout of version 2 or later decides."""
+    return _root_of(StateHeader(layout), _tensor_leaves(layout, rule.init(0), {}, {}))
+
+
 def is_start_state(state: AgreedState, rule: Rule) -> bool:
     """Return whether a state of version 2 or later holds its initial values, and nothing else."""
-    zeros_D = lazy_zeros(state.layout.parameter_count)
-    values = state.parameters_D, state.float_buffers_B, state.int_buffers_I
-    clean = AgreedState(state.layout, *values, zeros_D, dict.fromkeys(rule.init(0), zeros_D))
-    vars(clean)["_value_digests"] = state.layout.initial_digest
-    return clean.root() == state.root()
+    return state.root() == start_root(state.layout, rule)
 
 
 def frozen_names(tensors: Mapping[str, Tensor]) -> set[str]:

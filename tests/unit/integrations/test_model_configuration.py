@@ -13,12 +13,13 @@ from checks import raises
 from framework_members import SAMPLES, tiny_gpt2
 from torchbft.cli.main import main
 from torchbft.net.ports import free_ports
-from torchbft.node.configuration_watch import ConfigurationWatch
+from torchbft.node.differences import DifferenceWatch
 from torchbft.primitives import formats
 from torchbft.primitives.configuration import ACCEPT_VARIABLE, load_configuration
 from torchbft.primitives.errors import ConfigError
 from torchbft.pytorch.export.configuration import _of_files, save_configuration
 from torchbft.pytorch.export.model_config import ModelConfig
+from torchbft.pytorch.solo import local_run
 from torchbft.storage.run_archive import archive_previous_run
 from torchbft.verify.run import verify
 
@@ -52,12 +53,13 @@ def tokenizer_with(words="abc", **settings):
     ],
 )
 def test_only_what_decides_the_function_differs(model, tokenizer, named, tmp_path):
-    own = ConfigurationWatch(lambda *_: None)
+    own = DifferenceWatch(local_run(), lambda *_: None)
     save_configuration(adapted(), tokenizer_with(), tmp_path)
     own.announce(tmp_path)
-    other = ConfigurationWatch(lambda _, message: own.on_message("b", message[1:]))
+    other = DifferenceWatch(local_run(), lambda _, message: own.on_message("b", message[1:]))
     save_configuration(adapted(**model), tokenizer_with(**tokenizer), tmp_path)
-    other.announce(tmp_path, ["a"])
+    other.announce(tmp_path)
+    other.on_connected("a")
     assert [str(named) in text for text in own.new_warnings()] == [True] * bool(named)
 
 

@@ -8,13 +8,16 @@ from __future__ import annotations
 
 import math
 import re
+import shutil
 import statistics
+from collections.abc import Sequence
 from dataclasses import dataclass, field, replace
 
 from torchbft import attacks
 from torchbft.local.attackers import check_topology, install_attack
+from torchbft.local.scripts.differences import SiteDifferences
 from torchbft.local.scripts.launcher import Script, run_script
-from torchbft.local.scripts.member import ScriptResult
+from torchbft.local.scripts.member import DIFFERENCE_ERRORS, ScriptResult
 from torchbft.local.scripts.timing import RehearsalTiming, StepCost
 from torchbft.local.scripts.verdict import NO_METRIC
 from torchbft.local.swarm import LocalRun, SwarmPlan, create_script_run, read_peer_phase
@@ -109,6 +112,7 @@ class Comparison:
         runs: Those that have ended, by label. The lone ones are the first member's.
         lone_runs: Each member's lone runs, by label.
         timing: Known once the script has run alone.
+        kept: The values of ``--local`` that were added for the sites' own constants.
         has_failed_longer: The script has failed when it ran alone with more steps.
     """
 
@@ -117,6 +121,7 @@ class Comparison:
     runs: dict[str, ScriptRun] = field(default_factory=dict)
     lone_runs: dict[PeerId, dict[str, ScriptRun]] = field(default_factory=dict)
     timing: RehearsalTiming | None = None
+    kept: list[str] = field(default_factory=list)
     has_failed_longer: bool = False
 
     @property
@@ -169,13 +174,38 @@ class Comparison:
         plan = self.together.plan
         local = create_script_run(replace(plan, out=plan.out / ATTACKED), self.together.run.data)
         how = f"while {plan.names[-1]} attacks with {attack}"
-        self.runs[ATTACKED] = run_as(local, replace(self.script, is_shown=False), how, attack)
+        script = replace(self.script, is_shown=False)
+        self.runs[ATTACKED] = self._run_members(local, script, how, attack)
 
     def run_together(self) -> None:
         """Run the honest members. Call it last."""
         how = f"as {len(self.together.names)} members"
         script = replace(self.script, measures_sites=bool(self.lone_runs))
-        self.runs = {TOGETHER: run_as(self.together, script, how), **self.runs}
+        self.runs = {TOGETHER: self._run_members(self.together, script, how), **self.runs}
+
+    def differences(self, local: LocalRun) -> SiteDifferences:
+        """Return what differs between the sites, once their scripts have ended."""
+        return SiteDifferences({self.site_name(x): local.peer_directory(x) for x in local.names})
+
+    def _run_members(
+        self, local: LocalRun, script: Script, how: str, attack: str = ""
+    ) -> ScriptRun:
+        """If the members stop because of their own constants, start again with those as local."""
+        try:
+            return run_as(local, script, how, attack)
+        except ConfigError as error:
+            if error.code not in DIFFERENCE_ERRORS:
+                raise
+            differences = self.differences(local)
+            constants = differences.constants()
+            if not constants or error.code != "initial-weights-mismatch":
+                raise _different_sites(differences, error) from None
+        print_status(f"each site has its own {', '.join(constants)}; starting again with --local")
+        self.kept += constants
+        is_together = local is self.together
+        self.together = _with_local(self.together, constants)
+        local = self.together if is_together else _with_local(local, constants)
+        return self._run_members(local, script, how, attack)
 
     def _run_lone(self, label: str, name: PeerId, plan: SwarmPlan) -> None:
         index = self.together.names.index(name)
@@ -249,6 +279,25 @@ class Comparison:
                     curve = trained.setdefault("training loss", {}).setdefault(label, [])
                     curve.append((point, ended.train_loss))
         return measured or trained
+
+
+def _different_sites(differences: SiteDifferences, error: ConfigError) -> ConfigError:
+    """Print all differences, of which the member that failed first has named only one."""
+    if not (lines := differences.lines()):
+        return error
+    for line in lines:
+        print_status(f"difference: {line}")
+    what = "the sites cannot train together, because of the differences above"
+    return ConfigError(what, code=error.code, hint="correct them, and run torchbft up again")
+
+
+def _with_local(local: LocalRun, patterns: Sequence[str]) -> LocalRun:
+    """Create a run anew. The lone runs in its directory stay."""
+    plan = local.plan
+    shutil.rmtree(plan.out / "peers")
+    (plan.out / "run.toml").unlink()
+    plan = replace(plan, local=(*plan.local, *patterns), replace=False)
+    return create_script_run(plan, local.run.data)
 
 
 def plain_training(plan: SwarmPlan) -> SwarmPlan:

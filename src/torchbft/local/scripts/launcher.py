@@ -17,13 +17,18 @@ from pathlib import Path
 
 import msgspec
 
-from torchbft.local.scripts.member import RESULT_FILE, ScriptOrder, ScriptResult, output_directory
+from torchbft.local.scripts.member import (
+    DIFFERENCE_ERRORS,
+    ScriptOrder,
+    ScriptResult,
+    load_result,
+    output_directory,
+)
 from torchbft.local.swarm import POLL_SECONDS, LocalRun, read_peer_phase, recipe_of
-from torchbft.primitives.console import print_status
+from torchbft.primitives.console import print_status, report_if_slow
 from torchbft.primitives.errors import ConfigError
 from torchbft.primitives.ids import PeerId
 from torchbft.primitives.machine import usable_cores
-from torchbft.primitives.nesting import decode_json
 from torchbft.report.run_view import read_status
 from torchbft.storage.lock import LOCK_NAME, MARKER_NAME, stop_lock_holder, visible_holder
 
@@ -31,6 +36,8 @@ STOP_SECONDS = 10.0
 """Time for an interrupted script to leave the run, before it is killed."""
 DESERTED_SECONDS = 60.0
 """Time that the other scripts get once too many have left an unfinished run."""
+DATASET_SECONDS = 1.0
+"""Time that a script gets between joining and passing its dataset, after another has failed."""
 MAX_LINE_BYTES = 64 * 1024
 TAIL_LINES = 10
 """Of a hidden member that exits without a traceback, so many lines are printed."""
@@ -134,9 +141,7 @@ class _RunningScript:
                         self._output.flush()
 
     def result(self) -> ScriptResult:
-        with suppress(OSError, msgspec.DecodeError):
-            return decode_json((self.folder / RESULT_FILE).read_bytes(), ScriptResult)
-        return ScriptResult()
+        return load_result(self.folder)
 
     def interrupt(self) -> None:
         if self.process.poll() is None:
@@ -170,6 +175,8 @@ def run_script(local: LocalRun, script: Script) -> list[ScriptResult]:
             started = _RunningScript(local, script, name, torch.cuda.device_count())
             members.append(started)
         failed = _wait(local, members)
+        if failed and (error := failed.result().option_error) and error.code in DIFFERENCE_ERRORS:
+            _wait_until_described(members)
     finally:
         for member in members:
             member.interrupt()
@@ -200,6 +207,18 @@ def _wait(local: LocalRun, members: Sequence[_RunningScript]) -> _RunningScript 
             deadline = min(deadline, time.monotonic() + DESERTED_SECONDS)
         time.sleep(POLL_SECONDS)
     return None
+
+
+def _wait_until_described(members: Sequence[_RunningScript]) -> None:
+    """Let every script join and pass its dataset, so that all differences can be shown."""
+    deadline = time.monotonic() + DESERTED_SECONDS
+    with report_if_slow("waiting for the other members to join"):
+        for member in members:
+            while member.process.poll() is None and time.monotonic() < deadline:
+                if (member.folder / "status.json").exists():
+                    break
+                time.sleep(POLL_SECONDS)
+    time.sleep(DATASET_SECONDS)
 
 
 def _progress(local: LocalRun) -> str:

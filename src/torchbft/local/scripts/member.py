@@ -10,6 +10,7 @@ import sys
 import threading
 import time
 import traceback
+from contextlib import suppress
 from pathlib import Path
 
 import msgspec
@@ -22,6 +23,12 @@ from torchbft.primitives.nesting import decode_json
 from torchbft.primitives.site_facts import SiteFacts
 
 RESULT_FILE = "script.json"
+DIFFERENCE_ERRORS = (
+    "configuration-differs",
+    "frozen-tensor-mismatch",
+    "initial-weights-mismatch",
+    "model-mismatch",
+)
 _SEED_OFFSET = 0x70AC4BF7
 """Makes the seed one that no script would choose, so that it shows whether the script set one."""
 
@@ -36,7 +43,7 @@ class ScriptOrder(msgspec.Struct, frozen=True):
 
 
 class OptionError(msgspec.Struct, frozen=True):
-    """A ``ConfigError`` about an option of ``up``, which is no fault of the script."""
+    """A ``ConfigError`` about an option of ``up`` or different sites. It needs no traceback."""
 
     what: str
     code: str
@@ -54,6 +61,7 @@ class ScriptResult(msgspec.Struct, frozen=True):
     crash: str = ""
     option_error: OptionError | None = None
     weight_sum: float = 0.0
+    layout: str = ""
     rates: list[float] = []
     facts: SiteFacts = SiteFacts()
 
@@ -61,6 +69,13 @@ class ScriptResult(msgspec.Struct, frozen=True):
 def output_directory(run_file: Path, name: str) -> Path:
     """Return a directory for one member's files in one run."""
     return run_file.parent / "outputs" / name
+
+
+def load_result(folder: Path) -> ScriptResult:
+    """Return what a member's script has left in its directory."""
+    with suppress(OSError, msgspec.DecodeError):
+        return decode_json((folder / RESULT_FILE).read_bytes(), ScriptResult)
+    return ScriptResult()
 
 
 def main(encoded_order: str, script: str, *arguments: str) -> int:
@@ -71,6 +86,7 @@ def main(encoded_order: str, script: str, *arguments: str) -> int:
     import torch
 
     from torchbft.pytorch.loading.rehearsal import SPLIT_ERRORS, Rehearsal
+    from torchbft.tensors.files.state_file import encode_layout
 
     order = decode_json(encoded_order, ScriptOrder)
     threads = torch.get_num_threads()
@@ -96,7 +112,7 @@ def main(encoded_order: str, script: str, *arguments: str) -> int:
             facts = own.measure()
     except Exception as error:  # noqa: BLE001  (the launcher prints it, once for all members)
         crash = _own_traceback(error, script)
-        if isinstance(error, ConfigError) and error.code in SPLIT_ERRORS:
+        if isinstance(error, ConfigError) and error.code in (*SPLIT_ERRORS, *DIFFERENCE_ERRORS):
             option_error = OptionError(error.what, error.code, error.where, error.hint)
     finally:
         result = ScriptResult(
@@ -107,6 +123,7 @@ def main(encoded_order: str, script: str, *arguments: str) -> int:
             crash=crash,
             option_error=option_error,
             weight_sum=own.weight_sum,
+            layout=encode_layout(own.layout) if own.layout else "",
             rates=own.rates,
             facts=facts,
         )

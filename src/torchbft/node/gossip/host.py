@@ -28,8 +28,8 @@ from torchbft.net.endpoint import Contact, Endpoint
 from torchbft.net.tensor_plane import TensorPlane
 from torchbft.node import ipc
 from torchbft.node.admin import ADMIN_SIGNAL, pop_stop_request
-from torchbft.node.configuration_watch import ConfigurationWatch
 from torchbft.node.consensus.choice import consensus_class
+from torchbft.node.differences import DifferenceWatch
 from torchbft.node.exits import EXIT_FAILED, EXIT_FINISHED, EXIT_HALTED, log_error
 from torchbft.node.fingerprints import FINGERPRINT
 from torchbft.node.gossip.closing import contribute
@@ -127,6 +127,7 @@ class GossipHost:
         """Resolves when gossip is over, or with the exit code if the node must exit before."""
         self._result = RoundResult(True, False, "")
         self._warnings: list[str] = []
+        self._differences = DifferenceWatch(run, lambda *sent: self._control.send(*sent))
         self._closing_link: ipc.IpcEndpoint | None = None
         self._has_trainer = True
         self._is_closed = False
@@ -228,13 +229,14 @@ class GossipHost:
             me, key, roster, run_id=run.run_id, meter=self._meter, relays=run.relays
         )
         stack.push_async_callback(endpoint.close)
-        watch = ConfigurationWatch(lambda peer, message: control.send(peer, message))
+        watch = self._differences
         watch.announce(self._folder)
+        watch.announce_model(self._start.layout)
 
         def on_message(sender: PeerId, message: bytes) -> None:
             if message.startswith(FINGERPRINT):
                 watch.on_message(sender, message[1:])
-                self._warnings += watch.new_warnings()
+                self._report_differences()
             else:
                 self._effects.receive(sender, message)
 
@@ -251,6 +253,7 @@ class GossipHost:
                 peer, fault or "misbehaviour", self._stored.state.round, False, why
             ),
         )
+        self._control = control
         stack.push_async_callback(control.close)
         self._plane = TensorPlane(endpoint, run.transport.encrypt_payloads)
         stack.push_async_callback(self._plane.close)
@@ -360,7 +363,11 @@ class GossipHost:
     def _take_warnings(self) -> list[str]:
         warnings = self._warnings
         self._warnings = []
-        return warnings + self._shell.new_warnings()
+        return warnings + self._differences.new_warnings() + self._shell.new_warnings()
+
+    def _report_differences(self) -> None:
+        neighbours = self._config.topology.neighbours[self._me]
+        self._differences.inform(self._port, neighbours, self._run.contributor_faults.f)
 
     # The trainer
 
@@ -391,6 +398,9 @@ class GossipHost:
                 self._port.submitted()
                 update = delivery.view() if is_update else None
                 self._effects.feed(io.LocalStepsDone(message.round, update))
+            case ipc.ListsChanged():
+                self._differences.announce(self._folder)
+                self._report_differences()
             case ipc.VoteStop():
                 self._effects.feed(io.StopWanted())
             case ipc.Evaluation():

@@ -12,6 +12,7 @@ from collections.abc import Iterator, Mapping
 from pathlib import Path
 from typing import Any, NamedTuple
 
+import msgspec
 from torch import nn
 
 from torchbft.primitives import configuration, formats
@@ -20,6 +21,7 @@ from torchbft.primitives.digests import sha256
 from torchbft.primitives.errors import MisuseError
 from torchbft.primitives.formats import LATEST_VERSION, Format
 from torchbft.primitives.nesting import decode_python_json
+from torchbft.primitives.site_lists import LISTS_FILE, SiteList, SiteLists
 from torchbft.primitives.wire import encode
 from torchbft.pytorch.export.model_config import file_settings
 from torchbft.pytorch.export.saved_form import ModelConfig, SavedForm, library_models
@@ -84,7 +86,11 @@ class SettingsCheck(NamedTuple):
 
 
 def save_configuration(
-    model: nn.Module, tokenizer: object, folder: Path, flags: Format = _LATEST
+    model: nn.Module,
+    tokenizer: object,
+    folder: Path,
+    flags: Format = _LATEST,
+    declared: SiteLists = (),
 ) -> None:
     """Write what the member's node compares with the others. Not collective.
 
@@ -92,7 +98,8 @@ def save_configuration(
         MisuseError: The tokenizer is of an unknown kind.
     """
     tokenizer = tokenizer_of(model) if tokenizer is None else tokenizer
-    found = _of_tokenizer(tokenizer) if tokenizer is not None else {}
+    found = {f"{configuration.DECLARED}: {each.key}": _summary(each) for each in declared}
+    found |= tokenizer_settings(tokenizer) if tokenizer is not None else {}
     try:
         found |= _of_model(model, flags)
     except Exception as error:  # noqa: BLE001  (the model's own hooks have run)
@@ -109,6 +116,7 @@ def save_configuration(
     def fill(draft: Path) -> None:
         draft.write_text(json.dumps(found, indent=2))
 
+    save_lists(folder, declared)
     path = folder / configuration.CONFIGURATION_FILE
     if found:
         replace_file(path, fill)
@@ -116,13 +124,25 @@ def save_configuration(
         path.unlink(missing_ok=True)
 
 
+def save_lists(folder: Path, lists: SiteLists) -> None:
+    """Write the lists that the member's node compares with the others."""
+    replace_file(folder / LISTS_FILE, lambda draft: draft.write_bytes(msgspec.json.encode(lists)))
+
+
+def _summary(declared: SiteList) -> str:
+    is_short = declared.length == 1 and len(declared.entries[0]) <= configuration.MAX_VALUE_CHARS
+    text = declared.entries[0] if is_short else f"digest {declared.digest}"
+    return text[: configuration.MAX_VALUE_CHARS]
+
+
 def tokenizer_of(owner: object) -> object:
     """Return the tokenizer or processor that a model, a task or a Trainer holds, or None."""
     held = (getattr(owner, name, None) for name in ("processing_class", "tokenizer", "processor"))
-    return next(filter(_is_tokenizer, held), None)
+    return next(filter(is_tokenizer, held), None)
 
 
-def _is_tokenizer(value: object) -> bool:
+def is_tokenizer(value: object) -> bool:
+    """Return whether something is a Hugging Face tokenizer or processor."""
     return hasattr(getattr(value, "tokenizer", value), "get_vocab")
 
 
@@ -202,9 +222,9 @@ def _common_spelling(value: object) -> object:
     return _SYNONYMS.get(value, value).removesuffix("_vision") if isinstance(value, str) else value
 
 
-def _of_tokenizer(given: Any) -> dict[str, str]:
-    """Its files differ between library versions, so this describes what it does."""
-    if not _is_tokenizer(given):
+def tokenizer_settings(given: Any) -> dict[str, str]:
+    """Describe what a tokenizer does, since its files differ between library versions."""
+    if not is_tokenizer(given):
         raise MisuseError(
             f"tokenizer must be a Hugging Face tokenizer, got a {type(given).__name__}",
             where="join",
@@ -228,13 +248,20 @@ def _of_tokenizer(given: Any) -> dict[str, str]:
     return {f"tokenizer: {name}": _text(value) for name, value in settings.items()}
 
 
-def _text(value: object) -> str:
-    """Return canonical JSON, in which 16.0 is 16, or a digest if that is long."""
+def canonical_json(value: object, *, is_ascii: bool = False) -> str:
+    """Return JSON with sorted keys, in which 16.0 is 16."""
 
     def number(text: str) -> float:
         return int(found) if (found := float(text)).is_integer() else found
 
-    text = json.dumps(decode_python_json(json.dumps(value), number), sort_keys=True)
+    plain = decode_python_json(json.dumps(value), number)
+    text = json.dumps(plain, sort_keys=True, ensure_ascii=is_ascii)
+    return text.encode(errors="backslashreplace").decode()  # a file's name may not be UTF-8
+
+
+def _text(value: object) -> str:
+    """Return canonical JSON, or a digest if that is long."""
+    text = canonical_json(value, is_ascii=True)
     if len(text) <= configuration.MAX_VALUE_CHARS:
         return text
     digest = base64.urlsafe_b64encode(sha256("configuration/value", text.encode())).decode()

@@ -64,6 +64,7 @@ class ObservedLoop(TrainingObserver):
         ranks: How many of the member's processes train on different samples.
         keep: As for ``join``.
         batches_left: Returns the batches that the open round still has.
+        on_data: Called with each dataset, loader or stream that training reads.
 
     Attributes:
         objects: What the loss may change besides the model. An integration adds its own.
@@ -85,7 +86,9 @@ class ObservedLoop(TrainingObserver):
         ranks: int,
         keep: Mapping[str, object],
         batches_left: Callable[[], int] = int,
+        on_data: Callable[[object], None] = lambda source: None,
     ) -> None:
+        self._on_data = on_data
         self._batches_left = batches_left
         self._run = run
         self._model = model
@@ -155,6 +158,7 @@ class ObservedLoop(TrainingObserver):
         """Note that training may read any sample of a dataset."""
         self.training = training
         self.reads_whole_dataset = True
+        self._on_data(training.dataset)
 
     def note_source(self, source: Any, options: ReadOptions) -> None:
         """Note the arguments of ``Swarm.batches``."""
@@ -171,6 +175,7 @@ class ObservedLoop(TrainingObserver):
         dataset, own_collate = dataset_and_collate(loader)
         self.training = DataChoice(dataset, own_collate or collate, loader_batch_size(loader))
         self.reads_whole_dataset = reads_whole_dataset(loader, self._ranks)
+        self._on_data(loader)
         if not self.reads_whole_dataset:
             self._recent = RecentBatches(self._batch_size)
 

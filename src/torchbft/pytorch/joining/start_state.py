@@ -27,7 +27,7 @@ from torchbft.tensors.aggregation import Rule
 from torchbft.tensors.defaults import standard_tensor_defaults
 from torchbft.tensors.dtensors import is_dtensor
 from torchbft.tensors.files.state_file import NO_DIGEST, StateHeader
-from torchbft.tensors.layout import StateLayout, first_difference, local_tensors, named_tensors
+from torchbft.tensors.layout import StateLayout, local_tensors, named_tensors, shape_differences
 from torchbft.tensors.pipeline import UpdatePipeline
 from torchbft.tensors.state import AgreedState, frozen_names, is_start_state, snapshot
 
@@ -129,7 +129,7 @@ def _stored_weights(
         detail = f"it has {own}, but the pinned one {run.task.architecture}"
         raise ConfigError(
             "the model is not the one whose weights the run pins: "
-            + (first_difference(state.layout, layout) if state else detail),
+            + (shape_differences(layout, state.layout) if state else detail),
             where="join",
             hint="build it with the founder's configuration and dtype. To pin another, create a new"
             " run with torchbft init --weights and --weights-dtype. Only a file from"

@@ -48,6 +48,7 @@ class NodeClient:
         sends_jobs: The node may send side jobs.
         has_control: ``vote_stop``, ``poll`` and ``announce_data`` have an effect.
         compares_setup: ``announce_setup`` has an effect.
+        compares_lists: ``announce_lists`` has an effect, on this rank.
     """
 
     def __init__(self, link: NodeLink | None) -> None:
@@ -60,6 +61,7 @@ class NodeClient:
         self._report_metrics = getattr(link, "report_metrics", None)
         self._known_metrics = getattr(link, "known_metrics", None)
         self._announce_setup = getattr(link, "announce_setup", None)
+        self._announce_lists = getattr(link, "announce_lists", None)
         self._announce_judging = getattr(link, "announce_judging", None)
         self._await_reply = getattr(link, "await_reply", None)
         if isinstance(link, JobLink):
@@ -70,6 +72,7 @@ class NodeClient:
             self.sends_jobs = False
         self.has_control = self._control is not None
         self.compares_setup = self._announce_setup is not None
+        self.compares_lists = self._announce_lists is not None
 
     @property
     def _own_link(self) -> NodeLink:
@@ -166,6 +169,11 @@ class NodeClient:
         """See ``ProcessLink.announce_setup``."""
         if self._announce_setup is not None:
             self._announce_setup(fingerprints)
+
+    def announce_lists(self) -> None:
+        """See ``ProcessLink.announce_lists``."""
+        if self._announce_lists is not None:
+            self._announce_lists()
 
     def announce_judging(self, cause: AbstentionCause | None) -> None:
         """See ``ProcessLink.announce_judging``."""

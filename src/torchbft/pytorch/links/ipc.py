@@ -173,6 +173,10 @@ class ProcessLink:
         """
         self._send(ipc.TrainerSetup(cast(ipc.SetupPrints, tuple(fingerprints.items()))))
 
+    def announce_lists(self) -> None:
+        """Have the node compare the lists that are now in the member's directory."""
+        self._send(ipc.ListsChanged())
+
     def announce_judging(self, cause: AbstentionCause | None) -> None:
         """Let the other members know why this one judges no updates, or that it does again."""
         self._send(ipc.JudgeStatus(cause))

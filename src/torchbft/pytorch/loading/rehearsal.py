@@ -20,6 +20,7 @@ from torchbft.pytorch.data import is_map_style
 from torchbft.pytorch.links.base import TrainerHook
 from torchbft.pytorch.loading.loader_parts import indexing_error, loader_batch_size, loader_options
 from torchbft.pytorch.loading.partition import dirichlet_shards, similarity_shards
+from torchbft.tensors.layout import StateLayout
 
 SPLIT_ERRORS = ("cannot-split", "no-class-labels")
 """The codes of errors in splitting a dataset."""
@@ -45,6 +46,7 @@ class Rehearsal:
         is_private: What it has passed for that argument.
         samples: The size of the script's dataset, or 0 if a run could not assign its samples.
         weight_sum: The L1 norm of the trained weights with which it has joined.
+        layout: That of the model with which it has joined.
         rates: The highest learning rate after each round, if the member is alone.
         measure: Returns its facts, once its script has ended.
         tune: Tunes its model, as its script would.
@@ -69,6 +71,7 @@ class Rehearsal:
     samples: int = 0
     has_split: bool = False
     weight_sum: float = 0.0
+    layout: StateLayout | None = None
     rates: list[float] = field(default_factory=list)
     measure: Callable[[], SiteFacts] = SiteFacts
     tune: Callable[[], object] = object

@@ -35,6 +35,7 @@ from torchbft.sim.round.fuzz import SAFETY_SECONDS, RoundFuzzer, RoundSimResult
 from torchbft.sim.round.harness import FeaturePart, RoundHarness, admission_of, identity_of, key_of
 from torchbft.sim.round.invariants import RuleToleratesAttackers
 from torchbft.sim.round.mutator import draw_mixed, plain_attacker
+from torchbft.sim.round.start import SimulatedStart
 
 CHANGES = (
     (),
@@ -63,6 +64,10 @@ OUTNUMBERED_PERIOD = 8
 OUTNUMBERED_PHASE = 6
 """In these seeds most contributors are Byzantine light members, which abuse the features' duties.
 The model is then theirs, but scores and verdicts must still rest on the validators."""
+
+START_PERIOD = 3
+START_PHASE = 2
+"""In these seeds the peers first agree on the initial model, if the run pins none."""
 
 CHURN_PERIOD = 16
 CHURN_PHASE = 11
@@ -198,6 +203,8 @@ class FeatureFuzzer(RoundFuzzer):
             harness.checkers.append(RuleToleratesAttackers(everyone))
         for part in harness.parts:
             part.disturb(random)
+        if run.agrees_on_start and not majority and self.seed % START_PERIOD == START_PHASE:
+            SimulatedStart.draw(harness, Random(f"start/{self.seed}"))
         if self._guests:
             Churn(harness, {x: Visit.draw(random, 0, MEAN_VISIT_ROUNDS) for x in self._guests})
         return harness

@@ -370,6 +370,7 @@ class RoundHarness(ClusterObserver):
         self.items = TimelyItemsAreAccepted(history.members, self.honest, self.round_of)
         self._certificates = CertificatesAreValid(self.run.run_id, history.validators)
         self.halts = HaltsAfterVoidRounds()
+        self.trained_roots = TrainsFromSignedRoots(START_ROOT)
         self.ending = EndsAsAgreed(
             self.run.version, self.run.training.rounds, history.members, self._stoppers
         )
@@ -387,7 +388,7 @@ class RoundHarness(ClusterObserver):
             self.ending,
             AbstainersAreNotBlamed(self.honest),
             RootsAreComputed(history.members, self.byzantine),
-            TrainsFromSignedRoots(START_ROOT),
+            self.trained_roots,
             AcceptedPayloadsAreHeld(self.honest, self.plane.holders),
             self.accusations,
             self.items,

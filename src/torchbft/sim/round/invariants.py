@@ -218,6 +218,10 @@ class TrainsFromSignedRoots(Checker):
         super().__init__()
         self._signed = {start}
 
+    def allow(self, start: bytes) -> None:
+        """Take note of an initial model that the peers have agreed on."""
+        self._signed.add(start)
+
     def on_block(self, peer: PeerId, finalized: FinalizedBlock) -> None:
         """Record the roots that the block certifies."""
         for message in statements_in(finalized):

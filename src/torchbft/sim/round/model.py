@@ -28,11 +28,13 @@ def aggregate_root(effect: Advance) -> bytes:
 class SimulatedModel:
     """One peer's model state. It is durable and changes atomically.
 
-    Like a node, the peer keeps the current state and the one before it.
+    Like a node, the peer keeps the current state, the one before it, and the start state.
 
     Attributes:
         number: The last round applied, or -1.
         root: The root of the state after that round.
+        start_root: The root before round 0.
+        is_pending: The peer has not kept an initial model yet, so its machine knows of none.
         sync_target: The round and root being fetched.
         incorrect_from: If set, the peer computes one incorrect state, in this round or later.
         aggregate_bytes: In a run with light members, the size of an aggregate. Otherwise 0.
@@ -44,6 +46,8 @@ class SimulatedModel:
     ) -> None:
         self._peer, self._cluster, self._plane, self._is_honest = peer, cluster, plane, is_honest
         self.number, self.root = -1, START_ROOT
+        self.start_root = START_ROOT
+        self.is_pending = False
         self.sync_target: tuple[int, bytes] | None = None
         self.incorrect_from: int | None = None
         self.aggregate_bytes, self.forges_aggregates = 0, False
@@ -58,7 +62,7 @@ class SimulatedModel:
 
     def wipe(self) -> None:
         """Lose the disk too."""
-        self.number, self.root = -1, START_ROOT
+        self.number, self.root = -1, self.start_root
         self._previous = None
 
     def store_aggregate(self, number: Round, root: bytes, length: int) -> None:
@@ -69,7 +73,8 @@ class SimulatedModel:
 
     def report(self) -> None:
         """Send the current round and root to the peer's machine."""
-        self._cluster.feed(self._peer, StateAdvanced(Round(self.number), self.root))
+        if not self.is_pending:
+            self._cluster.feed(self._peer, StateAdvanced(Round(self.number), self.root))
 
     def advance(self, effect: Advance) -> None:
         """Apply a round. The new root hashes everything that a real state would depend on.
@@ -118,12 +123,12 @@ class SimulatedModel:
     def rollback(self, number: int) -> None:
         """Undo a void round if it is the last one applied."""
         if self.number == number:
-            self.number, self.root = self._previous or (-1, START_ROOT)
+            self.number, self.root = self._previous or (-1, self.start_root)
             self._previous = None
             self.report()
 
     def _move_to(self, number: int, root: bytes) -> None:
-        if self._previous is not None:
+        if self._previous is not None and self._previous[1] != self.start_root:
             self._plane.drop(self._peer, self._previous[1])
         self._previous = (self.number, self.root)
         self.number, self.root, self.sync_target = number, root, None

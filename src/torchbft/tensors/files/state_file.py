@@ -129,6 +129,16 @@ def metadata_of(header: StateHeader) -> dict[str, str]:
     return {"torchbft": msgspec.json.encode(metadata).decode()}
 
 
+def encode_layout(layout: StateLayout) -> str:
+    """Return a layout on its own, as a state file has it."""
+    return metadata_of(StateHeader(layout))["torchbft"]
+
+
+def decode_layout(text: str) -> StateLayout:
+    """Parse an untrusted layout. Raises what ``decode`` does."""
+    return _header(text).layout
+
+
 def decode(data: memoryview) -> StateFileContent:
     """Parse an untrusted state file.
 

@@ -1,0 +1,121 @@
+"""Honest members keep one initial model, which is one of theirs, or none."""
+
+from random import Random
+
+import pytest
+
+from torchbft.primitives.digests import sha256
+from torchbft.primitives.effects import Received, Tick
+from torchbft.primitives.wire import encode
+from torchbft.protocols import initial_model
+from torchbft.protocols.initial_model import FetchStart, StartAnnouncement, StartMachine, StartStage
+from torchbft.protocols.peer import create_application
+from torchbft.sim.round.harness import RoundHarness, simulated_run
+from torchbft.sim.round.mutator import plain_attacker
+from torchbft.sim.round.start import PLANTED_ROOT, SimulatedStart
+from torchbft.sim.runtime.network import NetworkConditions
+
+ROUGH = NetworkConditions(jitter=0.2, loss=0.1, duplicate=0.1, reorder=0.2)
+SEEDS = range(4)
+
+
+def root(letter):
+    return PLANTED_ROOT if letter == "p" else sha256("test", letter.encode())
+
+
+def prepared(models, claims="", seed=0, **options):
+    """Each letter is a member's model, and ``!`` is an attacker, which sorts first in a tie."""
+    names = [f"m{index}" for index in range(len(models))]
+    attackers = [name for name, model in zip(names, models, strict=True) if model == "!"]
+    harness = RoundHarness(
+        simulated_run(names, rounds=2, version=7, **options),
+        seed=seed,
+        byzantine=dict.fromkeys(attackers, plain_attacker(names, attackers)),
+        conditions=ROUGH,
+    )
+    own = {name: root(model) for name, model in zip(names, models, strict=True) if model != "!"}
+    return SimulatedStart(harness, own, [*map(root, claims)], Random(seed))
+
+
+def settled(*arguments, **options):
+    start = prepared(*arguments, **options)
+    start.harness.start()
+    start.harness.cluster.run(120.0, lambda: len({*start.kept, *start.rejected}) == len(start.own))
+    return start
+
+
+def kept(start):
+    return [start.kept.get(name) for name in start.own]
+
+
+@pytest.mark.parametrize(
+    ("models", "common"),
+    [("xy", "x"), ("xyz", "x"), ("xyy", "y"), ("xyzz", "z"), ("xxyy", "x"), ("yzuvxxx", "x")],
+)
+def test_members_adopt_the_most_common_model(models, common):
+    for seed in SEEDS:
+        assert {*kept(settled(models, seed=seed))} == {root(common)}
+
+
+@pytest.mark.parametrize("models", ["wxyz", "xxyyzzw"])
+def test_all_stop_if_too_few_have_the_same(models):
+    assert len(settled(models).rejected) == len(models)
+
+
+@pytest.mark.parametrize("claims", ["", "xp"])
+@pytest.mark.parametrize("models", ["!xxx", "!yxx", "!!yxxxx"])
+def test_attackers_neither_halt_nor_mislead_the_start(models, claims):
+    for seed in SEEDS:
+        start = settled(models, claims, seed)
+        assert ({*kept(start)}, start.violations) == ({root("x")}, [])
+
+
+def violations(models, claims):
+    return {text for seed in range(12) for text in settled(models, claims, seed).violations}
+
+
+@pytest.mark.parametrize("models", ["!yxx", "!xyz"])
+def test_an_attacker_that_backs_every_model_cannot_get_two_kept(models):
+    assert violations(models, "xyzp") == set()
+
+
+def test_the_checker_notices_members_that_keep_a_model_without_a_quorum_of_choices(monkeypatch):
+    backed_root = StartMachine._backed_root
+    monkeypatch.setattr(
+        StartMachine, "_backed_root", lambda self, _: backed_root(self, StartStage.CHOSEN)
+    )
+    assert "honest peers keep different initial models" in violations("!yxx", "xy")
+
+
+def test_the_checker_notices_a_planted_model(monkeypatch):
+    def gullible(self, stage):
+        return PLANTED_ROOT if PLANTED_ROOT in self._holders(self._heard) else None
+
+    monkeypatch.setattr(StartMachine, "_backed_root", gullible)
+    assert any("no honest peer has built" in text for text in settled("!xxx", "p").violations)
+
+
+@pytest.mark.parametrize("validators", [None, 4])
+def test_a_member_that_starts_late_gets_the_runs_initial_model(validators):
+    start = prepared("!xxxxxy", "yp", validators=validators)
+    harness = start.harness
+    early = harness.names[1:-1]
+    harness.start(*harness.names[:-1])
+    assert harness.cluster.run(900.0, lambda: bool(harness.roots.roots))
+    for name in early:
+        harness.cluster.crash(name)
+    harness.start()
+    assert harness.cluster.run(900.0, lambda: harness.finished >= {*harness.honest})
+    assert ({*kept(start)}, harness.violations()) == ({root("x")}, [])
+
+
+def test_a_member_that_could_change_the_choice_is_awaited_only_for_a_while():
+    state = create_application(simulated_run("abcd", rounds=1, version=7)).state
+    machine = StartMachine("a", lambda: state.current)
+    effects = machine.handle(StartAnnouncement(StartStage.HELD, root("x")), 0.0)
+    for name in "bc":
+        message = encode(StartAnnouncement(StartStage.HELD, root("y")))
+        effects += machine.handle(Received(name, message), 0.0)
+    fetch = FetchStart(root("y"), ("b", "c"))
+    assert fetch not in effects
+    assert fetch in machine.handle(Tick(), initial_model.HOLD_SECONDS)
