@@ -23,7 +23,7 @@ from torchbft.local.scripts.site_answers import UNEQUAL_STARTS, answer_sites
 from torchbft.local.scripts.timing import forecast_round
 from torchbft.local.scripts.verdict import JOIN_WITH
 from torchbft.local.swarm import SwarmPlan, create_script_run
-from torchbft.node.telemetry.health import LEFT_OUT_CODES
+from torchbft.node.telemetry.health import LEFT_OUT_CODES, Finding
 from torchbft.primitives.console import print_status, report_if_slow
 from torchbft.primitives.diversity import GUIDE
 from torchbft.primitives.errors import ConfigError
@@ -260,7 +260,7 @@ def _notes(comparison: Comparison, curves: Curves, *, is_shared: bool) -> Iterat
         yield UNEQUAL_STARTS
     if comparison.kept:
         names = ", ".join(comparison.kept)
-        yield f"the buffers {names} differ between the sites, so each keeps its own, with --local"
+        yield f"some buffers ({names}) differ, so each site keeps its own, with --local"
     if ATTACKED in runs:
         yield "the rule keeps other updates under attack, so that run can end better by chance"
     if not first.is_seeded:
@@ -325,7 +325,11 @@ def _lines(
     yield f"\n{result['status']}: {rounds} rounds, same model on all members: {same}"
     heading = "left out without an attacker" if summary.under_attack else "left out"
     left_out_line = f"{heading}: {_left_out_line(comparison.runs[TOGETHER])}"
-    yield from map(comparison.with_site_names, [*result["health"][TOGETHER].lines(), left_out_line])
+    health = result["health"][TOGETHER]
+    if summary.differences:
+        differ = Finding("sites-differ", "the sites differ, as listed below")
+        health = msgspec.structs.replace(health, findings=(*health.findings, differ))
+    yield from map(comparison.with_site_names, [*health.lines(), left_out_line])
     yield from summary.under_attack
     yield from summary.lines()
     if summary.sites is not None:

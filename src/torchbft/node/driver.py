@@ -252,7 +252,7 @@ class PeerHost:
             peers.BlockCommitted: self._on_block,
             rounds.RootAgreed: emit,
             rounds.ReportFault: emit,
-            rounds.Waiting: emit,
+            rounds.Waiting: lambda wait: emit(self._trainer.start_agreement.explain(wait)),
             rounds.Delayed: emit,
             peers.PeerSuspected: emit,
             **self._consensus.handlers(),

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from pathlib import Path
 
-from torchbft.node.start_rounding import differs_only_by_rounding, is_rounded_alike
+from torchbft.node.start_rounding import differs_only_by_rounding, is_same_constant
 from torchbft.primitives.errors import ConfigError, HaltError
 from torchbft.primitives.printable import printable
 from torchbft.tensors.aggregation import Rule
@@ -53,8 +53,9 @@ def check_proposed_start(fetched: AgreedState, own: AgreedState, rule: Rule, hol
     """Raise HaltError if the start state of other members must not replace this member's."""
     alike = []
     if fetched.layout.architecture == own.layout.architecture:
-        buffers = (x for x in other_values(own.layout, fetched.layout) if x.kind != "parameter")
-        alike = [spec.name for spec in buffers if is_rounded_alike(own, fetched, spec)]
+        differing = other_values(own.layout, fetched.layout)
+        buffers = (spec.name for spec in differing if spec.kind != "parameter")
+        alike = [x for x in buffers if is_same_constant(own.value(x), fetched.value(x))]
     if not is_adoptable(own.layout, fetched.layout, alike):
         error = model_difference(own.layout, fetched.layout, f"at {holders}")
         raise HaltError(error.what, hint=error.hint, code=error.code)

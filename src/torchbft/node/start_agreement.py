@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import Callable
+from dataclasses import replace
 from functools import partial
 
 from torchbft.node.context import NodeContext
@@ -25,6 +26,8 @@ from torchbft.protocols.initial_model import (
     StartMachine,
     StartStage,
 )
+from torchbft.protocols.round.ledger.state import RoundPhase
+from torchbft.protocols.round.roles.interface import Waiting
 from torchbft.tensors.model_difference import SEED_HINT
 from torchbft.tensors.state import start_root
 
@@ -88,6 +91,11 @@ class StartAgreement:
         if (deadline := self._machine.deadline()) is not None:
             self._schedule("tick", deadline - now, partial(self.feed, Tick()))
 
+    def explain(self, wait: Waiting) -> Waiting:
+        """Name the members that keep the others from ``Ready``, and not all that lack it."""
+        names = self._machine.awaited_names() if wait.phase == RoundPhase.READY else ()
+        return replace(wait, for_whom=tuple(map(PeerId, names))) if names else wait
+
     def close(self) -> None:
         """Cancel all that is pending."""
         for timer in self._timers.values():
@@ -118,12 +126,15 @@ class StartAgreement:
     def _fetch(self, effect: FetchStart) -> None:
         """A layout decides the root, so a holder cannot describe that model falsely."""
         store = self._node.model
+        if not store.is_start_pending:  # an earlier request has brought that model meanwhile
+            return
         layouts = self._differences.layouts
         described = [x for x in layouts if start_root(layouts[x], store.rule) == effect.root]
         if described and layouts[described[0]].architecture != store.current().layout.architecture:
             self._dismiss(self._differences.model_errors(described)[0])
         else:
-            self._model.adopt_start(effect.root, effect.holders, then=self.begin)
+            others = [name for name in effect.holders if name != self._node.me]
+            self._model.adopt_start(effect.root, others, then=self.begin)
 
     def _reject(self, effect: RejectStart) -> None:
         errors = self._differences.model_errors(effect.differing)[:NAMED_MODELS]
@@ -140,11 +151,12 @@ class StartAgreement:
         self._port.dismiss(error)
 
     def _report_wait(self, effect: StartAwaited) -> None:
-        reasons = [f"none is known of {', '.join(effect.missing)}"] if effect.missing else []
+        reasons = [f"{', '.join(effect.missing)} must announce one"] if effect.missing else []
         reasons += [f"it differs at {', '.join(effect.differing)}"] if effect.differing else []
         why = ", and ".join(reasons) or "too few validators have confirmed it"
         text = f"round 0 waits for enough members to have one initial model: {why}"
         self._node.emit(NodeNotice(text, logging.INFO, (*effect.missing, *effect.differing)))
         if effect.differing:  # the script's own notice names those that have not started
             errors = self._differences.unreported_models(effect.differing)[:NAMED_MODELS]
-            self._port.warn("; ".join([text, *(f"{x.what}; {x.hint}" for x in errors)]))
+            hints = () if effect.missing else {error.hint for error in errors}  # it may be adopted
+            self._port.warn("; ".join([text, *(error.what for error in errors), *hints]))

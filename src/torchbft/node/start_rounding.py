@@ -8,13 +8,15 @@ import torch
 
 from torchbft.tensors.exact import spans
 from torchbft.tensors.files.tensor_file import STREAMED_VALUES, evict_tensor
-from torchbft.tensors.state import AgreedState, TensorSpec
+from torchbft.tensors.state import AgreedState
 from torchbft.tensors.workspace import lazy_zeros
 
 START_ROUNDING = 1e-4
 """How far two initial models may differ, relative to a tensor's largest value. Normal samples drawn
 with and without AVX2 differ by about 1e-6.
 """
+CONSTANT_ROUNDING = 5e-6
+"""The same for each value of a buffer."""
 
 
 def differs_only_by_rounding(own: AgreedState, other: AgreedState) -> bool:
@@ -22,8 +24,10 @@ def differs_only_by_rounding(own: AgreedState, other: AgreedState) -> bool:
 
     Without this check, the author of the run file could name initial weights of their own choosing.
     """
-    if not all(is_rounded_alike(own, other, spec) for spec in own.layout.all_tensors):
-        return False
+    for spec in own.layout.all_tensors:
+        tolerance = 0.0 if spec.kind == "int_buffer" else START_ROUNDING
+        if not _is_close(own.value(spec.name), other.value(spec.name), tolerance):
+            return False
     zeros_D = lazy_zeros(other.layout.parameter_count)
     alike = replace(
         own,
@@ -37,10 +41,12 @@ def differs_only_by_rounding(own: AgreedState, other: AgreedState) -> bool:
     return alike.root() == other.root()
 
 
-def is_rounded_alike(own: AgreedState, other: AgreedState, spec: TensorSpec) -> bool:
-    """Return whether one tensor of two start states differs only by rounding."""
-    tolerance = 0.0 if spec.kind == "int_buffer" else START_ROUNDING
-    return _is_close(own.value(spec.name), other.value(spec.name), tolerance)
+def is_same_constant(mine: torch.Tensor, theirs: torch.Tensor) -> bool:
+    """Like ``differs_only_by_rounding`` for a buffer, whose values may each have their own unit."""
+    if not mine.is_floating_point():
+        return torch.equal(mine, theirs)
+    near_zero = CONSTANT_ROUNDING * min(float(mine.abs().max()), 1.0)
+    return torch.allclose(theirs.float(), mine.float(), rtol=CONSTANT_ROUNDING, atol=near_zero)
 
 
 def _is_close(mine: torch.Tensor, theirs: torch.Tensor, tolerance: float) -> bool:

@@ -117,12 +117,14 @@ def describe_differences(own: Configuration, other: Entries, where: str, here: s
 
 def mismatch_error(differences: str) -> ConfigError:
     """Return the error for a member whose model computes another function."""
-    return ConfigError(
-        f"the members' models are configured differently: {differences}",
-        hint="build the model and the tokenizer alike at every member, and start the script again."
-        f" {ACCEPT_HINT}",
-        code="configuration-differs",
+    what = f"the members' models are configured differently: {differences}"
+    hint = (
+        "build the model and the tokenizer alike at every member, and start the script again."
+        f" {ACCEPT_HINT}"
     )
+    if differences.startswith(f"{DECLARED}: "):
+        hint = "declare the same value at every member. Only a new run can change a signed one"
+    return ConfigError(what, hint=hint, code="configuration-differs")
 
 
 def load_configuration(folder: Path) -> Configuration:

@@ -32,6 +32,7 @@ MAX_CHARS = 48
 NAMED_ENTRIES = 3
 NO_CLASS = "null"
 """The entry for a class index that a site does not use."""
+_UNUSED = frozenset({None, NO_CLASS})
 _CONCEALED = "#"
 """Begins the digest of an entry. No JSON text does."""
 
@@ -57,7 +58,7 @@ class SiteList(Wire, frozen=True):
     def of(kind: ListKind, key: str, entries: Sequence[str]) -> SiteList:
         """Return the list of these entries, whose number and size may be any."""
         listed = tuple(map(_shortened, entries[:MAX_LISTED]))
-        return SiteList(kind, _shortened(key), len(entries), _digest(entries), listed)
+        return SiteList(kind, _shortened(printable(key)), len(entries), _digest(entries), listed)
 
     def concealed(self) -> SiteList:
         """Return what the other members get."""
@@ -124,28 +125,33 @@ def _differences(own: SiteList, other: SiteList, here: str, there: str) -> Itera
     if own.digest == other.digest:
         return
     known = {_concealed(entry): entry for entry in own.entries}
-    theirs = (known.get(entry, entry) for entry in other.entries)
+    theirs = [known.get(entry, entry) for entry in other.entries]
+    is_cut = max(own.length, other.length) > MAX_LISTED
+    only_here = sorted({*own.entries} - {*theirs})
+    only_there = {*theirs} - {*own.entries}
+    if own.kind == "columns" and (only_here or only_there) and not is_cut:
+        if only_here:
+            yield f"some ({', '.join(only_here[:NAMED_ENTRIES])}) are {here}, but not {there}"
+        if only_there:
+            yield f"some ({len(only_there)} in all) are {there}, but not {here}"
+        return
     pairs = enumerate(zip_longest(own.entries, theirs))
-    found = [(index, *pair) for index, pair in pairs if _are_different(own.kind, *pair)]
+    found = [(index, mine, entry) for index, (mine, entry) in pairs if mine != entry]
+    if own.kind == "classes":  # one that a site lacks does no harm, if no other has its index
+        lacked = {*only_here, *only_there, *_UNUSED}
+        found = [x for x in found if _UNUSED.isdisjoint(x[1:]) or not lacked.issuperset(x[1:])]
     is_single = own.length == other.length == 1
     for index, mine, entry in found[:NAMED_ENTRIES]:
         place = "it" if is_single else f"entry {index}"
         yield f"{place} is {_shown(mine)} {here}, but {_shown(entry)} {there}"
-    is_cut = max(own.length, other.length) > MAX_LISTED
     if not found and (is_cut or own.kind != "classes"):
         yield f"an entry after the first {len(own.entries):,} is not the same {here} and {there}"
     if own.length != other.length and (found or is_cut):
         yield f"there are {own.length:,} entries {here}, but {other.length:,} {there}"
 
 
-def _are_different(kind: ListKind, mine: str | None, theirs: str | None) -> bool:
-    """A class that a site lacks does no harm, as long as the others keep their indices."""
-    is_unused = kind == "classes" and not {mine, theirs}.isdisjoint({None, NO_CLASS})
-    return mine != theirs and not is_unused
-
-
 def _shown(entry: str | None) -> str:
-    if entry is None:
+    if entry is None or entry == NO_CLASS:
         return "missing"
     return "another name" if entry.startswith(_CONCEALED) else entry
 
@@ -162,7 +168,7 @@ def _list_error(own: SiteList, how: str) -> ConfigError:
             " ImageFolder needs a directory for each, and allow_empty=True"
         )
     else:
-        what = f"the sites' columns ({own.key}) differ, so an input means another feature: {how}"
+        what = f"the sites' columns ({own.key}) differ, so an input may mean another feature: {how}"
         remedy = "use one list of columns and categories at every site, in one order"
     hint = f"{remedy}. If your script allows for this, set {ACCEPT_VARIABLE}={own.key}"
     return ConfigError(what, hint=hint, code="configuration-differs")

@@ -10,7 +10,7 @@ applies decides. If it names another model than the member's, that is fetched fi
 - Upon a most common model that more than f contributors hold, hold it. A tie goes to the first
   holder by name. While the missing announcements could change that, wait for them up to a timeout.
   Otherwise two halves could each adopt the other's model.
-- Upon so many different roots that none can reach f + 1 contributors, stop with an error.
+- Upon so many different roots that none can reach f + 1 or a quorum, stop with an error.
 
 Each of those groups has an honest member, so Byzantine ones cannot plant a model of their own. Two
 quorums share an honest member, so no two models are kept. A member trains only once it has kept
@@ -37,6 +37,8 @@ REPEAT_SECONDS = 5.0
 """The interval between announcements, because control messages can be lost."""
 HOLD_SECONDS = 30.0
 """How long the last f contributors are awaited, if they could change the most common model."""
+SILENT_SECONDS = 6 * REPEAT_SECONDS
+"""A holder that is silent for so long counts as missing again."""
 
 
 class StartStage(IntEnum):
@@ -94,6 +96,7 @@ class StartMachine:
         self._me = me
         self._current = current
         self._heard: dict[str, StartAnnouncement] = {}
+        self._heard_at: dict[str, float] = {}
         self._fetched_root = b""
         self._repeat_at: float | None = None
         """None unless this member has a model that it has not kept."""
@@ -113,12 +116,13 @@ class StartMachine:
     def handle(self, event: object, now: float) -> list[Effect]:
         """Process an input, and return the effects in order."""
         effects: list[Effect] = []
+        self._forget_silent(now)
         if isinstance(event, StartAnnouncement):
             if event.root == self._fetched_root:
                 self._fetched_root = b""
             effects += self._announce(event, now)
         elif isinstance(event, Received):
-            effects += self._on_message(event)
+            effects += self._on_message(event, now)
         if self._repeat_at is not None and not self._is_rejected:
             effects += self._decide(now)
         if self._repeat_at is not None and now >= self._repeat_at:
@@ -126,12 +130,19 @@ class StartMachine:
             effects += self._report_wait()
         return effects
 
-    def _on_message(self, event: Received) -> list[Effect]:
+    def _forget_silent(self, now: float) -> None:
+        """A member that has crashed may have left a tie that only some of the others see."""
+        for name, at in [*self._heard_at.items()]:
+            if self._heard[name].stage == StartStage.HELD and now > at + SILENT_SECONDS:
+                del self._heard[name], self._heard_at[name]
+
+    def _on_message(self, event: Received, now: float) -> list[Effect]:
         try:
             other = decode(event.message, StartAnnouncement)
         except DecodeError:
             return []
         self._heard[event.sender] = other
+        self._heard_at[event.sender] = now
         own = self._heard.get(self._me)
         if own is not None and other.stage < own.stage == StartStage.KEPT:
             return [Send(event.sender, encode(own))]
@@ -181,8 +192,7 @@ class StartMachine:
     def _most_common_root(self, now: float) -> bytes | None:
         f = self._current().f
         missing = len(self._awaited().missing)
-        if missing <= f:
-            self._hold_until = min(self._hold_until, now + HOLD_SECONDS)
+        self._hold_until = min(self._hold_until, now + HOLD_SECONDS) if missing <= f else math.inf
         holders = self._holders(self._contributors())
         ranked = sorted(holders, key=lambda root: -len(holders[root]))  # ties stay in order of name
         first, second, *_ = [*(len(holders[root]) for root in ranked), 0, 0]
@@ -192,7 +202,10 @@ class StartMachine:
     def _reject_if_hopeless(self) -> list[Effect]:
         awaited = self._awaited()
         most = max(map(len, self._holders(self._contributors()).values()), default=0)
-        if most + len(awaited.missing) > self._current().f:
+        current = self._current()
+        unheard = {member.name for member in current.validators} - self._heard.keys()
+        groups = ({*names, *unheard} for names in self._holders(self._heard).values())
+        if most + len(awaited.missing) > current.f or any(map(current.is_quorum, groups)):
             return []
         self._is_rejected = True
         return [RejectStart(awaited.differing)]
@@ -203,6 +216,13 @@ class StartMachine:
             return []
         self._reported = awaited
         return [awaited]
+
+    def awaited_names(self) -> tuple[str, ...]:
+        """Return the contributors that this member waits for, until it has kept a model."""
+        if self._repeat_at is None:
+            return ()
+        awaited = self._awaited()
+        return tuple(sorted((*awaited.missing, *awaited.differing)))
 
     def _awaited(self) -> StartAwaited:
         heard = self._heard

@@ -18,7 +18,8 @@ SEED_HINT = (
     "call torch.manual_seed(0) directly before building the model, or load the same saved weights"
     " at every member. Then start the script again, with the same run file"
 )
-_STATISTICS = ("running_mean", "running_var", "num_batches_tracked")
+_COUNTER = "num_batches_tracked"
+_STATISTICS = ("running_mean", "running_var", _COUNTER)
 
 
 def other_values(own: StateLayout, other: StateLayout) -> list[TensorSpec]:
@@ -34,8 +35,10 @@ def site_constants(own: StateLayout, differing: Sequence[TensorSpec]) -> list[st
     it draws a random projection. Then it takes a scalar or a vector, which every scaler has.
     """
     pooled = {name for pair in singular_vector_names(own.architecture).values() for name in pair}
+    layers = (x.removesuffix(_COUNTER) for x in own.specs if x.endswith(_COUNTER))
+    pooled |= {layer + statistic for layer in layers for statistic in _STATISTICS}
     buffers = [spec for spec in differing if spec.kind != "parameter"]
-    fixed = [x for x in buffers if x.name not in pooled and not x.name.endswith(_STATISTICS)]
+    fixed = [spec for spec in buffers if spec.name not in pooled]
     has_vector = any(sum(size > 1 for size in spec.shape) <= 1 for spec in fixed)
     has_same_weights = len(buffers) == len(differing)
     return [spec.name for spec in fixed] if has_vector or has_same_weights else []
@@ -67,7 +70,7 @@ def model_difference(
     buffers = [spec.name for spec in differing if spec.kind != "parameter"]
     total = sum(spec.kind == "parameter" for spec in own.all_tensors)
     groups = [f"{len(weights)} of the {total} weights ({_listed(weights)})"] if weights else []
-    groups += [f"the buffers {_listed(buffers)}"] if buffers else []
+    groups += [f"buffers ({_listed(buffers)})"] if buffers else []
     what = f"the initial values of {' and of '.join(groups)} are not the same {here} and {there}"
     if constants := site_constants(own, differing):
         cause = f"{SEED_HINT}. If the buffers still differ," if weights else "the weights agree, so"

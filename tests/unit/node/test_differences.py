@@ -80,6 +80,18 @@ def test_a_missing_class_that_shifts_no_other_is_no_difference(sites, other):
     assert found.a.new_warnings() == found.b.new_warnings() == []
 
 
+@pytest.mark.parametrize(
+    ("own", "other", "text"),
+    [
+        ({"classes": ["x", "y"]}, {"class_to_idx": {"x": 0, "y": np.int64(2)}}, 'entry 1 is "y"'),
+        ({"columns": ["id", "age"]}, {"columns": ["age"]}, '("id") are here, but not at b'),
+    ],
+)
+def test_a_moved_class_and_an_extra_column_are_named(sites, own, other, text):
+    found = sites(a={"data": dataset(**own)}, b={"data": dataset(**other)})
+    assert text in found.a.new_warnings()[0]
+
+
 def test_a_difference_beyond_the_listed_entries_is_noticed(sites):
     names = [*map(str, range(MAX_LISTED))]
     found = sites(**{x: {"data": dataset(feature_names=[*names, x])} for x in "ab"})
@@ -89,15 +101,17 @@ def test_a_difference_beyond_the_listed_entries_is_noticed(sites):
 def test_lists_are_found_in_the_libraries_objects_and_through_wrappers():
     import datasets
     import pandas as pd
-    from sklearn import preprocessing
+    from sklearn import compose, preprocessing
 
     table = pd.DataFrame({"ward": ["b", "a"], "classes": ["private", "values"]})
     labels = datasets.Features({"label": datasets.ClassLabel(names=["no", "yes"])})
+    encoded = preprocessing.OneHotEncoder(), ["ward"]
     data = dataset(
         table=table,
         labels=preprocessing.LabelEncoder().fit(["n", "m"]),
         wards=preprocessing.OneHotEncoder().fit(table[["ward"]].to_numpy()),
-        rows=datasets.Dataset.from_dict({"label": [0]}, labels),
+        inputs=compose.make_column_transformer(encoded, verbose_feature_names_out=False).fit(table),
+        dataset=datasets.Dataset.from_dict({"label": [0]}, labels),
         classes=[0, 1, 1],
     )
     found = found_lists(DataLoader(ConcatDataset([Subset(data, [0])])))
@@ -105,8 +119,10 @@ def test_lists_are_found_in_the_libraries_objects_and_through_wrappers():
         "table.columns": ('"ward"', '"classes"'),
         "labels.classes_": ('"m"', '"n"'),
         "wards.categories_": ('"a"', '"b"'),
-        "rows.column_names": ('"label"',),
-        "rows.label.names": ('"no"', '"yes"'),
+        "inputs.feature_names_in_": ('"ward"', '"classes"'),
+        "inputs.feature_names_out": ('"ward_a"', '"ward_b"'),
+        "column_names": ('"label"',),
+        "label.names": ('"no"', '"yes"'),
     }
 
 
@@ -116,6 +132,7 @@ def test_an_accepted_or_failing_attribute_is_not_compared(monkeypatch):
 
     monkeypatch.setenv(ACCEPT_VARIABLE, "columns")
     assert found_lists(Failing()) == found_lists(dataset(columns=["x"])) == ()
+    assert declared_lists({"columns": ["x"]})
 
 
 def dismissal(watch, others, f=1, has_closed_round=False):
@@ -151,6 +168,7 @@ def test_what_was_only_found_stops_nobody(sites):
         ("é" * 99 + "a", "é" * 99 + "b", False),
         ("\udc80", "\udc81", False),
         (b"one", b"other", False),
+        ({"a": 0, "b": 1}.keys(), {"b": 0, "a": 1}.keys(), False),
     ],
 )
 def test_declared_values_are_compared_by_content(one, other, is_same):

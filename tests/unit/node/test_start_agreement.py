@@ -166,13 +166,13 @@ def test_only_a_members_own_frozen_marks_count(is_frozen_here, tmp_path):
 def test_a_sites_constants_are_never_replaced(seeds, tmp_path, monkeypatch, caplog):
     monkeypatch.setattr(initial_model, "REPEAT_SECONDS", 0.2)
     members = Members(tmp_path, monkeypatch, 2)
-    members.scales = {"peer-a": 1.0, "peer-b": 255.0}
+    members.scales = {"peer-a": [1e6, 5.0], "peer-b": [1e6, 80.0]}
     members.failing = "peer-b"
     members.is_over = lambda: members.errors and "it differs at peer-b" in script_log(caplog)
     members.run(*seeds)
-    assert "scale are not the same here and at peer-a" in members.errors["peer-b"].what
+    assert "(scale) are not the same here and at peer-a" in members.errors["peer-b"].what
     assert members.errors["peer-b"].hint.endswith("--local scale")
-    assert "scale are not the same here and at peer-b" in script_log(caplog)
+    assert "(scale) are not the same here and at peer-b" in script_log(caplog)
 
 
 def test_constants_that_differ_by_rounding_are_adopted(tmp_path, monkeypatch):

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 from typing import Any
 from unittest.mock import Mock
 
@@ -11,10 +12,12 @@ import torch
 
 from torchbft.node.driver import PeerHost
 from torchbft.node.state_sync.protocol import StateOffered, StateSyncProtocol, StateWanted
+from torchbft.node.state_sync.service import StateSyncService
 from torchbft.primitives.errors import StorageError
 from torchbft.primitives.ids import PeerId, Round
 from torchbft.primitives.runspec import Task
 from torchbft.primitives.wire import decode, encode
+from torchbft.protocols.round.roles.interface import GENESIS_ROUND, CatchUp
 from torchbft.tensors.state import AgreedState
 
 A, B, C, OUTSIDER = (PeerId(f"peer-{letter}") for letter in "abcz")
@@ -238,6 +241,22 @@ def test_the_start_state_is_requested_as_round_0(holder: Any, initial: AgreedSta
     asked = request(StateSyncProtocol(None, None), -1, initial.root(), [A])[0][1]  # type: ignore[arg-type]
     assert decode(asked, StateWanted) == StateWanted(0, initial.root())
     assert isinstance(server.on_message(C, asked), bytes)
+
+
+def test_late_offers_do_not_revive_the_request_for_an_earlier_initial_model(behind: Any) -> None:
+    node = Mock(model=behind[0].model_store)
+    node.state.current = Mock(power=len, voting=Mock(f=0))
+    service = StateSyncService(node, Mock())
+
+    async def story() -> None:
+        for root in (b"y" * 32, b"x" * 32):
+            service.request(CatchUp(GENESIS_ROUND, root, (A,)))
+        for root in (b"y" * 32, b"x" * 32):
+            service.on_message(A, encode(StateOffered(0, root, root, 100)))
+        service.close()
+
+    asyncio.run(story())
+    assert [call.args[0] for call in node.data.fetch.call_args_list] == [b"x" * 32]
 
 
 def test_a_payload_that_a_holder_offers_as_the_state_still_reaches_its_own_service() -> None:

@@ -200,7 +200,7 @@ class Comparison:
             constants = differences.constants()
             if not constants or error.code != "initial-weights-mismatch":
                 raise _different_sites(differences, error) from None
-        print_status(f"each site has its own {', '.join(constants)}; starting again with --local")
+        print_status(f"some buffers ({', '.join(constants)}) differ, so each site gets its own")
         self.kept += constants
         is_together = local is self.together
         self.together = _with_local(self.together, constants)

@@ -119,7 +119,7 @@ class StateSyncProtocol:
             self._request = request
 
     def give_up(self) -> None:
-        """Turn to the newest wanted state, because the copy of an earlier one has stalled."""
+        """Turn to the newest wanted state, and no longer accept an earlier one."""
         if self._request is not None:
             self._request, self._recent = self._recent[-1], self._recent[-1:]
 

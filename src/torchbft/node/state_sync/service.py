@@ -53,6 +53,8 @@ class StateSyncService:
         root = effect.root if isinstance(effect, CatchUp) else effect.signed_root
         is_first = self._protocol.oldest_round is None
         self._protocol.want(effect.round, root, effect.holders)
+        if effect.round == GENESIS_ROUND:  # an earlier initial model is of no use
+            self._protocol.give_up()
         if self._protocol.vouched() is None:
             self._send_requests()
         source = f"with root {root.hex()[:16]}… from {', '.join(effect.holders) or 'nobody'}"

@@ -98,8 +98,7 @@ def save_configuration(
         MisuseError: The tokenizer is of an unknown kind.
     """
     tokenizer = tokenizer_of(model) if tokenizer is None else tokenizer
-    found = {f"{configuration.DECLARED}: {each.key}": _summary(each) for each in declared}
-    found |= tokenizer_settings(tokenizer) if tokenizer is not None else {}
+    found = tokenizer_settings(tokenizer) if tokenizer is not None else {}
     try:
         found |= _of_model(model, flags)
     except Exception as error:  # noqa: BLE001  (the model's own hooks have run)
@@ -107,6 +106,7 @@ def save_configuration(
     if accepted := [*filter(configuration.is_accepted, found)]:
         _log.warning("not compared with the other members: %s", ", ".join(accepted))
     found = {name: value for name, value in found.items() if name not in accepted}
+    found = {f"{configuration.DECLARED}: {each.key}": _summary(each) for each in declared} | found
     total = len(found)
     while len(encode(configuration.entries_of(found))) > configuration.MAX_ENTRIES_BYTES:
         found.popitem()

@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 from collections.abc import Iterator, Mapping, Set
 from contextlib import suppress
+from numbers import Integral
 from pathlib import Path
 from typing import Any
 
@@ -56,9 +57,9 @@ def declared_lists(same: Mapping[str, object] | None) -> SiteLists:
     for key, value in same.items():
         try:
             lists.append(SiteList.of("declared", key, _entries(value)))
-        except (TypeError, ValueError, RecursionError) as error:
+        except (TypeError, ValueError, RuntimeError, OverflowError) as error:
             raise _cannot_declare(f"same[{key!r:.60}] cannot be compared: {error}") from None
-    return tuple(each for each in lists if not is_accepted(each.key))
+    return tuple(lists)
 
 
 def _cannot_declare(what: str) -> MisuseError:
@@ -84,14 +85,15 @@ def _plain(value: Any) -> Any:
         return _plain(tokenizer_settings(value))
     if hasattr(value, "tolist"):
         _check_size(value.numel() if hasattr(value, "numel") else getattr(value, "size", 0))
-        return _plain(value.tolist())
+        has_names = hasattr(value, "items") and not isinstance(next(iter(value.index), 0), int)
+        return _plain([*value.items()] if has_names else value.tolist())  # a pandas Series
     if not isinstance(value, Mapping | Set | list | tuple | range):
-        raise TypeError(f"it has a {type(value).__name__}")
+        raise TypeError(f"it is or contains a {type(value).__name__}")
     _check_size(len(value))
     if isinstance(value, Mapping):
         return sorted(map(_plain, value.items()), key=json.dumps)
     entries = [*map(_plain, value)]
-    return sorted(entries, key=json.dumps) if isinstance(value, Set) else entries
+    return sorted(entries, key=json.dumps) if isinstance(value, set | frozenset) else entries
 
 
 def _check_size(size: int) -> None:
@@ -117,12 +119,16 @@ def _names_within(owner: Any, path: str, depth: int) -> Iterator[_Names]:
     yield from _own_names(owner, path)
     if not depth or _library_of(owner) in _LIBRARIES:
         return
-    parts = {"dataset": owner.datasets[0]} if isinstance(owner, ConcatDataset) else vars(owner)
+    parts = {"dataset": owner.datasets[0]} if isinstance(owner, ConcatDataset) else _parts(owner)
     for name, part in [*parts.items()]:
-        if isinstance(part, Dataset | DataLoader):
+        if name == "dataset" or isinstance(part, Dataset | DataLoader):
             yield from _names_within(part, path, depth - 1)
         elif _library_of(part) in _LIBRARIES:
             yield from _names_within(part, f"{path}{name}.", depth - 1)
+
+
+def _parts(owner: object) -> dict[str, Any]:
+    return getattr(owner, "__dict__", {})
 
 
 def _library_of(value: object) -> str:
@@ -131,7 +137,7 @@ def _library_of(value: object) -> str:
 
 def _own_names(owner: Any, path: str) -> Iterator[_Names]:
     indices = getattr(owner, "class_to_idx", None)
-    if isinstance(indices, Mapping) and all(isinstance(x, int) for x in indices.values()):
+    if isinstance(indices, Mapping) and all(isinstance(x, Integral) for x in indices.values()):
         by_index = {index: str(name) for name, index in indices.items() if index < MAX_VALUES}
         count = 1 + max(by_index, default=-1)
         yield "classes", f"{path}classes", [*map(by_index.get, range(count))]
@@ -142,6 +148,9 @@ def _own_names(owner: Any, path: str) -> Iterator[_Names]:
     if hasattr(owner, "categories_"):
         categories = [str(name) for column in owner.categories_ for name in column]
         yield "columns", f"{path}categories_", categories
+    elif hasattr(owner, "get_feature_names_out"):  # as of a ColumnTransformer or a Pipeline
+        with suppress(AttributeError, ValueError):  # it is not fitted, or ends in a model
+            yield "columns", f"{path}feature_names_out", [*map(str, owner.get_feature_names_out())]
 
 
 def _hugging_face_names(dataset: Any, path: str) -> Iterator[_Names]:

@@ -25,7 +25,7 @@ def root(letter):
 
 def prepared(models, claims="", seed=0, **options):
     """Each letter is a member's model, and ``!`` is an attacker, which sorts first in a tie."""
-    names = [f"m{index}" for index in range(len(models))]
+    names = [f"m{index:x}" for index in range(len(models))]
     attackers = [name for name, model in zip(names, models, strict=True) if model == "!"]
     harness = RoundHarness(
         simulated_run(names, rounds=2, version=7, **options),
@@ -64,7 +64,7 @@ def test_all_stop_if_too_few_have_the_same(models):
 
 @pytest.mark.parametrize("claims", ["", "xp"])
 @pytest.mark.parametrize("models", ["!xxx", "!yxx", "!!yxxxx"])
-def test_attackers_neither_halt_nor_mislead_the_start(models, claims):
+def test_attackers_cannot_halt_members_that_outnumber_the_others(models, claims):
     for seed in SEEDS:
         start = settled(models, claims, seed)
         assert ({*kept(start)}, start.violations) == ({root("x")}, [])
@@ -107,6 +107,19 @@ def test_a_member_that_starts_late_gets_the_runs_initial_model(validators):
     harness.start()
     assert harness.cluster.run(900.0, lambda: harness.finished >= {*harness.honest})
     assert ({*kept(start)}, harness.violations()) == ({root("x")}, [])
+
+
+def test_a_tie_that_a_crashed_member_has_shown_to_only_one_is_forgotten():
+    start = prepared("!yxx")
+    start.harness.start()
+    start._send("m0", "m1", encode(StartAnnouncement(StartStage.HELD, root("y"))))
+    start.harness.cluster.run(120.0, lambda: len(start.kept) == 3)
+    assert kept(start) == [root("x")] * 3
+
+
+def test_light_members_that_all_differ_follow_the_validators():
+    for seed in SEEDS:
+        assert {*kept(settled("xxxxabcdefghi", seed=seed, validators=4))} == {root("x")}
 
 
 def test_a_member_that_could_change_the_choice_is_awaited_only_for_a_while():
