@@ -50,7 +50,8 @@ def test_an_edited_parameter_is_marked_from_its_round_on(stored_run):
 def test_an_export_reads_only_the_signed_config_files(stored_run, capsys):
     directory = stored_run("v6-trainer")
     assert main(["export", str(directory), "--json"]) == 0
-    assert not json.loads(capsys.readouterr().out)["unchecked"]
+    unchecked = json.loads(capsys.readouterr().out)["unchecked"]
+    assert {text.partition(": ")[2] for text in unchecked} == {"transformers_version"}
     path = directory / "peers/m0/model_config.json"
     path.write_text(path.read_text().replace("transformers_version", "another_setting"))
     assert main(["export", str(directory), "--force"]) != 0

@@ -90,7 +90,7 @@ def export(
         from torchbft.verify.stored_form import choose_form
 
         ledger = read_ledger(run_dir, name)
-    checkpoint = choice.checkpoint(ledger)
+    checkpoint, grounds = choice.choose(ledger)
     for reason in (*checkpoint.skipped, *ledger.model_warnings(checkpoint.state.round - 1)):
         print_status(f"warning: {reason}")
     folders = [checkpoint.folder] if name else member_directories(run_dir, checkpoint.run.run_id)
@@ -126,6 +126,7 @@ def export(
         print_status("warning: this is not the final model of a finished run")
     own = [*local] or checkpoint.run.training.local_patterns
     unchecked = [*form.unchecked, *(f"local tensor {name}" for name in own)]
+    unchecked += (f"the best round, which rests on {ground}" for ground in grounds)
     unchecked += (f"tuned tensor {name}" for name in own_tensors)
     if form.unchecked:
         whose = f"not verified, and taken from the directory of {member_name(form.folder)}"

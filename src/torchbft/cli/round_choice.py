@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated
@@ -10,6 +11,7 @@ import typer
 
 from torchbft.primitives.console import print_status, report_if_slow
 from torchbft.primitives.errors import ConfigError, StorageError
+from torchbft.primitives.site_metrics import RoundMetrics
 from torchbft.primitives.spelling import did_you_mean
 from torchbft.storage.metrics_file import MetricsReader
 from torchbft.storage.retention import Mode, Ranking, load_policy, rank_rounds
@@ -67,41 +69,51 @@ class RoundChoice:
 
     def checkpoint(self, ledger: SignedLedger) -> SignedCheckpoint:
         """Return the chosen model. If the best is gone, warn and take the best that is kept."""
+        return self.choose(ledger)[0]
+
+    def choose(self, ledger: SignedLedger) -> tuple[SignedCheckpoint, list[str]]:
+        """Like ``checkpoint``. Also return what the choice rests on that nobody has signed."""
         from torchbft.verify.signed_checkpoint import checkpoint_of
 
         if not (self.best or self.metric):
             with report_if_slow("checking the checkpoint, or aggregating its round again"):
-                return checkpoint_of(ledger, self.number)
+                return checkpoint_of(ledger, self.number), []
         if ledger.run.is_gossip:
             what = "a gossip run has one signed model, its last, so there is no best round"
             raise ConfigError(what, code="gossip-unsupported", hint="omit --best and --metric")
-        ranking = self._ranking(ledger)
+        ranking, unsigned = self._ranking(ledger)
         best = next(iter(ranking.values))
         if ranking.guess:
             print_status(f"warning: {ranking.guess}")
         print_status(f"round {best} is the best: {ranking.describe(best)}")
+        if unsigned:
+            print_status(f"that choice also rests on {'; and on '.join(unsigned)}")
         try:
-            return RoundChoice(best).checkpoint(ledger)
+            return RoundChoice(best).checkpoint(ledger), unsigned
         except StorageError:
             stored = set(ledger.stored_rounds()) - {best}
             if (kept := next((x for x in ranking.values if x in stored), None)) is None:
                 raise
         print_status(f"warning: it was not kept; taking round {kept}: {ranking.describe(kept)}")
-        return checkpoint_of(ledger, kept)
+        return checkpoint_of(ledger, kept), [*unsigned, "which rounds were kept"]
 
-    def _ranking(self, ledger: SignedLedger) -> Ranking:
-        """Rank the signed rounds as the first member that has the metric does."""
+    def _ranking(self, ledger: SignedLedger) -> tuple[Ranking, list[str]]:
+        """Rank by the signed reports, or else as the first member that has the metric does."""
+        from torchbft.verify.signed_metrics import signed_metrics
+
+        sources: list[tuple[Path, dict[int, RoundMetrics] | None]] = []
+        if ledger.run.shares_metrics:
+            sources.append((ledger.holders[0], signed_metrics(ledger)))
+        sources += ((folder, None) for folder in ledger.holders)
         names: set[str] = set()
         metric = self.metric
-        for folder in ledger.holders:
+        for folder, shared in sources:
             metric, mode = self._metric_of(ledger, folder)
-            rounds = {
-                k: v for k, v in MetricsReader().refresh(folder).items() if k in ledger.rounds
-            }
+            rounds = shared or _own_metrics(ledger, folder)
             site = member_name(folder)
             ranking = rank_rounds(rounds, site, metric, mode)
             if ranking.values:
-                return ranking
+                return ranking, [*self._unsigned(ranking, mode, shared, site)]
             names.update(
                 x for one in rounds.values() for x in (*one.summary, *one.sites.get(site, ()))
             )
@@ -112,7 +124,23 @@ class RoundChoice:
             )
         raise ConfigError(f"no round has the metric {metric!r}", code="unknown-metric", hint=hint)
 
+    def _unsigned(
+        self, ranking: Ranking, mode: Mode, signed: Mapping[int, RoundMetrics] | None, site: str
+    ) -> Iterator[str]:
+        """A member cannot forge a report, but it can delete one."""
+        if (ranking.metric, mode) != parse_metric(self.metric or "loss"):
+            yield f"the metric that {site} has chosen with torchbft keep"
+        if signed is None:
+            yield f"the metrics that {site} has recorded, which are not signed"
+        elif lacking := signed.keys() - ranking.summarized:
+            yield f"the lack of a signed summary for {len(lacking)} of the {len(signed)} rounds"
+
     def _metric_of(self, ledger: SignedLedger, folder: Path) -> tuple[str, Mode]:
         policy = load_policy(own_directory(folder), ledger.run)
         metric, mode = parse_metric(self.metric or policy.best or "loss")
         return metric, policy.mode if (metric, mode) == (policy.best, "auto") else mode
+
+
+def _own_metrics(ledger: SignedLedger, folder: Path) -> dict[int, RoundMetrics]:
+    rounds = MetricsReader().refresh(folder)
+    return {number: record for number, record in rounds.items() if number in ledger.rounds}

@@ -57,6 +57,7 @@ from torchbft.node.telemetry.subscriber import TelemetrySubscriber
 from torchbft.node.telemetry.time_advice import TimeAdvice
 from torchbft.node.trainer_session import TrainerSession
 from torchbft.primitives.effects import Received, Tick
+from torchbft.primitives.errors import StorageError
 from torchbft.primitives.evidence import Fault
 from torchbft.primitives.features import parts
 from torchbft.primitives.ids import PeerId, Round
@@ -135,6 +136,7 @@ class PeerHost:
         )
         self._consensus = consensus_class(run)(setup)
         self._features: list[FeatureService] = []
+        self._has_disk_error = False
         self._pipeline, self._meter = UpdatePipeline.from_run(run), self._shell.meter
         self._effects = EffectLoop(lambda error: self._lifecycle.fail(error))
 
@@ -187,7 +189,7 @@ class PeerHost:
             max_payload=run.transport.max_payload_bytes,
             on_stored=self._on_stored,
             on_fault=self._on_fault,
-            on_disk_error=lambda error: node.notice(f"{error}; {error.hint}", logging.ERROR),
+            on_disk_error=self._on_disk_error,
         )
         stack.push_async_callback(data.close)
         emit = TelemetrySubscriber(self._recorder, run, machine, control).handle
@@ -245,7 +247,7 @@ class PeerHost:
             rounds.DropRound: self._model.drop_round,
             rounds.CatchUp: self._model.state_sync.request,
             rounds.Diverged: self._model.state_sync.request,
-            rounds.Halt: self._lifecycle.halt,
+            rounds.Halt: self._halt,
             rounds.Finished: self._finish,
             rounds.ProposalStatus: self._membership.on_proposal_status,
             peers.EraseKey: self._membership.erase_key,
@@ -287,6 +289,22 @@ class PeerHost:
         """Notify the trainer last, because its user may verify or export as soon as it exits."""
         finish = partial(self._lifecycle.finish, effect)
         self._model.save_final(then=lambda: self._consensus.flush_log(finish))
+
+    def _halt(self, effect: rounds.Halt) -> None:
+        """Users verify or continue a halted run too. A peer that must not sign exits at once."""
+        halt = partial(self._lifecycle.halt, effect)
+        if effect.mute:
+            halt()
+        else:
+            self._consensus.flush_log(halt)
+
+    def _on_disk_error(self, error: StorageError) -> None:
+        """The script would otherwise learn only that its updates are late."""
+        text = f"{error}; {error.hint}"
+        self._node.notice(text, logging.ERROR)
+        if not self._has_disk_error:
+            self._has_disk_error = True
+            self._lifecycle.trainer.warn(f"this member falls behind because of its disk: {text}")
 
     def _start_training(self, effect: rounds.StartTraining) -> None:
         for service in self._features:

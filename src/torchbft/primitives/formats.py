@@ -423,6 +423,23 @@ class Format:
     bounds_tensors = _addition(
         7, "With private data, [bounds in each tensor](docs/protocol/outer-step.md#tensor-bounds)"
     )
+    signs_library_versions = Flag(
+        7,
+        (
+            "An [export](docs/protocol/configuration.md#export-and-verification) has its library's"
+            " version signed",
+            "no",
+            "yes",
+        ),
+    )
+    draws_from_jury = Flag(
+        7,
+        (
+            "[The draw of a trial](docs/protocol/screening.md#when-a-trial-is-due) mixes",
+            "all members' salts",
+            "the jury's",
+        ),
+    )
     reports_undefined_metrics = Flag(
         7,
         (

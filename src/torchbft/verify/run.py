@@ -161,7 +161,7 @@ def _verify(run_dir: Path, *, with_models: bool) -> Verdict:
     for folder in folders:
         check_statements(folder / "statements.log", run, replay.voting_keys, findings)
         for log in replay.features:
-            log.layout = models.state.layout if models.state else None
+            log.layout = models.state.layout if models.state else models.layout
             log.check_directory(folder, replay.application.state)
     unbanned = [
         LedgerFault(name, str(Fault.DOUBLE_VOTE), None, True, "signed a conflicting block")

@@ -19,8 +19,9 @@ from torchbft.primitives.printable import shell_path
 from torchbft.primitives.runspec import RunSpec
 from torchbft.protocols.peer import create_application
 from torchbft.protocols.round.ledger.events import RootSigned, RoundDecided
+from torchbft.protocols.round.ledger.jury import jury_of
 from torchbft.protocols.round.ledger.rules import aggregated_updates
-from torchbft.protocols.round.ledger.state import PayloadRef, RoundState
+from torchbft.protocols.round.ledger.state import Jury, PayloadRef, RoundState
 from torchbft.storage.checkpoints import REPLAY_DIRECTORY, checkpoint_name
 from torchbft.storage.payloads import stored_files
 from torchbft.tensors.advance import step_stream
@@ -45,6 +46,7 @@ class SignedRound:
     root: bytes
     decided: RoundState
     updates: Sequence[PayloadRef]
+    jury: Jury
 
 
 class SignedLedger:
@@ -57,6 +59,7 @@ class SignedLedger:
 
     Attributes:
         run: As given.
+        folders: The directories of all members.
         holders: The directories whose checkpoints are used.
         rounds: The signed rounds by number, in order. There is at least one.
         state: The ledger's state after its last block.
@@ -72,13 +75,13 @@ class SignedLedger:
         if error := unstarted_error(run_dir, run):
             raise error
         self.run = run
-        self._folders = member_directories(run_dir, run.run_id)
-        self.holders = [x for x in self._folders if name in ("", member_name(x))]
+        self.folders = member_directories(run_dir, run.run_id)
+        self.holders = [x for x in self.folders if name in ("", member_name(x))]
         if name and not self.holders:
             raise ConfigError(
                 f"has no member named {name!r}",
                 where=str(run_dir / "peers"),
-                hint=f"--name is one of: {', '.join(map(member_name, self._folders))}",
+                hint=f"--name is one of: {', '.join(map(member_name, self.folders))}",
                 code="unknown-member",
             )
         self.rounds: dict[int, SignedRound] = {}
@@ -112,7 +115,7 @@ class SignedLedger:
     def _read(self) -> tuple[bool, int]:
         """Apply the blocks. Return whether all were valid, and the first height not applied."""
         findings = Findings()
-        chain = load_chain(self.run, self._folders, findings)
+        chain = load_chain(self.run, self.folders, findings)
         application = create_application(self.run)
         chain.begin(application)
         unsigned: dict[int, RoundState | None] = {}
@@ -129,7 +132,8 @@ class SignedLedger:
                     unsigned[event.round] = application.state.round_of(event.round)
                 elif isinstance(event, RootSigned) and (decided := unsigned.pop(event.round, None)):
                     updates = aggregated_updates(application.state, decided) or ()
-                    self.rounds[event.round] = SignedRound(event.root, decided, updates)
+                    jury = jury_of(application.state, decided)
+                    self.rounds[event.round] = SignedRound(event.root, decided, updates, jury)
             height += 1
         self.state = application.state
         return not findings.problems and height > len(chain.places), height
@@ -183,7 +187,7 @@ class SignedLedger:
         """Aggregate the rounds since the nearest earlier checkpoint again."""
         payloads = {
             root: store / str(stored_in) / root.hex()
-            for folder in self._folders
+            for folder in self.folders
             for store in (folder / "payloads", folder / REPLAY_DIRECTORY)
             for stored_in, root, _ in stored_files(store)
         }
@@ -212,7 +216,7 @@ class SignedLedger:
             return []
         return [
             folder / REPLAY_DIRECTORY / str(number) / root.hex()
-            for folder in self._folders
+            for folder in self.folders
             for number, root, _ in stored_files(
                 folder / REPLAY_DIRECTORY, str(signed.decided.number)
             )

@@ -26,6 +26,7 @@ from torchbft.pytorch.export.model_config import (
     all_parts,
     base_models,
     export_form,
+    library_versions,
     load_constants,
     load_model_config,
 )
@@ -82,7 +83,7 @@ def check_form(folder: Path, state: LedgerState, layout: StateLayout | None) -> 
     forms = extension(state, ExportForms)
     place = str(folder / MODEL_CONFIG)
     try:
-        own = export_form(config, constants)
+        own = export_form(config, constants, flags)
         settings = check_settings(config, signed_configuration(state) or (), flags)
         keys = []
         if layout and own.tensors not in forms.tensors:
@@ -107,11 +108,13 @@ def check_form(folder: Path, state: LedgerState, layout: StateLayout | None) -> 
         why = f"the signed model has no {settings.unknown[0]!r:.200}"
     elif keys and forms.tensors:
         why = f"the other members have signed other tensors than its {keys[0]!r:.200}"
+    unchecked = [*_unchecked(config, agreed, settings, keys)]
+    unchecked += [] if flags.signs_library_versions else library_versions(config)
     return StoredForm(
         folder,
         config,
         constants,
-        unchecked=[*_unchecked(config, agreed, settings, keys)],
+        unchecked=[*dict.fromkeys(unchecked)],
         why_unsigned=why,
         has_signed_settings=bool(signed_configuration(state)) and not (settings.missing or why),
         agreed=agreed,

@@ -57,10 +57,7 @@ def exported(run, torchbft, tmp_path):
     """Return the content of an export, or None if it is rejected."""
 
     def content(path):
-        if path.suffix != ".json":
-            return path.read_bytes()
-        settings = json.loads(path.read_text()).items()
-        return {key: value for key, value in settings if not key.endswith("_version")}
+        return json.loads(path.read_text()) if path.suffix == ".json" else path.read_bytes()
 
     def export(*options):
         out = tmp_path / "out"
@@ -138,7 +135,7 @@ def test_an_edit_is_unnoticed_if_the_digests_ignore_it(run, exported, monkeypatc
     export_form = stored_form.export_form
     files = stored_form.load_model_config(run / "peers/a").files
     monkeypatch.setattr(
-        stored_form, "export_form", lambda x, y: export_form(replace(x, files=files), y)
+        stored_form, "export_form", lambda x, *rest: export_form(replace(x, files=files), *rest)
     )
     assert next(unnoticed_edits([run / "peers/a" / MODEL_CONFIG], exported), None)
 

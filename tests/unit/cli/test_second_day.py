@@ -21,13 +21,14 @@ from torchbft.primitives.errors import ConfigError
 from torchbft.primitives.keys import SigningKey
 from torchbft.primitives.runspec import Metrics, dump_run, load_run, new_member
 from torchbft.primitives.site_metrics import CountedSites, SiteReport
+from torchbft.protocols.round.features.metrics.messages import signed
 from torchbft.pytorch.pinning.weights import pin_parent_state
 from torchbft.pytorch.round.script.privacy import PrivacyLedger
 from torchbft.pytorch.sharding.ranks import Ranks
 from torchbft.report.html import render
 from torchbft.report.run_view import load_run_view
 from torchbft.runfile.continuation import with_settings
-from torchbft.storage.metrics_file import append_record
+from torchbft.storage.metrics_file import METRICS_FILE, append_record
 from torchbft.storage.peer_keys import WEIGHTS_FILE, PeerKeys
 from torchbft.storage.run_archive import archive_previous_run
 from torchbft.tensors.state import AgreedState
@@ -102,6 +103,28 @@ def test_any_round_of_an_archive_is_exported_with_its_signed_root(place, command
 )
 def test_a_round_that_does_not_exist_is_an_error(place, command, options, code):
     assert code in command("export", place, *options.split(), code=2)[1]
+
+
+def test_only_signed_reports_choose_the_best_round_and_deleting_them_shows(finished, place):
+    ledger = read_ledger(place)
+    _, unsigned = RoundChoice(best=True).choose(ledger)
+    assert ["not signed" in text for text in unsigned] == [True]
+    ledger.run = replace(ledger.run, metrics=Metrics())
+    first, *_, last = ledger.folders
+    for number, loss in enumerate([2.0, 3.0, 1.0]):
+        for name, key in finished.voting.items():
+            report = SiteReport(number, name, {"loss": loss})
+            append_record(last, signed(report, finished.spec.run_id, key))
+    append_record(first, CountedSites(0, (first.name,), 0))
+    forged = SiteReport(0, first.name, {"loss": 0.0})
+    append_record(first, signed(forged, finished.spec.run_id, SigningKey.generate()))
+    checkpoint, unsigned = RoundChoice(best=True).choose(ledger)
+    assert (checkpoint.state.round - 1, unsigned) == (2, [])
+
+    lines = (last / METRICS_FILE).read_text().splitlines(keepends=True)
+    (last / METRICS_FILE).write_text("".join(lines[: -len(VERIFIED)]))
+    checkpoint, unsigned = RoundChoice(best=True).choose(ledger)
+    assert (checkpoint.state.round - 1, len(unsigned)) == (0, 1)
 
 
 def test_a_gossip_run_has_no_best_round():

@@ -11,6 +11,7 @@ import threading
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
+from unittest.mock import Mock
 
 import msgspec
 import pytest
@@ -39,6 +40,7 @@ from torchbft.protocols.pbft import block_sync
 from torchbft.protocols.peer import ROUND, PbftPeer
 from torchbft.protocols.round.ledger.messages import try_parse
 from torchbft.protocols.round.ledger.state import RoundPhase
+from torchbft.protocols.round.roles.interface import Halt
 from torchbft.storage.lock import lock_holder
 from torchbft.storage.wal import AppendLog, read_log
 from torchbft.tensors.state import AgreedState
@@ -822,3 +824,21 @@ def test_records_are_durable_before_messages_are_sent(
     for step in order:
         pending = step == "append" or (pending and step != "sync")
         assert not (pending and step == "send")
+
+
+@pytest.mark.parametrize("mute", [False, True])
+def test_a_halt_is_reported_once_the_log_is_complete_unless_the_peer_must_exit(mute):
+    host = Mock()
+    PeerHost._halt(host, Halt("stuck", mute=mute))
+    assert host._lifecycle.halt.called == mute
+    if not mute:
+        host._consensus.flush_log.call_args.args[0]()
+        assert host._lifecycle.halt.called
+
+
+def test_the_script_is_warned_once_of_a_full_disk():
+    host = Mock(_has_disk_error=False)
+    for _ in range(2):
+        PeerHost._on_disk_error(host, StorageError("no space left", hint="free some"))
+    (call,) = host._lifecycle.trainer.warn.call_args_list
+    assert "no space left; free some" in call.args[0]

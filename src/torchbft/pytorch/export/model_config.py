@@ -10,6 +10,7 @@ from __future__ import annotations
 import json
 import logging
 from collections.abc import Iterator, Mapping
+from itertools import product
 from pathlib import Path
 from typing import Any
 
@@ -17,10 +18,12 @@ import msgspec
 from msgspec.structs import replace
 from torch import Tensor, nn
 
+from torchbft.primitives import formats
 from torchbft.primitives.configuration import FORM_FILE, ExportForm
 from torchbft.primitives.digests import sha256
 from torchbft.primitives.errors import INPUT_ERRORS, DecodeError
 from torchbft.primitives.filemap import map_file
+from torchbft.primitives.formats import LATEST_VERSION, Format
 from torchbft.primitives.nesting import decode_json, decode_python_json
 from torchbft.primitives.runspec import RunSpec
 from torchbft.primitives.telemetry import RunEnded, read_trace
@@ -36,12 +39,14 @@ MAX_CONFIG_BYTES = 1 << 26
 PLAIN = ModelConfig("state_dict", {})
 """A model whose keys are the names of its tensors."""
 BASE_SETTING = "base_model_name_or_path"
-_PROVENANCE = ("transformers_version", "peft_version")
+PEFT_VERSION, TRANSFORMERS_VERSION = "peft_version", "transformers_version"
+"""A library may load a file differently if an older version has written it."""
+_LATEST = formats.of(LATEST_VERSION)
 
 _log = logging.getLogger(__name__)
 
 
-def save_model_config(model: nn.Module, folder: Path) -> None:
+def save_model_config(model: nn.Module, folder: Path, flags: Format = _LATEST) -> None:
     """Store the config of a transformers or peft model in a member's directory.
 
     Most other models need none. A config that cannot be stored is logged, not raised: training
@@ -51,6 +56,7 @@ def save_model_config(model: nn.Module, folder: Path) -> None:
     Args:
         model: The model that joins the run.
         folder: The member's directory.
+        flags: The run's format.
     """
     path = folder / MODEL_CONFIG
     try:
@@ -62,7 +68,7 @@ def save_model_config(model: nn.Module, folder: Path) -> None:
                 file.writelines(tensor_file.encode(entries, {}))
         if form.config != PLAIN:
             path.write_bytes(msgspec.json.encode(form.config, order="sorted"))
-            digests = export_form(form.config, load_constants(folder) if entries else {})
+            digests = export_form(form.config, load_constants(folder) if entries else {}, flags)
             (folder / FORM_FILE).write_bytes(encode(digests))
     except Exception as error:  # noqa: BLE001 - the model's own hooks have run
         _log.warning(
@@ -78,7 +84,7 @@ def update_model_config(model: nn.Module, folder: Path, run: RunSpec) -> None:
         records = read_trace(folder / "trace.jsonl")
         if any(isinstance(x, RunEnded) and x.status == "finished" for x in records):
             return
-    save_model_config(model, folder)
+    save_model_config(model, folder, run.format)
 
 
 def load_model_config(folder: Path) -> ModelConfig | None:
@@ -116,15 +122,22 @@ def all_parts(config: ModelConfig, directory: Path = Path()) -> Iterator[tuple[P
 
 
 def file_settings(config: ModelConfig) -> dict[str, dict[str, Any]]:
-    """Return each file's settings, without the library's version. Raises DecodeError."""
+    """Return each file's settings. Raises DecodeError."""
     found: dict[str, dict[str, Any]] = {}
     for name, text in sorted(config.files.items()):
         try:
             settings = decode_python_json(text).items()
         except (ValueError, AttributeError, msgspec.DecodeError):
             raise DecodeError(f"its {name} is not a JSON object") from None
-        found[name] = {key: value for key, value in settings if key not in _PROVENANCE}
+        found[name] = dict(settings)
     return found
+
+
+def library_versions(config: ModelConfig) -> list[str]:
+    """Return the settings that name a library's version, present or not."""
+    names = {name for _, part in all_parts(config) for name in part.files}
+    keys = dict.fromkeys(names, TRANSFORMERS_VERSION) | {"adapter_config.json": PEFT_VERSION}
+    return [f"{name}: {keys[name]}" for name in sorted(names)]
 
 
 def base_models(config: ModelConfig) -> list[object]:
@@ -133,7 +146,7 @@ def base_models(config: ModelConfig) -> list[object]:
     return [table.get(BASE_SETTING) for table in tables if table is not None]
 
 
-def export_form(config: ModelConfig, constants: Mapping[str, Tensor]) -> ExportForm:
+def export_form(config: ModelConfig, constants: Mapping[str, Tensor], flags: Format) -> ExportForm:
     """Return the digests of a config and its constants. Raises DecodeError."""
     parts = {str(directory): part for directory, part in all_parts(config)}
     keys = {directory: replace(part, files={}, parts={}) for directory, part in parts.items()}
@@ -142,8 +155,11 @@ def export_form(config: ModelConfig, constants: Mapping[str, Tensor]) -> ExportF
     }
     # A file's settings keep their order, since peft takes the first pattern that matches.
     files = {directory: file_settings(part) for directory, part in parts.items()}
+    unsigned = () if flags.signs_library_versions else (PEFT_VERSION, TRANSFORMERS_VERSION)
     for tables in files.values():
         tables.get("adapter_config.json", {}).pop(BASE_SETTING, None)
+        for table, key in product(tables.values(), unsigned):
+            table.pop(key, None)
     return ExportForm(
         sha256("export/tensors", msgspec.json.encode((keys, values), order="sorted")),
         sha256("export/files", json.dumps(files).encode()),

@@ -5,6 +5,7 @@ from msgspec.structs import replace
 
 from checks import raises
 from torchbft.primitives.errors import ConfigError
+from torchbft.primitives.incentives import Credit, Stake
 from torchbft.primitives.screening import Screening
 from torchbft.primitives.wire import encode
 from torchbft.protocols.round.features.screening.history import ScreeningHistory
@@ -21,8 +22,9 @@ from torchbft.protocols.round.features.screening.summary import summarize
 from torchbft.protocols.round.ledger.queries import matching_reveals
 from torchbft.protocols.round.ledger.state import decode_state, extension
 from torchbft.pytorch.solo import local_run
+from torchbft.sim.round.churn import Churn, Visit
 from torchbft.sim.round.features.screening import SimulatedJudges
-from torchbft.sim.round.harness import RoundHarness, SimulatedTrainer, simulated_run
+from torchbft.sim.round.harness import RoundHarness, SimulatedTrainer, identity_of, simulated_run
 
 ROUNDS = 4000
 
@@ -109,3 +111,24 @@ def test_the_first_draw_does_not_follow_from_the_run_file(monkeypatch):
     salts = [reveal.salt for reveal in matching_reveals(harness.state.round_of(0)).values()]
     assert len(salts) == 4
     assert all(salt in seen[0] for salt in salts)
+
+
+@pytest.mark.parametrize(("version", "is_mixed"), [(6, True), (7, False)])
+def test_a_newcomers_salt_does_not_enter_the_draw(version, is_mixed, monkeypatch):
+    seen = []
+    draw = BudgetedSchedule.draw
+    monkeypatch.setattr(BudgetedSchedule, "draw", lambda *x: seen.append(x[-1]) or draw(*x))
+    stake = Stake(admission="stake", balances={identity_of("x").public.hex(): 10_000})
+    run = simulated_run("abcd", rounds=8, version=version)
+    run = replace(run, screening=Screening(), credit=Credit(probation_rounds=8), stake=stake)
+    harness = RoundHarness(run, joiners="x")
+    Churn(harness, {"x": Visit(0, 100)})
+    harness.start()
+
+    def reveals():
+        found = open_screening(harness.state)
+        return matching_reveals(found[1]) if found else {}
+
+    assert harness.cluster.run(5000.0, lambda: "x" in reveals())
+    assert reveals()["a"].salt in seen[-1]
+    assert (reveals()["x"].salt in seen[-1]) == is_mixed

@@ -29,6 +29,7 @@ from torchbft.protocols.round.features.screening.schedule import (
     schedule_of,
 )
 from torchbft.protocols.round.ledger import progress
+from torchbft.protocols.round.ledger.jury import counted
 from torchbft.protocols.round.ledger.queries import matching_reveals
 from torchbft.protocols.round.ledger.rules import Step
 from torchbft.protocols.round.ledger.state import (
@@ -80,7 +81,9 @@ def _unforeseen_bytes(state: LedgerState, decided: RoundState) -> bytes:
     if not state.genesis.format.budgets_trials:
         return beacons
     reveals = matching_reveals(decided)
-    return beacons + b"".join(reveals[name].salt for name in sorted(reveals))
+    # A newcomer risks nothing by withholding its reveal, so it could choose between two draws.
+    names = counted(state, reveals) if state.genesis.format.draws_from_jury else reveals
+    return beacons + b"".join(reveals[name].salt for name in sorted(names))
 
 
 def begin(state: LedgerState, decided: RoundState) -> LedgerState:
