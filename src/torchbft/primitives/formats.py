@@ -432,6 +432,14 @@ class Format:
             "yes",
         ),
     )
+    expects_returning_members = Flag(
+        7,
+        (
+            "A member that returns [is expected](docs/protocol/round.md#expected-members) after",
+            "two rounds, and twice as many after each absence",
+            "one round, unless it has not counted since its last absence",
+        ),
+    )
     draws_from_jury = Flag(
         7,
         (

@@ -122,7 +122,8 @@ class TelemetrySubscriber:
             case rounds.Delayed():
                 recorder.delayed(event)
             case rounds.ReportFault():
-                away = event.fault == Fault.ABSENT and event.peer not in self._control.connected()
+                present = {*self._control.connected(), self._control.endpoint.me}
+                away = event.fault == Fault.ABSENT and event.peer not in present
                 reason = telemetry.NOT_CONNECTED if away else event.reason
                 recorder.accuse(event.peer, event.fault, event.round, event.named, reason)
             case PeerSuspected():

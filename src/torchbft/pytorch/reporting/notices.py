@@ -140,6 +140,19 @@ class Notices:
             f" continues from the agreed model{advice * ('replay' not in fault)}",
         )
 
+    def gave_up(self) -> None:
+        """Warn that the others have not waited for this member's round."""
+        if self._run.training.is_adaptive:
+            self.once(
+                "this member is slower than the others, so it gives up a round and is assigned"
+                " fewer steps for as long as that lasts"
+            )
+        else:
+            self.once(
+                "this member is behind, so it gives up a round that has closed. After a restart,"
+                " the others wait for it again within two rounds"
+            )
+
     def unchanged(self) -> None:
         """Warn that this member's update contains no parameter."""
         if self._run.rl:

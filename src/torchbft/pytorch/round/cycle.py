@@ -295,10 +295,7 @@ class RoundCycle:
 
     def _give_up(self) -> None:
         """Abstain from the open round, because the other members will not wait for it."""
-        self._notices.once(
-            "this member is slower than the others, so it gives up a round and is assigned fewer"
-            " steps for as long as that lasts"
-        )
+        self._notices.gave_up()
         self.node.give_up(self.ledger_round, self._work.batches // self._run.training.accumulate)
         self.interruptions += 1
         self._work.weights.hold()  # a side job may now overwrite the weights

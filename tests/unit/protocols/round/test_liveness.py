@@ -1,5 +1,6 @@
 """Which contributors a round waits for."""
 
+import pytest
 from msgspec.structs import replace
 
 from round_world import World
@@ -10,6 +11,8 @@ from torchbft.protocols.round.ledger.liveness import (
     update_inactive,
 )
 from torchbft.protocols.round.ledger.state import LedgerMember
+from torchbft.protocols.round.roles.interface import StartTraining
+from torchbft.sim.round.harness import RoundHarness, SimulatedTrainer, simulated_run
 
 
 def members(**absent: int) -> tuple[LedgerMember, ...]:
@@ -56,3 +59,37 @@ def test_after_a_void_round_inactive_members_are_expected_but_convicted_ones_are
     found = (a, replace(b, inactive=True), replace(c, convicted=True))
     assert expected_members(found) == ("a",)
     assert expected_members(found, after_void=True) == ("a", "b")
+
+
+def lost_rounds(version, offset, overlap):
+    """Restart a member three times. Return how many rounds it trains in vain after each."""
+    run = simulated_run("abcd", rounds=200, version=version)
+    run = replace(run, training=replace(run.training, overlap=overlap))
+    harness = RoundHarness(run, trainer=SimulatedTrainer(4.0))
+    harness.slowness["d"] = 1.1  # so it counts only if the others wait for it
+    cluster, decided, trained = harness.cluster, harness.sets.decided, []
+    harness.listeners.append(
+        lambda peer, x: peer == "d" and isinstance(x, StartTraining) and trained.append(x.round)
+    )
+    harness.start()
+    for _ in range(3):
+        cluster.run(20.0)
+        cluster.crash("d")
+        assert cluster.run(600.0, lambda: "d" not in harness.state.current.expected)
+        cluster.run(offset)
+        trained.clear()
+        harness.start("d")
+        assert cluster.run(600.0, lambda: trained and "d" in decided[max(decided)])
+        yield max(decided) - trained[0]
+    assert harness.violations() == []
+
+
+@pytest.mark.parametrize("overlap", [False, True])
+@pytest.mark.parametrize("offset", [0.2, 3.5])
+def test_a_restarted_member_counts_again_within_two_rounds(offset, overlap):
+    assert max(lost_rounds(7, offset, overlap)) <= 2
+
+
+def test_before_version_7_each_restart_costs_more_rounds():
+    first, second, third = lost_rounds(6, 0.2, overlap=False)
+    assert first < second < third

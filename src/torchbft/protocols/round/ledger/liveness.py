@@ -3,8 +3,9 @@
 A contributor without an accepted update in the last two decided rounds is marked inactive, and
 windows do not wait for it. At most f are inactive at a time, longest absent first, so that one
 outage cannot leave only Byzantine members expected. After being marked for the j-th time, a member
-is expected again once it has taken part in min(2^j, 64) consecutive rounds. This back-off keeps a
-member that comes and goes from costing a timeout in every round.
+is expected again once it has taken part in min(2^(j - 1), 64) consecutive rounds. This back-off
+keeps a member that is always too slow from costing a timeout in every round. An accepted update
+resets j. Before version 7, the exponent is j, and nothing resets it.
 
 See ``docs/protocol/round.md``, "Expected members".
 """
@@ -33,11 +34,14 @@ def _took_part(name: str, ended: RoundState) -> bool:
     return name in abstainers(ended) or (ended.slot("commit", name) is not None and has_revealed)
 
 
-def _track_recovery(member: LedgerMember, ended: RoundState) -> LedgerMember:
+def _track_recovery(member: LedgerMember, ended: RoundState, *, is_prompt: bool) -> LedgerMember:
+    if not member.inactive and member.inactive_count and is_prompt:
+        has_counted = any(item.author == member.name for item in ended.accepted)
+        return replace(member, inactive_count=0) if has_counted else member
     if not member.inactive or ended.member(member.name) is None:
         return member
     rounds = member.recovery_rounds + 1 if _took_part(member.name, ended) else 0
-    if rounds >= min(2**member.inactive_count, MAX_RECOVERY_ROUNDS):
+    if rounds >= min(2 ** (member.inactive_count - is_prompt), MAX_RECOVERY_ROUNDS):
         return replace(member, inactive=False, absent=0, recovery_rounds=0)
     return replace(member, recovery_rounds=rounds)
 
@@ -48,7 +52,12 @@ def _mark_inactive(member: LedgerMember) -> LedgerMember:
 
 
 def update_inactive(
-    members: Members, ended: RoundState | None, f: int, uncounted: Collection[str] = ()
+    members: Members,
+    ended: RoundState | None,
+    f: int,
+    uncounted: Collection[str] = (),
+    *,
+    is_prompt: bool = False,
 ) -> Members:
     """Update the inactive flags for a round that is about to open.
 
@@ -57,9 +66,10 @@ def update_inactive(
         ended: The round before the one that just ended. Its late statements have arrived by now.
         f: The new round's f.
         uncounted: Contributors outside the jury, any number of whom may be inactive.
+        is_prompt: Apply the back-off of version 7.
     """
     if ended is not None:
-        members = tuple(_track_recovery(member, ended) for member in members)
+        members = tuple(_track_recovery(member, ended, is_prompt=is_prompt) for member in members)
     contributors = [m for m in members if m.contributor and not m.convicted]
     free = max(f - sum(m.inactive for m in contributors if m.name not in uncounted), 0)
     absent = [m for m in contributors if m.absent >= ABSENT_ROUNDS and not m.inactive]

@@ -85,7 +85,7 @@ class LedgerMember(Wire, frozen=True):
         credit: The number of its accepted updates.
         absent: The number of consecutive decided rounds without an accepted update from it.
         inactive: Whether windows no longer wait for it. See ``liveness``.
-        inactive_count: How often it has been marked inactive.
+        inactive_count: How often it has been marked inactive. See ``liveness``.
         recovery_rounds: Consecutive rounds in which it took part while inactive.
         ledger_id: Its CometBFT node id, as in the run file.
         ledger_port: Its CometBFT port, as in the run file.

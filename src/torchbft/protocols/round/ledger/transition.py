@@ -490,7 +490,10 @@ def _freeze_round(
     if state.genesis.format.limits_inactive_jurors:
         promoted = set(jury_of(state, state.current).uncounted) - uncounted
         records = liveness.expect_again(state.members, promoted)
-        records = liveness.update_inactive(records, before_last, bounds.f, uncounted)
+        is_prompt = state.genesis.format.expects_returning_members
+        records = liveness.update_inactive(
+            records, before_last, bounds.f, uncounted, is_prompt=is_prompt
+        )
     else:
         records = liveness.update_inactive(state.members, before_last, bounds.f)
     expected = liveness.expected_members(records, after_void=state.void_streak > 0)

@@ -137,7 +137,7 @@ class Pacer(FeatureRole):
         self._note_own_training(0.0)
         attempt = self._attempts.pop(event.round, None)
         effects: list[Effect] = []
-        if attempt is not None and event.steps:
+        if attempt is not None and attempt.steps and event.steps:
             effects = self._declare(state, event.steps, now - attempt.start - attempt.excused)
         return [*effects, *self._contributor.on_abstained(event, state, now)]
 
@@ -155,6 +155,7 @@ class Pacer(FeatureRole):
             effects += self._on_trained(event, state, now)
         for number, attempt in list(self._attempts.items()):
             if not attempt.steps:
+                effects += self._skip_missed_round(state, number, attempt)
                 continue
             if attempt.head_start is None:
                 attempt.ready_at = now
@@ -171,6 +172,18 @@ class Pacer(FeatureRole):
                     self._given_up = number
                     effects.append(io.StopTraining(Round(number)))
         return effects
+
+    def _skip_missed_round(
+        self, state: LedgerState, number: int, attempt: _Attempt
+    ) -> list[Effect]:
+        """With overlap, a member that nobody waits for would stay behind by as much for ever."""
+        known = state.round_of(number)
+        is_open = (number, RoundPhase.COMMIT) == (state.current.number, state.phase)
+        is_expected = known is not None and self._ctx.me in known.expected
+        if is_open or is_expected or attempt.result is not None or attempt.is_stopped:
+            return []
+        attempt.is_stopped = True
+        return [io.StopTraining(Round(number))]
 
     def _fetching_time(self, state: LedgerState, number: int) -> float:
         """An author that sends its payload only to others must not cost this member its steps."""
