@@ -20,6 +20,7 @@ from torchbft.net.ports import free_ports
 from torchbft.primitives.errors import ConfigError
 from torchbft.primitives.keys import SigningKey
 from torchbft.primitives.runspec import Metrics, dump_run, load_run, new_member
+from torchbft.primitives.screening import Screening
 from torchbft.primitives.site_metrics import CountedSites, SiteReport
 from torchbft.protocols.round.features.metrics.messages import signed
 from torchbft.pytorch.pinning.weights import pin_parent_state
@@ -249,6 +250,16 @@ def test_signers_and_exporters_are_warned_only_of_the_chosen_model(
     assert ("warning: unchecked" in describe(run, ledger)) == (number == 2)
     main(["export", str(place), "--round", str(number), "--out", str(place / "model")])
     assert capsys.readouterr().err.count("warning: unchecked") == (number == 2)
+
+
+@pytest.mark.parametrize("excluded", [{}, {"peer-d": 12}])
+def test_signers_are_warned_that_an_exclusion_ends(place, excluded, monkeypatch):
+    ledger = read_ledger(place)
+    run = propose(ledger, place, RoundChoice(), [], "").run
+    ledger.run = replace(ledger.run, screening=Screening())
+    summary = SimpleNamespace(excluded=excluded)
+    monkeypatch.setattr("torchbft.cli.continuation.proposal.summarize", lambda _: summary)
+    assert ("has excluded peer-d" in describe(run, ledger)) == bool(excluded)
 
 
 def test_a_move_to_another_members_address_does_not_block_a_continuation(place):

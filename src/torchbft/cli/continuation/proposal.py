@@ -16,6 +16,7 @@ from torchbft.primitives.digests import sha256
 from torchbft.primitives.errors import ConfigError
 from torchbft.primitives.runspec import RunSpec, Task
 from torchbft.primitives.user_code import user_code_errors
+from torchbft.protocols.round.features.screening.summary import summarize
 from torchbft.protocols.round.ledger.changes import describe_change
 from torchbft.protocols.round.ledger.membership.succession import next_members
 from torchbft.pytorch.joining.start_state import describe_architecture
@@ -144,4 +145,8 @@ def describe(run: RunSpec, ledger: SignedLedger) -> str:
     lines.append(f"{fresh}, and so do credit, stakes and pay" if run.scoring else fresh)
     warnings = (*ledger.model_warnings(link.round), *run_warnings(run))
     lines += [f"warning: {warning}" for warning in warnings]
+    excluded = summarize(ledger.state).excluded if parent.screening else {}
+    if returning := [member.name for member in run.members if member.name in excluded]:
+        names = ", ".join(returning)
+        lines.append(f"warning: screening has excluded {names}, but exclusions do not carry over")
     return "\n".join(lines)
