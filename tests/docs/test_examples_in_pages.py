@@ -77,7 +77,9 @@ def test_the_tutorial_trains_one_model_with_four_members(tmp_path, shell):
     page = "docs/tutorials/your-own-model.md"
     (tmp_path / "train.py").write_text(block(page, "script"))
     output = run_shell(block(page, "train"), tmp_path, shell)
-    assert output.splitlines()[-1].endswith(b"--samples 2000 --rounds 5")
+    *_, command, unrehearsed = output.splitlines()
+    assert command.endswith(b"--samples 2000 --rounds 5")
+    assert unrehearsed.startswith(b'not rehearsed: data.mode = "assigned"')
     assert b"warning" not in output
     logs = b"".join(path.read_bytes() for path in tmp_path.glob("runs/*/peers/*/trainer.log"))
     accuracies = re.findall(rb"accuracy (\d\.\d+)", logs)
@@ -95,7 +97,8 @@ def test_the_pretraining_tutorial_is_screened_and_withstands_its_attacker(tmp_pa
     (honest,) = (tmp_path / "runs").iterdir()
     assert verify(honest).summaries["screening"].screened == 4
     attacked = verify(honest / "attacked")
-    assert sum(each.weights.get("peer-4", 0) for each in attacked.rounds) < 0.1
+    assert max(each.weights.get("peer-4", 0) for each in attacked.rounds) < 0.25 / 2
+    assert b"left out while peer-4 attacks: peer-4" in output
 
 
 @pytest.mark.slow

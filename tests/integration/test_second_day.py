@@ -110,7 +110,7 @@ def test_the_members_continue_from_the_best_round_with_their_local_tensors(first
     agreed = continue_all(run_file, [*scripts], "--best", "--rounds", "1")
     assert {(x["parent"]["round"], len(x["signed_by"])) for x in agreed} == {(1, 4)}
     for old, new in zip(before, run_all(run_file, scripts), strict=True):
-        assert new["start"] == [*old["sums"][1][:-1], old["sums"][-1][-1]]
+        assert new["start"] == old["sums"][1]
     verdict = verify(run_file.parent)
     assert (verdict.ok, verdict.checked["links to a parent run"]) == (True, 1), verdict.problems
     assert verify(Path(agreed[0]["parent_directory"])).ok

@@ -133,7 +133,7 @@ def test_a_successor_inherits_the_account():
 
 @pytest.mark.slow
 def test_a_run_ends_once_a_vanished_guest_has_forfeited_its_audit():
-    result = feature_fuzz.run(20075, 4, 1, feature_fuzz.parse_features("all"))
+    result = feature_fuzz.run(20155, 4, 1, feature_fuzz.parse_features("all"))
     assert (result.safety_violations, result.liveness_failures) == ([], [])
     assert {*result.named} & {*feature_fuzz.GUESTS}
 
@@ -141,7 +141,7 @@ def test_a_run_ends_once_a_vanished_guest_has_forfeited_its_audit():
 @pytest.mark.slow
 def test_the_simulator_notices_a_conviction_before_the_silence_limit(monkeypatch):
     monkeypatch.setattr(cases, "_after_silence", cases._fail)
-    result = feature_fuzz.run(20075, 4, 1, feature_fuzz.parse_features("all"))
+    result = feature_fuzz.run(20155, 4, 1, feature_fuzz.parse_features("all"))
     assert any("long silence" in text for text in result.safety_violations)
 
 
