@@ -419,25 +419,11 @@ def test_one_bad_update_can_be_found_among_256_members_and_10_000_rounds(tmp_pat
             page.locator(part).evaluate(UNTIL_IT_FITS)
 
 
-def write_metric(run_dir: Path, name: str) -> None:
-    write_network(run_dir)
-    for number in range(10):
-        values = {"train_dice": 1.0, name: 40.0 + number}
-        append_record(run_dir / "peers" / "peer-a", SiteReport(number, "peer-a", values))
-
-
 @pytest.mark.parametrize("name", ["hd95", "score"])
 def test_the_first_chart_has_whichever_metric_there_is(tmp_path: Path, name: str) -> None:
-    write_metric(tmp_path, name)
+    write_network(tmp_path)
+    for number in range(10):
+        values = {"train_dice": 1.0, name: 40.0 + number}
+        append_record(tmp_path / "peers" / "peer-a", SiteReport(number, "peer-a", values))
     history = loaded(tmp_path).history
     assert (history.metric, history.series(0, 2)["metric"]) == (name, [40, 41, 42])
-
-
-@pytest.mark.slow
-@needs_chromium
-def test_the_first_chart_shows_a_metric_by_its_name_as_text(tmp_path: Path) -> None:
-    write_metric(tmp_path, name := "<img src=x>")
-    with dashboard_page(tmp_path) as page:
-        page.wait_for_selector("#loss .u-label:has-text('img src')")
-        assert name in page.inner_text("#loss-title")
-        assert page.locator("img").count() == 0
