@@ -45,7 +45,7 @@ class AnnouncedLists(Wire, frozen=True, tag="listed"):
 
 
 class AnnouncedModel(Wire, frozen=True, tag="modelled"):
-    """The digest of a member's layout, and for a peer that has another, the layout itself."""
+    """The digest of a member's layout, and the layout itself if the receiver's differs."""
 
     digest: Bytes32
     layout: str = ""
@@ -167,7 +167,7 @@ class DifferenceWatch:
             port.warn()
 
     def _declared_error(self, others: Collection[str], f: int) -> ConfigError | None:
-        """It takes more than f of them, and half of all members."""
+        """Return an error if more than f others, and half of all members, differ in a key."""
         lists = {name: found for name, found in self._their_lists.items() if name in others}
         for own in self._declared():
             differing, error = list_difference(own, lists)
@@ -192,10 +192,10 @@ class DifferenceWatch:
         return errors
 
     def new_warnings(self) -> list[str]:
-        """Return the differences that have not been reported. Another seed is none to report."""
+        """Return the unreported differences, except for models that can be adopted."""
         peers = sorted(self._unseen)
         self._unseen.clear()
-        errors = [*self._list_errors(peers), *self.model_errors(self._unfit(peers))]
+        errors = [*self._list_errors(peers), *self.model_errors(self._unadoptable(peers))]
         for name in self._unreported("settings", peers):
             if settings := self._other_settings(name):
                 self._reported.add(("settings", name))
@@ -209,7 +209,7 @@ class DifferenceWatch:
     def _unreported(self, subject: str, peers: Iterable[str]) -> list[str]:
         return [name for name in peers if (subject, name) not in self._reported]
 
-    def _unfit(self, peers: Iterable[str]) -> Iterator[str]:
+    def _unadoptable(self, peers: Iterable[str]) -> Iterator[str]:
         for name in self._unreported("model", peers):
             other = self.layouts.get(name)
             if self._layout and other and not is_adoptable(self._layout, other):

@@ -291,7 +291,7 @@ class PeerHost:
         self._model.save_final(then=lambda: self._consensus.flush_log(finish))
 
     def _halt(self, effect: rounds.Halt) -> None:
-        """Users verify or continue a halted run too. A peer that must not sign exits at once."""
+        """Flush the log first, for ``verify``. A peer that must not sign again exits at once."""
         halt = partial(self._lifecycle.halt, effect)
         if effect.mute:
             halt()

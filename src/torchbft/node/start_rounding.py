@@ -16,7 +16,7 @@ START_ROUNDING = 1e-4
 with and without AVX2 differ by about 1e-6.
 """
 CONSTANT_ROUNDING = 5e-6
-"""The same for each value of a buffer."""
+"""How far each value of a buffer may differ, relative to that value."""
 
 
 def differs_only_by_rounding(own: AgreedState, other: AgreedState) -> bool:
@@ -42,7 +42,7 @@ def differs_only_by_rounding(own: AgreedState, other: AgreedState) -> bool:
 
 
 def is_same_constant(mine: torch.Tensor, theirs: torch.Tensor) -> bool:
-    """Like ``differs_only_by_rounding`` for a buffer, whose values may each have their own unit."""
+    """Return whether buffers differ only by rounding. Each value may have its own unit."""
     if not mine.is_floating_point():
         return torch.equal(mine, theirs)
     near_zero = CONSTANT_ROUNDING * min(float(mine.abs().max()), 1.0)

@@ -31,8 +31,9 @@ def other_values(own: StateLayout, other: StateLayout) -> list[TensorSpec]:
 def site_constants(own: StateLayout, differing: Sequence[TensorSpec]) -> list[str]:
     """Return those of the differing tensors that a site may have fitted to its own data.
 
-    Training never changes such a buffer. If the weights differ too, the seed may have drawn it, as
-    it draws a random projection. Then it takes a scalar or a vector, which every scaler has.
+    Those are the buffers other than BatchNorm's statistics and the vectors of spectral norm. If the
+    weights differ too, the seed may have drawn them, as for a random projection. They then count
+    only if one of them is a scalar or a vector, as in every scaler.
     """
     pooled = {name for pair in singular_vector_names(own.architecture).values() for name in pair}
     layers = (x.removesuffix(_COUNTER) for x in own.specs if x.endswith(_COUNTER))

@@ -71,4 +71,4 @@ class SiteDifferences:
         from torchbft.tensors.model_difference import model_differences
 
         found = model_differences(self._layouts[first], self._layouts, f"at {first}")
-        return iter(found.values())
+        yield from found.values()

@@ -119,16 +119,14 @@ def _names_within(owner: Any, path: str, depth: int) -> Iterator[_Names]:
     yield from _own_names(owner, path)
     if not depth or _library_of(owner) in _LIBRARIES:
         return
-    parts = {"dataset": owner.datasets[0]} if isinstance(owner, ConcatDataset) else _parts(owner)
+    parts = getattr(owner, "__dict__", {})
+    if isinstance(owner, ConcatDataset):
+        parts = {"dataset": owner.datasets[0]}
     for name, part in [*parts.items()]:
         if name == "dataset" or isinstance(part, Dataset | DataLoader):
             yield from _names_within(part, path, depth - 1)
         elif _library_of(part) in _LIBRARIES:
             yield from _names_within(part, f"{path}{name}.", depth - 1)
-
-
-def _parts(owner: object) -> dict[str, Any]:
-    return getattr(owner, "__dict__", {})
 
 
 def _library_of(value: object) -> str:

@@ -41,7 +41,8 @@ def _track_recovery(member: LedgerMember, ended: RoundState, *, is_prompt: bool)
     if not member.inactive or ended.member(member.name) is None:
         return member
     rounds = member.recovery_rounds + 1 if _took_part(member.name, ended) else 0
-    if rounds >= min(2 ** (member.inactive_count - is_prompt), MAX_RECOVERY_ROUNDS):
+    doublings = member.inactive_count - 1 if is_prompt else member.inactive_count
+    if rounds >= min(2**doublings, MAX_RECOVERY_ROUNDS):
         return replace(member, inactive=False, absent=0, recovery_rounds=0)
     return replace(member, recovery_rounds=rounds)
 

@@ -192,7 +192,7 @@ class StartTraining:
 
 @dataclass(frozen=True, slots=True)
 class StopTraining:
-    """This peer is too slow for a round. Answer ``Abstained``, unless it has just finished."""
+    """This peer is too late for a round. Answer ``Abstained``, unless it has just finished."""
 
     round: Round
 

@@ -176,7 +176,7 @@ class Pacer(FeatureRole):
     def _skip_missed_round(
         self, state: LedgerState, number: int, attempt: _Attempt
     ) -> list[Effect]:
-        """With overlap, a member that nobody waits for would stay behind by as much for ever."""
+        """Give up a closed round, or with overlap an inactive member would never catch up."""
         known = state.round_of(number)
         is_open = (number, RoundPhase.COMMIT) == (state.current.number, state.phase)
         is_expected = known is not None and self._ctx.me in known.expected
