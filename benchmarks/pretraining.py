@@ -83,8 +83,6 @@ SCENARIOS = {
     "adamw-slow": Part("slow", uses_muon=False),
 }
 DILOCO_BITS = 4
-SWARMS_AT_ONCE = 2
-"""Members mostly sleep. What they lose to each other's CPU time counts against them."""
 PARTS = (*SCENARIOS, "trusted", "work")
 TORCHFT = Path(__file__).parent.parent / ".tools/torchft"
 
@@ -100,11 +98,11 @@ def member_rows(results: Results, runs: list[tuple[Part, OneMachine]]) -> list[R
         plan = best_plan(replace(real_job(alone.member.steps, part.link), optimizer=optimizer))
         (work,) = results.map(own_work.measure, [(plan.schedule.codec.name,)], at_once=1)
         trial = replace(alone.member, steps=plan.schedule.steps)
-        scenarios.append((Scenario(trial, part.link, plan.settings(), work, part.event),))
+        scenarios.append(Scenario(trial, part.link, plan.settings(), work, part.event))
         forecast = {"seconds": emulated_seconds(plan.seconds), "speedup": plan.speedup_range}
         about = {"method": "torchbft", "link": part.link, "event": part.event, "forecast": forecast}
         rows.append(about | {"settings": msgspec.to_builtins(plan.settings())})
-    found = results.map(members.train, scenarios, at_once=SWARMS_AT_ONCE)
+    found = members.train_all(results, scenarios)
     cells = zip(rows, found, runs, strict=True)
     return [compared(row | each, alone) for row, each, (_, alone) in cells]
 

@@ -47,7 +47,7 @@ class Results:
     def __init__(self, directory: Path, jobs: int) -> None:
         directory.mkdir(parents=True, exist_ok=True)
         self._directory = directory
-        self._jobs = jobs
+        self.jobs = jobs
 
     def map(
         self,
@@ -79,10 +79,10 @@ class Results:
         self, function: Callable[..., Any], calls: dict[Path, Any], at_once: int
     ) -> Iterator[None]:
         columns = [function] * len(calls), calls.keys(), calls.values()
-        if not (self._jobs and calls):
+        if not (self.jobs and calls):
             yield from map(_store, *columns)
             return
-        with process_pool(min(at_once or self._jobs, self._jobs), is_fresh=bool(at_once)) as pool:
+        with process_pool(min(at_once or self.jobs, self.jobs), is_fresh=bool(at_once)) as pool:
             yield from pool.map(_store, *columns)
 
     def _path(self, function: Callable[..., Any], arguments: tuple[Any, ...]) -> Path:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import replace
+from itertools import islice
 from typing import Any
 
 from support.results import Results
@@ -24,28 +25,35 @@ def plans(study: Study) -> tuple[Plan, Plan]:
 
 def measure(results: Results, studies: Mapping[str, Study], seeds: Sequence[int]) -> dict[str, Any]:
     """Return each model's two runs, with the plan first."""
+    baselines = {
+        (name, seed): Baseline(results, study, seed)
+        for name, study in studies.items()
+        for seed in seeds
+    }
+    runs = [(baseline, plan) for baseline in baselines.values() for plan in plans(baseline.study)]
+    found = members.train_all(results, [_scenario(results, *run) for run in runs])
+    cells = (_cell(*run, each) for run, each in zip(runs, found, strict=True))
     rows = []
-    for name, study in studies.items():
-        for seed in seeds:
-            baseline = Baseline(results, study, seed)
-            cells = [_run(results, baseline, plan) for plan in plans(study)]
-            over_other = cells[1]["speedup"] / cells[0]["speedup"]
-            row = {"model": name, "link": study.link, "seed": seed, "cells": cells}
-            rows.append(row | {"over_other": over_other})
+    for name, seed in baselines:
+        planned, other = islice(cells, 2)
+        row = {"model": name, "link": studies[name].link, "seed": seed, "cells": [planned, other]}
+        rows.append(row | {"over_other": other["speedup"] / planned["speedup"]})
     return {"rows": rows}
 
 
-def _run(results: Results, baseline: Baseline, plan: Plan) -> dict[str, Any]:
+def _scenario(results: Results, baseline: Baseline, plan: Plan) -> members.Scenario:
     (work,) = results.map(own_work.measure, [(plan.schedule.codec.name,)], at_once=1)
     trial = replace(baseline.trial, steps=plan.schedule.steps)
-    scenario = members.Scenario(trial, baseline.study.link, plan.settings(), work)
-    (found,) = results.map(members.train, [(scenario,)], at_once=1)
+    return members.Scenario(trial, baseline.study.link, plan.settings(), work)
+
+
+def _cell(baseline: Baseline, plan: Plan, found: Mapping[str, Any]) -> dict[str, Any]:
     return {
         "settings": PlanSummary.of(plan).describe_settings(),
         "forecast": plan.speedup_range,
         "forecast_share": plan.training_share,
         "speedup": baseline.steps_to(found["loss"]) * STEP_SECONDS / found["seconds"],
-        "training_share": trial.steps * STEP_SECONDS / found["seconds"],
+        "training_share": plan.schedule.steps * STEP_SECONDS / found["seconds"],
     }
 
 

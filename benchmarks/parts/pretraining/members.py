@@ -8,7 +8,7 @@ import statistics
 import sys
 import time
 from collections import defaultdict
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from functools import partial
 from typing import Any
@@ -16,6 +16,7 @@ from typing import Any
 import msgspec
 import torch
 from support.measuring import read_status, scratch_directory
+from support.results import Results
 from torch import Tensor, nn
 from torch.utils.data import TensorDataset
 
@@ -66,6 +67,14 @@ class Scenario:
     settings: Mapping[str, Any]
     work: Mapping[str, float]
     event: str = ""
+
+
+def train_all(results: Results, scenarios: Sequence[Scenario]) -> list[dict[str, Any]]:
+    """Run ``--jobs`` swarms at a time.
+
+    Members mostly sleep. What they lose to each other's CPU time counts against them.
+    """
+    return results.map(train, [(each,) for each in scenarios], at_once=results.jobs or 1)
 
 
 def train(scenario: Scenario) -> dict[str, Any]:
@@ -231,7 +240,8 @@ def _result(local: LocalRun, scenario: Scenario) -> dict[str, Any]:
     return {
         "head_start": statistics.fmean(each["head_start"] for each in results),
         "phases": _median_phases(local),
-        "compression": dense_bytes / statistics.median(each.sent_payload for each in rounds),
+        "compression": dense_bytes / statistics.median(x.received_payload for x in rounds),
+        "compression_sent": dense_bytes / statistics.median(x.sent_payload for x in rounds),
         "loss": results[0]["loss"],
         "curve": results[0]["curve"],
         "seconds": max(each["ended"] for each in results) - began,

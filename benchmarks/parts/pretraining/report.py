@@ -79,7 +79,8 @@ def _details(row: Mapping[str, Any]) -> str:
     return (
         f"forecast {row['forecast']['seconds']:,.0f} s and a speed-up of {low:.1f} to {high:.1f};"
         f" {row['screening']['tried']} trials; head starts of {row['head_start']:.0f} steps;"
-        f" payloads {row['compression']:.0f} times smaller on the wire; the last member counted in"
+        f" payloads {row['compression']:.0f} times smaller on the wire, or"
+        f" {row['compression_sent']:.0f} with retransmissions; the last member counted in"
         f" {row['last_member_counted']} rounds; median seconds: {phases}"
     )
 

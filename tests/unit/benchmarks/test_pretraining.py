@@ -167,11 +167,12 @@ def test_the_fit_recovers_the_law_that_made_its_data(monkeypatch):
 
 def test_a_check_takes_the_clock_from_the_members():
     class Stored:
+        jobs = 1
+
         def map(self, function, calls, at_once=0):
             if function is members.train:
-                return [
-                    {"loss": 2.0, "seconds": 50.0 if calls[0][0].settings["overlap"] else 100.0}
-                ]
+                seconds = (50.0 if each.settings["overlap"] else 100.0 for (each,) in calls)
+                return [{"loss": 2.0, "seconds": each} for each in seconds]
             return [{"loss": 2.0 * 1000 / getattr(trial, "steps", 1)} for (trial,) in calls]
 
     study = replace(studies.CHECKED["llama96"], steps=1000)
