@@ -700,11 +700,19 @@ class RunFollower:
                 continue
 
 
-def median_reported(view: RunView, part: Callable[[PeerStatus], _T | None]) -> _T | None:
-    """Return a part of the unsigned status, from the node of median height that reports it."""
-    statuses = [peer.status for peer in view.peers.values() if peer.status and part(peer.status)]
-    statuses.sort(key=lambda status: status.height)
-    return part(statuses[len(statuses) // 2]) if statuses else None
+def median_reported(
+    view: RunView,
+    part: Callable[[PeerStatus], _T | None],
+    size: Callable[[_T], tuple[int, ...]] = lambda _: (),
+) -> _T | None:
+    """Return a part of the unsigned status: the median by its size, and then by the node's height.
+
+    A forged status can claim any height, but cannot move the size beyond those of the others.
+    """
+    statuses = (peer.status for peer in view.peers.values() if peer.status)
+    found = [(value, status.height) for status in statuses if (value := part(status))]
+    found.sort(key=lambda each: (size(each[0]), each[1]))
+    return found[len(found) // 2][0] if found else None
 
 
 def load_run_view(run_dir: Path) -> RunView:

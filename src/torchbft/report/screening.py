@@ -17,7 +17,11 @@ def screening_view(view: RunView, verdict: Verdict | None = None) -> ScreeningSu
     verified = verdict.summaries.get("screening") if verdict else None
     if isinstance(verified, ScreeningSummary):
         return verified
-    return median_reported(view, lambda status: status.screening)
+    return median_reported(
+        view,
+        lambda status: status.screening,
+        lambda summary: (summary.screened + summary.unscreened, summary.screened),
+    )
 
 
 def abstentions(view: RunView) -> dict[str, AbstentionCause]:

@@ -8,7 +8,9 @@ import msgspec
 import pytest
 
 from checks import raises
+from torchbft.node.telemetry.status import PeerStatus
 from torchbft.primitives.errors import ConfigError
+from torchbft.primitives.screening_counts import ScreeningSummary
 from torchbft.primitives.telemetry import (
     Accused,
     Exclusion,
@@ -27,6 +29,7 @@ from torchbft.report.run_view import (
     load_run_view,
     round_cells,
 )
+from torchbft.report.screening import screening_view
 from torchbft.verify.findings import VerifiedRound
 
 NAMES = tuple(f"peer-{letter}" for letter in "abcdefg")
@@ -126,6 +129,15 @@ def test_one_forged_trace_changes_no_median_and_no_outcome(make_run: Make) -> No
     attacked = load_run_view(run_dir)
     assert attacked.matrix() == honest.matrix()
     assert attacked.costs()[1].consensus < 1.0
+
+
+def test_a_forged_status_of_median_height_does_not_choose_the_summary() -> None:
+    screened_by_height = {10: 4, 11: 4, 12: 10**6, 13: 4}
+    peers = {
+        str(height): PeerView("x", status=PeerStatus(height=height, screening=ScreeningSummary(x)))
+        for height, x in screened_by_height.items()
+    }
+    assert screening_view(RunView(Path("run"), peers)).screened == 4
 
 
 def test_self_accusations_are_ignored(make_run: Make) -> None:
