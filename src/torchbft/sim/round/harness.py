@@ -441,6 +441,7 @@ class RoundHarness(ClusterObserver):
         The successor is down until it is started.
         """
         self.lost_in[name] = self.state.current.number
+        self.accusations.note_loss(name)
         self.cluster.crash(name)
         self.finished.discard(name)
         identity, key = identity_of(f"{name}/successor"), key_of(f"{name}/successor")

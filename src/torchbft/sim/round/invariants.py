@@ -271,7 +271,7 @@ class RuleToleratesAttackers(Checker):
 
 
 class HonestAreNotNamed(Checker):
-    """No honest peer is named with evidence or convicted, unless it is away during its audit.
+    """No honest peer is named with evidence or convicted, unless it cannot answer its audit.
 
     Args:
         honest: The honest peers.
@@ -300,6 +300,10 @@ class HonestAreNotNamed(Checker):
         for event in events_in(effect):
             if isinstance(event, events.Convicted):
                 self._check(peer, event.peer, event.evidence.fault)
+
+    def note_loss(self, name: PeerId) -> None:
+        """Allow a peer that has lost its files to lose an audit, which it cannot answer."""
+        self._forfeited.add(name)
 
     def _check(self, peer: PeerId, accused: PeerId, fault: str) -> None:
         if accused not in self._honest:

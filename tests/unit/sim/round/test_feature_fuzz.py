@@ -211,6 +211,11 @@ def test_a_lost_member_need_not_answer_its_last_audit():
 
 
 @pytest.mark.slow
+def test_a_member_that_is_lost_too_late_to_be_replaced_may_forfeit_its_stake():
+    assert run(60004, 4, 1, ALL, version=7).safety_violations == []
+
+
+@pytest.mark.slow
 def test_an_opening_that_a_partition_delayed_may_be_overdue():
     assert run(62277, 7, 2, ALL, FOUND_IN).safety_violations == []
 

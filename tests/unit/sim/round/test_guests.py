@@ -146,8 +146,9 @@ def test_the_simulator_notices_a_conviction_before_the_silence_limit(monkeypatch
 
 
 @pytest.mark.parametrize("fault", [Fault.FAILED_AUDIT, Fault.EQUIVOCATION])
-@pytest.mark.parametrize("name", ["away", "running"])
+@pytest.mark.parametrize("name", ["away", "lost", "running"])
 def test_the_simulator_accepts_no_other_conviction_of_an_honest_peer(name, fault):
-    checker = HonestAreNotNamed(["away", "running"], switched_off={"away"})
+    checker = HonestAreNotNamed(["away", "lost", "running"], switched_off={"away"})
+    checker.note_loss("lost")
     checker.on_effect("a", ReportFault(name, 0, fault, named=True, reason=""))
-    assert (not checker.violations) == ((name, fault) == ("away", Fault.FAILED_AUDIT))
+    assert (not checker.violations) == (name != "running" and fault == Fault.FAILED_AUDIT)
