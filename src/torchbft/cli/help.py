@@ -127,7 +127,21 @@ class SectionedGroup(_HelpAllMixin, TyperGroup):
                 formatter.write_dl(rows)
 
 
-class MainCommand(_HelpAllMixin, TyperCommand):
+class Command(TyperCommand):
+    """A command whose usage line shows its arguments as they are named."""
+
+    def collect_usage_pieces(self, ctx: Any) -> list[str]:
+        """Leave out hidden arguments, and add no brackets to a name that has its own."""
+        pieces = ["[OPTIONS]"]
+        for parameter in self.params:
+            if not getattr(parameter, "hidden", False):
+                name = parameter.metavar or ""
+                usage = parameter.get_usage_pieces(ctx)
+                pieces += [name] if usage and name.startswith("[") else usage
+        return pieces
+
+
+class MainCommand(_HelpAllMixin, Command):
     """Has a short ``--help``, and with ``--help-all`` lists dozens of options under headings."""
 
     def format_help(self, ctx: Any, formatter: Any) -> None:

@@ -86,7 +86,7 @@ MetricsPort = Annotated[
 ]
 TokenRest = Annotated[
     list[str] | None,
-    typer.Argument(hidden=True, metavar="", help="The rest of a token that was wrapped."),
+    typer.Argument(hidden=True, help="The rest of a token that was wrapped."),
 ]
 Threads = Annotated[int, typer.Option(help="PyTorch threads for training.", min=1)]
 Train = Annotated[

@@ -23,6 +23,7 @@ from torchbft.cli.help import (
     COMMANDS,
     HELP_OPTIONS,
     MAIN_OPTIONS,
+    Command,
     MainCommand,
     SectionedGroup,
 )
@@ -74,10 +75,10 @@ def build(names: tuple[str, ...] = COMMANDS) -> typer.Typer:
         if isinstance(function, typer.Typer):
             app.add_typer(function, name=name)
         else:
-            app.command(name, cls=MainCommand if name in MAIN_OPTIONS else None)(function)
+            app.command(name, cls=MainCommand if name in MAIN_OPTIONS else Command)(function)
     for alias, name in ALIASES.items():
         if name in names:
-            app.command(alias, help=f"Alias of torchbft {name}.")(functions[name])
+            app.command(alias, cls=Command, help=f"Alias of torchbft {name}.")(functions[name])
     return app
 
 

@@ -159,6 +159,14 @@ def test_the_short_help_fits_a_screen_and_the_long_one_omits_nothing(torchbft, w
     assert ("--codec" in long, "--codec" in short) == (bool({*words} & {*GROUPED_COMMANDS}), False)
 
 
+@pytest.mark.parametrize(
+    ("name", "usage"),
+    [("join", "[RUN.TOML|TOKEN]"), ("up", "[SCRIPT] [-- ARGUMENT...]"), ("invite", "[NAME]...")],
+)
+def test_a_usage_line_has_no_hidden_argument_or_double_bracket(torchbft, name, usage) -> None:
+    assert torchbft(name, "--help").out.splitlines()[0].endswith(f"{name} [OPTIONS] {usage}")
+
+
 def test_no_arguments_show_help(torchbft: Torchbft) -> None:
     assert torchbft().out == torchbft("--help").out
 
