@@ -6,7 +6,7 @@ import math
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import asdict
 from itertools import islice
-from typing import Any
+from typing import Any, NamedTuple
 
 from scipy.optimize import least_squares
 from support.results import Results
@@ -25,15 +25,32 @@ CELLS = (
     (120, COMPACT, 0.7),
     (30, TWO_BITS, 0.35),
     (120, TWO_BITS, 0.7),
+    (40, FIFTHS, 0.0),
     (120, FIFTHS, 0.7),
 )
 """The rounds, the codec, and the share of a round that is a head start."""
 LOSSY = (TWO_BITS.name, FIFTHS.name)
 FIRST_LAW = (1.0, 9.0, 1.0, 5.0)
-FIRST_WORTH = (0.7, 0.2)
-"""Where the fit begins: each optimizer's ``LearningLaw``, and each lossy codec's worth."""
+FIRST_CODECS = (0.7, 0.2, 0.5)
+"""Where the fit begins: each optimizer's ``LearningLaw``, each lossy codec's ``round_worth``, and
+the ``stale_weight`` of the one with parts."""
 MAX_LAW = (2.0, math.inf, math.inf, math.inf)
 """Runs of four members hardly determine ``member_worth``, and more would inflate larger runs."""
+
+
+class Constants(NamedTuple):
+    """What is fitted, by the name of the optimizer or the codec."""
+
+    laws: dict[str, LearningLaw]
+    round_worth: dict[str, float]
+    stale_weight: dict[str, float]
+
+    def forecast(self, row: Mapping[str, Any]) -> float:
+        """Return a run's speed-up in steps."""
+        rounds = self.round_worth.get(row["codec"], 1.0) * row["rounds"]
+        stale = self.stale_weight.get(row["codec"], 1.0) * row["stale"]
+        law = self.laws[row["optimizer"]]
+        return law.speedup(row["members"], rounds, stale, row["inner_steps"])
 
 
 def measure(results: Results, studies: Mapping[str, Study], seeds: Sequence[int]) -> dict[str, Any]:
@@ -65,29 +82,22 @@ def measure(results: Results, studies: Mapping[str, Study], seeds: Sequence[int]
 def _fit(rows: Sequence[Mapping[str, Any]]) -> dict[str, Any]:
     optimizers = list(dict.fromkeys(row["optimizer"] for row in rows))
 
-    def constants(values: Sequence[float]) -> tuple[dict[str, LearningLaw], dict[str, float]]:
+    def constants(values: Sequence[float]) -> Constants:
         rest = iter(map(float, values))
         laws = {name: LearningLaw(*islice(rest, len(FIRST_LAW))) for name in optimizers}
-        return laws, dict(zip(LOSSY, rest, strict=True))
+        worth = {name: next(rest) for name in LOSSY}
+        return Constants(laws, worth, {FIFTHS.name: next(rest)})
 
     def errors(values: Sequence[float]) -> list[float]:
-        return [math.log(_forecast(*constants(values), row) / row["speedup"]) for row in rows]
+        return [math.log(constants(values).forecast(row) / row["speedup"]) for row in rows]
 
-    first = FIRST_LAW * len(optimizers) + FIRST_WORTH
-    most = MAX_LAW * len(optimizers) + (1.0,) * len(LOSSY)
-    laws, worth = constants(least_squares(errors, first, bounds=(0, most)).x)
-    return {
-        "laws": {name: asdict(law) for name, law in laws.items()},
-        "round_worth": worth,
-        "rows": [{**row, "fitted": _forecast(laws, worth, row)} for row in rows],
+    first = FIRST_LAW * len(optimizers) + FIRST_CODECS
+    most = MAX_LAW * len(optimizers) + (1.0,) * len(FIRST_CODECS)
+    fitted = constants(least_squares(errors, first, bounds=(0, most)).x)
+    return fitted._asdict() | {
+        "laws": {name: asdict(law) for name, law in fitted.laws.items()},
+        "rows": [{**row, "fitted": fitted.forecast(row)} for row in rows],
     }
-
-
-def _forecast(
-    laws: Mapping[str, LearningLaw], worth: Mapping[str, float], row: Mapping[str, Any]
-) -> float:
-    rounds = worth.get(row["codec"], 1.0) * row["rounds"]
-    return laws[row["optimizer"]].speedup(row["members"], rounds, row["stale"], row["inner_steps"])
 
 
 def lines(found: Mapping[str, Any]) -> Iterator[str]:
@@ -100,5 +110,6 @@ def lines(found: Mapping[str, Any]) -> Iterator[str]:
     for optimizer, law in found["laws"].items():
         for name, value in law.items():
             yield f"{optimizer}, {name}: {value:.3g}"
-    for codec, value in found["round_worth"].items():
-        yield f"{codec}, round_worth: {value:.3g}"
+    for name in ("round_worth", "stale_weight"):
+        for codec, value in found[name].items():
+            yield f"{codec}, {name}: {value:.3g}"

@@ -152,6 +152,7 @@ def test_the_fit_recovers_the_law_that_made_its_data(monkeypatch):
             pass
 
         def members(self, schedule, stale):
+            stale *= 0.4 if schedule.codec is FIFTHS else 1
             return law.speedup(
                 4, schedule.rounds * worth[schedule.codec.name], stale, schedule.inner_steps
             )
@@ -162,6 +163,7 @@ def test_the_fit_recovers_the_law_that_made_its_data(monkeypatch):
     monkeypatch.setattr(fit, "Baseline", Oracle)
     found = fit.measure(None, studies.FITTED, [0])
     assert found["laws"]["muon"] == pytest.approx(vars(law), rel=1e-3)
+    assert found["stale_weight"] == pytest.approx({FIFTHS.name: 0.4}, rel=1e-3)
     assert found["round_worth"][TWO_BITS.name] == pytest.approx(0.6, rel=1e-3)
 
 

@@ -24,6 +24,8 @@ class CodecProfile:
         aggregate_ns: The rule reads one update.
         judge_ns: A judge multiplies one update by its gradient.
         round_worth: The learning in one round, as a share of that with exact updates.
+        stale_weight: The share of overlap's usual cost. A codec that sends each value only every
+            few rounds has most of that delay anyway.
         outer_rate: The outer learning rate of a planned run, or None for the codec's own preset.
     """
 
@@ -34,6 +36,7 @@ class CodecProfile:
     aggregate_ns: float
     judge_ns: float
     round_worth: float = 1.0
+    stale_weight: float = 1.0
     outer_rate: float | None = 1.0
 
     def outer(self, momentum: float) -> Outer | None:
@@ -56,7 +59,7 @@ TWO_BITS = CodecProfile(
     receive_ns=0.9,
     aggregate_ns=2.7,
     judge_ns=0.8,
-    round_worth=0.98,
+    round_worth=0.99,
     outer_rate=1.15,
 )
 """Every value with two bits. Quantising shrinks an update by an eighth, which the rate makes up."""
@@ -67,13 +70,18 @@ MASK = CodecProfile(
     receive_ns=0.2,
     aggregate_ns=0.2,
     judge_ns=0.2,
-    round_worth=0.35,
+    round_worth=0.2,
+    stale_weight=0.18,
     outer_rate=None,
 )
 FIFTHS = replace(
-    MASK, name="mask:parts=5,bits=1,keep=0.6,decay=0.5,dense=256", bits=0.2125, round_worth=0.35
+    MASK, name="mask:parts=5,bits=1,keep=0.8,decay=0.8,dense=256", bits=0.2125, outer_rate=2.2
 )
-"""A fifth of the values with one bit each, which is 150 times less than float32."""
+"""A fifth of the values with one bit each, which is 150 times less than float32.
+
+Members keep more of what they have not sent than with ``mask``, which Muon needs. ``mask`` borrows
+the worth of its rounds from this codec.
+"""
 
 PLANNED = (COMPACT, TWO_BITS, FIFTHS)
 """The planner chooses among these. ``benchmarks/arena.py`` attacks each, with overlap."""

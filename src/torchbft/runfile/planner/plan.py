@@ -73,9 +73,10 @@ class Plan:
         """The steps that one machine needs for the same loss, over each member's."""
         schedule = self.schedule
         rounds = schedule.rounds * schedule.codec.round_worth
+        stale_share = self.stale_share * schedule.codec.stale_weight
         members, law = self.job.members, self.job.optimizer.law
         # The law can exceed the number of members, but only tiny models have shown that.
-        return min(law.speedup(members, rounds, self.stale_share, schedule.inner_steps), members)
+        return min(law.speedup(members, rounds, stale_share, schedule.inner_steps), members)
 
     @cached_property
     def speedup(self) -> float:
