@@ -186,7 +186,7 @@ def main() -> None:
     add("--short", action="store_true", help="for daily work")
     add("--steps", type=int, help=f"of each member; default: {STEPS}")
     add("--seeds", "--seed", nargs="+", type=int, help=f"default: {SEEDS}")
-    add("--jobs", type=int, default=2, help="runs at the same time")
+    add("--jobs", type=int, default=2, help="runs at the same time, also timed ones")
     add("--out", type=Path, default=Path("runs/pretraining"))
     add("--retrain", action="store_true", help="ignore torchbft's stored results, but no others")
     options = parser.parse_args()

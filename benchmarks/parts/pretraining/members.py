@@ -132,10 +132,12 @@ def _trainer(local: LocalRun, scenario: Scenario, name: PeerId, sock: socket.soc
         began = None
         history = _History(learner.model)
         head_starts = []
+        # A model that is late for a whole round is first seen at the start of the next.
+        whole_head_start = local.run.training.inner_steps * local.run.training.is_overlapped
         for batch in swarm.batches(data):
             began = began or time.time()
             if history.note(swarm.state):
-                head_starts.append(swarm.batch_index)
+                head_starts.append(swarm.batch_index or whole_head_start)
             learner.steps = swarm.inner_step + swarm.batch_index
             step(batch, round=swarm.round, index=swarm.batch_index, base=swarm.inner_step)
         ended = time.time()

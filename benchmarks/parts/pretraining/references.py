@@ -18,7 +18,7 @@ LENGTHS = (1, 2, 3, 4)
 """One machine's time, as multiples of a member's training time."""
 TUNED_LENGTH = 3
 SLOW_MOMENTA = (0.0, 0.5)
-DILOCO_ROUNDS = (30, 15, 60, 120)
+DILOCO_ROUNDS = (30, 15, 60, 120, 240)
 DILOCO_OUTER = ((0.7, 0.9), (0.9, 0.8), (1.0, 0.6))
 """Learning rates and Nesterov momenta. The first is the DiLoCo paper's, and the second MuLoCo's."""
 MOMENTUM_STEP, MAX_MOMENTUM = 0.2, 0.95
