@@ -338,7 +338,7 @@ def test_the_guides_example_runs() -> None:
 
 def test_the_guides_payload_sizes_match_the_codecs() -> None:
     rows = re.findall(r"^\| `(\S+)` \| ([\d.]+) \|", GUIDE.read_text(), re.MULTILINE)
-    assert len(rows) == 7
+    assert len(rows) == 8
     size = 1 << 24
     for name, bits in rows:
         run = local_run(4, training={"rounds": 100}, aggregation={"codec": name})
