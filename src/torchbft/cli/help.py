@@ -71,7 +71,7 @@ MAIN_OPTIONS = {
     "verify": "as_json",
     "export": "out best number tuned force name as_json",
 }
-"""The commands that ``--help`` lists, each with the parameter names that its own lists."""
+"""The main commands, each with the parameters that its short ``--help`` shows."""
 LONGEST_SUMMARY = 100
 """A longer first sentence of an option's help is a list of values, which is left out."""
 

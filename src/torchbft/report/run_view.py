@@ -705,7 +705,7 @@ def median_reported(
     part: Callable[[PeerStatus], _T | None],
     size: Callable[[_T], tuple[int, ...]] = lambda _: (),
 ) -> _T | None:
-    """Return a part of the unsigned status: the median by its size, and then by the node's height.
+    """Return the median of a part of the unsigned statuses, ordered by ``size``, then by height.
 
     A forged status can claim any height, but cannot move the size beyond those of the others.
     """

@@ -79,8 +79,8 @@ FIFTHS = replace(
 )
 """A fifth of the values with one bit each, which is 150 times less than float32.
 
-Members keep more of what they have not sent than with ``mask``, which Muon needs. ``mask`` borrows
-the worth of its rounds from this codec.
+Muon learns better if members keep more of their residual than ``mask`` does. ``MASK``'s
+``round_worth`` and ``stale_weight`` were fitted on this codec.
 """
 
 PLANNED = (COMPACT, TWO_BITS, FIFTHS)
