@@ -77,6 +77,17 @@ def test_a_home_link_gets_a_robust_codec_that_compresses_146_times(optimizer):
     assert 4 * (1 << 22) / get_codec(codec.name).payload_bytes(layout) >= 146
 
 
+def test_a_codec_with_parts_is_forecast_to_lose_in_a_few_rounds():
+    forced = best_plan(Job(steps=2000, link=10), Choices(rounds=10, codecs=[FIFTHS]))
+    assert forced.step_speedup < 0.5
+    assert forced.speedup_range[0] < forced.speedup < forced.speedup_range[1]
+
+
+def test_a_short_job_on_a_home_link_gets_many_rounds_without_overlap_too():
+    schedule = best_plan(Job(steps=2000, link=10), Choices(overlaps=[False])).schedule
+    assert schedule.codec is FIFTHS and schedule.rounds >= 30
+
+
 def test_a_long_job_keeps_many_rounds_even_on_a_slow_link():
     assert best_plan(JOB).schedule.rounds >= 50
 

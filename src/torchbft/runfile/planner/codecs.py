@@ -26,6 +26,8 @@ class CodecProfile:
         round_worth: The learning in one round, as a share of that with exact updates.
         stale_weight: The share of overlap's usual cost. A codec that sends each value only every
             few rounds has most of that delay anyway.
+        least_rounds: With fewer, each value is sent so seldom that the learning falls in
+            proportion, to far below one machine's.
         outer_rate: The outer learning rate of a planned run, or None for the codec's own preset.
     """
 
@@ -37,6 +39,7 @@ class CodecProfile:
     judge_ns: float
     round_worth: float = 1.0
     stale_weight: float = 1.0
+    least_rounds: int = 1
     outer_rate: float | None = 1.0
 
     def outer(self, momentum: float) -> Outer | None:
@@ -72,6 +75,7 @@ MASK = CodecProfile(
     judge_ns=0.2,
     round_worth=0.2,
     stale_weight=0.18,
+    least_rounds=30,
     outer_rate=None,
 )
 FIFTHS = replace(
@@ -80,7 +84,7 @@ FIFTHS = replace(
 """A fifth of the values with one bit each, which is 150 times less than float32.
 
 Muon learns better if members keep more of their residual than ``mask`` does. ``MASK``'s
-``round_worth`` and ``stale_weight`` were fitted on this codec.
+constants of learning were measured with this codec.
 """
 
 PLANNED = (COMPACT, TWO_BITS, FIFTHS)

@@ -71,12 +71,7 @@ class Plan:
     @property
     def step_speedup(self) -> float:
         """The steps that one machine needs for the same loss, over each member's."""
-        schedule = self.schedule
-        rounds = schedule.rounds * schedule.codec.round_worth
-        stale_share = self.stale_share * schedule.codec.stale_weight
-        members, law = self.job.members, self.job.optimizer.law
-        # The law can exceed the number of members, but only tiny models have shown that.
-        return min(law.speedup(members, rounds, stale_share, schedule.inner_steps), members)
+        return self._step_speedup(gain_factor=1.0)
 
     @cached_property
     def speedup(self) -> float:
@@ -86,9 +81,19 @@ class Plan:
     @property
     def speedup_range(self) -> tuple[float, float]:
         """What other models may see instead of ``speedup``."""
-        gain = self.step_speedup - 1
-        highest = min(1 + HIGH * gain, self.job.members)
-        return (1 + LOW * gain) * self.training_share, highest * self.training_share
+        share = self.training_share
+        return self._step_speedup(LOW) * share, self._step_speedup(HIGH) * share
+
+    def _step_speedup(self, gain_factor: float) -> float:
+        schedule = self.schedule
+        codec = schedule.codec
+        rounds = schedule.rounds * codec.round_worth
+        stale_share = self.stale_share * codec.stale_weight
+        members, law = self.job.members, self.job.optimizer.law
+        # The law can exceed the number of members, but only tiny models have shown that.
+        gain = min(law.speedup(members, rounds, stale_share, schedule.inner_steps), members) - 1
+        speedup = min(1 + gain_factor * gain, members)
+        return speedup * min(schedule.rounds / codec.least_rounds, 1.0)
 
     def settings(self) -> dict[str, Any]:
         """Return the schedule as arguments of ``RunSettings``."""
