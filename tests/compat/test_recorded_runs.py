@@ -16,7 +16,10 @@ RUNS = (
     *("public", "chain", "loop", "sites", "sharded", "private"),
     *("rollouts", "trainer", "lightning", "gossip"),
 )
-LATER_RUNS = ((5, "relayed"), (6, "relayed"), (6, "planned"), (7, "relayed"), (7, "planned"))
+LATER_RUNS = (
+    *((5, "relayed"), (6, "relayed"), (6, "planned")),
+    *((7, "relayed"), (7, "planned"), (7, "masked")),
+)
 
 verify_once = cache(verify)
 

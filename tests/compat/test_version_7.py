@@ -43,10 +43,13 @@ def test_an_export_has_signed_library_versions(stored_run, capsys):
     assert json.loads(capsys.readouterr().out)["unchecked"] == []
 
 
-def test_the_roots_replay_only_with_bounds_in_each_tensor(stored_run, monkeypatch):
-    directory = stored_run("v7-relayed")
+@pytest.mark.parametrize(
+    ("name", "flag"), [("v7-relayed", "bounds_tensors"), ("v7-masked", "keeps_group_norms")]
+)
+def test_the_roots_replay_only_with_the_new_bounds(stored_run, monkeypatch, name, flag):
+    directory = stored_run(name)
     assert verify(directory).ok
-    forget(monkeypatch, "bounds_tensors")
+    forget(monkeypatch, flag)
     assert not verify(directory).ok
 
 

@@ -480,6 +480,14 @@ class Format:
             "counts towards the sites that a summary needs",
         ),
     )
+    keeps_group_norms = Flag(
+        7,
+        (
+            "After [`mask`'s rescaling](docs/protocol/compression.md#aggregation), `norm_scaling`",
+            "scales updates up and down",
+            "only scales down",
+        ),
+    )
 
 
 @lru_cache(maxsize=16)  # bounded, because a version may come from an untrusted file

@@ -10,10 +10,11 @@ from torchbft.primitives.faults import FaultModel
 from torchbft.primitives.formats import Format
 from torchbft.primitives.runspec import MAX_CONTRIBUTORS, RunSpec
 from torchbft.tensors import aggregation
-from torchbft.tensors.aggregation import NormScaling, Rule
+from torchbft.tensors.aggregation import Compose, NormScaling, Rule
 from torchbft.tensors.compression import BaseCodec, get_codec
 from torchbft.tensors.compression.compact import CompactCodec
 from torchbft.tensors.compression.lowbit import LowBitCodec
+from torchbft.tensors.compression.mask import MaskCodec
 from torchbft.tensors.outer import AdaptiveOuterSGD, OuterSGD
 from torchbft.tensors.step.round_aggregate import AggregateCodec
 
@@ -64,7 +65,18 @@ class UpdatePipeline:
         if run.is_gossip:
             return UpdatePipeline(rule, get_codec("float32"), OuterSGD(1.0))
         outer = outer_optimizer_for(run)
+        if isinstance(codec, MaskCodec) and run.format.keeps_group_norms:
+            rule = _without_upscaling(rule)
         return UpdatePipeline(rule, codec, outer, rounding_for(run), bounds_tensors(run, rule))
+
+
+def _without_upscaling(rule: Rule) -> Rule:
+    """Return the rule for updates whose groups already have the median norm.
+
+    Only an update with empty groups is then short. Scaled up, it would put its norm on the rest.
+    """
+    stages = [NormScaling(most=1.0) if isinstance(x, NormScaling) else x for x in rule.stages]
+    return Compose(*stages, rule.last) if stages else rule
 
 
 def _check_low_bit(run: RunSpec, codec: LowBitCodec) -> None:

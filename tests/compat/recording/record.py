@@ -32,7 +32,7 @@ from torchbft.cli.main import main
 from torchbft.primitives.runspec import LATEST_VERSION, dump_run, load_run
 from torchbft.primitives.screening import Screening
 from torchbft.report.run_view import load_run_view
-from torchbft.runfile.planner.codecs import TWO_BITS
+from torchbft.runfile.planner.codecs import FIFTHS, TWO_BITS
 from torchbft.sim.round.feature_fuzz import FeatureFuzzer, fuzzable
 from torchbft.sim.round.features.screening import SimulatedJudges
 from torchbft.sim.round.harness import RoundHarness, simulated_run
@@ -216,6 +216,13 @@ def planned():
         wait_until(has_ended(6), processes)
 
 
+def masked():
+    """The codec for home links, with the rule for shared data."""
+    found(24440, f"--task member.py:Points --codec {FIFTHS.name}", rounds=12)
+    with running(joining("Points")) as processes:
+        wait_until(has_ended(6), processes)
+
+
 def sharded():
     """Two ranks, each with files of its own."""
     found(24400, "--samples 256 --codec mask", MEMBERS[:1])
@@ -342,6 +349,6 @@ def record(make):
 
 if __name__ == "__main__":
     runs = (public, chain, loop, sites, sharded, private, rollouts, gossip, trainer, lightning)
-    for make in (*runs, relayed, planned, serving, receipts, ledgers):
+    for make in (*runs, relayed, planned, masked, serving, receipts, ledgers):
         if make.__name__ in (sys.argv[1:] or [make.__name__]):
             record(make)

@@ -400,3 +400,18 @@ def test_kernels_decode_any_span_as_the_reference_does(outer_share, has_idle_val
         with use_kernels(chosen):
             results.add(tuple(coded.values(scales, span).tobytes() for span in spans))
     assert len(results) == 1
+
+
+@pytest.mark.parametrize(("version", "is_bounded"), [(6, False), (7, True)])
+def test_the_default_rule_does_not_stretch_a_mask_update_with_empty_groups(version, is_bounded):
+    name = get_codec("mask:parts=1").name
+    pipeline = UpdatePipeline.from_run(local_run(4, version=version, aggregation={"codec": name}))
+    state = AgreedState.initial(nn.Linear(256, 256, bias=False))
+    size = state.layout.parameter_count
+    concentrated = (torch.arange(size) < 1024).float()
+    values = [normal(0, size), normal(1, size), normal(2, size), concentrated]
+    updates = [update_of(x, state.layout) for x in values]
+    readers = [pipeline.codec.read(pipeline.codec.encode(x)[0], state.layout) for x in updates]
+    moved = state.parameters_D - step(state, readers, 1, pipeline.rule).parameters_D
+    largest_honest = dense_rows(readers[:3], state.layout).abs().max()
+    assert (moved.abs().max() <= largest_honest) == is_bounded
