@@ -39,6 +39,7 @@ from torchbft.report.rehearsal import (
     Curves,
     RehearsalSummary,
 )
+from torchbft.runfile.planner.codecs import profile_of
 from torchbft.runfile.planner.plan import Choices
 from torchbft.runfile.planner.summary import PlanSummary
 
@@ -173,7 +174,7 @@ def _free_job(context: typer.Context, options: ScriptOptions) -> JobOptions:
 def _planned(job: JobOptions, plan: SwarmPlan, script: Script, data: Data) -> RealRun:
     """Measure what the job lacks, and plan it."""
     job.plan(plan, plan.peers)  # rejects conflicting options before the script runs
-    if not job.is_known and job.steps >= probe.ROUNDS:
+    if not (job.is_known and job.optimizer) and job.steps >= probe.ROUNDS:
         step = probe.measure_script(plan, script, data, job.steps)
         parameters = job.parameters or step.parameters
         job = replace(job, parameters=parameters, step_seconds=job.step_seconds or step.seconds)
@@ -191,7 +192,7 @@ def _shortened(real: RealRun) -> SwarmPlan:
     plan = real.settings
     if real.plan is None or real.plan.steps <= MAX_WHOLE_STEPS:
         return plan
-    rounds = min(plan.rounds, SHORT_ROUNDS)
+    rounds = min(plan.rounds, max(SHORT_ROUNDS, profile_of(real.plan.codec).least_rounds))
     return replace(plan, rounds=rounds, inner_steps=min(plan.inner_steps, SHORT_INNER_STEPS))
 
 

@@ -9,10 +9,14 @@ import pytest
 
 from torchbft.cli import up_script
 from torchbft.cli.main import main
+from torchbft.cli.planning import JobOptions
 from torchbft.cli.run_summary import changed_settings
 from torchbft.cli.up_real_run import RealRun
-from torchbft.local.swarm import create_script_run
+from torchbft.local.scripts.timing import StepCost
+from torchbft.local.swarm import SwarmPlan, create_script_run
 from torchbft.primitives.runspec import Data, load_run
+from torchbft.runfile.planner.codecs import FIFTHS
+from torchbft.runfile.planner.optimizers import MUON
 
 JOB = "--parameters 1M --step-time 0.01 --link 20"
 
@@ -54,6 +58,17 @@ def test_exactly_the_listed_settings_differ(tmp_path, monkeypatch, options, samp
     listed, different = rehearse(monkeypatch, options, samples)
     assert listed == different
     assert expected in listed if expected else not listed
+
+
+def test_a_job_of_stated_size_is_planned_and_rehearsed_for_the_scripts_optimizer(
+    tmp_path, monkeypatch
+):
+    monkeypatch.setattr(up_script.probe, "measure_script", lambda *_: StepCost(10, 1e-3, MUON))
+    job = JobOptions(20_000, 124_000_000, 0.3, link=10, has_link=True, explicit=[])
+    real = up_script._planned(job, SwarmPlan(out=tmp_path), None, Data(mode="private"))
+    assert (real.plan.optimizer, real.plan.parameters) == ("muon", job.parameters)
+    assert real.plan.codec == FIFTHS.name
+    assert up_script._shortened(real).rounds == FIFTHS.least_rounds
 
 
 def test_a_warning_is_printed_again_only_if_it_is_new(tmp_path, monkeypatch, capsys):

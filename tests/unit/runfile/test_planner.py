@@ -83,9 +83,22 @@ def test_a_codec_with_parts_is_forecast_to_lose_in_a_few_rounds():
     assert forced.speedup_range[0] < forced.speedup < forced.speedup_range[1]
 
 
+def test_a_codec_with_parts_is_not_chosen_for_too_few_rounds():
+    assert best_plan(Job(steps=60, link=10)).schedule.codec is TWO_BITS
+
+
+def test_a_named_mask_is_forecast_by_its_parts():
+    assert profile_of("mask:parts=5,keep=0.8,decay=0.8") is FIFTHS
+    choices = Choices(rounds=30, codecs=[profile_of("mask:parts=64")])
+    plan = best_plan(Job(steps=30_000, link=10), choices)
+    assert plan.speedup_range[1] < 1
+    assert "learns little in under 384 rounds" in [*PlanSummary.of(plan).plan_lines()][-1]
+
+
 def test_a_short_job_on_a_home_link_gets_many_rounds_without_overlap_too():
     schedule = best_plan(Job(steps=2000, link=10), Choices(overlaps=[False])).schedule
-    assert schedule.codec is FIFTHS and schedule.rounds >= 30
+    assert schedule.codec is FIFTHS
+    assert schedule.rounds >= 30
 
 
 def test_a_long_job_keeps_many_rounds_even_on_a_slow_link():

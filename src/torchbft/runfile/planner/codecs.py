@@ -10,6 +10,8 @@ from torchbft.primitives.runspec import NEW_OUTER, Outer
 
 _SAMPLE_PARAMETERS = 1 << 24
 _DENSE_BITS = 8
+LEAST_TURNS = 6
+"""How often a codec with parts must send each before the law of learning holds."""
 
 
 @dataclass(frozen=True)
@@ -75,11 +77,15 @@ MASK = CodecProfile(
     judge_ns=0.2,
     round_worth=0.2,
     stale_weight=0.18,
-    least_rounds=30,
+    least_rounds=4 * LEAST_TURNS,
     outer_rate=None,
 )
 FIFTHS = replace(
-    MASK, name="mask:parts=5,bits=1,keep=0.8,decay=0.8,dense=256", bits=0.2125, outer_rate=2.2
+    MASK,
+    name="mask:parts=5,bits=1,keep=0.8,decay=0.8,dense=256",
+    bits=0.2125,
+    least_rounds=5 * LEAST_TURNS,
+    outer_rate=2.2,
 )
 """A fifth of the values with one bit each, which is 150 times less than float32.
 
@@ -106,12 +112,17 @@ def profile_of(name: str) -> CodecProfile:
         if name == known.name:
             return known
     from torchbft.tensors.compression import get_codec
+    from torchbft.tensors.compression.mask import MaskCodec
     from torchbft.tensors.layout import StateLayout, TensorSpec
 
     codec = get_codec(name)
-    if codec.name == TWO_BITS.name:
-        return TWO_BITS
+    for known in (TWO_BITS, FIFTHS):
+        if codec.name == known.name:
+            return known
     layout = StateLayout((TensorSpec("sample", (_SAMPLE_PARAMETERS,), "float32", "parameter"),))
     bits = 8 * codec.payload_bytes(layout) / _SAMPLE_PARAMETERS
     nearest = FLOAT32 if bits >= _DENSE_BITS else TWO_BITS if bits >= 2 else MASK
+    if isinstance(codec, MaskCodec):
+        worth = min(nearest.round_worth, 1 / codec.parts)
+        nearest = replace(nearest, round_worth=worth, least_rounds=LEAST_TURNS * codec.parts)
     return replace(nearest, name=name, bits=bits, outer_rate=None)

@@ -154,6 +154,7 @@ def best_plan(job: Job, choices: Choices | None = None) -> Plan:
         for codec in choices.codecs
         for overlap in choices.overlaps
     ]
+    plans = [x for x in plans if x.schedule.rounds >= x.schedule.codec.least_rounds] or plans
     enough = (1 - NEGLIGIBLE) * max(plan.speedup for plan in plans)
     return max((plan for plan in plans if plan.speedup >= enough), key=_plainness)
 

@@ -7,7 +7,7 @@ from collections.abc import Iterator, Sequence
 import msgspec
 
 from torchbft.primitives.estimates import format_estimate
-from torchbft.runfile.planner.codecs import FIFTHS, TWO_BITS
+from torchbft.runfile.planner.codecs import FIFTHS, TWO_BITS, profile_of
 from torchbft.runfile.planner.optimizers import ADAMW, MUON
 from torchbft.runfile.planner.plan import Plan
 from torchbft.runfile.planner.timing import TYPICAL_MEMBERS
@@ -132,6 +132,8 @@ class PlanSummary(msgspec.Struct, frozen=True):
         yield f"plan: {self.describe_settings()}"
         if (planned := self.rounds * self.inner_steps) != self.steps:
             yield f"note: rounds are equally long, so these are {planned:,} of {self.steps:,} steps"
+        if self.rounds < (least := profile_of(self.codec).least_rounds):
+            yield f"note: this codec learns little in under {least} rounds; omit --codec"
 
     def _forecast_lines(self) -> Iterator[str]:
         if self.forecast is not None:
