@@ -360,6 +360,8 @@ class RunView:
     @property
     def votes(self) -> tuple[VoteCount, ...]:
         """Pending membership votes, according to the peer with the greatest block height."""
+        if self.end and self.end.status == "finished":  # no vote takes effect any more
+            return ()
         statuses = [peer.status for peer in self.peers.values() if peer.status]
         return max(statuses, key=lambda status: status.height).votes if statuses else ()
 

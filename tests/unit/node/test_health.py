@@ -253,7 +253,7 @@ def test_all_views_count_the_same_rounds_as_left_out(tmp_path, settings, steps, 
     monitor = RunMonitor(tmp_path)
     monitor.refresh()
     assert "in 9 of its last 12 rounds" in warning
-    assert "left out of 9 of them" in describe_contribution(folder, run)
+    assert "little or none in 9 of them" in describe_contribution(folder, run)
     assert f"{LAST} was left out of 9 of its last 12 rounds" in console.export_text()
     assert "by the rule in 9 of 12 rounds" in render(view)
     shown = [monitor.history.details(LAST, number, number)[0] for number in range(12)]

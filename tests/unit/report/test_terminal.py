@@ -134,6 +134,15 @@ def test_each_round_uses_its_own_membership(make_run: Make) -> None:
     assert re.search(r"^round 2 .* accepted 10/10$", stream.getvalue(), re.MULTILINE)
 
 
+def test_a_finished_run_shows_no_pending_vote(make_run: Make) -> None:
+    run_dir = make_run(2)
+    count = VoteCount("add peer-k", 1, 5, ("peer-e",))
+    set_status(run_dir, "peer-b", phase="train", height=9, votes=[count])
+    text = status_text(run_dir, width=160)
+    assert "finished" in text
+    assert "add peer-k" not in text
+
+
 def make_absent(
     run_dir: Path, *, reason: str = NOT_CONNECTED, present_in: int | None = None
 ) -> Path:

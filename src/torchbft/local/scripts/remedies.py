@@ -20,7 +20,8 @@ TRY_TUNING = (
     "a tuned model may do better, but none could be measured. Try swarm.tune() after the loop"
 )
 HARMFUL_TUNING = (
-    "tuning made the model worse. Keep the agreed one, or call swarm.tune(held_out=...)"
+    "tuning helped on its training data, but made your metric worse. Keep the agreed model, or call"
+    " swarm.tune(held_out=...)"
 )
 MORE_STEPS = (
     "alone, it wins only by taking more steps in the same time. Rehearse the real length with"

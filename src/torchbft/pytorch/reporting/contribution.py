@@ -42,7 +42,7 @@ def _contributed(name: str, rounds: list[RoundEnded], run: RunSpec) -> str:
         text += f", with {100 * statistics.fmean(weights):.0f} % of the weight on average"
     counted = (ended for ended in own if any(ended.weights.values()))
     if unused := sum(name in ended.left_out(run) for ended in counted):
-        text += f" (left out of {unused} of them)"
+        text += f" (little or none in {unused} of them)"
     return text
 
 
