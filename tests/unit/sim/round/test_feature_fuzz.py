@@ -216,6 +216,11 @@ def test_a_member_that_is_lost_too_late_to_be_replaced_may_forfeit_its_stake():
 
 
 @pytest.mark.slow
+def test_two_members_that_catch_up_do_not_leave_a_round_to_each_other():
+    assert run(81340, 4, 1, ALL, version=7).liveness_failures == []
+
+
+@pytest.mark.slow
 def test_an_opening_that_a_partition_delayed_may_be_overdue():
     assert run(62277, 7, 2, ALL, FOUND_IN).safety_violations == []
 

@@ -77,6 +77,22 @@ def test_a_silent_member_cannot_stall_a_round_in_which_another_abstains():
     assert not any(wait.are_needed for _, wait in waits)
 
 
+def test_a_member_that_left_a_round_to_the_others_trains_if_one_of_them_fails():
+    run = simulated_run("abcd", rounds=4, version=7)
+    harness = RoundHarness(run, trainer=SimulatedTrainer(30.0))
+    model, clock = harness.models["d"], harness.cluster.clock
+
+    def copy(number, root, holders):
+        clock.after(10.0, lambda: model._move_to(number, root))
+        clock.after(15.0, lambda: harness.cluster.crash("c"))
+
+    model.sync, model.incorrect_from = copy, 1
+    harness.start()
+    finish(harness, "abd")
+    assert harness.sets.decided[2] == ("a", "b", "d")
+    assert not harness.sets.void
+
+
 def adaptive_run(names, steps):
     run = simulated_run(names, rounds=3, version=5)
     return replace(run, training=replace(run.training, inner_steps=steps, adaptive_steps=True))

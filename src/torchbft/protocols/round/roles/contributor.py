@@ -27,7 +27,9 @@ class Contributor:
 
     def __init__(self, ctx: RoundContext) -> None:
         self._ctx = ctx
-        self._skipped: int | None = None
+        self._trained: int | None = None
+        self._skipped: tuple[int, float] | None = None
+        """A round that this peer leaves to the others, and until when."""
         self.stop_requests = 0
         self.wants_stop = stop_wishes(ctx.log.statements()).get(ctx.me)
 
@@ -39,13 +41,14 @@ class Contributor:
                 effects += self._commit(reveal, state, now)
         return effects
 
-    def train(self, state: LedgerState, root: bytes) -> io.StartTraining | None:
+    def train(self, state: LedgerState, root: bytes, now: float) -> io.StartTraining | None:
         """Start training from a root, once per round."""
         ctx, current = self._ctx, state.current
         if state.phase != RoundPhase.COMMIT or not self._owes_update(state, current.number):
             return None
-        if not ctx.once("train", current.number):
+        if self._trained == current.number or self._is_skipping(current.number, now):
             return None
+        self._trained = current.number
         assignment = dict(current.assignments).get(ctx.me, ())
         return io.StartTraining(Round(current.number), assignment, root)
 
@@ -54,17 +57,19 @@ class Contributor:
 
         It abstains once the round can count without it. Abstaining earlier could make round after
         round void. With a ``root`` it trains instead, unless the round is well under way and the
-        others sufficed in the previous one.
+        others sufficed in the previous one. If they then fail to, it trains after all.
         """
         ctx, current, previous = self._ctx, state.current, state.previous
         if not state.genesis.format.has_abstentions or state.phase != RoundPhase.COMMIT:
             return []
         if root is not None and ctx.phase_start is not None:
-            is_late = now - ctx.phase_start > LATE_START_SECONDS
+            delay = now - ctx.phase_start
+            is_late = delay > LATE_START_SECONDS and self._trained != current.number
             is_spare = previous is not None and len(previous.accepted) >= current.m_min
-            if is_late and is_spare and ctx.once("train", current.number):
-                self._skipped = current.number
-        is_out = root is None or self._skipped == current.number
+            if is_late and is_spare and ctx.once("skip", current.number):
+                until = ctx.phase_start + ctx.waits.patience("commit", delay)
+                self._skipped = current.number, until
+        is_out = root is None or self._is_skipping(current.number, now)
         if not is_out or len(ctx.commitments(current)) < current.m_min:
             return []
         return self.on_abstained(io.Abstained(Round(current.number), "catching up"), state, now)
@@ -131,6 +136,12 @@ class Contributor:
             return ctx.log.sign(m.StopVote(*ctx.header(number)))
         number += bool(ctx.log.get(number + 1, m.STOP_SLOT))
         return ctx.log.sign(m.StopWithdrawal(*ctx.header(number)))
+
+    def _is_skipping(self, number: int, now: float) -> bool:
+        if self._skipped is None:
+            return False
+        skipped, until = self._skipped
+        return skipped == number and self._ctx.wait_until(until, now)
 
     def _owes_update(self, state: LedgerState, number: int) -> bool:
         log = self._ctx.log

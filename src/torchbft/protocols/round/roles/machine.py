@@ -293,7 +293,7 @@ class RoundMachine:
         roles = self._features
         if root is None or not all(role.allows_training(state) for role in roles):
             return []
-        if (start := self._contributor.train(state, root)) is None:
+        if (start := self._contributor.train(state, root, now)) is None:
             return []
         for role in roles:
             start = role.on_training(state, start)
